@@ -3,7 +3,7 @@
 Plain frozen values without behaviour beyond checks. Units are in the names.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -55,17 +55,17 @@ class ModelDemand:
     experts: int
     """Lots per layer. Every (layer, expert) with layer < layers, expert < experts is a lot."""
     lot_bytes: int
-    """Bytes of one lot (the largest, if they differ)."""
+    """Memory for one lot: its expert (the largest, if they differ), and `carried_bytes`."""
     trunk_bytes: int
-    """Bytes every device that decodes holds besides its lots."""
+    """Bytes that every device holds besides its lots, and reads for a token: norms and routers."""
     top_k: int = 0
     """Lots of a layer that one token uses; 0: all of them, as in a dense model."""
     hidden: int = 0
     """Values in a row that travels to a lot and back."""
     embedding_bytes: int = 0
-    """The part of the trunk of which a token reads one row only."""
+    """Of which a token reads one row only."""
     head_bytes: int = 0
-    """The part of the trunk that is read once per answer token, after the last layer."""
+    """Read once per answer token, after the last layer."""
     kv_bytes_per_token: int = 0
     """KV cache that one token of context takes and every later token reads, in all layers."""
     version: int = 1
@@ -80,6 +80,25 @@ class ModelDemand:
     """Bytes of a lot that is held in fewer bits than it is stored in; 0: no lot can be."""
     narrow_first: tuple[int, ...] = ()
     """The layers in the order in which they should lose bits; empty: as they come."""
+    attention_bytes: int = 0
+    """Of one layer."""
+    shards: int = 1
+    """Of a layer's attention (coeld.shares)."""
+
+    def carrying(self) -> "ModelDemand":
+        """With `carried_bytes` added to lots that are bare experts so far."""
+        wide, narrow = (size and size + self.carried_bytes for size in self.sizes)
+        return replace(self, lot_bytes=wide, narrow_lot_bytes=narrow)
+
+    @property
+    def carried_bytes(self) -> int:
+        """Each lot's equal part of attention, head and embedding."""
+        shared = self.layers * self.attention_bytes + self.head_bytes + self.embedding_bytes
+        return -(-shared // (self.layers * self.experts))
+
+    @property
+    def expert_bytes(self) -> int:
+        return self.lot_bytes - self.carried_bytes
 
     @property
     def sizes(self) -> tuple[int, int]:

@@ -45,11 +45,9 @@ class Group(NamedTuple):
     """Devices that compute every layer together (coeld.shares)."""
 
     devices: tuple[NodeId, ...]
-    """The first is the one that is asked."""
+    """The first one leads."""
     works: tuple[int, ...]
     """How much each does of the work, in any unit."""
-    attention: bool = True
-    """Whether they share attention, too: one more exchange for each layer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,17 +67,17 @@ class RouteTable:
     here may call."""
     missing_bytes: int = 0
     route: Route = ()
-    """Of the requests that this device decodes; empty: every layer's attention here. Routes differ
-    between devices; epochs do not tell them."""
+    """Of the requests that this device decodes; empty: all layers here. A device computes its span
+    in step with the owners of what it lacks. Routes differ between devices; epochs do not tell
+    them."""
     spans: tuple[Span[NodeId], ...] = ()
-    """What devices serve whole to whoever asks: layers in it may be compiled into one graph there,
-    and are then not called expert by expert."""
+    """What devices serve whole to whoever asks."""
     narrow: tuple[int, ...] = ()
     """Layers whose experts are held in fewer bits than they are stored in, at least some, or are
     about to be; ascending."""
     group: Group | None = None
-    """That runs the requests of this device, while all of it are well; None: they take the route.
-    Devices have groups of their own, like routes."""
+    """With whom this device computes a span of all layers; None: with as few as can be. Devices
+    have groups of their own, like routes."""
 
     def owners_of(self, lot: Lot) -> tuple[NodeId, ...]:
         return self.owners.get(lot, ())

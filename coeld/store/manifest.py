@@ -20,12 +20,14 @@ from coeld.errors import BadModelFile
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash
 from coeld.records import VERSION_MAX, Release
+from coeld.shares import shard_count
 from coeld.store.shape import (
     NARROW_BITS,
     BlobRef,
     Record,
     Shape,
     Size,
+    attention_bytes,
     cache_dtype,
     expert_matrices,
     matrix_form,
@@ -142,12 +144,21 @@ class Manifest(Record, frozen=True, dict=True):
         numbers = 2 * self.shape.layers * self.shape.kv_heads * self.shape.head_dim
         return numbers * (4 if cache_dtype(self.trunk[0]) == "float32" else 2)
 
+    @cached_property
+    def shards(self) -> int:
+        """Of each layer's attention (coeld.shares)."""
+        shape, (_qkv, o, *_) = self.shape, trunk_matrices(self.shape)
+        block = max(1, *(matrix_form(ref, *o).block for ref in self.trunk))
+        normed_together = shape.qk_norm == "all"
+        return 1 if normed_together else shard_count(shape.kv_heads, o[2], block)
+
     def demand(self) -> ModelDemand:
         """What the market has to know of a model, the narrow form of its experts included."""
         refs = self.expert_blobs()
         lot_bytes = max(map(tensor_bytes, refs))
         narrow_bytes = max(tensor_bytes(narrow_ref(self.shape, ref)) for ref in refs)
         narrows = narrow_bytes < lot_bytes
+        attention = [attention_bytes(ref) for ref in self.trunk]
         return ModelDemand(
             model=self.hash,
             name=self.name,
@@ -155,7 +166,7 @@ class Manifest(Record, frozen=True, dict=True):
             layers=self.shape.layers,
             experts=self.shape.experts,
             lot_bytes=lot_bytes,
-            trunk_bytes=self.trunk_bytes,
+            trunk_bytes=sum(map(tensor_bytes, self.trunk)) - sum(attention),
             top_k=self.shape.top_k,
             hidden=self.shape.hidden,
             embedding_bytes=0 if self.tied else tensor_bytes(self.embedding),
@@ -164,7 +175,9 @@ class Manifest(Record, frozen=True, dict=True):
             kv_bytes_per_token=self.cached_token_bytes,
             narrow_lot_bytes=narrow_bytes if narrows else 0,
             narrow_first=narrow_first(self) if narrows else (),
-        )
+            attention_bytes=max(attention),
+            shards=self.shards,
+        ).carrying()
 
 
 def _once(refs: Iterable[BlobRef]) -> list[BlobRef]:

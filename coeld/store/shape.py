@@ -49,6 +49,9 @@ STORED_BITS: Final = 8
 NARROW_BITS: Final = 4
 """Of that form."""
 
+SHARDED: Final = ("qkv.", "o.")
+"""How the names of those tensors of a trunk layer begin that are cut into shards."""
+
 BYTES_PER_DTYPE: Final = {"uint8": 1, "float32": 4}
 
 NUMBER_MAX: Final = 1 << 40
@@ -183,6 +186,11 @@ def cache_dtype(trunk_layer: BlobRef) -> Literal["float16", "float32"]:
 def tensor_bytes(ref: BlobRef) -> int:
     """Bytes of the weights in a blob, without the ONNX framing around them."""
     return sum(tensor.bytes for tensor in ref.tensors.values())
+
+
+def attention_bytes(trunk_layer: BlobRef) -> int:
+    """Of the matrices that are shared out."""
+    return sum(t.bytes for name, t in trunk_layer.tensors.items() if name.startswith(SHARDED))
 
 
 def head_form(hidden: int, trunk_bits: int) -> Form:
