@@ -7,8 +7,6 @@ The text of every error says what happened, what it means and what to do. Progra
 are assertions, not part of this tree.
 """
 
-from coeld.ids import NodeId
-
 
 class CoeldError(Exception):
     """Base of everything coeld raises on purpose."""
@@ -124,21 +122,6 @@ class PeerGone(PeerError):
 
 class PeerSlow(PeerError):
     """No answer before the deadline."""
-
-
-class Unanswered(PeerError):
-    """A graph that called peers by itself could not be finished: `node` has not answered within
-    `waited_s`, or what it said was no answer. None: nobody could be asked."""
-
-    def __init__(self, node: NodeId | None, waited_s: float = 0.0, alone: bool = False) -> None:
-        """`waited_s`: 0 if its connection broke; `alone`: nobody else could have been asked."""
-        super().__init__(f"no answer from {node}")
-        self.node, self.waited_s, self.alone = node, waited_s, alone
-
-
-class PeerOwes(PeerSlow):
-    """The peer owes too many answers to be called now. That is no failure: each of these has its
-    own deadline."""
 
 
 class PeerRefused(PeerError):

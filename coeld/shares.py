@@ -9,9 +9,11 @@ What several devices of a group hold is dealt to the one that is done first with
 experts for every pass anew (coeld/engine/native/step.h).
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
+
+from coeld.ids import Lot
 
 GROUP_MAX: Final = 32
 """Devices; as in step.h."""
@@ -41,6 +43,16 @@ def dealt(holders: Sequence[int], works: Sequence[int]) -> list[int]:
         found[at] = min(able, key=lambda place: (loads[place] + 1) / works[place])
         loads[found[at]] += 1
     return found
+
+
+def lot_bits(lots: Iterable[Lot], experts: int) -> int:
+    """A set of lots as one number: a bit for each, layer after layer."""
+    return sum(1 << layer * experts + expert for layer, expert in lots)
+
+
+def layer_bits(layers: range, experts: int) -> int:
+    """The same of whole layers."""
+    return (1 << layers.stop * experts) - (1 << layers.start * experts)
 
 
 def borders(count: int, works: Sequence[int]) -> list[int]:

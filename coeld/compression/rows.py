@@ -1,10 +1,12 @@
 """How rows of activations become bytes and rows again, within an error that may be made. Pure.
 
-Three things make the rows of a call smaller, and share one budget (coeld.datapath.spent):
+Three things make rows smaller, and share one budget (coeld.datapath.spent):
 
 - **steps**: each row is rounded to multiples of a step of its own, and the steps are coded;
 - **pruning**: an expert is not asked about rows in whose sum it hardly counts;
 - **fusion**: a row that is nearly another one is not sent; the other one's answer stands for both.
+
+Devices in step do all three in their kernels (`losses_in_step`). Calls of spans have these codecs:
 
 | codec | payload for rows (n, H) | bits per value |
 |---|---|---|
@@ -29,6 +31,7 @@ is allocated, and NaN, Inf and sizes that do not fit are FrameErrors. Nothing he
 import zlib
 from dataclasses import dataclass
 from enum import IntEnum
+from math import sqrt
 from typing import Final
 
 import numpy as np
@@ -41,12 +44,11 @@ Rows = NDArray[np.float32]
 Squares = NDArray[np.float64]
 """(n,)"""
 
-SENSITIVITY: Final = (0.22, 0.12)
-SENSITIVITY_FIRST: Final = (0.5, 1.2)
-SENSITIVITY_LAST: Final = (2.6, 2.5)
-"""c of a layer's transfers, rows out and results back, and those of the first and the last layer:
-measured on SmolLM2 with white noise. Rows on their way out have been divided by their length; what
-enters the first layers reaches everything, what leaves the last one only the logits."""
+SENSITIVITY_FUSED, SENSITIVITY_PRUNED = 0.22, 0.12
+"""c of the rows that enter the experts of an inner layer, and of what these give: measured on
+SmolLM2 with white noise."""
+THINNING_SHARE: Final = 0.2
+"""Of what a transfer in step may cost: pruning takes as much of one, fusion of the other."""
 SENSITIVITY_HOP: Final = 2.6
 """c of the residual stream between layers: measured there too; 1.0 to 2.6, 4.6 after the last."""
 LEVELS: Final = 127
@@ -72,11 +74,6 @@ STEPS_NS: Final = 16.0
 """Encoding and decoding together, per value."""
 GAIN_MIN: Final = 0.1
 """Of a transfer's time: what steps must save at least, or nothing is lost for it."""
-FUSION_REACH: Final = 2.5
-"""How many times the error allowed a fused row may be off. One that is not sent saves some 6 bits a
-value, both ways; the others need d² / (2 ln 2 e²) bits more for what it has used of the budget."""
-FUSION_SHARE: Final = 0.5
-"""Of the squared error of the rows sent: the most that fusion may use; steps get the rest."""
 
 
 class Codec(IntEnum):
@@ -112,16 +109,17 @@ class Encoded:
 Coded = tuple[Codec, Encoded]
 
 
-def sensitivity(layer: int, layers: int) -> tuple[float, float]:
-    """c of the transfers of one of a model's layers: rows out, results back."""
-    if layer == layers - 1:
-        return SENSITIVITY_LAST
-    return SENSITIVITY_FIRST if layer == 0 else SENSITIVITY
-
-
 def error_allowed(kl: float, transfers: int, sensitivity: float) -> float:
     """The e of one of `transfers` transfers that each token makes, within `kl` in all."""
     return min((kl / (transfers * sensitivity)) ** 0.5, ERROR_MAX)
+
+
+def losses_in_step(error: float, terms: int) -> tuple[float, float, float]:
+    """Where a sum of so many terms may err by `error` of the residual stream: its step, and the
+    squared errors of pruning and fusion. Each term errs by step / sqrt(12)."""
+    thinning = THINNING_SHARE * SENSITIVITY_HOP * error * error
+    step = error * sqrt((1 - THINNING_SHARE) * 12 / terms)
+    return step, min(0.25, thinning / SENSITIVITY_PRUNED), min(0.25, thinning / SENSITIVITY_FUSED)
 
 
 def encode_for(link: LinkSpeed | None, x: Rows, error: float) -> Coded | None:
@@ -267,63 +265,3 @@ def _unpack(packed: memoryview, size: int) -> bytes:
     if len(plain) != size or not decoder.eof or decoder.unused_data:
         raise FrameError(f"{len(plain)} coded steps, {size} are needed")
     return plain
-
-
-def prune(gates: Rows, error: float) -> tuple[Rows, float]:
-    """Gate weights (n, experts) without the smallest ones of each row, as many as `error` allows,
-    and the e that this makes. The others keep their weights.
-
-    Outputs of different experts are close to orthogonal and similar in length, so leaving out
-    weights d changes a row's sum by about |d| / |w|. Dividing by what is left would blow the others
-    up, and was reported to cost 4.65 points of MMLU where this cost 0.35 (arXiv 2609.04575).
-    """
-    squares = np.square(gates, dtype=np.float64)
-    order = np.argsort(squares, axis=1, kind="stable")
-    mass = np.cumsum(np.take_along_axis(squares, order, axis=1), axis=1)
-    keep = np.empty(gates.shape, np.bool_)
-    np.put_along_axis(keep, order, mass > error**2 * mass[:, -1:], axis=1)
-    return np.where(keep, gates, np.float32(0)), _error((squares * ~keep).sum(axis=1), mass[:, -1])
-
-
-@dataclass(frozen=True, slots=True)
-class Fused:
-    """How n rows became fewer."""
-
-    leaders: NDArray[np.intp]
-    """(m,) rows that are sent, rising."""
-    group: NDArray[np.intp]
-    """(n,) for each row the place in `leaders` of the one that stands for it."""
-    error: float
-    """e of replacing rows by their leaders."""
-
-
-def fuse(x: Rows, gates: Rows | None, error: float) -> Fused | None:
-    """Let rows of x (n, H) stand for others that are nearly the same and choose the same experts
-    with nearly the same weights; None: there are none. The fused rows use a part of `error`.
-
-    In prompts the same token at another place often gives nearly the same row, above all in the
-    first layers. Leaders are rows, not means, so that their own results stay exact.
-    """
-    apart = _apart(x) if gates is None else _apart(x) + _apart(gates)
-    reach, left = (FUSION_REACH * error) ** 2, FUSION_SHARE * error**2 * len(x)
-    if not (np.tril(apart <= min(reach, left), -1)).any():
-        return None
-    leaders, group, used = [0], [0], 0.0
-    for row in range(1, len(x)):
-        distances = apart[row, leaders]
-        nearest = int(distances.argmin())
-        if distances[nearest] <= min(reach, left - used):
-            used += float(distances[nearest])
-        else:
-            nearest = len(leaders)
-            leaders.append(row)
-        group.append(nearest)
-    return Fused(np.array(leaders), np.array(group), (used / len(x)) ** 0.5)
-
-
-def _apart(x: Rows) -> Squares:
-    """(n, n): the squared distance of each row to each other one, relative to its own length."""
-    lengths = _squares(x)
-    apart = lengths[:, None] + lengths - 2 * (x @ x.T).astype(np.float64)
-    found: Squares = np.maximum(apart, 0) / np.where(lengths > 0, lengths, 1)[:, None]
-    return found

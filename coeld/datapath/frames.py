@@ -1,39 +1,31 @@
-"""Frames of the data path: a fixed header, then experts and rows. Pure, bounded, versioned.
+"""Frames of the data path: a fixed header, then rows or text. Pure, bounded, versioned.
 
     offset  size  field
     0       4     magic "CoEL"
     4       1     version (7)
-    5       1     kind: HELLO 1, EXPERTS 2, RESULT 3, ERROR 4, SPAN 5, FREE 6, HEAD 7,
-                    GROUP 8, MEET 9, STEP 10
+    5       1     kind: HELLO 1, RESULT 3, ERROR 4, SPAN 5, FREE 6, GROUP 11, STEP 12
     6       1     codec of the rows (coeld.compression.rows): 0 none, 1 float32, …
-    7       1     flags: 1 gate weights are there
+    7       1     0
     8       4     call id: a RESULT or ERROR repeats that of its request
-    12      2     layer; of a SPAN the first one
-    14      2     experts: how many expert ids precede the rows; of a SPAN how many layers
+    12      2     layer: the first one of a SPAN
+    14      2     layers of a SPAN
     16      4     rows
     20      4     hidden: values per row
     24      4     payload bytes after this header
-    28      4     float32 error: of EXPERTS, SPAN: what the answer may make; of RESULT: what it made
+    28      4     float32 error: of SPAN, STEP: what results may make; of RESULT: what it made
 
-All little-endian. EXPERTS carries `experts` uint16 ids, padded to a multiple of 4 bytes, then, with
-the flag, the gate weights (rows, experts) float32, then the rows once; RESULT carries uint32
-microseconds of compute, then one row per row: the sum over those experts of gate weight (without
-the flag: 1) times output. HELLO and ERROR carry JSON. Rows travel as their codec says.
+All little-endian. HELLO, ERROR and GROUP carry JSON. Rows travel as their codec says.
 
 SPAN asks for whole layers, attention and KV cache included: three uint32 (the caller's number of
 the request; its position: tokens that the cache there holds; how many of the last rows to answer
 with), then the rows of the residual stream, the experts of the layer before included. Position 0
-begins a new cache. RESULT carries the residual stream after the last of the layers. FREE names a
-request in the place of the call id, lets its caches go, carries nothing and is not answered.
+begins a new cache. RESULT carries uint32 microseconds of compute, then the residual stream after
+the last of the layers. FREE names a request in the place of the call id, lets its caches go,
+carries nothing and is not answered.
 
-HEAD asks for logits of one row: two uint32 (the first, and how many), then the row, normed, as
-float32. RESULT carries them, and `hidden` says how many. Both ends are compiled code
-(coeld/engine/native/frames.h); here only the limits are checked.
-
-GROUP, answered in kind, asks a device to compute in step with others (coeld.engine.together), and
-MEET makes a connection theirs. STEP, which is not answered, begins a pass of all: the request in
-the place of the call id, two uint32 (the position, and whether logits are wanted), and the tokens
-as rows of one value, uint32. GROUP and MEET carry JSON.
+GROUP is what devices that compute in step say to each other (coeld.peers.groups). STEP, which is
+not answered, begins a pass of all: the numbers of a `Step` (uint64, two uint32, float32), then the
+rows as float32, or their tokens as rows of one uint32.
 """
 
 import json
@@ -48,7 +40,7 @@ import numpy as np
 
 from coeld.compression.rows import ERROR_MAX, Codec, Coded, Rows, decode, encode, payload_bytes
 from coeld.errors import CacheLost, FrameError, PeerError, PeerRefused
-from coeld.routes import EXPERTS_PER_LAYER_MAX, LAYERS_MAX
+from coeld.routes import LAYERS_MAX
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 7
@@ -63,38 +55,32 @@ TEXT_BYTES_MAX: Final = 4096
 """Of a HELLO or ERROR: what a stranger can make us read."""
 POSITION_MAX: Final = 1 << 24
 """Tokens in a cache: more than any context."""
-GATED: Final = 1
-"""The only flag."""
 SPAN_HEAD: Final = struct.Struct("<III")
-LOGITS: Final = struct.Struct("<II")
+STEP_HEAD: Final = struct.Struct("<QIIf")
+PATIENCE_S_MAX: Final = 300.0
+GROUP_BYTES_MAX: Final = 1 << 18
+"""What all devices of the largest group hold of the largest model."""
 COMPUTED: Final = struct.Struct("<I")
 Pieces = list[bytes | memoryview]
 """Of one frame, for scatter/gather sending."""
 
 
 class Kind(IntEnum):
-    """Append only."""
+    """A number is never used anew."""
 
     HELLO = 1
-    EXPERTS = 2
     RESULT = 3
     ERROR = 4
     SPAN = 5
     FREE = 6
-    HEAD = 7
-    GROUP = 8
-    MEET = 9
-    STEP = 10
+    GROUP = 11
+    STEP = 12
 
 
-TOGETHER: Final = (Kind.GROUP, Kind.MEET, Kind.STEP)
-"""What devices that compute in step say to each other."""
-WITH_ROWS: Final = (Kind.EXPERTS, Kind.RESULT, Kind.SPAN, Kind.HEAD, Kind.STEP)
 BEFORE_ROWS: Final = {
     Kind.SPAN: SPAN_HEAD.size,
     Kind.RESULT: COMPUTED.size,
-    Kind.HEAD: LOGITS.size,
-    Kind.STEP: LOGITS.size,
+    Kind.STEP: STEP_HEAD.size,
 }
 """Bytes of numbers at the beginning of the payload."""
 
@@ -105,12 +91,10 @@ class Header(NamedTuple):
     kind: Kind
     call_id: int
     layer: int
-    experts: int
+    layers: int
     rows: int
     hidden: int
     payload_bytes: int
-    gated: bool = False
-    """Gate weights precede the rows."""
     codec: Codec = Codec.FLOAT32
     error: float = 0.0
     """Relative, of rows: see above."""
@@ -130,10 +114,23 @@ class SpanCall:
     """How many of the last rows are wanted back: 1 to all."""
 
 
+class Step(NamedTuple):
+    """What a STEP asks for."""
+
+    number: int
+    """Of the cache."""
+    position: int
+    logits: int
+    """Of how many of the last rows."""
+    patience_s: float
+    """With a silent device."""
+    error: float
+
+
 def parse_header(data: bytes | bytearray | memoryview) -> Header:
     """HEADER.size bytes to a Header. Raises FrameError if any field is out of its limits."""
     (
-        magic, version, kind, dtype, flags, call_id, layer, experts, rows, hidden, size, error
+        magic, version, kind, dtype, flags, call_id, layer, layers, rows, hidden, size, error
     ) = HEADER.unpack(data)  # fmt: skip
     if magic != MAGIC:
         raise FrameError("not a coeld data connection: the magic bytes are wrong")
@@ -141,11 +138,11 @@ def parse_header(data: bytes | bytearray | memoryview) -> Header:
         raise FrameError(f"the peer speaks version {version} of the data path, this one {VERSION}")
     if not 0 <= error <= ERROR_MAX:  # not so for NaN
         raise FrameError(f"frame out of limits: a relative error of {error}")
-    if layer + (experts if kind == Kind.SPAN else 1) > LAYERS_MAX:
+    if layer + (layers if kind == Kind.SPAN else 1) > LAYERS_MAX:
         raise FrameError(f"frame out of limits: layer {layer}")
     plain = layer == 0 and error == 0
-    what, codec = _checked(kind, dtype, flags, experts, rows, hidden, size, plain)
-    return Header(what, call_id, layer, experts, rows, hidden, size, bool(flags), codec, error)
+    what, codec = _checked(kind, dtype, flags, layers, rows, hidden, size, plain)
+    return Header(what, call_id, layer, layers, rows, hidden, size, codec, error)
 
 
 @lru_cache(maxsize=512)
@@ -153,7 +150,7 @@ def _checked(
     kind: int,
     dtype: int,
     flags: int,
-    experts: int,
+    layers: int,
     rows: int,
     hidden: int,
     size: int,
@@ -165,51 +162,23 @@ def _checked(
         what, codec = Kind(kind), Codec(dtype or Codec.FLOAT32)
     except ValueError:
         raise FrameError(f"unknown kind of frame {kind}, or unknown codec {dtype}") from None
-    if what in WITH_ROWS:
-        gates_bytes = 4 * rows * experts if flags & GATED else 0
-        ids_bytes = _padded(2 * experts) if what is Kind.EXPERTS else 0
-        before = BEFORE_ROWS.get(what, 0) + ids_bytes + gates_bytes
-        least, most = payload_bytes(codec, rows, hidden)
-        least, most = before + least, before + most
+    if what in BEFORE_ROWS:
+        least, most = (BEFORE_ROWS[what] + size for size in payload_bytes(codec, rows, hidden))
         fits = 0 < rows <= ROWS_MAX and 0 < hidden <= HIDDEN_MAX and dtype > 0
-        fits = fits and experts <= EXPERTS_PER_LAYER_MAX
-        fits = fits and (experts > 0) == (what in (Kind.EXPERTS, Kind.SPAN))
-        if what in (Kind.HEAD, Kind.STEP):
-            fits = fits and plain and codec is Codec.FLOAT32
-            fits = fits and (rows if what is Kind.HEAD else hidden) == 1
+        fits = fits and (layers > 0) == (what is Kind.SPAN)
+        fits = fits and (what is not Kind.STEP or codec is Codec.FLOAT32)
     elif what is Kind.FREE:
         least = most = 0
-        fits = plain and dtype == experts == rows == hidden == 0
+        fits = plain and dtype == layers == rows == hidden == 0
     else:
-        least, most, fits = size, size, size <= TEXT_BYTES_MAX and plain and dtype == 0
-    flagged = flags == 0 or (flags == GATED and what is Kind.EXPERTS)
-    if not flagged or not fits or not least <= size <= most or size > PAYLOAD_BYTES_MAX:
+        least, most = 0, GROUP_BYTES_MAX if what is Kind.GROUP else TEXT_BYTES_MAX
+        fits = plain and dtype == 0
+    if flags or not fits or not least <= size <= most or size > PAYLOAD_BYTES_MAX:
         raise FrameError(
-            f"frame out of limits: {what.name} with {experts} experts, {rows} rows of {hidden}, "
+            f"frame out of limits: {what.name} with {layers} layers, {rows} rows of {hidden}, "
             f"{size} bytes"
         )
     return what, codec
-
-
-def pack_experts(
-    call_id: int,
-    layer: int,
-    experts: Sequence[int],
-    x: Rows,
-    gates: Rows | None = None,
-    coded: Coded | None = None,
-    answer_error: float = 0.0,
-) -> Pieces:
-    """An EXPERTS frame; x (n, H) is not copied.
-
-    `gates` (n, len(experts)), None: all 1. `coded` is `x` encoded, None: float32; the answer may
-    err by `answer_error`.
-    """
-    before = _ids(len(experts)).pack(*experts)
-    if gates is not None:
-        before += gates.astype("<f4", copy=False).tobytes()
-    about = GATED * (gates is not None), call_id, layer, len(experts)
-    return _frame(Kind.EXPERTS, about, before, x, coded, answer_error)
 
 
 def pack_result(
@@ -218,35 +187,31 @@ def pack_result(
     """A RESULT frame for y (n, H), which took `computed_us` here; `coded` is `y` encoded."""
     error = min(coded[1].error, ERROR_MAX) if coded is not None else 0.0
     took = COMPUTED.pack(min(computed_us, 0xFFFFFFFF))
-    return _frame(Kind.RESULT, (0, call_id, layer, 0), took, y, coded, error)
+    return _frame(Kind.RESULT, (call_id, layer, 0), took, y, coded, error)
 
 
 def pack_span(
     call_id: int, call: SpanCall, x: Rows, coded: Coded | None = None, answer_error: float = 0.0
 ) -> Pieces:
-    """A SPAN frame for x (n, H), which is not copied; `coded` and `answer_error` as above."""
-    about = 0, call_id, call.first, call.stop - call.first
+    """A SPAN frame for x (n, H), which is not copied; `coded` is `x` encoded, None: float32. The
+    answer may err by `answer_error`."""
+    about = call_id, call.first, call.stop - call.first
     numbers = SPAN_HEAD.pack(call.number, call.position, call.keep)
     return _frame(Kind.SPAN, about, numbers, x, coded, answer_error)
 
 
-def pack_head(call_id: int, first: int, count: int, x: Rows) -> Pieces:
-    """A HEAD frame for one row x (1, H): what compiled code is held against."""
-    return _frame(Kind.HEAD, (0, call_id, 0, 0), LOGITS.pack(first, count), x, None, 0.0)
-
-
 def _frame(
     kind: Kind,
-    about: tuple[int, int, int, int],
+    about: tuple[int, int, int],
     before: bytes,
     x: Rows,
     coded: Coded | None,
     error: float,
 ) -> Pieces:
-    """Rows behind what is `before` them. `about`: flags, call id, layer, experts."""
+    """Rows behind what is `before` them. `about`: call id, layer, layers."""
     codec, encoded = coded or (Codec.FLOAT32, encode(Codec.FLOAT32, x))
     size = len(before) + encoded.size
-    head = HEADER.pack(MAGIC, VERSION, kind, codec, *about, *x.shape, size, error)
+    head = HEADER.pack(MAGIC, VERSION, kind, codec, 0, *about, *x.shape, size, error)
     return [head + before, *encoded.pieces]
 
 
@@ -255,11 +220,14 @@ def pack_free(number: int) -> Pieces:
     return [HEADER.pack(MAGIC, VERSION, Kind.FREE, 0, 0, number, 0, 0, 0, 0, 0, 0.0)]
 
 
-def pack_step(number: int, position: int, logits: bool, tokens: Sequence[int]) -> Pieces:
-    """A STEP frame for the caller's request `number`."""
-    payload = LOGITS.pack(position, logits) + np.asarray(tokens, "<u4").tobytes()
-    about = 0, number, 0, 0, len(tokens), 1, len(payload), 0.0
-    return [HEADER.pack(MAGIC, VERSION, Kind.STEP, Codec.FLOAT32, *about) + payload]
+def pack_step(step: Step, tokens: Sequence[int], x: Rows) -> Pieces:
+    """A STEP frame for some tokens, or if there are none for rows x (n, H)."""
+    rows = np.array(tokens, "<u4").view("<f4")[:, None] if tokens else x
+    return _frame(Kind.STEP, (0, 0, 0), STEP_HEAD.pack(*step[:-1]), rows, None, step.error)
+
+
+def pack_group(said: bytes) -> Pieces:
+    return [HEADER.pack(MAGIC, VERSION, Kind.GROUP, 0, 0, 0, 0, 0, 0, 0, len(said), 0.0) + said]
 
 
 def pack_text(kind: Kind, call_id: int, value: dict[str, Any], version: int = VERSION) -> Pieces:
@@ -270,30 +238,6 @@ def pack_text(kind: Kind, call_id: int, value: dict[str, Any], version: int = VE
         payload = json.dumps({key: str(value[key])[:256] for key in list(value)[:8]}).encode()
     head = HEADER.pack(MAGIC, version, kind, 0, 0, call_id, 0, 0, 0, 0, len(payload), 0.0)
     return [head, payload]
-
-
-def unpack_experts(
-    header: Header, payload: memoryview
-) -> tuple[tuple[int, ...], Rows, Rows | None]:
-    """Expert ids (m,), rows (n, H) and gate weights (n, m), None: all 1. Gate weights and float32
-    rows are views of `payload`.
-
-    Raises FrameError on repeated ids, on NaN or Inf, and on negative gate weights.
-    """
-    ids = _ids(header.experts)
-    experts: tuple[int, ...] = ids.unpack_from(payload)
-    if len(set(experts)) != header.experts:
-        raise FrameError("an expert is named twice")
-    gates = None
-    at = ids.size
-    if header.gated:
-        gates = np.frombuffer(payload, "<f4", header.rows * header.experts, at)
-        # Not so for NaN either.
-        if not (np.minimum.reduce(gates) >= 0 and np.maximum.reduce(gates) < np.inf):
-            raise FrameError("gate weights are negative, NaN or Inf")
-        gates = gates.reshape(header.rows, header.experts)
-        at += gates.nbytes
-    return experts, _rows(header, payload[at:]), gates
 
 
 def unpack_result(header: Header, payload: memoryview) -> tuple[Rows, int]:
@@ -309,17 +253,18 @@ def unpack_span(header: Header, payload: memoryview) -> tuple[SpanCall, Rows]:
     number, position, keep = SPAN_HEAD.unpack_from(payload)
     if position + header.rows > POSITION_MAX or not 0 < keep <= header.rows:
         raise FrameError(f"a span at position {position} of {header.rows} rows that keeps {keep}")
-    call = SpanCall(number, position, header.layer, header.layer + header.experts, keep)
+    call = SpanCall(number, position, header.layer, header.layer + header.layers, keep)
     return call, _rows(header, payload[SPAN_HEAD.size :])
 
 
-def unpack_step(payload: memoryview) -> tuple[int, bool, list[int]]:
-    """Position, whether logits are wanted, tokens. Raises FrameError."""
-    position, logits = LOGITS.unpack_from(payload)
-    tokens: list[int] = np.frombuffer(payload, "<u4", offset=LOGITS.size).tolist()
-    if position + len(tokens) > POSITION_MAX:
-        raise FrameError(f"a step at position {position}")
-    return position, bool(logits), tokens
+def unpack_step(header: Header, payload: memoryview) -> tuple[Step, list[int], Rows | None]:
+    """What is asked for, and its tokens or else its rows. Raises FrameError."""
+    step = Step._make((*STEP_HEAD.unpack_from(payload), header.error))
+    if step.logits > header.rows or not 0 < step.patience_s <= PATIENCE_S_MAX:
+        raise FrameError(f"a step that cannot be: {step}")
+    if header.hidden > 1:
+        return step, [], _rows(header, payload[STEP_HEAD.size :])
+    return step, np.frombuffer(payload, "<u4", offset=STEP_HEAD.size).tolist(), None
 
 
 def unpack_text(payload: memoryview) -> dict[str, Any]:
@@ -355,13 +300,3 @@ def _rows(header: Header, payload: memoryview) -> Rows:
     if not np.logical_and.reduce(np.isfinite(rows)):
         raise FrameError("rows contain NaN or Inf")
     return rows.reshape(header.rows, header.hidden)
-
-
-@lru_cache(maxsize=EXPERTS_PER_LAYER_MAX + 1)
-def _ids(count: int) -> struct.Struct:
-    """Of so many expert ids, with what pads them."""
-    return struct.Struct(f"<{count}H{_padded(2 * count) - 2 * count}x")
-
-
-def _padded(size: int) -> int:
-    return size + -size % 4

@@ -9,14 +9,11 @@ what follows is another pass in place of one that failed elsewhere.
 
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.datapath.dispatch import Dispatcher
 from coeld.datapath.frames import SpanCall
-from coeld.datapath.passes import Pass, run_layers
-from coeld.datapath.ports import Cache, Lane, Rows
+from coeld.datapath.ports import Cache, Lane, Pass, Rows
 from coeld.datapath.spent import Quality, Split
 from coeld.errors import CacheLost, NotCovered, PeerRefused
 
@@ -71,15 +68,12 @@ class Guest:
     def __init__(
         self,
         lane: Lane,
-        dispatcher: Dispatcher,
         layers: int,
         context_tokens: int,
-        new_cache: Callable[[range], Cache],
         ledger: Ledger,
     ) -> None:
-        self._lane, self._dispatcher = lane, dispatcher
+        self._lane, self._ledger = lane, ledger
         self._layers, self._context_tokens = layers, context_tokens
-        self._new_cache, self._ledger = new_cache, ledger
         self._caches: dict[tuple[int, int, int], Cache] = {}
         """By the caller's number of the request, first layer, and the one after the last."""
 
@@ -99,12 +93,11 @@ class Guest:
             raise CacheLost(f"of request {asked.number} {asked.position} tokens, {held} are cached")
         cache.length = asked.position
         tokens = cache.length + len(x)
-        if not self._ledger.change(cache.bytes, cache.bytes_for(tokens)):
+        if not self._ledger.change(cache.bytes_for(0), cache.bytes_for(tokens)):
             raise PeerRefused("no memory is left for the caches of guests")
         cache.reserve(tokens)
         try:
-            here = Pass(cache, x, asked.first, asked.stop, (), Patient())
-            out = run_layers(self._lane, self._dispatcher, here)
+            out = self._lane.run(Pass(cache, x, range(asked.first, asked.stop)), Patient())
         except NotCovered as exc:
             raise PeerRefused(str(exc)) from exc
         cache.length = tokens
@@ -114,21 +107,20 @@ class Guest:
         """The caller's request is over, or takes another route."""
         for key in [key for key in self._caches if key[0] == number]:
             self._drop(key)
-        if not self._caches:
-            self._lane.trim()
 
     def close(self) -> None:
         for key in list(self._caches):
             self._drop(key)
+        self._lane.close()
 
     def _begin(self, key: tuple[int, int, int]) -> None:
         _number, first, stop = key
         if len(self._caches) >= CACHES_PER_CALLER_MAX:
             raise PeerRefused(f"{CACHES_PER_CALLER_MAX} caches are in use already")
-        self._caches[key] = self._new_cache(range(first, stop))
+        self._caches[key] = self._lane.new_cache(range(first, stop))
 
     def _drop(self, key: tuple[int, int, int]) -> None:
         cache = self._caches.pop(key, None)
         if cache is not None:
-            self._ledger.change(cache.bytes, 0)
+            self._ledger.change(cache.bytes_for(0), 0)
             cache.free()

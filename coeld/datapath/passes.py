@@ -1,11 +1,11 @@
 """Passes: a request's next tokens go along its route, span by span.
 
-A span here is run at once; one elsewhere is a call to its device, which keeps the keys and values
+A span here is the lane's; one elsewhere is a call to its device, which keeps the keys and values
 of its layers, and rows go there and come back: the residual stream. Meanwhile the pass pauses, and
 its thread may go on with another. What cannot be finished (a device does not answer, was restarted,
 serves that span no longer) ends in SpanLost; what has been cached by then stays, and the session is
 brought in line with another route (coeld.datapath.session). The device is left out for LOST_S, in
-which another that serves the same span runs its layers, or this one does, cut by cut. One that
+which another that serves the same span runs its layers, or this one with their owners. One that
 refused is left out no longer than until there is a new table, REFUSED_S later at the earliest: it
 is alive, and only the routes were out of date.
 
@@ -20,99 +20,40 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from threading import Thread
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
-from coeld.datapath.dispatch import Dispatcher
 from coeld.datapath.frames import POSITION_MAX, SpanCall
-from coeld.datapath.plan import Cut
+from coeld.datapath.partners import LOST_S, Partners
 from coeld.datapath.ports import (
     OWN_LINE,
-    Cache,
     Call,
-    Gates,
-    InStep,
     Lane,
+    Pass,
     Pausing,
+    PeerLink,
     Rows,
-    Waiter,
 )
 from coeld.datapath.request import PREFILL_CHUNK_TOKENS, Request
 from coeld.datapath.session import Session, SpanCache, SpanLost, dispensable, route_of
 from coeld.datapath.spent import Quality
-from coeld.errors import CacheLost, PeerError, PeerRefused, PeerSlow, Unanswered
+from coeld.errors import CacheLost, PeerError, PeerRefused, PeerSlow
 from coeld.ids import NodeId
 from coeld.routes import Route, RouteTable, Span
 
-LOST_S: Final = 3.0
-"""As long as the swarm takes to name a dead device's successors."""
 REFUSED_S: Final = 0.3
 """As long as news of what a device serves takes."""
 SETTLED_S: Final = 0.3
 """After new routes, before a request that is well takes them: more may follow."""
 PAUSE_S_MAX: Final = 0.5
 """Between two tokens, for the sake of new routes. An answer whose tokens take longer to read again
-stays on its route: devices that have given layers away still run them, cut by cut."""
+stays on its route, for as long as the devices on it have their layers."""
 SWITCH_S_MAX: Final = 1.0
 """The longest wait for experts that are missing on a route while there is another."""
-REGROUP_S: Final = 8.0
-"""For devices to read what was lost and to form a group anew where layers are in parts: called for
-one by one, their sums would have other last bits, and the answer perhaps other words."""
-GIVEN_UP_S: Final = 1.5
-"""After new routes without a group, until none is expected any more."""
 NEWS_S: Final = 0.05
 """That the agent gets to name another route: an attempt that fails may take a second."""
 NOTHING: Final[Rows] = np.zeros((0, 0), np.float32)
-
-
-class Pass(NamedTuple):
-    """Rows on their way through consecutive layers here."""
-
-    cache: Cache
-    """Whose length stays as it is."""
-    x: Rows
-    """(n, H), which follow what the cache holds."""
-    first: int
-    stop: int
-    """After the last layer."""
-    rows: Sequence[int]
-    """Whose logits are wanted; none: the residual stream goes on."""
-    waiter: Waiter
-
-
-def run_layers(lane: Lane, dispatcher: Dispatcher, asked: Pass) -> Rows:
-    """The residual stream (n, H), or the logits (len(rows), V).
-
-    Raises NotCovered, and what the waiter raises.
-    """
-    calm = not dispatcher.rests_until_s or dispatcher.calm()
-    if calm and len(asked.x) == 1 and asked.waiter.quality.exact:  # rows go as they are
-        try:
-            return _run(lane, dispatcher, asked, direct=True)
-        except Unanswered as exc:
-            dispatcher.unanswered(exc)
-    return _run(lane, dispatcher, asked, direct=False)
-
-
-def _run(lane: Lane, dispatcher: Dispatcher, asked: Pass, direct: bool) -> Rows:
-    """`direct`: graphs may call peers by themselves. Raises Unanswered if one did in vain."""
-    cache, x, first, stop, rows, waiter = asked
-    with lane.part(cache, x, first, stop, rows, direct) as part:
-        out: Rows | None = None
-        gates: Gates | None = None
-        for step in part.steps:
-            if isinstance(step, Cut):
-                assert out is not None
-                part.add(dispatcher.run(step.layer, out, gates, waiter))
-                continue
-            started_s = time.monotonic()
-            out, gates = part.run(step)
-            took_s = time.monotonic() - started_s
-            if (heard := part.heard()) is not None:
-                took_s -= dispatcher.heard(heard, x.shape[1], waiter)
-            waiter.split.trunk_s += took_s
-        return part.out()
 
 
 class Waiting:
@@ -145,8 +86,10 @@ class Job:
     """Tokens that its rows follow."""
     x: Rows
     """(n, H)"""
-    rows: Sequence[int]
-    """Whose logits are wanted, of the last span."""
+    logits: int
+    """Of how many of the last rows they are wanted, after the last span."""
+    tokens: Sequence[int]
+    """Of the rows, at the first span."""
     out: Rows | None = None
     reply: Call | None = None
     error: PeerError | None = None
@@ -155,107 +98,93 @@ class Job:
 class Decoder:
     """Runs requests. One thread."""
 
-    def __init__(
-        self,
-        new_lane: Callable[[], Lane],
-        dispatcher: Dispatcher,
-        layers: int,
-        new_cache: Callable[[Iterable[int]], Cache],
-    ) -> None:
-        self.group: InStep | None = None
-        """That computes requests in step; given up when it fails."""
-        self._regroup_until_s = 0.0
-        self._lane, self._dispatcher, self._layers = new_lane(), dispatcher, layers
-        self._new_cache, self._no_cache = new_cache, new_cache(())
-        self.peers = dispatcher.peers
+    def __init__(self, lane: Lane, partners: Partners, peers: PeerLink, layers: int) -> None:
+        self.lane, self.peers, self._layers = lane, peers, layers
+        self._partners, self._board, self._me = partners, partners.board, partners.me
+        self._no_cache = lane.new_cache(range(0))
         self._lost_at: dict[NodeId, tuple[float, RouteTable | None]] = {}
         """When devices failed; those that refused with the table that had named them."""
 
     def depart(self, line: int = OWN_LINE) -> Session:
         """A session on the present route with nothing cached."""
-        session = Session(self._dispatcher.me, self, self._new_cache, line)
+        session = Session(self._me, self.peers, self.lane.new_cache, line)
         session.sync((), self.route())
         return session
+
+    def inherit(self, prompt: Sequence[int], line: int) -> Session | None:
+        """A session with what a group has cached of how the prompt begins, whoever led it."""
+        all_here = self.route() == (Span(self._me, 0, self._layers),)
+        if not all_here or (kv := self.lane.inherit(prompt)) is None:
+            return None
+        session = self.depart(line)
+        session.adopt(kv)
+        return session
+
+    def bequeath(self, session: Session) -> bool:
+        """Leave an ended session to the group that computed all of it, if one did."""
+        kv = session.caches[0].kv
+        return len(session.caches) == 1 and kv is not None and self.lane.rest(kv)
 
     def sync(self, session: Session, request: Request) -> None:
         """Bring a session in line with a request's tokens and, if it has to or there are new
         routes, with the present one. Those are taken between two tokens, so that some come of each.
         """
-        board, tokens = self._dispatcher.board, request.tokens
-        if session.astray:
-            self._regroup(request)
-        table, group = board.table, self.group
+        board, table, tokens = self._board, self._board.table, request.tokens
         if tokens is session.tokens and not session.astray:
-            seen, joined = session.looked_at
-            if (table is seen and group is joined) or session.length + 1 < len(tokens):
+            if table is session.looked_at or session.length + 1 < len(tokens):
                 return
             if request.replay_s > PAUSE_S_MAX or time.monotonic() - board.pinned_s < SETTLED_S:
                 return
         route = self.route()
         refused = any(refused_by is not None for _at_s, refused_by in self._lost_at.values())
-        session.looked_at = None if refused else table, group  # who refused is asked again soon
+        session.looked_at = None if refused else table  # who refused is asked again soon
+        if (tokens is not session.tokens or not session.astray) and self._outgrown(session):
+            session.free()
         session.sync(tokens, route)
 
-    def _regroup(self, request: Request) -> None:
-        """After a device was lost, wait for a group, unless all layers are whole somewhere."""
-        dispatcher, board = self._dispatcher, self._dispatcher.board
-        while self.group is None and time.monotonic() < self._regroup_until_s:
-            version, table = board.version, board.table
-            mine = [span.layers for span in self.route() if span.device == dispatcher.me]
-            if table is None or not any(map(dispatcher.shared, mine)):
-                return
-            served = sum(not self._lost_at.keys() >= {*who} for who in table.owners.values())
-            whole = served == self._layers * dispatcher.experts
-            if whole and table.group is None and time.monotonic() - board.pinned_s > GIVEN_UP_S:
-                return
-            request.check()
-            board.wait(version, NEWS_S)
-
-    def free(self, node: NodeId, number: int, line: int) -> None:
-        """Let a device, or a group, drop a request's caches."""
-        if self.group is not None and self.group.id == node:
-            self.group.free(number)
-        else:
-            self.peers.free(node, number, line)
+    def _outgrown(self, session: Session) -> bool:
+        """Whether the market's group has devices that lack its tokens: all have to read them."""
+        table, kv = self._board.table, session.caches[0].kv
+        if table is None or table.group is None:
+            return False
+        there = kv.devices if kv is not None and len(session.caches) == 1 else frozenset()
+        return not there.issuperset(self.lane.company(range(self._layers)))
 
     def route(self) -> Route:
-        """That of all layers in step, or the table's around devices that failed."""
-        if (group := self.group) is not None:
-            return (Span(group.id, 0, self._layers),)
-        now_s, table = time.monotonic(), self._dispatcher.board.table
+        """The table's, around devices that failed."""
+        now_s, table = time.monotonic(), self._board.table
         for node, (at_s, refused_by) in list(self._lost_at.items()):
             stale = refused_by is not None and refused_by is not table
             if now_s - at_s >= (REFUSED_S if stale else LOST_S):
                 del self._lost_at[node]
-        return route_of(table, self._dispatcher.me, self._layers, self._lost_at)
+        return route_of(table, self._me, self._layers, self._lost_at)
 
     @property
     def narrow(self) -> tuple[int, ...]:
         """Layers whose experts are held in fewer bits than stored."""
-        table = self._dispatcher.board.table
+        table = self._board.table
         return () if table is None else table.narrow
 
     def step(self, session: Session, request: Request) -> Pausing[Rows]:
         """A token, a chunk, or a wave of a prompt's chunks. When all tokens have been run, the
         logits (1, V) of the last. Raises what `passing` does."""
-        table = self._dispatcher.board.table
+        table = self._board.table
         if session.judged is not table:
             session.judged = table
             for cache in session.caches:
                 away = cache.kv is None
-                cache.spare = away and dispensable(table, cache.span, self._dispatcher.experts)
+                cache.spare = away and dispensable(table, cache.span, self._partners.experts)
         if session.length < len(request.prompt) and _in_waves(session, request):
             return self._wave(session, request)
         tokens = request.next_tokens(session.length, session.stop())
         ends = session.length + len(tokens) == len(request.tokens)
-        rows = (len(tokens) - 1,) if ends else ()
-        return (yield from self.passing(session, tokens, rows, request))
+        return (yield from self.passing(session, tokens, int(ends), request))
 
     def forward(
-        self, session: Session, tokens: Sequence[int], rows: Sequence[int], request: Request
+        self, session: Session, tokens: Sequence[int], logits: int, request: Request
     ) -> Rows:
         """`passing`, to its end."""
-        passing = self.passing(session, tokens, rows, request)
+        passing = self.passing(session, tokens, logits, request)
         while True:
             try:
                 next(passing)  # what it waits for, it waits for when it goes on
@@ -264,13 +193,12 @@ class Decoder:
                 return found
 
     def passing(
-        self, session: Session, tokens: Sequence[int], rows: Sequence[int], request: Request
+        self, session: Session, tokens: Sequence[int], logits: int, request: Request
     ) -> Pausing[Rows]:
-        """Append `tokens` to the caches; logits (len(rows), V) of the given rows, valid until the
-        next pass. None of use where no rows are named, nor where the last span is skipped: they
-        were known before.
+        """Append `tokens` to the caches; the logits (logits, V) of the last ones. None of use where
+        none are wanted, nor where the last span is skipped: they were known before.
 
-        Raises NotCovered when a cut layer's experts stay without an owner, SpanLost when the
+        Raises NotCovered when some experts stay without an owner, SpanLost when the
         session has to take another route, and Cancelled.
         """
         at, count = session.length, len(tokens)
@@ -284,12 +212,10 @@ class Decoder:
                 x = None
                 continue
             if x is None:
-                x = cache.kept.get(at, count) if index else self._lane.embed(tokens)
-            job = Job(cache, at, x, rows)
+                x = cache.kept.get(at, count) if index else self.lane.embed(tokens)
+            job = Job(cache, at, x, logits, () if index else tokens)
             if cache.kv is not None:
                 x = self._here(job, request)
-            elif (group := self.group) is not None and group.id == cache.span.device:
-                x = self._together(group, session, job, tokens, request)
             else:
                 x = yield from self._elsewhere(session, job, request)
             cache.length = at + count
@@ -297,59 +223,37 @@ class Decoder:
         return NOTHING if x is None else x
 
     def _begin(self, session: Session, count: int, quality: Quality) -> None:
-        """Tell how many tokens a pass has, and how often rows may leave this device: at cuts, and
-        for spans elsewhere. None of an exact one are counted."""
-        me, cuts, hops = self._dispatcher.me, 0, 0
-        if quality.kl_budget > 0:
-            mine = [span for span in session.route if span.device == me]
-            cuts = sum(self._dispatcher.shared(span.layers) for span in mine)
-            hops = len(session.route) - len(mine)
-        quality.begin(count, self._layers, cuts, hops)
+        """Tell how many tokens a pass has, and how often rows leave this device: twice for a layer
+        in step, and for a span elsewhere. None of an exact one are counted."""
+        times = 0
+        for span in session.route if quality.kl_budget > 0 else ():
+            if span.device != self._me:
+                times += 2
+            elif self.lane.company(span.layers):
+                times += 2 * len(span.layers)
+        quality.begin(count, times)
 
     def _here(self, job: Job, request: Request) -> Rows:
         """A span of this device: the residual stream (n, H), or logits after the last layer."""
-        span, kv, rows = job.cache.span, job.cache.kv, job.rows
+        span, kv = job.cache.span, job.cache.kv
         assert kv is not None
-        if span.stop < self._layers:
-            rows = ()
-        elif not rows:
-            rows = (len(job.x) - 1,)  # the last graph has the head in it
+        logits = max(1, job.logits) if span.stop == self._layers else 0  # spares the last experts
         kv.length = job.at
-        waiting = Waiting(request, self.route)
-        out = self._run(Pass(kv, job.x, span.first, span.stop, rows, waiting))
+        asked = Pass(kv, job.x, span.layers, logits, job.tokens)
+        try:
+            out = self.lane.run(asked, Waiting(request, self.route))
+        except CacheLost as exc:
+            job.cache.lost = True
+            raise SpanLost(str(exc)) from exc
         kv.length += len(job.x)
         return out
 
-    def _together(
-        self, group: InStep, session: Session, job: Job, tokens: Sequence[int], request: Request
-    ) -> Rows:
-        """All layers, in step with other devices: the logits of the last token, if wanted."""
-        started_s = time.monotonic()
-        try:
-            out = group.run(job.cache.number, job.at, tokens, bool(job.rows))
-        except PeerError as exc:
-            self.group = None
-            session.lose(group.id)
-            if (node := group.lost) is not None:
-                self._report(node, exc)
-            raise SpanLost(str(exc)) from exc
-        request.split.trunk_s += time.monotonic() - started_s
-        job.cache.asked = True
-        return out
-
     def _head(self, job: Job, out: Rows, request: Request) -> Rows:
-        """The logits (len(rows), V) where the last rows of a pass, `out` (n, H), have come out of
-        the last layer elsewhere; the same rows where none are wanted or more layers follow."""
-        if not job.rows or job.cache.span.stop < self._layers:
+        """The logits where the last rows of a pass, `out` (n, H), have come out of the last layer
+        elsewhere; the same rows where none are wanted or more layers follow."""
+        if not job.logits or job.cache.span.stop < self._layers:
             return out
-        there = [row - len(job.x) + len(out) for row in job.rows]
-        return self._run(Pass(self._no_cache, out, self._layers, self._layers, there, request))
-
-    def _run(self, asked: Pass) -> Rows:
-        try:
-            return run_layers(self._lane, self._dispatcher, asked)
-        except PeerRefused as exc:
-            raise SpanLost(str(exc)) from exc
+        return self.lane.run(Pass(self._no_cache, out, range(0), job.logits), request)
 
     def _elsewhere(self, session: Session, job: Job, request: Request) -> Pausing[Rows]:
         """A span of another device: the same."""
@@ -372,43 +276,39 @@ class Decoder:
     def _call(self, session: Session, job: Job, request: Request) -> Call:
         """Raises PeerError. Any thread, but each line only one at a time."""
         cache, span, x = job.cache, job.cache.span, job.x
-        table = self._dispatcher.board.table
+        table = self._board.table
         address = table.addresses.get(span.device) if table is not None else None
         if address is None:
             raise PeerRefused(f"{span.device} is not in the route table any more")
-        keep = len(x)
-        if span.stop == self._layers:
-            keep -= min(job.rows, default=keep - 1)
+        keep = max(1, job.logits) if span.stop == self._layers else len(x)
         asked = SpanCall(cache.number, job.at, span.first, span.stop, keep)
         assert asked.position + len(x) <= POSITION_MAX
         cache.asked = True
-        errors, line = request.quality.hop_errors(), session.line
+        error = request.quality.error()
+        errors, line = (error, error), session.line
         return self.peers.span(span.device, address, asked, x, errors, line)
 
     def _lost(self, session: Session, job: Job, error: PeerError, late: bool) -> SpanLost:
         """The request has to take another route, around who failed. A device that is only late is
         not called dead."""
-        node, dispatcher = job.cache.span.device, self._dispatcher
+        node = job.cache.span.device
         refused = isinstance(error, PeerRefused)
         if not isinstance(error, CacheLost):
-            self._lost_at[node] = time.monotonic(), dispatcher.board.table if refused else None
+            self._lost_at[node] = time.monotonic(), self._board.table if refused else None
         job.cache.lost = session.astray = True
         if not refused:  # who refuses is alive
             session.lose(node)
             if late:
-                dispatcher.rest(node, LOST_S)
+                self._partners.avoid(node, LOST_S)
             else:
                 self._report(node, error)
         return SpanLost(str(error))
 
     def _report(self, node: NodeId, error: PeerError) -> None:
         """A device has failed: let the control plane name another route."""
-        dispatcher = self._dispatcher
-        dispatcher.rest(node, LOST_S)
-        self._regroup_until_s = time.monotonic() + REGROUP_S
-        version = dispatcher.board.version
-        dispatcher.on_failure(node, error)
-        dispatcher.board.wait(version, NEWS_S)
+        version = self._board.version
+        self._partners.failed(node, error)
+        self._board.wait(version, NEWS_S)
 
     def _wave(self, session: Session, request: Request) -> Rows:
         """One step of the pipeline, those elsewhere in threads of their own. The logits (1, V) of
@@ -453,9 +353,9 @@ class Decoder:
             tokens = request.next_tokens(at) if at < len(request.prompt) else []
             stop = at + len(tokens)
             if at < stop <= known:
-                x = cache.kept.get(at, stop - at) if index else self._lane.embed(tokens)
+                x = cache.kept.get(at, stop - at) if index else self.lane.embed(tokens)
                 ends = cache is session.caches[-1] and stop == len(request.prompt)
-                jobs.append(Job(cache, at, x, (len(tokens) - 1,) if ends else ()))
+                jobs.append(Job(cache, at, x, int(ends), () if index else tokens))
             known = min(at, len(request.prompt))
         return jobs
 

@@ -1,19 +1,15 @@
-"""What the data path needs from the world: a trunk, experts here, experts elsewhere.
+"""What the data path needs from the world: layers that are computed here, and spans elsewhere.
 
-The engine implements the first two with ONNX Runtime, coeld.peers the third with sockets; the
-tests implement all of them with a few lines of numpy.
+The engine implements the first with ONNX Runtime, coeld.peers the second with sockets.
 """
 
 from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coeld.datapath.frames import SpanCall
-from coeld.datapath.pace import Paces
-from coeld.datapath.plan import GraphStep, Step
 from coeld.datapath.spent import Errors, Quality, Split, Traffic
 from coeld.errors import PeerError
 from coeld.ids import NodeId
@@ -21,15 +17,16 @@ from coeld.ids import NodeId
 Rows = NDArray[np.float32]
 """(n, H)"""
 
-Gates = NDArray[np.float32]
-"""(n, experts): the weight of each expert's output in each row's sum, 0 where it is not chosen."""
-
 
 class Cache(Protocol):
     """The KV cache of one request, for some layers."""
 
     length: int
     """Tokens cached."""
+    devices: frozenset[NodeId]
+    """Of the group that has it; none: this device alone."""
+    tokens: list[int]
+    """That a group has cached exactly, as far as they are known."""
 
     @property
     def bytes(self) -> int: ...
@@ -45,70 +42,6 @@ class Cache(Protocol):
         ...
 
 
-class Called(NamedTuple):
-    """Experts that one row chose, run by a peer or here (None), for a graph that asked by itself.
-    Microseconds."""
-
-    node: NodeId | None
-    experts: int
-    computed_us: int
-    took_us: int
-    """From its beginning to the whole answer."""
-    beyond_us: int
-    """Of it, what the peer did not compute; -1: nobody saw the answer come."""
-
-
-class Heard(NamedTuple):
-    """What the calls of one graph took together."""
-
-    cuts: int
-    """Layers of which some experts are elsewhere."""
-    away_s: float
-    """For these, besides what experts here computed."""
-    wait_s: float
-    """Of it, while peers computed and this device did not."""
-    calls: Sequence[Called]
-    asked: int = 0
-    """Peers that computed logits, and"""
-    logits: int = 0
-    """how many these were."""
-
-
-class Wire(NamedTuple):
-    """A connection to a peer that graphs use by themselves."""
-
-    exchange: Any
-    told: tuple[int, int, int, int, int]
-    """See coeld.engine.wires."""
-
-
-class Part(Protocol):
-    """One pass of rows through consecutive layers. See coeld.engine.trunk.Part."""
-
-    steps: Sequence[Step]
-
-    def run(self, step: GraphStep) -> tuple[Rows, Gates | None]: ...
-    def heard(self) -> Heard | None: ...
-    def add(self, y: Rows) -> None: ...
-    def out(self) -> Rows: ...
-
-
-class Lane(Protocol):
-    """The buffers in which one thread runs parts of the trunk. See coeld.engine.trunk.Lane."""
-
-    def embed(self, tokens: Sequence[int]) -> Rows: ...
-    def part(
-        self,
-        cache: Cache,
-        x: Rows,
-        first: int,
-        stop: int,
-        rows: Sequence[int],
-        direct: bool = False,
-    ) -> AbstractContextManager[Part]: ...
-    def trim(self) -> None: ...
-
-
 class Waiter(Protocol):
     """Whoever waits for experts, and keeps count of it."""
 
@@ -122,28 +55,46 @@ class Waiter(Protocol):
         ...
 
 
-class Held:
-    """Experts of one layer that are here, in the order in which they run without moving their gate
-    weights first."""
+class Pass(NamedTuple):
+    """Rows on their way through consecutive layers here."""
 
-    __slots__ = ("columns", "experts", "order")
+    cache: Cache
+    """Whose length stays as it is."""
+    x: Rows
+    """(n, H), which follow what the cache holds."""
+    layers: range
+    logits: int = 0
+    """Of how many of the last rows they are wanted; 0: the residual stream goes on."""
+    tokens: Sequence[int] = ()
+    """Whose embeddings the rows are, if they are."""
 
-    def __init__(self, order: Sequence[int] = ()) -> None:
-        self.order = tuple(order)
-        self.experts = frozenset(order)
-        self.columns: NDArray[np.intp] = np.array(self.order, np.intp)
-        """The same order, to pick gate weights with."""
 
+class Lane(Protocol):
+    """How one thread has layers computed here, alone or in step with other devices."""
 
-class ExpertRunner(Protocol):
-    """See coeld.engine.experts.ExpertSet."""
+    def embed(self, tokens: Sequence[int]) -> Rows: ...
+    def new_cache(self, layers: range) -> Cache: ...
+    def close(self) -> None: ...
+    def run(self, asked: Pass, waiter: Waiter) -> Rows:
+        """The residual stream (n, H), or the logits (asked.logits, V). Raises NotCovered,
+        CacheLost, and what the waiter raises."""
+        ...
 
-    def here(self, layer: int) -> Held: ...
-    def run(self, layer: int, experts: Sequence[int], x: Rows, gates: Gates | None) -> Rows: ...
+    def company(self, layers: range) -> Sequence[NodeId]:
+        """With whom it would begin a cache of these."""
+        ...
+
+    def rest(self, cache: Cache) -> bool:
+        """Leave the cache of an ended answer to its group; False: it is not a group's to keep."""
+        ...
+
+    def inherit(self, prompt: Sequence[int]) -> Cache | None:
+        """One of all layers that was left so, by any device, and has how the prompt begins."""
+        ...
 
 
 class Call(Protocol):
-    """Experts or a span that a peer runs. See coeld.peers.calls.Call."""
+    """A span that a peer runs. See coeld.peers.calls.Call."""
 
     computed_us: int
     """Of the time it took, what the peer computed."""
@@ -166,18 +117,6 @@ OWN_LINE: Final = 0
 """The line of one request at a time. It stays connected when no request has caches behind it."""
 
 
-class InStep(Protocol):
-    """A group that computes every layer together. See coeld.engine.together.Lead."""
-
-    id: NodeId
-    """To a request it is like one device."""
-
-    @property
-    def lost(self) -> NodeId | None: ...
-    def run(self, number: int, at: int, tokens: Sequence[int], logits: bool, /) -> Rows: ...
-    def free(self, number: int, /) -> None: ...
-
-
 class Releasing(Protocol):
     """Who lets go of caches elsewhere."""
 
@@ -187,42 +126,10 @@ class Releasing(Protocol):
 class PeerLink(Protocol):
     """See coeld.peers.client.PeerPool, which says what each of these does."""
 
-    paces: Paces
-    """What calls to each peer usually take, given-up ones included."""
-
-    def call(
-        self,
-        node: NodeId,
-        address: tuple[str, int],
-        layer: int,
-        experts: Sequence[int],
-        x: Rows,
-        gates: Gates | None,
-        errors: Errors,
-        /,
-    ) -> Call:
-        """Begin to send rows to a peer; `gates` (n, len(experts)), None: all 1. Never waits. They
-        and the results may err by `errors`.
-
-        The rows must not change before the call has ended or is given up. Raises PeerError.
-        """
-        ...
-
-    def send(self, calls: Sequence[Any], until_s: float, /) -> None: ...
     def ready(self, calls: Sequence[Any], until_s: float, /) -> Sequence[Call]: ...
     def result(self, call: Any, /) -> Rows: ...
     def give_up(self, call: Any, /) -> None: ...
-    def take_wires(self, peers: Sequence[tuple[NodeId, tuple[str, int]]], /) -> list[Wire] | None:
-        """A connection to each of these for graphs that call them, until it is given back; None if
-        one is not to be had at once, or if calls need more care than graphs take."""
-        ...
 
-    def give_wires_back(self, wires: Sequence[Wire], busy: Sequence[int], /) -> None:
-        """`busy`: for each whether an answer is still to come."""
-        ...
-
-    def rtt_us(self, node: NodeId, /) -> int: ...
-    def heard(self, call: Called, /) -> None: ...
     def span(
         self,
         node: NodeId,
@@ -236,10 +143,6 @@ class PeerLink(Protocol):
         """Have a peer run whole layers; its answer is the residual stream of the last
         `asked.keep` rows. Rows and answer may err by `errors`. Calls on one `line` come one after
         the other, and the caches that they leave behind belong to it. Raises PeerError."""
-        ...
-
-    def partner(self, node: NodeId, address: tuple[str, int], /) -> Any:
-        """Begin a connection to a device of the same group. Raises PeerError."""
         ...
 
     def free(self, node: NodeId, number: int, line: int) -> None:

@@ -123,10 +123,10 @@ class Scheduler:
         session, request.session, request.step, request.awaited = request.session, None, None, None
         failed = isinstance(outcome, CoeldError)
         if session is not None:
-            if request.cache_prompt and not failed and not request.quality.kl_budget:
-                self.resting.keep(session, self._decoder.narrow)
-            else:
+            if not request.cache_prompt or failed or request.quality.kl_budget:
                 session.free()
+            elif not self._decoder.bequeath(session):
+                self.resting.keep(session, self._decoder.narrow)
         if isinstance(outcome, CoeldError):
             request.listener.failed(request, outcome)
         elif outcome is not None:
@@ -167,15 +167,17 @@ class Scheduler:
     def _begin(self, request: Request) -> Session:
         """That of an ended answer that the prompt goes on from, or a new one."""
         lines = {other.session.line for other in self.active if other.session is not None}
+        line = new_number() if OWN_LINE in lines else OWN_LINE
         if request.cache_prompt:
             found = self.resting.take(request.prompt, self._decoder.narrow, lines)
+            found = found or self._decoder.inherit(request.prompt, line)
             if found is not None:
                 self._decoder.sync(found, request)
                 request.session, request.reused = found, found.length
                 self._spare()
                 return found
         self._spare()
-        request.session = self._decoder.depart(new_number() if OWN_LINE in lines else OWN_LINE)
+        request.session = self._decoder.depart(line)
         return request.session
 
     def _spare(self) -> None:

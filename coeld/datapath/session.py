@@ -14,7 +14,7 @@ new route begins at a layer at which none began before.
 
 import itertools
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence, Set
+from collections.abc import Callable, Collection, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -68,8 +68,8 @@ def _joined(spans: Sequence[Span[NodeId]], layers: int) -> bool:
 
 
 def _stand_in(table: RouteTable, lost: Span[NodeId], me: NodeId, reachable: Set[NodeId]) -> NodeId:
-    """Another device that serves the very same span. Else this one, which holds the whole trunk and
-    asks the owners of the experts; or, if it reaches none of some, one that may reach them."""
+    """Another device that serves the very same span. Else this one, in step with
+    the owners of the experts; or, if it reaches none of some, one that may reach them."""
     for span in table.spans:
         if span.device in reachable and span[1:] == lost[1:]:
             return span.device
@@ -151,7 +151,7 @@ class Session:
         self,
         me: NodeId,
         peers: Releasing,
-        new_cache: Callable[[Iterable[int]], Cache],
+        new_cache: Callable[[range], Cache],
         line: int = OWN_LINE,
     ) -> None:
         """Without anything cached, on no route."""
@@ -165,8 +165,8 @@ class Session:
         self.caches: list[SpanCache] = []
         self.astray = True
         """Its route cannot be followed."""
-        self.looked_at: tuple[object, object] = None, None
-        """The last table and group for which another route was looked for."""
+        self.looked_at: RouteTable | None = None
+        """The last table for which another route was looked for."""
         self.judged: RouteTable | None = None
         """The one that says which of its caches are spare."""
 
@@ -181,6 +181,11 @@ class Session:
             self._free(before)
             self.route, self.astray, self.judged = route, False, None
         self.advance()
+
+    def adopt(self, kv: Cache) -> None:
+        """Go on from a cache of its only span."""
+        self.tokens, self.length = list(kv.tokens), len(kv.tokens)
+        self.caches = [SpanCache(self.route[0], kv, length=self.length)]
 
     def advance(self) -> None:
         """After spans have run."""
@@ -200,7 +205,7 @@ class Session:
 
     def free(self) -> None:
         """Let everything go."""
-        before, self.caches = self.caches, []
+        before, self.caches, self.astray = self.caches, [], True
         self._free(before)
 
     @property
@@ -261,6 +266,14 @@ def common(one: Sequence[int], other: Sequence[int]) -> int:
     return next((at for at, (a, b) in enumerate(both) if a != b), max(0, most))
 
 
+def best_beginning(cached: Sequence[Sequence[int]], prompt: Sequence[int]) -> int | None:
+    """Which of some conversations has most of how a prompt begins; None where there is none, or
+    where taking it would cost that conversation more than it gives."""
+    shared = [common(tokens, prompt) for tokens in cached]
+    best = max(range(len(shared)), key=shared.__getitem__, default=0)
+    return best if shared and 0 < len(cached[best]) <= 2 * shared[best] else None
+
+
 class Resting:
     """Sessions of answers that are over, for prompts that go on from there. The decoder's thread.
 
@@ -285,16 +298,13 @@ class Resting:
     def take(
         self, prompt: Sequence[int], narrow: Collection[int], lines: Collection[int]
     ) -> Session | None:
-        """One that has cached how the prompt begins; None where there is none, or where taking it
-        would cost another conversation more than it gives. `lines` are in use."""
-        shared = [
-            common(session.tokens, prompt) if held == narrow and session.line not in lines else 0
+        """One that has cached how the prompt begins. `lines` are in use."""
+        cached = [
+            session.tokens if held == narrow and session.line not in lines else ()
             for session, held, _until_s in self._ended
         ]
-        best = max(range(len(shared)), key=shared.__getitem__, default=0)
-        if not shared or not shared[best] or 2 * shared[best] < len(self._ended[best][0].tokens):
-            return None
-        return self._ended.pop(best)[0]
+        best = best_beginning(cached, prompt)
+        return None if best is None else self._ended.pop(best)[0]
 
     def reroute(self, route: Route) -> None:
         """Devices that are on nobody's route any more may want to go."""

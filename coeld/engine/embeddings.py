@@ -1,7 +1,7 @@
 """Vectors of texts: the mean over a text's tokens of what the last layer makes of them.
 
-A text is read here, in the chunks of a prompt, with experts that are elsewhere asked there; answers
-go on between two chunks.
+A text is read here, in the chunks of a prompt, in step with the owners of what is elsewhere;
+answers go on between two chunks.
 """
 
 from collections.abc import Generator, Sequence

@@ -1,32 +1,28 @@
-"""The experts this device holds in memory: loaded, dropped and run while tokens flow.
+"""The lots this device holds in memory: experts, and the shards of attention that they carry.
 
-What is held of a layer is a table of addresses, which its graph and the calls of peers are given
-anew for each run; when an expert comes or goes, there is another table. A run that has begun keeps
-the weights that its table names. Threads: the loader changes the set, the decoder and the peers'
-connections run it.
+What is held is a value with tables of addresses; when a lot comes or goes, there is another. A pass
+keeps the one that it began with, and with it the weights. Threads: the loader changes the set, the
+decoder and the peers' connections run it.
 """
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import numpy as np
-import onnxruntime as ort
-from numpy.typing import NDArray
 
 from coeld.compression.weights import requantize
-from coeld.datapath.ports import Held
-from coeld.engine.graphs import FIELDS, expert_graph, expert_table, make_session, open_model
-from coeld.engine.weights import Memory, Weights, never
-from coeld.errors import BadChecksum, PeerRefused
+from coeld.engine.graphs import Table, open_model, part_row, some_experts
+from coeld.engine.native.structs import PART_FIELDS
+from coeld.engine.shards import shard_matrices, shard_of
+from coeld.engine.weights import Cut, Memory, Weights, never
+from coeld.errors import BadChecksum
 from coeld.ids import Lot
+from coeld.shares import carriers, lot_bits
 from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef, Shape, narrow_ref, tensor_bytes
+from coeld.store.shape import BlobRef, Shape, expert_matrices, narrow_ref, tensor_bytes
 from coeld.store.store import Store
 
-NONE: Final = Held()
 PROBED: Final = 5
 """Rows with which an expert is compared: few go other ways through the kernels than many."""
 
@@ -39,89 +35,48 @@ class LotsDamaged(BadChecksum):
         self.lots = lots
 
 
-@dataclass(frozen=True, eq=False)
-class Layer:
-    """The experts of one layer that are here, by id. Never changed: there is another instead."""
+class Held:
+    """What is in memory at one time. Never changed: there is another instead."""
 
-    shape: Shape
-    experts: Mapping[int, Weights]
-
-    def only(self, some: Collection[int]) -> "Layer":
-        """Some of its experts: the others may leave memory."""
-        return Layer(self.shape, {e: w for e, w in self.experts.items() if e in some})
-
-    @cached_property
-    def held(self) -> Held:
-        return Held(tuple(self.experts))
-
-    @cached_property
-    def table(self) -> NDArray[np.int64]:
-        """(len(experts), FIELDS)"""
-        return expert_table(self.shape, list(self.experts.values()))
-
-    @cached_property
-    def value(self) -> ort.OrtValue:
-        """The table, to be bound to a graph."""
-        return ort.OrtValue.ortvalue_from_numpy(self.table)
-
-
-class Layers(dict[int, Layer]):
-    """The layers with any expert here, by number. Never changed either."""
-
-    def __init__(self, shape: Shape, layers: Mapping[int, Layer]) -> None:
-        super().__init__(layers)
-        self._shape = shape
-
-    @cached_property
-    def lots(self) -> frozenset[Lot]:
-        return frozenset(Lot(layer, expert) for layer in self for expert in self[layer].experts)
-
-    @cached_property
-    def table(self) -> NDArray[np.int64]:
-        """(layers, experts, FIELDS); 0 where an expert is not here."""
-        found = np.zeros((self._shape.layers, self._shape.experts, FIELDS), np.int64)
-        for number, layer in self.items():
-            found[number, layer.held.columns] = layer.table
-        return found
+    def __init__(
+        self, weights: Mapping[Lot, Sequence[Weights]], experts: Table, shards: Table
+    ) -> None:
+        self.weights = weights
+        """Of each lot its expert, then its shards."""
+        self.experts, self.shards = experts, shards
+        """(layers, count, PART_FIELDS); rows of what is not here are of no use."""
+        self.bits = lot_bits(weights, experts.shape[1])
 
 
 class ExpertSet:
-    """Lots in memory, by layer."""
+    """Lots in memory."""
 
     def __init__(
-        self, manifest: Manifest, store: Store, memory: Memory, gently: Callable[[], bool] = never
+        self, manifest: Manifest, store: Store, gently: Callable[[], bool] = never
     ) -> None:
-        self._manifest = manifest
-        self._store, self._memory, self._gently = store, memory, gently
-        self.layers = Layers(manifest.shape, {})
-        """Exchanged whole when the set changes."""
-        self.changes: NDArray[np.int64] = np.zeros(1, np.int64)
-        """How often it has; compiled code looks at it."""
+        shape = manifest.shape
+        self._manifest, self._store, self._gently = manifest, store, gently
+        self._carried: dict[Lot, dict[int, Cut]] = {}
+        for layer in range(shape.layers):
+            for shard, expert in enumerate(carriers(layer, shape.experts, manifest.shards)):
+                carried = self._carried.setdefault(Lot(layer, expert), {})
+                carried[shard] = shard_of(manifest, layer, shard)
+        lots = (Lot(*at) for at in np.ndindex(shape.layers, shape.experts))
+        self._memory = Memory(store, (part for lot in lots for part in self._parts(lot)))
+        counts = shape.experts, manifest.shards
+        self.held = Held({}, *(np.zeros((shape.layers, n, PART_FIELDS), np.int64) for n in counts))
         self._narrow: frozenset[Lot] = frozenset()
         """What is here in fewer bits than it is stored in."""
-        self._session = make_session(expert_graph(manifest.shape)).ort
         self._change = threading.Lock()
         """Held while the set changes; running takes no lock."""
 
     @property
     def lots(self) -> frozenset[Lot]:
-        return self.layers.lots
-
-    @property
-    def whole(self) -> dict[int, Layer]:
-        """Layers all of whose experts are here."""
-        every = self._manifest.shape.experts
-        return {layer: here for layer, here in self.layers.items() if len(here.experts) == every}
+        return frozenset(self.held.weights)
 
     @property
     def bytes(self) -> int:
-        here = (weights for layer in self.layers.values() for weights in layer.experts.values())
-        return sum(tensor_bytes(weights.ref) for weights in here)
-
-    def here(self, layer: int) -> Held:
-        """Experts of the layer that `run` can run."""
-        found = self.layers.get(layer)
-        return found.held if found else NONE
+        return sum(tensor_bytes(part.ref) for parts in self.held.weights.values() for part in parts)
 
     def load(self, lots: Iterable[Lot], narrow: bool = False) -> None:
         """Read these lots from the store, to hold them as they are stored, or `narrow`.
@@ -130,87 +85,66 @@ class ExpertSet:
         once all that are sound are here, if others are not; OSError.
         """
         with self._change:
-            there = self.lots & self._narrow if narrow else self.lots - self._narrow
-            wanted, bad = sorted(frozenset(lots) - there), []
-            for layer in sorted({lot.layer for lot in wanted}):
-                some = [lot for lot in wanted if lot.layer == layer]
-                found = self._read(some, narrow)
-                self._put(layer, {lot.expert: weights for lot, weights in found.items()})
-                good = frozenset(found)
-                self._narrow = self._narrow | good if narrow else self._narrow - good
-                bad += [lot for lot in some if lot not in found]
-        if bad:
-            refs = [self._manifest.experts[lot.layer][lot.expert] for lot in bad]
-            raise LotsDamaged(self._store.complaint(refs), frozenset(bad))
+            there = self._narrow if narrow else self.lots - self._narrow
+            wanted = sorted(frozenset(lots) - there)
+            found = self._read(wanted, narrow)
+            self._put(found)
+            self._narrow = self._narrow.union(found) if narrow else self._narrow.difference(found)
+        if bad := [lot for lot in wanted if lot not in found]:
+            parts = (part for lot in bad for part in self._parts(lot))
+            refs = [part.source if isinstance(part, Cut) else part for part in parts]
+            damaged = {ref.sha256: ref for ref in refs if not self._store.read(ref)}
+            raise LotsDamaged(self._store.complaint([*damaged.values()] or refs), frozenset(bad))
 
     def drop(self, lots: Iterable[Lot]) -> None:
-        """Let go of these lots; a run that has begun finishes."""
+        """Let go of these lots; a pass that has begun finishes."""
         with self._change:
-            gone = frozenset(lots)
+            gone, held = frozenset(lots), self.held
             self._narrow -= gone
-            for layer in {lot.layer for lot in gone} & self.layers.keys():
-                self._put(layer, {}, {lot.expert for lot in gone if lot.layer == layer})
-
-    def run(
-        self,
-        layer: int,
-        experts: Sequence[int],
-        x: NDArray[np.float32],
-        gates: NDArray[np.float32] | None,
-    ) -> NDArray[np.float32]:
-        """Sum over `experts` of gate * expert(x) for every row of x (n, H).
-
-        `gates` (n, len(experts)), None: all 1. Raises PeerRefused when one of them is not here
-        (any more).
-        """
-        here = self.layers.get(layer)
-        if here is None or not here.held.experts.issuperset(experts):
-            raise PeerRefused(f"layer {layer}: not all of the experts {list(experts)} are here")
-        table = here.table
-        if experts != here.held.order:
-            table = table[np.searchsorted(here.held.columns, experts)]
-        if gates is None:
-            gates = np.ones((len(x), len(experts)), np.float32)
-        feeds = {"x": x, "table": table, "gates": gates}
-        result: NDArray[np.float32] = self._session.run(("y",), feeds)[0]
-        return result
+            left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
+            self.held = Held(left, held.experts, held.shards)
 
     def deviation(self) -> float | None:
         """How far an expert here is from what ONNX Runtime's own operators make of its file, which
         is a model by itself: the largest error of a row, as a part of the row. None: there is none
         here as it is stored."""
-        lot = min(self.lots - self._narrow, default=None)
+        lot, shape = min(self.lots - self._narrow, default=None), self._manifest.shape
         if lot is None:
             return None
-        ref = self._manifest.experts[lot.layer][lot.expert]
-        rows = np.random.default_rng(0).standard_normal((PROBED, self._manifest.shape.hidden))
+        expert = self.held.weights[lot][0]
+        rows = np.random.default_rng(0).standard_normal((PROBED, shape.hidden))
         x, gate = rows.astype(np.float32), np.ones((PROBED, 1), np.float32)
-        blob = open_model(str(self._store.blob_path(ref)))
-        exact = blob.run(None, {"x": x, "gate": gate})[0]
-        whole = self.run(lot.layer, [lot.expert], x, None)
-        alone = np.concatenate([self.run(lot.layer, [lot.expert], row[None], None) for row in x])
-        errors = np.square(np.stack([whole, alone]) - exact).mean(axis=2)
+        blob = open_model(str(self._store.blob_path(expert.ref)))
+        exact, run = blob.run(None, {"x": x, "gate": gate})[0], some_experts(shape, [expert])
+        alone = np.concatenate([run(row[None], gate[:1]) for row in x])
+        errors = np.square(np.stack([run(x, gate), alone]) - exact).mean(axis=2)
         return float(np.sqrt(errors / np.maximum(np.square(exact).mean(axis=1), 1e-30)).max())
 
-    def _read(self, lots: Sequence[Lot], narrow: bool) -> dict[Lot, Weights]:
-        """Of one layer, those that are sound."""
-        refs = [self._manifest.experts[lot.layer][lot.expert] for lot in lots]
-        if narrow:
-            made = (_narrow_weights(self._manifest.shape, self._memory, ref) for ref in refs)
-            return {lot: weights for lot, weights in zip(lots, made, strict=True) if weights}
-        found = self._memory.load(refs, self._gently)
-        return {lot: weights for lot, weights in zip(lots, found, strict=True) if weights}
+    def _parts(self, lot: Lot) -> list[BlobRef | Cut]:
+        return [self._expert(lot), *self._carried.get(lot, {}).values()]
 
-    def _put(
-        self, layer: int, new: Mapping[int, Weights], gone: Collection[int] = frozenset()
-    ) -> None:
-        before = self.layers[layer].experts if layer in self.layers else {}
-        experts = {e: w for e, w in sorted({**before, **new}.items()) if e not in gone}
-        layers = {k: v for k, v in self.layers.items() if k != layer}
-        if experts:
-            layers[layer] = Layer(self._manifest.shape, experts)
-        self.layers = Layers(self._manifest.shape, layers)
-        self.changes += 1
+    def _expert(self, lot: Lot) -> BlobRef:
+        return self._manifest.experts[lot.layer][lot.expert]
+
+    def _read(self, lots: Sequence[Lot], narrow: bool) -> dict[Lot, list[Weights]]:
+        """Those that are sound. Experts become narrow one by one, so that few are here twice."""
+        wanted = {lot: self._parts(lot)[1 if narrow else 0 :] for lot in lots}
+        read = iter(self._memory.load([p for some in wanted.values() for p in some], self._gently))
+        found = {lot: [next(read) for _ in parts] for lot, parts in wanted.items()}
+        for lot in lots if narrow else ():
+            expert = _narrow_weights(self._manifest.shape, self._memory, self._expert(lot))
+            found[lot].insert(0, expert)
+        return {lot: [*filter(None, parts)] for lot, parts in found.items() if all(parts)}
+
+    def _put(self, new: Mapping[Lot, Sequence[Weights]]) -> None:
+        shape, held = self._manifest.shape, self.held
+        experts, shards = held.experts.copy(), held.shards.copy()
+        of_shard = shard_matrices(shape, self._manifest.shards)
+        for lot, (expert, *carried) in new.items():
+            experts[lot] = part_row(expert, expert_matrices(shape))
+            for shard, weights in zip(self._carried.get(lot, ()), carried, strict=True):
+                shards[lot.layer, shard] = part_row(weights, of_shard)
+        self.held = Held({**held.weights, **new}, experts, shards)
 
 
 def _narrow_weights(shape: Shape, memory: Memory, ref: BlobRef) -> Weights | None:

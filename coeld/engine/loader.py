@@ -1,4 +1,4 @@
-"""The loader: reads experts from disk while answers stream, and keeps graphs in line with them."""
+"""The loader: reads experts from disk while answers stream."""
 
 import queue
 from collections.abc import Callable, Sequence
@@ -9,10 +9,6 @@ from coeld.engine.open_model import OpenModel
 from coeld.errors import CoeldError
 from coeld.ids import Lot
 
-SETTLE_S: Final = 0.02
-"""Between two looks whether the last part on a former plan has ended."""
-REFIT_S: Final = 5.0
-"""After graphs could not be built, until it is tried again."""
 FAILURES: Final = (CoeldError, OSError, MemoryError)
 """Of opening and loading, on a device that is sound: disks and memories are full, or rot."""
 
@@ -29,20 +25,10 @@ class Loader:
         self.verify: Callable[[ExpertSet], None] = lambda _experts: None
         """Compares the kernels with ONNX Runtime's, once there are experts."""
         self._say, self._working = say, working
-        self._unfit = ""
-        """Why the last graphs could not be built."""
-        self._unsettled = False
-        """Whether what was dropped is still in use, and in memory."""
 
     def run(self) -> None:
         """Until it is handed None."""
-        while True:
-            try:
-                job = self.jobs.get(timeout=self._pause_s())
-            except queue.Empty:
-                job = self.refit
-            if job is None:
-                return
+        while (job := self.jobs.get()) is not None:
             self._working(True)
             job()
             self._working(False)
@@ -64,33 +50,8 @@ class Loader:
         if model is not None and (good or not bad):
             model.board.nudge()
             self._say("loaded", lots=good)
-            self.refit()
 
     def drop(self, lots: Sequence[Lot]) -> None:
-        try:
-            if self.model is not None:
-                self.model.experts.drop(lots)
-        except FAILURES as exc:  # what stays needs graphs of its own; until then the old ones do
-            self._say("load_failed", lots=[], why=str(exc) or type(exc).__name__)
+        if self.model is not None:
+            self.model.experts.drop(lots)
         self._say("dropped", lots=lots)
-        self.refit()
-
-    def refit(self) -> None:
-        """Bring the graphs in line with what is held here and with the routes."""
-        model = self.model
-        try:
-            if model is not None:
-                self._unsettled = not model.refit()
-            self._unfit = ""
-        except FAILURES as exc:
-            before, self._unfit = self._unfit, str(exc) or type(exc).__name__
-            if self._unfit != before:
-                self._say("load_failed", lots=[], why=self._unfit)
-
-    def _pause_s(self) -> float | None:
-        """When to look again whether graphs can be brought in line; None: not by itself."""
-        if self.model is None:
-            return None
-        if self._unfit or self.model.sociable:
-            return REFIT_S
-        return SETTLE_S if self._unsettled else None

@@ -15,13 +15,16 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.datapath.ports import Pass, Rows, Waiter
 from coeld.datapath.request import Request
 from coeld.engine.graphs import use_threads
 from coeld.engine.kvcache import give_memory_back
-from coeld.engine.member import Apart
+from coeld.engine.lane import Here, Lane
+from coeld.engine.member import Member
 from coeld.engine.native import read_memory
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadRequest
+from coeld.peers.groups import Plan, Seat, as_bytes
 from coeld.store.footprint import Part, footprint, token_bytes
 from coeld.store.manifest import Manifest, narrow_first
 from coeld.store.store import Store
@@ -47,6 +50,19 @@ class Silent:
 
     def failed(self, request: Request, error: Exception) -> None:
         raise error
+
+
+class Apart(Lane):
+    """One device's part in a group of so many alike, with nobody at the other end: what it computes
+    for a token, without the exchanges. Needs the whole model here."""
+
+    def __init__(self, here: Here, count: int) -> None:
+        super().__init__(here)
+        seat = Seat(here.partners.me, 1, ("", 0), as_bytes(here.experts.held.bits))
+        self._member = Member(here.trunk, here.experts, Plan(0, 0, (seat,) * count), {})
+
+    def run(self, asked: Pass, waiter: Waiter) -> Rows:
+        return self._member.run(asked, 0.0)
 
 
 def open_local(store: Store, manifest: Manifest, threads: int, context_tokens: int) -> OpenModel:
@@ -141,8 +157,8 @@ def bench(
     started = time.perf_counter()
     model = open_local(store, manifest, threads, need)
     load_s = time.perf_counter() - started
-    apart = Apart(model.trunk, model.experts.layers, devices) if devices > 1 else None
-    model.decoder.group = apart
+    if devices > 1:
+        model.decoder.lane = Apart(model.here, devices)
     tokens = np.random.default_rng(0).integers(0, manifest.shape.vocab, prompt_tokens).tolist()
     runs = [_run(model, tokens, gen_tokens) for _ in range(repeats + 1)][1:]  # the first warms up
     cache_bytes = max(cache for *_times, cache in runs)
@@ -166,7 +182,7 @@ def bench(
         resident_bytes=resident,
         parts=footprint(manifest),
         devices=devices,
-        exchanges=apart.exchanges // ((repeats + 1) * (gen_tokens + 1)) if apart else 0,
+        exchanges=2 * manifest.shape.layers + 1 if devices > 1 else 0,
     )
 
 
@@ -197,7 +213,8 @@ def _run(model: OpenModel, tokens: Sequence[int], gen_tokens: int) -> tuple[floa
 def logits_of(model: OpenModel, tokens: Sequence[int], rows: Sequence[int]) -> NDArray[np.float32]:
     """Logits (len(rows), V) of a fresh pass over `tokens`."""
     request = Request("logits", list(tokens), 0, Silent())
-    return np.array(model.decoder.forward(model.decoder.depart(), tokens, rows, request))
+    last = model.decoder.forward(model.decoder.depart(), tokens, len(tokens) - min(rows), request)
+    return last[[row - min(rows) for row in rows]]
 
 
 def perplexity(
@@ -286,10 +303,10 @@ def _scored(
     """(row, its logits (V,)) for rows `first` to the last but one of a window."""
     session = model.decoder.depart()
     request = Request("eval", list(window), 0, Silent())
-    model.decoder.forward(session, window[:first], [0], request)
+    model.decoder.forward(session, window[:first], 0, request)
     for at in range(first, len(window) - 1, LOGIT_ROWS_MAX):
         some = window[at : min(at + LOGIT_ROWS_MAX, len(window) - 1)]
-        logits = model.decoder.forward(session, some, list(range(len(some))), request)
+        logits = model.decoder.forward(session, some, len(some), request)
         yield from enumerate(np.array(logits), at)
 
 

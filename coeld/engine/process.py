@@ -2,7 +2,7 @@
 
 Four kinds of threads: the main one reads the agent's orders; the *decoder* owns the trunk and
 every request; the *loader* reads experts from disk while answers stream; one per peer connection
-runs experts for that peer. The decoder starts others for a while, for calls of a prompt that is at
+computes for that peer. The decoder starts others for a while, for calls of a prompt that is at
 several devices at once. A bug in one of the first three ends the process: the agent restarts it,
 and a half-working engine is worse than none.
 """
@@ -22,7 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from coeld.asking import Ask
-from coeld.datapath.dispatch import not_covered
+from coeld.datapath.board import not_covered
 from coeld.datapath.scheduler import WAITING_MAX
 from coeld.engine.calibrate import Calibration
 from coeld.engine.chat import tokenized, way_of
@@ -88,7 +88,7 @@ class Engine:
         """Serve the agent until it goes away or says quit."""
         use_threads(self._options.threads)
         calibration = Calibration(self._options.calibration, self._options.threads, self._link.say)
-        watch = Watch(self._watched, self._link.say, lambda: calibration.look(self._busy))
+        watch = Watch(self._watched, self._link.say, lambda: self._tidy(calibration))
         self._loader.verify = calibration.verify
         threads = [
             threading.Thread(target=_fatal(loop), name=name, daemon=True)
@@ -213,7 +213,7 @@ class Engine:
                 self._let_go()
             introduction = Introduction(options.swarm, manifest.hash, options.node, self._trust)
             deadline_s = options.call_deadline_ms / 1000
-            pool = PeerPool(introduction, deadline_s, self._call_failed)
+            pool = PeerPool(introduction, deadline_s)
             with self.pausing():  # a vocabulary is read
                 model = OpenModel(
                     manifest,
@@ -225,7 +225,6 @@ class Engine:
                     guests_max=options.requests_max,
                     on_failure=self._call_failed,
                 )
-            model.refit()
         except FAILURES as exc:
             self._link.say("failed", model=name, **error_to_json(exc))
             return
@@ -233,13 +232,7 @@ class Engine:
         self._limit(model)
         gc.collect()
         gc.freeze()  # else a look through all of this takes 35 ms, between two tokens
-        self._server.serve(
-            introduction,
-            manifest.shape.hidden,
-            model.experts.run,
-            model.welcome,
-            attend=model.answering.answer,
-        )
+        self._server.serve(introduction, manifest.shape.hidden, model.welcome)
         self._say_opened(model)
 
     def _limit(self, model: OpenModel) -> None:
@@ -267,6 +260,7 @@ class Engine:
         assert self._pool is not None
         self._model.scheduler.fail_all(NoModel("Another model is being opened: ask again."))
         self._tell_use()
+        self._model.decoder.lane.close()
         self._pool.close()
         self._model = self._pool = self._loader.model = None
         self._server.rest()
@@ -347,6 +341,12 @@ class Engine:
             raise not_covered(table.missing_bytes)
         return self._model
 
+    def _tidy(self, calibration: Calibration) -> None:
+        """The watch's, every few seconds."""
+        if (model := self._model) is not None:
+            model.conversations.expire()
+        calibration.look(self._busy)
+
     def _busy(self) -> bool:
         """Any thread."""
         return self._loading or bool(self._model and self._model.scheduler.active)
@@ -372,9 +372,8 @@ class Engine:
         model = self._model
         if model is not None and table.model == model.manifest.hash:
             self.narrow = narrow_experts(model.manifest, table.narrow)
-            model.board.pin(table)
+            model.follow(table)
             self._decoder_jobs.put(model.scheduler.reroute)
-            self._loader.jobs.put(self._loader.refit)
 
     def _cancel(self, ident: str) -> None:
         cancelled = self._requests.pop(ident, None)
@@ -413,9 +412,9 @@ class Engine:
         sessions += model.scheduler.resting.sessions if model else []
         return {
             "rss_bytes": resident_bytes(),
-            "weights_bytes": model.manifest.trunk_bytes + model.experts.bytes if model else 0,
+            "weights_bytes": model.weights_bytes if model else 0,
             "kv_bytes": sum(session.bytes for session in sessions if session is not None),
-            "guest_kv_bytes": model.guests.bytes if model else 0,
+            "guest_kv_bytes": model.guests.bytes + model.conversations.bytes if model else 0,
             "lots": len(model.experts.lots) if model else 0,
             "requests": len(active),
             "waiting": len(model.scheduler.waiting) if model else 0,

@@ -25,7 +25,7 @@ Engine to agent (`ev`):
     opened      {model: name, context_tokens, trunk_bytes, hash}
     failed      {model, type, message}                        could not open it
     loaded      {lots}          dropped {lots}
-    load_failed {lots, why}     no lots: graphs could not be built, and the present ones go on
+    load_failed {lots, why}
     admitted, progress, token, done    {id, …}                the fields of what coeld.asking.Said
                                                               has by that name. done:
                                                               stalls: [seconds] waited for owners;

@@ -3,10 +3,11 @@
 Those that decode and prompts run are measured on weights larger than most second level caches,
 each a few times and the best run counts, until `LIMIT_S` are over: what matters most comes first.
 
-A cut costs a device more than experts and network: a row is sent to their owner, by a processor
+Talking (a *cut*) costs a device more than the network takes: a row is sent by a processor
 whose caches are full of weights. So a row is sent over loopback, after weights were read.
 """
 
+import ctypes
 import socket
 import threading
 import time
@@ -16,12 +17,21 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.engine.graphs import F16, F32, I32, Graph, expert_graph, expert_table, make_session
+from coeld.engine.graphs import (
+    F32,
+    I64,
+    STEP,
+    Graph,
+    attention,
+    make_session,
+    part_row,
+    some_experts,
+)
 from coeld.engine.kernels import KINDS, ROWS, Kernels, Kind, Timing
-from coeld.engine.native import read_memory
+from coeld.engine.native import read_memory, structs
 from coeld.engine.weights import Weights
 from coeld.host.cgroups import cpu_cores
-from coeld.store.shape import Form, Rope, Shape, expert_matrices
+from coeld.store.shape import Form, Rope, Shape, expert_matrices, tensor_bytes, trunk_matrices
 
 LIMIT_S: Final = 1.2
 """For all kernels; nothing is begun after that, so all of it takes less than 2 s."""
@@ -106,17 +116,20 @@ def _layer() -> list[Weights]:
     ]
 
 
-def _linear(graph: Graph, x: str, out: str, n: int, k: int) -> int:
-    """out = x @ W.T with a matrix of the usual width; its bytes."""
-    boxed = _matrix("m", n, k)
-    boxed["m.w"] = boxed["m.w"].reshape(n, -1, FORM.block)
-    graph.matmul(x, out, Weights.made(boxed), "m", n, k)
-    return sum(value.nbytes for value in boxed.values())
+def _boxed(*matrices: tuple[str, int, int]) -> dict[str, NDArray[Any]]:
+    """The tensors of matrices that are no experts'."""
+    return {
+        name: value.reshape(len(value), -1, FORM.block) if name.endswith(".w") else value
+        for each in matrices
+        for name, value in _matrix(*each).items()
+    }
 
 
 def _dense() -> Callable[[int], Timing]:
     graph = Graph()
-    size = _linear(graph, "x", "y", SHAPE.vocab, WIDTH)
+    weights = Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
+    size = tensor_bytes(weights.ref)
+    graph.matmul("x", "y", weights, "m", SHAPE.vocab, WIDTH)
     graph.take("x", F32, ["n", WIDTH])
     graph.give("y", F32, ["n", SHAPE.vocab])
     session = make_session(graph)
@@ -133,7 +146,7 @@ def _experts() -> Callable[[int], Timing]:
     not find the experts of the run before in a cache."""
     made = _layer()
     size = sum(value.nbytes for value in made[0].tensors.values())
-    session, table = make_session(expert_graph(SHAPE)).ort, expert_table(SHAPE, made)
+    compute = some_experts(SHAPE, made)
 
     def run(rows: int) -> Timing:
         x, feeds = np.ones((rows, WIDTH), np.float32), []
@@ -142,10 +155,9 @@ def _experts() -> Callable[[int], Timing]:
             chosen = (first + np.arange(SHAPE.top_k)) % SHAPE.experts
             gates = np.zeros((rows, SHAPE.experts), np.float32)
             np.put_along_axis(gates, chosen, 1 / SHAPE.top_k, axis=1)
-            feeds.append({"x": x, "gates": gates, "table": table})
+            feeds.append(gates)
         read = min(SHAPE.experts, rows * SHAPE.top_k) * size
-        us = _best_us(lambda turn: session.run(None, feeds[turn % len(feeds)]))
-        assert made, "they stay in memory as long as they are run"
+        us = _best_us(lambda turn: compute(x, feeds[turn % len(feeds)]))
         return Timing(rows, us, read, rows * SHAPE.top_k * size)
 
     return run
@@ -153,31 +165,32 @@ def _experts() -> Callable[[int], Timing]:
 
 def _attention() -> Callable[[int], Timing]:
     """Projections, rotary embedding and attention of a few layers, one after the other."""
-    heads, kv_heads, width = SHAPE.heads, SHAPE.kv_heads, SHAPE.head_dim
-    graph, size, x = Graph(), 0, "x"
-    graph.take("total", I32, [1])
-    angles = np.outer(np.arange(SHAPE.context_max + ROWS[-1]), np.ones(width // 2))
-    graph.constant("cos", np.cos(angles).astype(np.float32))
-    graph.constant("sin", np.sin(angles).astype(np.float32))
-    kv = np.zeros((1, kv_heads, SHAPE.context_max + ROWS[-1], width), np.float16)
-    for layer in range(SHAPE.layers):
-        qkv, out = f"qkv{layer}", f"out{layer}"
-        size += _linear(graph, x, qkv, (heads + 2 * kv_heads) * width, WIDTH)
-        states = [graph.take(f"{name}{layer}", F16, kv.shape) for name in "kv"]
-        inputs = [qkv, *states, "total", "cos", "sin"]
-        options = {"heads": heads, "window": 0, "scale": width**-0.5, "epsilon": 0.0, "half": 1}
-        graph.add("Attention", inputs, [f"a{layer}"], **options)
-        size += _linear(graph, f"a{layer}", out, WIDTH, heads * width)
-        x = out
-    graph.take("x", F32, [1, "n", WIDTH])
-    graph.give(x, F32, [1, "n", WIDTH])
-    session = make_session(graph)
-    held = dict.fromkeys((f"{name}{n}" for name in "kv" for n in range(SHAPE.layers)), kv)
-    read = size + 2 * 2 * SHAPE.layers * kv_heads * width * SHAPE.context_max
+    matrices, norm = trunk_matrices(SHAPE), {"attention_norm": np.ones(WIDTH, np.float32)}
+    graph = Graph(weights=[Weights.made(_boxed(*matrices) | norm) for _ in range(SHAPE.layers)])
+    x, cached, room = (
+        graph.take("x", F32, ["n", WIDTH]),
+        SHAPE.context_max,
+        SHAPE.context_max + ROWS[-1],
+    )
+    graph.take("pass", I64, [1])
+    for layer, weights in enumerate(graph.weights):
+        x = attention(graph, SHAPE, 1, layer, weights, x)
+    graph.give(x, F32, ["n", WIDTH])
+    session, turns = make_session(graph), np.ones((room, SHAPE.head_dim // 2), np.float32)
+    table = np.array([part_row(weights, matrices) for weights in graph.weights], np.int64)
+    heads = np.ones((SHAPE.kv_heads, 2, room, SHAPE.head_dim), np.float16)
+    read = sum(tensor_bytes(each.ref) + heads[:, :, :cached].nbytes for each in graph.weights)
 
     def run(rows: int) -> Timing:
-        new = np.ones((1, rows, WIDTH), np.float32), np.array([SHAPE.context_max + rows], np.int32)
-        feeds = held | dict(zip(("x", "total"), new, strict=True))
+        caches = np.full((SHAPE.layers, structs.CACHE_FIELDS), cached, np.int64)
+        caches[:, 0] = heads.ctypes.data
+        told = structs.Pass(0, table.ctypes.data, caches.ctypes.data, step=STEP)
+        told.cosine = told.sine = turns.ctypes.data
+        told.position, told.capacity = cached, room
+        feeds = {
+            "x": np.ones((rows, WIDTH), np.float32),
+            "pass": np.array([ctypes.addressof(told)]),
+        }
         us = _best_us(lambda turn: session.ort.run(None, feeds))
         return Timing(rows, us, read, rows * read)
 

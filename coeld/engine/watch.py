@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from coeld.datapath.dispatch import RouteBoard
+from coeld.datapath.board import RouteBoard
 from coeld.errors import PeerError
 from coeld.ids import NodeId
 from coeld.peers.client import PeerPool

@@ -2,7 +2,7 @@
 
 The kernels (coeld.engine.native) read weights as the store has them, so a blob is read once, to
 where it is used, and checked on the way: there is no other copy, and nothing to convert. Whatever
-uses it, graphs and calls of peers alike, refers to the same `Weights`; when nobody does any more,
+uses it refers to the same `Weights`; when nobody does any more,
 the pages go back to the system.
 
 Addresses are reserved for the whole model at once, which costs nothing, experts of a layer next to
@@ -17,7 +17,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.ctypeslib import as_array
@@ -73,24 +73,38 @@ class Weights:
         }
         return Weights(BlobRef("", 0, refs), tensors)
 
-    def matrix(self, name: str, n: int, k: int, first: int = 0) -> list[int]:
-        """Where matrix `name` (n, k) is, from row `first` on, as the kernels are told: bits, block,
+    def matrix(self, name: str, n: int, k: int) -> list[int]:
+        """Where matrix `name` (n, k) is, as the kernels are told: bits, block,
         and the addresses of levels, scales and bias (0: there is none)."""
         form = matrix_form(self.ref, name, n, k)
         found = (self.tensors.get(f"{name}.{part}") for part in "wsb")
-        at = [0 if a is None else a.ctypes.data + first * (a.nbytes // n) for a in found]
+        at = [0 if a is None else a.ctypes.data for a in found]
         return [form.bits, form.block, *at]
+
+
+class Cut(NamedTuple):
+    """Weights that are in no file of their own but cut out of a blob."""
+
+    ref: BlobRef
+    """How they lie in memory; `sha256` is only their name."""
+    source: BlobRef
+    take: Callable[[str, Array], Array]
+    """Their part of one of its tensors."""
+
+
+def _ref(part: BlobRef | Cut) -> BlobRef:
+    return part.ref if isinstance(part, Cut) else part
 
 
 class Memory:
     """Room for blobs of a store. Any thread."""
 
-    def __init__(self, store: Store, refs: Iterable[BlobRef]) -> None:
-        """`refs`: all that may be loaded, the experts of a layer one after the other."""
+    def __init__(self, store: Store, parts: Iterable[BlobRef | Cut]) -> None:
+        """`parts`: all that may be loaded, those of a layer one after the other."""
         self._store = store
         self._places: dict[str, int] = {}
         size = 0
-        for ref in refs:
+        for ref in map(_ref, parts):
             if ref.sha256 not in self._places:
                 self._places[ref.sha256] = size
                 size += _pages(ref)
@@ -100,28 +114,44 @@ class Memory:
         self._change = threading.RLock()
 
     def load(
-        self, refs: Sequence[BlobRef], gently: Callable[[], bool] = never
+        self, parts: Sequence[BlobRef | Cut], gently: Callable[[], bool] = never
     ) -> list[Weights | None]:
         """These blobs, read from the store unless they are here; None for what is missing or
         damaged. The latter are removed from the store, so that they are fetched or imported again.
         `gently` is asked whether to give way to who answers. Raises OSError.
         """
         with self._change:
-            found = {ref.sha256: self._held.get(ref.sha256) for ref in refs}
-            new = list({ref.sha256: ref for ref in refs if found[ref.sha256] is None}.values())
-            self._make_room(new)
+            named = {_ref(part).sha256: part for part in parts}
+            found = {name: self._held.get(name) for name in named}
+            new = [part for name, part in named.items() if found[name] is None]
+            self._make_room(map(_ref, new))
+            found |= {weights.ref.sha256: weights for weights in self._fill(new, gently)}
+            for part in new:
+                if found[_ref(part).sha256] is None:
+                    self._release(_ref(part))
+            return [found[_ref(part).sha256] for part in parts]
 
-            def read(at: int) -> Weights | None:
-                for ref in new[at + AHEAD : at + AHEAD + 1]:
-                    self._store.expect(ref)
-                return self._read(new[at])
+    def _fill(self, parts: Sequence[BlobRef | Cut], gently: Callable[[], bool]) -> list[Weights]:
+        """Those that are sound. Each file is read once."""
+        by_file: dict[str, tuple[BlobRef, list[Cut]]] = {}
+        for part in parts:
+            if isinstance(part, Cut):
+                by_file.setdefault(part.source.sha256, (part.source, []))[1].append(part)
+            else:
+                by_file[part.sha256] = part, []
+        files = list(by_file.values())
 
-            for ref in new[:AHEAD]:
+        def read(at: int) -> list[Weights]:
+            for ref, _cuts in files[at + AHEAD : at + AHEAD + 1]:
                 self._store.expect(ref)
-            for weights, ref in zip(side_by_side(read, range(len(new)), gently), new, strict=True):
-                found[ref.sha256] = weights
-            self._store.remove_damaged([ref for ref in new if found[ref.sha256] is None])
-            return [found[ref.sha256] for ref in refs]
+            ref, cuts = files[at]
+            return self._cut(ref, cuts) if cuts else self._read(ref)
+
+        for ref, _cuts in files[:AHEAD]:
+            self._store.expect(ref)
+        found = list(side_by_side(read, range(len(files)), gently))
+        self._store.remove_damaged([f[0] for f, some in zip(files, found, strict=True) if not some])
+        return [weights for some in found for weights in some]
 
     def _make_room(self, refs: Iterable[BlobRef]) -> None:
         """Make memory of the places of these blobs, in as long runs as they make up."""
@@ -136,12 +166,24 @@ class Memory:
             _map(at, size, mmap.PROT_READ | mmap.PROT_WRITE, _MAP_FIXED)
             _libc.madvise(at, size, _MADV_HUGEPAGE)
 
-    def _read(self, ref: BlobRef) -> Weights | None:
-        whole = (ctypes.c_uint8 * ref.bytes).from_address(self._base + self._places[ref.sha256])
-        if not self._store.read(ref, memoryview(whole).cast("B")):
-            self._release(ref)
-            return None
-        data = as_array(whole)
+    def _read(self, ref: BlobRef) -> list[Weights]:
+        return [self._weights(ref)] if self._store.read(ref, self._room(ref).data) else []
+
+    def _cut(self, source: BlobRef, cuts: Sequence[Cut]) -> list[Weights]:
+        if not self._store.read(source):
+            return []
+        whole, made = self._store.tensors(source), [self._weights(cut.ref) for cut in cuts]
+        for cut, weights in zip(cuts, made, strict=True):
+            for name, tensor in weights.tensors.items():
+                tensor[...] = cut.take(name, whole[name])
+        return made
+
+    def _room(self, ref: BlobRef) -> Array:
+        at = self._base + self._places[ref.sha256]
+        return as_array((ctypes.c_uint8 * ref.bytes).from_address(at))
+
+    def _weights(self, ref: BlobRef) -> Weights:
+        data = self._room(ref)
         tensors = {
             name: data[tensor.offset : tensor.offset + tensor.bytes]
             .view(DTYPES[tensor.dtype])

@@ -8,10 +8,11 @@ asked, before it is read.
 
 import select
 import time
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coeld.compression.rows import Fused, Rows
+from coeld.compression.rows import Rows
 from coeld.datapath import frames
 from coeld.datapath.frames import Header, Kind, Pieces
 from coeld.datapath.spent import Traffic
@@ -19,7 +20,7 @@ from coeld.errors import FrameError, PeerError, PeerGone
 from coeld.ids import NodeId
 from coeld.peers.connection import Connection
 from coeld.peers.server import Introduction
-from coeld.peers.sockets import DIAL_S, arrives, dial, peer_error, resent_of
+from coeld.peers.sockets import DIAL_S, arrives, dial, peer_error
 
 NEVER: Final = float("inf")
 Address = tuple[str, int]
@@ -27,7 +28,7 @@ Address = tuple[str, int]
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """Experts or layers that a peer runs; `outcome` is set when it has ended."""
+    """Layers that a peer runs; `outcome` is set when it has ended."""
 
     connection: "Outgoing"
     call_id: int
@@ -38,21 +39,13 @@ class Call:
     """Rows times layers that the peer works on."""
     started_s: float
     deadline_s: float
-    first: bool
-    """Opened the connection: its time says nothing about the calls that follow."""
     traffic: Traffic
     """Its rows on their way out, and the answer, once it has come."""
-    fused: Fused | None = None
-    """How its rows became those that were sent."""
     outcome: Rows | PeerError | None = None
     computed_us: int = 0
     """Of its time, what the peer computed."""
     prolonged: bool = False
     """Its deadline was, since the answer had begun to arrive."""
-
-    @property
-    def rows(self) -> int:
-        return self.shape[0]
 
     @property
     def node(self) -> NodeId:
@@ -69,8 +62,6 @@ class Outgoing(Connection):
         except OSError as exc:
             raise peer_error(exc) from exc
         self.node, self.address, self._trust = node, address, introduction.trust
-        self.line: int | None = None
-        """If it is kept for spans, whose caches belong to it."""
         self.requests: set[int] = set()
         """That may have caches there."""
         self.call: Call | None = None
@@ -81,7 +72,6 @@ class Outgoing(Connection):
         self._redial_s = DIAL_S
         self.redial_at_s = time.monotonic() + DIAL_S
         """If it is not connected by then, another attempt is to be made: `pump` does so."""
-        self._resent = 0
         self._out += frames.pack_text(Kind.HELLO, 0, introduction.to_json())
 
     def ask(self, call: Call, pieces: Pieces) -> None:
@@ -101,11 +91,6 @@ class Outgoing(Connection):
             more = self.read()
             while (frame := self.frame()) is not None:
                 self._deliver(*frame)
-
-    def resent(self) -> int:
-        """How many packets had to be sent again since the last look."""
-        before, self._resent = self._resent, resent_of(self.sock)
-        return self._resent - before
 
     def expect(self, header: Header) -> None:
         if self.said is None:
@@ -129,7 +114,7 @@ class Outgoing(Connection):
             self.use(dial(self.address, self._trust))
         except OSError as exc:
             raise peer_error(exc) from exc
-        self._resent, self._redial_s = 0, 2 * self._redial_s
+        self._redial_s *= 2
         self.redial_at_s = now_s + self._redial_s
 
     def _deliver(self, header: Header, payload: memoryview) -> None:
@@ -150,5 +135,14 @@ class Outgoing(Connection):
             received_bytes = header.payload_bytes - frames.COMPUTED.size
             call.traffic = call.traffic.back(received_bytes, header.error)
             # The buffer is the connection's.
-            call.outcome = rows.copy() if call.fused is None else rows[call.fused.group]
+            call.outcome = rows.copy()
         self.call = None
+
+
+def wait_for(connections: Collection[Outgoing], until_s: float) -> None:
+    """Until one of them has something to pump."""
+    poller = select.poll()
+    for connection in connections:
+        poller.register(connection.sock, connection.awaited)
+        until_s = min(until_s, connection.redial_at_s)
+    poller.poll(max(0.0, until_s - time.monotonic()) * 1000)

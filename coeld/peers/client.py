@@ -1,83 +1,64 @@
-"""The one client for all calls of peers: of experts, of spans, and of experts by graphs themselves.
+"""The one client for all that this device asks of peers: spans, groups, probes.
 
-Experts are called over any free connection (`connections.py`). Calls of spans go over *lines*, each
-a connection of its own with one call at a time: line 0, and one for each further request at once.
-The caches that a call leaves at the peer belong to its line, and go when that closes.
-
-Graphs take connections for as long as they run (coeld.engine.wires), with no more than a rule for
-each: when an answer is late, and whether others are to be preferred. Where calls need more care,
-nothing is taken, and they are made one by one.
+Calls of spans go over *lines*, each a connection of its own with one call at a time: line 0, and
+one for each further request at once. The caches that a call leaves at the peer belong to its line,
+and go when that closes, as it does when the call fails or is given up.
 """
 
 import itertools
 import select
 import time
-import weakref
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.compression.rows import Rows, encode_for, fuse, pays
+from coeld.compression.rows import LinkSpeed, Rows, encode_for
 from coeld.datapath import frames
-from coeld.datapath.choice import CLEARLY, RETRY_S
-from coeld.datapath.frames import Pieces, SpanCall
-from coeld.datapath.losses import MANY
-from coeld.datapath.ports import OWN_LINE, Called, Wire
+from coeld.datapath.frames import SpanCall
+from coeld.datapath.pace import LinkMeter, Paces
+from coeld.datapath.ports import OWN_LINE
 from coeld.datapath.spent import EXACT, Errors, Traffic
 from coeld.errors import PeerError, PeerSlow
 from coeld.ids import NodeId
-from coeld.peers.calls import NEVER, Address, Call, Outgoing
-from coeld.peers.connections import Connections, PeerStats
+from coeld.peers.calls import NEVER, Address, Call, Outgoing, wait_for
 from coeld.peers.groups import Partner
 from coeld.peers.server import Introduction
 from coeld.peers.sockets import arrives, greeting_s
 
 CONNECT_S: Final = 0.5
 """For a probe: a link that takes longer tells nothing."""
+RTT_SAMPLES: Final = 256
+"""Kept for each peer: their median is in `coeld status`."""
+LINK_BYTES: Final = 1 << 14
+"""Calls that send less say nothing about a link's speed."""
+LOOK_S: Final = 0.05
+"""An answer found later than this after the last look counts as having come by then."""
 
 
-class PeerPool(Connections):
-    """See the module. Any thread, but each line of spans only one at a time."""
+@dataclass(slots=True)
+class PeerStats:
+    """What calls to one peer, and passes in step with it, have looked like."""
 
-    def __init__(
-        self,
-        introduction: Introduction,
-        call_deadline_s: float,
-        on_lost: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
-    ) -> None:
-        """`on_lost` is told of given-up calls that were never answered either."""
-        super().__init__(introduction, call_deadline_s, on_lost)
+    calls: int = 0
+    failures: int = 0
+    late: int = 0
+    """Calls that were given up."""
+    rtt_us: deque[int] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLES))
+    """From the call to its last byte received, the peer's compute included."""
+
+
+class PeerPool:
+    """See the module. Any thread, but each line only one at a time."""
+
+    def __init__(self, introduction: Introduction, call_deadline_s: float) -> None:
+        self._introduction, self.call_deadline_s = introduction, call_deadline_s
         self._lines: dict[tuple[NodeId, int], Outgoing] = {}
-        self._partners: weakref.WeakSet[Partner] = weakref.WeakSet()
         self._ids = itertools.count(1)
-
-    # Experts
-
-    def call(
-        self,
-        node: NodeId,
-        address: Address,
-        layer: int,
-        experts: Sequence[int],
-        x: Rows,
-        gates: Rows | None,
-        errors: Errors = EXACT,
-    ) -> Call:
-        """Begin to send rows (n, H) that may err so much. Never waits. Raises PeerError; PeerOwes
-        if nothing is wrong but that earlier calls have not been answered yet."""
-        self.check_owed(node)
-        (error, answer_error), link, fused = errors, self.links.get(node), None
-        if error > 0 and pays(link, x) and (fused := fuse(x, gates, error)) is not None:
-            x, error = x[fused.leaders], (error**2 - fused.error**2) ** 0.5
-            gates = None if gates is None else gates[fused.leaders]
-        coded = encode_for(link, x, error)
-        connection = self.take(node, address)
-        call = self._call(connection, layer, x.shape, len(x), Traffic.out(x, coded, fused))
-        call.fused = fused
-        number = call.call_id
-        self._ask(call, frames.pack_experts(number, layer, experts, x, gates, coded, answer_error))
-        return call
-
-    # Spans
+        self._stats = defaultdict[NodeId, PeerStats](PeerStats)
+        self.links: dict[NodeId, LinkSpeed] = {}
+        """As far as known."""
+        self.paces, self.meter = Paces(), LinkMeter()
 
     def span(
         self,
@@ -94,162 +75,119 @@ class PeerPool(Connections):
         connection.requests.add(asked.number)
         coded = encode_for(self.links.get(node), x, errors[0])
         row_layers, answer = len(x) * (asked.stop - asked.first), (asked.keep, x.shape[1])
-        call = self._call(connection, asked.first, answer, row_layers, Traffic.out(x, coded))
-        self._ask(call, frames.pack_span(call.call_id, asked, x, coded, errors[1]))
-        self.send([call], call.deadline_s)
-        return call
-
-    def partner(self, node: NodeId, address: Address) -> Partner:
-        """Begin a connection to a device of the same group. Raises PeerError."""
-        made = Partner(node, address, self._introduction)
-        self._partners.add(made)
-        return made
-
-    def free(self, node: NodeId, number: int, line: int = OWN_LINE) -> None:
-        """Let the peer drop a request's caches; one that cannot be reached has none."""
-        connection = self._lines.get((node, line))
-        if connection is None or connection.closed:
-            return
-        connection.requests.discard(number)
-        if line != OWN_LINE and not connection.requests:
-            self._close_line(connection)
-            return
+        now_s, call_id = time.monotonic(), next(self._ids) & 0xFFFFFFFF
+        until_s = now_s + self.call_deadline_s + self.paces.allowed_s(node, row_layers)
+        sent = Traffic.out(x, coded)
+        call = Call(connection, call_id, asked.first, answer, row_layers, now_s, until_s, sent)
         try:
-            connection.begin(frames.pack_free(number))
+            connection.ask(call, frames.pack_span(call_id, asked, x, coded, errors[1]))
         except PeerError as exc:
-            self.lose(connection, exc)
-
-    def _line(self, node: NodeId, address: Address, number: int) -> Outgoing:
-        """The connection of that number. Raises PeerError."""
-        connection = self._lines.get((node, number))
-        if connection is not None:
-            if connection.address == address and not connection.closed:
-                return connection
-            self._close_line(connection)
-        connection = self._lines[node, number] = self.open(node, address)
-        connection.line = number
-        return connection
-
-    def _close_line(self, connection: Outgoing) -> None:
-        assert connection.line is not None
-        self._lines.pop((connection.node, connection.line), None)
-        connection.close()
-
-    # Both
-
-    def _call(
-        self,
-        connection: Outgoing,
-        layer: int,
-        answer: tuple[int, int],
-        row_layers: int,
-        sent: Traffic,
-    ) -> Call:
-        now_s, first = time.monotonic(), connection.said is None
-        allowed_s = self._call_deadline_s + self.paces.allowed_s(connection.node, row_layers)
-        call_id = next(self._ids) & 0xFFFFFFFF
-        until_s = now_s + allowed_s
-        return Call(connection, call_id, layer, answer, row_layers, now_s, until_s, first, sent)
-
-    def _ask(self, call: Call, pieces: Pieces) -> None:
-        try:
-            call.connection.ask(call, pieces)
-        except PeerError as exc:
-            self.lose(call.connection, exc)
+            self._lose(call, exc)
             raise
+        while call.outcome is None and connection.sending:  # so that the peer works while we do
+            self._wait([call], NEVER)
+        return call
 
     def ready(self, calls: Sequence[Call], until_s: float) -> list[Call]:
         """Those of `calls` that have ended, as soon as there is one; none at `until_s`."""
         while not any(call.outcome is not None for call in calls):
-            self.wait([call.connection for call in calls], until_s)
+            self._wait(calls, until_s)
             if time.monotonic() >= until_s:
                 break
         return [call for call in calls if call.outcome is not None]
 
-    def send(self, calls: Sequence[Call], until_s: float) -> None:
-        """Wait until the rows of `calls` are on their way, so that peers work while we do."""
-        while time.monotonic() < until_s:
-            waiting = [c.connection for c in calls if c.outcome is None and c.connection.sending]
-            if not waiting:
-                return
-            self.wait(waiting, until_s)
-
     def result(self, call: Call) -> Rows:
         """What came back, (n, H); waits for it. Raises PeerError."""
         while call.outcome is None:
-            self.wait([call.connection], NEVER)
+            self._wait([call], NEVER)
         if isinstance(call.outcome, PeerError):
             raise call.outcome
         return call.outcome
 
     def give_up(self, call: Call) -> None:
-        """Do not wait for it any longer. Does nothing if it has ended. The caches of a span's line
-        are lost."""
-        if call.outcome is not None:
+        """Do not wait for it any longer. Does nothing if it has ended."""
+        if call.outcome is None:
+            self._stats[call.node].late += 1
+            call.outcome = PeerSlow("nobody waits for it")
+            self._close(call.connection)
+
+    def free(self, node: NodeId, number: int, line: int = OWN_LINE) -> None:
+        """Let the peer drop a request's caches; one that cannot be reached has none."""
+        if (connection := self._lines.get((node, line))) is None:
             return
-        connection = call.connection
-        self.stats_of(call.node).late += 1
-        if connection.line is not None:
-            call.outcome, connection.call = PeerSlow("nobody waits for it"), None
-            self._close_line(connection)
-        elif connection.sending:
-            # The rest of the rows is the caller's memory, about to change.
-            self.lose(connection, PeerSlow("the rows were not taken"))
-        else:
-            self.owe(connection)
+        connection.requests.discard(number)
+        if line != OWN_LINE and not connection.requests:
+            self._close(connection)
+            return
+        try:
+            connection.begin(frames.pack_free(number))
+        except PeerError as exc:
+            self._close(connection)
+            if connection.call is not None:
+                self._lose(connection.call, exc)
 
-    # Graphs
+    def partner(self, node: NodeId, address: Address) -> Partner:
+        """Begin a connection to a device of the same group, the caller's own. Raises PeerError."""
+        return Partner(node, address, self._introduction)
 
-    def take_wires(self, peers: Sequence[tuple[NodeId, Address]]) -> list[Wire] | None:
-        """See coeld.datapath.ports.PeerLink."""
-        now_s, nodes = time.monotonic(), [node for node, _address in peers]
-        if self.owed() or self.paces.losses.recent(nodes, now_s) >= MANY:
-            return None
-        taken: list[Outgoing] = []
-        for node, address in peers:
+    def _line(self, node: NodeId, address: Address, number: int) -> Outgoing:
+        """The connection of that number. Raises PeerError."""
+        if (connection := self._lines.get((node, number))) is not None:
+            if connection.address == address:
+                return connection
+            self._close(connection)
+        connection = self._lines[node, number] = Outgoing(node, address, self._introduction)
+        return connection
+
+    def _close(self, connection: Outgoing) -> None:
+        for key, line in list(self._lines.items()):
+            if line is connection:
+                del self._lines[key]
+        connection.close()
+
+    def _wait(self, calls: Sequence[Call], until_s: float) -> None:
+        """Until any of these can read or write; end those that are overdue."""
+        until_s = min(until_s, *(call.deadline_s for call in calls))
+        wait_for([call.connection for call in calls], until_s)
+        for call in calls:
             try:
-                taken.append(self.take(node, address))
-            except PeerError:
-                break
-        if len(taken) < len(peers) or any(connection.said is None for connection in taken):
-            for connection in taken:
-                self.keep(connection)
-            return None
-        paces = [self.paces.of(node, 1) for node in nodes]
-        quickest_s = min((pace.mean_s for pace in paces if pace), default=0.0)
-        return [Wire(connection, self._told(connection, quickest_s, now_s)) for connection in taken]
+                call.connection.pump()
+                self._look_at(call, time.monotonic())
+            except PeerError as exc:
+                self._lose(call, exc)
 
-    def _told(
-        self, connection: Outgoing, quickest_s: float, now_s: float
-    ) -> tuple[int, int, int, int, int]:
-        """Socket, late_us, deadline_us, avoid, busy. Who was clearly slower is passed over, but
-        not for ever (coeld.datapath.choice)."""
-        pace = self.paces.of(connection.node, 1)
-        deadline_s = self._call_deadline_s + self.paces.allowed_s(connection.node, 1)
-        late_s, avoid = deadline_s, False
-        if pace is not None:
-            late_s = pace.late_s
-            avoid = pace.mean_s > CLEARLY * quickest_s and now_s - pace.at_s < RETRY_S
-        return connection.wire, int(late_s * 1e6), int(deadline_s * 1e6), int(avoid), 0
+    def _look_at(self, call: Call, now_s: float) -> None:
+        """Raises PeerSlow. What began to arrive while its caller did something else gets time for
+        the rest; an answer that nobody looked for meanwhile may have lain there long."""
+        connection = call.connection
+        if isinstance(call.outcome, PeerError):
+            self._stats[call.node].failures += 1
+        elif call.outcome is not None:
+            took_s = min(now_s, connection.silent_s + LOOK_S) - call.started_s
+            self.used(connection, took_s, call.traffic.sent_bytes >= LINK_BYTES)
+            self.paces.needed(call.node, took_s, call.row_layers)
+        elif now_s >= call.deadline_s:
+            if call.prolonged or not connection.arriving:
+                self.paces.overran(call.node, call.row_layers)
+                raise PeerSlow("no answer before the deadline")
+            call.deadline_s, call.prolonged = now_s + self.call_deadline_s, True
+        connection.silent_s = now_s
 
-    def give_wires_back(self, wires: Sequence[Wire], busy: Sequence[int]) -> None:
-        """See coeld.datapath.ports.PeerLink."""
-        now_s = time.monotonic()
-        for (connection, _told), owes in zip(wires, busy, strict=True):
-            if packets := connection.resent():
-                self.paces.losses.note(connection.node, packets, now_s)
-            if owes:
-                connection.close()
-            else:
-                connection.silent_s = now_s
-                self.keep(connection)
-
-    def heard(self, call: Called) -> None:
-        """A graph's call was answered."""
-        assert call.node is not None
-        self.answered(call.node, call.took_us * 1e-6)
+    def _lose(self, call: Call, error: PeerError) -> None:
+        self._close(call.connection)
+        self._stats[call.node].failures += 1
+        call.outcome = error if call.outcome is None else call.outcome
 
     # What is known of peers
+
+    def used(self, connection: Outgoing, took_s: float, large: bool) -> None:
+        """A call or a pass went over it; a `large` one tells how fast its link is."""
+        stats = self._stats[connection.node]
+        stats.calls += 1
+        stats.rtt_us.append(int(took_s * 1e6))
+        if large and (link := connection.link()):
+            self.links[connection.node] = link
+            self.meter.delivered(connection.node, link.bytes_per_s)
 
     def probe(self, node: NodeId, address: Address) -> None:
         """Measure the round trip with a connection of its own. Any thread. Raises PeerError, which
@@ -258,7 +196,7 @@ class PeerPool(Connections):
         try:
             if not arrives(connection.sock, CONNECT_S, select.POLLOUT):
                 raise PeerSlow("no connection in time")
-            rtt_s, until_s = greeting_s(connection.sock), time.monotonic() + self._call_deadline_s
+            rtt_s, until_s = greeting_s(connection.sock), time.monotonic() + self.call_deadline_s
             connection.pump()
             while connection.said is None:
                 if not arrives(connection.sock, until_s - time.monotonic()):
@@ -269,16 +207,9 @@ class PeerPool(Connections):
         finally:
             connection.close()
 
-    def rtt_us(self, node: NodeId) -> int:
-        """Of the link to a peer; 0: not known yet."""
-        return self.meter.rtt_us(node)
-
     def stats(self) -> dict[NodeId, PeerStats]:
         return dict(self._stats)
 
     def close(self) -> None:
-        super().close()
         for connection in list(self._lines.values()):
-            self._close_line(connection)
-        for partner in list(self._partners):
-            partner.close()
+            self._close(connection)

@@ -9,7 +9,6 @@ import contextlib
 import select
 import socket
 import time
-from collections.abc import Callable
 from typing import Final
 
 from coeld.compression.rows import LinkSpeed
@@ -19,12 +18,10 @@ from coeld.errors import PeerSlow
 from coeld.peers.sockets import Congestion, arrives, link_of, peer_error, prepare
 
 RECEIVE_BYTES: Final = 1 << 14
-"""At first: a row of a large model and its gate weights."""
+"""At first: a row of a large model."""
 PIECES_MAX: Final = 64
 """Handed to one sendmsg: below the kernel's limit."""
 
-Attend = Callable[[int, bytearray, int], tuple[int, int]]
-"""See coeld.engine.wires.Answering.answer."""
 Frame = tuple[Header, memoryview]
 """The payload is a view that the next frame overwrites."""
 
@@ -169,15 +166,6 @@ class Connection:
         self._have += got
         self._more = got == len(room)
         return self._more
-
-    def lend(self, attend: Attend, with_last: bool = False) -> bool:
-        """Let `attend` read and answer what comes, for as long as it likes to; the frame given out
-        last as well if `with_last`. Whether it answered any. That frame's payload is gone."""
-        taken = 0 if with_last else self._taken
-        left = self._have - taken
-        self._in[:left] = self._in[taken : self._have]
-        (self._have, answered), self._taken = attend(self.wire, self._in, left), 0
-        return answered > 0
 
     def link(self) -> LinkSpeed | None:
         """As the kernel has seen it; None: no idea yet."""

@@ -1,51 +1,141 @@
-"""Connections between the devices of a group, which compute layers in step.
+"""What the devices of a group say to each other, and how they meet.
 
-Each device connects to those behind it in the group, says HELLO and MEET, and from then on the
-connection is the kernels' own (coeld/engine/native/step.h). The end that was called keeps it in the
-thread that serves it, until the group is over.
+The leader's orders travel in GROUP frames, as JSON. Each device connects to those behind it in the
+group and says Meet; from then on that connection is the kernels' own (coeld/engine/native/step.h).
+The end that was called keeps it in the thread that serves it, until the group is over.
 """
 
+import contextlib
 import threading
 import time
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterator
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta, Struct
 
 from coeld.datapath import frames
 from coeld.datapath.frames import Header, Kind
-from coeld.errors import FrameError, PeerRefused, PeerSlow
-from coeld.peers.calls import Outgoing
+from coeld.errors import FrameError, PeerError, PeerGone, PeerSlow
+from coeld.ids import NodeId
+from coeld.peers.calls import Address, Outgoing, wait_for
 from coeld.peers.connection import Connection
-from coeld.peers.sockets import arrives
+from coeld.records import Host, Node, Port
+from coeld.shares import GROUP_MAX
 
-MEET_S: Final = 3.0
-"""For all devices of a group to find each other."""
-WAITING_MAX: Final = 32
+MEET_S: Final = 2.0
+"""For devices that have just answered their leader to find each other."""
+WAITING_MAX: Final = 2 * GROUP_MAX
 """Connections that no group has taken yet."""
+
+Number = Annotated[int, Meta(ge=0, lt=1 << 62)]
+Then = Literal["free", "rest", "go on"]
+"""What becomes of a cache: nothing; perhaps the next turn of a conversation; another group."""
+
+
+class Enquiry(Struct, frozen=True, tag=True):
+    """Are you there, and what do you hold?"""
+
+    alike: str
+    """See coeld.engine.member.alike."""
+
+
+class Seat(Struct, frozen=True, array_like=True):
+    """A device in a group."""
+
+    node: Node
+    work: Annotated[int, Meta(ge=1, lt=1 << 32)]
+    address: tuple[Host, Port]
+    held: bytes
+    """Its lots: see `as_bytes`."""
+
+    @property
+    def bits(self) -> int:
+        return int.from_bytes(self.held, "little")
+
+
+class Plan(Struct, frozen=True, tag=True):
+    """Meet the others of this group, in which you have that place."""
+
+    number: Number
+    place: Number
+    seats: Annotated[tuple[Seat, ...], Meta(max_length=GROUP_MAX)]
+
+
+class Meet(Struct, frozen=True, tag=True):
+    """This connection is that of a group, from one of its places."""
+
+    group: Number
+    place: Number
+
+
+class Attach(Struct, frozen=True, tag=True):
+    """Go on from `position` of a cache of layers first..stop-1, under a new number."""
+
+    before: Number
+    number: Number
+    first: Number
+    stop: Number
+    position: Number
+    tokens: Number
+    """That come next."""
+
+
+class Detach(Struct, frozen=True, tag=True):
+    """This group is done with a cache. Not answered."""
+
+    number: Number
+    then: Then
+
+
+class Answer(Struct, frozen=True):
+    held: bytes = b""
+    """To an Enquiry."""
+    cached: bool = False
+    """To an Attach."""
+
+
+Order = Enquiry | Plan | Meet | Attach | Detach
+
+
+def as_bytes(lots: int) -> bytes:
+    """Of coeld.shares.lot_bits; never empty."""
+    return lots.to_bytes(lots.bit_length() // 8 + 1, "little")
+
+
+def read_order(payload: memoryview) -> Order:
+    """Raises FrameError."""
+    order: Order = _read(payload, Order)
+    return order
+
+
+def reply(connection: Connection, answer: Answer) -> None:
+    """Raises PeerError."""
+    connection.send(frames.pack_group(msgspec.json.encode(answer)), MEET_S)
+
+
+def _read(payload: memoryview, kind: Any) -> Any:
+    try:
+        return msgspec.json.decode(payload, type=kind)
+    except (ValueError, RecursionError) as exc:
+        raise FrameError(f"malformed GROUP: {exc}") from exc
 
 
 class Partner(Outgoing):
     """A connection that this device has begun to another one of its group."""
 
-    _heard: dict[str, Any] | None = None
+    answer: Answer | None = None
+    """To the last order."""
 
-    def say(self, kind: Kind, value: dict[str, Any]) -> None:
+    def order(self, order: Order) -> None:
         """Raises PeerError."""
-        self._heard = None
-        self.begin(frames.pack_text(kind, 0, value))
-
-    def answer(self, until_s: float) -> dict[str, Any]:
-        """What it says to that. Raises PeerError."""
-        while self._heard is None:
-            self.pump()
-            wait_s = min(until_s, self.redial_at_s) - time.monotonic()
-            late = self._heard is None and not arrives(self.sock, wait_s)
-            if late and time.monotonic() >= until_s:
-                raise PeerSlow("no answer while a group was formed")
-        return self._heard
+        self.answer = None
+        self.begin(frames.pack_group(msgspec.json.encode(order)))
 
     def expect(self, header: Header) -> None:
         if self.said is None:
             super().expect(header)
-        elif header.kind not in (Kind.GROUP, Kind.MEET, Kind.ERROR):
+        elif header.kind not in (Kind.GROUP, Kind.ERROR):
             raise FrameError(f"unexpected {header.kind.name} from a device of this group")
 
     def _deliver(self, header: Header, payload: memoryview) -> None:
@@ -54,44 +144,73 @@ class Partner(Outgoing):
         elif header.kind is Kind.ERROR:
             raise frames.refusal(payload)
         else:
-            self._heard = frames.unpack_text(payload)
+            self.answer = _read(payload, Answer)
 
 
-class Met:
-    """A connection that another device has begun, for a group here."""
+def answers(
+    partners: Collection[Partner],
+    within_s: float,
+    blame: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
+) -> list[Answer]:
+    """Of all to their last order. Raises PeerError, of which `blame` is told first."""
+    until_s = time.monotonic() + within_s
+    while silent := [partner for partner in partners if partner.answer is None]:
+        wait_for(silent, until_s)
+        for partner in silent:
+            try:
+                partner.pump()
+                if partner.answer is None and time.monotonic() >= until_s:
+                    raise PeerSlow(f"{partner.node} does not answer")
+            except PeerError as exc:
+                blame(partner.node, exc)
+                raise
+    return [partner.answer for partner in partners if partner.answer is not None]
 
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
-        self.taken, self.over = threading.Event(), threading.Event()
+
+def meet(plan: Plan, dial: Callable[[NodeId, Address], Partner]) -> dict[int, Partner]:
+    """Connections to all places behind this one. Raises PeerError."""
+    found: dict[int, Partner] = {}
+    with contextlib.ExitStack() as begun:
+        for place, seat in enumerate(plan.seats[plan.place + 1 :], plan.place + 1):
+            found[place] = begun.enter_context(contextlib.closing(dial(seat.node, seat.address)))
+            found[place].order(Meet(plan.number, plan.place))
+        answers(found.values(), MEET_S)
+        begun.pop_all()
+    return found
 
 
 class Meetings:
-    """Where such connections are given to the groups that wait for them. Any thread."""
+    """Where connections that others have begun are given to their groups. Any thread."""
 
     def __init__(self) -> None:
-        self._met: dict[tuple[int, int], Met] = {}
+        self._waiting: dict[Meet, Connection] = {}
+        self._used: set[Connection] = set()
         self._changed = threading.Condition()
 
-    def attend(self, group: int, place: int, connection: Connection) -> None:
-        """Keep a connection for a group, until that is over. Raises PeerError."""
-        met = Met(connection)
+    def attend(self, met: Meet, connection: Connection) -> None:
+        """Keep a connection for a group. Raises PeerError when that is over."""
+        reply(connection, Answer())
         with self._changed:
-            if len(self._met) >= WAITING_MAX:
-                raise PeerRefused("too many groups are being formed here")
-            self._met[group, place] = met
+            if len(self._waiting) >= WAITING_MAX or met in self._waiting:
+                raise FrameError("too many groups are being formed here")
+            self._waiting[met] = connection
             self._changed.notify_all()
-        connection.send(frames.pack_text(Kind.MEET, 0, {}), MEET_S)
-        if met.taken.wait(MEET_S):
-            met.over.wait()
-        with self._changed:
-            self._met.pop((group, place), None)
+            if not self._changed.wait_for(lambda: self._waiting.get(met) is not connection, MEET_S):
+                del self._waiting[met]
+            self._changed.wait_for(lambda: connection not in self._used)
+        raise PeerGone("the group is over")
 
-    def take(self, group: int, place: int, until_s: float) -> Met:
+    @contextlib.contextmanager
+    def taken(self, met: Meet) -> Iterator[Connection]:
         """Raises PeerSlow."""
         with self._changed:
-            left_s = until_s - time.monotonic()
-            if not self._changed.wait_for(lambda: (group, place) in self._met, left_s):
-                raise PeerSlow(f"device {place} of a group has not come")
-            met = self._met.pop((group, place))
-        met.taken.set()
-        return met
+            if not self._changed.wait_for(lambda: met in self._waiting, MEET_S):
+                raise PeerSlow(f"device {met.place} has not come")
+            self._used.add(connection := self._waiting.pop(met))
+            self._changed.notify_all()
+        try:
+            yield connection
+        finally:
+            with self._changed:
+                self._used.remove(connection)
+                self._changed.notify_all()

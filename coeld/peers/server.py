@@ -1,10 +1,10 @@
-"""Direct TCP between engines: the end that runs experts and spans for peers.
+"""Direct TCP between engines: the end that runs spans for peers, and joins their groups.
 
-Blocking sockets in threads, because the latency of a cut is what counts and this is the shortest
+Blocking sockets in threads, because the latency of a call is what counts and this is the shortest
 path there is: the decoder's own thread writes the rows and reads the answer, the peer's thread
 that was blocked in `recv` runs what is asked for and writes back: one wake-up on each side a call.
 
-A connection starts with HELLO both ways (swarm, model, node); then the caller sends EXPERTS or SPAN
+A connection starts with HELLO both ways (swarm, model, node); then the caller sends SPAN
 and gets RESULT or ERROR, in order; FREE is not answered. The caches that spans leave behind belong
 to their connection: they go when it closes, and keepalive closes it when the caller's machine is
 gone.
@@ -15,7 +15,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -24,7 +24,7 @@ from coeld.datapath import frames
 from coeld.datapath.frames import Header, Kind, Pieces, SpanCall
 from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow
 from coeld.ids import NodeId
-from coeld.peers.connection import Attend, Connection
+from coeld.peers.connection import Connection
 from coeld.peers.sockets import Trust, peer_of
 from coeld.trust import RENEW
 
@@ -41,8 +41,6 @@ END_S: Final = 0.5
 NAMED_MAX: Final = 64
 """Devices with another version that the log names, each once."""
 log = logging.getLogger(__name__)
-RunExperts = Callable[[int, Sequence[int], Rows, Rows | None], Rows]
-"""(layer, experts, x, gates) -> y"""
 
 
 class SpanHost(Protocol):
@@ -81,10 +79,12 @@ class Caller(Connection):
     def expect(self, header: Header) -> None:
         if header.hidden > self.hidden_max:
             raise FrameError(f"rows of {header.hidden}, not of {self.hidden_max}")
+        if not self.hidden_max and header.kind is not Kind.HELLO:
+            raise FrameError("the first frame must be HELLO")
 
 
 class PeerServer:
-    """Serves experts and spans on one listening socket. `close` ends every thread."""
+    """Serves peers on one listening socket. `close` ends every thread."""
 
     def __init__(self, host: str, port: int, trust: Trust | None = None) -> None:
         """`host`: with "@" the name (abstract) at which the agent hands connections over, which are
@@ -104,8 +104,6 @@ class PeerServer:
         self.busy = False
         """Lots are loaded, perhaps through the links that others would measure."""
         self._introduction: Introduction | None = None
-        self._run: RunExperts | None = None
-        self._attend: Attend | None = None
         self._welcome: Callable[[], SpanHost] | None = None
         self._hidden = 0
         self._named: set[str] = set()
@@ -116,25 +114,17 @@ class PeerServer:
         self._acceptor.start()
 
     def serve(
-        self,
-        introduction: Introduction,
-        hidden: int,
-        run: RunExperts,
-        welcome: Callable[[], SpanHost] | None = None,
-        attend: Attend | None = None,
+        self, introduction: Introduction, hidden: int, welcome: Callable[[], SpanHost]
     ) -> None:
-        """From now on answer calls with rows of `hidden` values through `run`, and through what
-        `welcome` makes for each connection that asks for spans. Who has called `run` is lent to
-        `attend`, which may answer the calls that follow. Present connections, which may be about
-        another model, are closed."""
-        self._introduction, self._hidden, self._attend = introduction, hidden, attend
-        self._run, self._welcome = run, welcome
+        """From now on answer calls with rows of `hidden` values, through what `welcome` makes for
+        each connection. Present ones, which may be about another model, are closed."""
+        self._introduction, self._hidden, self._welcome = introduction, hidden, welcome
         self._hang_up(0)
 
     def rest(self) -> None:
         """From now on answer nobody, until `serve`. Returns when no caller's thread holds anything
         of the model any more, or after FRAME_TIMEOUT_S."""
-        self._introduction = self._run = self._welcome = self._attend = None
+        self._introduction = self._welcome = None
         self._hang_up(FRAME_TIMEOUT_S)
 
     def close(self) -> None:
@@ -211,29 +201,16 @@ class PeerServer:
         host: SpanHost | None = None
         while True:
             header, payload = connection.receive(None, FRAME_TIMEOUT_S)
-            if header.kind is Kind.HEAD:
-                payload.release()
-                if self._attend is None or not connection.lend(self._attend, with_last=True):
-                    raise FrameError("no logits follow from that call")
-                continue
-            if (
-                header.kind in (Kind.SPAN, Kind.FREE, *frames.TOGETHER)
-                and host is None
-                and self._welcome
-            ):
-                host = self._welcome()
-                hosts.callback(host.close)
-            if header.kind in frames.TOGETHER:
-                if host is None:
-                    raise FrameError(f"unexpected {header.kind.name}")
+            if host is None:
+                if (welcome := self._welcome) is None:
+                    raise FrameError("no model is open here any more")
+                host = hosts.enter_context(contextlib.closing(welcome()))
+            if header.kind in (Kind.GROUP, Kind.STEP):
                 host.together(connection, header, payload)
-                continue
-            answer = self._answer(connection, header, payload, host)
-            if answer:
-                connection.send(answer, FRAME_TIMEOUT_S)
-            if header.kind is Kind.EXPERTS and self._attend:
-                payload.release()
-                connection.lend(self._attend)
+            elif header.kind is Kind.FREE:
+                host.free(header.call_id)
+            else:
+                connection.send(self._answer(connection, header, payload, host), FRAME_TIMEOUT_S)
 
     def _turn_away(self, connection: Caller, why: str, within_s: float) -> None:
         """Say why; to a stranger in a frame that it can read though it speaks another version."""
@@ -263,8 +240,6 @@ class PeerServer:
     def _greet(self, connection: Caller) -> None:
         """Check who calls. Raises PeerError."""
         header, payload = connection.receive(FRAME_TIMEOUT_S, FRAME_TIMEOUT_S)
-        if header.kind is not Kind.HELLO:
-            raise FrameError("the first frame must be HELLO")
         theirs, ours = frames.unpack_text(payload), self._introduction
         if ours is None:
             raise FrameError("no model is open here yet")
@@ -276,25 +251,16 @@ class PeerServer:
         connection.hidden_max = self._hidden
 
     def _answer(
-        self, connection: Caller, header: Header, payload: memoryview, host: SpanHost | None
+        self, connection: Caller, header: Header, payload: memoryview, host: SpanHost
     ) -> Pieces:
-        """What to send back; nothing after a FREE. Raises FrameError."""
+        """To a SPAN. Raises FrameError."""
         started_s = time.monotonic()
-        if header.kind is Kind.FREE:
-            if host is not None:
-                host.free(header.call_id)
-            return []
+        if header.hidden != self._hidden:
+            raise FrameError(f"rows of {header.hidden}, not of {self._hidden}")
+        if header.kind is not Kind.SPAN:
+            raise FrameError(f"unexpected {header.kind.name}")
         try:
-            if header.hidden != self._hidden:
-                raise FrameError(f"rows of {header.hidden}, not of {self._hidden}")
-            if header.kind is Kind.EXPERTS and self._run is not None:
-                experts, x, gates = frames.unpack_experts(header, payload)
-                y = self._run(header.layer, experts, x, gates)
-            elif header.kind is Kind.SPAN and host is not None:
-                asked, x = frames.unpack_span(header, payload)
-                y = host.span(asked, x)
-            else:
-                raise FrameError(f"unexpected {header.kind.name}")
+            y = host.span(*frames.unpack_span(header, payload))
         except PeerRefused as exc:
             return frames.pack_refusal(header.call_id, exc)
         computed_us = int((time.monotonic() - started_s) * 1e6)

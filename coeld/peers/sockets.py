@@ -123,11 +123,6 @@ def peer_of(sock: socket.socket) -> str:
     return ""
 
 
-def resent_of(sock: socket.socket) -> int:
-    """Packets of a connection that were sent again."""
-    return _number(_tcp_info(sock), TOTAL_RETRANS)
-
-
 def greeting_s(sock: socket.socket) -> float:
     """What the kernels at both ends took to connect, of a socket that has sent nothing yet: the
     network alone, however busy processes are. 0: unknown, or a packet was lost."""

@@ -19,10 +19,9 @@ def test_a_group_says_what_one_device_says(tmp_path, name: str) -> None:
     devices.append(Device(manifest, store, B, lots=held[1] + lots[::3], context=64))
     alone = Device(manifest, store, B, lots=lots, context=64)
     try:
-        alone.model.refit()
         gathered(devices, (2, 1))
         assert devices[0].answer() == alone.answer()
-        assert devices[0].model.decoder.group is not None
+        assert devices[0].pool.stats()[B].calls
     finally:
         for each in (*devices, alone):
             each.close()

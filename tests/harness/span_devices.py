@@ -10,7 +10,6 @@ from coeld.engine.measure import Silent
 from coeld.engine.open_model import OpenModel
 from coeld.ids import Lot, NodeId
 from coeld.peers.client import PeerPool
-from coeld.peers.connection import Attend
 from coeld.peers.server import Introduction, PeerServer
 from coeld.routes import Group, RouteTable
 
@@ -37,30 +36,12 @@ class Device:
         )  # fmt: skip
         self.model.experts.load(lots)
         self.server = PeerServer("127.0.0.1", 0)
-        self.serve(self.model.answering.answer)
-
-    def serve(self, attend: Attend | None) -> None:
-        """Who has asked for experts before is answered by `attend`."""
-        manifest = self.model.manifest
         self.server.serve(
-            Introduction("s", manifest.hash, self.node), manifest.shape.hidden,
-            self.model.experts.run, self.model.welcome, attend=attend,
-        )  # fmt: skip
+            Introduction("s", manifest.hash, node), manifest.shape.hidden, self.model.welcome
+        )
 
     def follow(self, table: RouteTable) -> None:
-        self.model.board.pin(table)
-        self.model.refit()
-
-    def connected(self) -> bool:
-        """Whether graphs can ask peers by themselves: begins connections, and waits for them."""
-        trunk, until_s = self.model.trunk, time.monotonic() + DEADLINE_S
-        wires = trunk.lane().wires
-        while trunk.wired is not None and time.monotonic() < until_s:
-            if wires.take(trunk.wired, trunk.head):
-                wires.give_back()
-                return True
-            time.sleep(0.001)
-        return False
+        self.model.follow(table)
 
     def submit(self, tokens: int = TOKENS, prompt=PROMPT) -> Silent:
         listener = Silent()
@@ -77,6 +58,7 @@ class Device:
             self.model.scheduler.turn()
 
     def close(self) -> None:
+        self.model.decoder.lane.close()
         self.server.close()
         self.pool.close()
 
@@ -116,14 +98,12 @@ def table(devices, route=(), spans=(), epoch=1) -> RouteTable:
     return RouteTable(model, epoch, owners, addresses, route=tuple(route), spans=tuple(spans))
 
 
-def gathered(devices, works, attention=True) -> None:
-    """Have the first device lead a group of all."""
-    routes = table(devices)
-    for each in devices[1:]:
-        each.follow(routes)
-    group = Group(tuple(each.node for each in devices), tuple(works), attention)
-    devices[0].follow(replace(routes, group=group))
-    assert devices[0].model.decoder.group is not None, "no group was formed"
+def gathered(devices, works=None) -> None:
+    """Have each device lead a group of all."""
+    routes, seats = table(devices), [*zip(devices, works or [1] * len(devices), strict=True)]
+    for at, each in enumerate(devices):
+        ordered = [(one.node, work) for one, work in seats[at:] + seats[:at]]
+        each.follow(replace(routes, group=Group(*zip(*ordered, strict=True))))
 
 
 def forget(device: Device, request: Request, node: NodeId) -> None:
@@ -134,7 +114,10 @@ def forget(device: Device, request: Request, node: NodeId) -> None:
 
 
 def guest_bytes_become(device: Device, wanted: int) -> bool:
+    def held() -> int:
+        return device.model.guests.bytes + device.model.conversations.bytes
+
     deadline = time.monotonic() + DEADLINE_S
-    while device.model.guests.bytes != wanted and time.monotonic() < deadline:
+    while held() != wanted and time.monotonic() < deadline:
         threading.Event().wait(0.005)
-    return device.model.guests.bytes == wanted
+    return held() == wanted

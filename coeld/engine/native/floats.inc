@@ -250,4 +250,11 @@ static void attend(const float *q, int64_t rows, int64_t stride, const void *key
 #undef MIX
 }
 
-#define FLOATS dot_floats, swiglu, norm_floats, exponentials, rotate, attend
+/* sums += x * factor, each rounded to a whole number first. */
+static void add_whole(double *sums, const float *x, float factor, int64_t n)
+{
+    for (int64_t i = 0; i < n; i++)
+        sums[i] += ((double)(x[i] * factor) + WHOLE) - WHOLE;
+}
+
+#define FLOATS add_whole, dot_floats, swiglu, norm_floats, exponentials, rotate, attend

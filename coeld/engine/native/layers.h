@@ -13,23 +13,59 @@ typedef struct Team {
     void *context; /* ONNX Runtime's, for `share` */
 } Team;
 
+/* An expert, or a shard of attention. Rows of the first matrix are gate and up by turns, or queries, then keys,
+ * then values; the last one leads back to the residual stream. */
 typedef struct {
-    Matrix fc1, fc2; /* (2 * width, hidden), rows of gate and up alternating; (hidden, width) */
-} Expert;
+    Matrix first, last;
+    uint64_t holders; /* in a group: a bit for the place of each device that has it */
+} Part;
 
+enum { SHARDS_MAX = 8 }; /* as in coeld/shares.py */
+
+/* Of one request and layer. In a group every device keeps the rows that enter attention, rounded: whoever gets
+ * a shard of another makes its keys and values of these, which costs a hundredth of reading the tokens again. */
 typedef struct {
-    int64_t hidden, width;
-    float alpha, beta, limit; /* of SwiGLU */
-} ExpertShape;
+    char *heads; /* (kv_heads, keys and values, capacity, dim) */
+    char *kept;
+    int64_t filled[SHARDS_MAX]; /* tokens that each shard has here */
+} Cache;
 
-/* y (rows, n) = x (rows, k) @ W.T + b. Both return 0 if there is no memory. */
+/* Squared relative errors: of an average row at most, and the sum of those that were made, by so many. */
+typedef struct {
+    float allowed, made;
+    int64_t count;
+} Loss;
+
+/* Rows on their way through layers. coeld/engine/native/structs.py has the same struct. */
+typedef struct {
+    const Part *experts, *shards; /* layer by layer */
+    Cache *caches;                /* the same */
+    struct Group *group;          /* NULL: this device computes all */
+    const float *cosine, *sine;   /* (positions, dim / 2) */
+    int64_t position, capacity;   /* tokens: before these rows; that caches have room for */
+    Loss pruning, fusion;
+    float step; /* of sums, as a part of the mean magnitude in a row of the residual stream */
+} Pass;
+
+/* Half a layer: y = residual + what its parts make of x, all (rows, hidden).
+ *
+ * What each part gives is rounded to whole steps, far finer than what rounding x to int8 has lost. Whole numbers
+ * have the same sum in any order. So no bit depends on who computes what, each device sends one row whichever
+ * parts it has, and that takes less than half the bytes of float32. */
+typedef struct {
+    Pass *pass;
+    const float *x, *residual;
+    float *y;
+    int64_t rows, hidden;
+} Stream;
+
+/* y (rows, n) = x (rows, k) @ W.T + b. All return 0 if there is no memory. */
 int coeld_linear(const Team *team, const Matrix *matrix, int64_t n, int64_t k, const float *x, int64_t rows,
                  float *y);
 
-/* sum (rows, n) = x + more (NULL: none), and normed (rows, n): that with a root mean square of 1, times
- * `weight`. `sum` may be NULL. */
-void coeld_norm(const Team *team, const float *x, const float *more, const float *weight, float epsilon,
-                int64_t rows, int64_t n, float *normed, float *sum);
+/* y (rows, n) = x with a root mean square of 1, times `weight`. */
+void coeld_norm(const Team *team, const float *x, const float *weight, float epsilon, int64_t rows, int64_t n,
+                float *y);
 
 /* How a router's logits become gate weights: see Routing in coeld/store/shape.py. */
 typedef struct {
@@ -42,48 +78,35 @@ typedef struct {
 int coeld_route(const Processor *with, const Routing *routing, const float *logits, const float *correction,
                 int64_t rows, int64_t experts, float *gates);
 
-/* Some logits, from `first` on: y (rows, count), its rows `stride` apart, = x (rows, k) @ W.T. Of each row
- * also what rounding it to int8 loses is multiplied and added: activations of about 15 bits for the price
- * of a second row, which is nothing while memory is the limit. It halves the error of the logits. */
-int coeld_head(const Team *team, const Matrix *matrix, int64_t first, int64_t count, int64_t k,
-               const float *x, int64_t rows, float *y, int64_t stride);
-
-/* y (rows, hidden) = the sum over experts of gate * expert(x). `gates` (rows, experts), where 0 says that
- * an expert is not asked; NULL: all 1.
- *
- * Those that a row asks are added up along a binary tree over their ranks, 0, 1, ..., in the order of
- * experts: ((0 + 1) + (2 + 3)) + .... So whoever computes a branch of it, the sum has the same bits. */
-int coeld_experts(const Team *team, const ExpertShape *shape, const Expert *experts, int64_t count,
-                  const float *x, const float *gates, int64_t rows, float *y);
-
-/* How many ranks the tree has room for: a power of 2. */
-int64_t coeld_ranks(const float *gates, int64_t rows, int64_t count);
-
-/* Where in that tree the expert of a rank belongs: to a branch of `size` ranks, a power of 2, as its
- * number `at`. */
-typedef struct {
-    int32_t branch; /* -1: somebody else computes it */
-    int16_t at, size;
-} Leaf;
-
-/* Only branches of it: y (branches, hidden). `leaves` (rows, ranks) say which; those of a row ascend. */
-int coeld_branches(const Team *team, const ExpertShape *shape, const Expert *experts, int64_t count,
-                   const float *x, const float *gates, int64_t rows, const Leaf *leaves, int64_t ranks,
-                   int64_t branches, float *y);
+/* Logits y (rows, n) = x (rows, k) @ W.T; of a group its leader alone gets all. Of each row also what rounding
+ * it to int8 loses is multiplied and added: activations of about 15 bits for the price of a second row, which is
+ * nothing while memory is the limit. It halves the error of the logits. */
+int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, const float *x, int64_t rows,
+               struct Group *group, float *y);
 
 typedef struct {
-    int64_t heads, kv_heads, dim, window; /* 0: no window */
-    int64_t half; /* whether keys and values have 16 bits, not 32 */
+    int64_t count, width;
+    int64_t robust;           /* whether the layer bears pruning and fusion */
+    float alpha, beta, limit; /* of SwiGLU */
+} ExpertShape;
+
+/* Adds gate * expert(x) of each. `gates` (rows, count), where 0 says that an expert is not asked; NULL: all 1. */
+int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
+                  const float *gates);
+
+typedef struct {
+    int64_t shards, heads, kv_heads; /* heads of each shard */
+    int64_t dim, window;             /* 0: no window */
+    int64_t half;                    /* whether keys and values have 16 bits, not 32 */
+    Matrix form;                     /* bits and block of the first matrices */
     float scale, epsilon;
-    const float *cosine, *sine;           /* (positions, dim / 2) */
-    const float *q_norm, *k_norm;         /* NULL: none */
-    int64_t q_norm_width, k_norm_width;   /* weights: of one head, or of all together */
-    const float *sinks;                   /* (heads): logits of a key without a value; NULL: none */
+    const float *q_norm, *k_norm;       /* NULL: none */
+    int64_t q_norm_width, k_norm_width; /* weights: of one head, or of all together */
+    const float *sinks;                 /* for all heads: logits of a key without a value; NULL: none */
 } AttentionShape;
 
-/* y (rows, heads * dim): rows of q, k and v beside each other, at positions from `position` on. Keys and
- * values (kv_heads, capacity, dim) are given theirs. */
-int coeld_attention(const Team *team, const AttentionShape *shape, const float *qkv, int64_t rows,
-                    int64_t position, void *keys, void *values, int64_t capacity, float *y);
+/* Adds what each shard attends to. The cache is given these rows, in place of any from their position on. */
+int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, Cache *cache,
+                    const Stream *stream);
 
 #endif

@@ -15,6 +15,10 @@
 #include <stddef.h>
 #include <stdint.h>
 
+/* What is added to this float64 loses its fraction; and its bits. */
+#define WHOLE 0x1.8p52
+#define WHOLE_BITS 0x4338000000000000ull
+
 typedef uint16_t Half; /* a number of 16 bits, IEEE 754 binary16 */
 
 /* N rows of K weights, where they are mapped. */
@@ -47,6 +51,7 @@ typedef struct {
     void (*multiply)(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
                      const int32_t *which, float *out, int64_t stride);
     /* See floats.inc. */
+    void (*add_whole)(double *sums, const float *x, float factor, int64_t n);
     float (*dot)(const float *a, const float *b, int64_t n);
     void (*swiglu)(const float *pairs, int64_t n, float alpha, float beta, float limit, float *out);
     void (*norm)(float *x, int64_t n, const float *weight, float epsilon);

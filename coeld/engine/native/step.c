@@ -1,281 +1,210 @@
 #include "step.h"
-#include "frames.h"
+#include "wire.h"
 
+#include <math.h>
 #include <poll.h>
-#include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
-enum { LEVELS_MAX = 32 /* of a tree */, HOLDERS_BIT = 8 /* as in coeld/shares.py */ };
+enum { READING_ROWS = 4 }; /* as long as these take it takes to read an expert, or a shard */
 
-/* Before what is sent: both ends must mean the same. */
-typedef struct {
-    uint32_t exchange, bytes;
-    uint32_t busy_us, unused;
-} Tag;
+/* ---- who computes what ------------------------------------------------------------------- */
 
-/* What goes to and comes from one other device. Bytes; with a tag if there are any. */
-typedef struct {
-    Tag tag;
-    const char *out;
-    char *in; /* begins with a tag */
-    size_t sending, coming, sent, got;
-} Parcel;
-
-static size_t with_tag(size_t bytes) { return bytes ? bytes + sizeof(Tag) : 0; }
-
-/* Send some; -1: the connection is over. */
-static int64_t hand_out(int64_t socket, Parcel *parcel)
+static int64_t done_first(const Group *group, uint64_t holders, const int64_t *loads, int64_t more)
 {
-    const size_t sent = parcel->sent, tag = sizeof(Tag), at = sent > tag ? sent - tag : 0;
-    if (sent == parcel->sending)
-        return 0;
-    struct iovec pieces[] = {{(char *)&parcel->tag + (sent < tag ? sent : tag), sent < tag ? tag - sent : 0},
-                             {(char *)parcel->out + at, parcel->sending - tag - at}};
-    const int64_t some = wire_send(socket, pieces, 2);
-    parcel->sent += some > 0 ? (size_t)some : 0;
-    return some;
-}
-
-/* Take some; -1: the connection is over, or this is something else. */
-static int64_t take_in(int64_t socket, Parcel *parcel)
-{
-    if (parcel->got == parcel->coming)
-        return 0;
-    const int64_t some = wire_receive(socket, parcel->in + parcel->got, parcel->coming - parcel->got);
-    parcel->got += some > 0 ? (size_t)some : 0;
-    const Tag *tag = (const Tag *)parcel->in;
-    if (some > 0 && parcel->got >= sizeof(Tag) &&
-        (tag->exchange != parcel->tag.exchange || tag->bytes != parcel->coming - sizeof(Tag)))
-        return -1;
-    return some;
-}
-
-/* Everything goes out and comes in at once: two devices that only sent a long prompt would wait for each
- * other. 0: somebody has not kept step. */
-static int trade(Group *group, Parcel *parcels)
-{
-    int64_t moved_us = coeld_now_us();
-    for (;;) {
-        struct pollfd polled[GROUP_MAX];
-        int64_t open = 0, moved = 0;
-        for (int64_t i = 0; i < group->count; i++) {
-            Parcel *parcel = &parcels[i];
-            const int64_t out = hand_out(group->sockets[i], parcel), in = take_in(group->sockets[i], parcel);
-            if (out < 0 || in < 0) {
-                group->failed = 1 + i;
-                return 0;
-            }
-            moved |= out > 0 || in > 0;
-            const short wanted = (short)((parcel->sent < parcel->sending ? POLLOUT : 0) |
-                                         (parcel->got < parcel->coming ? POLLIN : 0));
-            polled[i] = (struct pollfd){wanted ? wire_socket(group->sockets[i]) : -1, wanted, 0};
-            open = wanted ? 1 + i : open;
-        }
-        if (open == 0)
-            return 1;
-        const int64_t now_us = coeld_now_us();
-        moved_us = moved ? now_us : moved_us;
-        if (now_us - moved_us >= group->patience_us) {
-            group->failed = open;
-            return 0;
-        }
-        if (!moved)
-            poll(polled, (nfds_t)group->count, (int)((moved_us + group->patience_us - now_us) / 1000 + 1));
-    }
-}
-
-/* One exchange: `out` to all others (`first`: to the first alone), and what they have, `floats` values each,
- * into `in`, which is given room for it. 0: no memory, or somebody has not kept step. */
-static char *exchange(Group *group, int first, const float *out, const size_t *floats, const float **in)
-{
-    Parcel parcels[GROUP_MAX] = {{{0}, 0}};
-    size_t size = 1;
-    const int64_t began_us = coeld_now_us(), busy_us = began_us - group->ended_us;
-    group->exchange++;
-    for (int64_t i = 0; i < group->count; i++) {
-        const int hears = !first || i == 0, told = !first || group->me == 0, there = group->sockets[i] >= 0;
-        parcels[i].out = (const char *)out;
-        parcels[i].sending = i != group->me && hears && there ? with_tag(4 * floats[group->me]) : 0;
-        parcels[i].coming = i != group->me && told ? with_tag(4 * floats[i]) : 0;
-        parcels[i].tag = (Tag){(uint32_t)group->exchange, (uint32_t)(4 * floats[group->me]), (uint32_t)busy_us, 0};
-        size += parcels[i].coming;
-    }
-    char *memory = malloc(size), *at = memory;
-    for (int64_t i = 0; memory != NULL && i < group->count; at += parcels[i++].coming) {
-        parcels[i].in = at;
-        in[i] = i == group->me ? out : (const float *)(at + sizeof(Tag));
-        if (group->sockets[i] < 0 && parcels[i].coming)
-            parcels[i].got = parcels[i].coming, memset(at, 0, parcels[i].coming);
-    }
-    const int done = memory != NULL && trade(group, parcels);
-    group->ended_us = coeld_now_us();
-    group->waited_us += group->ended_us - began_us;
-    if (!done)
-        return memory;
-    for (int64_t i = 0; i < group->count && !first; i++)
-        group->busy_us[i] += i == group->me ? busy_us : ((const Tag *)parcels[i].in)->busy_us;
-    for (int64_t i = 0; i < group->count; i++)
-        if (parcels[i].coming && !coeld_finite(in[i], (int64_t)floats[i]))
-            group->failed = 1 + i;
-    return memory;
-}
-
-/* A branch that one device computes. */
-typedef struct {
-    int32_t size, place; /* -1: the row asks nobody */
-} Part;
-
-/* How the sums of all rows are shared out. */
-typedef struct {
-    int64_t ranks, rows;
-    Leaf *leaves;              /* (rows, ranks): what is computed here */
-    Part *parts;               /* row by row, those of a row ascending; room for (rows, ranks) */
-    int64_t counts[GROUP_MAX]; /* branches of each device */
-} Plan;
-
-/* Of the devices that hold an expert the one that is done first with what it has to do for this row. */
-static int64_t least_busy(const Group *group, int64_t holders, const int64_t *load)
-{
-    int64_t best = -1;
-    for (int64_t i = 0; i < group->count; i++)
-        if (holders >> i & 1 && (best < 0 || (load[i] + 1) * group->works[best] < (load[best] + 1) * group->works[i]))
+    const Member *members = group->members;
+    int64_t best = __builtin_ctzll(holders);
+    for (int64_t i = best + 1; i < group->count; i++)
+        if (holders >> i & 1 && (loads[i] + more) * members[best].work < (loads[best] + more) * members[i].work)
             best = i;
     return best;
 }
 
-/* Who computes the experts that a row asks, by rank; how many. */
-static int64_t who_of(const Group *group, const int64_t *places, const float *gates, int64_t count, int alone,
-                      int64_t *who)
+uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking)
 {
-    int64_t asked = 0, place = 0, load[GROUP_MAX] = {0};
-    for (int64_t e = 0; e < count; e++) {
-        if (gates != NULL && gates[e] == 0)
-            continue;
-        while (asked >= group->ranks[place + 1] && place + 1 < group->count)
-            place++;
-        const int64_t holders = places[e] >> HOLDERS_BIT, one = (holders & (holders - 1)) == 0;
-        who[asked] = places[e] == 0 ? place : alone && !one ? -holders : (places[e] & ((1 << HOLDERS_BIT) - 1)) - 1;
-        if (who[asked] >= 0)
-            load[who[asked]]++;
-        asked++;
-    }
-    for (int64_t rank = 0; rank < asked; rank++)
-        if (who[rank] < 0) {
-            who[rank] = least_busy(group, -who[rank], load);
-            load[who[rank]]++;
+    int64_t loads[GROUP_MAX] = {0};
+    uint64_t working = 0;
+    for (int64_t holders = 1; group != NULL && holders <= group->count; holders++)
+        for (int64_t at = 0; at < count; at++) {
+            if (asking[at] == 0 || __builtin_popcountll(parts[at].holders) != holders)
+                continue;
+            const int64_t load = READING_ROWS + asking[at], place = done_first(group, parts[at].holders, loads, load);
+            loads[place] += load;
+            group->members[place].weights += weights;
+            working |= 1ull << place;
+            if (place != group->me || group->fault)
+                asking[at] = 0;
         }
-    return asked;
+    return working;
 }
 
-/* Each row's tree falls into branches as large as can be that one device computes alone. */
-static void share_out(Plan *plan, const Group *group, const int64_t *places, const float *gates, int64_t count,
-                      int64_t *who)
+/* ---- an exchange ------------------------------------------------------------------------- */
+
+/* Before each piece of what a device sends: values `first`..., in so many bytes. None: a rejection. */
+typedef struct {
+    uint32_t exchange, first, count, bytes;
+    int64_t busy_us;
+} Tag;
+
+/* A bit for each place that sends, and that is sent to; where it goes. */
+typedef struct {
+    uint64_t from, to;
+    double *sums;
+    int64_t count;
+    float *logits;
+} Exchange;
+
+static int64_t clock_us(void)
 {
-    Part *part = plan->parts;
-    for (int64_t row = 0; row < plan->rows; row++) {
-        const int64_t asked = who_of(group, places, gates ? gates + row * count : NULL, count,
-                                     plan->rows == 1, who);
-        if (asked == 0)
-            *part++ = (Part){(int32_t)plan->ranks, -1};
-        for (int64_t rank = 0, size; rank < asked; rank += size) {
-            int64_t same = rank;
-            while (same < plan->ranks && (same >= asked || who[same] == who[rank]))
-                same++;
-            for (size = 1; rank % (2 * size) == 0 && rank + 2 * size <= same;)
-                size *= 2;
-            const int here = who[rank] == group->me;
-            for (int64_t at = 0; at < size; at++)
-                plan->leaves[row * plan->ranks + rank + at] =
-                    (Leaf){here ? (int32_t)plan->counts[group->me] : -1, (int16_t)at, (int16_t)size};
-            plan->counts[who[rank]]++;
-            *part++ = (Part){(int32_t)size, (int32_t)who[rank]};
-        }
-    }
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000000 + now.tv_nsec / 1000;
 }
 
-/* The whole trees' sums, of everybody's branches. */
-static void add_branches(const Plan *plan, const float **sums, int64_t hidden, float *y)
+/* The first fault counts. */
+static void fail(Group *group, const Member *culprit, int fault)
 {
-    const Part *part = plan->parts;
-    for (int64_t row = 0; row < plan->rows; row++, y += hidden) {
-        float *open[LEVELS_MAX];
-        int64_t sizes[LEVELS_MAX], depth = 0;
-        if (part->place < 0) {
-            memset(y, 0, (size_t)hidden * sizeof *y);
-            part++;
-            continue;
-        }
-        for (int64_t rank = 0; rank < plan->ranks; part++) {
-            open[depth] = (float *)sums[part->place];
-            sums[part->place] += hidden;
-            sizes[depth++] = part->size;
-            rank += part->size;
-            for (; depth > 1 && sizes[depth - 1] == sizes[depth - 2]; depth--) {
-                float *left = open[depth - 2];
-                const float *right = open[depth - 1];
-                for (int64_t j = 0; j < hidden; j++)
-                    left[j] = left[j] + right[j];
-                sizes[depth - 2] *= 2;
-            }
-        }
-        memcpy(y, open[0], (size_t)hidden * sizeof *y);
-    }
+    if (group->fault)
+        return;
+    group->fault = fault, group->culprit = culprit - group->members;
+    if (fault == WRONG && culprit->sent == group->members[group->me].have)
+        wire_send(culprit->wire, &(struct iovec){&(Tag){0}, sizeof(Tag)}, 1);
 }
 
-int coeld_experts_together(const Team *team, const ExpertShape *shape, const Expert *experts, int64_t count,
-                           const int64_t *places, const float *x, const float *gates, int64_t rows, Group *group,
-                           float *y)
+/* Where the bytes of the next piece go. */
+static char *next_piece(Group *group)
 {
-    const int64_t ranks = coeld_ranks(gates, rows, count), all = rows * ranks;
-    const size_t plans = (size_t)all * (sizeof(Leaf) + sizeof(Part)) + (size_t)count * sizeof(int64_t);
-    int done = 1;
-    if (group->failed == 0) {
-        char *memory = malloc(plans), *theirs = NULL;
-        if (memory == NULL)
-            return 0;
-        Plan plan = {ranks, rows, (Leaf *)memory, (Part *)((Leaf *)memory + all), {0}};
-        share_out(&plan, group, places, gates, count, (int64_t *)(plan.parts + all));
-        const int64_t own = plan.counts[group->me];
-        float *mine = malloc((size_t)(own * shape->hidden) * sizeof *mine + 1);
-        size_t floats[GROUP_MAX];
-        const float *sums[GROUP_MAX];
-        for (int64_t i = 0; i < group->count; i++)
-            floats[i] = (size_t)(plan.counts[i] * shape->hidden);
-        if (mine != NULL && (own == 0 || coeld_branches(team, shape, experts, count, x, gates, rows, plan.leaves,
-                                                        ranks, own, mine)))
-            theirs = exchange(group, 0, mine, floats, sums);
-        if (theirs != NULL && group->failed == 0)
-            add_branches(&plan, sums, shape->hidden, y);
-        done = theirs != NULL;
-        free(theirs);
-        free(mine);
-        free(memory);
-    }
-    if (group->failed != 0)
-        memset(y, 0, (size_t)(rows * shape->hidden) * sizeof *y);
-    return done;
+    const Member *me = &group->members[group->me];
+    return me->buffer + me->have + sizeof(Tag);
 }
 
-int coeld_gather(Group *group, const int64_t *borders, int64_t unit, int first, const float *x, int64_t rows,
-                 float *y)
+static void queue_piece(Group *group, int64_t first, int64_t count, int64_t bytes)
 {
-    size_t floats[GROUP_MAX];
-    const float *parts[GROUP_MAX];
-    const int64_t width = (first && group->me != 0 ? borders[group->me + 1] - borders[group->me]
-                                                   : borders[group->count]) * unit;
-    for (int64_t i = 0; i < group->count; i++)
-        floats[i] = (size_t)(rows * (borders[i + 1] - borders[i]) * unit);
-    char *memory = group->failed == 0 ? exchange(group, first, x, floats, parts) : NULL;
-    if (memory == NULL && group->failed == 0)
+    Member *me = &group->members[group->me];
+    const int64_t now_us = clock_us();
+    me->busy_us += now_us - group->since_us;
+    group->since_us = now_us;
+    const Tag tag = {(uint32_t)group->exchange, (uint32_t)first, (uint32_t)count, (uint32_t)bytes, me->busy_us};
+    memcpy(me->buffer + me->have, &tag, sizeof tag);
+    me->have += (int64_t)sizeof tag + bytes;
+}
+
+/* Send what can be without waiting; whether more is left. */
+static int hand_out(Group *group, Member *other)
+{
+    const Member *me = &group->members[group->me];
+    if (other->wire < 0 || other->sent == me->have)
         return 0;
-    if (first && group->me != 0)
-        memcpy(y, x, 4 * floats[group->me]);
-    else if (group->failed != 0)
-        memset(y, 0, (size_t)(rows * width) * sizeof *y);
+    const int64_t some = wire_send(other->wire, &(struct iovec){me->buffer + other->sent, (size_t)(me->have - other->sent)}, 1);
+    if (some < 0)
+        fail(group, other, GONE);
     else
-        for (int64_t i = 0; i < group->count; i++)
-            for (int64_t row = 0, share = (borders[i + 1] - borders[i]) * unit; row < rows; row++)
-                memcpy(y + row * width + borders[i] * unit, parts[i] + row * share, (size_t)share * sizeof *y);
-    free(memory);
+        other->sent += some, group->sent_bytes += some;
+    return other->sent < me->have;
+}
+
+static int copy_logits(const char *from, int64_t bytes, float *logits, int64_t count)
+{
+    int sound = bytes == count * (int64_t)sizeof *logits;
+    if (sound)
+        memcpy(logits, from, (size_t)bytes);
+    for (int64_t i = 0; i < count; i++)
+        sound &= isfinite(logits[i]) != 0;
+    return sound;
+}
+
+/* Use the piece that a device's buffer begins with, of `due` values that are still to come; 0: not yet. */
+static int use_piece(Group *group, Member *other, const Exchange *what, int64_t due)
+{
+    Tag tag;
+    if (other->have < (int64_t)sizeof tag)
+        return 0;
+    memcpy(&tag, other->buffer, sizeof tag);
+    const char *bytes = other->buffer + sizeof tag;
+    const int64_t size = (int64_t)sizeof tag + tag.bytes;
+    if (tag.count == 0)
+        fail(group, other, REJECTED);
+    if (tag.exchange != (uint32_t)group->exchange || tag.first != other->taken || tag.count > due || size > group->room)
+        fail(group, other, WRONG);
+    if (group->fault || other->have < size)
+        return 0;
+    if (!(what->sums ? coeld_unpack(bytes, tag.bytes, what->sums + tag.first, tag.count)
+                     : copy_logits(bytes, tag.bytes, what->logits + other->first + tag.first, tag.count)))
+        fail(group, other, WRONG);
+    other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
+    memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
     return 1;
+}
+
+/* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. */
+static int take_in(Group *group, Member *other, const Exchange *what)
+{
+    const int64_t count = what->sums ? what->count : other->stop - other->first;
+    while (other->wire >= 0 && other->taken < count && !group->fault) {
+        if (use_piece(group, other, what, count - other->taken))
+            continue;
+        const int64_t some = wire_receive(other->wire, other->buffer + other->have, (size_t)(group->room - other->have));
+        if (some < 0)
+            fail(group, other, GONE);
+        if (some <= 0)
+            return 1;
+        other->have += some, group->received_bytes += some;
+    }
+    return 0;
+}
+
+/* Everything goes out and comes in at once: two devices that only sent a long prompt would wait for each
+ * other. Returns one that is waited for, and in `polled` for what of each; NULL: nobody. */
+static Member *trade(Group *group, const Exchange *what, struct pollfd *polled)
+{
+    Member *awaited = NULL;
+    for (int64_t i = 0; i < group->count; i++) {
+        Member *other = &group->members[i];
+        if (polled[i].revents) {
+            const int out = what->to >> i & 1 && hand_out(group, other), in = what->from >> i & 1 && take_in(group, other, what);
+            polled[i] = (struct pollfd){out || in ? wire_socket(other->wire) : -1, (short)(out * POLLOUT | in * POLLIN), 0};
+        }
+        awaited = polled[i].events ? other : awaited;
+    }
+    return group->fault ? NULL : awaited;
+}
+
+static void exchange(Group *group, const Exchange *what)
+{
+    struct pollfd polled[GROUP_MAX];
+    for (int64_t i = 0; i < group->count; i++)
+        polled[i] = (struct pollfd){-1, 0, !group->fault};
+    group->members[group->me].busy_us += clock_us() - group->since_us;
+    for (Member *awaited; (awaited = trade(group, what, polled)) != NULL;)
+        if (poll(polled, (nfds_t)group->count, (int)(group->patience_us / 1000)) == 0)
+            fail(group, awaited, LATE);
+    for (int64_t i = 0; i < group->count; i++)
+        group->members[i].sent = group->members[i].taken = 0;
+    group->members[group->me].have = 0;
+    group->exchange++;
+    group->since_us = clock_us();
+}
+
+void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count)
+{
+    queue_piece(group, first, count, coeld_pack(sums + first, count, next_piece(group)));
+    group->values += count * (group->count - 1);
+    for (int64_t i = 1; i < group->count; i++) /* each to another one first, so that no port gets all at once */
+        hand_out(group, &group->members[(group->me + i) % group->count]);
+}
+
+void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count)
+{
+    exchange(group, &(Exchange){.from = working, .to = UINT64_MAX, .sums = sums, .count = count});
+}
+
+void coeld_gather_logits(Group *group, float *logits)
+{
+    const Member *me = &group->members[group->me];
+    const int64_t count = me->stop - me->first, bytes = count * (int64_t)sizeof *logits;
+    if (group->me != 0 && count > 0) {
+        memcpy(next_piece(group), logits + me->first, (size_t)bytes);
+        queue_piece(group, 0, count, bytes);
+    }
+    exchange(group, &(Exchange){.from = group->me == 0 ? UINT64_MAX : 0, .to = 1, .logits = logits});
 }

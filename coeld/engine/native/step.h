@@ -1,37 +1,56 @@
-/* Devices that compute each layer together, in step: every one its share, which it sends to all others.
- * Nobody asks and waits for an answer. What is added up has the bits of one device (coeld_branches). */
+/* Devices that compute each layer together, in step: every one its share, whose sum it sends to all others.
+ * Nobody asks and waits for an answer. This is all that the kernels know of the network; nothing here
+ * allocates. coeld/engine/native/structs.py has the same structs. */
 #ifndef COELD_STEP_H
 #define COELD_STEP_H
 
 #include "layers.h"
 
-enum { GROUP_MAX = 8 };
+enum { GROUP_MAX = 32 };
 
-/* A group as one of its devices sees it. coeld/engine/member.py fills it. */
+/* Why a group is over. A device that has sent something WRONG is told so, and has then been REJECTED. */
+enum { SOUND, GONE, LATE, WRONG, REJECTED };
+
+/* One device of a group, this one included. */
 typedef struct {
-    int64_t me, count;   /* places */
-    int64_t failed;      /* 1 + the place of who has not kept step; what follows is of no use */
+    int64_t wire;              /* -1: nobody is there, and nothing is waited for */
+    int64_t work;              /* how much it does in the same time as the others */
+    int64_t first, stop;       /* its logits */
+    int64_t weights, busy_us;  /* so far: what it was dealt, and how long it has computed by its own word */
+    char *buffer;              /* of what comes from it; this device's own: of what goes out */
+    int64_t have, sent, taken; /* bytes in that; of this exchange: bytes sent to it, values taken from it */
+} Member;
+
+typedef struct Group {
+    int64_t me, count;   /* places; the first leads */
+    int64_t room;        /* bytes of each buffer */
     int64_t patience_us; /* for more to come */
-    int64_t exchange;    /* the last one's number, the same everywhere */
-    int64_t waited_us;   /* in all of them */
-    int64_t ended_us;    /* when the last one was over */
-    int64_t sockets[GROUP_MAX];    /* -1: nobody is there, and what would come is 0: for measurements */
-    int64_t works[GROUP_MAX];      /* how much each does in the same time */
-    int64_t busy_us[GROUP_MAX];    /* for how long each has computed between exchanges, by its own word */
-    int64_t ranks[GROUP_MAX + 1];  /* borders between their shares: of the experts that a row asks, */
-    int64_t heads[GROUP_MAX + 1];  /* of keys and values, */
-    int64_t logits[GROUP_MAX + 1]; /* and of logits */
+    int64_t exchange;    /* its number, the same everywhere; each group begins at another */
+    int64_t fault, culprit;
+    int64_t since_us; /* when this device last went on computing */
+    int64_t sent_bytes, received_bytes, values; /* so far */
+    Member members[GROUP_MAX];
 } Group;
 
-/* As coeld_experts, of which every device computes some: who, `places` (count) say as coeld/shares.py does.
- * Both return 0 if there is no memory. */
-int coeld_experts_together(const Team *team, const ExpertShape *shape, const Expert *experts, int64_t count,
-                           const int64_t *places, const float *x, const float *gates, int64_t rows, Group *group,
-                           float *y);
+/* Deal out the parts that rows are `asking` (count), of so many `weights` each, as `dealt` in coeld/shares.py
+ * does. What others get becomes 0 there, and so does all once the group is over. Returns who has work, a bit
+ * for each place. Without a group everything stays here. */
+uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking);
 
-/* y: all devices' x (rows, share) beside each other, where shares lie between `borders` and take `unit`
- * values for each step. `first`: only the first device gets it, for others y is x. */
-int coeld_gather(Group *group, const int64_t *borders, int64_t unit, int first, const float *x, int64_t rows,
-                 float *y);
+/* Begin to send `count` sums from `first` on to all others. Never waits. */
+void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count);
+
+/* End an exchange: add what the others that are `working` have sent. After a fault sums are of no use. */
+void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count);
+
+/* An exchange after which the leader has everybody's logits of one row beside its own. */
+void coeld_gather_logits(Group *group, float *logits);
+
+/* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2
+ * for each 128 that are begun. */
+int64_t coeld_pack(const double *sums, int64_t count, char *to);
+
+/* Add what was packed. 0: these bytes are not `count` finite numbers. */
+int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count);
 
 #endif

@@ -1,9 +1,7 @@
 #include "wire.h"
-#include "frames.h"
 
 #include <dlfcn.h>
 #include <errno.h>
-#include <poll.h>
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -45,7 +43,6 @@ enum {
     use(int, SSL_is_init_finished, (const void *ssl))                                                   \
     use(int, SSL_read, (void *ssl, void *to, int room))                                                 \
     use(int, SSL_write, (void *ssl, const void *from, int count))                                       \
-    use(int, SSL_pending, (const void *ssl))                                                            \
     use(int, SSL_get_error, (const void *ssl, int returned))                                            \
     use(void *, SSL_get0_verified_chain, (const void *ssl))                                             \
     use(void *, OPENSSL_sk_value, (const void *stack, int at))                                          \
@@ -139,23 +136,7 @@ void wire_free(int64_t wire)
 
 int wire_socket(int64_t wire) { return secure(wire) ? secure(wire)->socket : (int)wire; }
 
-int wire_pending(int64_t wire) { return secure(wire) ? SSL_pending(secure(wire)->ssl) : 0; }
-
 const char *wire_why(int64_t wire) { return secure(wire) ? secure(wire)->why : "it was closed"; }
-
-int wire_ready(int64_t wire, short events, int64_t until_us)
-{
-    struct pollfd one = {.fd = wire_socket(wire), .events = events};
-    int ready = (events & POLLIN) != 0 && wire_pending(wire) > 0;
-    while (!ready) {
-        const int64_t left_us = until_us - coeld_now_us();
-        ready = poll(&one, 1, left_us > 0 ? (int)((left_us + 999) / 1000) : 0);
-        if (ready >= 0 || errno != EINTR)
-            break;
-        ready = 0;
-    }
-    return ready > 0;
-}
 
 /* What SSL_read and SSL_write have returned, as bytes; 0: not now; -1: it is over. */
 static int64_t bytes(Secure *one, int returned)

@@ -2,7 +2,7 @@
  *
  * To all who read and write one it is a number: that of a socket, or the address of what
  * `wire_secure` made round one, which is never so small. It belongs to one thread at a time. Nothing
- * here waits but `wire_ready`, and the handshake happens in the first calls by itself.
+ * here waits, and the handshake happens in the first calls by itself.
  *
  * The cryptography is libssl's (OpenSSL 1.1.1 or later), found at run time: without it `wire_trust`
  * says so, and there are no connections but plain ones. */
@@ -26,10 +26,6 @@ void wire_free(int64_t wire);
 
 /* For poll, which does not know of the bytes that are pending. */
 int wire_socket(int64_t wire);
-int wire_pending(int64_t wire);
-
-/* Whether it is ready for `events` of poll, by then on coeld_now_us's clock. */
-int wire_ready(int64_t wire, short events, int64_t until_us);
 
 /* How many bytes were taken, or have come; 0: none can be just now; -1: the connection is over. What
  * could not be sent has to be offered again as it is. */

@@ -23,6 +23,5 @@ def device(tiny, tiny_store):
 @pytest.fixture(scope="module")
 def expected(tiny, tiny_store) -> list[int]:
     alone = Device(tiny, tiny_store, A)
-    alone.model.refit()
     alone.close()
     return alone.answer()

@@ -1,0 +1,106 @@
+/* The experts of a layer: which rows ask which, who computes them, and their neurons. */
+#include "step.h"
+#include "tiles.h"
+
+enum {
+    BLOCK_MAX = 128, /* neurons of a task: a multiple of every block of the last matrix */
+    FORMS_MAX = 17   /* widths and blocks among the experts of one layer: 4 x 4, and float32 */
+};
+
+/* An expert that is computed here. */
+typedef struct {
+    const Matrix *first;
+    const Rows *x; /* all rows, as that wants them */
+} Asked;
+
+typedef struct {
+    const Team *team;
+    const ExpertShape *shape;
+    int64_t count, blocks; /* of asked ones; tasks of each */
+    Asked *asked;
+    Term *terms;
+} Experts;
+
+/* Some neurons of one expert: gate and up, SwiGLU, rounded as the last matrix wants them. */
+static void inner_tile(void *data, size_t task)
+{
+    const Experts *job = data;
+    const Processor *with = job->team->with;
+    const Asked *asked = &job->asked[(int64_t)task / job->blocks];
+    const Term *term = &job->terms[(int64_t)task / job->blocks];
+    const int64_t first = (int64_t)task % job->blocks * BLOCK_MAX, n = fewer(job->shape->width - first, BLOCK_MAX);
+    float pairs[AT_ONCE * 2 * BLOCK_MAX], out[BLOCK_MAX];
+    for (int64_t row = 0; row < term->count; row += AT_ONCE) {
+        const int64_t some = fewer(term->count - row, AT_ONCE);
+        rows_times(with, asked->x, some, term->which + row, asked->first, 2 * first, 2 * n, pairs, 2 * n);
+        for (int64_t i = 0; i < some; i++) {
+            with->swiglu(pairs + i * 2 * n, n, job->shape->alpha, job->shape->beta, job->shape->limit, out);
+            rows_put(with, &term->inner, term->matrix, row + i, first, out, n);
+        }
+    }
+}
+
+/* The inner rows of all terms. The stream's rows are rounded once for each form of matrix. */
+static int compute_inner(Experts *job, const Stream *stream, Rows *forms)
+{
+    const Matrix *of[FORMS_MAX];
+    for (int64_t e = 0, known = 0; e < job->count; e++) {
+        const Matrix *first = job->asked[e].first;
+        Term *term = &job->terms[e];
+        int64_t at = 0;
+        while (at < known && (of[at]->bits != first->bits || of[at]->block != first->block))
+            at++;
+        if (at == known && !rows_of(job->team, &forms[at], of[known++] = first, stream->hidden, stream->x, stream->rows))
+            return 0;
+        job->asked[e].x = &forms[at];
+        if (!rows_new(&term->inner, term->matrix, job->shape->width, term->count))
+            return 0;
+    }
+    job->team->share(job->team, inner_tile, (size_t)(job->count * job->blocks), job);
+    return 1;
+}
+
+/* A term for each expert that rows are `asking` here; its lists lie in `which` and `chosen`. */
+static void list_terms(Experts *job, const Part *experts, const int32_t *asking, const float *gates, int64_t rows,
+                       int32_t *which, float *chosen)
+{
+    for (int64_t e = 0, count = job->shape->count; e < count; e++) {
+        if (asking[e] == 0)
+            continue;
+        job->asked[job->count].first = &experts[e].first;
+        job->terms[job->count++] = (Term){&experts[e].last, {0}, asking[e], which, chosen};
+        for (int64_t row = 0; row < rows; row++)
+            if (gates[row * count + e] != 0)
+                *which++ = (int32_t)row, *chosen++ = gates[row * count + e];
+    }
+}
+
+int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
+                  const float *routed)
+{
+    const int64_t rows = stream->rows, count = shape->count, all = rows * count;
+    Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(3 * all + count + rows) * 4);
+    if (terms == NULL)
+        return 0;
+    Experts job = {team, shape, 0, (shape->width + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(terms + count), terms};
+    float *gates = (float *)(job.asked + count), *chosen = gates + all;
+    int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
+    for (int64_t i = 0; i < all; i++)
+        gates[i] = routed ? routed[i] : 1;
+    if (shape->robust && stream->pass->pruning.allowed > 0)
+        coeld_thin_out(team->with, stream, gates, count, like = asking + count);
+    memset(asking, 0, (size_t)count * sizeof *asking);
+    for (int64_t row = 0; row < rows; row++)
+        for (int64_t e = 0; e < count; e++)
+            asking[e] += gates[row * count + e] != 0;
+    const uint64_t working = coeld_deal(stream->pass->group, experts, count, 3 * shape->width * stream->hidden, asking);
+    list_terms(&job, experts, asking, gates, rows, which, chosen);
+    Rows forms[FORMS_MAX] = {{0}};
+    const int done = compute_inner(&job, stream, forms) && coeld_add_terms(team, stream, terms, job.count, working, like);
+    for (int64_t e = 0; e < job.count; e++)
+        rows_free(&terms[e].inner);
+    for (int i = 0; i < FORMS_MAX; i++)
+        rows_free(&forms[i]);
+    free(terms);
+    return done;
+}

@@ -1,0 +1,98 @@
+/* The sum that each half of a layer ends with, in whole steps: see Stream in layers.h. */
+#include "step.h"
+#include "tiles.h"
+
+enum {
+    PIECES = 4,     /* of a prompt's sums: one is on its way to other devices while the next is computed */
+    PROMPT_MIN = 16 /* rows */
+};
+
+#define QUIETEST 1e-6f /* that a row counts as: one of zeros has steps, too */
+
+typedef struct {
+    const Processor *with;
+    const Stream *stream;
+    const Term *terms;
+    const int32_t *like;
+    int64_t count, tile, first; /* of terms; outputs of a tile; the tile of task 0 */
+    double *sums;               /* (tiles, rows, tile) */
+    float *steps;               /* (rows) */
+} Sums;
+
+/* The mean of magnitudes, in which a few huge values count less than in that of squares. */
+static float magnitude(const float *x, int64_t n)
+{
+    float parts[16] = {0}, sum = 0;
+    int64_t i = 0;
+    for (; i + 16 <= n; i += 16)
+        for (int j = 0; j < 16; j++)
+            parts[j] += fabsf(x[i + j]);
+    for (int j = 0; j < 16; j++)
+        sum += parts[j] + (i + j < n ? fabsf(x[i + j]) : 0);
+    return sum / (float)n;
+}
+
+/* Some outputs of all terms. */
+static void add_tile(void *data, size_t task)
+{
+    const Sums *job = data;
+    const int64_t first = (job->first + (int64_t)task) * job->tile, rows = job->stream->rows;
+    const int64_t n = fewer(job->stream->hidden - first, job->tile);
+    double *sums = memset(job->sums + first * rows, 0, (size_t)(rows * job->tile) * sizeof *sums);
+    float part[AT_ONCE * TILE_MAX];
+    for (const Term *term = job->terms; term < job->terms + job->count; term++)
+        for (int64_t at = 0; at < term->count; at += AT_ONCE) {
+            const int64_t some = fewer(term->count - at, AT_ONCE);
+            const Rows inner = rows_from(&term->inner, at);
+            rows_times(job->with, &inner, some, NULL, term->matrix, first, n, part, n);
+            for (int64_t i = 0; i < some; i++) {
+                const int64_t row = term->which ? term->which[at + i] : at + i;
+                const float gate = term->gates ? term->gates[at + i] : 1;
+                job->with->add_whole(sums + row * job->tile, part + i * n, gate / job->steps[row], n);
+            }
+        }
+}
+
+static void finish_some(void *data, size_t task)
+{
+    const Sums *job = data;
+    const int64_t rows = job->stream->rows, hidden = job->stream->hidden, first = (int64_t)task * SOME_ROWS;
+    for (int64_t row = first; row < fewer(first + SOME_ROWS, rows); row++) {
+        const int64_t from = job->like ? job->like[row] : row;
+        const float step = job->steps[from];
+        for (int64_t at = 0; at < hidden; at += job->tile) {
+            const double *sums = job->sums + at * rows + from * job->tile;
+            const float *residual = job->stream->residual + row * hidden + at;
+            float *y = job->stream->y + row * hidden + at;
+            for (int64_t j = 0, n = fewer(hidden - at, job->tile); j < n; j++)
+                y[j] = residual[j] + (float)sums[j] * step;
+        }
+    }
+}
+
+int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
+                    const int32_t *like)
+{
+    Group *group = stream->pass->group;
+    const int64_t rows = stream->rows, hidden = stream->hidden;
+    const int pieces = group != NULL && rows >= PROMPT_MIN ? PIECES : 1;
+    const int64_t tile = tile_of(pieces > 1 ? hidden / 2 : hidden), all = (hidden + tile - 1) / tile;
+    const int64_t piece = (all + pieces - 1) / pieces, values = rows * tile;
+    double *sums = aligned_alloc(ALIGNED, aligned((size_t)(all * values + rows) * sizeof *sums));
+    if (sums == NULL)
+        return 0;
+    Sums job = {team->with, stream, terms, like, count, tile, 0, sums, (float *)(sums + all * values)};
+    for (int64_t row = 0; row < rows; row++)
+        job.steps[row] = stream->pass->step * fmaxf(magnitude(stream->residual + row * hidden, hidden), QUIETEST);
+    for (; job.first < all; job.first += piece) {
+        const int64_t some = fewer(all - job.first, piece);
+        team->share(team, add_tile, (size_t)some, &job);
+        if (group != NULL && count > 0)
+            coeld_send_sums(group, sums, job.first * values, some * values);
+    }
+    if (group != NULL)
+        coeld_take_sums(group, working, sums, all * values);
+    team->share(team, finish_some, row_groups(rows), &job);
+    free(sums);
+    return 1;
+}

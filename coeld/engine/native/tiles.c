@@ -1,0 +1,86 @@
+/* Rows of activations, rounded as a matrix wants them. */
+#include "tiles.h"
+
+static int64_t padded(const Matrix *m, int64_t k) { return (k / m->block + 7) / 8 * 8; }
+
+Rows rows_at(char *memory, const Matrix *m, int64_t k, int64_t count)
+{
+    if (m->bits == 32)
+        return (Rows){.k = k, .x = (float *)memory};
+    const float *scale = (float *)(memory + aligned((size_t)(count * k)));
+    return (Rows){k, k / m->block, padded(m, k), (int8_t *)memory, scale, (int32_t *)(scale + count * padded(m, k)), NULL};
+}
+
+int rows_new(Rows *rows, const Matrix *m, int64_t k, int64_t count)
+{
+    const int exact = m->bits == 32;
+    const size_t values = aligned((size_t)(count * k * (exact ? 4 : 1)));
+    const size_t scales = exact ? 0 : (size_t)(8 * count * padded(m, k));
+    char *memory = aligned_alloc(ALIGNED, values + scales);
+    if (memory == NULL)
+        return 0;
+    memset(memory + values, 0, scales);
+    *rows = rows_at(memory, m, k, count);
+    return 1;
+}
+
+void rows_free(Rows *rows) { free(rows->x ? (void *)rows->x : (void *)rows->q); }
+
+Rows rows_from(const Rows *rows, int64_t first)
+{
+    Rows rest = *rows;
+    if (rest.x != NULL)
+        rest.x += first * rest.k;
+    else
+        rest.q += first * rest.k, rest.scale += first * rest.padded, rest.zero += first * rest.padded;
+    return rest;
+}
+
+void rows_put(const Processor *with, const Rows *rows, const Matrix *m, int64_t row, int64_t first, const float *x,
+              int64_t values)
+{
+    const Rows one = rows_from(rows, row);
+    if (m->bits == 32)
+        memcpy((float *)one.x + first, x, (size_t)values * sizeof *x);
+    else
+        with->round(x, values, m->bits, m->block, (int8_t *)one.q + first, (float *)one.scale + first / m->block,
+                    (int32_t *)one.zero + first / m->block);
+}
+
+typedef struct {
+    const Processor *with;
+    const Rows *rows;
+    const Matrix *matrix;
+    const float *x;
+    int64_t count;
+} Filling;
+
+static void fill_some(void *data, size_t task)
+{
+    const Filling *job = data;
+    const int64_t k = job->rows->k, first = (int64_t)task * SOME_ROWS;
+    for (int64_t i = first; i < fewer(first + SOME_ROWS, job->count); i++)
+        rows_put(job->with, job->rows, job->matrix, i, 0, job->x + i * k, k);
+}
+
+void rows_fill(const Team *team, const Rows *rows, const Matrix *m, const float *x, int64_t count)
+{
+    team->share(team, fill_some, row_groups(count), &(Filling){team->with, rows, m, x, count});
+}
+
+int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const float *x, int64_t count)
+{
+    if (!rows_new(rows, m, k, count))
+        return 0;
+    rows_fill(team, rows, m, x, count);
+    return 1;
+}
+
+void rows_times(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
+                int64_t first, int64_t n, float *out, int64_t stride)
+{
+    with->multiply(m, first, n, rows, count, which, out, stride);
+    for (int64_t i = 0; m->bias != NULL && i < count; i++)
+        for (int64_t j = 0; j < n; j++)
+            out[i * stride + j] += m->bias[first + j];
+}

@@ -1,0 +1,74 @@
+/* What matrices, attention and experts have in common: rounded rows, tasks for threads, and the sum that
+ * both halves of a layer end with. */
+#ifndef COELD_TILES_H
+#define COELD_TILES_H
+
+#include "layers.h"
+
+#include <math.h>
+#include <stdlib.h>
+#include <string.h>
+
+enum {
+    ALIGNED = 64,
+    TILE_MAX = 256, /* outputs of a task */
+    AT_ONCE = 64,   /* rows of activations that a task has on its stack */
+    SOME_ROWS = 8   /* of a task: those of a head attend together to what they read */
+};
+
+static inline int64_t fewer(int64_t a, int64_t b) { return a < b ? a : b; }
+
+static inline size_t aligned(size_t size) { return (size + ALIGNED - 1) / ALIGNED * ALIGNED; }
+
+/* Tasks of SOME_ROWS rows. */
+static inline size_t row_groups(int64_t rows) { return (size_t)((rows + SOME_ROWS - 1) / SOME_ROWS); }
+
+/* Outputs of a task: an eighth, so that two, four or eight threads have equal shares, but not so few
+ * that reading begins anew all the time. */
+static inline int64_t tile_of(int64_t n)
+{
+    const int64_t eighth = (n / 8 + 7) / 8 * 8;
+    return eighth < TILE_MAX / 4 ? TILE_MAX / 4 : eighth > TILE_MAX ? TILE_MAX : eighth;
+}
+
+static inline size_t tiles(int64_t n) { return (size_t)((n + tile_of(n) - 1) / tile_of(n)); }
+
+/* Room for `count` rows of `k` activations as matrix `m` wants them: at `memory`, or new (0: there is none). */
+Rows rows_at(char *memory, const Matrix *m, int64_t k, int64_t count);
+int rows_new(Rows *rows, const Matrix *m, int64_t k, int64_t count);
+void rows_free(Rows *rows);
+
+/* The same rows from `first` on. */
+Rows rows_from(const Rows *rows, int64_t first);
+
+/* Give a row `values` activations, from `first` on: whole blocks. */
+void rows_put(const Processor *with, const Rows *rows, const Matrix *m, int64_t row, int64_t first, const float *x,
+              int64_t values);
+
+/* Give them all of x (count, k); `rows_of` in new room. */
+void rows_fill(const Team *team, const Rows *rows, const Matrix *m, const float *x, int64_t count);
+int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const float *x, int64_t count);
+
+/* out[i * stride + j] = row i times weight row first + j, and its bias. */
+void rows_times(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
+                int64_t first, int64_t n, float *out, int64_t stride);
+
+/* What an expert or a shard adds to some rows: its inner rows times its last matrix. */
+typedef struct {
+    const Matrix *matrix;
+    Rows inner;
+    int64_t count;
+    int32_t *which; /* NULL: all rows */
+    float *gates;   /* NULL: all 1 */
+} Term;
+
+/* y = residual + these terms, and those of the other devices that are `working` (a bit for each place). Row i
+ * gets the sum of row like[i]; NULL: its own. 0: no memory. */
+int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
+                    const int32_t *like);
+
+/* Spare work and bytes within what a pass may lose: gates (rows, count) become 0 where they hardly count, and
+ * for a row that is nearly an earlier one, which `like` (rows) then names. */
+void coeld_thin_out(const Processor *with, const Stream *stream, float *gates, int64_t count, int32_t *like);
+
+#endif
