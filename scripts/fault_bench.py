@@ -282,5 +282,5 @@ def budget_mb(share: float) -> int:
     manifest = Store(default_store()).manifest(demo.MODEL)
     demand = manifest.demand()
     layers = math.ceil(manifest.shape.layers * share)
-    weights = manifest.trunk_bytes + layers * manifest.shape.experts * demand.lot_bytes
+    weights = demand.trunk_bytes + layers * manifest.shape.experts * demand.lot_bytes
     return math.ceil((weights + cache_bytes(demand, layers, 3)) / 1e6)

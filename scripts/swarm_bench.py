@@ -3,11 +3,14 @@
 Each device is a real engine process with one thread in a network namespace of its own; the first
 is asked. Modes:
 
-    cuts    each layer's experts dealt out to all devices; attention at the device that is asked
-    spans   consecutive layers at each device, one span each
-    step    everything at each device; all compute each layer together
-    market  whole daemons, whose memory budgets allow each only its share and a layer more: the
-            auction places, and routes go by what the cost model predicts
+    spans      consecutive layers at each device, one span each
+    step       everything at each device; all compute each layer together
+    parts      the same, but each device holds only its part of every layer
+    market     whole daemons, whose memory budgets allow each only its share and a layer more: the
+               auction places, and routes go by what the cost model predicts
+    encrypted  the same with a key
+
+With the profile `loopback`, engines that are placed by hand are on one device, without a switch.
 
 llama.cpp's RPC, where LLAMA_BENCH names a llama-bench built with it, runs in the same lab: a
 server with one thread on each device, llama-bench on the first. Rounds alternate over everything
@@ -27,6 +30,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from statistics import median
 
@@ -39,8 +43,9 @@ from coeld.ids import Lot, NodeId
 from coeld.routes import Group, RouteTable, Span
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
+from coeld.trust.swarm_key import SwarmKey, new_key
 from tests.harness.engine import Engine
-from tests.harness.lab_swarm import LabDevice, swarm_in_lab
+from tests.harness.lab_swarm import LabDevice, Size, swarm_in_lab
 from tests.netlab import PROFILES, Lab
 
 GEN_TOKENS, CONTEXT_TOKENS = 64, 2048
@@ -61,13 +66,17 @@ class Runs:
     prefill: list[float] = field(default_factory=list)
     splits: list[dict[str, float]] = field(default_factory=list)
     """Of each answer: seconds and bytes per token, by name."""
+    rss_bytes: int = 0
+    """Of all engines, and agents if there are any."""
 
     def row(self, *cells: str) -> str:
         speeds = [
             f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f})"
             for values in (self.decode, self.prefill)
         ]
-        return "| " + " | ".join([*cells, *speeds, self.split()]) + " |"
+        return (
+            "| " + " | ".join([*cells, *speeds, f"{self.rss_bytes / 1e6:.0f}", self.split()]) + " |"
+        )
 
     def split(self) -> str:
         if not self.splits:
@@ -92,9 +101,9 @@ def shares_of(manifest: Manifest, count: int, mode: str) -> dict[NodeId, list[Lo
     lots = manifest.demand().lots()
     if mode == "step":
         return dict.fromkeys(nodes(count), lots)
-    if mode == "cuts":
-        devices = enumerate(nodes(count))
-        return {n: [lot for lot in lots if lot.expert % count == index] for index, n in devices}
+    if mode == "parts":
+        devices, experts = enumerate(nodes(count)), manifest.shape.experts
+        return {n: [lot for lot in lots if lot.expert * count // experts == i] for i, n in devices}
     return {
         span.device: [lot for lot in lots if span.first <= lot.layer < span.stop]
         for span in spans_of(manifest, count)
@@ -103,10 +112,9 @@ def shares_of(manifest: Manifest, count: int, mode: str) -> dict[NodeId, list[Lo
 
 @contextmanager
 def engines(
-    lab: Lab, store: Store, manifest: Manifest, mode: str, answers: int
-) -> Iterator[Engine]:
-    """One engine per device of the lab, placed by hand; the first one."""
-    names = list(lab.addresses)
+    lab: Lab, names: list[str], store: Store, manifest: Manifest, mode: str, answers: int
+) -> Iterator[list[Engine]]:
+    """An engine on each of these devices of the lab, placed by hand."""
     shares = shares_of(manifest, len(names), mode)
     made: dict[NodeId, Engine] = {}
     try:
@@ -128,7 +136,7 @@ def engines(
             lot: tuple(node for node, lots in shares.items() if lot in lots)
             for lot in manifest.demand().lots()
         }
-        places = dict(zip(shares, lab.addresses.values(), strict=True))
+        places = dict(zip(shares, map(lab.addresses.get, names), strict=True))
         addresses = {node: (places[node], port) for node, port in ports.items()}
         table = RouteTable(manifest.hash, 1, owners, addresses)
         if mode == "spans" and len(names) > 1:
@@ -140,20 +148,10 @@ def engines(
             engine.say("load", lots=shares[node], narrow=False)
             engine.hear("loaded")
             engine.say("routes", table=table.to_json())
-        if mode == "step" and len(names) > 1:
-            first, group = made[nodes(1)[0]], Group(tuple(made), (1,) * len(made))
-            first.say("routes", table=replace(table, epoch=2, group=group).to_json())
-            first.stats_when(lambda stats: "in step" in stats["steps"], READY_S)
-            yield first
-            return
-        fused = mode == "spans" or len(names) == 1
-        cuts = 0 if fused and len(names) == 1 else manifest.shape.layers
-        for node, engine in made.items():
-            here = len({lot.layer for lot in shares[node]}) if fused and cuts else 0
-            words = f", {cuts - here} cut"
-            steps = engine.stats_when(lambda stats, w=words: w in stats["steps"], READY_S)["steps"]
-            assert words in steps, steps
-        yield made[nodes(1)[0]]
+        if mode != "spans":
+            group = Group(tuple(made), (1,) * len(made))
+            made[nodes(1)[0]].say("routes", table=replace(table, group=group).to_json())
+        yield list(made.values())
     finally:
         for engine in made.values():
             engine.close()
@@ -168,8 +166,8 @@ def ask(engine: Engine, ident: str, text: str, tokens: int, answers: int = 1) ->
     return found
 
 
-def measure(engine: Engine, runs: Runs, arguments: argparse.Namespace) -> None:
-    prompt = arguments.prompt
+def measure(made: list[Engine], runs: Runs, arguments: argparse.Namespace) -> None:
+    engine, prompt = made[0], arguments.prompt
     text = WORDS * (prompt // 16)
     count = ask(engine, "length", text, 1)[0]["prompt_tokens"]
     text = (text * 2)[: len(text) * prompt // count]
@@ -182,6 +180,7 @@ def measure(engine: Engine, runs: Runs, arguments: argparse.Namespace) -> None:
             note_split(runs, done)
         runs.decode.append(sum((d["completion_tokens"] - 1) / d["decode_s"] for d in found))
         runs.prefill.append(sum(d["prompt_tokens"] / d["prefill_s"] for d in found) / len(found))
+    runs.rss_bytes = sum(each.stats_when(bool)["rss_bytes"] for each in made)
 
 
 def note_split(runs: Runs, done: dict) -> None:
@@ -195,7 +194,7 @@ def note_split(runs: Runs, done: dict) -> None:
 
 
 def run_market(
-    store: Store,
+    key: SwarmKey | None,
     manifest: Manifest,
     profile: str,
     count: int,
@@ -210,7 +209,13 @@ def run_market(
     with (
         tempfile.TemporaryDirectory() as folder,
         swarm_in_lab(
-            Path(folder), sizes, profile, manifest.name, cpu=arguments.cpu, engine=context
+            Path(folder),
+            sizes,
+            profile,
+            manifest.name,
+            cpu=arguments.cpu[0],
+            key=key,
+            engine=context,
         ) as devices,
     ):
         wait_quiet(devices)
@@ -225,6 +230,9 @@ def run_market(
             times = usage["x_coeld"]
             runs.decode.append(times["decode_tokens_per_s"])
             runs.prefill.append(usage["prompt_tokens"] / times["prefill_s"])
+            note_split(runs, usage | times)
+        pids = [pid for device in devices for pid in device.lab.pids(device.name)]
+        runs.rss_bytes = sum(Size.of(pid).rss_bytes for pid in pids)
 
 
 def complete(device: LabDevice, prompt: str, tokens: int) -> dict:
@@ -291,14 +299,19 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--gguf", type=Path, help="the same for llama.cpp")
     parser.add_argument("--devices", default="1,2,3")
     parser.add_argument("--profiles", default="lan,wifi")
-    parser.add_argument("--modes", default="cuts,spans")
+    parser.add_argument("--modes", default="step,spans")
     parser.add_argument("--prompt", type=int, default=128, help="tokens; at least 16")
-    parser.add_argument("--cpu", type=float, default=0, help="cores per device (0 = no limit)")
+    parser.add_argument(
+        "--cpu",
+        type=lambda text: [*map(float, text.split(","))],
+        default=[0],
+        help="cores of each device (0 = no limit); placed by hand also 0.3,0.3,0.6",
+    )
     parser.add_argument(
         "--answers",
         type=int,
         default=1,
-        help="at the same time, in cuts and spans: their decode speeds together",
+        help="at the same time, if placed by hand: their decode speeds together",
     )
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--repeats", type=int, default=2, help="answers per round")
@@ -341,18 +354,20 @@ def run(
     runs: Runs,
 ) -> None:
     """One setting, once."""
-    if mode == "market":
-        run_market(store, manifest, profile, count, arguments, runs)
+    if mode in ("market", "encrypted"):
+        key = SwarmKey("demo", new_key()) if mode == "encrypted" else None
+        run_market(key, manifest, profile, count, arguments, runs)
         return
     names = [f"d{n}" for n in range(1, count + 1)]
-    with Lab(names, PROFILES[profile]) as lab:
-        for name in names:
-            lab.limit(name, arguments.cpu)
+    with Lab(names, PROFILES["lan" if profile == "loopback" else profile]) as lab:
+        for name, cpu in zip(names, cycle(arguments.cpu)):
+            lab.limit(name, cpu)
         if mode == "llama":
             run_llama(lab, Path(os.environ["LLAMA_BENCH"]), arguments, runs)
             return
-        with engines(lab, store, manifest, mode, arguments.answers) as engine:
-            measure(engine, runs, arguments)
+        names = names[:1] * count if profile == "loopback" else names
+        with engines(lab, names, store, manifest, mode, arguments.answers) as made:
+            measure(made, runs, arguments)
 
 
 def main() -> None:
@@ -367,8 +382,10 @@ def main() -> None:
             runs = found.setdefault(key, Runs())
             run(mode, profile, count, store, manifest, arguments, runs)
             tell(key, runs)
-    print("| model | network | devices | mode | decode tok/s | prefill tok/s | ms, KB per token |")
-    print("|---|---|---|---|---|---|---|")
+    print(
+        "| model | network | devices | mode | decode tok/s | prefill tok/s | MB | ms, KB a token |"
+    )
+    print("|---|---|---|---|---|---|---|---|")
     for key in sorted(found):
         print(found[key].row(arguments.model, *key))
 

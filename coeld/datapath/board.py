@@ -12,7 +12,7 @@ class RouteBoard:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._version = 0
+        self.version = 0
         self.table: RouteTable | None = None
         self.pinned_s = 0.0
         """When it was pinned (time.monotonic)."""
@@ -31,17 +31,13 @@ class RouteBoard:
         with self._changed:
             self._bump()
 
-    @property
-    def version(self) -> int:
-        return self._version
-
     def wait(self, version: int, timeout_s: float) -> None:
         """Return when the version is no longer `version`, or after `timeout_s`."""
         with self._changed:
-            self._changed.wait_for(lambda: self._version != version, timeout_s)
+            self._changed.wait_for(lambda: self.version != version, timeout_s)
 
     def _bump(self) -> None:
-        self._version += 1
+        self.version += 1
         self._changed.notify_all()
 
 

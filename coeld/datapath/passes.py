@@ -17,7 +17,9 @@ bits.
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from threading import Thread
 from typing import Final
@@ -98,10 +100,14 @@ class Job:
 class Decoder:
     """Runs requests. One thread."""
 
-    def __init__(self, lane: Lane, partners: Partners, peers: PeerLink, layers: int) -> None:
-        self.lane, self.peers, self._layers = lane, peers, layers
+    def __init__(
+        self, new_lane: Callable[[], Lane], partners: Partners, peers: PeerLink, layers: int
+    ) -> None:
+        self.lanes = defaultdict[int, Lane](new_lane)
+        """Of each line, so that one request computes while another waits for an exchange."""
+        self.lane, self.peers, self._layers = self.lanes[OWN_LINE], peers, layers
         self._partners, self._board, self._me = partners, partners.board, partners.me
-        self._no_cache = lane.new_cache(range(0))
+        self._no_cache = self.lane.new_cache(range(0))
         self._lost_at: dict[NodeId, tuple[float, RouteTable | None]] = {}
         """When devices failed; those that refused with the table that had named them."""
 
@@ -120,10 +126,20 @@ class Decoder:
         session.adopt(kv)
         return session
 
-    def bequeath(self, session: Session) -> bool:
-        """Leave an ended session to the group that computed all of it, if one did."""
-        kv = session.caches[0].kv
-        return len(session.caches) == 1 and kv is not None and self.lane.rest(kv)
+    def end(self, session: Session, rests: bool) -> bool:
+        """Its answer is over. Whether it is the caller's to keep: it `rests`, but not with a group
+        that has computed all of it."""
+        lane = self.lanes[session.line]
+        if not rests:
+            session.free()
+        left = [lane.rest(cache.kv) for cache in session.caches if cache.kv is not None]
+        if session.line != OWN_LINE:
+            self.lanes.pop(session.line).close()
+        return rests and not any(left)
+
+    def in_step(self) -> bool:
+        """Whether requests need a group of this device's."""
+        return any(self.lane.company(s.layers) for s in self.route() if s.device == self._me)
 
     def sync(self, session: Session, request: Request) -> None:
         """Bring a session in line with a request's tokens and, if it has to or there are new
@@ -136,7 +152,7 @@ class Decoder:
             if request.replay_s > PAUSE_S_MAX or time.monotonic() - board.pinned_s < SETTLED_S:
                 return
         route = self.route()
-        refused = any(refused_by is not None for _at_s, refused_by in self._lost_at.values())
+        refused = any(by is not None for _at_s, by in [*self._lost_at.values()])
         session.looked_at = None if refused else table  # who refused is asked again soon
         if (tokens is not session.tokens or not session.astray) and self._outgrown(session):
             session.free()
@@ -151,13 +167,13 @@ class Decoder:
         return not there.issuperset(self.lane.company(range(self._layers)))
 
     def route(self) -> Route:
-        """The table's, around devices that failed."""
+        """The table's, around devices that failed. Any thread."""
         now_s, table = time.monotonic(), self._board.table
         for node, (at_s, refused_by) in list(self._lost_at.items()):
             stale = refused_by is not None and refused_by is not table
             if now_s - at_s >= (REFUSED_S if stale else LOST_S):
-                del self._lost_at[node]
-        return route_of(table, self._me, self._layers, self._lost_at)
+                self._lost_at.pop(node, None)
+        return route_of(table, self._me, self._layers, [*self._lost_at])
 
     @property
     def narrow(self) -> tuple[int, ...]:
@@ -214,10 +230,12 @@ class Decoder:
             if x is None:
                 x = cache.kept.get(at, count) if index else self.lane.embed(tokens)
             job = Job(cache, at, x, logits, () if index else tokens)
-            if cache.kv is not None:
-                x = self._here(job, request)
-            else:
+            if cache.kv is None:
                 x = yield from self._elsewhere(session, job, request)
+            elif cache.kv.devices and len(self.lanes) > 1:
+                x = yield from self._aside(session, job, request)
+            else:
+                x = self._here(session, job, request)
             cache.length = at + count
         session.advance()
         return NOTHING if x is None else x
@@ -233,15 +251,22 @@ class Decoder:
                 times += 2 * len(span.layers)
         quality.begin(count, times)
 
-    def _here(self, job: Job, request: Request) -> Rows:
+    def _aside(self, session: Session, job: Job, request: Request) -> Pausing[Rows]:
+        """`_here`, while other requests go on."""
+        with ThreadPoolExecutor(1, "aside") as thread:
+            passing = thread.submit(self._here, session, job, request)
+            yield passing
+        return passing.result()
+
+    def _here(self, session: Session, job: Job, request: Request) -> Rows:
         """A span of this device: the residual stream (n, H), or logits after the last layer."""
         span, kv = job.cache.span, job.cache.kv
         assert kv is not None
         logits = max(1, job.logits) if span.stop == self._layers else 0  # spares the last experts
         kv.length = job.at
-        asked = Pass(kv, job.x, span.layers, logits, job.tokens)
+        asked = Pass(kv, job.x, range(span.first, span.stop), logits, job.tokens)
         try:
-            out = self.lane.run(asked, Waiting(request, self.route))
+            out = self.lanes[session.line].run(asked, Waiting(request, self.route))
         except CacheLost as exc:
             job.cache.lost = True
             raise SpanLost(str(exc)) from exc
@@ -331,7 +356,7 @@ class Decoder:
         try:
             for job in jobs:
                 if job.cache.kv is not None:
-                    job.out = self._here(job, request)
+                    job.out = self._here(session, job, request)
         finally:
             here_s = time.monotonic() - started_s
             for thread in threads:

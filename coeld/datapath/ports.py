@@ -4,6 +4,7 @@ The engine implements the first with ONNX Runtime, coeld.peers the second with s
 """
 
 from collections.abc import Generator, Sequence
+from concurrent.futures import Future
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -85,7 +86,7 @@ class Lane(Protocol):
         ...
 
     def rest(self, cache: Cache) -> bool:
-        """Leave the cache of an ended answer to its group; False: it is not a group's to keep."""
+        """Its answer has ended. True: it is its group's now, for any of whose devices to go on."""
         ...
 
     def inherit(self, prompt: Sequence[int]) -> Cache | None:
@@ -109,8 +110,9 @@ class Call(Protocol):
 
 
 T = TypeVar("T")
-Pausing = Generator[Call, None, T]
-"""Work that pauses where it would wait for a call, and is gone on with when that is ready."""
+Awaited = Call | Future[Rows]
+Pausing = Generator[Awaited, None, T]
+"""Work that pauses where it would wait for peers, and is gone on with when that is ready."""
 
 
 OWN_LINE: Final = 0

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
-from coeld.datapath.ports import Call, Pausing, Rows
+from coeld.datapath.ports import Awaited, Pausing, Rows
 from coeld.datapath.sampling import Chooser
 from coeld.datapath.session import Session
 from coeld.datapath.spent import Quality, Split, Traffic
@@ -58,7 +58,7 @@ class Request:
     eos_tokens: frozenset[int] = frozenset()
     step: Pausing[FinishReason | None] | None = None
     """What is under way, a chunk or a token, while it pauses."""
-    awaited: Call | None = None
+    awaited: Awaited | None = None
     """What that waits for."""
     session: Session | None = None
     tokens: list[int] = field(default_factory=list)

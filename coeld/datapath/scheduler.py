@@ -3,7 +3,8 @@
 A step is a chunk of a prompt or one token, so a long prompt does not silence the answers that are
 already streaming. While a peer runs a span of one request's step, others go on here and at other
 peers: several answers together keep several devices busy. Each request's calls have a line of their
-own, so a peer runs them side by side. Not thread-safe: the decoder's thread owns it.
+own, so a peer runs them side by side, and so does a group: one computes while the sums of another
+are on their way. Not thread-safe: the decoder's thread owns it.
 
 Before each step the request's session is brought in line with its tokens and the present route
 (coeld.datapath.session), of which nothing is said twice.
@@ -12,10 +13,12 @@ Before each step the request's session is brought in line with its tokens and th
 import sys
 import time
 from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Final
 
 from coeld.datapath.passes import Decoder
-from coeld.datapath.ports import OWN_LINE, Pausing
+from coeld.datapath.ports import OWN_LINE, Awaited, Pausing
 from coeld.datapath.request import Cancelled, FinishReason, Request
 from coeld.datapath.session import Resting, Session, SpanLost, new_number
 from coeld.datapath.spent import Split
@@ -23,6 +26,10 @@ from coeld.errors import CoeldError, NotCovered
 
 WAITING_MAX: Final = 64
 """Requests: who comes later is refused, for it would wait for long."""
+IN_STEP_MAX: Final = 8
+"""Requests at once that have a group: each has connections between all of its devices."""
+LOOK_S: Final = 0.002
+"""Between two looks at passes in step, while calls are waited for as well."""
 ASTRAY_S_MAX: Final = 20.0
 """For how long one token may lose route after route: a swarm that takes over twice in a row is
 whole again before."""
@@ -65,6 +72,8 @@ class Scheduler:
             tokens = len(self.waiting[0].prompt) + sum(len(one.tokens) for one in self.active)
             if self.active and tokens > self.tokens_max:
                 return
+            if len(self.active) >= IN_STEP_MAX and self._decoder.in_step():
+                return
             self.active.append(self.waiting.popleft())
 
     def turn(self) -> None:
@@ -74,9 +83,21 @@ class Scheduler:
             ended = [self._advance(request) for request in list(self.active)]
             if any(ended):
                 break
-            awaited = [r.awaited for r in self.active if r.awaited is not None]
-            self._decoder.peers.ready(awaited, float("inf"))
+            self._wait([r.awaited for r in self.active if r.awaited is not None])
         self.turned_s = time.monotonic()
+
+    def _wait(self, awaited: Sequence[Awaited]) -> None:
+        """For any of them."""
+        passes = [each for each in awaited if isinstance(each, Future)]
+        if calls := [each for each in awaited if not isinstance(each, Future)]:
+            self._decoder.peers.ready(calls, time.monotonic() + LOOK_S if passes else float("inf"))
+        else:
+            wait(passes, return_when=FIRST_COMPLETED)
+
+    def _ready(self, awaited: Awaited) -> bool:
+        if isinstance(awaited, Future):
+            return awaited.done()
+        return bool(self._decoder.peers.ready([awaited], 0.0))
 
     def fail_all(self, error: CoeldError) -> None:
         """Afterwards nothing of theirs is left."""
@@ -84,7 +105,10 @@ class Scheduler:
             request.listener.failed(request, error)
         self.waiting.clear()
         for request in list(self.active):
-            if request.awaited is not None:
+            if isinstance(request.awaited, Future):
+                request.cancelled.set()
+                wait([request.awaited])
+            elif request.awaited is not None:
                 self._decoder.peers.give_up(request.awaited)
             self._end(request, error)
         self.resting.clear()
@@ -95,7 +119,7 @@ class Scheduler:
 
     def _advance(self, request: Request) -> bool:
         """Go on with a request's step, if it can. Whether that has come to its end."""
-        if request.awaited and not self._decoder.peers.ready([request.awaited], 0.0):
+        if request.awaited and not self._ready(request.awaited):
             return False
         outcome: FinishReason | CoeldError | None = None
         try:
@@ -122,11 +146,9 @@ class Scheduler:
         self.active.remove(request)
         session, request.session, request.step, request.awaited = request.session, None, None, None
         failed = isinstance(outcome, CoeldError)
-        if session is not None:
-            if not request.cache_prompt or failed or request.quality.kl_budget:
-                session.free()
-            elif not self._decoder.bequeath(session):
-                self.resting.keep(session, self._decoder.narrow)
+        rests = request.cache_prompt and not failed and not request.quality.kl_budget
+        if session is not None and self._decoder.end(session, rests):
+            self.resting.keep(session, self._decoder.narrow)
         if isinstance(outcome, CoeldError):
             request.listener.failed(request, outcome)
         elif outcome is not None:

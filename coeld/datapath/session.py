@@ -233,7 +233,7 @@ class Session:
             if old is not None and (length := min(old.length, limit)):
                 caches.append(SpanCache(span, old.kv, kept, old.number, length, old.asked))
             else:
-                kv = self._new_cache(span.layers) if here else None
+                kv = self._new_cache(range(span.first, span.stop)) if here else None
                 caches.append(SpanCache(span, kv, kept))
             limit = max(caches[-1].length, kept.length)
         return caches[::-1]

@@ -6,6 +6,7 @@ decoder and the peers' connections run it.
 """
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
@@ -46,6 +47,9 @@ class Held:
         self.experts, self.shards = experts, shards
         """(layers, count, PART_FIELDS); rows of what is not here are of no use."""
         self.bits = lot_bits(weights, experts.shape[1])
+        counts = Counter(lot.layer for lot in weights)
+        self.whole = frozenset(layer for layer in counts if counts[layer] == experts.shape[1])
+        """Layers."""
 
 
 class ExpertSet:

@@ -15,7 +15,7 @@ from coeld.datapath.pace import ROW_LAYER_S
 from coeld.datapath.partners import Partners
 from coeld.datapath.ports import Cache, Pass, Rows, Waiter
 from coeld.engine.conversations import Conversations
-from coeld.engine.experts import ExpertSet
+from coeld.engine.experts import ExpertSet, Held
 from coeld.engine.kvcache import KVCache
 from coeld.engine.lead import Lead
 from coeld.engine.trunk import Trunk
@@ -86,16 +86,16 @@ class Lane:
         return out
 
     def company(self, layers: range) -> Sequence[NodeId]:
-        group = self._choose(layers, self.here.experts.held.bits, None)
+        group = self._choose(layers, self.here.experts.held, None)
         return group.devices[1:] if group else ()
 
     def rest(self, cache: Cache) -> bool:
         assert isinstance(cache, KVCache)
-        if not cache.devices or cache.layers != self._all or not cache.tokens:
-            return False
         for lead in self._leads.values():
             lead.detach(cache.number, "rest")
         cache.on_free = None
+        if not cache.devices or cache.layers != self._all or not cache.tokens:
+            return False
         self.here.conversations.keep(cache, ended=True)
         return True
 
@@ -110,7 +110,7 @@ class Lane:
         """Raises PeerError."""
         held, cache, trunk = self.here.experts.held, asked.cache, self.here.trunk
         assert isinstance(cache, KVCache)
-        group = self._group_for(asked, cache, held.bits)
+        group = self._group_for(asked, cache, held)
         if len(group.devices) > 1:
             return self._in_step(group, asked, cache, waiter)
         started_s = time.monotonic()
@@ -119,7 +119,7 @@ class Lane:
         waiter.split.trunk_s += time.monotonic() - started_s
         return out
 
-    def _group_for(self, asked: Pass, cache: KVCache, held: int) -> Group:
+    def _group_for(self, asked: Pass, cache: KVCache, held: Held) -> Group:
         """Of the devices that have the cache, unless it is empty."""
         among = () if asked.layers != cache.layers else cache.devices if cache.length else None
         if (group := self._choose(asked.layers, held, among)) is not None:
@@ -128,13 +128,12 @@ class Lane:
             raise CacheLost("the devices that have the conversation lack some experts")
         raise PeerRefused("some have no owner that answers")
 
-    def _choose(self, layers: range, held: int, among: Collection[NodeId] | None) -> Group | None:
+    def _choose(self, layers: range, held: Held, among: Collection[NodeId] | None) -> Group | None:
         table, partners = self._board.table, self.here.partners
         named = table.group if table is not None and layers == self._all else None
-        lacking = layer_bits(layers, partners.experts) & ~held
-        if not lacking and named is None:
+        if named is None and held.whole.issuperset(layers):
             return Group((partners.me,), (1,))
-        return partners.choose(lacking, named, among)
+        return partners.choose(layer_bits(layers, partners.experts) & ~held.bits, named, among)
 
     def _in_step(self, group: Group, asked: Pass, cache: KVCache, waiter: Waiter) -> Rows:
         started_s, rows = time.monotonic(), len(asked.x)
@@ -153,7 +152,7 @@ class Lane:
             raise
         self._lenience = max(1.0, self._lenience * LENIENCE_KEPT)
         if (seen := lead.seen()) is not None:
-            suffices = self._choose(asked.layers, self.here.experts.held.bits, ()) is not None
+            suffices = self.here.experts.held.whole.issuperset(asked.layers)
             self.here.partners.judge(group, seen, suffices)
         return out
 

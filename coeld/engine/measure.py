@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.datapath.ports import Pass, Rows, Waiter
+from coeld.datapath.ports import OWN_LINE, Pass, Rows, Waiter
 from coeld.datapath.request import Request
 from coeld.engine.graphs import use_threads
 from coeld.engine.kvcache import give_memory_back
@@ -158,7 +158,7 @@ def bench(
     model = open_local(store, manifest, threads, need)
     load_s = time.perf_counter() - started
     if devices > 1:
-        model.decoder.lane = Apart(model.here, devices)
+        model.decoder.lanes[OWN_LINE] = Apart(model.here, devices)
     tokens = np.random.default_rng(0).integers(0, manifest.shape.vocab, prompt_tokens).tolist()
     runs = [_run(model, tokens, gen_tokens) for _ in range(repeats + 1)][1:]  # the first warms up
     cache_bytes = max(cache for *_times, cache in runs)

@@ -6,6 +6,7 @@ what is measured is what runs.
 
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Final, cast
 
 from coeld.datapath.board import RouteBoard
@@ -25,7 +26,6 @@ from coeld.ids import NodeId
 from coeld.peers.client import PeerPool
 from coeld.peers.groups import Meetings
 from coeld.routes import RouteTable
-from coeld.shares import layer_bits
 from coeld.store.manifest import Manifest
 from coeld.store.shape import attention_bytes, tensor_bytes
 from coeld.store.store import Store
@@ -69,7 +69,7 @@ class OpenModel:
         self.here = Here(
             self.trunk, self.experts, self.conversations, self.partners, pool, patience_s
         )
-        self.decoder = Decoder(Lane(self.here), self.partners, pool, manifest.shape.layers)
+        self.decoder = Decoder(partial(Lane, self.here), self.partners, pool, manifest.shape.layers)
         self.scheduler = Scheduler(self.decoder)
 
     def follow(self, table: RouteTable) -> None:
@@ -111,8 +111,7 @@ class OpenModel:
     def plan(self) -> str:
         """One line for people. A *cut* is a layer that is not all here."""
         shape, table, graphs = self.manifest.shape, self.board.table, self.trunk.graphs
-        layers, lacking = range(shape.layers), ~self.experts.held.bits
-        cuts = sum(bool(layer_bits(range(at, at + 1), shape.experts) & lacking) for at in layers)
+        layers, cuts = range(shape.layers), shape.layers - len(self.experts.held.whole)
         others = self.decoder.lane.company(layers) if table and not table.route else ()
         told = f"{graphs} graph{'s' * (graphs != 1)}, {cuts} cut{'s' * (cuts != 1)}"
         return f"{told}, {1 + len(others)} devices in step" if others else told
