@@ -1,145 +1,121 @@
-"""What rows weigh on the wire and what that costs: the row codec on a real model and a given text.
+"""What rows weigh on the wire and what that costs: the engine on SmolLM2 and a given text.
 
-Every layer of SmolLM2 is cut: the rows that enter its feed-forward block and those that leave it
-cross a slow link, as if the block were on another device. The model is the slow float32 reference
-of the tests, so that nothing but the codec makes a difference; each window of 256 tokens is one
-prompt. Printed for each budget: bytes against fp16, rows that were fused, the mean KL of the
-next-token distribution against the undisturbed model, and top-1 agreement. Hops are the residual
-stream's, on a route of three spans of which two are elsewhere. Gate weights are pruned in models
-with a router only, which this one has not.
+In step, two devices hold half of every layer each. Along spans, two of three are elsewhere, behind
+links that are believed to be slow. Each window of 256 tokens is one prompt. Bytes are those of
+reading it; KL and top-1 are of the predictions after each of its tokens, against one device. This
+model has no router, so nothing is pruned.
 """
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
+from unittest.mock import patch
 
 import numpy as np
 
-from coeld.compression.rows import Fused, LinkSpeed, Rows, decode, encode_for, fuse
-from coeld.datapath.spent import Quality, Traffic
-from coeld.engine.text import Text
-from coeld.importing.catalogue import find
-from coeld.importing.fetch import fetched
+from coeld.compression.rows import LinkSpeed
+from coeld.datapath.request import PREFILL_CHUNK_TOKENS, Request
+from coeld.datapath.spent import Quality
+from coeld.engine.graphs import use_threads
+from coeld.engine.measure import Silent
+from coeld.engine.open_model import OpenModel
+from coeld.peers.connection import Connection
+from coeld.routes import Span
 from coeld.store.store import Store, default_store
-from tests.reference import gguf_numpy
+from tests.harness.span_devices import DEADLINE_S, A, B, C, Device, table
 
-ROOT = Path(__file__).resolve().parent.parent
-MODEL = "smollm2-135m-instruct"
-WINDOW = 256
+TEXT = Path(__file__).resolve().parent.parent / "tests" / "golden" / "text.txt"
+MODEL, WINDOW = "smollm2-135m-instruct", 256
 SLOW = LinkSpeed(0.02, 1e6)
-HOPS = (10, 20, 20, 30)
-"""Of 30 layers the first third is here; the stream goes to the second and comes back, to the third
-and comes back: before these layers."""
-
-Block = Callable[[Rows], Rows]
+WAYS = "in step", "spans"
 
 
-class Wire:
-    """Carries rows within the budget of a request, and counts."""
-
-    def __init__(self, kl: float, cuts: int, hops: int) -> None:
-        self.quality = Quality(kl)
-        self.cuts, self.hops = cuts, hops
-
-    def block(self, layer: int, x: Rows, block: Block) -> Rows:
-        """To the peer and back."""
-        if not self.cuts:
-            return block(x)
-        out, back = self.quality.errors(layer)
-        fused, rows = fuse(x, None, out), x
-        if fused is not None:
-            rows, out = x[fused.leaders], (out**2 - fused.error**2) ** 0.5
-        there, sent = carried(rows, out, fused)
-        y, home = carried(block(there), back)
-        traffic = sent.back(home.sent_bytes, home.errors[0])
-        self.quality.count(layer, traffic, len(x), x.shape[1], 1)
-        return y if fused is None else y[fused.group]
-
-    def hop(self, layer: int, x: Rows) -> Rows:
-        for _ in range(HOPS.count(layer) if self.hops else 0):
-            x, sent = carried(x, self.quality.hop_errors()[0])
-            self.quality.count_hop(sent, len(x), x.size)
-        return x
+class Figures(NamedTuple):
+    bits: float
+    """For a value on the wire."""
+    fused_rows: float
+    kl_estimate: float
+    kl: float
+    top1: float
 
 
-def carried(x: Rows, error: float, fused: Fused | None = None) -> tuple[Rows, Traffic]:
-    """Rows as they arrive over a slow link."""
-    coded, out = encode_for(SLOW, x, error), np.array(x)
-    if coded is not None:
-        decode(coded[0], b"".join(coded[1].pieces), out)
-    return out, Traffic.out(x, coded, fused)
+@contextmanager
+def shared_out(store: Store, way: str) -> Iterator[OpenModel]:
+    """At the device that is asked."""
+    manifest = store.manifest(MODEL)
+    lots, shape, route = manifest.demand().lots(), manifest.shape, []
+    if way == "spans":
+        ends = [third * shape.layers // 3 for third in range(4)]
+        route = list(map(Span, (A, B, C), ends, ends[1:]))
+        shares = [[lot for lot in lots if lot.layer in span.layers] for span in route]
+    else:
+        shares = [[lot for lot in lots if 2 * lot.expert // shape.experts == n] for n in (0, 1)]
+    with ExitStack() as stack, patch.object(Connection, "link", lambda _self: SLOW):
+        devices = []
+        for node, held in zip((A, B, C), shares, strict=False):
+            made = Device(manifest, store, node, held, context=WINDOW, call_deadline_s=DEADLINE_S)
+            devices.append(stack.enter_context(closing(made)))
+        for each in devices:
+            each.follow(table(devices, route))
+            devices[0].pool.links[each.node] = SLOW
+        yield devices[0].model
 
 
-class Cut(gguf_numpy.Reference):
-    """The reference with a wire before and behind every feed-forward block, and between layers."""
-
-    wire: Wire
-
-    def feed_forward(self, x: Rows, layer: int) -> Rows:
-        return self.wire.block(layer, x, lambda rows: super(Cut, self).feed_forward(rows, layer))
-
-    def log_probabilities(self, tokens: list[int]) -> Rows:
-        layers = int(self.keys["llama.block_count"])
-        self.wire.quality.begin(len(tokens), layers, self.wire.cuts, self.wire.hops)
-        x = self.tensors["token_embd.weight"][tokens]
-        for layer in range(layers):
-            x = self.wire.hop(layer, x)
-            x = x + self.attention(self.norm(x, f"blk.{layer}.attn_norm"), layer)
-            x = x + self.feed_forward(self.norm(x, f"blk.{layer}.ffn_norm"), layer)
-        x = self.wire.hop(layers, x)
-        head = self.tensors.get("output.weight", self.tensors["token_embd.weight"])
-        logits = self.norm(x, "output_norm") @ head.T
-        logits -= logits.max(-1, keepdims=True)
-        return logits - np.log(np.exp(logits).sum(-1, keepdims=True))
+def predictions(model: OpenModel, tokens: Sequence[int], quality: Quality, every: bool = True):
+    """Logarithms of probabilities after `every` token, or after the last one of each chunk."""
+    request, session = Request("r", tokens, 0, Silent(), quality=quality), model.decoder.depart()
+    found = []
+    for at in range(0, len(tokens), PREFILL_CHUNK_TOKENS):
+        chunk = tokens[at : at + PREFILL_CHUNK_TOKENS]
+        found.append(model.decoder.forward(session, chunk, len(chunk) if every else 1, request))
+    session.free()
+    logits = np.concatenate(found)
+    logits -= logits.max(-1, keepdims=True)
+    return logits - np.log(np.exp(logits).sum(-1, keepdims=True))
 
 
-def judged(model: Cut, windows: list[list[int]], bases: list[Rows], wire: Wire) -> str:
-    """Columns 2 to 6 of a row."""
-    model.wire, kls, same = wire, [], []
-    for tokens, base in zip(windows, bases, strict=True):
-        logs = model.log_probabilities(tokens)
-        kls.append(float((np.exp(base) * (base - logs)).sum(-1, dtype=np.float64).mean()))
-        same.append(float((logs.argmax(-1) == base.argmax(-1)).mean()))
-    quality = wire.quality
-    share = 2 * quality.rows_bytes / quality.float32_bytes
-    return (
-        f"{share:.1%} | {quality.fused_rows} | {quality.kl_estimate:.4f} | {np.mean(kls):.4f} | "
-        f"{np.mean(same):.1%}"
-    )
+def measured(model: OpenModel, tokens: Sequence[int], exact: np.ndarray, budget: float) -> Figures:
+    """The window is read twice: the logits of all tokens are no part of what a prompt weighs."""
+    weighed, judged = Quality(budget), Quality(budget)
+    predictions(model, tokens, weighed, every=False)
+    found = predictions(model, tokens, judged)
+    kl = (np.exp(exact) * (exact - found)).sum(-1, dtype=np.float64).mean()
+    top1 = (found.argmax(-1) == exact.argmax(-1)).mean()
+    bits = 32 * weighed.rows_bytes / weighed.float32_bytes
+    return Figures(bits, judged.fused_rows, judged.kl_estimate, float(kl), float(top1))
 
 
-def reference(gguf: Path | None) -> Any:
-    if gguf is not None:
-        return gguf_numpy.load(gguf)
-    store = Store(default_store())
-    with store.lock(), fetched(store, find(MODEL), lambda *_progress: None) as path:
-        return gguf_numpy.load(path)
+def undisturbed(store: Store, text: Path, count: int) -> list[tuple[list[int], np.ndarray]]:
+    """The first windows of a text, each with the predictions of one device."""
+    alone = OpenModel(store.manifest(MODEL), store, context_tokens=WINDOW)
+    alone.hold_everything()
+    tokens = alone.text.encode(text.read_text("utf-8"))[: count * WINDOW]
+    windows = (tokens[at : at + WINDOW] for at in range(0, len(tokens), WINDOW))
+    return [(window, predictions(alone, window, Quality())) for window in windows]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--text", type=Path, default=ROOT / "tests" / "golden" / "text.txt")
-    parser.add_argument("--windows", type=int, default=2, help="of 256 tokens")
-    parser.add_argument("--budgets", type=float, nargs="+", default=[0.005, 0.01, 0.02])
-    parser.add_argument("--gguf", type=Path, help="the model's file (default: it is fetched)")
-    arguments = parser.parse_args()
-    loaded = reference(arguments.gguf)
-    model = Cut(loaded.keys, loaded.tensors)
-    store = Store(default_store())
-    text = Text(store.manifest(MODEL), store)
-    tokens = text.encode(arguments.text.read_text("utf-8"))
-    windows = [tokens[at * WINDOW : (at + 1) * WINDOW] for at in range(arguments.windows)]
-    model.wire = Wire(0.0, 0, 0)
-    bases = [model.log_probabilities(window) for window in windows]
-    print("| budget | bytes against fp16 | fused rows | KL estimated | mean KL | top-1 |")
-    print("|---|---|---|---|---|---|")
-    layers = int(model.keys["llama.block_count"])
-    for kl in arguments.budgets:
-        print(f"| {kl}, every layer cut |", judged(model, windows, bases, Wire(kl, layers, 0)), "|")
-        print(f"| {kl}, hops |", judged(model, windows, bases, Wire(kl, 0, 2)), "|")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--text", type=Path, default=TEXT)
+    parser.add_argument("--windows", type=int, default=2, help=f"of {WINDOW} tokens")
+    parser.add_argument("--budgets", type=float, nargs="+", default=[0, 0.005, 0.01, 0.02])
+    arguments, store = parser.parse_args(), Store(default_store())
+    use_threads(1)
+    windows = undisturbed(store, arguments.text, arguments.windows)
+    print("| budget | bits | against fp16 | fused rows | KL estimated | mean KL | top-1 |")
+    print("|---|---|---|---|---|---|---|")
+    for way in WAYS:
+        with shared_out(store, way) as model:
+            for budget in arguments.budgets:
+                mean = Figures(*np.mean([measured(model, *each, budget) for each in windows], 0))
+                print(
+                    f"| {budget:g}, {way} | {mean.bits:.2f} | {mean.bits / 16:.1%} | "
+                    f"{mean.fused_rows:.0f} | {mean.kl_estimate:.4f} | {mean.kl:.4f} | "
+                    f"{mean.top1:.1%} |",
+                    flush=True,
+                )
 
 
 if __name__ == "__main__":

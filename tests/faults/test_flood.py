@@ -15,13 +15,15 @@ from random import Random
 from typing import Any
 
 import demo
+import msgspec
 import numpy as np
 import psutil
 import pytest
 from demo import Device
 
 from coeld.datapath import frames
-from coeld.datapath.frames import HEADER, PAYLOAD_BYTES_MAX, VERSION, Kind
+from coeld.datapath.frames import HEADER, PAYLOAD_BYTES_MAX, VERSION, Kind, SpanCall, Step
+from coeld.peers.groups import Attach, Enquiry
 from coeld.store.store import Store
 from tests.faults.test_swarm import answer, poll, swarm
 
@@ -56,14 +58,18 @@ def broken_frames(rng: Random, node: dict[str, Any], hidden: int) -> Iterator[by
             case 1:  # a call that announces more than is allowed
                 size = PAYLOAD_BYTES_MAX + 1
                 yield HEADER.pack(
-                    b"CoEL", VERSION, Kind.EXPERTS, 1, 0, 7, 3, 8, 1 << 20, hidden, size, 0.0
+                    b"CoEL", VERSION, Kind.SPAN, 1, 0, 7, 3, 8, 1 << 20, hidden, size, 0.0
                 )
             case 2:  # a right call for a random part of the model, some bytes of it flipped
                 layer = rng.randrange(node["model"]["layers"] + 2)
                 x = np.ones((rng.choice((1, 2, 30)), hidden), np.float32)
-                call = bytearray(
-                    b"".join(frames.pack_experts(1, layer, rng.sample(range(8), 3), x))
+                order = rng.choice((Enquiry(""), Attach(0, 1, layer, layer + 1, 0, len(x))))
+                calls = (
+                    frames.pack_span(1, SpanCall(1, 0, layer, layer + 1, 1), x),
+                    frames.pack_step(Step(1, 0, 1, 0.5, 0.0), (), x),
+                    frames.pack_group(msgspec.json.encode(order)),
                 )
+                call = bytearray(b"".join(rng.choice(calls)))
                 for _flip in range(rng.randrange(3)):
                     call[rng.randrange(len(call))] = rng.randrange(256)
                 yield bytes(call)

@@ -1,7 +1,9 @@
-"""Every family computed by two devices in step: the tokens of one device, to the last."""
+"""Every family computed by two devices in step: the logits of one device, to the bit."""
 
+import numpy as np
 import pytest
 
+from coeld.engine.measure import logits_of
 from coeld.store.store import Store
 from tests.harness.importing import import_file
 from tests.harness.span_devices import A, B, Device, gathered
@@ -21,6 +23,8 @@ def test_a_group_says_what_one_device_says(tmp_path, name: str) -> None:
     try:
         gathered(devices, (2, 1))
         assert devices[0].answer() == alone.answer()
+        both = (logits_of(each.model, range(3, 43), range(40)) for each in (devices[0], alone))
+        assert np.array_equal(*both)
         assert devices[0].pool.stats()[B].calls
     finally:
         for each in (*devices, alone):

@@ -100,7 +100,7 @@ def test_perplexity_of_too_short_a_text_says_how_many_tokens_there_are(model) ->
 
 
 def shared(lots) -> dict[NodeId, list[Lot]]:
-    """A third of the layers each, every third one: whole, as the auction shares them out."""
+    """A third of the layers each, every third one."""
     return {
         node: [lot for lot in lots if lot.layer % 3 == index] for index, node in enumerate(NODES)
     }
@@ -190,7 +190,7 @@ def decoder_of(real_store):
         model = OpenModel(manifest, real_store, me=ME, peers=pool, context_tokens=512)
         model.experts.load(shares[ME])
         model.board.pin(table)
-        model.refit()
+        opened_here.append(model.decoder.lane)
         return model
 
     yield opened
@@ -205,13 +205,12 @@ def test_logits_of_three_devices_are_those_of_one_bit_for_bit(model, decoder_of)
     alone = logits_of(model, tokens, range(64))
     whole = shared(lots)
     together = decoder_of(dict(zip([ME, *NODES[1:]], whole.values(), strict=True)))
-    assert together.plan == "22 graphs, 20 cuts"
+    assert together.plan == "4 graphs, 20 cuts, 3 devices in step"
     assert np.array_equal(logits_of(together, tokens, range(64)), alone)
 
 
 @pytest.mark.slow
-def test_logits_with_split_layers_stay_within_the_error_of_int8(model, decoder_of) -> None:
-    """Where memory forces a layer apart, sums differ in their last bits, and rounding shows it."""
+def test_logits_with_split_layers_are_those_of_one_device_too(model, decoder_of) -> None:
     tokens = model.text.encode(TEXT)[:64]
     lots = model.manifest.demand().lots()
     alone = logits_of(model, tokens, range(64))
@@ -219,9 +218,4 @@ def test_logits_with_split_layers_stay_within_the_error_of_int8(model, decoder_o
         node: [lot for lot in lots if lot.expert % 3 == index]
         for index, node in enumerate([ME, NODES[1], NODES[2]])
     }
-    found = logits_of(decoder_of(apart), tokens, range(64))
-    difference = np.abs(found - alone)
-    kl = (np.exp(log_softmax(alone)) * (log_softmax(alone) - log_softmax(found))).sum(-1).mean()
-    print(f"logits differ by {np.median(difference):.3f} (median), {difference.max():.3f} (max)")
-    print(f"mean KL {kl:.5f}")
-    assert kl <= 0.01
+    assert np.array_equal(logits_of(decoder_of(apart), tokens, range(64)), alone)

@@ -1,5 +1,6 @@
-/* Every way to multiply and to attend that this processor has against plain C, in every form: to the
+/* Every way to multiply, attend and sum that this processor has against plain C, in every form: to the
  * last bit. */
+#include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -41,6 +42,21 @@ static int attention_differs(const Processor *with, int64_t rows, int64_t step, 
     return memcmp(out[0], out[1], (size_t)(rows * DIM) * sizeof(float)) != 0;
 }
 
+/* Against the C library too: halves go to the even number, and nothing behind `n` is touched. */
+static int whole_sums_differ(const Processor *with, int64_t n, float factor)
+{
+    float x[TOKENS];
+    double sums[3][TOKENS];
+    for (int i = 0; i < TOKENS; i++) {
+        x[i] = (float)(rand() % 2001 - 1000) / (i % 2 ? 2 : 300);
+        sums[0][i] = sums[1][i] = rand() - RAND_MAX / 2;
+        sums[2][i] = sums[0][i] + (i < n ? rintf(x[i] * factor) : 0);
+    }
+    coeld_plain.add_whole(sums[0], x, factor, n);
+    with->add_whole(sums[1], x, factor, n);
+    return memcmp(sums[0], sums[2], sizeof *sums) || memcmp(sums[1], sums[2], sizeof *sums);
+}
+
 int main(void)
 {
     const int widths[] = {2, 3, 4, 8};
@@ -68,6 +84,8 @@ int main(void)
         }
         for (int i = 0; i < 32; i++, tried++)
             differ += attention_differs(*all, 1 + i / 4, i / 2 % 2, i % 2);
+        for (int i = 0; i < 40; i++, tried++)
+            differ += whole_sums_differ(*all, 1 + i * 13 % TOKENS, (float[]){1, 0.003f, 2047.3f, 1e11f}[i % 4]);
         printf("%s: %d of %d forms differ\n", (*all)->name, differ, tried);
         status |= differ;
     }

@@ -76,7 +76,7 @@ def test_this_processor(tmp_path) -> None:
     program, kernels = tmp_path / "forms", coeld.engine.native.library()
     subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
     found = run(program)
-    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 560 forms differ" in found
+    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 600 forms differ" in found
 
 
 @pytest.mark.slow
@@ -88,7 +88,7 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
     emulated = re.sub(r"_mm256_dpbusd_(avx_)?epi32", "emulated", emulated)
     at = emulated.index("#define DOT")
     (tmp_path / f"{name}.c").write_text(emulated[:at] + DPBUSD + emulated[at:])
-    assert f"\n{name}: 0 of 560" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+    assert f"\n{name}: 0 of 600" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
 
 
 @pytest.mark.slow
@@ -98,5 +98,5 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
 )
 def test_arm(objects) -> None:
     found = run("qemu-aarch64", "-cpu", "max", linked(objects, "aarch64-linux-gnu-gcc"))
-    assert "neon: 0 of 560" in found
-    assert "dotprod: 0 of 560" in found
+    assert "neon: 0 of 600" in found
+    assert "dotprod: 0 of 600" in found

@@ -37,9 +37,9 @@ def test_within_a_budget_rows_are_quantised_pruned_and_fused(tmp_path: Path) -> 
     ):
         exact = lost_on_the_wire(engines["a"], 0.0)  # it also tells how slow the link is
         found = lost_on_the_wire(engines["a"], 0.05)
-    assert exact["rows_bytes"] == exact["float32_bytes"]
-    assert exact["pruned_pairs"] == exact["fused_rows"] == 0
-    assert found["rows_bytes"] < 0.5 * found["float32_bytes"]
+    assert exact["rows_bytes"] < exact["float32_bytes"]
+    assert exact["pruned_pairs"] == exact["fused_rows"] == exact["kl_estimate"] == 0
+    assert found["rows_bytes"] < min(0.5 * found["float32_bytes"], exact["rows_bytes"])
     assert found["pruned_pairs"] > 0
     assert found["fused_rows"] > 0
     assert 0 < found["kl_estimate"] <= 0.05

@@ -1,6 +1,5 @@
 """The row codec: what comes out errs as was said, budgets are kept, and nothing bad gets in."""
 
-import itertools
 import struct
 import zlib
 
@@ -8,7 +7,7 @@ import numpy as np
 import pytest
 
 from coeld.compression.rows import (
-    SENSITIVITY,
+    SENSITIVITY_HOP,
     Codec,
     Encoded,
     LinkSpeed,
@@ -16,11 +15,8 @@ from coeld.compression.rows import (
     encode,
     encode_for,
     error_allowed,
-    fuse,
     payload_bytes,
-    prune,
     relative_error,
-    sensitivity,
 )
 from coeld.errors import FrameError
 
@@ -109,7 +105,7 @@ def test_a_bomb_is_not_unpacked() -> None:
 
 
 def test_one_row_travels_whole_and_a_prompt_in_steps_unless_the_link_is_quick() -> None:
-    x, error = rows_like_activations(1, 256, 1024), error_allowed(0.02, 60, SENSITIVITY[0])
+    x, error = rows_like_activations(1, 256, 1024), error_allowed(0.02, 4, SENSITIVITY_HOP)
     assert encode_for(WIFI, x[:1], error) is None
     for link in (LAN, WIFI, FAR):
         coded = encode_for(link, x, error)
@@ -137,66 +133,7 @@ def test_rows_beyond_half_precision_travel_whole_where_steps_are_too_coarse() ->
     assert encode_for(FAR, x, 0.001) is None
 
 
-def test_first_and_last_layers_are_more_sensitive_than_those_between_and_budgets_add_up() -> None:
-    first, *between, last = (sensitivity(layer, 30) for layer in range(30))
-    assert set(between) == {SENSITIVITY}
-    assert min(last) > max(first) > min(first) > max(SENSITIVITY)
-    assert sensitivity(0, 1) == last
+def test_what_places_of_any_sensitivity_may_lose_adds_up_to_the_budget() -> None:
     places = np.linspace(0.05, 2, 60)
     spent = sum(c * error_allowed(0.02, 60, c) ** 2 for c in places)
     assert spent == pytest.approx(0.02)
-
-
-@pytest.mark.parametrize("seed", range(30))
-def test_pruning_drops_as_much_as_the_budget_allows_and_no_more(seed: int) -> None:
-    """Against every subset."""
-    rng = np.random.default_rng(seed)
-    gates = np.exp(2 * rng.standard_normal((4, 6))).astype(np.float32)
-    error = float(rng.uniform(0, 0.6))
-    pruned, made = prune(gates, error)
-    lost = 0.0
-    for w, left in zip(gates.astype(np.float64), pruned, strict=True):
-        allowed = error**2 * (w**2).sum()
-        gone = left == 0
-        lost += (w[gone] ** 2).sum() / (w**2).sum()
-        most = max(
-            len(places)
-            for size in range(6)
-            for places in itertools.combinations(range(6), size)
-            if (w[list(places)] ** 2).sum() <= allowed
-        )
-        assert gone.sum() == most
-        assert np.array_equal(left[~gone], w[~gone].astype(np.float32))
-    assert made == pytest.approx((lost / 4) ** 0.5, abs=1e-9)
-    assert made <= error + 1e-9
-
-
-def clusters(seed: int, rows: int = 40, hidden: int = 24) -> np.ndarray:
-    """Rows around few centres, some exactly equal."""
-    rng = np.random.default_rng(seed)
-    centres = rng.standard_normal((6, hidden))
-    noise = rng.standard_normal((rows, hidden)) * rng.choice([0, 0.03, 0.2], (rows, 1))
-    return (centres[rng.integers(6, size=rows)] + noise).astype(np.float32)
-
-
-@pytest.mark.parametrize("seed", range(30))
-def test_fused_rows_are_near_their_leaders_and_leave_half_of_the_budget(seed: int) -> None:
-    x, error = clusters(seed), (0.05, 0.1, 0.3)[seed % 3]
-    fused = fuse(x, None, error)
-    assert fused is not None
-    distance = np.linalg.norm(x - x[fused.leaders][fused.group], axis=1)
-    distance /= np.linalg.norm(x, axis=1)
-    made = float(np.sqrt((distance**2).mean()))
-    assert fused.error == pytest.approx(made, abs=2e-3)
-    assert made <= error * 0.5**0.5 + 2e-3
-    assert np.array_equal(fused.group[fused.leaders], np.arange(len(fused.leaders)))
-    assert len(fused.leaders) < len(x)
-
-
-def test_rows_that_choose_other_experts_are_not_fused_nor_is_a_row_alone() -> None:
-    x, gates = np.ones((4, 8), np.float32), np.eye(4, dtype=np.float32)
-    assert fuse(x, gates, 0.1) is None
-    assert fuse(x[:1], None, 0.5) is None
-    same = fuse(x, gates[[0, 1, 0, 1]], 0.1)
-    assert same is not None
-    assert (same.leaders.tolist(), same.group.tolist(), same.error) == ([0, 1], [0, 1, 0, 1], 0.0)

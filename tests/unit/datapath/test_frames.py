@@ -7,8 +7,10 @@ import pytest
 
 from coeld.compression.rows import Codec, encode, relative_error
 from coeld.datapath import frames
-from coeld.datapath.frames import HEADER, Kind, SpanCall
+from coeld.datapath.frames import HEADER, Kind, SpanCall, Step
 from coeld.errors import CacheLost, FrameError, PeerRefused
+
+STEP = Step(number=(1 << 62) - 1, position=9, logits=1, patience_s=0.5, error=0.25)
 
 
 def joined(pieces) -> bytes:
@@ -22,33 +24,40 @@ def opened(data: bytes):
     return header, payload
 
 
-@pytest.mark.parametrize("seed", range(50))
-def test_experts_and_rows_survive_the_journey(seed: int) -> None:
-    rng = Random(seed)
-    rows, hidden = rng.randint(1, 40), rng.choice([1, 7, 64])
-    experts = tuple(rng.sample(range(200), rng.randint(1, 20)))
-    gates = None
-    if seed % 2:
-        gates = np.random.default_rng(seed).random((rows, len(experts)), np.float32)
-    x = np.random.default_rng(seed).standard_normal((rows, hidden), np.float32)
-    header, payload = opened(joined(frames.pack_experts(seed, 3, experts, x, gates)))
-    assert (header.kind, header.call_id, header.layer) == (Kind.EXPERTS, seed, 3)
-    found, back, weights = frames.unpack_experts(header, payload)
-    assert found == experts
+def test_steps_survive_the_journey_with_their_tokens_or_else_their_rows() -> None:
+    x = np.arange(12, dtype=np.float32).reshape(3, 4)
+    tokens = [0, 151_935, 0x7F800001]  # as float32: zero, subnormal, a signalling NaN
+    data = joined(frames.pack_step(STEP, tokens, x))
+    assert frames.unpack_step(*opened(data)) == (STEP, tokens, None)
+    step, none, back = frames.unpack_step(*opened(joined(frames.pack_step(STEP, (), x))))
+    assert (step, none) == (STEP, [])
     assert np.array_equal(back, x)
-    assert (weights is None) == (gates is None)
-    assert gates is None or np.array_equal(weights, gates)
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"logits": 4}, *({"patience_s": s} for s in (0, -1, 1e9, np.nan))], ids=str
+)
+def test_steps_that_cannot_be_are_refused(wrong) -> None:
+    data = joined(frames.pack_step(STEP._replace(**wrong), (), np.zeros((3, 4), np.float32)))
+    with pytest.raises(FrameError, match="step"):
+        frames.unpack_step(*opened(data))
+
+
+def test_what_a_group_says_has_a_limit() -> None:
+    opened(joined(frames.pack_group(bytes(frames.GROUP_BYTES_MAX))))
+    with pytest.raises(FrameError, match="limits"):
+        opened(joined(frames.pack_group(bytes(frames.GROUP_BYTES_MAX + 1))))
 
 
 @pytest.mark.parametrize("codec", [Codec.FLOAT16, Codec.STEPS])
 def test_coded_rows_survive_the_journey_both_ways(codec: Codec) -> None:
     x = np.random.default_rng(codec).standard_normal((5, 72)).astype(np.float32)
     coded = codec, encode(codec, x, 0.05)
-    gates = np.full((5, 2), 0.5, np.float32)
-    header, payload = opened(joined(frames.pack_experts(7, 3, [4, 2], x, gates, coded, 0.25)))
+    asked = SpanCall(1, 0, 0, 2, 1)
+    header, payload = opened(joined(frames.pack_span(7, asked, x, coded, 0.25)))
     assert (header.codec, header.error) == (codec, 0.25)
-    found, back, weights = frames.unpack_experts(header, payload)
-    assert (found, np.array_equal(weights, gates)) == ((4, 2), True)
+    found, back = frames.unpack_span(header, payload)
+    assert found == asked
     assert relative_error(x, back) == pytest.approx(coded[1].error, rel=0.2)
     header, payload = opened(joined(frames.pack_result(7, 3, x, 9, coded)))
     assert header.error == pytest.approx(coded[1].error)
@@ -67,28 +76,13 @@ def test_coded_rows_cut_short_or_too_long_are_refused() -> None:
                 frames.unpack_result(*opened(bytes(bent)))
 
 
-def test_only_calls_of_experts_have_a_flag_and_only_one() -> None:
+def test_no_frame_has_flags() -> None:
     x = np.ones((1, 8), np.float32)
     for pieces in (frames.pack_result(7, 3, x), frames.pack_free(7)):
         data = bytearray(joined(pieces))
-        data[7] = frames.GATED
+        data[7] = 1
         with pytest.raises(FrameError, match="limits"):
             frames.parse_header(bytes(data[: HEADER.size]))
-    data = bytearray(joined(frames.pack_experts(7, 3, [4], x)))
-    data[7] = 2
-    with pytest.raises(FrameError, match="limits"):
-        frames.parse_header(bytes(data[: HEADER.size]))
-
-
-@pytest.mark.parametrize("codec", [Codec.FLOAT16, Codec.STEPS])
-def test_the_residual_stream_of_a_span_may_be_coded(codec: Codec) -> None:
-    x = np.random.default_rng(codec).standard_normal((5, 72)).astype(np.float32)
-    coded, asked = (codec, encode(codec, x, 0.05)), SpanCall(1, 0, 0, 2, 1)
-    header, payload = opened(joined(frames.pack_span(6, asked, x, coded, 0.25)))
-    assert (header.codec, header.error) == (codec, 0.25)
-    found, back = frames.unpack_span(header, payload)
-    assert found == asked
-    assert relative_error(x, back) == pytest.approx(coded[1].error, rel=0.2)
 
 
 def test_results_and_texts_survive_the_journey() -> None:
@@ -150,28 +144,17 @@ def test_layers_beyond_any_model_are_refused_with_the_header() -> None:
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 def test_rows_that_are_not_numbers_are_refused(value: float) -> None:
     x = np.full((2, 4), value, np.float32)
-    header, payload = opened(joined(frames.pack_experts(1, 0, [0], x)))
-    with pytest.raises(FrameError, match="NaN"):
-        frames.unpack_experts(header, payload)
-
-
-@pytest.mark.parametrize("value", [np.nan, np.inf, -0.5])
-def test_gate_weights_that_cannot_be_are_refused(value: float) -> None:
-    x, gates = np.ones((2, 4), np.float32), np.array([[0.5], [value]], np.float32)
-    header, payload = opened(joined(frames.pack_experts(1, 0, [3], x, gates)))
-    with pytest.raises(FrameError, match="gate"):
-        frames.unpack_experts(header, payload)
-
-
-def test_an_expert_named_twice_is_refused() -> None:
-    data = bytearray(joined(frames.pack_experts(1, 0, [1, 2], np.zeros((1, 4), np.float32))))
-    data[HEADER.size : HEADER.size + 4] = b"\1\0\1\0"
-    with pytest.raises(FrameError, match="twice"):
-        frames.unpack_experts(*opened(bytes(data)))
+    for pieces, unpack in (
+        (frames.pack_span(1, SpanCall(1, 0, 0, 2, 1), x), frames.unpack_span),
+        (frames.pack_result(1, 0, x), frames.unpack_result),
+        (frames.pack_step(STEP, (), x), frames.unpack_step),
+    ):
+        with pytest.raises(FrameError, match="NaN"):
+            unpack(*opened(joined(pieces)))
 
 
 def test_every_limit_is_enforced_before_anything_is_allocated() -> None:
-    good = (b"CoEL", frames.VERSION, Kind.EXPERTS, 1, 0, 7, 0, 1, 1, 4, 4 + 16, 0.0)
+    good = (b"CoEL", frames.VERSION, Kind.SPAN, 1, 0, 7, 0, 1, 1, 4, 12 + 16, 0.0)
     frames.parse_header(HEADER.pack(*good))
     for index, bad in (
         (0, b"HTTP"),
@@ -201,8 +184,8 @@ def test_ten_thousand_mutated_frames_raise_nothing_but_frame_errors() -> None:
     rng = Random(7)
     x = np.ones((2, 8), np.float32)
     seeds = [
-        joined(frames.pack_experts(1, 2, [3, 4], x)),
-        joined(frames.pack_experts(1, 2, [3, 4], x, np.ones((2, 2), np.float32))),
+        joined(frames.pack_step(STEP, [3, 4], x)),
+        joined(frames.pack_step(STEP, (), x)),
         joined(frames.pack_result(1, 2, x)),
         joined(frames.pack_span(1, SpanCall(1, 5, 0, 8, 1), x)),
         joined(frames.pack_free(3)),
@@ -220,8 +203,8 @@ def test_ten_thousand_mutated_frames_raise_nothing_but_frame_errors() -> None:
             )
             if header.payload_bytes != len(payload):
                 continue
-            if header.kind is Kind.EXPERTS:
-                frames.unpack_experts(header, payload)
+            if header.kind is Kind.STEP:
+                frames.unpack_step(header, payload)
             elif header.kind is Kind.RESULT:
                 frames.unpack_result(header, payload)
             elif header.kind is Kind.SPAN:

@@ -14,13 +14,16 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
+import msgspec
 import numpy as np
 import pytest
 
 from coeld.compression.rows import Codec, Coded, decode, encode
 from coeld.datapath import frames
-from coeld.datapath.frames import HEADER, LOGITS, Kind, SpanCall
+from coeld.datapath.frames import HEADER, Kind, SpanCall, Step
 from coeld.errors import FrameError
+from coeld.peers import groups
+from coeld.shares import GROUP_MAX
 
 NUMBERS = (0, 1, 2, 3, 4, 7, 127, 128, 255, 256, 511, 512, 513, 1023, 1024, 4095, 4096, 4097)
 LARGE = (0x7FFF, 0x8000, 0xFFFF, 1 << 16, 1 << 20, (1 << 26) + 1, 1 << 31, (1 << 32) - 1)
@@ -63,30 +66,39 @@ def valid_frames(rng: Random) -> list[bytes]:
     numbers = np.random.default_rng(rng.randrange(1 << 30))
     found = []
     for _ in range(40):
-        rows, hidden, experts = rng.randint(1, 4), rng.choice((1, 3, 8, 24)), rng.randint(1, 9)
+        rows, hidden, count = rng.randint(1, 4), rng.choice((1, 3, 8, 24)), rng.randint(1, 9)
         x = numbers.standard_normal((rows, hidden), np.float32)
-        ids = rng.sample(range(64), experts)
+        ids = rng.sample(range(64), count)
         call, layer = rng.randrange(1 << 32), rng.randrange(32)
         text = {"message": "x" * rng.randrange(30), "swarm": "home"}
-        gates = numbers.random((rows, experts), np.float32)
+        step = Step(call, layer, rows % 2, 0.5, rng.random())
         packed = (
-            frames.pack_experts(call, layer, ids, x),
-            frames.pack_experts(call, layer, ids, x, gates),
-            frames.pack_experts(call, layer, ids, x, gates, coded(rng, x), rng.random()),
             frames.pack_result(call, layer, x, rng.randrange(1 << 32)),
             frames.pack_result(call, layer, x, 0, coded(rng, x)),
-            frames.pack_span(call, SpanCall(call, layer, layer, layer + experts, rows), x),
+            frames.pack_span(call, SpanCall(call, layer, layer, layer + count, rows), x),
             frames.pack_span(call, SpanCall(call, 1, layer, layer + 1, 1), x, coded(rng, x), 0.1),
-            frames.pack_head(call, layer, experts, x[:1]),
             frames.pack_free(call),
-            frames.pack_step(call, layer, bool(rows % 2), ids),
-            frames.pack_text(Kind.GROUP, call, text),
-            frames.pack_text(Kind.MEET, call, text),
+            frames.pack_step(step, ids, x),
+            frames.pack_step(step, (), x),
+            *(frames.pack_group(msgspec.json.encode(order)) for order in orders(rng)),
             frames.pack_text(Kind.HELLO, call, text),
             frames.pack_text(Kind.ERROR, call, text),
         )
         found += [b"".join(pieces) for pieces in packed]
+    found += [b"".join(frames.pack_group(payload)) for payload in TEXTS]
     return found + [text_frame(payload) for payload in TEXTS]
+
+
+def orders(rng: Random) -> list[groups.Order]:
+    number, held = rng.getrandbits(62), groups.as_bytes(rng.getrandbits(24))
+    seats = tuple(groups.Seat(name * 16, 1, ("127.0.0.1", 1), held) for name in "ab")
+    return [
+        groups.Enquiry(""),
+        groups.Plan(number, 1, seats),
+        groups.Meet(number, 0),
+        groups.Attach(0, number, 0, 3, 0, 9),
+        groups.Detach(number, "rest"),
+    ]
 
 
 def coded(rng: Random, x: np.ndarray) -> Coded:
@@ -145,14 +157,6 @@ def read(data: bytes) -> str:
         return "waits"
     payload = memoryview(data)[HEADER.size : HEADER.size + header.payload_bytes]
     match header.kind:
-        case Kind.EXPERTS:
-            ids, *arrays = frames.unpack_experts(header, payload)
-            if len(set(ids)) != header.experts:
-                raise Broken(f"{header.experts} experts became {ids}")
-            check(arrays[0], (header.rows, header.hidden))
-            for weights in arrays[1:]:
-                if weights is not None:
-                    check(weights, (header.rows, header.experts))
         case Kind.RESULT:
             check(frames.unpack_result(header, payload)[0], (header.rows, header.hidden))
         case Kind.SPAN:
@@ -160,17 +164,20 @@ def read(data: bytes) -> str:
             if not (0 <= asked.first < asked.stop and 0 < asked.keep <= header.rows):
                 raise Broken(f"a span that cannot be: {asked}")
             check(rows, (header.rows, header.hidden))
-        case Kind.HEAD:
-            if header.rows != 1 or len(payload) != LOGITS.size + 4 * header.hidden:
-                raise Broken(f"a call for logits with {len(payload)} bytes")
         case Kind.FREE:
             if payload:
                 raise Broken(f"a {header.kind.name} with a payload")
         case Kind.STEP:
-            _position, _logits, tokens = frames.unpack_step(payload)
-            if len(tokens) != header.rows:
+            step, tokens, rows = frames.unpack_step(header, payload)
+            if not (step.logits <= header.rows and 0 < step.patience_s <= frames.PATIENCE_S_MAX):
+                raise Broken(f"a step that cannot be: {step}")
+            if rows is not None:
+                check(rows, (header.rows, header.hidden))
+            elif len(tokens) != header.rows:
                 raise Broken(f"{header.rows} tokens became {tokens}")
-        case Kind.HELLO | Kind.GROUP | Kind.MEET:
+        case Kind.GROUP:
+            check_order(groups.read_order(payload))
+        case Kind.HELLO:
             if not isinstance(frames.unpack_text(payload), dict):
                 raise Broken("a text that is no object")
         case Kind.ERROR:
@@ -178,6 +185,15 @@ def read(data: bytes) -> str:
         case other:
             raise Broken(f"this test does not know {other.name}: add it")
     return header.kind.name
+
+
+def check_order(order: groups.Order) -> None:
+    """Its numbers end up in the kernels' structs."""
+    numbers = [value for value in msgspec.structs.astuple(order) if isinstance(value, int)]
+    works = [seat.work for seat in getattr(order, "seats", ())]
+    fit = all(0 <= n < 1 << 62 for n in numbers) and all(0 < work < 1 << 32 for work in works)
+    if not fit or len(works) > GROUP_MAX:
+        raise Broken(f"an order that cannot be: {order}")
 
 
 def check(array: np.ndarray, shape: tuple[int, int]) -> None:

@@ -57,6 +57,14 @@ class CountingDecoder:
         self.sessions.append(Session(line))
         return self.sessions[-1]
 
+    def inherit(self, _prompt, _line: int) -> None:
+        return None
+
+    def end(self, session: Session, rests: bool) -> bool:
+        if not rests:
+            session.free()
+        return rests
+
     def sync(self, session: Session, _request: Request) -> None:
         self.syncs += session.astray
         if session.astray:

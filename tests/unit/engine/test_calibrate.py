@@ -14,7 +14,6 @@ from coeld.engine.experts import ExpertSet
 from coeld.engine.kernels import KINDS, Kernels, Timing
 from coeld.errors import FrameError
 from coeld.ids import Lot
-from tests.harness.experts import expert_set
 
 
 def kernels(us: int = 1000) -> Kernels:
@@ -140,7 +139,7 @@ def quiet(monkeypatch: pytest.MonkeyPatch):
 
 @pytest.fixture
 def experts(tiny, tiny_store) -> ExpertSet:
-    held = expert_set(tiny, tiny_store)
+    held = ExpertSet(tiny, tiny_store)
     held.load([Lot(0, 0), Lot(1, 3)])
     return held
 
@@ -163,8 +162,8 @@ def test_kernels_that_compute_something_else_give_way_to_plain_ones(
     best, told = native.use(None), Told()
     calibration = Calibration(tmp_path / "c.json", 1, told.say)
     assert calibration.kernels.name == best
-    for weights in experts.layers[0].experts.values():
-        weights.tensors["fc2.s"][..., 0] *= 2  # as if a kernel took the first block twice
+    weights = experts.held.weights[Lot(0, 0)][0]
+    weights.tensors["fc2.s"][..., 0] *= 2  # as if a kernel took the first block twice
     calibration.verify(experts)
     (found,) = told
     assert found == calibration.kernels

@@ -4,11 +4,12 @@ import os
 import threading
 import time
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from coeld.datapath.request import Request
-from coeld.engine.measure import Silent
+from coeld.engine.measure import Silent, logits_of
 from coeld.engine.open_model import FLOWING_S, OpenModel
 from coeld.engine.weights import NICENESS, side_by_side
 from coeld.ids import Lot
@@ -58,28 +59,45 @@ def finish(model: OpenModel) -> None:
 def test_what_is_still_in_memory_is_not_read_again(model, expected, monkeypatch) -> None:
     listener = start(model)
     monkeypatch.setattr(model.experts._store, "read", None)
+    of_a_pass = model.experts.held
     model.experts.drop([Lot(0, 0)])
-    model.scheduler.turn()
     model.experts.load([Lot(0, 0)])
-    assert model.refit()
+    del of_a_pass
     finish(model)
     assert listener.tokens == expected
 
 
-def test_what_was_dropped_is_in_memory_until_no_part_runs_on_it(model, expected) -> None:
-    lane, cache = model.trunk.lane(), model.trunk.new_cache()
-    x = model.trunk.embed(PROMPT)
-    held = weakref.ref(model.experts.layers[1].experts[0])
-    with lane.part(cache, x, 0, 3, [8]) as part:
+def test_what_was_dropped_is_in_memory_until_no_pass_runs_on_it(
+    model, expected, monkeypatch
+) -> None:
+    held, run = weakref.ref(model.experts.held.weights[Lot(1, 0)][0]), model.trunk.run
+
+    def dropping(*asked):
         model.experts.drop([Lot(1, 0)])
-        assert not model.refit()
-        part.run(part.steps[0])
-        logits = part.out().copy()
         assert held() is not None
-    assert model.refit()
+        return run(*asked)
+
+    monkeypatch.setattr(model.trunk, "run", dropping)
+    assert int(logits_of(model, PROMPT, [8]).argmax()) == expected[0]
     assert held() is None
-    assert model.plan == "2 graphs, 1 cut"
-    assert int(logits[0].argmax()) == expected[0]
+    assert model.plan == "1 graph, 1 cut"
+
+
+def test_a_pass_that_is_the_last_to_hold_a_lot_does_not_wait_for_the_disk(
+    model, monkeypatch
+) -> None:
+    experts, gate, read = model.experts, Gate(), model.experts._store.read
+    experts.drop([Lot(2, 0)])
+    of_a_pass = [experts.held]
+    experts.drop([Lot(1, 0)])
+    monkeypatch.setattr(experts._store, "read", lambda *asked: gate() or read(*asked))
+    with ThreadPoolExecutor(2) as threads:
+        threads.submit(experts.load, [Lot(2, 0)])
+        assert gate.reached.wait(WAIT_S)
+        try:
+            threads.submit(of_a_pass.clear).result(5)
+        finally:
+            gate.opened.set()
 
 
 def test_work_side_by_side_comes_back_in_order_and_fails_in_its_turn() -> None:

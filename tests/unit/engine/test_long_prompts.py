@@ -17,7 +17,6 @@ def long(tiny, tiny_store, monkeypatch):
         monkeypatch.setattr(module, "PREFILL_CHUNK_TOKENS", 4)
     prompt = [5 + 7 * n % 50 for n in range(30)]
     alone = Device(tiny, tiny_store, A)
-    alone.model.refit()
     alone.close()
     return prompt, alone.answer(8, prompt)
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.compression.weights import dequantize, requantize
-from coeld.engine.experts import LotsDamaged
+from coeld.engine.experts import ExpertSet, LotsDamaged
 from coeld.engine.measure import logits_of
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadChecksum
@@ -18,7 +18,7 @@ from coeld.store.manifest import Manifest, narrow_experts, narrow_first
 from coeld.store.shape import narrow_ref, tensor_bytes
 from coeld.store.statistics import Statistics
 from coeld.store.store import Store
-from tests.harness.experts import expert_set
+from tests.harness.experts import summed
 from tests.harness.importing import import_file
 from tests.harness.tiny_checkpoints import write_folder
 
@@ -64,11 +64,11 @@ def slowly(store: Store, manifest: Manifest, lot: Lot, x: np.ndarray) -> np.ndar
 
 def test_a_narrow_expert_computes_what_its_requantised_weights_say(models) -> None:
     store, eight, _ = models
-    experts, lots = expert_set(eight, store), [Lot(1, 0), Lot(1, 3)]
+    experts, lots = ExpertSet(eight, store), [Lot(1, 0), Lot(1, 3)]
     experts.load(lots, narrow=True)
     x = np.random.default_rng(2).standard_normal((6, eight.shape.hidden)).astype(np.float32)
     expected = sum(slowly(store, eight, lot, x) for lot in lots)
-    assert off(experts.run(1, [0, 3], x, None), expected) < 0.02  # int8 activations
+    assert off(summed(experts, 1, [0, 3], x), expected) < 0.02  # int8 activations
 
 
 def test_it_is_as_good_as_one_imported_in_4_bits(models) -> None:
@@ -88,7 +88,6 @@ def test_a_layer_changes_its_width_and_back_and_then_gives_the_same_bits(models)
     wide_bytes = model.experts.bytes
     some = [lot for lot in eight.demand().lots() if lot.layer == 1]
     model.experts.load(some, narrow=True)
-    model.refit()
     assert "0 cuts" in model.plan
     assert not np.array_equal(logits_of(model, TOKENS, range(8)), before)
     demand = eight.demand()
@@ -96,7 +95,6 @@ def test_a_layer_changes_its_width_and_back_and_then_gives_the_same_bits(models)
     assert model.experts.bytes == wide_bytes - saved
     assert model.experts.lots == set(eight.demand().lots())
     model.experts.load(some)
-    model.refit()
     assert np.array_equal(logits_of(model, TOKENS, range(8)), before)
     assert model.experts.bytes == wide_bytes
 
@@ -104,16 +102,17 @@ def test_a_layer_changes_its_width_and_back_and_then_gives_the_same_bits(models)
 def test_a_layer_of_two_widths_sums_the_same(models) -> None:
     store, eight, _ = models
     x = np.random.default_rng(3).standard_normal((5, eight.shape.hidden)).astype(np.float32)
-    mixed, narrow, wide = (expert_set(eight, store) for _ in range(3))
+    mixed, narrow, wide = (ExpertSet(eight, store) for _ in range(3))
     mixed.load([Lot(0, 0), Lot(0, 2)])
     mixed.load([Lot(0, 1), Lot(0, 2)], narrow=True)  # 2 changes over
     narrow.load([Lot(0, 1), Lot(0, 2)], narrow=True)
     wide.load([Lot(0, 0)])
-    expected = narrow.run(0, [1, 2], x, None) + wide.run(0, [0], x, None)
-    assert off(mixed.run(0, [0, 1, 2], x, None), expected) < 0.01
+    expected = summed(narrow, 0, [1, 2], x) + summed(wide, 0, [0], x)
+    assert off(summed(mixed, 0, [0, 1, 2], x), expected) < 1e-6
     mixed.drop([Lot(0, 1), Lot(0, 2)])
     mixed.load([Lot(0, 2)])  # nothing remembers that it was narrow
-    assert mixed.bytes == 2 * eight.demand().lot_bytes
+    wide.load([Lot(0, 2)])
+    assert mixed.bytes == wide.bytes
 
 
 @pytest.fixture
@@ -133,12 +132,11 @@ def rot(store: Store, manifest: Manifest) -> None:
 
 @pytest.mark.parametrize("narrow", [False, True])
 def test_a_damaged_blob_costs_its_own_lot_only(tiny, rotten, narrow: bool) -> None:
-    experts, others = expert_set(tiny, rotten), {Lot(0, 1), Lot(1, 0)}
+    experts, others = ExpertSet(tiny, rotten), {Lot(0, 1), Lot(1, 0)}
     with pytest.raises(LotsDamaged, match="coeld model add") as found:
         experts.load([Lot(0, 0), *others], narrow)
     assert found.value.lots == {Lot(0, 0)}
     assert experts.lots == others
-    assert experts.here(0).order == (1,)
     assert not rotten.has(tiny.experts[0][0])
 
 
@@ -148,7 +146,7 @@ def test_what_is_in_memory_does_not_need_its_blob(tiny, tiny_store, rotten) -> N
         rotten.verify([blob])  # removes it
     with rotten.lock():
         rotten.put(tiny_store.blob_path(blob).read_bytes())
-    experts, lots = expert_set(tiny, rotten), [Lot(0, 0), Lot(0, 1)]
+    experts, lots = ExpertSet(tiny, rotten), [Lot(0, 0), Lot(0, 1)]
     experts.load(lots)
     rot(rotten, tiny)
     experts.load(lots, narrow=True)
@@ -162,8 +160,9 @@ def test_what_is_in_memory_does_not_need_its_blob(tiny, tiny_store, rotten) -> N
 def test_what_is_stored_in_few_bits_has_no_narrow_form(models) -> None:
     _, eight, four = models
     ref = eight.experts[0][0]
-    assert tensor_bytes(narrow_ref(eight.shape, ref)) == eight.demand().narrow_lot_bytes
-    assert eight.demand().narrow_lot_bytes < 0.6 * eight.demand().lot_bytes
+    demand, narrow_bytes = eight.demand(), tensor_bytes(narrow_ref(eight.shape, ref))
+    assert narrow_bytes == demand.narrow_lot_bytes - demand.carried_bytes
+    assert narrow_bytes < 0.6 * demand.expert_bytes
     assert narrow_experts(eight, [0, 2]) == 2 * eight.shape.experts
     assert narrow_ref(four.shape, four.experts[0][0]) is four.experts[0][0]
     assert four.demand().narrow_lot_bytes == 0

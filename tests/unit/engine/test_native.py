@@ -1,15 +1,17 @@
 """The kernels against plain numpy, in every form of weights, and against each other to the bit."""
 
+import ctypes
 from itertools import product
 
 import numpy as np
-import onnxruntime as ort
 import pytest
 from msgspec.structs import replace
 
 from coeld.compression.weights import dequantize, quantize
 from coeld.engine import native
-from coeld.engine.graphs import F16, F32, I32, Graph, expert_graph, expert_table, make_session
+from coeld.engine.graphs import F32, I64, STEP, Graph, make_session, part_row, some_experts
+from coeld.engine.kvcache import KVCache, Layout
+from coeld.engine.native import structs
 from coeld.engine.timing import SHAPE
 from coeld.engine.weights import Weights
 from coeld.store.shape import Activation, expert_matrices
@@ -96,17 +98,17 @@ def test_experts_of_any_widths_give_the_sum_by_gates(rows: int, act: Activation)
     for e, ((_bits, block), ((w1, b1), (w2, b2))) in enumerate(zip(forms, exact, strict=True)):
         hidden = swiglu(rounded(x.astype(np.float64), block) @ w1.T + b1, act)
         expected += gates[:, e : e + 1] * (rounded(hidden, block) @ w2.T + b2)
-    session, table = make_session(expert_graph(shape)).ort, expert_table(shape, experts)
+    run = some_experts(shape, experts)
     results = []
     for name in KERNELS:
         native.use(name)
-        results.append(session.run(None, {"x": x, "table": table, "gates": gates})[0])
+        results.append(run(x, gates))
     assert off(results[0], expected) < 0.02  # a rounding that falls the other way
     assert np.median(np.abs(results[0] - expected)) < 1e-3 * np.abs(expected).max()
-    last = {"x": x[-1:], "table": table, "gates": gates[-1:]}
-    assert np.array_equal(session.run(None, last)[0][0], results[-1][-1])
-    for result in results:
-        assert off(result, results[0]) < 0.02
+    assert np.array_equal(run(x[-1:], gates[-1:])[0], results[-1][-1])
+    assert all(np.array_equal(result, results[0]) for result in results)
+    backwards = some_experts(shape, experts[::-1])
+    assert np.array_equal(backwards(x, gates[:, ::-1].copy()), results[0])
 
 
 def test_cached_values_are_the_nearest_numbers_of_16_bits() -> None:
@@ -118,24 +120,23 @@ def test_cached_values_are_the_nearest_numbers_of_16_bits() -> None:
         (np.arange(1600, dtype=np.uint16).reshape(-1, 16) * 19).view(np.float16).astype(np.float32)
     )
     values = np.concatenate([values, ties, ties * np.float32(1 + 2**-11), ties * -1.00001])
-    qkv = np.concatenate([np.zeros((len(values), 32)), values], axis=1).astype(np.float32)
-    cache = [1, 1, len(qkv), 16]
-    graph = Graph()
-    inputs = [graph.take("qkv", F32, [1, "n", 48])]
-    inputs += [graph.take(name, F16, cache) for name in ("k", "v")]
-    inputs += [graph.take("total", I32, [1])]
-    inputs += [graph.constant(name, np.ones((len(qkv), 8), np.float32)) for name in ("cos", "sin")]
-    graph.add("Attention", inputs, ["y"], heads=1, window=0, scale=1.0, epsilon=0.0, half=1)
-    graph.give("y", F32, [1, "n", 16])
-    k, v = (ort.OrtValue.ortvalue_from_numpy(np.zeros(cache, np.float16)) for _ in range(2))
-    bound = make_session(graph).ort
-    run = bound.io_binding()
-    run.bind_cpu_input("qkv", qkv[None])
-    run.bind_cpu_input("total", np.array([len(qkv)], np.int32))
-    run.bind_ortvalue_input("k", k)
-    run.bind_ortvalue_input("v", v)
-    run.bind_output("y")
-    bound.run_with_iobinding(run)
-    expected = np.clip(qkv[:, 32:], -65504, 65504).astype(np.float16)
-    assert np.array_equal(v.numpy()[0, 0], expected)
-    assert np.isfinite(run.copy_outputs_to_cpu()[0]).all()
+    x = values.astype(np.float32)
+    cached, y = attended(x)
+    assert np.array_equal(cached, np.clip(x, -65504, 65504).astype(np.float16))
+    assert np.isfinite(y).all()
+
+
+def attended(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Of one head whose values are the rows (n, 16) themselves: its cache, and what it gives."""
+    graph, eye = Graph(), np.eye(48, 16, -32, np.float32)
+    inputs = [graph.take("x", F32, ["n", 16]), "x", graph.take("pass", I64, [1]), "", "", ""]
+    heads = {"shards": 1, "heads": 1, "kv_heads": 1, "dim": 16, "window": 0}
+    form = {"half": 1, "bits": 32, "block": 0, "scale": 1.0, "epsilon": 0.0}
+    graph.give(graph.add("Attention", inputs, ["y"], layer=0, **heads, **form), F32, ["n", 16])
+    shard = Weights.made({"qkv.w": eye, "o.w": eye[32:]})
+    table = np.array(part_row(shard, [("qkv", 48, 16), ("o", 16, 16)]))
+    cache, turns = KVCache(Layout(1, 1, 32, 64), len(x), range(1)), np.ones((len(x), 8), np.float32)
+    told = structs.Pass(shards=table.ctypes.data, caches=cache.address, capacity=len(x), step=STEP)
+    told.cosine = told.sine = turns.ctypes.data
+    (y,) = make_session(graph).ort.run(None, {"x": x, "pass": np.array([ctypes.addressof(told)])})
+    return cache._memory[0].view(np.float16)[x.size : 2 * x.size].reshape(x.shape), y

@@ -56,14 +56,14 @@ def test_a_request_takes_new_routes_between_two_tokens(device, monkeypatch, seed
     devices[0].finish()
     assert (request.stalls_s, devices[0].failed) == ([], [])
     alone = Device(devices[0].model.manifest, device.store, A)
-    alone.model.refit()
     alone.close()
     assert listener.tokens == alone.answer(60), f"seed={seed}"
     assert all(guest_bytes_become(each, 0) for each in devices)
 
 
-def test_an_answer_that_would_pause_for_long_stays_with_devices_that_gave_layers_away(
-    device, expected, monkeypatch
+@pytest.mark.parametrize("given_away", [False, True])
+def test_an_answer_that_would_pause_for_long_stays_with_devices_while_they_have_its_layers(
+    device, expected, monkeypatch, given_away: bool
 ) -> None:
     monkeypatch.setattr(passes, "SETTLED_S", 0.0)
     monkeypatch.setattr(passes, "PAUSE_S_MAX", 0.0)
@@ -75,14 +75,15 @@ def test_an_answer_that_would_pause_for_long_stays_with_devices_that_gave_layers
     while len(listener.tokens) < 5:
         scheduler.turn()
     route = request.session.route
-    devices[1].model.experts.drop(LOTS[EXPERTS:])
+    devices[1].model.experts.drop(LOTS[EXPERTS:] if given_away else ())
     for each in devices:
         each.follow(table(devices, [Span(A, 0, 1), Span(C, 1, 3)], epoch=2))
     while scheduler.active:
-        assert request.session.route == route
+        assert given_away or request.session.route == route
         scheduler.turn()
-    assert (listener.tokens, request.stalls_s) == (expected, [])
-    assert devices[1].pool.stats()[C].calls > 0
+    assert (listener.tokens, devices[0].failed) == (expected, [])
+    assert len(request.stalls_s) == given_away
+    assert (C in devices[0].pool.stats()) == given_away
 
 
 def test_who_waits_for_experts_takes_a_route_on_which_none_are_missing(device, expected) -> None:

@@ -47,7 +47,6 @@ def test_a_conversation_is_not_read_again(device) -> None:
 def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(device, seed) -> None:
     rng = Random(seed)
     devices, alone = [device(node) for node in (A, B, C)], device(A)
-    alone.model.refit()
     said = [[rng.randrange(200) for _ in range(rng.randint(1, 60))] for _ in range(3)]
     for epoch in range(8):
         if epoch == 0 or rng.random() < 0.4:

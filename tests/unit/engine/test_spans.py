@@ -49,27 +49,14 @@ def test_any_route_gives_the_tokens_of_one_device(device, expected, seed: int) -
     assert all(guest_bytes_become(each, 0) for each in devices)
 
 
-def test_a_span_dispatches_the_experts_that_its_device_lacks(device, expected) -> None:
+def test_a_span_is_computed_in_step_with_the_owners_of_what_it_lacks(device, expected) -> None:
     here = [lot for lot in LOTS if lot.expert < 3]
     devices = [device(A), device(B, lots=here), device(C, lots=sorted(set(LOTS) - set(here)))]
     routes = table(devices, [Span(B, 0, 2), Span(C, 2, 3)])
     for each in devices:
         each.follow(routes)
     assert devices[0].answer() == expected
-    assert devices[1].pool.stats()[A].calls > TOKENS  # A has all: whole layers go to it
-
-
-def test_single_calls_fit_requests_that_are_longer_than_the_context_of_who_is_called(
-    device, expected
-) -> None:
-    """Which is why a device whose context is shorter than another's offers no spans."""
-    here = [lot for lot in LOTS if lot.layer == 0]
-    short = len(PROMPT) + 5
-    devices = [device(A, lots=here), device(B, lots=sorted(set(LOTS) - set(here)), context=short)]
-    for each in devices:
-        each.follow(table(devices))
-    assert len(expected) > 5
-    assert devices[0].answer() == expected
+    assert devices[1].pool.stats()[A].calls == TOKENS  # A has all
 
 
 def test_the_time_of_an_answer_is_told_by_where_it_went(device, tiny) -> None:
@@ -166,7 +153,7 @@ def test_ways_that_change_and_devices_that_forget_leave_the_answer_as_it_is(
     assert all(guest_bytes_become(each, 0) for each in devices)
 
 
-def test_a_layer_answers_single_calls_whatever_graph_it_is_part_of(device, expected) -> None:
+def test_a_device_that_serves_a_span_also_computes_in_step(device, expected) -> None:
     devices = [device(A, lots=LOTS[:EXPERTS]), device(B)]
     routes = table(devices, spans=[Span(B, 1, 3)])
     for each in devices:
@@ -214,13 +201,11 @@ def test_a_guest_whose_experts_cannot_be_reached_is_told_so_before_its_caller_gi
     began_s = time.monotonic()
     with pytest.raises(PeerRefused, match="cannot be reached"):
         devices[1].model.welcome().span(SpanCall(1, 0, 0, 3, 1), rows(1, tiny.shape.hidden))
-    assert time.monotonic() - began_s < devices[1].model.dispatcher.patience_s
+    assert time.monotonic() - began_s < devices[1].model.here.patience_s
 
 
-def test_a_request_that_set_out_by_cuts_finds_the_span_when_its_experts_are_fused(
-    device, expected
-) -> None:
-    """As when a swarm forms: the routes name spans, their devices are still building graphs."""
+def test_a_request_that_set_out_in_step_goes_on_when_routes_name_spans(device, expected) -> None:
+    """As when a swarm forms."""
     devices = [device(A, lots=LOTS[:EXPERTS]), device(B)]
     for each in devices:
         each.follow(table(devices))
@@ -229,7 +214,7 @@ def test_a_request_that_set_out_by_cuts_finds_the_span_when_its_experts_are_fuse
         devices[0].model.scheduler.turn()
     spans = [Span(A, 0, 1), Span(B, 1, 3)]
     routes = table(devices, spans, spans, epoch=2)
-    devices[1].follow(routes)  # from now on nobody can call its experts
+    devices[1].follow(routes)
     devices[0].model.board.pin(routes)
     devices[0].finish()
     assert (listener.tokens, devices[0].failed) == (expected, [])

@@ -1,16 +1,16 @@
-"""Two ends of the data path: a server with simple experts, and a pool that calls it."""
+"""Two ends of the data path: a server that multiplies, and a pool that calls it."""
 
 import pytest
 
 from coeld.peers.client import PeerPool
 from coeld.peers.server import PeerServer
-from tests.harness.peer_ends import CALLER, HIDDEN, SERVER, introduction, run
+from tests.harness.peer_ends import CALLER, HIDDEN, SERVER, Multiplying, introduction
 
 
 @pytest.fixture
 def server():
     made = PeerServer("127.0.0.1", 0)
-    made.serve(introduction(SERVER), HIDDEN, run)
+    made.serve(introduction(SERVER), HIDDEN, Multiplying)
     yield made
     made.close()
 

@@ -6,7 +6,7 @@ import time
 import numpy as np
 import pytest
 
-from coeld.datapath.dispatch import RouteBoard
+from coeld.datapath.board import RouteBoard
 from coeld.datapath.frames import SpanCall
 from coeld.datapath.pace import SURE
 from coeld.engine.watch import Watch, Watched
@@ -38,7 +38,7 @@ class Doubling:
 @pytest.fixture
 def doubling():
     made = PeerServer("127.0.0.1", 0)
-    made.serve(introduction(SERVER), HIDDEN, lambda *_: X, Doubling)
+    made.serve(introduction(SERVER), HIDDEN, Doubling)
     yield made
     made.close()
 

@@ -13,7 +13,7 @@ from coeld.peers.client import PeerPool
 from coeld.peers.server import Introduction, PeerServer
 from coeld.trust.door import Door
 from coeld.trust.swarm_key import SwarmKey
-from tests.harness.peer_ends import X, run
+from tests.harness.peer_ends import Multiplying, X, begin
 from tests.harness.trusted import engine, member, swarm
 
 KEY = swarm()
@@ -25,7 +25,7 @@ WIDE = 1024
 def served(tmp_path: Path) -> Iterator[tuple[Introduction, PeerServer, Door]]:
     with engine(tmp_path, KEY) as found:
         who, server, _ = found
-        server.serve(who, WIDE, run)
+        server.serve(who, WIDE, Multiplying)
         yield found
 
 
@@ -41,7 +41,7 @@ def caller(folder: Path, key: SwarmKey = KEY) -> Iterator[PeerPool]:
 
 
 def ask(pool: PeerPool, who: Introduction, door: Door, x=X):
-    return pool.result(pool.call(who.node, ("127.0.0.1", door.port), 1, [1, 2], x, None))
+    return pool.result(begin(pool, ("127.0.0.1", door.port), 1, x, who.node))
 
 
 def test_rows_of_any_number_come_back_whole(served, tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_rows_of_any_number_come_back_whole(served, tmp_path: Path) -> None:
     with caller(tmp_path) as pool:
         for rows in (1, 2, 512, 1, 300):
             x = np.random.default_rng(rows).random((rows, WIDE), np.float32)
-            assert (ask(pool, who, door, x) == run(1, [1, 2], x, None)).all()
+            assert (ask(pool, who, door, x) == 4 * x).all()
 
 
 def test_another_swarm_is_not_let_in(served, tmp_path: Path) -> None:

@@ -19,7 +19,17 @@ from coeld.ids import NodeId
 from coeld.peers import server as serving
 from coeld.peers.client import PeerPool
 from coeld.peers.server import PeerServer
-from tests.harness.peer_ends import CALLER, HIDDEN, SERVER, X, ask, introduction, run
+from tests.harness.peer_ends import (
+    CALLER,
+    HIDDEN,
+    SERVER,
+    Multiplying,
+    X,
+    ask,
+    begin,
+    introduction,
+    span_frame,
+)
 
 
 def raw(server: PeerServer) -> socket.socket:
@@ -34,7 +44,7 @@ def greeted(server: PeerServer) -> socket.socket:
     return sock
 
 
-def test_calls_come_back_summed_and_are_counted(server, pool) -> None:
+def test_calls_come_back_and_are_counted(server, pool) -> None:
     for _ in range(50):
         assert np.array_equal(ask(pool, server), X * 4)
     assert pool.stats()[SERVER].calls == 50
@@ -64,35 +74,36 @@ def test_nobody_listening_is_gone_at_once(pool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as placeholder:
         address = placeholder.getsockname()
     with pytest.raises(PeerGone):
-        pool.result(pool.call(SERVER, address, 0, [1], X, None))
+        pool.result(begin(pool, address))
 
 
 def test_a_peer_that_never_answers_is_slow_and_its_late_answer_is_not_mistaken(server) -> None:
     release = threading.Event()
 
-    def sluggish(layer, experts, x, gates):
-        release.wait(5)
-        return x * 0
+    class Sluggish(Multiplying):
+        def span(self, asked, x):
+            release.wait(5)
+            return x * 0
 
-    server.serve(introduction(SERVER), HIDDEN, sluggish)
+    server.serve(introduction(SERVER), HIDDEN, Sluggish)
     pool = PeerPool(introduction(CALLER), 0.1)
     with pytest.raises(PeerSlow):
         ask(pool, server)
     release.set()
-    server.serve(introduction(SERVER), HIDDEN, run)
+    server.serve(introduction(SERVER), HIDDEN, Multiplying)
     assert np.array_equal(ask(pool, server), X * 4)
     pool.close()
 
 
 def test_a_restarted_peer_is_called_over_a_new_connection(pool) -> None:
     first = PeerServer("127.0.0.1", 0)
-    first.serve(introduction(SERVER), HIDDEN, run)
+    first.serve(introduction(SERVER), HIDDEN, Multiplying)
     ask(pool, first)
     first.close()
     with pytest.raises(PeerError):
         ask(pool, first)
     second = PeerServer("127.0.0.1", 0)
-    second.serve(introduction(SERVER), HIDDEN, run)
+    second.serve(introduction(SERVER), HIDDEN, Multiplying)
     assert np.array_equal(ask(pool, second), X * 4)
     second.close()
 
@@ -118,7 +129,7 @@ def test_an_oversized_frame_is_refused_before_it_is_read(server) -> None:
         size = frames.PAYLOAD_BYTES_MAX + 4
         rows = (size - 4) // 4
         sock.sendall(
-            HEADER.pack(b"CoEL", frames.VERSION, Kind.EXPERTS, 1, 0, 1, 0, 1, rows, 1, size, 0.0)
+            HEADER.pack(b"CoEL", frames.VERSION, Kind.SPAN, 1, 0, 1, 0, 1, rows, 1, size, 0.0)
         )
         kind = frames.parse_header(sock.recv(HEADER.size, socket.MSG_WAITALL)).kind
         assert kind is Kind.ERROR
@@ -127,7 +138,7 @@ def test_an_oversized_frame_is_refused_before_it_is_read(server) -> None:
 def test_rows_of_another_width_are_refused(server) -> None:
     with greeted(server) as sock:
         narrow = np.zeros((1, HIDDEN - 1), np.float32)
-        sock.sendall(b"".join(frames.pack_experts(1, 0, [0], narrow)))
+        sock.sendall(span_frame(narrow))
         kind = frames.parse_header(sock.recv(HEADER.size, socket.MSG_WAITALL)).kind
         assert kind is Kind.ERROR
 
@@ -136,8 +147,8 @@ def test_rows_of_another_width_are_refused(server) -> None:
 def test_there_is_no_room_for_rows_that_are_too_wide_or_of_a_stranger(server, known) -> None:
     hidden = HIDDEN + 1 if known else HIDDEN
     with greeted(server) if known else raw(server) as sock:
-        pieces = frames.pack_experts(1, 0, [0], np.zeros((1, hidden), np.float32))
-        sock.sendall(b"".join(pieces)[: HEADER.size])
+        frame = span_frame(np.zeros((1, hidden), np.float32))
+        sock.sendall(frame[: HEADER.size])
         assert f"rows of {hidden}" in message_from(sock)  # before the rows themselves
 
 
@@ -178,7 +189,7 @@ def test_a_peer_that_sends_byte_by_byte_is_cut_off_and_others_are_answered(
     monkeypatch.setattr(serving, "FRAME_TIMEOUT_S", 0.5)
     with greeted(server) as sock:
         sock.settimeout(0.02)
-        frame = b"".join(frames.pack_experts(1, 1, [1, 2], X))
+        frame = span_frame(X)
         sent = 0
         for byte in frame:
             try:
@@ -197,7 +208,7 @@ def test_a_peer_that_never_reads_is_cut_off_and_others_are_answered(
 ) -> None:
     monkeypatch.setattr(serving, "FRAME_TIMEOUT_S", 0.3)
     rows = np.ones((512, HIDDEN), np.float32)
-    call = b"".join(frames.pack_experts(1, 1, [1, 2], rows))
+    call = span_frame(rows)
     with greeted(server) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.settimeout(0.05)
@@ -219,7 +230,7 @@ def test_a_peer_that_never_reads_is_cut_off_and_others_are_answered(
 def test_calls_repeated_and_interleaved_on_one_connection_are_answered_in_order(server) -> None:
     ids = [7, 7, 3, 9, 7]
     with greeted(server) as sock:
-        sock.sendall(b"".join(b"".join(frames.pack_experts(n, 1, [1, 2], X)) for n in ids))
+        sock.sendall(b"".join(span_frame(X, n) for n in ids))
         for call_id in ids:
             header = frames.parse_header(sock.recv(HEADER.size, socket.MSG_WAITALL))
             payload = sock.recv(header.payload_bytes, socket.MSG_WAITALL)
@@ -295,7 +306,7 @@ def test_an_answer_to_something_else_is_not_accepted(pool, lie) -> None:
 
     liar = threading.Thread(target=answer)
     liar.start()
-    call = pool.call(SERVER, listener.getsockname(), 0, [1], X, None)
+    call = begin(pool, listener.getsockname())
     with pytest.raises(FrameError):
         pool.result(call)
     liar.join()
@@ -305,7 +316,7 @@ def test_an_answer_to_something_else_is_not_accepted(pool, lie) -> None:
 def test_closing_the_server_ends_its_threads() -> None:
     before = threading.active_count()
     server = PeerServer("127.0.0.1", 0)
-    server.serve(introduction(SERVER), HIDDEN, run)
+    server.serve(introduction(SERVER), HIDDEN, Multiplying)
     sockets = [greeted(server) for _ in range(5)]
     server.close()
     deadline = time.monotonic() + 2

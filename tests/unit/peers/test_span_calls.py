@@ -62,7 +62,7 @@ def server(hosts):
         return hosts[-1]
 
     made = PeerServer("127.0.0.1", 0)
-    made.serve(Introduction("s", "m", SERVER), HIDDEN, lambda *_asked: X, welcome)
+    made.serve(Introduction("s", "m", SERVER), HIDDEN, welcome)
     yield made
     for host in hosts:
         host.go_on.set()
@@ -97,7 +97,7 @@ def test_spans_whose_rows_may_err_cross_a_slow_link_small(pool, hosts, monkeypat
     pool.links[SERVER] = slow
     x = np.random.default_rng(4).standard_normal((64, 96)).astype(np.float32)
     made = PeerServer("127.0.0.1", 0)
-    made.serve(Introduction("s", "m", SERVER), 96, lambda *_asked: X, Host)
+    made.serve(Introduction("s", "m", SERVER), 96, Host)
     address, asked = (made.host, made.port), SpanCall(1, 0, 0, 2, 64)
     reply = pool.span(SERVER, address, asked, x, (0.03, 0.05))
     assert relative_error(2 * x, pool.result(reply)) <= np.hypot(0.03, 0.05)
@@ -170,7 +170,7 @@ def test_more_rows_and_layers_get_more_time(server, hosts, monkeypatch) -> None:
 
 def test_another_model_closes_connections_and_their_caches(server, pool, hosts) -> None:
     ask(pool, server)
-    server.serve(Introduction("s", "other", SERVER), HIDDEN, lambda *_asked: X, Host)
+    server.serve(Introduction("s", "other", SERVER), HIDDEN, Host)
     assert hosts[0].closed.wait(WAIT_S)
     with pytest.raises(PeerGone):
         ask(pool, server)

@@ -82,7 +82,8 @@ def test_what_a_model_demands_is_its_weights(imported: Imported) -> None:
     manifest = imported[1]
     lots = sum(len(layer) for layer in manifest.experts)
     demand = manifest.demand()
-    assert demand.lot_bytes * lots + demand.trunk_bytes == manifest.weights_bytes
+    excess = demand.lot_bytes * lots + demand.trunk_bytes - manifest.weights_bytes
+    assert 0 <= excess < lots, "what each lot carries is rounded up to a byte"
 
 
 def test_the_hash_is_worked_out_once(tiny: Manifest, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,129 @@
+"""Shards of attention, the lots that carry them, and who is dealt what."""
+
+import ctypes
+import shutil
+import weakref
+from collections import Counter
+from random import Random
+
+import numpy as np
+import pytest
+
+from coeld.engine.experts import ExpertSet, LotsDamaged
+from coeld.engine.member import _holders
+from coeld.engine.native import library, structs
+from coeld.ids import Lot
+from coeld.importing.importer import Precision
+from coeld.peers.groups import Plan, Seat
+from coeld.shares import GROUP_MAX, borders, carriers, dealt, shard_count
+from coeld.store.shape import SHARDED, attention_bytes, tensor_bytes
+from coeld.store.store import Store
+from tests.harness.importing import import_file
+from tests.harness.tiny_checkpoints import write_folder
+
+
+@pytest.mark.parametrize(("experts", "shards"), [(128, 4), (32, 8), (8, 3), (12, 1), (4, 8)])
+@pytest.mark.parametrize("works", [(1, 1), (1, 1, 1), (3, 1), (1,) * 5])
+def test_over_the_layers_a_share_of_experts_carries_as_much_attention(
+    experts, shards, works
+) -> None:
+    found = [carriers(layer, experts, shards) for layer in range(48)]
+    ends = borders(experts, works)
+    counts = np.array([[sum(expert < end for expert in layer) for end in ends] for layer in found])
+    assert (counts[:, -1] == shards).all()
+    excess = np.diff(counts) - np.diff(ends) * shards / experts
+    assert np.abs(excess).max() < 1
+    assert np.abs(excess.cumsum(axis=0)).max() < 2.5
+
+
+def test_shards_have_whole_heads_and_whole_blocks() -> None:
+    assert shard_count(4, 4096, 32) == 4
+    assert shard_count(32, 4096, 32) == 8
+    assert shard_count(4, 256, 128) == 2
+    assert shard_count(3, 384, 256) == 1
+
+
+def test_what_all_hold_makes_up_for_what_few_do() -> None:
+    assert Counter(dealt([0b111] * 8, (2, 1, 1))) == {0: 4, 1: 2, 2: 2}
+    assert dealt([0b11, 0b11, 0b01, 0b01], (1, 1)) == [1, 1, 0, 0]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_for_one_row_the_kernels_of_every_place_deal_as_python_does(seed: int) -> None:
+    rng, deal = Random(seed), ctypes.CDLL(library()).coeld_deal
+    deal.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64] * 2 + [ctypes.c_void_p]
+    deal.restype = ctypes.c_uint64
+    count, most = rng.choice((2, 3, 5, GROUP_MAX)), rng.choice((1, 4, (1 << 32) - 1))
+    works = [rng.randint(1, most) for _ in range(count)]
+    parts = np.zeros((40, structs.PART_FIELDS), np.int64)
+    parts[:, -1] = [rng.randrange(1, 1 << count) for _ in parts]
+    asked = sorted(rng.sample(range(len(parts)), rng.randint(1, len(parts))))
+    places = dealt(parts[asked, -1].tolist(), works)
+    for me in range(count):
+        group, asking = structs.Group(me, count), np.zeros(len(parts), np.int32)
+        asking[asked], members = 1, group.members[:count]
+        for member, work in zip(members, works, strict=True):
+            member.work = work
+        working = deal(ctypes.byref(group), parts.ctypes.data, len(parts), 7, asking.ctypes.data)
+        assert np.array_equal(np.flatnonzero(asking), np.compress(np.equal(places, me), asked))
+        assert working == sum(1 << place for place in set(places))
+        assert [member.weights for member in members] == [7 * places.count(p) for p in range(count)]
+
+
+def test_a_device_that_names_no_lots_is_dealt_none(tiny) -> None:
+    seats = (Seat("a" * 16, 1, ("", 0), b"\xff" * 3), *[Seat("b" * 16, 1, ("", 0), b"")] * 3)
+    assert all((table == 1).all() for table in _holders(Plan(1, 1, seats), tiny.shape, tiny.shards))
+
+
+def carrying(manifest, layer: int) -> list[Lot]:
+    return [Lot(layer, e) for e in carriers(layer, manifest.shape.experts, manifest.shards)]
+
+
+@pytest.mark.parametrize(("family", "bits"), [("gpt_oss", 32), ("gpt_oss", 8), ("qwen3_moe", 4)])
+def test_shards_put_together_are_the_stored_attention_bit_for_bit(tmp_path, family, bits) -> None:
+    store, folder = Store(tmp_path / "store"), write_folder(tmp_path / family, family)
+    manifest = import_file(store, folder, "tiny", precision=Precision(bits, bits))
+    experts, shape = ExpertSet(manifest, store), manifest.shape
+    experts.load(carrying(manifest, 1))
+    shards = [
+        part.tensors for _, parts in sorted(experts.held.weights.items()) for part in parts[1:]
+    ]
+    assert len(shards) == manifest.shards > 1
+    ends = (
+        np.cumsum([0, shape.heads, shape.kv_heads, shape.kv_heads]) * shape.head_dim // len(shards)
+    )
+    stored = store.tensors(manifest.trunk[1])
+    for name in (name for name in stored if name.startswith(SHARDED)):
+        cut = [shard[name] for shard in shards if name in shard]
+        if name.startswith("qkv."):
+            whole = np.concatenate([each[ends[n] : ends[n + 1]] for n in range(3) for each in cut])
+        else:
+            whole = np.hstack(cut)
+        assert (whole.shape, whole.tobytes()) == (stored[name].shape, stored[name].tobytes()), name
+
+
+@pytest.mark.parametrize("narrow", [False, True])
+def test_a_shard_is_in_memory_only_with_its_carrier(tiny, tiny_store, narrow: bool) -> None:
+    experts, lots = ExpertSet(tiny, tiny_store), carrying(tiny, 1)
+    experts.load({Lot(1, expert) for expert in range(tiny.shape.experts)} - {*lots}, narrow)
+    (expert,) = next(iter(experts.held.weights.values()))
+    assert experts.bytes == len(experts.lots) * tensor_bytes(expert.ref)
+    experts.load(lots, narrow)
+    carried = experts.bytes - len(experts.lots) * tensor_bytes(expert.ref)
+    assert carried == attention_bytes(tiny.trunk[1])
+    first, *others = (weakref.ref(experts.held.weights[lot][1]) for lot in lots)
+    experts.drop(lots[:1])
+    assert first() is None
+    assert all(other() for other in others)
+
+
+def test_damaged_attention_costs_its_carriers_only(tiny, tiny_store, tmp_path) -> None:
+    store = Store(shutil.copytree(tiny_store.root, tmp_path / "store"))
+    path = store.blob_path(tiny.trunk[1])
+    path.chmod(0o644)
+    path.write_bytes(path.read_bytes()[:-1] + b"!")
+    experts, lots = ExpertSet(tiny, store), set(tiny.demand().lots())
+    with pytest.raises(LotsDamaged, match="coeld model add") as found:
+        experts.load(lots)
+    assert found.value.lots == set(carrying(tiny, 1)) == lots - experts.lots
+    assert not store.has(tiny.trunk[1])
