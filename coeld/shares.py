@@ -17,6 +17,8 @@ from coeld.ids import Lot
 
 GROUP_MAX: Final = 32
 """Devices; as in step.h."""
+WORK_MAX: Final = 1 << 31
+"""Of a device, so that kernels can multiply with it."""
 SHARDS_MAX: Final = 8
 """Of a layer's attention: narrower ones would slow down a device that computes all."""
 

@@ -107,6 +107,8 @@ class Guest:
         """The caller's request is over, or takes another route."""
         for key in [key for key in self._caches if key[0] == number]:
             self._drop(key)
+        if not self._caches:
+            self._lane.close()
 
     def close(self) -> None:
         for key in list(self._caches):

@@ -10,13 +10,14 @@ left out for a while, which nobody is told.
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from operator import add
 from typing import Final, NamedTuple
 
 from coeld.datapath.board import RouteBoard
 from coeld.errors import PeerError, PeerRefused
 from coeld.ids import Lot, NodeId
 from coeld.routes import Group, RouteTable
-from coeld.shares import GROUP_MAX, lot_bits
+from coeld.shares import GROUP_MAX, WORK_MAX, lot_bits
 
 BARRED_S: Final = 0.5
 """After a device has failed it is not asked at all."""
@@ -24,6 +25,8 @@ LOST_S: Final = 3.0
 """And only for what nobody else has: as long as the swarm takes to name its successors."""
 APART_S, APART_S_MAX = 60.0, 3600.0
 """The same of one that holds up the others; twice as long each further time."""
+JUDGED_US: Final = 2_000_000
+"""Of decoding, before it is said whether shares are fair."""
 UNEVEN: Final = 1.25
 """As much quicker than another as a device may be, beyond what their shares say."""
 SLOWEST: Final = 6
@@ -55,6 +58,8 @@ class Partners:
         self._strikes = Counter[NodeId]()
         """How often in a row each was seen to hold up the others."""
         self._speeds: Mapping[NodeId, int] = {}
+        self._seen: tuple[Group, Seen] | None = None
+        """And not judged yet."""
         self._known: tuple[RouteTable | None, dict[NodeId, int]] = None, {}
 
     def held(self) -> dict[NodeId, int]:
@@ -106,10 +111,21 @@ class Partners:
         until_s = time.monotonic() + for_s
         self._avoided_until_s[node] = max(until_s, self._avoided_until_s.get(node, 0.0))
 
+    def decoded(self, group: Group, token: Seen, suffices: bool) -> None:
+        """Add up tokens until there are enough to `judge` by."""
+        seen, before = token, self._seen
+        if before is not None and before[0] == group:
+            took_us, weights, busy_us = before[1]
+            lists = [*map(add, weights, token.weights)], [*map(add, busy_us, token.busy_us)]
+            seen = Seen(took_us + token.took_us, *lists)
+        self._seen = (group, seen) if seen.took_us < JUDGED_US else None
+        if seen.took_us >= JUDGED_US:
+            self.judge(group, seen, suffices)
+
     def judge(self, group: Group, seen: Seen, suffices: bool) -> None:
         """Learn from what a group did. `suffices`: this device could do without the others."""
         done = zip(group.devices, seen.weights, seen.busy_us, strict=True)
-        speeds = {node: max(1, weights // max(1, us)) for node, weights, us in done if weights}
+        speeds = {node: min(max(1, n // max(1, us)), WORK_MAX) for node, n, us in done if n}
         ratios = [speeds[node] / work for node, work in zip(*group, strict=True) if node in speeds]
         if max(ratios) > UNEVEN * min(ratios):
             self._speeds = dict.fromkeys(group.devices, min(speeds.values())) | speeds

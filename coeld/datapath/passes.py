@@ -133,8 +133,9 @@ class Decoder:
         if not rests:
             session.free()
         left = [lane.rest(cache.kv) for cache in session.caches if cache.kv is not None]
+        lane.close()  # else every device that was ever asked has connections between all others
         if session.line != OWN_LINE:
-            self.lanes.pop(session.line).close()
+            del self.lanes[session.line]
         return rests and not any(left)
 
     def in_step(self) -> bool:

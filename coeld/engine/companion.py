@@ -84,6 +84,7 @@ class Companion(Guest):
                 came = self._meetings.taken(Meet(plan.number, place))
                 wires[place] = self._links.enter_context(came).wire
         except PeerError as exc:
+            self._links.close()
             raise PeerRefused(f"devices of the group do not reach each other: {exc}") from exc
         self._member = Member(self._trunk, self._here.experts, plan, wires)
 
@@ -106,7 +107,7 @@ class Companion(Guest):
 
     def _detach(self, number: int, then: Then) -> None:
         cache, conversations = self._attached.pop(number, None), self._here.conversations
-        if cache is not None and then == "free":
+        if cache is not None and (then == "free" or not cache.length):
             conversations.drop(cache)
         elif cache is not None:
             conversations.keep(cache, ended=then == "rest")

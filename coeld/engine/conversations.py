@@ -52,13 +52,14 @@ class Conversations:
             self._used.add(cache)
             while self.bytes + self._guests.bytes >= self._guests.bytes_max:
                 if not self._resting:
-                    return False
+                    return len(self._used) == 1  # which the context limits
                 del self._resting[next(iter(self._resting))]
             return True
 
     def drop(self, cache: KVCache) -> None:
         with self._changed:
             self._used.discard(cache)
+            self._changed.notify_all()
 
     def keep(self, cache: KVCache, ended: bool) -> None:
         """For whoever goes on with it."""
@@ -92,3 +93,5 @@ class Conversations:
         """Weights have other bits now: no new answer goes on from what there is."""
         with self._changed:
             self._resting = {n: rest for n, rest in self._resting.items() if not rest.ended}
+            for cache in (*self._used, *(rest.cache for rest in self._resting.values())):
+                cache.tokens = []

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from coeld.datapath.board import not_covered
 from coeld.datapath.pace import ROW_LAYER_S
-from coeld.datapath.partners import Partners
+from coeld.datapath.partners import BARRED_S, LOST_S, Partners
 from coeld.datapath.ports import Cache, Pass, Rows, Waiter
 from coeld.engine.conversations import Conversations
 from coeld.engine.experts import ExpertSet, Held
@@ -64,6 +64,8 @@ class Lane:
         """Who held what then."""
         self._stalled: Group | None = None
         """One that has failed after it had waited for long."""
+        self._failures = 0
+        """Of passes in a row."""
         self._lenience = 1.0
 
     def run(self, asked: Pass, waiter: Waiter) -> Rows:
@@ -147,14 +149,19 @@ class Lane:
         except CacheLost:
             raise
         except PeerError:
-            self._stalled = group if time.monotonic() - started_s > self._silence_s else None
-            self.close()
+            self._give_up(group, stalled=time.monotonic() - started_s > self._silence_s)
             raise
-        self._lenience = max(1.0, self._lenience * LENIENCE_KEPT)
-        if (seen := lead.seen()) is not None:
-            suffices = self.here.experts.held.whole.issuperset(asked.layers)
-            self.here.partners.judge(group, seen, suffices)
+        self._failures, self._lenience = 0, max(1.0, self._lenience * LENIENCE_KEPT)
         return out
+
+    def _give_up(self, group: Group, stalled: bool) -> None:
+        """Who answers whenever a group is formed, and never keeps step, is done without."""
+        lead, self._stalled = self._leads.get(group), group if stalled else None
+        if lead is not None and lead.culprit is not None:
+            self._failures += 1
+            if self._failures > 1:
+                self.here.partners.avoid(lead.culprit, LOST_S)
+        self.close()
 
     @property
     def _silence_s(self) -> float:
@@ -169,6 +176,9 @@ class Lane:
         lead = self._leads.pop(group) if group in self._leads else self._form(group)
         self._leads[group] = lead
         if not lead.member.covers(layers):
+            for seat in lead.member.plan.seats[1:]:
+                if held[1].get(seat.node, 0) & ~seat.bits:
+                    self.here.partners.avoid(seat.node, BARRED_S)
             raise PeerRefused("some are not where the routes say")
         return lead
 
@@ -180,9 +190,9 @@ class Lane:
             if other.devices == group.devices or len(self._leads) >= LEADS_MAX:
                 self._leads.pop(other).close()
         stalled, self._stalled = self._stalled == group, None
-        lead = self._leads[group] = Lead(group, here.pool, here.partners)
+        lead = self._leads[group] = Lead(group, here.experts, here.pool, here.partners)
         within_s = self._lenience * (self._silence_s if stalled else here.pool.call_deadline_s)
-        lead.form(here.trunk, here.experts, table.addresses, within_s)
+        lead.form(here.trunk, table.addresses, within_s)
         if stalled:
             self._lenience = min(2 * self._lenience, LENIENCE_MAX)
         return lead

@@ -44,34 +44,30 @@ from coeld.peers.groups import (
 )
 from coeld.routes import Group
 
-JUDGED_TOKENS, JUDGED_S = 16, 2.0
-"""Of decoding, before it is said whether shares are fair."""
-
 
 class Lead:
     """One thread. Whatever raises PeerError has told `partners` of the device that it was due to,
     if that is known; unless it is CacheLost, the group is to be closed."""
 
-    def __init__(self, group: Group, pool: PeerPool, partners: Partners) -> None:
-        self.group, self._pool, self._partners = group, pool, partners
+    def __init__(
+        self, group: Group, experts: ExpertSet, pool: PeerPool, partners: Partners
+    ) -> None:
+        self.group, self._experts, self._pool, self._partners = group, experts, pool, partners
         self._others: list[Partner] = []
         """Over which orders go."""
         self._links: dict[int, Partner] = {}
         """The kernels' own."""
         self._attached: set[int] = set()
-        self._decoded = np.zeros((2, len(group.devices)), np.int64)
-        self._tokens, self._took_s = 0, 0.0
-        """Since it was last judged: weights and microseconds of each place, and in all."""
+        self.culprit: NodeId | None = None
+        """Whom a pass that failed was waiting for, who may have been waiting for another."""
 
-    def form(
-        self, trunk: Trunk, experts: ExpertSet, addresses: Mapping[NodeId, Address], within_s: float
-    ) -> None:
+    def form(self, trunk: Trunk, addresses: Mapping[NodeId, Address], within_s: float) -> None:
         """Who has not answered `within_s` has failed."""
         for node in self.group.devices[1:]:
             with self._due_to(node):
                 self._others.append(self._pool.partner(node, addresses[node]))
         told = self._ask(lambda _place: Enquiry(alike(trunk.shape)), within_s)
-        held = as_bytes(experts.held.bits), *(answer.held for answer in told)
+        held = as_bytes(self._experts.held.bits), *(answer.held for answer in told)
         places = ("", 0), *(other.address for other in self._others)
         seats = tuple(map(Seat, *self.group, places, held))
         if not any(seat.bits for seat in seats):
@@ -80,7 +76,9 @@ class Lead:
         self._tell(lambda place: Plan(plan.number, place, seats))
         self._links = meet(plan, self._pool.partner)
         self._answers(MEET_S + within_s)
-        self.member = Member(trunk, experts, plan, {p: c.wire for p, c in self._links.items()})
+        self.member = Member(
+            trunk, self._experts, plan, {p: c.wire for p, c in self._links.items()}
+        )
 
     def attach(self, cache: KVCache, tokens: int, within_s: float) -> None:
         """Have all devices go on with a cache, or begin an empty one, for so many more tokens."""
@@ -115,21 +113,15 @@ class Lead:
                 other.send(step, patience_s)
             try:
                 out = self.member.run(asked, patience_s, error)
-            except FrameError as exc:
-                self._partners.failed(self.group.devices[self.member.group.culprit], exc)
+            except PeerError as exc:
+                self.culprit = self.group.devices[self.member.group.culprit]
+                if isinstance(exc, FrameError):
+                    self._partners.failed(self.culprit, exc)
                 raise
         pruning, fusion = self.member.told.pruning, self.member.told.fusion
         waiter.quality.count_sums(error, 2 * len(asked.layers) * len(asked.x))
         waiter.quality.count_thinned(pruning.count, pruning.made, fusion.count, fusion.made)
         return out
-
-    def seen(self) -> Seen | None:
-        """What it has decoded since this was last said, once that is enough to judge it."""
-        if self._took_s < JUDGED_S * (1 if self._tokens >= JUDGED_TOKENS else 4):
-            return None
-        found = Seen(int(self._took_s * 1e6), *self._decoded.tolist())
-        self._decoded[:], self._tokens, self._took_s = 0, 0, 0.0
-        return found
 
     def close(self) -> None:
         """End it, for all devices; they keep its caches for a while."""
@@ -140,12 +132,8 @@ class Lead:
     @contextlib.contextmanager
     def _counting(self, asked: Pass, waiter: Waiter) -> Iterator[None]:
         """Where the time and the bytes of a pass go."""
-        group, split, before, started_s = (
-            self.member.group,
-            waiter.split,
-            self._done(),
-            time.monotonic(),
-        )
+        group, split = self.member.group, waiter.split
+        before, started_s = self._done(), time.monotonic()
         group.sent_bytes = group.received_bytes = group.values = 0
         yield
         took_s, done = time.monotonic() - started_s, self._done() - before
@@ -159,8 +147,8 @@ class Lead:
         for link in self._links.values():
             self._pool.used(link, took_s, large=len(asked.x) > 1)
         if len(asked.x) == 1:
-            self._decoded += done
-            self._tokens, self._took_s = self._tokens + 1, self._took_s + took_s
+            suffices = self._experts.held.whole.issuperset(asked.layers)
+            self._partners.decoded(self.group, Seen(int(took_s * 1e6), *done.tolist()), suffices)
 
     def _done(self) -> Table:
         return np.array([(each.weights, each.busy_us) for each in self.member.members]).T

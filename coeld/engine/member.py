@@ -89,12 +89,12 @@ class Member:
         self.told = self._told(held, error)
         group.patience_us, group.since_us = int(patience_s * 1e6), time.monotonic_ns() // 1000
         del cache.tokens[cache.length :]
-        known = len(cache.tokens) == cache.length and not error
         out = self._trunk.run(asked, self.told)
         if group.fault:
             kind, what = FAULTS[group.fault]
             raise kind(f"{self.plan.seats[group.culprit].node} {what}")
-        cache.tokens += asked.tokens if known else ()
+        if len(known := cache.tokens) == cache.length and not error:
+            known += asked.tokens
         cache.kept_tokens = max(cache.kept_tokens, cache.length + len(asked.x))
         return out
 
@@ -117,7 +117,9 @@ def _holders(plan: Plan, shape: Shape, shards: int) -> tuple[Table, Table]:
     computes a shard (layers, shards), whose keys and values stay where they are."""
     of_experts = np.zeros((shape.layers, shape.experts), np.int64)
     for place, seat in enumerate(plan.seats):
-        held = np.unpackbits(np.frombuffer(seat.held, np.uint8), None, of_experts.size, "little")
+        held = np.unpackbits(
+            np.frombuffer(seat.held or b"\0", np.uint8), None, of_experts.size, "little"
+        )
         of_experts |= held.reshape(of_experts.shape).astype(np.int64) << place
     of_shards, works = np.zeros((shape.layers, shards), np.int64), [s.work for s in plan.seats]
     for layer in np.flatnonzero(of_experts.all(axis=1)).tolist():

@@ -260,7 +260,6 @@ class Engine:
         assert self._pool is not None
         self._model.scheduler.fail_all(NoModel("Another model is being opened: ask again."))
         self._tell_use()
-        self._model.decoder.lane.close()
         self._pool.close()
         self._model = self._pool = self._loader.model = None
         self._server.rest()

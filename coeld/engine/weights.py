@@ -97,7 +97,7 @@ def _ref(part: BlobRef | Cut) -> BlobRef:
 
 
 class Memory:
-    """Room for blobs of a store. Any thread."""
+    """Room for blobs of a store. One thread at a time loads, any lets go."""
 
     def __init__(self, store: Store, parts: Iterable[BlobRef | Cut]) -> None:
         """`parts`: all that may be loaded, those of a layer one after the other."""
@@ -111,7 +111,9 @@ class Memory:
         self._base = _map(None, size, _PROT_NONE, _MAP_NORESERVE)
         weakref.finalize(self, _libc.munmap, self._base, size).atexit = False
         self._held: weakref.WeakValueDictionary[str, Weights] = weakref.WeakValueDictionary()
+        self._loading: set[str] = set()
         self._change = threading.RLock()
+        """Not held while the disk reads: it is a pass that lets go of weights."""
 
     def load(
         self, parts: Sequence[BlobRef | Cut], gently: Callable[[], bool] = never
@@ -120,16 +122,19 @@ class Memory:
         damaged. The latter are removed from the store, so that they are fetched or imported again.
         `gently` is asked whether to give way to who answers. Raises OSError.
         """
+        named = {_ref(part).sha256: part for part in parts}
         with self._change:
-            named = {_ref(part).sha256: part for part in parts}
             found = {name: self._held.get(name) for name in named}
             new = [part for name, part in named.items() if found[name] is None]
+            self._loading = {_ref(part).sha256 for part in new}
             self._make_room(map(_ref, new))
+        try:
             found |= {weights.ref.sha256: weights for weights in self._fill(new, gently)}
+        finally:
+            self._loading = set()
             for part in new:
-                if found[_ref(part).sha256] is None:
-                    self._release(_ref(part))
-            return [found[_ref(part).sha256] for part in parts]
+                self._let_go(_ref(part))
+        return [found[_ref(part).sha256] for part in parts]
 
     def _fill(self, parts: Sequence[BlobRef | Cut], gently: Callable[[], bool]) -> list[Weights]:
         """Those that are sound. Each file is read once."""
@@ -196,9 +201,9 @@ class Memory:
         return weights
 
     def _let_go(self, ref: BlobRef) -> None:
-        """Nobody has these weights any more, unless somebody has loaded them again meanwhile."""
+        """Give its pages back, unless somebody has these weights or is loading them."""
         with self._change:
-            if ref.sha256 not in self._held:
+            if ref.sha256 not in self._loading and ref.sha256 not in self._held:
                 self._release(ref)
 
     def _release(self, ref: BlobRef) -> None:

@@ -21,7 +21,7 @@ from coeld.ids import NodeId
 from coeld.peers.calls import Address, Outgoing, wait_for
 from coeld.peers.connection import Connection
 from coeld.records import Host, Node, Port
-from coeld.shares import GROUP_MAX
+from coeld.shares import GROUP_MAX, WORK_MAX
 
 MEET_S: Final = 2.0
 """For devices that have just answered their leader to find each other."""
@@ -44,7 +44,7 @@ class Seat(Struct, frozen=True, array_like=True):
     """A device in a group."""
 
     node: Node
-    work: Annotated[int, Meta(ge=1, lt=1 << 32)]
+    work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
     address: tuple[Host, Port]
     held: bytes
     """Its lots: see `as_bytes`."""
@@ -99,7 +99,7 @@ Order = Enquiry | Plan | Meet | Attach | Detach
 
 
 def as_bytes(lots: int) -> bytes:
-    """Of coeld.shares.lot_bits; never empty."""
+    """Of coeld.shares.lot_bits."""
     return lots.to_bytes(lots.bit_length() // 8 + 1, "little")
 
 

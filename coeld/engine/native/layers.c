@@ -103,7 +103,8 @@ int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, con
     if (group == NULL)
         return some_logits(team, matrix, 0, n, k, x, rows, y, n);
     const Member *me = &group->members[group->me];
-    memset(y, 0, (size_t)(rows * n) * sizeof *y);
+    if (group->me == 0) /* those of a device that is not there */
+        memset(y, 0, (size_t)(rows * n) * sizeof *y);
     if (!group->fault && !some_logits(team, matrix, me->first, me->stop - me->first, k, x, rows, y + me->first, n))
         return 0;
     for (Member *each = group->members; each < group->members + group->count; each++)

@@ -88,9 +88,12 @@ int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count)
             add_lanes((const Lanes *)(from + 2), width, sums);
         for (int64_t i = 0; width == 32 && i < n; i++)
             sums[i] += ((const Wide *)(from + 2))[i];
-        for (int64_t i = 0; width == 64 && i < n; i++)
-            if (!isfinite(sums[i] += ((const Widest *)(from + 2))[i]))
+        for (int64_t i = 0; width == 64 && i < n; i++) {
+            const double value = ((const Widest *)(from + 2))[i];
+            if (!(fabs(value) < 0x1p63) || value != (double)(int64_t)value)
                 return 0;
+            sums[i] += value;
+        }
         from += size, bytes -= size;
     }
     return count <= 0 && bytes == 0;

@@ -6,7 +6,10 @@
 #include <string.h>
 #include <time.h>
 
-enum { READING_ROWS = 4 }; /* as long as these take it takes to read an expert, or a shard */
+enum {
+    READING_ROWS = 4, /* computing so many takes as long as reading an expert, or a shard */
+    PATIENCES_MAX = 8 /* for an exchange whose bytes keep dripping in */
+};
 
 /* ---- who computes what ------------------------------------------------------------------- */
 
@@ -174,9 +177,10 @@ static void exchange(Group *group, const Exchange *what)
     struct pollfd polled[GROUP_MAX];
     for (int64_t i = 0; i < group->count; i++)
         polled[i] = (struct pollfd){-1, 0, !group->fault};
-    group->members[group->me].busy_us += clock_us() - group->since_us;
+    const int64_t began_us = clock_us(), until_us = began_us + PATIENCES_MAX * group->patience_us;
+    group->members[group->me].busy_us += began_us - group->since_us;
     for (Member *awaited; (awaited = trade(group, what, polled)) != NULL;)
-        if (poll(polled, (nfds_t)group->count, (int)(group->patience_us / 1000)) == 0)
+        if (poll(polled, (nfds_t)group->count, (int)(group->patience_us / 1000)) == 0 || clock_us() > until_us)
             fail(group, awaited, LATE);
     for (int64_t i = 0; i < group->count; i++)
         group->members[i].sent = group->members[i].taken = 0;

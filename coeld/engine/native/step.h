@@ -50,7 +50,7 @@ void coeld_gather_logits(Group *group, float *logits);
  * for each 128 that are begun. */
 int64_t coeld_pack(const double *sums, int64_t count, char *to);
 
-/* Add what was packed. 0: these bytes are not `count` finite numbers. */
+/* Add what was packed. 0: these bytes are not `count` whole numbers. */
 int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count);
 
 #endif
