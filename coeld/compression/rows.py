@@ -49,8 +49,10 @@ SENSITIVITY_FUSED, SENSITIVITY_PRUNED = 0.22, 0.12
 SmolLM2 with white noise."""
 THINNING_SHARE: Final = 0.2
 """Of what a transfer in step may cost: pruning takes as much of one, fusion of the other."""
-SENSITIVITY_HOP: Final = 2.6
-"""c of the residual stream between layers: measured there too; 1.0 to 2.6, 4.6 after the last."""
+SENSITIVITY_HOP: Final = 4.0
+"""c of the residual stream between layers: 1.0 to 2.6 there, 4.6 after the last."""
+SENSITIVITY_SUM: Final = 0.65
+"""c of a sum in step, whose error is relative to the mean magnitude in the stream."""
 LEVELS: Final = 127
 """Steps either way that a byte holds."""
 ESCAPE: Final = -128
@@ -114,11 +116,11 @@ def error_allowed(kl: float, transfers: int, sensitivity: float) -> float:
     return min((kl / (transfers * sensitivity)) ** 0.5, ERROR_MAX)
 
 
-def losses_in_step(error: float, terms: int) -> tuple[float, float, float]:
-    """Where a sum of so many terms may err by `error` of the residual stream: its step, and the
-    squared errors of pruning and fusion. Each term errs by step / sqrt(12)."""
+def losses_in_step(error: float, devices: int) -> tuple[float, float, float]:
+    """Where an exchange may cost as much as a hop with that `error`: the step of its sums, and the
+    squared errors of pruning and fusion. Each device errs by step / sqrt(12)."""
     thinning = THINNING_SHARE * SENSITIVITY_HOP * error * error
-    step = error * sqrt((1 - THINNING_SHARE) * 12 / terms)
+    step = error * sqrt((1 - THINNING_SHARE) * SENSITIVITY_HOP / SENSITIVITY_SUM * 12 / devices)
     return step, min(0.25, thinning / SENSITIVITY_PRUNED), min(0.25, thinning / SENSITIVITY_FUSED)
 
 

@@ -97,12 +97,12 @@ class Companion(Guest):
         self._detach(order.number, "free")
         layers, cache = range(order.first, order.stop), self._here.conversations.take(order.before)
         if order.position == 0:
-            cache = self._trunk.new_cache(layers)
+            cache = self._trunk.new_cache(layers, min(order.capacity, self._trunk.positions))
         if cache is None or cache.layers != layers or cache.length < order.position:
             return False
         cache.number, self._attached[order.number] = order.number, cache
         cache.devices = frozenset(seat.node for seat in self._member.plan.seats)
-        self._go_to(cache, order.position, order.tokens)
+        self._go_to(cache, order.position, 0)
         return True
 
     def _detach(self, number: int, then: Then) -> None:
@@ -115,8 +115,8 @@ class Companion(Guest):
     def _go_to(self, cache: KVCache, position: int, tokens: int) -> None:
         cache.length = position
         del cache.tokens[position:]
-        if position + tokens > self._context_tokens:
-            raise PeerRefused(f"the context here is {self._context_tokens} tokens")
+        if position + tokens > cache.capacity:
+            raise PeerRefused(f"the context here is {cache.capacity} tokens")
         if not self._here.conversations.admit(cache):
             raise PeerRefused("no memory is left for the caches of guests")
 

@@ -77,10 +77,13 @@ class Conversations:
             rest = self._resting.pop(number, None)
         return rest.cache if rest else None
 
-    def take_for(self, prompt: Sequence[int], layers: range) -> KVCache | None:
-        """One that has cached how the prompt begins."""
+    def take_for(self, prompt: Sequence[int], layers: range, room: int) -> KVCache | None:
+        """One that has cached how the prompt begins, and `room` for so many tokens."""
         with self._changed:
-            caches = [rest.cache for rest in self._resting.values() if rest.cache.layers == layers]
+            caches = [rest.cache for rest in self._resting.values()]
+            caches = [
+                cache for cache in caches if cache.layers == layers and cache.capacity >= room
+            ]
             best = best_beginning([cache.tokens for cache in caches], prompt)
             return None if best is None else self._resting.pop(caches[best].number).cache
 

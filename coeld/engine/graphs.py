@@ -175,12 +175,11 @@ def _feed_forward(graph: Graph, shape: Shape, layer: int, trunk: Weights, x: str
 
 def _experts(graph: Graph, shape: Shape, layer: int, inputs: Sequence[str], out: str) -> str:
     """One node for any number of them, whatever their widths. The neuron slices of a dense model
-    are experts that are always asked: swiglu(x) = sum over slices of swiglu_slice(x). Errors of the
-    first layer reach everything, and those of the last one reach the logits undamped."""
-    act, robust = shape.activation, 0 < layer < shape.layers - 1
+    are experts that are always asked: swiglu(x) = sum over slices of swiglu_slice(x)."""
+    act = shape.activation
     floats = {"alpha": float(act.alpha), "beta": float(act.beta), "limit": float(act.limit)}
     counts = {"layer": layer, "count": shape.experts, "width": shape.expert_width}
-    return graph.add("Experts", inputs, [out], robust=robust, **counts, **floats)
+    return graph.add("Experts", inputs, [out], **counts, **floats)
 
 
 def _shared_expert(graph: Graph, shape: Shape, weights: Weights, p: str, normed: str) -> str:

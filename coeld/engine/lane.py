@@ -102,7 +102,7 @@ class Lane:
         return True
 
     def inherit(self, prompt: Sequence[int]) -> Cache | None:
-        return self.here.conversations.take_for(prompt, self._all)
+        return self.here.conversations.take_for(prompt, self._all, self.here.trunk.context_tokens)
 
     def close(self) -> None:
         while self._leads:
@@ -144,7 +144,7 @@ class Lane:
             if not lead.has(cache.number):
                 for other in self._leads.values():
                     other.detach(cache.number, "go on")
-                lead.attach(cache, rows, self.here.pool.call_deadline_s)
+                lead.attach(cache, self.here.pool.call_deadline_s)
             out = lead.run(asked, waiter, self._lenience * (self._silence_s + rows * ROW_LAYER_S))
         except CacheLost:
             raise

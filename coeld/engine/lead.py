@@ -80,10 +80,10 @@ class Lead:
             trunk, self._experts, plan, {p: c.wire for p, c in self._links.items()}
         )
 
-    def attach(self, cache: KVCache, tokens: int, within_s: float) -> None:
-        """Have all devices go on with a cache, or begin an empty one, for so many more tokens."""
+    def attach(self, cache: KVCache, within_s: float) -> None:
+        """Have all devices go on with a cache, or begin an empty one."""
         before, number, layers = cache.number, random.getrandbits(62), cache.layers
-        order = Attach(before, number, layers.start, layers.stop, cache.length, tokens)
+        order = Attach(before, number, layers.start, layers.stop, cache.length, cache.capacity)
         cache.number, cache.devices = number, frozenset(self.group.devices)
         cache.on_free = lambda: self.detach(number, "free")
         self._attached.add(number)
@@ -116,7 +116,7 @@ class Lead:
             except PeerError as exc:
                 self.culprit = self.group.devices[self.member.group.culprit]
                 if isinstance(exc, FrameError):
-                    self._partners.failed(self.culprit, exc)
+                    self._blame(self.culprit, exc)
                 raise
         pruning, fusion = self.member.told.pruning, self.member.told.fusion
         waiter.quality.count_sums(error, 2 * len(asked.layers) * len(asked.x))
@@ -163,12 +163,16 @@ class Lead:
                 other.order(order(place))
 
     def _answers(self, within_s: float) -> list[Answer]:
-        return answers(self._others, within_s, self._partners.failed)
+        return answers(self._others, within_s, self._blame)
+
+    def _blame(self, node: NodeId, error: PeerError) -> None:
+        self._pool.failed(node)
+        self._partners.failed(node, error)
 
     @contextlib.contextmanager
     def _due_to(self, node: NodeId) -> Iterator[None]:
         try:
             yield
         except PeerError as exc:
-            self._partners.failed(node, exc)
+            self._blame(node, exc)
             raise

@@ -106,9 +106,8 @@ class Member:
                 table[..., -1] = holders
         told = self._trunk.told(*self._tables)
         told.group = ctypes.addressof(self.group)
-        terms = max(self._trunk.shards, self._trunk.shape.top_k)
-        step, told.pruning.allowed, told.fusion.allowed = losses_in_step(error, terms)
-        told.step = max(told.step, step)
+        losses = losses_in_step(error, len(self.members))
+        told.coarse, told.pruning.allowed, told.fusion.allowed = losses
         return told
 
 

@@ -15,6 +15,7 @@ from typing import Final
 
 import numpy as np
 
+from coeld.datapath.frames import POSITION_MAX
 from coeld.datapath.ports import Pass, Rows
 from coeld.engine.graphs import STEP, STEP_FLOAT32, Session, Table, layers_graph, make_session
 from coeld.engine.kvcache import KVCache, Layout, mapped
@@ -39,14 +40,13 @@ class Trunk:
     def __init__(self, manifest: Manifest, store: Store, context_tokens: int) -> None:
         """Raises BadChecksum when a blob is missing or damaged; OSError."""
         store.verify(manifest.trunk_blobs())
-        self.shape, self.shards, self.context_tokens = (
-            manifest.shape,
-            manifest.shards,
-            context_tokens,
-        )
+        self.shape, self.shards = manifest.shape, manifest.shards
+        self.context_tokens = context_tokens
+        self.positions = min(self.shape.context_max, POSITION_MAX)
+        """The longest context of any device's."""
         self._layout = Layout.of(manifest)
         self._step = STEP_FLOAT32 if cache_dtype(manifest.trunk[0]) == "float32" else STEP
-        room = context_tokens, len(self.shape.rope.inverse_frequencies)
+        room = self.positions, len(self.shape.rope.inverse_frequencies)
         self._turns = mapped(room, np.dtype(F32)), mapped(room, np.dtype(F32))
         self._turned = 0
         """Positions whose angles are known."""
@@ -62,10 +62,10 @@ class Trunk:
         self.graphs = len(self._sessions(range(self.shape.layers), True))
         """Of all layers; made now, else the first token would wait for them."""
 
-    def new_cache(self, layers: range | None = None) -> KVCache:
-        """For the layers that run here; None: all."""
+    def new_cache(self, layers: range | None = None, tokens: int = 0) -> KVCache:
+        """For the layers that run here; None: all. With room for so many tokens; 0: the context."""
         layers = range(self.shape.layers) if layers is None else layers
-        return KVCache(self._layout, self.context_tokens, layers)
+        return KVCache(self._layout, tokens or self.context_tokens, layers)
 
     def told(self, experts: Table, shards: Table) -> structs.Pass:
         """For the kernels, of a pass with these weights, which the caller keeps meanwhile."""
@@ -115,7 +115,7 @@ class Trunk:
             rope, first = self.shape.rope, self._turned
             if tokens <= first:
                 return
-            stop = min(-(-tokens // TURNED) * TURNED, self.context_tokens)
+            stop = min(-(-tokens // TURNED) * TURNED, self.positions)
             angles = np.outer(np.arange(first, stop), rope.inverse_frequencies)
             for turns, function in zip(self._turns, (np.cos, np.sin), strict=True):
                 turns[first:stop] = function(angles) * rope.scale

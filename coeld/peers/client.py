@@ -161,7 +161,7 @@ class PeerPool:
         the rest; an answer that nobody looked for meanwhile may have lain there long."""
         connection = call.connection
         if isinstance(call.outcome, PeerError):
-            self._stats[call.node].failures += 1
+            self.failed(call.node)
         elif call.outcome is not None:
             took_s = min(now_s, connection.silent_s + LOOK_S) - call.started_s
             self.used(connection, took_s, call.traffic.sent_bytes >= LINK_BYTES)
@@ -175,10 +175,13 @@ class PeerPool:
 
     def _lose(self, call: Call, error: PeerError) -> None:
         self._close(call.connection)
-        self._stats[call.node].failures += 1
+        self.failed(call.node)
         call.outcome = error if call.outcome is None else call.outcome
 
     # What is known of peers
+
+    def failed(self, node: NodeId) -> None:
+        self._stats[node].failures += 1
 
     def used(self, connection: Outgoing, took_s: float, large: bool) -> None:
         """A call or a pass went over it; a `large` one tells how fast its link is."""

@@ -77,8 +77,8 @@ class Attach(Struct, frozen=True, tag=True):
     first: Number
     stop: Number
     position: Number
-    tokens: Number
-    """That come next."""
+    capacity: Number
+    """Tokens: the context of the leader."""
 
 
 class Detach(Struct, frozen=True, tag=True):

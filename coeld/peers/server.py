@@ -28,8 +28,8 @@ from coeld.peers.connection import Connection
 from coeld.peers.sockets import Trust, peer_of
 from coeld.trust import RENEW
 
-CONNECTIONS_MAX: Final = 128
-"""Threads a server starts: a few for each of more decoders than a swarm of this kind has."""
+CONNECTIONS_MAX: Final = 256
+"""Threads a server starts: for each request in step, up to as many as its group has devices."""
 STRANGERS_MAX: Final = 16
 """Of them for callers at one address that have not said yet who they are."""
 ACCEPT_AGAIN_S: Final = 0.05

@@ -87,7 +87,7 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
     for (int64_t i = 0; i < all; i++)
         gates[i] = routed ? routed[i] : 1;
-    if (shape->robust && stream->pass->pruning.allowed > 0)
+    if (stream->pass->pruning.allowed > 0)
         coeld_thin_out(team->with, stream, gates, count, like = asking + count);
     memset(asking, 0, (size_t)count * sizeof *asking);
     for (int64_t row = 0; row < rows; row++)

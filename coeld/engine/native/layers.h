@@ -44,7 +44,8 @@ typedef struct {
     const float *cosine, *sine;   /* (positions, dim / 2) */
     int64_t position, capacity;   /* tokens: before these rows; that caches have room for */
     Loss pruning, fusion;
-    float step; /* of sums, as a part of the mean magnitude in a row of the residual stream */
+    float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
+    float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
 } Pass;
 
 /* Half a layer: y = residual + what its parts make of x, all (rows, hidden).
@@ -86,7 +87,6 @@ int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, con
 
 typedef struct {
     int64_t count, width;
-    int64_t robust;           /* whether the layer bears pruning and fusion */
     float alpha, beta, limit; /* of SwiGLU */
 } ExpertShape;
 

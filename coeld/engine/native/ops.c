@@ -237,8 +237,7 @@ static const Operator operators[] = {
       REAL("scale", attention.scale), REAL("epsilon", attention.epsilon)}},
     {ASKED, "Experts", experts, "fflF",
      {COUNT("layer", layer), COUNT("count", experts.count), COUNT("width", experts.width),
-      COUNT("robust", experts.robust), REAL("alpha", experts.alpha), REAL("beta", experts.beta),
-      REAL("limit", experts.limit)}},
+      REAL("alpha", experts.alpha), REAL("beta", experts.beta), REAL("limit", experts.limit)}},
 };
 
 static OpDomain *domain;

@@ -2,15 +2,18 @@
  *
  * Up to 16 bits they lie in eight lanes, so that vectors pack them (Lemire and Boytsov, "Decoding billions of
  * integers per second through vectorization", 2015), with the sign in the lowest bit. Wider ones, and a last
- * block that is shorter, are int32, or float64. */
+ * block that is shorter, are int32, or float64. A tight block is in Rice's code: of each number so many zeros as its
+ * high bits say, a one, and its k low bits. */
 #include "step.h"
 #include "tiles.h"
 
-enum { BLOCK = 128, LANE_BITS = 16 };
+enum { BLOCK = 128, LANE_BITS = 16, RICE = 0x8000 /* in place of a width, with k, and from bit 4 on the bytes */ };
 
 typedef uint16_t Lanes __attribute__((vector_size(16), aligned(2), may_alias));
 typedef int32_t Wide __attribute__((aligned(2), may_alias));
 typedef double Widest __attribute__((aligned(2), may_alias));
+
+static uint32_t folded(int32_t x) { return (uint32_t)x << 1 ^ (uint32_t)(x >> 31); }
 
 /* The numbers' lowest 32 bits into `low`; the width that they need. */
 static uint16_t width_of(const double *sums, int64_t count, int32_t *low)
@@ -23,7 +26,7 @@ static uint16_t width_of(const double *sums, int64_t count, int32_t *low)
         memcpy(&bits, &shifted, sizeof bits);
         beyond |= bits ^ WHOLE_BITS;
         low[i] = (int32_t)((uint32_t)bits ^ 0x80000000u);
-        used |= (uint32_t)low[i] << 1 ^ (uint32_t)(low[i] >> 31);
+        used |= folded(low[i]);
     }
     return beyond >> 32 ? 64 : used >> LANE_BITS || count < BLOCK ? 32 : used ? (uint16_t)(32 - __builtin_clz(used)) : 0;
 }
@@ -32,7 +35,7 @@ static void pack_lanes(const int32_t *low, int width, Lanes *to)
 {
     uint16_t narrow[BLOCK];
     for (int i = 0; i < BLOCK; i++)
-        narrow[i] = (uint16_t)((uint32_t)low[i] << 1 ^ (uint32_t)(low[i] >> 31));
+        narrow[i] = (uint16_t)folded(low[i]);
     Lanes open = {0};
     for (int i = 0, at = 0; i < BLOCK / 8; i++) {
         const Lanes next = ((const Lanes *)narrow)[i];
@@ -60,19 +63,68 @@ static void add_lanes(const Lanes *from, int width, double *sums)
         sums[i] += narrow[i];
 }
 
-int64_t coeld_pack(const double *sums, int64_t count, char *to)
+/* Of numbers of that width, if it makes them shorter; returns what stands before them then, else 0. */
+static uint16_t pack_rice(const int32_t *low, int width, uint8_t *to)
+{
+    uint32_t sum = 0, bits = 0, k = 0;
+    for (int i = 0; i < BLOCK; i++)
+        sum += folded(low[i]);
+    while (sum >> k > 7 * BLOCK / 4)
+        k++;
+    for (int i = 0; i < BLOCK; i++)
+        bits += (folded(low[i]) >> k) + 1 + k;
+    const uint32_t bytes = (bits + 15) / 16 * 2;
+    if (bytes >= (uint32_t)width * BLOCK / 8)
+        return 0;
+    uint64_t open = 0;
+    for (uint32_t i = 0, at = 0; i <= BLOCK; i++) {
+        for (at += i < BLOCK ? folded(low[i]) >> k : 15; at >= 16; at -= 16, open >>= 16, to += 2)
+            memcpy(to, &open, 2);
+        if (i < BLOCK)
+            open |= (uint64_t)((folded(low[i]) & ((1u << k) - 1)) << 1 | 1) << at, at += 1 + k;
+    }
+    return (uint16_t)(RICE | bytes << 4 | k);
+}
+
+/* 0: the bytes end too soon. */
+static int add_rice(const char *from, int64_t bytes, int k, double *sums)
+{
+    uint8_t padded[2 * BLOCK + 8] = {0};
+    memcpy(padded, from, (size_t)bytes);
+    for (int64_t i = 0, at = 0, high = 0; i < BLOCK;) {
+        uint64_t next;
+        if (at >= 8 * bytes)
+            return 0;
+        memcpy(&next, padded + at / 8, sizeof next);
+        const int zeros = __builtin_ctzll((next >>= at % 8) | 1ull << 32);
+        high += zeros, at += zeros;
+        if (zeros < 32) {
+            const int64_t value = high << k | (int64_t)(next >> (zeros + 1) & ((1u << k) - 1));
+            sums[i++] += (double)(value >> 1 ^ -(value & 1));
+            high = 0, at += 1 + k;
+        }
+    }
+    return 1;
+}
+
+/* Of a block of `n` numbers, after what stands before them. */
+static int64_t bytes_of(uint16_t width, int64_t n) { return width & RICE ? (width ^ RICE) >> 4 : n * width / 8; }
+
+int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly)
 {
     char *at = to;
     for (; count > 0; sums += BLOCK, count -= BLOCK) {
         int32_t low[BLOCK];
         const int64_t n = fewer(count, BLOCK);
-        const uint16_t width = width_of(sums, n, low);
+        const uint16_t plain = width_of(sums, n, low);
+        const uint16_t rice = tightly && plain <= LANE_BITS ? pack_rice(low, plain, (uint8_t *)at + 2) : 0;
+        const uint16_t width = rice ? rice : plain;
         at = (char *)memcpy(at, &width, sizeof width) + sizeof width;
         if (width <= LANE_BITS)
             pack_lanes(low, width, (Lanes *)at);
-        else
+        else if (!rice)
             memcpy(at, width == 32 ? (const void *)low : sums, (size_t)(n * width / 8));
-        at += n * width / 8;
+        at += bytes_of(width, n);
     }
     return at - to;
 }
@@ -81,8 +133,11 @@ int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count)
 {
     for (uint16_t width; count > 0 && bytes >= 2; sums += BLOCK, count -= BLOCK) {
         memcpy(&width, from, sizeof width);
-        const int64_t n = fewer(count, BLOCK), size = 2 + n * width / 8;
-        if (size > bytes || !(width == 32 || width == 64 || (width <= LANE_BITS && n == BLOCK)))
+        const int64_t n = fewer(count, BLOCK), size = 2 + bytes_of(width, n);
+        const int small = width <= LANE_BITS || (width & RICE && size <= 2 * BLOCK && size % 2 == 0);
+        if (size > bytes || !(width == 32 || width == 64 || (small && n == BLOCK)))
+            return 0;
+        if (width & RICE && !add_rice(from + 2, size - 2, width & 15, sums))
             return 0;
         if (0 < width && width <= LANE_BITS)
             add_lanes((const Lanes *)(from + 2), width, sums);

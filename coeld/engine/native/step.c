@@ -189,9 +189,9 @@ static void exchange(Group *group, const Exchange *what)
     group->since_us = clock_us();
 }
 
-void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count)
+void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count, int tightly)
 {
-    queue_piece(group, first, count, coeld_pack(sums + first, count, next_piece(group)));
+    queue_piece(group, first, count, coeld_pack(sums + first, count, next_piece(group), tightly));
     group->values += count * (group->count - 1);
     for (int64_t i = 1; i < group->count; i++) /* each to another one first, so that no port gets all at once */
         hand_out(group, &group->members[(group->me + i) % group->count]);

@@ -38,7 +38,7 @@ typedef struct Group {
 uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking);
 
 /* Begin to send `count` sums from `first` on to all others. Never waits. */
-void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count);
+void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count, int tightly);
 
 /* End an exchange: add what the others that are `working` have sent. After a fault sums are of no use. */
 void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count);
@@ -47,8 +47,8 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count
 void coeld_gather_logits(Group *group, float *logits);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2
- * for each 128 that are begun. */
-int64_t coeld_pack(const double *sums, int64_t count, char *to);
+ * for each 128 that are begun. `tightly`: a bit or two fewer for each, in more time. */
+int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly);
 
 /* Add what was packed. 0: these bytes are not `count` whole numbers. */
 int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count);

@@ -27,6 +27,7 @@ class Pass(Structure):
         ("pruning", Loss),
         ("fusion", Loss),
         ("step", c_float),
+        ("coarse", c_float),
     )
 
 

@@ -17,6 +17,7 @@ typedef struct {
     int64_t count, tile, first; /* of terms; outputs of a tile; the tile of task 0 */
     double *sums;               /* (tiles, rows, tile) */
     float *steps;               /* (rows) */
+    float coarser;              /* times these: the steps that travel */
 } Sums;
 
 /* The mean of magnitudes, in which a few huge values count less than in that of squares. */
@@ -51,6 +52,9 @@ static void add_tile(void *data, size_t task)
                 job->with->add_whole(sums + row * job->tile, part + i * n, gate / job->steps[row], n);
             }
         }
+    const double shrunk = 1 / job->coarser;
+    for (int64_t i = 0; job->coarser > 1 && i < rows * job->tile; i++)
+        sums[i] = (sums[i] * shrunk + WHOLE) - WHOLE;
 }
 
 static void finish_some(void *data, size_t task)
@@ -59,7 +63,7 @@ static void finish_some(void *data, size_t task)
     const int64_t rows = job->stream->rows, hidden = job->stream->hidden, first = (int64_t)task * SOME_ROWS;
     for (int64_t row = first; row < fewer(first + SOME_ROWS, rows); row++) {
         const int64_t from = job->like ? job->like[row] : row;
-        const float step = job->steps[from];
+        const float step = job->steps[from] * job->coarser;
         for (int64_t at = 0; at < hidden; at += job->tile) {
             const double *sums = job->sums + at * rows + from * job->tile;
             const float *residual = job->stream->residual + row * hidden + at;
@@ -81,14 +85,15 @@ int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, i
     double *sums = aligned_alloc(ALIGNED, aligned((size_t)(all * values + rows) * sizeof *sums));
     if (sums == NULL)
         return 0;
-    Sums job = {team->with, stream, terms, like, count, tile, 0, sums, (float *)(sums + all * values)};
+    Sums job = {team->with, stream, terms, like, count, tile, 0, sums, (float *)(sums + all * values),
+                fmaxf(1, stream->pass->coarse / stream->pass->step)};
     for (int64_t row = 0; row < rows; row++)
         job.steps[row] = stream->pass->step * fmaxf(magnitude(stream->residual + row * hidden, hidden), QUIETEST);
     for (; job.first < all; job.first += piece) {
         const int64_t some = fewer(all - job.first, piece);
         team->share(team, add_tile, (size_t)some, &job);
         if (group != NULL && count > 0)
-            coeld_send_sums(group, sums, job.first * values, some * values);
+            coeld_send_sums(group, sums, job.first * values, some * values, job.coarser > 1);
     }
     if (group != NULL)
         coeld_take_sums(group, working, sums, all * values);

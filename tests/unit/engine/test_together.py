@@ -164,8 +164,8 @@ def test_an_owner_that_was_not_in_the_group_reads_the_tokens_first(device, expec
     assert listener.tokens == expected
 
 
-def test_who_has_a_shorter_context_helps_as_far_as_it_can(device, expected) -> None:
-    devices = [device(A), device(B, context=16)]
+def test_who_has_a_shorter_context_still_computes_its_share(device, expected) -> None:
+    devices = [device(A, lots=LOW), device(B, context=16)]
     gathered(devices)
     assert (devices[0].answer(), devices[0].failed) == (expected, [])
 
