@@ -24,13 +24,15 @@ class Resources:
     row_mb_per_s: int = 0
     """Weight bytes × rows per microsecond of the same kernels with many rows; 0: unknown."""
     cut_us: int = 0
-    """Work of this device's processor for a call of experts, at both ends; 0: unknown."""
+    """Work of this device's processor for a call, at both ends; 0: unknown."""
     memory_pressure_percent: int = 0
     """0..100: of the last minute, in which everything that could run waited for memory."""
     sparing: bool = False
     """It runs on a battery that is low."""
     celsius: int = 0
     """Of the hottest place that is measured; 0: not known."""
+    disk_mb_per_s: int = 0
+    """How fast weights are read from its disk; 0: not known."""
 
 
 class CoreShare(NamedTuple):
@@ -70,12 +72,6 @@ class ModelDemand:
     """KV cache that one token of context takes and every later token reads, in all layers."""
     version: int = 1
     """One above what it replaced when it was imported; see coeld.records."""
-    popularity: tuple[tuple[int, ...], ...] = ()
-    """Per layer and expert: the probability that a token uses it, in millionths. Empty: all the
-    same."""
-    prior: tuple[bytes, ...] = ()
-    """What a calibration text told of that, until devices tell what they are asked for."""
-
     narrow_lot_bytes: int = 0
     """Bytes of a lot that is held in fewer bits than it is stored in; 0: no lot can be."""
     narrow_first: tuple[int, ...] = ()

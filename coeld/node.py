@@ -14,7 +14,8 @@ from typing import Any
 from coeld.deployment.auction import Quiet
 from coeld.deployment.cost import LAN
 from coeld.deployment.fleet import trunk_complaint
-from coeld.deployment.spans import OwnSpans, Room
+from coeld.deployment.room import Room
+from coeld.deployment.spans import OwnSpans
 from coeld.deployment.widths import Widths, capacity, in_narrow
 from coeld.events import (
     BrokersReached,
@@ -94,7 +95,7 @@ class Node:
         """Layers that are to be served as spans."""
         self._borders: frozenset[int] = frozenset()
         """Layers before which one ends."""
-        self._bidder = Bidder(config.replicas_max)
+        self._bidder = Bidder()
         self._quiet = Quiet()
         self._missing_bytes = 0
         self._barred: set[Lot] = set()
@@ -202,7 +203,7 @@ class Node:
             or before.suspects != suspects
         ):
             self._swarm = before = Swarm(
-                self.demand, present, suspects, self.config.spans, self._swarm
+                self.demand, present, suspects, self.config.spans, before, self.config.replicas_max
             )
         return before
 
@@ -240,10 +241,10 @@ class Node:
         if now < self._bid_at or self._bid_for == self._versions()[:2]:
             return
         if self.perception.me.model == demand.model:
-            before, swarm = self._bidder.thinking, self.swarm
+            before, swarm = self._bidder.thought, self.swarm
             go_on_at = self._bidder.think(swarm, now)
-            if self._bidder.thinking is not before:
-                self._planned_for = None  # what is worth to be a span may have changed
+            if self._bidder.thought is not before:
+                self._planned_for = None  # what there is room for may have changed
             if go_on_at is not None:
                 self._bid_at = go_on_at
                 self._quiet.disturb(now)
@@ -297,7 +298,7 @@ class Node:
         if rests and self._bidder.facts is not None:
             held_bytes, swarm = self.migration.bytes(*demand.sizes), self.swarm
             known = self._bidder.facts, swarm.records, swarm.owners
-            self._spans = self.own_spans.wanted(*known, self._spans, held_bytes)
+            self._spans = self.own_spans.wanted(*known, held_bytes)
             self._borders = self.own_spans.borders(swarm.owners)
         whole = self.migration.staying(demand.experts)
         self.perception.tell(spans=ranges(self._spans.intersection(whole), self._borders))
@@ -307,8 +308,8 @@ class Node:
         unclaimed = {*demand.lots()} - swarm.owners.keys()
         missing = self._room().missing_bytes(len(unclaimed))
         self._missing_bytes = missing if settled else min(missing, self._missing_bytes)
-        records, suspects = swarm.present, swarm.suspects
-        find_way = partial(self.own_spans.way, demand, records, suspects, here)
+        records, suspects, owners = swarm.present, swarm.suspects, {*swarm.owners.values()}
+        find_way = partial(self.own_spans.way, demand, records, suspects, owners, here)
         known = demand, records, suspects, swarm.owners
         self._swap(self.switchover.update(*known, self._missing_bytes, find_way))
 
@@ -390,7 +391,7 @@ class Node:
         self._out += self.rollout.opened(event.demand)
         self.switchover.forget()
         demand = self.demand = event.demand
-        self._bidder = Bidder(self.config.replicas_max)
+        self._bidder = Bidder()
         self._joined_at = now + JOIN_S
         self._missing_bytes = 0
         complaint = trunk_complaint(demand, self.perception.me.memory_budget_bytes)

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from coeld.deployment.takeover import takeovers_s
 from coeld.facts import ModelDemand
 from coeld.ids import NodeId
 from coeld.lot_sets import lot_runs
@@ -10,7 +11,7 @@ from coeld.perception.troubles import troubles
 from coeld.records import SPEEDS, Record, Status, Versions
 from coeld.routes import RouteTable
 
-_MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", *SPEEDS
+_MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", "disk_mb_per_s", *SPEEDS
 AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed"
 """Fields of records that are shown as they are."""
 
@@ -28,7 +29,7 @@ def describe(
     return {
         "me": perception.me.origin,
         "incarnation": perception.me.incarnation,
-        "members": _members(perception),
+        "members": _members(perception, _takeovers(demand, serving)),
         "model": _model(demand),
         "routes": _routes(demand, table, perception.me.fingerprint),
         "troubles": troubles(demand, perception.present()),
@@ -41,12 +42,19 @@ def describe(
     }
 
 
-def _members(perception: Perception) -> list[dict[str, Any]]:
+def _takeovers(demand: ModelDemand | None, records: list[Record]) -> dict[NodeId, float | None]:
+    held, disks = [r.serving for r in records], [r.disk_mb_per_s for r in records]
+    found = takeovers_s(held, disks, demand.lot_bytes if demand else 0)
+    return {record.origin: seconds for record, seconds in zip(records, found, strict=True)}
+
+
+def _members(perception: Perception, takeovers: dict[NodeId, float | None]) -> list[dict[str, Any]]:
     me = perception.me
     rows = [_member(me.origin, me, me.incarnation, Status.ALIVE)]
     for member in perception.membership.members.values():
         record = member.record if member.seq else None  # of this life
         rows.append(_member(member.node, record, member.incarnation, member.status))
+    rows = [row | {"takeover_s": takeovers.get(row["node"])} for row in rows]
     return sorted(rows, key=lambda row: str(row["node"]))
 
 
@@ -112,4 +120,5 @@ def _routes(
         "total": demand.layers * demand.experts if demand else 0,
         "narrow": len(table.narrow) * demand.experts if table and demand else 0,
         "missing_bytes": table.missing_bytes if table else 0,
+        "group": list(table.group.devices) if table and table.group else [],
     }

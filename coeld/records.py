@@ -238,6 +238,8 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """Of its hottest place; 0: not known."""
     spans_off: bool = False
     """Its user wants no spans, which is to be the same everywhere."""
+    disk_mb_per_s: Counter = 0
+    """How fast it reads weights from its disk; 0: not known."""
 
     @cached_property
     def data(self) -> bytes:

@@ -5,14 +5,15 @@ from it is worked out once, when somebody asks, and is taken over from the snaps
 what it is made of is equal: most news change little. This is all that a node remembers of others.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property
 from typing import Any, TypeVar
 
 from coeld.deployment.auction import QUIET_S, Bid, Offer, Task, bids, bundle, leaders, owners
 from coeld.deployment.fleet import facts_of, offer
-from coeld.deployment.placing import Deliberation, Facts, is_whole
-from coeld.deployment.spans import Room
+from coeld.deployment.placing import Facts, fresh, is_whole, kept
+from coeld.deployment.room import Room
 from coeld.deployment.widths import rest_s
 from coeld.facts import ModelDemand
 from coeld.ids import Lot, NodeId
@@ -51,9 +52,10 @@ class Swarm:
         suspects: Collection[NodeId],
         spans: bool,
         before: "Swarm | None" = None,
+        copies: int = 1,
     ) -> None:
         self.me, self.present, self.suspects = present[0], present, suspects
-        self.demand, self.spans = demand, spans
+        self.demand, self.spans, self.copies = demand, spans, copies
         self.known: dict[object, tuple[object, Any]] = before.known if before else {}
         """What was made of what, last."""
 
@@ -112,7 +114,7 @@ class Swarm:
     def facts(self) -> Facts:
         """What a proposal depends on."""
         assert self.demand is not None
-        return facts_of(self.demand, self.records, self.spans)
+        return facts_of(self.demand, self.records, self.spans, self.copies)
 
     @made_of(lambda swarm: [(record.origin, record.serving) for record in swarm.others])
     def servers(self) -> Mapping[Lot, set[NodeId]]:
@@ -155,17 +157,17 @@ class Swarm:
 
 
 class Bidder:
-    """Where this device would have everything, thought out a little at a time, and its claims."""
+    """Where this device would have everything, and its claims."""
 
-    def __init__(self, copies: int) -> None:
+    def __init__(self) -> None:
         self.facts: Facts | None = None
         """What it thinks about."""
-        self.thinking: Deliberation | None = None
+        self.thought: Facts | None = None
+        """The same once they have rested, and bids follow from them."""
         self.whole = True
         """Would it have every layer at one device?"""
         self.most = 0
         """Lots to claim at most."""
-        self._copies = copies
         self._facts_at = float("-inf")
         """Since when they are so: devices come and go together, and thinking takes long."""
         self._owners: Mapping[Lot, NodeId] = {}
@@ -180,27 +182,26 @@ class Bidder:
         return swarm.rooms[self.facts is not None and self.facts.narrow]
 
     def think(self, swarm: Swarm, now: float) -> float | None:
-        """Think a little; returns when to go on, None when claims follow from it.
+        """Returns when to go on, None when claims follow from it.
 
-        While lots are where they were or where they are wanted, the aim stays: it is being carried
-        out, and what is left of its gain may be less than a new aim would have to have.
+        While lots are where they were, or are won by whom they are wanted at, the aim stays: it is
+        being carried out, and what is left of its gain may be less than a new aim would need.
         """
         if self.facts is None or _matters(swarm, self.facts):
-            self.facts, self._facts_at, self.thinking = swarm.facts, now, None
-        if self.thinking is None:
+            self.facts, self._facts_at, self.thought = swarm.facts, now, None
+        if self.thought is None:
             known = self.facts.narrow, swarm.opening, swarm.records
             at = self._facts_at + rest_s(*known, QUIET_S)
             if now < at:
                 return at
-            self.thinking, self._served = Deliberation(self.facts), None
-        if not self.thinking.advance():
-            return now
-        served, model = swarm.served, self.thinking.model
+            self.thought, self._served = self.facts, None
+        served, model = swarm.served, self.facts.model()
         if self._served is not served:
             strays = served.items() - self._owners.items() - self._before.items()
-            if self._served is None or strays:
-                self._owners, self._before = _wanted(self.thinking, served), served
-                self._bids = bids(model, swarm.me.origin, self._owners, self._copies)
+            astray = any(swarm.owners.get(lot) != self._owners.get(lot) for lot, _ in strays)
+            if self._served is None or astray:
+                self._owners, self._before = _wanted(self.thought, served), served
+                self._bids = bids(model, swarm.me.origin, self._owners, swarm.copies)
                 self.whole = is_whole(self._owners)
             self._served = served
             self.most = self.room(swarm).most(model, self._owners)
@@ -210,7 +211,7 @@ class Bidder:
         """No replicas while something is held in fewer bits: a lot has one width."""
         room = self.room(swarm)
         narrow = room.narrow or any(record.narrow for record in swarm.records)
-        copies = 1 if narrow or swarm.me.sparing else self._copies
+        copies = 1 if narrow or swarm.me.sparing else swarm.copies
         most = room.claimable(self.most, self.whole)
         return bundle(swarm.me.origin, self._bids, swarm.rivals, most, copies, barred)
 
@@ -225,12 +226,13 @@ def _matters(swarm: Swarm, before: Facts) -> bool:
     return not (underway and swarm.facts.measured_anew(before))
 
 
-def _wanted(thinking: Deliberation, served: Mapping[Lot, NodeId]) -> Mapping[Lot, NodeId]:
-    """The best placement, or the present one if moving there does not pay."""
-    fresh = thinking.fresh(served)
-    kept = thinking.kept(served, fresh) if fresh else None
-    if fresh is None or kept is None:
-        return fresh.owners if fresh else {}
-    moved = sum(kept.owners[lot] != node for lot, node in fresh.owners.items())
-    moved_bytes = moved * thinking.facts.demand.lot_bytes
-    return (fresh if worth_moving(kept.price_ns, fresh.price_ns, moved_bytes) else kept).owners
+def _wanted(facts: Facts, served: Mapping[Lot, NodeId]) -> Mapping[Lot, NodeId]:
+    """The best placement, or the present one if moving there does not pay. Devices read at the same
+    time: a move lasts as long as the one that reads most."""
+    best = fresh(facts)
+    present = kept(facts, served, best) if best else None
+    if best is None or present is None:
+        return best.owners if best else {}
+    read = Counter(node for lot, node in best.owners.items() if present.owners[lot] != node)
+    moved_bytes = max(read.values(), default=0) * facts.demand.lot_bytes
+    return (best if worth_moving(present.price_ns, best.price_ns, moved_bytes) else present).owners

@@ -10,15 +10,15 @@ any copy 1, so memory is spent on coverage first. All bids of all devices are in
 find, whatever the order in which claims travel.
 
 A bid says first whether the placement that its device believes in (coeld.deployment.placing) gives
-it the lot, and how much that knows; then decides a rendezvous hash of device and *layer*. So
-replicas are whole layers, and the choice stays the same when others join or leave.
+it the lot or a replica, and how much that knows; then decides a rendezvous hash of device and
+*layer*. So other replicas are whole layers, which stay where they are when devices join or leave.
 """
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from coeld.deployment.cost import CostModel
-from coeld.deployment.parts import lots_that_fit
+from coeld.deployment.parts import mostly_torn, with_replicas
 from coeld.deployment.placing import is_whole, tie
 from coeld.ids import Lot, NodeId
 from coeld.records import Claim, Record
@@ -45,24 +45,43 @@ def bids(
     proposed, copied = 3 + len(model.devices), replicas(model, owners, copies).get(me, ())
 
     def rank(lot: Lot) -> int:
-        return proposed if owners.get(lot) == me else 2 if lot.layer in copied else considered
+        return proposed if owners.get(lot) == me else 2 if lot in copied else considered
 
     return {lot: (rank(lot), tie(me, lot.layer)) for lot in model.demand.lots()}
 
 
-def replicas(model: CostModel, owners: Mapping[Lot, NodeId], copies: int) -> dict[NodeId, set[int]]:
+def replicas(model: CostModel, owners: Mapping[Lot, NodeId], copies: int) -> dict[NodeId, set[Lot]]:
+    """The lots that each device should hold besides those it owns, for `copies` of each in all.
+    None where a few layers are in parts: there is hardly room then, and bids alone decide."""
+    demand = model.demand
+    if copies < 2 or len(owners) < len(demand.lots()):
+        return {}
+    if is_whole(owners):
+        whole = _whole_replicas(model, owners, copies).items()
+        return {node: {lot for i in layers for lot in demand.lots_of(i)} for node, layers in whole}
+    nodes = [device.node for device in model.devices]
+    rows = map(demand.lots_of, range(demand.layers))
+    placed = tuple(tuple(nodes.index(owners[lot]) for lot in row) for row in rows)
+    held = with_replicas(model, placed, copies if mostly_torn(placed) else 1)
+    return {
+        node: {
+            lot for lot in owners if held[lot.layer][lot.expert] >> d & 1 and owners[lot] != node
+        }
+        for d, node in enumerate(nodes)
+    }
+
+
+def _whole_replicas(
+    model: CostModel, owners: Mapping[Lot, NodeId], copies: int
+) -> dict[NodeId, set[int]]:
     """The layers that each device should hold besides those it owns, so that each has `copies` in
     all: by a hash of holder and owner, so that spans are copied whole. But where nobody with room
     left could take a layer, another goes elsewhere for it (augmenting paths: Kuhn, 1955), so that
     no layer lacks a copy that there is room for.
-
-    Nothing while layers are in parts: then bids alone decide.
     """
     demand, nodes = model.demand, [device.node for device in model.devices]
-    if copies < 2 or len(owners) < len(demand.lots()) or not is_whole(owners):
-        return {}
     owned = [owners[Lot(layer, 0)] for layer in range(demand.layers)]
-    fit = zip(nodes, lots_that_fit(model), strict=True)
+    fit = zip(nodes, model.rooms, strict=True)
     rooms = {node: lots // demand.experts - owned.count(node) for node, lots in fit}
     held: dict[NodeId, set[int]] = {node: set() for node in nodes}
 

@@ -2,25 +2,24 @@
 
 A proposal must come out alike at all devices, so it depends on gossiped records alone. Measured
 figures in them are steps, not wobbling numbers (coeld.perception.telling). When more devices
-hold the model than are needed for it twice, the fastest are considered and the others only bid;
-so does a device that is far slower than those that suffice. Of the others, those that are asked for
-much count as askers: where lots should be depends on who asks. How often each expert is used is
-what the text said on which the model was calibrated.
+hold the model than are needed for it twice, or can share a layer, the fastest are considered and
+the others only bid; so does a device that is far slower than those that suffice. Of the others,
+those that are asked for much count as askers: where lots should be depends on who asks.
 """
 
 import dataclasses
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
-from coeld.deployment.cost import CUT_US, LAN, PPM, ROW_SPEED, Device, Link, Links, crowds_percent
+from coeld.deployment.cost import CUT_US, LAN, ROW_SPEED, Device, Link, Links, crowds_percent
 from coeld.deployment.placing import Facts, tie
 from coeld.deployment.widths import capacity, must_narrow
 from coeld.facts import ModelDemand
 from coeld.records import OFFERED, MeasuredLink, Rates, Record
+from coeld.shares import SHARDS_MAX
 
 CONSIDERED_MAX: Final = 64
 """Devices in a proposal."""
@@ -41,7 +40,9 @@ offer = attrgetter("origin", *OFFERED)
 """What facts are made of."""
 
 
-def facts_of(demand: ModelDemand, records: Iterable[Record], spans: bool = True) -> Facts:
+def facts_of(
+    demand: ModelDemand, records: Iterable[Record], spans: bool = True, copies: int = 1
+) -> Facts:
     """The facts behind a proposal, from the records of the devices that have the model open."""
     everybody = list(records)
     chosen = considered(demand, everybody)
@@ -52,7 +53,7 @@ def facts_of(demand: ModelDemand, records: Iterable[Record], spans: bool = True)
         for negative, _, record in sorted(rest)[: CONSIDERED_MAX - len(chosen)]
         if negative < -1
     ]
-    return facts_among(demand, [*chosen, *askers], spans)
+    return dataclasses.replace(facts_among(demand, [*chosen, *askers], spans), copies=copies)
 
 
 def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = True) -> Facts:
@@ -73,8 +74,7 @@ def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = Tr
         for record, room, crowd in zip(some, rooms, crowds, strict=True)
     )
     measured = all(record.probed for record in some)
-    known = dataclasses.replace(demand, popularity=_popularity(demand))
-    return Facts(known, devices, _links(some), spans=spans, narrow=narrow, measured=measured)
+    return Facts(demand, devices, _links(some), spans=spans, narrow=narrow, measured=measured)
 
 
 def _links(records: Sequence[Record]) -> Links:
@@ -104,7 +104,8 @@ def both_ways(out: MeasuredLink | None, back: MeasuredLink | None) -> Link | Non
 
 
 def considered(demand: ModelDemand, records: Iterable[Record]) -> list[Record]:
-    """Whom a proposal may give lots: the fastest, until there is room enough.
+    """Whom a proposal may give lots: the fastest, until there is room enough, and beyond that
+    as many as can share a layer, once their links are known.
 
     Where the fast ones have room for the model as it is stored, who is far slower could only make
     it slower: with its room whole layers might fit where parts did, and be placed at it. Until
@@ -114,8 +115,9 @@ def considered(demand: ModelDemand, records: Iterable[Record]) -> list[Record]:
     lots, rooms = demand.layers * demand.experts, 0
     chosen: list[Record] = []
     for record in ranked[:CONSIDERED_MAX]:
-        if rooms >= ENOUGH * lots and len(chosen) >= ENOUGH:
-            break
+        may_share = record.probed and not record.spans_off and len(chosen) < SHARDS_MAX
+        if rooms >= ENOUGH * lots and len(chosen) >= ENOUGH and not may_share:
+            continue
         if rooms >= lots and UNNEEDED * _speeds(record)[0] < _speeds(chosen[-1])[0]:
             break
         chosen.append(record)
@@ -141,33 +143,6 @@ def _speeds(record: Record) -> tuple[int, int]:
     """In decode, and with many rows (0: unknown), at the price of a device's energy."""
     price = SPARING if record.sparing else 1
     return record.kernel_mb_per_s // price, record.row_mb_per_s // price
-
-
-@lru_cache(maxsize=4)
-def _popularity(demand: ModelDemand) -> tuple[tuple[int, ...], ...]:
-    """Per layer and expert the probability that a token uses it, in millionths, by the model's own
-    statistics; all alike in layers of which they say nothing."""
-    if not any(demand.prior):
-        return demand.popularity
-    even = (demand.used * PPM // demand.experts,) * demand.experts
-    rows = [*demand.prior, *[b""] * demand.layers][: demand.layers]
-    known = len(even) > demand.used
-    return tuple(
-        _uses(row, demand.used) if known and len(row) == len(even) else even for row in rows
-    )
-
-
-def _uses(levels: bytes, used: int) -> tuple[int, ...]:
-    """In proportion to 2^level, none above 1 and `used` in all, but for rounding."""
-    found, left, open_ = [0] * len(levels), used * PPM, set(range(len(levels)))
-    while open_:
-        parts = sum(1 << levels[expert] for expert in open_)
-        full = {expert for expert in open_ if left * (1 << levels[expert]) >= PPM * parts}
-        for expert in full or open_:
-            found[expert] = PPM if full else left * (1 << levels[expert]) // parts
-        open_ = open_ - full if full else set()
-        left -= len(full) * PPM
-    return tuple(found)
 
 
 def trunk_complaint(demand: ModelDemand | None, budget_bytes: int) -> str:

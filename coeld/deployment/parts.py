@@ -1,104 +1,122 @@
-"""Layers in parts: single lots of a layer at several devices, found by search. Pure.
+"""Layers in parts: which experts each device owns of them, and of which it holds replicas. Pure.
 
-The one door to coeld.deployment.search and naming. A layer that is together gives the bits of one
-device and costs one call, so parts are for models whose whole layers do not fit, and for swarms
-where computing is slow and calls are quick.
+A device owns a range of neighbouring experts, for with it comes as large a part of the layer's
+attention (coeld.shares). Everything is dealt out in proportion; nothing is searched for.
 """
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import Final
+from heapq import heapify, heappop, heappush
+from itertools import islice
 
-from coeld.deployment.cost import PPM, CostModel, Share, placement_ns
-from coeld.deployment.naming import named
-from coeld.deployment.search import Search
-from coeld.ids import Lot
+from coeld.deployment.cost import CostModel, Held
 
-DEVICES_MAX: Final = 16
-"""That are considered for layers in parts, the cheapest first."""
-
-
-class _Shared:
-    """One search for all who know the same facts."""
-
-    def __init__(self, model: CostModel) -> None:
-        self.search = Search(model, _narrowed(model, lots_that_fit(model)))
-        self.run = self.search.run()
-        self.slices = 0
+Placed = tuple[tuple[int, ...], ...]
+"""By layer and expert, the device that owns the lot."""
+Served = Sequence[Sequence[int | None]]
+"""The same of what is there; None: a hole."""
 
 
-_shared = lru_cache(maxsize=16)(_Shared)
+def mostly_torn(served: Served) -> bool:
+    """Are most layers at several devices?"""
+    return 2 * sum(len({*layer} - {None}) > 1 for layer in served) > len(served)
 
 
-class Parts:
-    """A search in slices; whoever comes to the same one later repeats them, so that no device
-    depends on what others in its process have thought."""
+def in_ranges(model: CostModel, members: Sequence[int]) -> Placed:
+    """Every layer over devices that have room for the model, by their speed as far as it fits.
 
-    def __init__(self, model: CostModel) -> None:
-        self._shared, self._slices = _shared(model), 0
-
-    def advance(self) -> bool:
-        """A few milliseconds of work; True when there is nothing more to find."""
-        if self._slices == self._shared.slices:
-            if next(self._shared.run, self) is self:
-                return True
-            self._shared.slices += 1
-        self._slices += 1
-        return False
-
-    def placed(self, served: Mapping[Lot, int]) -> dict[Lot, int] | None:
-        """The device of every lot, as close to what is `served` as its equals can be; None: it does
-        not fit."""
-        search = self._shared.search
-        return None if search.found is None else named(search, served)
+    Each leaves room for a lot if that can be: full devices could not swap any.
+    """
+    layers, experts = model.demand.layers, model.demand.experts
+    spare = sum(model.rooms[device] - 1 for device in members) >= layers * experts
+    left = Counter({device: model.rooms[device] - spare for device in sorted(members)})
+    placed = []
+    for to_come in range(layers, 0, -1):
+        most = {device: min(experts, room // to_come) for device, room in left.items()}
+        short = max(0, experts - sum(most.values()))
+        for device in sorted(left, key=lambda device: -(left[device] % to_come))[:short]:
+            most[device] += 1
+        placed.append(_ranges(experts, tuple(most.items()), model.works))
+        left.subtract(placed[-1])
+    return tuple(placed)
 
 
-def lots_that_fit(model: CostModel) -> list[int]:
-    """At each device."""
-    return [device.memory_bytes // max(1, model.demand.lot_bytes) for device in model.devices]
+@lru_cache(maxsize=64)
+def _ranges(
+    experts: int, most: tuple[tuple[int, int], ...], works: tuple[int, ...]
+) -> tuple[int, ...]:
+    """One layer, so that the last device is done as early as can be (D'Hondt)."""
+    done = sorted(((nth + 1) / works[d], d) for d, count in most for nth in range(count))
+    return tuple(sorted(device for _, device in done[:experts]))
 
 
-def _narrowed(model: CostModel, rooms: list[int]) -> list[int]:
-    """The rooms, of the cheapest DEVICES_MAX devices only if those are enough."""
-    few = set(cheapest(model)[:DEVICES_MAX])
-    narrow = [room if device in few else 0 for device, room in enumerate(rooms)]
-    return narrow if sum(narrow) >= model.demand.layers * model.demand.experts else rooms
+def with_rest(model: CostModel, whole: Sequence[int]) -> Placed:
+    """The first layers `whole` at these devices, the others in what room is left, the largest
+    first: so few devices share each."""
+    layers, experts = model.demand.layers, model.demand.experts
+    left = Counter({d: room - experts * whole.count(d) for d, room in enumerate(model.rooms)})
+    free = (device for device, room in left.most_common() for _ in range(room))
+    torn = [tuple(islice(free, experts)) for _ in range(len(whole), layers)]
+    return (*((device,) * experts for device in whole), *torn)
 
 
-def cheapest(model: CostModel) -> list[int]:
-    """Devices by what a whole layer costs there."""
-    return sorted(range(len(model.devices)), key=lambda device: (model.span_ns(device, 1), device))
-
-
-def dealt_ns(model: CostModel) -> int:
-    """What a token costs, summed over askers by weight, if every layer is dealt out in proportion
-    to speed over as many of the cheapest devices as cost least. Their memory is not looked at."""
-    demand, ranked = model.demand, cheapest(model)[:DEVICES_MAX]
-    prices = []
-    for count in range(2, len(ranked) + 1):
-        speeds = {device: model.devices[device].mb_per_s for device in ranked[:count]}
-        whole = demand.used * PPM
-        uses = {d: whole * speed // max(1, sum(speeds.values())) for d, speed in speeds.items()}
-        shares = {device: Share(part, part * demand.lot_bytes) for device, part in uses.items()}
-        prices.append(placement_ns(model, [shares] * demand.layers))
-    return min(prices, default=0)
-
-
-def kept(
-    model: CostModel, served: Mapping[Lot, int], wanted: Mapping[Lot, int]
-) -> dict[Lot, int] | None:
-    """What is `served`, and each other lot where it is `wanted`, or at the cheapest device that has
-    room. None: it does not fit."""
-    left, placed = lots_that_fit(model), dict(served)
-    for device in placed.values():
-        left[device] -= 1
+def filled(model: CostModel, served: Served, wanted: Placed) -> Placed | None:
+    """What is `served`, and the holes of each layer at those who have less of it than is `wanted`,
+    else where most room is. None: a device has no room for what it serves."""
+    taken = Counter(device for layer in served for device in layer)
+    left = [room - taken[device] for device, room in enumerate(model.rooms)]
     if min(left) < 0:
         return None
-    ranked = cheapest(model)
-    for lot in [lot for lot in model.demand.lots() if lot not in placed]:
-        free = [device for device in (wanted[lot], *ranked) if left[device] > 0]
-        if not free:
-            return None
-        left[free[0]] -= 1
-        placed[lot] = free[0]
-    return placed
+
+    def layer_filled(layer: Sequence[int | None], aim: Sequence[int]) -> tuple[int, ...]:
+        due = Counter(aim) - Counter(device for device in layer if device is not None)
+        takers = (device for device in due.elements() if left[device])
+        found = []
+        for device in layer:
+            found.append(next(takers, left.index(max(left))) if device is None else device)
+            left[found[-1]] -= device is None
+        return tuple(found)
+
+    return tuple(map(layer_filled, served, wanted))
+
+
+def with_replicas(model: CostModel, placed: Placed, copies: int) -> Held:
+    """Up to so many `copies` of each lot among the owners, as many in every layer."""
+    owned = Counter(device for layer in placed for device in layer)
+    left = Counter({device: model.rooms[device] - owned[device] for device in sorted(owned)})
+    held = [[1 << device for device in layer] for layer in placed]
+    for _ in range(1, copies):
+        for done, layer in enumerate(held):
+            most = {device: room // (len(held) - done) for device, room in left.items()}
+            takers = _takers(Counter(layer), most, model.works)
+            for expert, holders in enumerate(layer):
+                if takers[holders]:
+                    device = takers[holders].pop()
+                    layer[expert] |= 1 << device
+                    left[device] -= 1
+    return held
+
+
+def _takers(
+    sizes: Mapping[int, int], most: Mapping[int, int], works: Sequence[int]
+) -> dict[int, list[int]]:
+    """Who copies the lots of each range, of which `sizes` tells holders and length: all others by
+    their speed, so that each can relieve each. They take neighbouring lots, and so their part of
+    the carriers. Of equals every range begins with another."""
+    left, found = dict(most), {holders: list[int]() for holders in sizes}
+    turns = [
+        (1 / (size * works[device]), (place - at) % len(most), holders, device, 1)
+        for at, (holders, size) in enumerate(sizes.items())
+        for place, device in enumerate(most)
+        if most[device] > 0 and not holders >> device & 1
+    ]
+    heapify(turns)
+    while turns:
+        _, order, holders, device, nth = heappop(turns)
+        if left[device] and len(found[holders]) < sizes[holders]:
+            found[holders].append(device)
+            left[device] -= 1
+            turn = (nth + 1) / (sizes[holders] * works[device])
+            heappush(turns, (turn, order, holders, device, nth + 1))
+    return {holders: sorted(devices) for holders, devices in found.items()}

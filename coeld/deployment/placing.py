@@ -13,8 +13,9 @@ layers each takes follows from facts alone, and so does the order of the blocks 
 device): the placement stays the same while it is carried out. What fits only if some layers lose
 bits is placed in blocks as well (coeld.deployment.widths).
 
-**Layers in parts** (coeld.deployment.parts) only if whole ones do not fit, or if that is predicted
-to gain clearly, over links all of which have been measured.
+**Layers in parts** (coeld.deployment.parts): all of them, over the group that is quickest in step,
+if that is predicted to gain clearly over links all of which have been measured. Else only as many
+as do not fit whole.
 
 What is served now is priced as well, completed where there are holes. Moving costs time, so whether
 the fresh placement is worth it is decided elsewhere (coeld.update.lots), and borders do not wander
@@ -29,13 +30,14 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from coeld.deployment import parts
-from coeld.deployment.cost import CostModel, Device, Links, Share, placement_ns
+from coeld.deployment.cost import CostModel, Device, Links
+from coeld.deployment.parts import Placed
+from coeld.deployment.routing import spans_of
+from coeld.deployment.ways import STEP_GAIN_PERCENT, Members, Way, Ways, candidates, gains
 from coeld.deployment.widths import quotas
 from coeld.facts import ModelDemand
 from coeld.ids import Lot, NodeId
 
-PARTS_GAIN_PERCENT: Final = 10
-"""What layers in parts must gain over whole ones, which have the bits of one device."""
 FEWER_GAIN_PERCENT: Final = 5
 """What leaving a device out must gain."""
 CACHE_TOKENS: Final = 2048
@@ -51,15 +53,17 @@ class Facts:
     """By id."""
     links: Links
     split: bool = False
-    """Place layers in parts without asking whether whole ones would do as well."""
+    """Place layers in parts for any gain, however small."""
     spans: bool = True
-    """Devices serve consecutive whole layers in one call where that is cheaper. Without, layers are
-    placed in parts only where whole ones do not fit."""
+    """Devices serve consecutive whole layers in one call. Without, layers are placed in parts only
+    where whole ones do not fit."""
     narrow: bool = False
     """The lots fit these devices only if some are held in fewer bits."""
     measured: bool = True
     """All links are. What is assumed of the others is too good for a slow network or a device whose
-    one core is busy, and layers in parts call most: they wait until it is known."""
+    one core is busy, and layers in parts send most: they wait until it is known."""
+    copies: int = 1
+    """Of each lot, where memory allows."""
 
     def measured_anew(self, before: "Facts") -> bool:
         """Has nothing changed since but what is measured of the same devices?"""
@@ -68,6 +72,9 @@ class Facts:
     def _given(self) -> tuple[object, ...]:
         rooms = [(device.node, device.memory_bytes) for device in self.devices]
         return self.demand.model, self.split, self.spans, self.narrow, rooms
+
+    def index(self) -> dict[NodeId, int]:
+        return {device.node: index for index, device in enumerate(self.devices)}
 
     def model(self) -> CostModel:
         return _model(self)
@@ -83,6 +90,7 @@ class Proposal(NamedTuple):
 
     owners: Mapping[Lot, NodeId]
     price_ns: int
+    placed: Placed
 
 
 @lru_cache(maxsize=65536)
@@ -92,110 +100,110 @@ def tie(node: NodeId, of: int | NodeId) -> int:
     return int.from_bytes(hashlib.sha256(f"{node}/{of}".encode()).digest()[:2], "big")
 
 
-class Deliberation:
-    """Works in slices, so that a large model does not silence its device. Use it once."""
+@lru_cache(maxsize=8)
+def fresh(facts: Facts) -> Proposal | None:
+    """The best placement. None: the model does not fit; then bids alone decide."""
+    model = facts.model()
+    if not facts.narrow and sum(model.rooms) < len(facts.demand.lots()):
+        return None
+    whole = blocks(model, _layers_that_fit(facts), _order(facts))
+    found = _proposal(facts, parts.with_rest(model, whole))
+    if facts.narrow or not (facts.spans and facts.measured):
+        return found
+    gain = 0 if facts.split else STEP_GAIN_PERCENT
+    placed = _in_step(facts, found.price_ns * (100 - gain) // 100)
+    return _proposal(facts, placed) if placed else found
 
-    def __init__(self, facts: Facts) -> None:
-        self.facts, self.model = facts, facts.model()
-        order = [(tie(device.node, 0), index) for index, device in enumerate(facts.devices)]
-        self._layers = _layers_that_fit(facts, self.model, order)
-        enough = sum(self._layers) >= facts.demand.layers
-        self.whole = facts.narrow or (enough and not facts.split)
-        """Layers are whole, and parts of some are worth nothing. Certain once all is thought."""
-        self._blocks: Proposal | None = None
-        if self.whole:
-            self._blocks = self._proposal(blocks(self.model, self._layers, order))
-        self._parts: parts.Parts | None = None
-        fits = sum(parts.lots_that_fit(self.model)) >= len(facts.demand.lots())
-        if fits and (self._blocks is None or self._hopeful(self._blocks)):
-            self._parts = parts.Parts(self.model)
 
-    def advance(self) -> bool:
-        """A few milliseconds of work; True when there is nothing more to find."""
-        if self._parts is not None:
-            if not self._parts.advance():
-                return False
-            if self._blocks is not None:
-                self._compare(self._blocks, self._parts)
-        return True
+def _in_step(facts: Facts, limit_ns: int) -> Placed | None:
+    """The cheapest placement of all layers in parts, if one costs less than `limit_ns`."""
+    model, demand, best = facts.model(), facts.demand, None
 
-    def fresh(self, served: Mapping[Lot, NodeId]) -> Proposal | None:
-        """The best placement, as close to what is `served` by whom as its equals can be.
+    def suffice(members: Members) -> bool:
+        return sum(model.rooms[device] for device in members) >= demand.layers * demand.experts
 
-        None: the model does not fit, or no placement was found; then bids alone decide.
-        """
-        if self._blocks is not None or self._parts is None:
-            return self._blocks
-        placed = self._parts.placed(self._places(served))
-        return None if placed is None else self._proposal(placed)
+    ranked = [device for device, room in enumerate(model.rooms) if room]
+    ranked.sort(key=lambda device: (-model.works[device], -model.rooms[device]))
+    for members in candidates(model, ranked, suffice):
+        exchanges_ns = 2 * demand.layers * sum(model.exchange(members))
+        if exchanges_ns * sum(model.askers.values()) < limit_ns:
+            placed = parts.in_ranges(model, members)
+            if (price_ns := placement_ns(facts, placed)) < limit_ns:
+                best, limit_ns = placed, price_ns
+    return best
 
-    def kept(self, served: Mapping[Lot, NodeId], fresh: Proposal) -> Proposal | None:
-        """What is `served`, with the owners of `fresh`, or whoever has room, where nobody does.
 
-        While layers are whole, one that is not served whole counts as not served, unless most are
-        in parts: then the swarm lives with that, and a change has to pay. None: it does not fit.
-        """
-        places, wanted = self._places(served), self._places(fresh.owners)
-        at = self._whole_at(places)
-        torn = len(places) == len(self.facts.demand.lots()) and 2 * at.count(None) > len(at)
-        placed: Mapping[Lot, int] | Sequence[int] | None
-        if self.whole and (self.facts.narrow or not torn):
-            first = [wanted[Lot(layer, 0)] for layer in range(len(at))]
-            placed = completed(self.model, at, self._layers, first)
-        else:
-            placed = parts.kept(self.model, places, wanted)
-        return None if placed is None else self._proposal(placed)
+def kept(facts: Facts, served: Mapping[Lot, NodeId], best: Proposal) -> Proposal | None:
+    """What is `served`, with the owners of `best`, or whoever has room, where nobody does.
 
-    def _hopeful(self, whole: Proposal) -> bool:
-        """Would layers in parts gain enough if they were dealt out as they come? If not, no search
-        finds enough. It takes seconds of a slow processor, and each measurement that is told asks
-        for one."""
-        if self.facts.narrow or not (self.facts.spans and self.facts.measured):
-            return False
-        enough = parts.dealt_ns(self.model) * (100 + PARTS_GAIN_PERCENT // 2)
-        return whole.price_ns * 100 > enough
+    Where layers are best whole, one that is not served whole counts as not served, unless most are
+    in parts: then the swarm lives with that, and a change has to pay. None: it does not fit.
+    """
+    model, demand = facts.model(), facts.demand
+    index = {device.node: i for i, device in enumerate(facts.devices) if device.memory_bytes}
+    places = {lot: index.get(node) for lot, node in served.items()}
+    there = [[*map(places.get, demand.lots_of(layer))] for layer in range(demand.layers)]
+    if facts.narrow or not (parts.mostly_torn(there) or None in _whole_at(best.placed)):
+        wanted = [layer[0] for layer in best.placed]
+        whole = completed(model, _whole_at(there), _layers_that_fit(facts), wanted)
+        placed = parts.with_rest(model, whole) if whole else None
+    else:
+        placed = parts.filled(model, there, best.placed)
+    return _proposal(facts, placed) if placed else None
 
-    def _compare(self, whole: Proposal, found: parts.Parts) -> None:
-        """Layers in parts replace whole ones only if they gain clearly."""
-        placed = found.placed({})
-        gain = 100 + PARTS_GAIN_PERCENT
-        if placed and whole.price_ns * 100 > self._proposal(placed).price_ns * gain:
-            self.whole, self._blocks = False, None
-        else:
-            self._parts = None
 
-    def _places(self, served: Mapping[Lot, NodeId]) -> dict[Lot, int]:
-        """The index of whoever serves each lot; nothing is expected to stay where there is no room
-        for anything."""
-        least = self.facts.demand.lot_bytes if not self.facts.narrow else 1
-        index = {d.node: i for i, d in enumerate(self.facts.devices) if d.memory_bytes >= least}
-        return {lot: index[node] for lot, node in served.items() if node in index}
+def placement_ns(facts: Facts, placed: Placed) -> int:
+    """A token and its part of a prompt, summed over askers by weight: from owner to owner, or where
+    most layers are in parts in step with all owners and the replicas that fit."""
+    model, at = facts.model(), _whole_at(placed)
+    in_step = facts.spans and parts.mostly_torn(placed)
+    ways = Ways(model, parts.with_replicas(model, placed, facts.copies if in_step else 1))
 
-    def _whole_at(self, places: Mapping[Lot, int]) -> list[int | None]:
-        """Who has each layer whole, by index, if anybody."""
-        demand = self.facts.demand
-        found = [{places.get(lot) for lot in demand.lots_of(i)} for i in range(demand.layers)]
-        return [devices.pop() if len(devices) == 1 else None for devices in found]
+    def open_to(asker: int) -> list[Way]:
+        if in_step:
+            return ways.through(asker, ways.holders)
+        places = (asker if device is None or not facts.spans else device for device in at)
+        return [Way(asker, tuple(spans_of(enumerate(places))))]
 
-    def _proposal(self, placed: Mapping[Lot, int] | Sequence[int]) -> Proposal:
-        """`placed`: the device of each lot, or of each layer."""
-        if not isinstance(placed, Mapping):
-            placed = {lot: placed[lot.layer] for lot in self.facts.demand.lots()}
-        owners = {lot: self.facts.devices[index].node for lot, index in placed.items()}
-        return Proposal(owners, placement_ns(self.model, shares_of(self.model, placed)))
+    return sum(weight * min(map(ways.price_ns, open_to(a))) for a, weight in model.askers.items())
+
+
+@lru_cache(maxsize=8)
+def _proposal(facts: Facts, placed: Placed) -> Proposal:
+    nodes = (facts.devices[device].node for layer in placed for device in layer)
+    owners = dict(zip(facts.demand.lots(), nodes, strict=True))
+    return Proposal(owners, placement_ns(facts, placed), placed)
+
+
+def _whole_at(served: parts.Served) -> list[int | None]:
+    """Who has each layer whole, if anybody."""
+    return [layer[0] if len({*layer}) == 1 else None for layer in served]
 
 
 # ---- whole layers --------------------------------------------------------------------------------
 
 
-def _layers_that_fit(facts: Facts, model: CostModel, order: Sequence[object]) -> list[int]:
+def _order(facts: Facts) -> list[tuple[int, int]]:
+    return [(tie(device.node, 0), index) for index, device in enumerate(facts.devices)]
+
+
+@lru_cache(maxsize=256)
+def _block_ns(model: CostModel, device: int, layers: int) -> int:
+    """Consecutive layers at a device, summed over askers by weight. Without spans the two exchanges
+    of each layer count as a call."""
+    busy_ns, calls = sum(model.whole(device, layers)), 1 if model.spans else layers
+    askers = model.askers.items()
+    return sum(weight * (busy_ns + calls * model.reach_ns(a, device)) for a, weight in askers)
+
+
+def _layers_that_fit(facts: Facts) -> list[int]:
     """Whole layers that each device has room for, or takes if some are narrow; with the KV caches
-    of spans if all layers fit so: one that cannot be in a span costs a call of its own."""
+    of spans if all layers fit so: one that cannot be in a span costs two exchanges."""
     demand, rooms = facts.demand, [device.memory_bytes for device in facts.devices]
     if facts.narrow:
-        return quotas(demand, rooms, order)
+        return quotas(demand, rooms, _order(facts))
     if facts.spans:
-        roomy = [layers_with_caches(demand, room, len(model.askers)) for room in rooms]
+        roomy = [layers_with_caches(demand, room, len(facts.model().askers)) for room in rooms]
         if sum(roomy) >= demand.layers:
             return roomy
     return [room // max(1, demand.lot_bytes) // demand.experts for room in rooms]
@@ -220,7 +228,7 @@ def layers_with_caches(demand: ModelDemand, room_bytes: int, askers: int) -> int
 
 
 def blocks(model: CostModel, rooms: Sequence[int], order: Sequence[object]) -> list[int]:
-    """The device of every layer. `rooms`: layers that fit at each, enough for the model.
+    """The device of every layer that there is room for. `rooms`: layers that fit at each.
 
     `order` gives each device's place along the layers: any comparable values that differ.
     """
@@ -229,11 +237,11 @@ def blocks(model: CostModel, rooms: Sequence[int], order: Sequence[object]) -> l
     alike: dict[int, list[int]] = {}
     for device in places:
         if most := min(rooms[device], layers):
-            alike.setdefault(model.span_ns(device, most) // most, []).append(device)
+            alike.setdefault(_block_ns(model, device, most) // most, []).append(device)
     groups = [devices for _, devices in sorted(alike.items())]
     shared, filled = (_counts(groups, rooms, layers, share) for share in (True, False))
-    few, many = (sum(model.span_ns(*it) for it in c.items()) for c in (filled, shared))
-    counts = filled if few * 100 < many * (100 - FEWER_GAIN_PERCENT) else shared
+    few, many = (sum(_block_ns(model, *it) for it in c.items()) for c in (filled, shared))
+    counts = filled if gains(many, few, FEWER_GAIN_PERCENT) else shared
     return [device for device in places for _ in range(counts.get(device, 0))]
 
 
@@ -266,8 +274,8 @@ def completed(
             left[device] -= 1
         else:
             placed[layer] = None
-    alone = [model.span_ns(device, 1) for device in range(len(left))]
-    beside = [model.span_ns(device, 2) - alone[device] for device in range(len(left))]
+    alone = [_block_ns(model, device, 1) for device in range(len(left))]
+    beside = [_block_ns(model, device, 2) - alone[device] for device in range(len(left))]
     for layer in [layer for layer, device in enumerate(placed) if device is None]:
         near = {placed[at] for at in (layer - 1, layer + 1) if 0 <= at < len(placed)}
         prices = [(beside if d in near else alone)[d] for d in range(len(left))]
@@ -278,16 +286,6 @@ def completed(
         placed[layer] = chosen
         left[chosen] -= 1
     return [device for device in placed if device is not None]
-
-
-def shares_of(model: CostModel, placed: Mapping[Lot, int]) -> list[dict[int, Share]]:
-    """Per layer, what each device holds of it; `placed` gives the device of every lot."""
-    layers: list[dict[int, Share]] = [{} for _ in range(model.demand.layers)]
-    for lot, device in placed.items():
-        share, more = layers[lot.layer].get(device, Share(0, 0)), model.share(lot)
-        both = Share(share.uses + more.uses, share.bytes_used + more.bytes_used)
-        layers[lot.layer][device] = both
-    return layers
 
 
 def whole_layers(demand: ModelDemand, lots: Iterable[Lot]) -> set[int]:

@@ -7,6 +7,7 @@ costs, and carries what the narrower end carries.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import permutations
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -15,11 +16,12 @@ from msgspec import Meta, Struct
 from coeld.deployment.cost import CUT_US, Link
 from coeld.deployment.fleet import both_ways
 from coeld.errors import ConfigError
-from coeld.facts import UNSHARED, CoreShare
+from coeld.facts import UNSHARED, CoreShare, ModelDemand
 from coeld.host.memory import given_bytes
 from coeld.ids import NodeId
 from coeld.planning.toml_file import Text, mistake, parse, shipped
 from coeld.records import CUT_US_MAX, MeasuredLink
+from coeld.shares import GROUP_MAX
 from coeld.text_files import read_text
 
 DEVICES_MAX: Final = 64
@@ -43,7 +45,7 @@ class Machine:
     kernel_mb_per_s: int
     row_mb_per_s: int
     cut_us: int
-    """Work of its processor for a call of experts, at both ends."""
+    """Work of its processor for a call, at both ends."""
     link: str
     asks: bool
     measured: bool
@@ -55,6 +57,14 @@ class Machine:
 
     cores: CoreShare = UNSHARED
     """What it told of the machine it is on."""
+    disk_mb_per_s: int = 0
+    """0: not known."""
+    disk_measured: bool = True
+    source: str = "measured by the device"
+    """Of its speed."""
+    cut_source: str = "measured by the device"
+    share: tuple[int, float] | None = None
+    """N, and the tokens per second of `coeld bench --share 1/N` with the plan's model."""
 
     @property
     def link_kind(self) -> str:
@@ -70,6 +80,9 @@ class Profile(Struct, frozen=True, forbid_unknown_fields=True):
     kernel_mb_per_s: Speed
     row_mb_per_s: Speed
     cut_us: Work
+    cut_source: Text
+    disk_mb_per_s: Speed
+    """An estimate, for the disk that such a device usually has."""
     measured: bool
     """False: its speed is an estimate."""
     source: Text
@@ -86,6 +99,10 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     kernel_mb_per_s: Speed | None = None
     row_mb_per_s: Speed | None = None
     cut_us: Work | None = None
+    disk_mb_per_s: Speed | None = None
+    share: Annotated[int, Meta(ge=1, le=GROUP_MAX)] | None = None
+    share_tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)] | None = None
+    """Of `coeld bench --share 1/N` with N = `share`; counts instead of `kernel_mb_per_s`."""
     link: Text = "ethernet"
     asks: bool = True
 
@@ -125,6 +142,9 @@ def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
             if getattr(some, key) not in allowed:
                 expected = f"expected one of {', '.join(allowed)}"
                 raise mistake(text, source, f"device[{index}].{key}", expected)
+        for key, other in permutations(("share", "share_tokens_per_s")):
+            if getattr(some, key) and not getattr(some, other):
+                raise mistake(text, source, f"device[{index}].{key}", f"expected {other} with it")
         machine = _machine(some, known[some.profile])
         names = [f"{machine.name}-{i + 1}" for i in range(some.count)]
         machines += [replace(machine, name=name) for name in names] if some.count > 1 else [machine]
@@ -148,6 +168,11 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         link=some.link,
         asks=some.asks,
         measured=profile.measured or None not in (some.kernel_mb_per_s, some.row_mb_per_s),
+        disk_mb_per_s=some.disk_mb_per_s or profile.disk_mb_per_s,
+        disk_measured=some.disk_mb_per_s is not None,
+        source="the fleet file" if some.kernel_mb_per_s else profile.source,
+        cut_source="the fleet file" if some.cut_us else profile.cut_source,
+        share=(some.share or 1, some.share_tokens_per_s) if some.share_tokens_per_s else None,
     )
 
 
@@ -173,9 +198,23 @@ def swarm_machines(status: Mapping[str, Any]) -> tuple[Machine, ...]:
             node=NodeId(member["node"]),
             links=tuple(MeasuredLink(*link) for link in member.get("links", ())),
             cores=CoreShare(*member.get("cores", UNSHARED)),
+            disk_mb_per_s=member.get("disk_mb_per_s", 0),
         )
         for member in members
     )
+
+
+def as_benched(machine: Machine, demand: ModelDemand) -> Machine:
+    """With the speed that its measured share of this model shows, if it has one."""
+    if machine.share is None:
+        return machine
+    count, tokens_per_s = machine.share
+    layer_bytes = demand.attention_bytes + demand.used * demand.expert_bytes
+    read_mb = (demand.trunk_bytes + (demand.layers * layer_bytes + demand.head_bytes) / count) / 1e6
+    speed = max(1, round(read_mb * tokens_per_s))
+    source = f"coeld bench --share 1/{count}: {read_mb:,.0f} MB × {tokens_per_s:g} tok/s"
+    rows = max(speed, machine.row_mb_per_s)
+    return replace(machine, kernel_mb_per_s=speed, row_mb_per_s=rows, measured=True, source=source)
 
 
 def link_between(a: Machine, b: Machine) -> Link:

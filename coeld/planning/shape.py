@@ -16,7 +16,8 @@ from coeld.errors import ModelError
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash
 from coeld.planning.toml_file import Text, mistake, parse, shipped
-from coeld.store.shape import BLOCKS, HEAD_BLOCK, NARROW_BITS, STORED_BITS
+from coeld.shares import shard_count
+from coeld.store.shape import BLOCKS, NARROW_BITS, STORED_BITS, head_form
 from coeld.store.store import Store
 from coeld.text_files import read_text
 
@@ -55,6 +56,8 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     top_k: Count = 1
     shared_width: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
     tied: bool = False
+    heads_normed_together: bool = False
+    """One norm over all queries, and one over all keys: such attention is not shared."""
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
     source: Text = ""
 
@@ -65,8 +68,10 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         attention = int((self.hidden * (q + 2 * kv) + q * self.hidden) * matrix)
         shared = int(3 * self.hidden * self.shared_width * matrix)
         router = 4 * self.hidden * self.experts if self.experts > 1 else 0
-        layer = attention + shared + router + 8 * self.hidden
-        head = int(self.vocab * self.hidden * _bytes_per_weight(8, HEAD_BLOCK))
+        layer = shared + router + 8 * self.hidden
+        head = int(
+            self.vocab * self.hidden * _bytes_per_weight(*head_form(self.hidden, trunk_bits))
+        )
         embedding = 0 if self.tied else head
         lots, width = self.experts, self.expert_width
         if lots == 1:
@@ -82,14 +87,16 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             layers=self.layers,
             experts=lots,
             lot_bytes=lot_bytes(bits),
-            trunk_bytes=layer * self.layers + head + embedding,
+            trunk_bytes=layer * self.layers,
             top_k=self.top_k if self.experts > 1 else lots,
             hidden=self.hidden,
             embedding_bytes=embedding,
             head_bytes=head,
             kv_bytes_per_token=(8 if trunk_bits == 32 else 4) * self.layers * kv,
             narrow_lot_bytes=lot_bytes(NARROW_BITS) if bits == STORED_BITS else 0,
-        )
+            attention_bytes=attention,
+            shards=1 if self.heads_normed_together else shard_count(self.kv_heads, q, self._block),
+        ).carrying()
 
     @property
     def _block(self) -> int:
@@ -135,6 +142,7 @@ def from_config(config: "Mapping[str, Any]", source: str) -> Shape:
         shared_width=traits.shared_width,
         vocab=settings.count("vocab_size", ""),
         tied=settings.flag("tie_word_embeddings", "", default=True),
+        heads_normed_together=traits.qk_norm == "all",
     )
 
 

@@ -72,9 +72,15 @@ def _absent(world: World, device: Device, model: ModelHash, lots: Iterable[Lot])
 
 
 def _safe_ways(world: World, device: Device, table: RouteTable) -> None:
-    """Routes lead through all layers, and elsewhere only to devices that serve them whole."""
+    """Routes lead through all layers, and elsewhere only to devices that serve them whole or
+    are called for all. A group is led by this device and holds the model."""
     demand = world.models[table.model]
-    for spans in (table.route, table.spans):
+    if table.group:
+        members = set(table.group.devices)
+        assert (table.group.devices[0], table.route) == (device.id, ()), "a group that is not used"
+        assert all(members.intersection(table.owners_of(lot)) for lot in demand.lots())
+    hops = table.route if len(table.route) > 1 else ()
+    for spans in (hops, table.spans):
         for node, first, stop in spans:
             if node != device.id:
                 lots = [lot for layer in range(first, stop) for lot in demand.lots_of(layer)]
@@ -85,7 +91,7 @@ def _safe_ways(world: World, device: Device, table: RouteTable) -> None:
         assert [span.first for span in table.route] == edges[:-1], "a way with gaps"
         assert edges[-1] == demand.layers, "a way that ends too early"
         served = {(node, layer) for node, *layers in table.spans for layer in range(*layers)}
-        for span in table.route:
+        for span in hops:
             needed = {(span.device, layer) for layer in span.layers}
             assert span.device == device.id or needed <= served, f"nobody serves {span}"
 

@@ -171,7 +171,6 @@ class Manifest(Record, frozen=True, dict=True):
             hidden=self.shape.hidden,
             embedding_bytes=0 if self.tied else tensor_bytes(self.embedding),
             head_bytes=tensor_bytes(self.head),
-            prior=self.statistics.levels() if self.statistics else (),
             kv_bytes_per_token=self.cached_token_bytes,
             narrow_lot_bytes=narrow_bytes if narrows else 0,
             narrow_first=narrow_first(self) if narrows else (),

@@ -19,6 +19,7 @@ from coeld.ui.status_command import layers_owned, table_of
 def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, Any]:
     """Everything."""
     demand, holds = plan.demand, Counter(plan.owners.values())
+    takeovers_s = plan.takeovers_s
     return {
         "model": demand.name,
         "bits": bits,
@@ -33,6 +34,9 @@ def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, 
                 "lots": holds[index],
                 "lots_bytes": _lots_bytes(plan, index),
                 "speed_measured": machine.measured,
+                "replicas": len(plan.held[index]) - holds[index],
+                "disk_mb_per_s": machine.disk_mb_per_s,
+                "takeover_s": takeovers_s[index],
             }
             for index, machine in enumerate(plan.machines)
         ],
@@ -65,12 +69,13 @@ def show(
     console.print(_devices(plan))
     if plan.fits:
         _show_speed(console, plan, arguments.prompt_tokens)
+        if len(plan.machines) > 1:
+            console.print(_losses(plan))
     else:
         console.print(
-            f"Does not fit: {plan.missing_bytes / 1e9:.2f} GB of memory are missing. Every device "
-            f"also holds the trunk ({demand.trunk_bytes / 1e9:.2f} GB). Add a device, take fewer "
-            f"bits, or give {-(-enough_each(plan) // 1_000_000)} MB of each (memory.budget_mb, "
-            "here --budget-mb) if they have it."
+            f"Does not fit: {plan.missing_bytes / 1e9:.2f} GB of memory are missing. Add a device, "
+            f"take fewer bits, or give {-(-enough_each(plan) // 1_000_000)} MB of each "
+            "(memory.budget_mb, here --budget-mb) if they have it."
         )
     console.print(_changes(plan))
     if shape and shape.published:
@@ -104,10 +109,29 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
         way = f"{len(plan.group)} devices compute every layer together"
     console.print(f"{way}. Limited by {limit(plan)}.")
     table = table_of("time per token", "part", "ms", "how")
+    sources = [*dict.fromkeys(part.source for part in plan.parts)]
     for part in plan.parts:
-        table.add_row(part.what, f"{part.us / 1000:.1f}", part.arithmetic)
+        how = f"{part.arithmetic} ({sources.index(part.source) + 1})"
+        table.add_row(part.what, f"{part.us / 1000:.1f}", how)
     table.add_row("together", f"{plan.token_us / 1000:.1f}", f"{plan.tokens_per_s:.1f} tok/s")
     console.print(table)
+    for number, source in enumerate(sources, 1):
+        console.print(f"({number}) {source}")
+
+
+def _losses(plan: Forecast) -> Table:
+    table = table_of("when another device is lost", "device", "replicas", "disk", "reads")
+    owned = Counter(plan.owners.values())
+    for index, (machine, seconds) in enumerate(zip(plan.machines, plan.takeovers_s, strict=True)):
+        copied_bytes = (len(plan.held[index]) - owned[index]) * plan.demand.lot_bytes
+        disk = f"{machine.disk_mb_per_s} MB/s{'' if machine.disk_measured else ', estimated'}"
+        table.add_row(
+            machine.name,
+            f"{copied_bytes / 1e9:.1f} GB",
+            disk if machine.disk_mb_per_s else "not known",
+            "?" if seconds is None else f"for {seconds:.1f} s" if seconds else "nothing",
+        )
+    return table
 
 
 def _weights_bytes(plan: Forecast) -> int:
@@ -116,13 +140,13 @@ def _weights_bytes(plan: Forecast) -> int:
 
 
 def _lots_bytes(plan: Forecast, index: int) -> int:
-    """Of the experts that a device would hold."""
+    """Of the lots that a device would own."""
     mine = (lot for lot, owner in plan.owners.items() if owner == index)
     return sum(plan.demand.sizes[lot.layer in plan.narrow] for lot in mine)
 
 
 def _devices(plan: Forecast) -> Table:
-    table = table_of("devices", "device", "memory", "trunk", "experts", "holds", "speed", "link")
+    table = table_of("devices", "device", "memory", "owns", "holds", "speed", "link")
     for index, machine in enumerate(plan.machines):
         held = Counter(lot.layer for lot, owner in plan.owners.items() if owner == index)
         what = f"parts of {len(held)} layers"
@@ -132,8 +156,7 @@ def _devices(plan: Forecast) -> Table:
         table.add_row(
             machine.name,
             f"{machine.budget_bytes / 1e9:.1f} GB",
-            f"{plan.demand.trunk_bytes / 1e9:.1f}",
-            f"{_lots_bytes(plan, index) / 1e9:.1f}",
+            f"{_lots_bytes(plan, index) / 1e9:.1f} GB",
             what if held else "nothing",
             f"{machine.kernel_mb_per_s / 1000:.1f} GB/s{'' if machine.measured else ' *'}",
             machine.link_kind,

@@ -249,7 +249,7 @@ class Migration:
         ready = [lot for lot in spare if all_spare or since[lot] + self._linger_s <= wish.now]
         drop = [lot for lot in ready if wish.settled and (all_spare or lot in wish.replaced)]
         self._waiting = set(ready).difference(drop) if wish.settled else set()
-        self._spare_since = {lot: at for lot, at in since.items() if lot not in drop}
+        self._spare_since = {lot: since[lot] for lot in since.keys() - drop}
         return drop
 
     def _make_room(
@@ -266,11 +266,11 @@ class Migration:
         need -= sum(sizes[lot in self._narrow] for lot in (*self._draining, *drop))
         if need <= 0:
             return
-        begun = None
+        begun, going = None, set(drop)
         for how, lot in sorted((pain(lot), lot) for lot in self._serving - self._changing):
             if how > worst or (need <= 0 and begun != (lot.layer, how < 2)):
                 return
-            if lot not in drop:
+            if lot not in going:
                 drop.append(lot)
                 need -= sizes[lot in self._narrow]
                 begun = lot.layer, True
