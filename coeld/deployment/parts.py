@@ -23,14 +23,15 @@ def mostly_torn(served: Served) -> bool:
     return 2 * sum(len({*layer} - {None}) > 1 for layer in served) > len(served)
 
 
-def in_ranges(model: CostModel, members: Sequence[int]) -> Placed:
-    """Every layer over devices that have room for the model, by their speed as far as it fits.
+def room_for_parts(model: CostModel, device: int) -> int:
+    """Lots that it may own. Room for one is left: full devices could not swap any."""
+    return max(0, model.rooms[device] - 1)
 
-    Each leaves room for a lot if that can be: full devices could not swap any.
-    """
+
+def in_ranges(model: CostModel, members: Sequence[int]) -> Placed:
+    """Every layer over devices that have room for the model, by their speed as far as it fits."""
     layers, experts = model.demand.layers, model.demand.experts
-    spare = sum(model.rooms[device] - 1 for device in members) >= layers * experts
-    left = Counter({device: model.rooms[device] - spare for device in sorted(members)})
+    left = Counter({device: room_for_parts(model, device) for device in sorted(members)})
     placed = []
     for to_come in range(layers, 0, -1):
         most = {device: min(experts, room // to_come) for device, room in left.items()}

@@ -118,12 +118,13 @@ def fresh(facts: Facts) -> Proposal | None:
 def _in_step(facts: Facts, limit_ns: int) -> Placed | None:
     """The cheapest placement of all layers in parts, if one costs less than `limit_ns`."""
     model, demand, best = facts.model(), facts.demand, None
+    rooms = [parts.room_for_parts(model, device) for device in range(len(model.devices))]
 
     def suffice(members: Members) -> bool:
-        return sum(model.rooms[device] for device in members) >= demand.layers * demand.experts
+        return sum(rooms[device] for device in members) >= demand.layers * demand.experts
 
-    ranked = [device for device, room in enumerate(model.rooms) if room]
-    ranked.sort(key=lambda device: (-model.works[device], -model.rooms[device]))
+    ranked = [device for device, room in enumerate(rooms) if room]
+    ranked.sort(key=lambda device: (-model.works[device], -rooms[device]))
     for members in candidates(model, ranked, suffice):
         exchanges_ns = 2 * demand.layers * sum(model.exchange(members))
         if exchanges_ns * sum(model.askers.values()) < limit_ns:

@@ -36,7 +36,7 @@ def cheapest_route(
     A span is run from its first layer to its last, or several on end. Devices to `avoid` are taken
     where there is no other. A layer that is not here is run here, in step with its owners, where no
     span helps. `before` is the route so far: it is kept while it is possible and no other gains
-    5 %, because the KV caches of requests lie along it.
+    5 % or needs no call, because the KV caches of requests lie along it.
     """
     others = sorted({span for span in served if span.device != asker})
     spanned = {layer for span in others for layer in span.layers}
@@ -58,7 +58,8 @@ def cheapest_route(
     ]
     cost, found = _shortest(model, asker, priced) or (0, ())
     kept = _shortest(model, asker, same)
-    if kept and kept[0] * (100 - GAIN_PERCENT) <= cost * 100:
+    at_home = all(step.device == asker for step in found)
+    if kept and not at_home and kept[0] * (100 - GAIN_PERCENT) <= cost * 100:
         return list(before)
     return spans_of((layer, s.device) for s in found for layer in s.layers)
 

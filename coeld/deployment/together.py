@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from coeld.deployment.fleet import CONSIDERED_MAX, facts_among, offer, takes_as_long
 from coeld.deployment.placing import Facts
-from coeld.deployment.ways import Way, Ways, held_by
+from coeld.deployment.ways import Way, Ways, can_step, held_by
 from coeld.facts import ModelDemand
 from coeld.ids import NodeId
 from coeld.records import Record
@@ -71,7 +71,7 @@ class OwnGroup:
             return None
         members = tuple(index[node] for node in self._group.devices)
         way = ways.led(members[0], members)._replace(asker=index[self.me])
-        return way if ways.suffice(members) else None
+        return way if ways.suffice(members) and can_step(ways.model, members) else None
 
 
 def can_help(record: Record, asker: Record) -> bool:

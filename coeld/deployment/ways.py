@@ -6,6 +6,7 @@ to a group that another device leads. They are compared by a token and its part 
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
+from itertools import permutations
 from operator import and_, or_
 from typing import Final, NamedTuple
 
@@ -20,6 +21,9 @@ STEP_GAIN_PERCENT: Final = 10
 """What working in step must gain over whole layers: it keeps all its devices busy."""
 JOIN_GAIN_PERCENT: Final = 3
 """What another group must gain: with a new member conversations are read again."""
+QUICK_US: Final = 2000
+"""Longest round trip over which devices choose to work in step. Slower links are wireless as a
+rule: they lose packets, all wait for each, and no price knows of that."""
 NEAR: Final = 2
 """Times the time of a device's best link: over such links it has its neighbours."""
 CIRCLES_MAX: Final = 3
@@ -64,7 +68,12 @@ def candidates(
     for circle in [*filter(suffice, circles)][:CIRCLES_MAX]:
         firsts = (circle[:count] for count in range(2, min(len(circle), GROUP_MAX) + 1))
         found += [*filter(suffice, firsts)][:SHARDS_MAX]
-    return [*dict.fromkeys(found)]
+    return [members for members in dict.fromkeys(found) if can_step(model, members)]
+
+
+def can_step(model: CostModel, group: Members) -> bool:
+    quick = (model.links[a][b].rtt_us <= QUICK_US for a, b in permutations(group, 2))
+    return len(group) <= GROUP_MAX and all(quick)
 
 
 def gains(before_ns: int, after_ns: int, percent: int) -> bool:
@@ -96,7 +105,8 @@ class Ways:
             return [self.led(asker, members)]
         nearest = min(members, key=lambda device: (self.model.reach_ns(asker, device), device))
         called = self.led(nearest, members)._replace(asker=asker)
-        return [called, self.led(asker, members)] if len(members) < GROUP_MAX else [called]
+        led = self.led(asker, members)
+        return [called, led] if can_step(self.model, led.group) else [called]
 
     def groups(self, able: Collection[int], owners: Collection[int] = ()) -> list[Members]:
         """Of `able` devices, those that hold the model together; the quickest group first. `owners`
@@ -136,7 +146,7 @@ class Ways:
             return plain
         ways = self.through(plain.asker, groups[0])
         ways += [self.led(plain.asker, members) for members in groups[1:]]
-        found = min((way for way in ways if len(way.group) <= GROUP_MAX), key=self.price_ns)
+        found = min((way for way in ways if can_step(self.model, way.group)), key=self.price_ns)
         price_ns, torn = self.price_ns(found), any(map(self.lacking, plain.route))
         if before and not gains(self.price_ns(before), price_ns, JOIN_GAIN_PERCENT):
             found = before

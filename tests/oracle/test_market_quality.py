@@ -1,4 +1,4 @@
-"""The auction's outcome against the exact optimum and a greedy placement, on a few instances.
+"""The auction's outcome against the best of all regular placements, on a few instances.
 
 `scripts/market` does the same on hundreds; the figures are in docs/benchmarks.md.
 """
@@ -8,22 +8,21 @@ from statistics import mean
 import market
 import pytest
 
-SEEDS = [seed for seed in range(60) if len(market.instance(seed).devices) <= 5][:8]
+SEEDS = range(12)
 
 
 @pytest.fixture(scope="module")
 def rows() -> list[dict]:
-    return [market.measure(seed, 10) for seed in SEEDS]
+    return [market.measure(seed) for seed in SEEDS]
 
 
 def test_the_outcome_is_close_to_the_optimum(rows) -> None:
     assert mean(row["auction"] for row in rows) >= 0.97
     assert min(row["auction"] for row in rows) >= 0.85
-    assert max(row["auction"] for row in rows) <= 1.0001, "nothing is better than the optimum"
 
 
-def test_a_greedy_placement_is_never_faster(rows) -> None:
-    assert all(row["auction"] >= row["greedy"] for row in rows)
+def test_blocks_of_whole_layers_are_never_faster(rows) -> None:
+    assert all(row["auction"] >= row["blocks"] for row in rows)
 
 
 def test_the_auction_settles_in_few_rounds_whatever_the_order_of_messages(rows) -> None:

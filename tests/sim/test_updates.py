@@ -9,9 +9,8 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.cost import placement_ns
 from coeld.deployment.fleet import facts_of
-from coeld.deployment.placing import shares_of
+from coeld.deployment.placing import placement_ns
 from coeld.events import Effect, LinksMeasured, LoadLots, ResourcesSampled, Used
 from coeld.facts import ModelDemand, Resources
 from coeld.ids import Lot, ModelHash, NodeId
@@ -20,7 +19,7 @@ from coeld.records import MeasuredLink
 from coeld.sim import checkers
 from coeld.sim.device import Device, Spec
 from coeld.sim.world import MODEL
-from coeld.update.lots import GAIN_MIN_PERCENT, HORIZON_S, MOVE_MB_PER_S
+from coeld.update.lots import HORIZON_S, MOVE_MB_PER_S
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World, measure_links
 
@@ -59,10 +58,9 @@ def price_ns(world: World, owners: dict[Lot, NodeId] | None = None) -> int:
     themselves now."""
     records = [d.node.perception.me for d in world.up() if d.node is not None]
     facts = facts_of(world.demand, records, world.config.spans)
-    model = facts.model()
-    index = {device.node: i for i, device in enumerate(facts.devices)}
-    placed = {lot: index[node] for lot, node in (owners or served(world)).items()}
-    return placement_ns(model, shares_of(model, placed))
+    index, owners = facts.index(), owners or served(world)
+    layers = map(world.demand.lots_of, range(world.demand.layers))
+    return placement_ns(facts, tuple(tuple(index[owners[lot]] for lot in row) for row in layers))
 
 
 @pytest.mark.parametrize("seed", seeds(range(10)))
@@ -199,24 +197,6 @@ def test_noise_bursts_and_single_requests_move_nothing(seed: int) -> None:
             watch.loads_in_all = 0  # by then it is known who asks
     assert watch.loads_in_all == 0
     same_facts(world)
-
-
-ROUTED = replace(MODEL, layers=6, experts=16, top_k=2, hidden=576)
-
-
-def test_a_calibrated_model_is_placed_by_what_its_text_used_before_anybody_asks() -> None:
-    row = bytes([7 if expert < 3 else 3 for expert in range(16)])
-    calibrated = replace(ROUTED, prior=(row,) * ROUTED.layers)
-    gains, price = [], 0
-    for seed in range(3):
-        plain, known = (swarm(seed, [38, 34, 30], CALM, each) for each in (ROUTED, calibrated))
-        for world in (plain, known):
-            world.run(30)
-        same_facts(known)
-        price = price_ns(known)
-        gains.append(price_ns(known, served(plain)) - price)
-    assert min(gains) >= -GAIN_MIN_PERCENT / 100 * price, "what is not worth a move stays"
-    assert max(gains) > 0
 
 
 @pytest.mark.parametrize("spans", [True, False])

@@ -70,7 +70,8 @@ def test_every_layer_has_a_second_copy_that_there_is_room_for(seed: int) -> None
         for node, room in zip(NODES, spare, strict=False)
     ]
     model = CostModel(demand, devices, [[LAN] * 3] * 3)
-    found = replicas(model, {lot: owned[lot.layer] for lot in demand.lots()}, 2)
+    copied = replicas(model, {lot: owned[lot.layer] for lot in demand.lots()}, 2)
+    found = {node: {lot.layer for lot in lots} for node, lots in copied.items()}
     layers = [layer for mine in found.values() for layer in mine]
     assert len(layers) == len(set(layers)), "one more of each"
     assert all(owned[layer] != node for node, mine in found.items() for layer in mine)

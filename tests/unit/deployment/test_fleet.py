@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from msgspec.structs import replace as renewed
 
-from coeld.deployment.cost import CUT_US, LAN, PPM, Link
+from coeld.deployment.cost import CUT_US, LAN, Link
 from coeld.deployment.fleet import (
     SPARING,
     STRANGER,
@@ -15,7 +15,7 @@ from coeld.deployment.fleet import (
     facts_among,
     facts_of,
 )
-from coeld.deployment.placing import Deliberation, is_whole
+from coeld.deployment.placing import fresh, is_whole
 from coeld.facts import UNSHARED, CoreShare, ModelDemand
 from coeld.ids import ModelHash, NodeId
 from coeld.records import NOTHING, Asked, MeasuredLink, Rates, Record
@@ -45,7 +45,7 @@ def test_measured_speeds_become_the_tier_and_unknown_ones_are_assumed() -> None:
     assert second.row_speed == 8 * 4000
 
 
-def test_work_of_a_cut_counts_twice_where_rows_are_sent_and_once_where_they_arrive() -> None:
+def test_work_of_a_call_counts_twice_where_rows_are_sent_and_once_where_they_arrive() -> None:
     told = [renewed(record(A, 4000), cut_us=900), renewed(record(B, 4000), cut_us=300)]
     model = facts_of(DEMAND, told).model()
     unknown = facts_of(DEMAND, [record(A, 4000), record(B, 4000)]).model()
@@ -95,10 +95,7 @@ def test_all_memory_is_used_however_slow_its_device_before_a_layer_loses_bits() 
     assert facts_of(smollm2, [quick]).narrow
     facts = facts_of(smollm2, [quick, slow])
     assert not facts.narrow
-    thinking = Deliberation(facts)
-    while not thinking.advance():
-        pass
-    found = thinking.fresh({})
+    found = fresh(facts)
     assert found is not None
     assert is_whole(found.owners)
     shares = Counter(node for lot, node in found.owners.items() if lot.expert == 0)
@@ -171,26 +168,7 @@ def test_what_is_measured_of_the_same_devices_is_told_from_what_changes_who_is_t
     assert not facts_among(other, [record(A, 4000), record(B, 4000)]).measured_anew(before)
 
 
-def popularity(*rows: list[int], top_k: int = 2) -> tuple[tuple[int, ...], ...]:
-    """Of a model whose calibration told these levels of its layers."""
-    calibrated = ModelDemand(
-        ModelHash("5e" * 32), "m", 2, 8, 1000, 0, top_k=top_k, prior=tuple(map(bytes, rows))
-    )
-    return facts_of(calibrated, [record(A, 4000)]).demand.popularity
-
-
-def test_levels_are_factors_of_two_and_layers_of_which_nothing_is_known_are_even() -> None:
-    first, second = popularity([], [5, 5, 4, 4, 4, 4, 3, 3])
-    assert first == (2 * PPM // 8,) * 8
-    assert second[0] == second[1] == 2 * second[2]
-    assert abs(second[2] - 2 * second[6]) <= 1
-    assert 2 * PPM - 8 <= sum(second) <= 2 * PPM
-    assert popularity([], []) == ()
-    assert popularity([7] + [0] * 7, top_k=8)[0] == (PPM,) * 8, "all are used"
-
-
-def test_no_expert_is_used_more_than_always() -> None:
-    row, _ = popularity([7, 1, 0, 0, 0, 0, 0, 0])
-    assert row[0] == PPM
-    assert abs(row[1] - 2 * row[2]) <= 1
-    assert 2 * PPM - 8 <= sum(row) <= 2 * PPM
+def test_devices_whose_room_is_not_needed_are_considered_once_their_links_are_known() -> None:
+    records = [record(NodeId(f"{i:016x}"), 4000) for i in range(20)]
+    assert len(considered(DEMAND, records)) == 2
+    assert len(considered(DEMAND, [renewed(each, probed=True) for each in records])) == 8

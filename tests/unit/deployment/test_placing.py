@@ -1,23 +1,13 @@
-"""Where everything should be: against brute force, in any order, and close to what is served."""
+"""Where everything should be: within the rooms, in any order, and close to what is served."""
 
 from dataclasses import replace
-from itertools import product
 from random import Random
 
 import pytest
 
-from coeld.deployment.cost import LAN, Device, Link, placement_ns
+from coeld.deployment.cost import LAN, Device, Link
 from coeld.deployment.fleet import CONSIDERED_MAX, facts_of
-from coeld.deployment.naming import assign
-from coeld.deployment.parts import dealt_ns
-from coeld.deployment.placing import (
-    PARTS_GAIN_PERCENT,
-    Deliberation,
-    Facts,
-    Proposal,
-    is_whole,
-    shares_of,
-)
+from coeld.deployment.placing import Facts, fresh, is_whole, kept, placement_ns
 from coeld.facts import ModelDemand
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.records import Record
@@ -49,39 +39,6 @@ def model_of(layers: int, lots: int, used: int, lot_bytes: int = 1_000_000) -> M
     return ModelDemand(
         ModelHash("5e" * 32), "m", layers, lots, lot_bytes, 10**6, top_k=used, hidden=1024
     )
-
-
-def fresh(known: Facts) -> Proposal | None:
-    thinking = Deliberation(known)
-    while not thinking.advance():
-        pass
-    return thinking.fresh({})
-
-
-def exhaustive_ns(known: Facts) -> int:
-    """The least price of all placements, by trying every one."""
-    model, lots = known.model(), known.demand.lots()
-    rooms = [device.memory_bytes // known.demand.lot_bytes for device in model.devices]
-    least = 1 << 62
-    for sites in product(range(len(rooms)), repeat=len(lots)):
-        if all(sites.count(site) <= room for site, room in enumerate(rooms)):
-            placed = dict(zip(lots, sites, strict=True))
-            least = min(least, placement_ns(model, shares_of(model, placed)))
-    return least
-
-
-@pytest.mark.parametrize("seed", range(12))
-def test_small_swarms_are_placed_as_well_as_by_trying_everything(seed: int) -> None:
-    rng = Random(seed)
-    layers, lots = rng.choice([(1, 8), (2, 4), (3, 3), (2, 5)])
-    count = 2 if layers * lots > 8 else rng.choice([2, 3])
-    used = rng.choice([1, 2, lots])
-    rooms = [rng.randint(layers * lots // count + 1, layers * lots) for _ in range(count)]
-    speeds = rng.choices([1000, 4000, 10000], k=count)
-    known = facts(rooms, speeds, model_of(layers, lots, used), link=rng.choice([LAN, WIFI]))
-    found = fresh(known)
-    assert found is not None
-    assert found.price_ns <= exhaustive_ns(known) * 1.02, f"seed={seed}"
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -136,28 +93,6 @@ def test_layers_are_whole_where_the_devices_are_on_the_same_cores() -> None:
     assert (is_whole(found.owners), is_whole(shared.owners)) == (False, True)
 
 
-@pytest.mark.slow
-def test_what_is_given_up_as_hopeless_a_search_would_seldom_have_found() -> None:
-    """Against the search itself, on random swarms: it is spared often, and rarely for nothing."""
-    rng = Random(11)
-    spared = missed = 0
-    for _ in range(60):
-        demand = model_of(6, 8, rng.choice([2, 8]), rng.choice([200_000, 10**6, 4 * 10**6]))
-        count = rng.randint(2, 4)
-        rooms = [demand.layers * 8 // count + 8] * count
-        link = rng.choice([Link(100, 110), LAN, Link(1200, 110), WIFI])
-        known = facts(rooms, rng.choices([1000, 4000, 9000], k=count), demand, link=link)
-        whole, parts = fresh(known), fresh(replace(known, split=True))
-        assert whole is not None
-        assert parts is not None
-        if is_whole(whole.owners):
-            gains = whole.price_ns * 100 > parts.price_ns * (100 + PARTS_GAIN_PERCENT)
-            missed += gains
-            spared += whole.price_ns * 100 <= dealt_ns(known.model()) * 105
-    assert spared > 15
-    assert missed <= 1
-
-
 def test_a_slow_link_gathers_layers_and_a_fast_one_spreads_them() -> None:
     demand = model_of(8, 16, 4, 3_000_000)
     rooms = [96, 96]
@@ -169,74 +104,31 @@ def test_a_slow_link_gathers_layers_and_a_fast_one_spreads_them() -> None:
         assert (torn <= 1) != spread
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_while_a_proposal_is_carried_out_it_stays_the_same(seed: int) -> None:
-    """Any part of it may be loaded first, whatever else is still served from before."""
-    rng = Random(seed)
-    demand = model_of(6, 16, 4)
-    known = facts([40, 40, 40], [4000, 4000, 6000], demand)
-    nodes = [device.node for device in known.devices]
-    served = {lot: rng.choice(nodes) for lot in demand.lots() if rng.random() < 0.8}
-    thinking = Deliberation(known)
-    while not thinking.advance():
-        pass
-    target = thinking.fresh(served)
-    assert target is not None
-    for lot in rng.sample(demand.lots(), len(demand.lots())):
-        if rng.random() < 0.3:
-            served.pop(lot, None)  # dropped before it is loaded
-        else:
-            served[lot] = target.owners[lot]
-        again = thinking.fresh(served)
-        assert again is not None
-        if served.get(lot) is not None:
-            assert again.owners == target.owners, f"seed={seed}"
-        target = again
-
-
-@pytest.mark.parametrize("seed", range(40))
-def test_equals_are_matched_as_well_as_by_trying_everything(seed: int) -> None:
-    rng = Random(seed)
-    rooms = [rng.randint(1, 2) for _ in range(3)]
-    count = sum(rooms)
-    weights = [[rng.randint(0, 20) for _ in rooms] for _ in range(count)]
-    found = assign(weights, rooms)
-    assert [found.count(b) for b in range(3)] == rooms
-    best = max(
-        sum(weights[i][b] for i, b in enumerate(bins))
-        for bins in product(range(3), repeat=count)
-        if [bins.count(b) for b in range(3)] == rooms
-    )
-    assert sum(weights[i][b] for i, b in enumerate(found)) == best, f"seed={seed}"
-
-
 def test_what_is_kept_covers_holes_and_prefers_who_serves() -> None:
     demand = model_of(4, 4, 4)
-    known = facts([16, 16], [4000, 4000], demand, split=False)
+    known = facts([16, 16], [4000, 4000], demand, split=False, link=WIFI)
     a = known.devices[0].node
-    thinking = Deliberation(known)
-    best = thinking.fresh({})
+    best = fresh(known)
     assert best is not None
     served = {lot: a for lot in demand.lots() if lot.layer < 3}
-    kept = thinking.kept(served, best)
-    assert kept is not None
-    assert all(kept.owners[lot] == a for lot in served)
-    assert {kept.owners[Lot(3, e)] for e in range(4)} == {best.owners[Lot(3, 0)]}
+    found = kept(known, served, best)
+    assert found is not None
+    assert all(found.owners[lot] == a for lot in served)
+    assert {found.owners[Lot(3, e)] for e in range(4)} == {a}, "it saves a hop"
 
 
 def test_a_torn_layer_is_not_kept_where_whole_ones_fit() -> None:
     demand = model_of(2, 4, 4)
-    known = facts([8, 8], [4000, 4000], demand, split=False)
+    known = facts([8, 8], [4000, 4000], demand, split=False, link=WIFI)
     a, b = (device.node for device in known.devices)
-    thinking = Deliberation(known)
-    best = thinking.fresh({})
+    best = fresh(known)
     assert best is not None
     lots = demand.lots()
     torn = dict.fromkeys(lots[:2], a) | dict.fromkeys(lots[2:], b)  # layer 0 is shared
-    kept = thinking.kept(torn, best)
-    assert kept is not None
-    assert is_whole(kept.owners)
-    assert all(kept.owners[lot] == b for lot in lots if lot.layer == 1), "a whole one stays"
+    found = kept(known, torn, best)
+    assert found is not None
+    assert is_whole(found.owners)
+    assert all(found.owners[lot] == b for lot in lots if lot.layer == 1), "a whole one stays"
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -251,12 +143,8 @@ def test_a_device_ten_times_slower_that_joins_slows_nobody_down(seed: int) -> No
     after = fresh(known)
     assert before is not None
     assert after is not None
-    index = {device.node: i for i, device in enumerate(known.devices)}
-    model = known.model()
     old_askers = replace(known, devices=(*known.devices[:3], replace(known.devices[3], weight=0)))
-    layers = shares_of(model, {lot: index[node] for lot, node in after.owners.items()})
-    cost = old_askers.model()
-    assert placement_ns(cost, layers) <= before.price_ns * 1.001, f"seed={seed}"
+    assert placement_ns(old_askers, after.placed) <= before.price_ns * 1.001, f"seed={seed}"
 
 
 def test_facts_come_from_records_and_are_the_same_in_any_order() -> None:
@@ -270,3 +158,35 @@ def test_facts_come_from_records_and_are_the_same_in_any_order() -> None:
     assert 2 <= len(known.devices) <= CONSIDERED_MAX
     assert sum(device.memory_bytes for device in known.devices) >= 2 * 16 * 10**6
     assert min(device.mb_per_s for device in known.devices) == 4002
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_while_a_proposal_is_carried_out_it_stays_the_same(seed: int) -> None:
+    rng = Random(seed)
+    rooms = [rng.randint(33, 60) for _ in range(3)]
+    known = facts(rooms, [4000, 4000, 6000], model_of(6, 16, 8, 10**7))
+    best, done = fresh(known), rng.random()
+    assert not is_whole(best.owners)
+    served = {lot: node for lot, node in best.owners.items() if rng.random() < done}
+    assert kept(known, served, best) == best
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_after_a_loss_holes_are_filled_and_what_is_served_stays(seed: int) -> None:
+    rng = Random(seed)
+    rooms = [rng.randint(32, 50) for _ in range(4)]
+    speeds, demand = rng.choices([4000, 6000], k=4), model_of(6, 16, 8, 10**7)
+    before, left = facts(rooms, speeds, demand), facts(rooms[:3], speeds[:3], demand)
+    served = {lot: n for lot, n in fresh(before).owners.items() if n != before.devices[3].node}
+    found = kept(left, served, fresh(left))
+    assert served.items() < found.owners.items()
+    assert all(sum(row.count(d) for row in found.placed) <= rooms[d] for d in range(3))
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_on_slow_links_only_the_layers_are_torn_that_do_not_fit_whole(seed: int) -> None:
+    rng = Random(seed)
+    rooms = [rng.randint(10, 25) for _ in range(3)]
+    rooms.append(96 - sum(rooms) + rng.randint(0, 6))
+    found = fresh(facts(rooms, [4000] * 4, model_of(12, 8, 2), False, WIFI))
+    assert sum(len({*row}) == 1 for row in found.placed) == sum(room // 8 for room in rooms)

@@ -5,24 +5,22 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as renewed
 
-from coeld.deployment.cost import CALL_NS, CUT_US, LAN
+from coeld.deployment.cost import CALL_NS, CUT_US, LAN, PEER_PERCENT, SUM_VALUE_BITS
 from coeld.deployment.spans import predicted_token_us
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash, NodeId
 from coeld.records import Record
-from coeld.routes import RouteTable, Span
+from coeld.routes import Group, RouteTable, Span
 
 DENSE = ModelDemand(
-    ModelHash("5e" * 32), "m", 4, 2, 1_000_000, 5_000_000, hidden=250, head_bytes=1_000_000
-)
+    ModelHash("5e" * 32), "m", 4, 2, 1_000_000, 0, hidden=250, head_bytes=1_000_000,
+    attention_bytes=1_000_000, shards=2,
+).carrying()  # fmt: skip
 """Attention: 1 MB a layer; at 1000 MB/s a millisecond, as for a lot and the head."""
 A, B = NodeId("a" * 16), NodeId("b" * 16)
 PAYLOAD_US = 2 * 250 * 4 // LAN.mb_per_s
 REACH_US = LAN.rtt_us + PAYLOAD_US + CALL_NS // 1000 + CUT_US
-THERE_US = 1000 + 4 * 4000 // LAN.mb_per_s
-"""The head at the other device, with all logits on their way."""
-HEAD_US = int((1 + REACH_US / THERE_US) / (1 / 1000 + 1 / THERE_US))
-"""Where two compute it together, both are done at the same time."""
+EXCHANGE_US = LAN.rtt_us / 2 + CUT_US * PEER_PERCENT / 100 + 250 * SUM_VALUE_BITS / 8 / LAN.mb_per_s
 
 
 def record(node: NodeId) -> Record:
@@ -42,26 +40,28 @@ def test_alone_a_token_reads_all_weights() -> None:
     assert predicted(table(lambda _: (A,)), record(A)) == 4 * 3000 + 1000
 
 
-def test_others_help_with_the_head_and_with_nothing_that_is_here() -> None:
-    assert predicted(table(lambda _: (A,))) == 4 * 3000 + HEAD_US
-    assert predicted(table(lambda _: (B, A))) == 4 * 3000 + HEAD_US
+def test_without_a_group_nobody_helps_with_what_is_here() -> None:
+    assert predicted(table(lambda _: (B, A))) == 4 * 3000 + 1000
 
 
-def test_a_layer_elsewhere_costs_what_reaching_it_does() -> None:
-    cut = table(lambda lot: (B,) if lot.layer == 3 else (A,))
-    assert predicted(cut) == 4 * 3000 + REACH_US + HEAD_US
-    some = table(lambda lot: (B,) if lot.layer else (A,), route=(Span(A, 0, 1), Span(B, 1, 4)))
-    assert predicted(some) == 4 * 3000 + REACH_US + HEAD_US, "three layers, one call"
+def test_layers_elsewhere_cost_one_call_as_a_span_and_else_two_exchanges_each() -> None:
+    some = table(lambda lot: (B,) if lot.layer else (A,))
+    assert predicted(some) == pytest.approx(13_000 + 6 * EXCHANGE_US, abs=1)
+    assert predicted(replace(some, route=(Span(A, 0, 1), Span(B, 1, 4)))) == 13_000 + REACH_US
 
 
-def test_a_layer_in_parts_costs_its_slowest_part() -> None:
-    parts = table(lambda lot: (A,) if lot.expert == 0 else (B,))
-    assert predicted(parts) == pytest.approx(4 * (2000 + REACH_US) + HEAD_US, abs=1)
+def test_a_group_shares_attention_experts_and_head() -> None:
+    parts = replace(table(lambda lot: (B,) if lot.expert else (A,)), group=Group((A, B), (1, 1)))
+    logits_us = 4 * 2000 / LAN.mb_per_s
+    assert predicted(parts) == pytest.approx(6500 + 8 * EXCHANGE_US + logits_us, abs=1)
+    assert predicted(parts, record(A)) is None
 
 
-def test_who_serves_all_of_a_layer_is_asked_for_all_of_it() -> None:
-    both = table(lambda lot: (A, B) if lot.expert == 0 else (B,))
-    assert predicted(both) == predicted(table(lambda _: (B,)))
+def test_who_calls_a_group_computes_the_head_alone() -> None:
+    c = NodeId("c" * 16)
+    records = [renewed(record(node), probed=True) for node in (A, B, c)]
+    found = predicted(table(lambda _: (B, c), route=(Span(B, 0, 4),)), *records)
+    assert found == pytest.approx(6000 + 8 * EXCHANGE_US + REACH_US + 1000, abs=1)
 
 
 def test_without_an_owner_who_can_be_called_nothing_is_predicted() -> None:

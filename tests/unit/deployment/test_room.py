@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.spans import Room
+from coeld.deployment.room import Room
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash, NodeId
 from coeld.records import Record

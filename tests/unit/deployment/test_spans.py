@@ -1,6 +1,5 @@
-"""Spans in one call or as cuts, the cheapest route against trying all, blocks of layers."""
+"""The cheapest route against trying all, prompts along it, blocks of layers."""
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -11,17 +10,13 @@ from coeld.deployment.cost import (
     CostModel,
     Device,
     Link,
-    Share,
-    Span,
-    prefill_us,
-    route_of,
-    spans_of,
-    token_us,
 )
 from coeld.deployment.placing import blocks, cache_bytes, completed, layers_with_caches
-from coeld.deployment.spans import GAIN_PERCENT, cheapest_route, spans_worth
+from coeld.deployment.routing import GAIN_PERCENT, cheapest_route, spans_of
+from coeld.deployment.ways import Way, Ways
 from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
+from coeld.ids import ModelHash, NodeId
+from coeld.routes import Span
 
 WIFI = Link(4000, 30)
 
@@ -42,75 +37,12 @@ def priced(speeds: list[int], links: list[Link], layers: int = 12, lot: int = 50
     return CostModel(demand, devices, [links] * len(devices))
 
 
-def span_ns(
-    model: CostModel, asker: int, device: int, layers: int, context_tokens: int = 0
-) -> tuple[int, int]:
-    """So many layers there for one asker: in one call, and layer by layer."""
-    reach, whole = model.reach_ns(asker, device), model.whole_ns(device)
-    there, here = (model.attention_ns(d, context_tokens) for d in (device, asker))
-    return layers * (there + whole) + reach, layers * (here + whole + reach)
-
-
 def test_runs_are_maximal() -> None:
     assert spans_of([(0, 1), (1, 1), (2, 0), (4, 0), (5, 0)]) == [
         Span(1, 0, 2),
         Span(0, 2, 3),
         Span(0, 4, 6),
     ]
-
-
-def test_layers_elsewhere_cost_one_round_trip_as_a_span_and_one_each_as_cuts() -> None:
-    model = priced([4000, 4000], [WIFI, WIFI])
-    assert model.cuts_ns(1, 6) - model.one_call_ns(1, 6) == 5 * model.reach_ns(0, 1) + (
-        6 * model.reach_ns(1, 1)
-    ), "the device itself calls nobody for a span"
-    alone = CostModel(model.demand, [model.devices[0], replace(model.devices[1], weight=0)],
-                      model.links)  # fmt: skip
-    assert alone.cuts_ns(1, 1) == alone.one_call_ns(1, 1) == sum(span_ns(alone, 0, 1, 1)) // 2
-
-
-def test_a_device_with_slow_attention_serves_cuts_on_a_fast_link_and_spans_on_a_slow_one() -> None:
-    """Its experts are no slower by that; but in a span it runs the attention of all who ask."""
-    for link, spans in ((Link(20, 1000), False), (WIFI, True)):
-        model = priced([40_000, 500, 40_000], [link] * 3, lot=1000)
-        assert spans_worth(model, 1, range(4, 8), ()) == (set(range(4, 8)) if spans else set())
-
-
-def test_what_is_a_span_stays_one_until_cuts_gain_clearly() -> None:
-    found = {}
-    for rtt in range(0, 900, 10):
-        model = priced([40_000, 3000, 40_000], [Link(rtt, 1000)] * 3, lot=1000)
-        found[rtt] = [bool(spans_worth(model, 1, range(8), now)) for now in ((), range(8))]
-    undecided = [rtt for rtt, (before, after) in found.items() if before != after]
-    assert undecided, "between the two there is a band in which nothing changes"
-    assert all(not found[rtt][0] and found[rtt][1] for rtt in undecided)
-
-
-def whole(model: CostModel, sites: list[int]) -> list[dict[int, Share]]:
-    """Layer by layer, who holds all of it."""
-    lots = [model.share(Lot(0, expert)) for expert in range(model.demand.experts)]
-    total = Share(sum(share.uses for share in lots), sum(share.bytes_used for share in lots))
-    return [{site: total} for site in sites]
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_a_token_takes_each_span_in_the_cheaper_form(seed: int) -> None:
-    rng = Random(seed)
-    speeds = [rng.choice([500, 4000, 40_000]) for _ in range(3)]
-    links = [rng.choice([Link(20, 1000), LAN, WIFI]) for _ in range(3)]
-    model = priced(speeds, links, lot=rng.choice([1000, 500_000]))
-    sites = sorted(rng.choices(range(3), k=12), key=lambda site: (site + seed) % 3)
-    asker = rng.randrange(3)
-    ns = model.head_ns(asker)
-    for span in spans_of(enumerate(sites)):
-        one_call, cuts = span_ns(model, asker, span.device, len(span.layers), 500)
-        home = span.device == asker
-        ns += one_call - model.reach_ns(asker, asker) if home else min(one_call, cuts)
-    layers = whole(model, sites)
-    route = route_of(model, asker, layers, 500)
-    assert token_us(model, asker, layers, route, 500) == pytest.approx(ns / 1000, abs=2)
-    assert [span.first for span in route[1:]] == [span.stop for span in route[:-1]]
-    assert (route[0].first, route[-1].stop) == (0, 12)
 
 
 def flow_shop(stages: list[int], chunks: int) -> int:
@@ -127,19 +59,16 @@ def flow_shop(stages: list[int], chunks: int) -> int:
 def test_a_long_prompt_is_at_several_devices_at_once(chunks: int) -> None:
     model = priced([4000, 2000, 4000], [LAN] * 3)
     sites = [0] * 5 + [1] * 4 + [2] * 3
-    layers, route = whole(model, sites), spans_of(enumerate(sites))
+    ways, route = Ways(model, [[0b111] * 8] * 12), tuple(spans_of(enumerate(sites)))
     stages = []
     for span in route:
-        device, lots_bytes = model.devices[span.device], 8 * model.demand.lot_bytes
-        one = device.read_ns(model.attention_bytes, CHUNK_ROWS)
-        one += device.read_ns(lots_bytes, CHUNK_ROWS)
-        away = model.reach_ns(0, span.device) + model.carried_ns(0, span.device, CHUNK_ROWS - 1)
-        stages.append(len(span.layers) * one + (away if span.device else 0))
-    took_us = prefill_us(model, 0, layers, route, chunks * CHUNK_ROWS)
-    assert took_us == (flow_shop(stages, chunks) + model.head_ns(0)) // 1000
-    home = whole(model, [0] * 12), [Span(0, 0, 12)]
-    alone = prefill_us(model, 0, *home, chunks * CHUNK_ROWS)
-    assert (took_us < alone) == (chunks > 2), "several devices are worth their hops"
+        read_ns = model.devices[span.device].read_ns
+        one = read_ns(10**6, CHUNK_ROWS) + read_ns(8 * model.demand.lot_bytes, CHUNK_ROWS)
+        stages.append(len(span.layers) * one + model.reach_ns(0, span.device, CHUNK_ROWS))
+    took_ns = ways.prompt_ns(Way(0, route), chunks * CHUNK_ROWS)
+    assert took_ns == flow_shop(stages, chunks)
+    alone = ways.prompt_ns(Way(0, (Span(0, 0, 12),)), chunks * CHUNK_ROWS)
+    assert (took_ns < alone) == (chunks > 2), "several devices are worth their hops"
 
 
 def all_ways(asker: int, layers: int, here: set[int], spans: list[Span]) -> list[list[Span]]:
@@ -171,7 +100,7 @@ def test_the_way_is_as_cheap_as_the_cheapest_of_all(seed: int) -> None:
     def price(path: list[Span]) -> int:
         layers = [(layer, step.device) for step in path for layer in range(step.first, step.stop)]
         return sum(
-            len(span.layers) * (model.attention_ns(span.device) + model.whole_ns(span.device))
+            sum(model.whole(span.device, len(span.layers)))
             + (model.reach_ns(0, span.device) if span.device else 0)
             for span in spans_of(layers)
         )
@@ -204,6 +133,11 @@ def test_a_way_that_is_no_longer_served_is_not_kept() -> None:
     assert route(two) == [two]
     assert route(Span(2, 0, 2), Span(1, 2, 4)) == [one], "no span of that device ends there"
     assert route(Span(-1, 0, 4)) == [one]
+
+
+def test_who_has_come_to_hold_everything_calls_no_equal_any_more() -> None:
+    model, there = priced([1000, 1000], [LAN] * 2), [Span(1, 0, 12)]
+    assert cheapest_route(model, 0, range(12), there, before=there) == [Span(0, 0, 12)]
 
 
 def test_a_way_avoids_whom_it_should_unless_there_is_nobody_else() -> None:

@@ -1,22 +1,18 @@
 """Groups that compute every layer in step: who belongs to one, and whether it pays."""
 
-import itertools
-from random import Random
-
-import pytest
 from msgspec.structs import replace
 
 from coeld.deployment.fleet import takes_as_long
-from coeld.deployment.together import OwnGroup, group_us
+from coeld.deployment.together import OwnGroup
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash, NodeId
 from coeld.records import MeasuredLink, Record
-from coeld.shares import shares
+from coeld.routes import Span
 
 DEMAND = ModelDemand(
-    ModelHash("5e" * 32), "m", 24, 32, 1_700_000, 110_000_000, top_k=8, hidden=1024,
-    head_bytes=35_000_000, embedding_bytes=35_000_000,
-)  # fmt: skip
+    ModelHash("5e" * 32), "m", 24, 32, 1_700_000, 3_000_000, top_k=8, hidden=1024,
+    head_bytes=35_000_000, embedding_bytes=35_000_000, attention_bytes=3_200_000, shards=8,
+).carrying()  # fmt: skip
 
 
 def swarm(speeds: list[int], rtt_us: int = 200) -> list[Record]:
@@ -34,7 +30,7 @@ def swarm(speeds: list[int], rtt_us: int = 200) -> list[Record]:
 
 def found(records: list[Record], suspects=(), before: OwnGroup | None = None):
     own = before or OwnGroup(records[0].origin)
-    return own.find(DEMAND, records, suspects, range(DEMAND.layers), ())
+    return own.find(DEMAND, records, suspects, (), ())[1]
 
 
 def test_quick_links_make_a_group_and_slow_ones_do_not() -> None:
@@ -63,44 +59,8 @@ def test_a_model_that_fits_nowhere_whole_is_computed_by_those_who_hold_it_togeth
     devices, lots = swarm([5_000] * 4), DEMAND.lots()
     held = [[lot for lot in lots if lot.expert % 4 == place] for place in range(4)]
     parts = [replace(d, serving=tuple(own)) for d, own in zip(devices, held, strict=True)]
-    own = OwnGroup(devices[0].origin)
-    assert len(own.find(DEMAND, parts, (), (), ()).devices) == 4
-    assert own.find(DEMAND, parts[:3], (), (), ()) is None, "nobody holds a quarter"
-
-
-def test_a_group_stays_while_little_is_gained() -> None:
-    records = swarm([5_000, 5_000, 5_000])
-    own = OwnGroup(records[0].origin)
-    before = found(records, before=own)
-    assert found(swarm([5_000, 5_100, 4_900]), before=own) is before
-    assert found(records[:2], before=own) != before
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_shares_are_whole_steps_in_proportion(seed: int) -> None:
-    rng = Random(seed)
-    works = [rng.randint(1, 100) for _ in range(rng.randint(2, 8))]
-    chosen, kv_heads, vocab = rng.choice([4, 8, 10]), rng.choice([2, 4, 8]), 1000
-    own = shares(works, chosen, kv_heads, vocab, attention=True)
-    for borders, steps in ((own.ranks, chosen), (own.logits, vocab)):
-        sizes = [b - a for a, b in itertools.pairwise(borders)]
-        assert borders[0] == 0
-        assert borders[-1] >= steps
-        assert min(sizes) >= 0
-
-    for place, work in enumerate(works):
-        share = own.logits[place + 1] - own.logits[place]
-        assert abs(share - vocab * work / sum(works)) <= len(works), f"{seed=} {works}"
-        assert len(own.heads_of(place)) >= 1
-
-
-def test_what_a_group_is_expected_to_take_is_told() -> None:
-    records = swarm([5_000] * 3)
-    group = found(records)
-    alone_us = DEMAND.layers * DEMAND.used * DEMAND.lot_bytes // 5_000
-    assert group_us(DEMAND, group, records) < alone_us
-    missing = [replace(record, serving=DEMAND.lots_of(0)) for record in records]
-    assert group_us(DEMAND, group, missing) is None
+    assert len(found(parts).devices) == 4
+    assert found(parts[:3]) is None, "nobody holds a quarter"
 
 
 def test_a_context_that_the_model_limits_is_longer_than_any_setting() -> None:
@@ -109,3 +69,32 @@ def test_a_context_that_the_model_limits_is_longer_than_any_setting() -> None:
     assert takes_as_long(model_limits, model_limits)
     assert takes_as_long(short, short)
     assert not takes_as_long(short, model_limits)
+
+
+def test_members_stay_while_little_is_gained_and_their_works_follow_at_once() -> None:
+    own = OwnGroup(swarm([1])[0].origin)
+    before = found(swarm([5_000] * 3), before=own)
+    after = found(swarm([5_000, 5_000, 3_300]), before=own)
+    assert (after.devices, after.works) == (before.devices, (5_000, 5_000, 3_300))
+    stayed = 0
+    for speed in range(800, 5000, 100):
+        assert len(found(swarm([5_000] * 2), before=own).devices) == 2
+        more = swarm([5_000, 5_000, speed])
+        stayed += len(found(more, before=own).devices) < len(found(more).devices)
+    assert stayed
+
+
+def test_who_holds_nothing_leads_over_a_quick_link_and_calls_over_a_slow_one() -> None:
+    near, *wired = swarm([3_000] * 3)
+    assert len(found([replace(near, serving=()), *wired]).devices) == 3
+    far = replace(swarm([3_000] * 3, rtt_us=4_000)[0], serving=())
+    way = OwnGroup(far.origin).find(DEMAND, [far, *wired], (), (), ())
+    assert way == ((Span(wired[0].origin, 0, DEMAND.layers),), None)
+    assert found([*wired, far]).devices == tuple(record.origin for record in wired)
+
+
+def test_who_has_not_measured_its_links_is_in_no_group_and_ends_none() -> None:
+    *known, new = swarm([3_000] * 3)
+    new = replace(new, probed=False)
+    assert found([*known, new]) == found(known)
+    assert found([new, *known]) is None

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace as renewed
 
 from coeld.deployment.fleet import facts_of
-from coeld.deployment.placing import Deliberation, Proposal
+from coeld.deployment.placing import Proposal, fresh, kept
 from coeld.deployment.widths import (
     NARROW_S,
     OPENING_S,
@@ -84,13 +84,11 @@ def test_every_device_finds_the_same_whatever_the_order_of_records(seed: int) ->
     found: set[tuple] = set()
     for _ in range(5):
         rng.shuffle(records)
-        thinking = Deliberation(facts_of(want, records))
-        while not thinking.advance():
-            pass
-        fresh = thinking.fresh({})
-        found.add(tuple(sorted(fresh.owners.items())) if fresh else ())
+        facts = facts_of(want, records)
+        best = fresh(facts)
+        found.add(tuple(sorted(best.owners.items())) if best else ())
     assert len(found) == 1, f"{seed=}"
-    if thinking.facts.narrow:
+    if facts.narrow:
         assert len(found.pop()) == 96, f"{seed=}: all are placed"
 
 
@@ -103,15 +101,12 @@ def test_what_is_served_stays_and_only_holes_are_filled() -> None:
     ]
     facts = facts_of(want, records)
     assert facts.narrow
-    thinking = Deliberation(facts)
     served = {lot: a if lot.layer < 4 else b for lot in want.lots() if lot.layer % 4 != 3}
-    fresh = thinking.fresh(served)
-    assert fresh is not None
-    kept = thinking.kept(served, fresh)
-    assert isinstance(kept, Proposal)
-    moved = [lot for lot, node in kept.owners.items() if lot in served and served[lot] != node]
+    found = kept(facts, served, fresh(facts))
+    assert isinstance(found, Proposal)
+    moved = [lot for lot, node in found.owners.items() if lot in served and served[lot] != node]
     assert len({lot.layer for lot in moved}) == 0
-    assert sorted(kept.owners) == want.lots()
+    assert sorted(found.owners) == want.lots()
 
 
 def test_one_device_that_forbids_it_speaks_for_all() -> None:

@@ -68,7 +68,7 @@ def test_shipped_shapes_have_the_sizes_their_makers_say(
     assert used / 1e9 == pytest.approx(active, rel=0.1)
     stored = demand.trunk_bytes + demand.layers * demand.experts * demand.lot_bytes
     assert 1.0 < stored / all_ < 1.2, "8 bits and scales"
-    assert known.demand(4).lot_bytes < 0.56 * demand.lot_bytes
+    assert known.demand(4).expert_bytes < 0.56 * demand.expert_bytes
 
 
 def test_a_dense_model_is_planned_in_slices_as_it_is_imported() -> None:
@@ -124,6 +124,8 @@ def test_mistakes_in_a_shape_are_named(change: tuple[str, str], said: str) -> No
         (f'[[device]]\nprofile = "{PI5}"\nlink = "carrier pigeon"', "expected one of ethernet"),
         (f'[[device]]\nprofile = "{PI5}"\nasks = false', "no device asks"),
         (f'[[device]]\nprofile = "{PI5}"\nwifi = true', "line 3 has the unknown key 'wifi'"),
+        (f'[[device]]\nprofile = "{PI5}"\nshare = 4', "expected share_tokens_per_s with it"),
+        (f'[[device]]\nprofile = "{PI5}"\ndisk_mb_per_s = 0', "disk_mb_per_s = 0"),
         ("device = 3", "device = 3"),
     ],
 )
@@ -247,9 +249,9 @@ def test_a_plan_for_a_running_swarm_uses_the_links_that_devices_measured() -> No
     assert "network" in limit(plan)
 
 
-def test_where_spans_are_switched_off_every_layer_elsewhere_is_a_call() -> None:
+def test_where_spans_are_switched_off_every_layer_elsewhere_is_computed_in_step() -> None:
     machines, demand = read_fleet("2xraspberry-pi-5"), shape("OLMoE-1B-7B").demand(8)
-    machines = [replace(machine, link="wifi") for machine in machines]
+    machines = [replace(machine, link="wifi", budget_bytes=5 * 10**9) for machine in machines]
     with_spans, without = (
         forecast(demand, machines, Usage(context_tokens=512, spans=spans))
         for spans in (True, False)
@@ -317,3 +319,33 @@ def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> No
     words = ["plan", "--model", str(path), "--devices", str(fleet), "--bits", "8"]
     assert main([*words, "--context-tokens", "64"]) == 0
     assert "Fits with 8 of 32 experts in 4 bits" in capsys.readouterr().out
+
+
+def test_a_shape_needs_what_the_imported_model_does(real_store) -> None:
+    planned = shape("SmolLM2-135M").demand(8)
+    stored = real_store.manifest("smollm2-135m-instruct").demand()
+    for name in ("lot_bytes", "trunk_bytes", "attention_bytes", "head_bytes", "shards"):
+        assert getattr(planned, name) == pytest.approx(getattr(stored, name), rel=0.01), name
+
+
+def test_a_device_with_two_gigabytes_helps_with_a_large_model() -> None:
+    demand, three = shape("Qwen3-30B-A3B").demand(4), read_fleet(f"3x{PI5}")
+    small = parse_fleet(f'[[device]]\nprofile = "{PI5}"\nmemory_gb = 2', "t")
+    found = forecast(demand, three + small, Usage())
+    assert 3 in found.group
+    assert found.token_us < forecast(demand, three, Usage()).token_us
+
+
+def test_a_lost_share_is_read_as_fast_as_the_disk_is_unless_replicas_cover_it() -> None:
+    text = f'[[device]]\nprofile = "{PI5}"\ncount = 2\n'
+    machines = parse_fleet(f"{text}disk_mb_per_s = 50\n{text}disk_mb_per_s = 500", "t")
+    slow, *_, quick = forecast(shape("Qwen3-30B-A3B").demand(4), machines, Usage()).takeovers_s
+    assert 1 < slow == pytest.approx(10 * quick)
+    assert forecast(shape("OLMoE-1B-7B").demand(4), machines, Usage()).takeovers_s == [0] * 4
+
+
+def test_a_measured_share_is_what_devices_that_share_evenly_compute() -> None:
+    text = f'[[device]]\nprofile = "{PI5}"\ncount = 2\nshare = 2\nshare_tokens_per_s = 20'
+    found = forecast(shape("Granite-3-1B-A400M").demand(8), parse_fleet(text, "t"), Usage(1))
+    computed = [part.us for part in found.parts if "bench --share 1/2" in part.source]
+    assert sum(computed) == pytest.approx(50_000, rel=0.01)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from coeld.deployment.fleet import facts_of
-from coeld.deployment.placing import Deliberation
+from coeld.deployment.placing import fresh
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash, NodeId
 from coeld.records import Record
@@ -54,9 +54,6 @@ def record(index: int, demand: ModelDemand, room: int, speed: int) -> Record:
 
 def price_ns(demand: ModelDemand, records: list[Record]) -> int:
     """Of the placement that the market proposes to these devices."""
-    thinking = Deliberation(facts_of(demand, records))
-    while not thinking.advance():
-        pass
-    fresh = thinking.fresh({})
-    assert fresh is not None
-    return fresh.price_ns
+    found = fresh(facts_of(demand, records))
+    assert found is not None
+    return found.price_ns

@@ -1,0 +1,102 @@
+"""Whole swarms, in virtual time, come to work in step where that pays, and only there."""
+
+from dataclasses import replace
+
+import pytest
+
+from coeld.events import ResourcesSampled
+from coeld.facts import ModelDemand, Resources
+from coeld.sim import checkers
+from coeld.sim.device import Device, Spec
+from coeld.sim.world import MODEL
+from tests.harness.simulated import World, measure_links, unbroken
+
+LAYERS = 4
+ROUTED = replace(
+    MODEL, layers=LAYERS, experts=32, top_k=8, hidden=1024, lot_bytes=1_620_000,
+    trunk_bytes=560_000, attention_bytes=3_240_000, shards=8, head_bytes=8_650_000,
+).carrying()  # fmt: skip
+"""A sixth of a mixture of experts with 1.3 B parameters."""
+DENSE = replace(
+    MODEL, layers=LAYERS, hidden=576, trunk_bytes=20_000, attention_bytes=940_000, shards=3,
+    head_bytes=4_250_000,
+).carrying()  # fmt: skip
+"""As many layers of SmolLM2."""
+CORE, SLOW = 12_000, 3_600
+"""MB/s of a core, and of 0.3 of one."""
+
+
+def measure(world: World, device: Device, speed: int) -> None:
+    sample = Resources(device.spec.budget_bytes, 1, 5, speed, 6 * speed, 60 * CORE // speed)
+    world.feed(device, ResourcesSampled(sample))
+
+
+def swarm(
+    count: int, speed: int, layers: int, demand: ModelDemand = ROUTED, rtt_us: int = 300
+) -> World:
+    """At rest, of devices with room for so many layers each."""
+    spec = Spec(demand.trunk_bytes + layers * demand.experts * demand.lot_bytes, speed)
+    world = World(1, [spec] * count, demand)
+    checkers.watch(world)
+    world.start_all()
+    world.run(4)
+    unbroken(world)
+    for device in world.up():
+        measure(world, device, speed)
+    measure_links(world, None, 0, others_us=rtt_us)
+    rest(world)
+    return world
+
+
+def rest(world: World) -> None:
+    world.run(15)
+    checkers.at_rest(world)
+
+
+def group_sizes(world: World) -> list[int]:
+    return [len(device.node.status()["routes"]["group"]) for device in world.up()]
+
+
+@pytest.mark.parametrize(
+    ("count", "speed", "layers"), [(2, CORE, 3), (2, CORE, 9), (4, SLOW, 2), (4, SLOW, 9)]
+)
+def test_all_work_on_every_token_with_little_room_or_much(count, speed, layers) -> None:
+    assert group_sizes(swarm(count, speed, layers)) == [count] * count
+
+
+def test_a_small_model_or_a_slow_network_keeps_its_spans() -> None:
+    assert group_sizes(swarm(2, CORE, 3, DENSE)) == [0, 0]
+    assert group_sizes(swarm(3, SLOW, 2, rtt_us=4000)) == [0, 0, 0]
+
+
+def test_full_devices_claim_nothing_that_they_could_not_swap() -> None:
+    for device in swarm(4, SLOW, 1).up():
+        assert device.node.swarm.won.keys() == device.serving
+
+
+def test_a_device_on_a_slow_link_calls_the_group_of_the_others() -> None:
+    world = swarm(4, SLOW, 2)
+    measure_links(world, world.device(0), 4000)
+    rest(world)
+    assert group_sizes(world) == [0, 3, 3, 3]
+    assert len(world.device(0).table.route) == 1
+
+
+def test_who_slows_down_gets_less_and_then_nothing() -> None:
+    world = swarm(3, SLOW, 3)
+    measure(world, world.device(2), 2100)
+    rest(world)
+    works = sorted(world.device(0).table.group.works)
+    assert works[0] < works[1] == works[2]
+    measure(world, world.device(2), SLOW // 20)
+    rest(world)
+    assert group_sizes(world)[:2] == [2, 2]
+
+
+def test_with_replicas_a_loss_costs_no_reading() -> None:
+    world = swarm(4, SLOW, 2)
+    assert {member["takeover_s"] for member in world.device(0).node.status()["members"]} == {0}
+    world.crash(world.device(1))
+    assert checkers.covered(world)
+    rest(world)
+    assert group_sizes(world) == [3, 3, 3]
