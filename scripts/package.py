@@ -20,8 +20,8 @@ PYTHONS = (11, 12, 13)
 """Of Debian 12, Ubuntu 24.04 and Debian 13, and of Raspberry Pi OS like Debian's: Python 3.x."""
 LIBRARIES = "manylinux_2_36"
 """What the oldest of these systems can run."""
-GLIBC = 17
-"""Of glibc 2.x, which the kernels need at least."""
+GLIBC = 34
+"""Of glibc 2.x, which the kernels need at least: Debian 12 and Ubuntu 22.04 have it."""
 
 CONTROL = """\
 Package: coeld
@@ -29,7 +29,8 @@ Version: {version}
 Architecture: {architecture}
 Maintainer: coeld
 Installed-Size: {kilobytes}
-Depends: python3 (>= 3.{first}), python3 (<< 3.{beyond}), systemd, libstdc++6, ca-certificates
+Depends: python3 (>= 3.{first}), python3 (<< 3.{beyond}), systemd, libstdc++6, libssl3,
+ ca-certificates
 Section: utils
 Priority: optional
 Description: one machine out of the small computers you own
