@@ -10,21 +10,20 @@ Only programs on this machine may ask for any of this, by the unix socket.
 
 import asyncio
 import contextlib
-import json
 import logging
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import structs
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route
 
-from coeld.api.failures import failure, plain
-from coeld.errors import BadRequest, CoeldError
+from coeld.api.local import Act, local_route
+from coeld.errors import BadRequest
 from coeld.ids import NodeId
 from coeld.settings.network import Swarm, joined_address
 from coeld.trust import swarm_key
@@ -39,11 +38,8 @@ HAND_S: Final = 5.0
 AGAIN_S: Final = 2.0
 MISSED_S: Final = 600.0
 """That who was away is tried again."""
-BODY_BYTES_MAX: Final = 1 << 16
 SAID_S: Final = 0.2
 """For an answer to leave before the connections close that it goes over."""
-
-Act = Callable[[Any], Awaitable[dict[str, Any]]]
 
 log = logging.getLogger(__name__)
 
@@ -80,9 +76,7 @@ class Membership:
         self._invited = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         acts: tuple[Act, ...] = self._invite, self._join, self._leave, self._remove
-        self.routes = [
-            Route(act.__name__.replace("_", "/"), _answering(act), methods=["POST"]) for act in acts
-        ]
+        self.routes = [local_route(act.__name__.replace("_", "/"), act) for act in acts]
         """On the local socket."""
         self.for_devices = Route("/key", self._take_key, methods=["PUT"])
         """For the others of the swarm."""
@@ -124,6 +118,7 @@ class Membership:
         if brokers := self._swarm.brokers:
             only = self._swarm.brokers_only
             given = structs.replace(given, brokers=brokers, brokers_only=only)
+        self._withdraw()
         self.invitation = Invitation(given)
         self._invited.set()
         if fresh:
@@ -143,7 +138,8 @@ class Membership:
     async def _leave(self, _: Any) -> dict[str, Any]:
         if self.key is None:
             raise BadRequest("this device is in no swarm that it could leave.")
-        name, self.key, self.invitation = self.key.name, None, None
+        name, self.key = self.key.name, None
+        self._withdraw()
         swarm_key.forget(self._state_dir)
         self._begin_anew()
         return {"swarm": name}
@@ -201,7 +197,8 @@ class Membership:
             new = msgspec.json.decode(await request.body(), type=SwarmKey)
         except msgspec.DecodeError:
             return Response(status_code=400)
-        assert self.key is not None
+        if self.key is None:  # it has left, and hands over
+            return Response(status_code=410)
         self._do(self._adopt_soon(structs.replace(self.key, key=new.key)))
         return Response(status_code=204)
 
@@ -212,6 +209,11 @@ class Membership:
 
     # Inside
 
+    def _withdraw(self) -> None:
+        if self.invitation:
+            self.invitation.withdraw()
+        self.invitation = None
+
     def _have(self, key: SwarmKey) -> None:
         swarm_key.write(self._state_dir, key)
         self.key = key
@@ -219,7 +221,7 @@ class Membership:
     def _adopt(self, key: SwarmKey) -> None:
         assert self.credentials is not None
         self._have(key)
-        self.invitation = None
+        self._withdraw()
         self.credentials.use(key)
         self._renewed()
 
@@ -247,23 +249,3 @@ async def _hand(device: Device, key: SwarmKey, trusted: ssl.SSLContext) -> bool:
                 return (await reader.readline()).startswith(b"HTTP/1.1 204")
     except OSError:  # TimeoutError and ssl.SSLError too
         return False
-
-
-def _answering(act: Act) -> Callable[[Request], Awaitable[Response]]:
-    """An endpoint that `act` answers, from a JSON object to another."""
-
-    async def answer(request: Request) -> Response:
-        _, port = request.scope.get("server") or ("", None)
-        if port is not None:
-            text = "only programs that use the local unix socket may ask for this."
-            return plain(403, text, "invalid_request_error")
-        try:
-            return JSONResponse(await act(json.loads(await request.body() or b"{}")))
-        except (ValueError, KeyError, TypeError, AttributeError) as exc:
-            return failure(BadRequest(f"not what is asked for here: {exc!r}."))
-        except CoeldError as exc:
-            return failure(exc)
-        except OSError as exc:
-            return failure(CoeldError(f"the swarm's key cannot be written: {exc}."))
-
-    return answer

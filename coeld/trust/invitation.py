@@ -86,6 +86,10 @@ class Invitation:
             return f"{TRIES_MAX} wrong codes were tried: this invitation is over"
         return "this invitation has expired" if time.monotonic() >= self.ends_at else ""
 
+    def withdraw(self) -> None:
+        self.ends_at = time.monotonic()
+        self._end.set()
+
     async def ended(self) -> None:
         """Returns when it is over."""
         with contextlib.suppress(TimeoutError):
@@ -150,10 +154,11 @@ async def accept(host: str, port: int, code: str, name: str) -> SwarmKey:
 def _finish(spake: Any, theirs: bytes) -> bytes:
     """What both have made of the code. Raises ValueError."""
     from spake2 import SPAKEError
+    from spake2.ed25519_basic import NotOnCurve
 
     try:
         shared: bytes = spake.finish(theirs)
-    except (SPAKEError, AssertionError) as exc:
+    except (SPAKEError, NotOnCurve, AssertionError) as exc:
         raise ValueError(f"no message of SPAKE2: {exc!r}") from exc
     return shared
 

@@ -20,5 +20,5 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     print(f"On the new device, within {invited['valid_s'] / 60:.0f} minutes:\n")
     print(f"    coeld join {invited['code']}\n")
-    print("The code is for one device. Ask for another one for the next.")
+    print("The code is for one device. When that has joined, ask for the next one.")
     return 0

@@ -47,6 +47,8 @@ def test_an_empty_device_joins_with_a_code_gets_the_model_and_is_shut_out_again(
 
     with running(first):
         assert "coeld invite" in first.wait(serving)["network"]["advice"]
+        coeld(first, "invite")  # and mislaid
+        first.wait(lambda status: status["network"]["encrypted"])
         code = json.loads(coeld(first, "invite", "--json")[1])["code"]
         number = code.rpartition("-")[2]
         assert "code is wrong" in coeld(second, "join", f"maple-otter-river-{number}")[1]

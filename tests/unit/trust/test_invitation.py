@@ -88,6 +88,16 @@ def test_an_invitation_expires_and_who_leaves_half_way_costs_no_try() -> None:
     asyncio.run(scenario())
 
 
+def test_a_number_that_is_not_on_the_curve_is_nonsense_like_any_other() -> None:
+    async def scenario() -> None:
+        reader = asyncio.StreamReader()
+        reader.feed_data(b'{"spake": "4102%s"}\n' % (b"00" * 31))
+        with pytest.raises(ValueError, match="no message of SPAKE2"):
+            await Invitation(KEY).welcome(reader, None)
+
+    asyncio.run(scenario())
+
+
 async def _refusal(joining: object) -> str:
     with pytest.raises(BadRequest) as refused:
         await joining
