@@ -22,6 +22,11 @@ PI_THROTTLED: Final = "sys/devices/platform/soc*/soc*:firmware/get_throttled"
 """The folders' names hold an address from the Raspberry Pi 5 on."""
 PI_NAMES: Final = ("under-voltage", "clock capped", "throttled", "soft temperature limit")
 """By bit, from 0."""
+PI_LIMIT_CELSIUS: Final = 80
+"""From here on its firmware lowers the clock, of which the kernel has no trip point."""
+NEAR_DEGREES: Final = 5
+COOLED_DEGREES: Final = 15
+"""Below the limit: where a device begins to take less work, and where it ends that."""
 UNREAD: Final = -1 << 30
 SANE_MC: Final = (-50_000, 200_000)
 """Thousandths of a degree: sensors that are not connected say anything."""
@@ -35,7 +40,7 @@ class Heat:
     """Of the hottest place that is measured."""
     where: str
     limit_celsius: int | None
-    """From where on the kernel slows that place down."""
+    """From where on kernel or firmware slow that place down."""
     clock_mhz: int
     """What is allowed now, a mean over all cores."""
     clock_full_mhz: int
@@ -49,6 +54,7 @@ class HeatSensor:
     def __init__(self, root: Path = ROOT) -> None:
         self._root = root
         self._throttled = _throttle_count(root)
+        self._is_pi = text(root / "sys/firmware/devicetree/base/model").startswith("Raspberry Pi")
 
     def read(self) -> Heat:
         before, self._throttled = self._throttled, _throttle_count(self._root)
@@ -56,9 +62,20 @@ class HeatSensor:
         if self._throttled > before:
             complaints += ("too hot",)
         celsius, where, limit = _hottest(self._root)
+        if self._is_pi:
+            limit = min(limit or PI_LIMIT_CELSIUS, PI_LIMIT_CELSIUS)
         slowed = bool(complaints)
         allowed, full = allowed_mhz(self._root, slowed), _mean_mhz(self._root, "cpuinfo_max_freq")
         return Heat(celsius, where, limit, allowed, full, complaints)
+
+
+def strained(heat: Heat, before: bool) -> bool:
+    """Whether less work would do it good, given whether that was so `before`."""
+    if "under-voltage" in heat.complaints:
+        return True
+    if heat.celsius is None or heat.limit_celsius is None:
+        return False
+    return heat.celsius >= heat.limit_celsius - (COOLED_DEGREES if before else NEAR_DEGREES)
 
 
 def allowed_mhz(root: Path = ROOT, slowed: bool = False) -> int:

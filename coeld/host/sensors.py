@@ -3,7 +3,8 @@
 The budget follows what is really there. Measured, it is what the engine has or could still have,
 but for a reserve; configured, it is what was asked for as far as there is memory. Speeds are those
 that the engine measured of its kernels, lowered in proportion while the processor's clock is held
-back. What of this is worth telling others is decided elsewhere (coeld.perception.telling).
+back, and to half before heat does that: the swarm then gives this device less to do. What of this
+is worth telling others is decided elsewhere (coeld.perception.telling).
 """
 
 import time
@@ -15,7 +16,7 @@ import psutil
 
 from coeld.facts import Resources
 from coeld.host.battery import read_battery, spares
-from coeld.host.clock import HeatSensor
+from coeld.host.clock import Heat, HeatSensor, strained
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import anonymous_bytes, given_bytes, read_memory
 from coeld.host.small_files import ROOT
@@ -23,6 +24,9 @@ from coeld.store.store import free_bytes
 
 SMOOTHING: Final = 0.3
 """Weight of the newest sample of load and memory in their exponential means."""
+EASED_PACE: Final = 0.5
+EASED_SAMPLES: Final = 30
+"""After the last sign of strain: a weak supply complains only while there is work."""
 
 
 class Speeds(NamedTuple):
@@ -60,6 +64,7 @@ class Sensors:
         self._load_percent = psutil.cpu_percent()
         self._room_bytes = float(read_memory(root).available_bytes)
         self._sparing = False
+        self._eased_samples = 0
         self._shown: dict[str, Any] = {}
 
     def sample(self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None) -> Resources:
@@ -70,21 +75,23 @@ class Sensors:
         self._load_percent += SMOOTHING * (psutil.cpu_percent() - self._load_percent)
         self._sparing = spares(battery, self._battery_least_percent, self._sparing)
         kernel, row, cut_us, measured_mhz = speeds
-        slowed = heat.clock_mhz if 0 < heat.clock_mhz < measured_mhz else measured_mhz
+        pace = heat.clock_mhz / measured_mhz if 0 < heat.clock_mhz < measured_mhz else 1.0
+        if eased := self._eases(heat):
+            pace = min(pace, EASED_PACE)
         fresh = Resources(
             memory_budget_bytes=self._budget(),
             memory_available_bytes=memory.available_bytes,
             cpu_load_percent=min(100, max(0, round(self._load_percent))),
-            kernel_mb_per_s=_in_proportion(kernel, slowed, measured_mhz),
-            row_mb_per_s=_in_proportion(row, slowed, measured_mhz),
-            cut_us=_in_proportion(cut_us, measured_mhz, slowed),
+            kernel_mb_per_s=round(kernel * pace),
+            row_mb_per_s=round(row * pace),
+            cut_us=round(cut_us / pace),
             memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),
             celsius=min(200, max(0, heat.celsius or 0)),
         )
         self._shown = {
             "memory": asdict(memory) | {"budget_bytes": fresh.memory_budget_bytes},
-            "heat": asdict(heat),
+            "heat": asdict(heat) | {"eased": eased},
             "battery": asdict(battery) | {"spared": self._sparing} if battery else None,
         }
         return fresh
@@ -95,6 +102,11 @@ class Sensors:
             self.sample()
         disk = {"free_bytes": free_bytes(self._store_dir), "read_mb_per_s": self.disk_mb_per_s}
         return self._shown | {"disk": disk, "gpus": [asdict(gpu) for gpu in self._gpus.read()]}
+
+    def _eases(self, heat: Heat) -> bool:
+        again = strained(heat, before=self._eased_samples > 0)
+        self._eased_samples = EASED_SAMPLES if again else max(0, self._eased_samples - 1)
+        return self._eased_samples > 0
 
     def _budget(self) -> int:
         return int(min(self._budget_bytes or given_bytes(self._room_bytes), self._room_bytes))
@@ -107,7 +119,3 @@ def within(hours: str, now: time.struct_time) -> bool:
     begin, end = hours.split("-")
     clock = time.strftime("%H:%M", now)
     return begin <= clock < end if begin < end else clock >= begin or clock < end
-
-
-def _in_proportion(speed: int, part: int, whole: int) -> int:
-    return speed * part // whole if whole else speed

@@ -18,7 +18,7 @@ from coeld.host.clock import HeatSensor, allowed_mhz
 from coeld.host.disk import read_mb_per_s
 from coeld.host.gpu import Gpu, GpuSensor
 from coeld.host.memory import anonymous_bytes, read_memory
-from coeld.host.sensors import Sensors, Speeds, within
+from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
 
 MEMINFO = "MemTotal:        8000000 kB\nMemFree:  100 kB\nMemAvailable:    5000000 kB\n"
 CPU = "sys/devices/system/cpu"
@@ -385,3 +385,22 @@ def test_this_machine_is_sampled_also_for_whoever_asks_before_the_first_time() -
     assert 0 < fresh.memory_budget_bytes < read_memory().total_bytes
     assert 0 <= fresh.cpu_load_percent <= 100
     assert one.status().keys() == {"memory", "heat", "battery", "disk", "gpus"}
+
+
+def test_a_pi_offers_half_before_its_firmware_throttles_and_until_it_has_cooled(
+    tmp_path: Path,
+) -> None:
+    tree(tmp_path, PI | {"sys/firmware/devicetree/base/model": "Raspberry Pi 5 Model B Rev 1.0\0"})
+    sensors = Sensors(0, 0, tmp_path, tmp_path)
+
+    def offered(celsius: int, samples: int = 1) -> int:
+        tree(tmp_path, {"sys/class/thermal/thermal_zone0/temp": f"{celsius}000"})
+        found = [sensors.sample(Speeds(8000, 9000, 100, 2400)) for _ in range(samples)]
+        return found[-1].kernel_mb_per_s
+
+    assert [offered(74), offered(75), offered(70, EASED_SAMPLES)] == [8000, 4000, 4000]
+    assert sensors.status()["heat"]["eased"]
+    assert [offered(60), offered(60, EASED_SAMPLES)] == [4000, 8000]
+    weak = {"name": "rpi_volt", "in0_lcrit_alarm": "1"}
+    tree(tmp_path / "sys/class/hwmon/hwmon1", weak)
+    assert offered(50) == 4000
