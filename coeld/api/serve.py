@@ -12,6 +12,7 @@ import os
 import socket
 import stat
 from collections.abc import Iterator
+from email.utils import formatdate
 from pathlib import Path
 from typing import Final, cast
 
@@ -50,6 +51,10 @@ class _Protocol(H11Protocol):
         if len(self.connections) > CONNECTIONS_MAX and not self._replaces_another():
             self.app = FULL
 
+    def handle_events(self) -> None:
+        self.server_state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
+        super().handle_events()
+
     def on_response_complete(self) -> None:
         self._expect_request()
         super().on_response_complete()
@@ -83,6 +88,14 @@ class _Protocol(H11Protocol):
 
 
 class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.ended: asyncio.Future[None] = asyncio.Future()
+
+    async def main_loop(self) -> None:
+        """uvicorn would wake ten times a second to look whether it is to end, and at the clock."""
+        await self.ended
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         """Signals belong to the agent."""
@@ -107,6 +120,7 @@ async def serve(app: ASGIApp, sockets: list[socket.socket]) -> None:
         await asyncio.shield(task)
     finally:
         server.should_exit = server.force_exit = True
+        server.ended.set_result(None)
         await task
 
 

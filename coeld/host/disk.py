@@ -4,6 +4,7 @@ It is measured at each start on the largest file that is there, which the kernel
 first. Without a file worth measuring nothing is known.
 """
 
+import mmap
 import os
 import time
 from pathlib import Path
@@ -21,10 +22,14 @@ def read_mb_per_s(store_dir: Path) -> int:
         size, path = max((path.stat().st_size, path) for path in (store_dir / "blobs").iterdir())
         if size < FILE_BYTES_MIN:
             return 0
-        with path.open("rb", buffering=0) as file:
+        # Mapped: the allocator would keep that much for good, once for each thread that measures.
+        with (
+            path.open("rb", buffering=0) as file,
+            mmap.mmap(-1, MEASURE_BYTES, mmap.MAP_PRIVATE) as buffer,
+        ):
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             began = time.perf_counter()
-            count = len(file.read(MEASURE_BYTES))
+            count = file.readinto(buffer) or 0
             return max(1, int(count / (time.perf_counter() - began) / 1e6))
     except (OSError, ValueError):
         return 0  # no store yet, an empty one, or a disk that fails: who needs it will say so

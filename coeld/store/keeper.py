@@ -76,13 +76,14 @@ class Keeper:
         load: Callable[[Sequence[Lot], bool], None],
         emit: Callable[[Event], None],
         tls: Tls = openly,
+        called: Callable[[str, int], str] = lambda host, _port: host,
     ) -> None:
         """`disk_bytes`: what the store may take, 0 = no limit. `spare_bytes`: copies are fetched
-        only while more than this is free."""
+        only while more than this is free. `called`: the name of the device at an address."""
         self._store, self._name, self._holders = store, wanted_name, holders
         self._releases, self._load, self._emit = releases, load, emit
         self._disk_bytes, self._spare_bytes, self._wanted = disk_bytes, spare_bytes, wanted
-        self._tls, self._rng = tls, Random()
+        self._tls, self._called, self._rng = tls, called, Random()
         self._incoming = Rate(bytes_per_s)
         self.server = BlobServer(store, Rate(bytes_per_s))
         self._orders: deque[tuple[tuple[Lot, ...], bool]] = deque()
@@ -206,7 +207,9 @@ class Keeper:
         self._make_room(size)
         self._store.require_free(size + RESERVE_BYTES)
         holders = self._who_has(model)
-        whom = ", ".join(sorted({holder.host for holder in holders})[:HOSTS_SHOWN])
+        whom = ", ".join(
+            sorted({self._called(one.host, one.port) for one in holders})[:HOSTS_SHOWN]
+        )
         self._under_way = what, size, self._incoming.taken_bytes, whom or "nobody yet"
         log.log(level, "fetching %s", self.fetching)
         try:
@@ -249,6 +252,8 @@ class Keeper:
         """Fetch more of the open model; what only one other device serves comes first."""
         self._experts(model)
         assert self._manifest is not None
+        if not self._missing(self._manifest.blobs()):
+            return False
         wanted, lots = self._wanted(), self._lots
         alone = {sha256 for sha256 in lots if wanted.copies(lots[sha256]) == 1}
         return await self._bring_rest(self._manifest, alone)
