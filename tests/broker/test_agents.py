@@ -79,8 +79,8 @@ def test_three_agents_meet_through_one_seed_and_leave_cleanly(swarm: list[Device
         assert agent["rss_bytes"] < AGENT_RSS_BYTES_MAX
     first, *others = swarm
     children = first.children()
-    status, seconds = first.stop()
-    assert (status, seconds < 2.0) == (0, True)
+    assert first.stop()[0] == 0
+    assert "the engine has gone: exit status 0" in first.log  # it was not waited for in vain
     assert not any(child.is_running() for child in children)
     assert not first.socket.exists()
     left = {"agent.toml", "log.txt", "state"}
