@@ -8,6 +8,7 @@ a goodbye to the swarm first, so that others take over while we clean up.
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import platform
@@ -23,7 +24,7 @@ import uvloop
 from msgspec import structs
 
 from coeld import __version__
-from coeld.api import serve
+from coeld.api import pausing, serve
 from coeld.api.home_assistant import LOOK_S as HOME_S
 from coeld.api.home_assistant import HomeAssistant
 from coeld.api.keys import Keys
@@ -58,6 +59,7 @@ from coeld.host import state_dir
 from coeld.host.cgroups import core_share, usable_cores
 from coeld.host.disk import read_mb_per_s
 from coeld.host.notify import notify
+from coeld.host.pause import Pause
 from coeld.host.places import Places, places
 from coeld.host.sensors import Sensors
 from coeld.joining.membership import Device, Membership
@@ -71,6 +73,8 @@ from coeld.trust.swarm_key import SwarmKey
 INBOX_MAX: Final = 4096
 """Messages that wait for the node; more are dropped, gossip repeats them."""
 SAMPLE_S: Final = 2.0
+TIMER_S: Final = 0.001
+"""The loop rounds to this. A timer that comes before the deadline would be set again and again."""
 HAND_OVER_S: Final = 3.0
 """A device that is told to stop waits this long for others to take over what it serves, and for
 their requests that have caches here to go over to another way."""
@@ -93,7 +97,10 @@ class Agent:
         self._engine_command = engine_command
         self._dropped = 0
         self._stop, self._anew = asyncio.Event(), asyncio.Event()
-        """Told to end; in another swarm."""
+        """Told to end; in another swarm, or another device."""
+        self._cloned = False
+        """An older device has the identity of this life."""
+        self._pause = Pause(where.state_dir)
         self._rng = Random()
         self._sensors = Sensors(
             config.memory.budget_mb,
@@ -112,6 +119,7 @@ class Agent:
             self._members = Membership(folder, self._name, swarm, self._anew.set, self._others)
             while not self._stop.is_set():
                 self._anew.clear()
+                gc.collect()  # earlier lives: an idle process hardly ever looks at what is old
                 await self._live(sockets)
 
     async def _live(self, sockets: list[socket.socket]) -> None:
@@ -119,12 +127,15 @@ class Agent:
         _on_signals(self._stop.set)
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
         folder, key = self._where.state_dir, self._members.key
-        self._identity = state_dir.next_identity(folder, certified=key is not None)
+        self._identity = state_dir.next_identity(folder, key is not None, taken=self._cloned)
+        self._cloned = False
         me, incarnation = self._identity.node, self._identity.incarnation
         with contextlib.closing(self._reach_of(key)) as self._reach:
             self._config = config = self._reach.config
             credentials = self._reach.credentials
-            self._bus = ControlBus(config, me, incarnation, self._deliver, self._rng, credentials)
+            self._bus = ControlBus(
+                config, me, incarnation, self._deliver, self._rng, credentials, self._give_way
+            )
             await self._bus.start()
             self._node = self._make_node()
             self._engine = EngineClient(
@@ -142,10 +153,12 @@ class Agent:
                 self._engine.load,
                 self._deliver,
                 lambda: credentials.http if credentials else None,
+                self._called,
             )
             keys, origins = Keys(folder / "keys.json"), config.api.origins
             asked = self.not_ready, self.status
-            self._api = Api(self._engine, *asked, origins, keys, self._members.routes)
+            local = self._members.routes + pausing.routes(self._pause)
+            self._api = Api(self._engine, *asked, origins, keys, local)
             await self._run_parts([each.dup() for each in sockets])
 
     def _reach_of(self, key: SwarmKey | None) -> Reach:
@@ -181,12 +194,20 @@ class Agent:
             notify("READY=1")
             ends = [group.create_task(e.wait(), name="end") for e in (self._stop, self._anew)]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            hand_over = group.create_task(self._hand_over(), name="hand-over")
-            _on_signals(self._stop.set, hand_over.cancel)  # told again, it goes without
-            await asyncio.wait((hand_over,))
-            await self._say_goodbye()
+            if not self._cloned:  # whose goodbye would be taken for the other one's
+                hand_over = group.create_task(self._hand_over(), name="hand-over")
+                _on_signals(self._stop.set, hand_over.cancel)  # told again, it goes without
+                await asyncio.wait((hand_over,))
+                await self._say_goodbye()
             for task in (*tasks, *ends):
                 task.cancel()
+
+    def _give_way(self) -> None:
+        self._cloned = True
+        self._anew.set()
+
+    def _called(self, host: str, port: int) -> str:
+        return next((d.name for d in self._others() if (d.host, d.port) == (host, port)), host)
 
     def _others(self) -> list[Device]:
         """Who is there besides this device."""
@@ -223,7 +244,8 @@ class Agent:
 
     def _resources(self) -> ResourcesSampled:
         sample = self._sensors.sample(self._engine.speeds, self._engine.pid)
-        return ResourcesSampled(replace(sample, sparing=sample.sparing or self._stop.is_set()))
+        away = self._pause.lasts or self._stop.is_set() or self._anew.is_set()
+        return ResourcesSampled(replace(sample, sparing=sample.sparing or away))
 
     async def _drive_node(self) -> None:
         while True:
@@ -237,7 +259,7 @@ class Agent:
             await asyncio.sleep(0)
             return Tick() if self._inbox.empty() else self._inbox.get_nowait()
         try:
-            async with asyncio.timeout(wait_s):
+            async with asyncio.timeout(wait_s + TIMER_S):
                 return await self._inbox.get()
         except TimeoutError:
             return Tick()
@@ -302,7 +324,8 @@ class Agent:
                         return
 
     async def _say_goodbye(self) -> None:
-        notify("STOPPING=1")
+        if self._stop.is_set():  # systemd ends who says so and goes on in another swarm
+            notify("STOPPING=1")
         for effect in self._node.leave():
             await self._perform(effect)
         await asyncio.sleep(GOODBYE_S)
@@ -343,6 +366,7 @@ class Agent:
                 "stats": stats,
             },
             "sensors": self._sensors.status(),
+            "pause": self._pause.status(),
             "weights": self._weights.status(),
             "network": self._reach.status(),
             "bus": self._bus.status() | {"inbox_dropped": self._dropped},

@@ -1,5 +1,6 @@
 """What is wrong with a device and what to do, by what it says of itself (`/status`). Pure."""
 
+import math
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +22,11 @@ def checks(status: dict[str, Any]) -> Iterator[Check]:
     """In the order in which things depend on each other."""
     yield from _engine(status["engine"], status["weights"]["fetching"])
     yield from machine(status["sensors"])
-    yield from _links(status["bus"])
+    yield from pause(status)
+    yield from network(status)
+    for one in status["bus"]["older"]:
+        name = one["name"] or one["node"]
+        yield Check("versions", f"{name} at {one['host']} speaks an older one", "Update it.")
     yield _swarm(status["node"], status.get("network", {}).get("advice", ""))
     for trouble in status["node"].get("troubles", ()):
         yield Check("swarm", "not as it should be", trouble)
@@ -70,6 +75,8 @@ def _heat(heat: dict[str, Any]) -> Iterator[Check]:
     if heat["clock_full_mhz"]:
         parts.append(f"clock {heat['clock_mhz']:,} of {heat['clock_full_mhz']:,} MHz")
     parts += heat["complaints"]
+    if heat.get("eased"):
+        parts.append("takes less work")
     advice = ""
     if "under-voltage" in heat["complaints"]:
         advice = "The power supply is too weak: use the one made for this device."
@@ -79,15 +86,30 @@ def _heat(heat: dict[str, Any]) -> Iterator[Check]:
         yield Check("heat", ", ".join(parts), advice)
 
 
-def _links(bus: dict[str, Any]) -> Iterator[Check]:
-    """Brokers and neighbours that this device wants to hear."""
+def pause(status: dict[str, Any]) -> Iterator[Check]:
+    """It is wanted, so there is nothing to do."""
+    if (told := status.get("pause")) and told["paused"]:
+        limit = f"for {math.ceil(told['left_s'] / 60)} min, or " if told["left_s"] else ""
+        yield Check("paused", f"{limit}until `coeld resume`")
+
+
+def is_alone(status: dict[str, Any]) -> bool:
+    return sum(member["status"] == "alive" for member in status["node"]["members"]) <= 1
+
+
+def network(status: dict[str, Any]) -> Iterator[Check]:
+    """Brokers that are of no use; and whom a device that is alone might have been meant to meet."""
+    bus, alone = status["bus"], is_alone(status)
     for link in bus["links"]:
         what = "broker" if link["external"] else "neighbour"
-        if trouble := link.get("trouble"):
-            yield Check(what, f"{link['host']}:{link['port']} cannot be used", trouble)
-    for one in bus["older"]:
-        name = one["name"] or one["node"]
-        yield Check("versions", f"{name} at {one['host']} speaks an older one", "Update it.")
+        if link.get("trouble") and (alone or link["external"]):
+            yield Check(what, f"{link['host']}:{link['port']} cannot be used", link["trouble"])
+    for one in bus.get("apart", ()) if alone else ():
+        yield Check(
+            "neighbour",
+            f"{one['host']} is in another swarm, {one['swarm']!r}. To work with it: `coeld invite` "
+            "there and `coeld join CODE` here; without keys, the same swarm.name",
+        )
 
 
 def _swarm(node: dict[str, Any], alone: str) -> Check:

@@ -26,7 +26,7 @@ from amqtt.errors import AMQTTError, MQTTError, NoDataError
 from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
 from amqtt.session import Session
 
-from coeld.bus.patches import Subscriptions
+from coeld.bus.patches import Subscriptions, hand_out
 from coeld.bus.topics import Card, Topics, node_of_client
 from coeld.errors import FrameError, StartError
 
@@ -126,10 +126,10 @@ class EmbeddedBroker:
             ) from exc
         self.port = self._server.sockets[0].getsockname()[1]
 
-    async def publish(self, topic: str, payload: bytes) -> None:
+    def publish(self, topic: str, payload: bytes) -> None:
         """To all clients that subscribed; QoS 0."""
-        assert self._broker is not None
-        await self._broker.internal_message_broadcast(topic, payload, 0)
+        if self._broker:
+            hand_out(self._broker, topic, payload)
 
     def protocol(self) -> asyncio.Protocol:
         """Serves one connection that somebody else has accepted."""

@@ -24,6 +24,7 @@ from coeld.ids import NodeId
 
 SERVICE: Final = "_coeld._tcp.local."
 RESOLVE_MS: Final = 2000
+APART_MAX: Final = 8
 FOUND_MAX: Final = 256
 """Devices resolved in one run; bounds what a noisy network can cost."""
 
@@ -36,15 +37,17 @@ async def discover(
     swarm: str,
     mqtt_address: tuple[str, int],
     found: Callable[[NodeId, str, int], None],
+    apart: dict[str, dict[str, str]] | None = None,
 ) -> None:
-    """Announce and browse until cancelled; `found` gets node, host and MQTT port of others."""
-    host, _port = mqtt_address
+    """Announce and browse until cancelled. `found` gets node, host and MQTT port of others, also of
+    one with our identity; `apart` is kept to host and swarm of those in other swarms."""
+    host, port = mqtt_address
     try:
         zeroconf = opened(host)
     except (OSError, ValueError) as exc:
         _warn(exc)
         return
-    finder = _Finder(me, swarm, found)
+    finder = _Finder((str(_ip(host)), port), swarm, found, {} if apart is None else apart)
     browser = None
     try:
         info = announcement(SERVICE, me, mqtt_address, {"swarm": swarm, "node": me})
@@ -105,14 +108,22 @@ def _warn(exc: Exception) -> None:
 class _Finder:
     """Resolves the names that the browser sees, one after the other."""
 
-    def __init__(self, me: NodeId, swarm: str, found: Callable[[NodeId, str, int], None]) -> None:
-        self._me, self._swarm, self._found = me, swarm, found
+    def __init__(
+        self,
+        own: tuple[str, int],
+        swarm: str,
+        found: Callable[[NodeId, str, int], None],
+        apart: dict[str, dict[str, str]],
+    ) -> None:
+        self._own, self._swarm, self._found, self._apart = own, swarm, found, apart
+        apart.clear()
         self._names: asyncio.Queue[tuple[Zeroconf, str]] = asyncio.Queue(FOUND_MAX)
 
     def changed(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
     ) -> None:
         gone = state_change is ServiceStateChange.Removed
+        self._apart.pop(name, None)
         if not gone and service_type == SERVICE and not self._names.full():
             self._names.put_nowait((zeroconf, name))
 
@@ -120,12 +131,18 @@ class _Finder:
         while True:
             zeroconf, name = await self._names.get()
             info = AsyncServiceInfo(SERVICE, name)
-            if not await info.async_request(zeroconf, RESOLVE_MS):
+            if await info.async_request(zeroconf, RESOLVE_MS):
+                self._take(info)
+
+    def _take(self, info: AsyncServiceInfo) -> None:
+        told = info.properties or {}
+        swarm, node = (
+            (told.get(key) or b"").decode(errors="replace") for key in (b"swarm", b"node")
+        )
+        for host in info.parsed_addresses()[:2]:
+            if not (info.port and NODE_ID.match(node)) or (host, info.port) == self._own:
                 continue
-            if (info.properties or {}).get(b"swarm") != self._swarm.encode() or not info.port:
-                continue
-            node = ((info.properties or {}).get(b"node") or b"").decode(errors="replace")
-            if node == self._me or not NODE_ID.match(node):
-                continue
-            for host in info.parsed_addresses()[:2]:
+            if swarm == self._swarm:
                 self._found(NodeId(node), host, info.port)
+            elif len(self._apart) < APART_MAX:
+                self._apart[info.name] = {"host": host, "swarm": swarm}

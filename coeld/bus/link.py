@@ -8,6 +8,7 @@ broker that comes back is not met by everybody at once; trouble is logged once, 
 import asyncio
 import contextlib
 import logging
+import math
 import socket
 import ssl
 from collections.abc import Callable
@@ -17,7 +18,8 @@ from typing import Any, Final, cast
 
 import aiomqtt
 
-from coeld.bus.patches import bound, close
+from coeld.bus import link_troubles
+from coeld.bus.patches import bound, close, write_while_open
 from coeld.bus.topics import Topics, client_id
 from coeld.ids import NodeId
 from coeld.records import MESSAGE_BYTES_MAX
@@ -73,6 +75,17 @@ class Link:
         self._on_message, self._on_change, self._rng = on_message, on_change, rng
         self._client: aiomqtt.Client | None = None
         self._attempt = asyncio.timeout(None)
+        self._why_down = ""
+        self._echo_due_s = math.inf
+        """When a broker of the user's should have handed back the card that it was given."""
+
+    @property
+    def trouble(self) -> str:
+        """Why it is of no use, and what to do; empty: nothing is known against it."""
+        if not self.up:
+            return self._why_down
+        silent = asyncio.get_running_loop().time() > self._echo_due_s
+        return link_troubles.forbidden(self._topics.base) if silent else ""
 
     async def run(self, give_up_s: float | None) -> None:
         """Until cancelled, or until it has been down for `give_up_s` (None: never)."""
@@ -85,6 +98,8 @@ class Link:
                 async with asyncio.timeout(None) as self._attempt:
                     await self._listen()
             except (aiomqtt.MqttError, TimeoutError) as exc:
+                why = link_troubles.of_broker if self.external else link_troubles.of_neighbour
+                self._why_down = why(exc) if isinstance(exc, aiomqtt.MqttError) else ""
                 if self.up or not complained:
                     what = "lost" if self.up else "no"
                     log.info("%s connection to the MQTT broker %s:%s: %s", what, *self.address, exc)
@@ -109,6 +124,10 @@ class Link:
             with contextlib.suppress(aiomqtt.MqttError):  # `run` notices a broken link itself
                 await self._client.publish(topic, payload, retain=retain, timeout=ANSWER_S)
 
+    async def show_card(self) -> None:
+        """To all who listen at this broker under our identity."""
+        await self.publish(self._topics.one(self._me, self._me), self._card())
+
     async def _listen(self) -> None:
         """One connection from beginning to end. Raises MqttError."""
         client = aiomqtt.Client(
@@ -126,6 +145,7 @@ class Link:
             socket_options=[(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)],
         )
         bound(client, CONNECT_S, PACKET_BYTES_MAX)
+        write_while_open(client)
         try:
             await self._open(client)
             topics = self._topics.subscriptions(self._me)
@@ -133,7 +153,11 @@ class Link:
             self._client, self.up = client, True
             log.info("listening at the MQTT broker %s:%s", *self.address)
             self._on_change(self)
+            if self.external:  # an access list may refuse subscriptions, or just drop messages
+                self._echo_due_s = asyncio.get_running_loop().time() + ANSWER_S
+                await self.show_card()
             async for message in client.messages:
+                self._echo_due_s = math.inf
                 self.messages += 1
                 self._on_message(self, str(message.topic), bytes(message.payload))
         finally:

@@ -11,6 +11,10 @@ broker, and embedded brokers are reached through the one port of a device, by me
 
 A broken connection to a neighbour's broker, a neighbour leaving ours, and a last will all become
 NeighbourLost: a reason to suspect, which the node weighs.
+
+Two devices may have one identity (a cloned SD card). So the card of whoever comes to a broker is
+shown to all who listen there under the same identity; the older shows its own in turn, and the
+younger gives way.
 """
 
 import asyncio
@@ -18,6 +22,7 @@ import itertools
 import logging
 import re
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -68,8 +73,11 @@ class ControlBus:
         deliver: Callable[[Event], None],
         rng: Random,
         credentials: "Credentials | None" = None,
+        give_way: Callable[[], None] = lambda: None,
     ) -> None:
-        self._credentials = credentials
+        """`give_way`: an older device has the same identity."""
+        self._credentials, self._give_way = credentials, give_way
+        self._started_ns = time.time_ns()
         self._swarm, self._network = config.swarm, config.network
         self._me, self._incarnation, self._deliver, self._rng = me, incarnation, deliver, rng
         neighbours = self._swarm.neighbours
@@ -80,7 +88,8 @@ class ControlBus:
         self._group: asyncio.TaskGroup | None = None
         self._links: dict[tuple[str, int], Link] = {}
         self._tasks: dict[tuple[str, int], asyncio.Task[None]] = {}
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(rng.randrange(1 << 16))
+        """Of links. Not those of a twin, whose place at a broker they would take."""
         self._complained_at = self._looped_at = -COMPLAIN_S
         self._repeats = Repeats()
         self._tls: ssl.SSLContext | None = None
@@ -90,6 +99,8 @@ class ControlBus:
         """Messages that were no messages, by who sent them."""
         self.older: dict[str, dict[str, str]] = {}
         """Devices that speak an older version of the protocol: name and host, as far as known."""
+        self.apart: dict[str, dict[str, str]] = {}
+        """Devices of other swarms on the local network: host and swarm."""
 
     @property
     def port(self) -> int:
@@ -140,7 +151,7 @@ class ControlBus:
 
     def connect(self, node: NodeId, host: str, port: int) -> None:
         """Listen to this neighbour's broker too; no effect if one does, or has none oneself."""
-        if not self._broker or node == self._me or not (host and port):
+        if not self._broker or not (host and port):
             return
         if any(link.node == node and link.up for link in self._links.values()):
             return
@@ -181,6 +192,7 @@ class ControlBus:
             "broker_refused": self._broker.refused if self._broker else 0,
             "malformed": dict(self.malformed),
             "older": list(self.older.values()),
+            "apart": list(self.apart.values()),
             "repeated": self._repeats.dropped,
             "links": [
                 {
@@ -191,6 +203,7 @@ class ControlBus:
                     "messages": link.messages,
                     "dropped": link.dropped,
                     "external": link.external is not None,
+                    "trouble": link.trouble,
                 }
                 for link in self._links.values()
             ],
@@ -229,8 +242,10 @@ class ControlBus:
 
     def _card(self) -> bytes:
         """Our last will."""
-        card = Card(self._me, self._incarnation, self._own).encode()
-        return self._seal(self._topics.will(self._me), card)
+        return self._sealed(Card(self._me, self._incarnation, self._own, self._started_ns))
+
+    def _sealed(self, card: Card) -> bytes:
+        return self._seal(self._topics.will(card.node), card.encode())
 
     def _read_card(self, topic: str, will: bytes) -> Card:
         """Raises FrameError. A will is read when its device comes and when it has gone."""
@@ -256,7 +271,7 @@ class ControlBus:
     async def _post(self, topic: str, payload: bytes) -> None:
         payload = self._seal(topic, payload)
         if self._broker:
-            await self._broker.publish(topic, payload)
+            self._broker.publish(topic, payload)
         for broker in self._brokers:
             if link := self._links.get(broker[:2]):
                 await link.publish(topic, payload)
@@ -269,6 +284,8 @@ class ControlBus:
         try:
             kind, sender = self._topics.parse(topic, self._me)
             if sender == self._me:
+                if topic == self._topics.one(sender, sender):
+                    self._met_namesake(self._read_card(self._topics.will(sender), payload), link)
                 return
             if kind == "will":
                 if self._read_card(topic, payload).node != sender:
@@ -346,7 +363,21 @@ class ControlBus:
 
     def _met(self, card: Card) -> None:
         """A device connected to our broker: listen to its broker in turn."""
-        self.connect(card.node, *card.mqtt)
+        assert self._broker is not None
+        if card.node == self._me:
+            self._met_namesake(card)
+        else:
+            self._broker.publish(self._topics.one(card.node, card.node), self._sealed(card))
+            self.connect(card.node, *card.mqtt)
+
+    def _met_namesake(self, card: Card, link: Link | None = None) -> None:
+        """Mostly it is this device itself."""
+        if card.started_ns < self._started_ns:
+            self._give_way()
+        elif card.started_ns > self._started_ns:
+            self.connect(card.node, *card.mqtt)
+            if link and link.external and self._group:
+                self._group.create_task(link.show_card(), name="card")
 
     def _left(self, client: str) -> None:
         node = node_of_client(client)  # None: a person with mosquitto_sub

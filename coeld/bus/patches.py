@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import aiomqtt
+from amqtt.broker import Broker
+from amqtt.mqtt.publish import PublishPacket
 from amqtt.session import Session
 from paho.mqtt.enums import MQTTErrorCode
 
@@ -28,6 +30,41 @@ class Subscriptions(dict[str, list[tuple[Session, int]]]):
         return [(name, list(subscribers)) for name, subscribers in super().items()]
 
 
+def hand_out(broker: Broker, topic: str, payload: bytes) -> None:
+    """To all clients that subscribed, at once; QoS 0.
+
+    amqtt's own way takes a queue, and tasks for every message and receiver: much of what a device
+    does while nobody asks it.
+    """
+    packet = PublishPacket.build(topic, payload, None, False, 0, False).to_bytes()
+    for wanted, subscribers in broker._subscriptions.items():
+        for session, _ in subscribers if broker._matches(topic, wanted) else ():
+            if (handler := broker._get_handler(session)) and handler.writer:
+                handler.writer.write(packet)
+
+
+def write_while_open(client: aiomqtt.Client) -> None:
+    """aiomqtt has the loop watch a socket's number one turn later, when the socket may be closed
+    and the number somebody else's."""
+    paho, loop = client._client, client._loop
+
+    def write() -> None:
+        try:
+            paho.loop_write()
+        except OSError as exc:
+            if not client._disconnected.done():
+                client._disconnected.set_exception(exc)
+
+    def watch(sock: Any) -> None:
+        if sock.fileno() >= 0:
+            loop.add_writer(sock.fileno(), write)
+
+    def wanted(_paho: object, _data: object, sock: Any) -> None:
+        loop.call_soon_threadsafe(watch, sock)
+
+    paho.on_socket_register_write = wanted
+
+
 def bound(client: aiomqtt.Client, connect_s: float, packet_bytes_max: int) -> None:
     """Connect within `connect_s`, and end the connection when the broker announces a packet that
     nobody of ours would send.
@@ -36,6 +73,8 @@ def bound(client: aiomqtt.Client, connect_s: float, packet_bytes_max: int) -> No
     """
     paho = client._client
     paho.connect_timeout = connect_s
+    # aiomqtt drops this unseen if a connection ends in the moment of its CONNACK.
+    client._disconnected.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
     read = paho.loop_read
 
     def bounded(max_packets: int = 1) -> MQTTErrorCode:
@@ -53,7 +92,7 @@ async def close(client: aiomqtt.Client, within_s: float) -> None:
     when no CONNACK came."""
     with contextlib.suppress(aiomqtt.MqttError, TimeoutError):
         async with asyncio.timeout(within_s):
-            if client._connected.done():
+            if client._connected.done() and not client._connected.cancelled():
                 await client.__aexit__(None, None, None)
     for future in (client._connected, client._disconnected):
         if future.done() and not future.cancelled():

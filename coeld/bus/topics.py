@@ -2,6 +2,7 @@
 
     coeld/1/<swarm>/all/<sender>             to everybody who listens
     coeld/1/<swarm>/to/<receiver>/<sender>   to one device
+    coeld/1/<swarm>/to/<node>/<node>         the card of who has just come under that identity
     coeld/1/<swarm>/will/<node>              that device's connection to this broker broke
 
 A broker shows the last will of a device to others only when it has gone; the embedded broker also
@@ -80,6 +81,8 @@ class Card(Struct, frozen=True):
     node: Node
     incarnation: Counter
     mqtt: tuple[Host, Port]
+    started_ns: int = 0
+    """By its own clock. Tells two devices with one identity apart, and which is the younger."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

@@ -52,8 +52,9 @@ def _of_systemd(variable: str) -> Path | None:
 
 
 def socket_to_ask(config: Config) -> Path:
-    """The configured or usual socket, or the service's when only that one is there."""
+    """The configured or usual socket, or the service's when only that one is there, or was: its
+    folder stays when systemd gives the service up."""
     own = places(config).socket
-    if not config.api.socket and not own.exists() and SERVICE_SOCKET.exists():
+    if not config.api.socket and not own.exists() and SERVICE_SOCKET.parent.exists():
         return SERVICE_SOCKET
     return own

@@ -7,7 +7,8 @@ arrive, which costs one re-plan, while a refusal to start would cost a person's 
 
 A copy of the directory (a cloned SD card, a backup on a second machine) would be the same device
 twice. So the file also says where it belongs: in this directory, on this machine. What finds itself
-elsewhere becomes a device of its own.
+elsewhere becomes a device of its own. Where hardware has no names, that happens when the two meet
+(coeld.bus.mqtt).
 
 An id is the beginning of the sha256 of a public key, whose secret half never leaves the device: so
 a certificate proves it to the others of an encrypted swarm (coeld.trust.credentials).
@@ -21,14 +22,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct, structs
 
 from coeld.errors import StartError
 from coeld.host.small_files import ROOT, number, replace_file, text
+from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
+
+VERSION: Final = 1
+"""Of identity.json."""
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +47,7 @@ class Identity(Struct, frozen=True):
     """Of the key pair (Ed25519) that `node` is made of; empty: it was made of nothing."""
     home: tuple[str, ...] = ()
     """The directory, then names of the hardware; empty: nobody has asked yet."""
+    version: int = VERSION
 
 
 @contextmanager
@@ -66,15 +72,17 @@ def locked(state_dir: Path) -> Iterator[None]:
         yield
 
 
-def next_identity(state_dir: Path, certified: bool = False, root: Path = ROOT) -> Identity:
+def next_identity(
+    state_dir: Path, certified: bool = False, root: Path = ROOT, taken: bool = False
+) -> Identity:
     """Load or make the identity and raise its incarnation, on disk before it returns. `certified`:
-    it has to be one that certificates can prove.
+    it has to be one that certificates can prove. `taken`: another device has the last one.
 
     Call it while holding `locked`. Raises StartError when the directory cannot be written.
     """
     path, home = state_dir / "identity.json", (str(state_dir.stat().st_ino), *hardware(root))
     last = _read(path)
-    if last and not _at_home(last.home, home):
+    if last and (taken or not _at_home(last.home, home)):
         log.warning(
             "the state directory is a copy, or has moved to another machine: this device is now "
             "one of its own, and no longer %s",
@@ -128,7 +136,7 @@ def _new() -> Identity:
 def _read(path: Path) -> Identity | None:
     """That of the last run; None if there is none, or the file is damaged."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Identity)
+        return read_versioned(path, Identity, VERSION)
     except FileNotFoundError:
         pass
     except (msgspec.DecodeError, UnicodeDecodeError):

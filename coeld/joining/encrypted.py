@@ -26,7 +26,7 @@ from coeld.trust.credentials import Credentials
 from coeld.trust.door import Door
 from coeld.trust.swarm_key import SwarmKey
 
-LOOK_S: Final = 2.0
+LOOK_S: Final = 3.0
 """Between two looks at the addresses of this machine."""
 
 log = logging.getLogger(__name__)
@@ -98,12 +98,12 @@ class Encrypted(Reach):
 
     async def _discover(self) -> None:
         """Anew when there is something else to announce."""
-        assert self._members.key is not None
-        while True:
+        while key := self._members.key:
             self._changed.clear()
-            label = self._members.key.label
             async with asyncio.TaskGroup() as group:
-                found = discover(self._me, label, self._address, self._bus.connect)
+                found = discover(
+                    self._me, key.label, self._address, self._bus.connect, self._bus.apart
+                )
                 task = group.create_task(found, name="mdns")
                 await self._changed.wait()
                 task.cancel()
@@ -115,6 +115,7 @@ class Encrypted(Reach):
         self._changed.set()
 
     def close(self) -> None:
+        self._members.close()
         self._door.close()
 
 

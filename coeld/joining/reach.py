@@ -88,7 +88,7 @@ class Openly(Reach):
                 from coeld.bus.discovery import discover
 
                 address = self.config.network.host, bus.port
-                found = discover(self._me, self.config.swarm.name, address, bus.connect)
+                found = discover(self._me, self.config.swarm.name, address, bus.connect, bus.apart)
                 group.create_task(found, name="discovery")
 
     def close(self) -> None:

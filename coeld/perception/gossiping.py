@@ -431,8 +431,8 @@ class Perception:
         self.counters["twin"] += 1
         if now - self._twin_at >= REPORT_TWIN_S:
             self._twin_at = now
-            text = f"another device uses the identity {self.me.origin} of this one: both will"
-            text += " misbehave; delete the state directory of the copy and restart it"
+            text = f"another device uses the identity {self.me.origin} of this one: if that lasts,"
+            text += " delete identity.json in the state directory of the copy and restart it"
             self._outbox.append(Report(text))
 
     # ---- what changed --------------------------------------------------------------------

@@ -16,9 +16,11 @@ from msgspec import Meta, Struct
 
 from coeld.errors import StartError
 from coeld.host.small_files import replace_file
+from coeld.host.versioned import read_versioned
 from coeld.settings.kinds import Name
 
 FILE: Final = "swarm.json"
+VERSION: Final = 1
 NEIGHBOURS_MAX: Final = 16
 Text = Annotated[str, Meta(max_length=2048)]
 
@@ -33,6 +35,7 @@ class SwarmKey(Struct, frozen=True):
     brokers: Annotated[tuple[Text, ...], Meta(max_length=NEIGHBOURS_MAX)] = ()
     """See coeld.settings.network, as of `brokers_only`: for a device that is told nothing else."""
     brokers_only: bool = True
+    version: int = VERSION
 
     def derive(self, purpose: str, salt: bytes = b"") -> bytes:
         """32 bytes for that purpose alone."""
@@ -56,7 +59,7 @@ def read(state_dir: Path) -> SwarmKey | None:
     speak openly."""
     path = state_dir / FILE
     try:
-        return msgspec.json.decode(path.read_bytes(), type=SwarmKey)
+        return read_versioned(path, SwarmKey, VERSION)
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as exc:

@@ -26,6 +26,8 @@ COMMANDS: Final = {
     "join": "join a swarm with the code of an invitation",
     "leave": "leave the swarm: this device is on its own again",
     "remove": "shut a lost or stolen device out of the swarm",
+    "pause": "leave this device's work to the others for a while",
+    "resume": "end a pause",
     "doctor": "check what is missing and say what to do",
     "key": "let programs on other machines ask",
     "service": "run a device as a service of this machine",

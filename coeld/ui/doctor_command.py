@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 import coeld
-from coeld.checks import Check, checks, machine
+from coeld.checks import Check, checks, is_alone, machine
 from coeld.config import Config, load
 from coeld.errors import CoeldError
 from coeld.host.places import places
@@ -76,12 +76,13 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         yield from _machine(config, store)
         yield Check("daemon", "does not answer", str(exc))
         return
-    yield from _model(Store(Path(status["agent"]["store_dir"])), arguments.fix)
+    if status["engine"]["model"] or not status["weights"]["fetching"]:
+        yield from _model(Store(Path(status["agent"]["store_dir"])), arguments.fix)
     yield Check("daemon", f"answers on {socket}")
     yield from _swap(status["engine"]["pid"])
     yield from checks(status)
-    if len(status["node"]["members"]) == 1:
-        yield from _firewall(config.network.host)
+    if is_alone(status):
+        yield from _firewall(status.get("network", {}).get("host", config.network.host))
 
 
 def _python() -> Check:
@@ -108,7 +109,13 @@ def _clock() -> Iterator[Check]:
 
 
 def _model(store: Store, fix: bool) -> Iterator[Check]:
-    if store.root.exists() and os.statvfs(store.root).f_flag & os.ST_RDONLY:
+    try:
+        read_only = store.root.exists() and os.statvfs(store.root).f_flag & os.ST_RDONLY
+    except PermissionError:
+        advice = "Nothing was mended: sudo coeld doctor --fix" if fix else ""
+        yield Check("model", f"`sudo coeld doctor` looks into {store.root}, too", advice)
+        return
+    if read_only:
         advice = "Linux does that to a card or disk that fails: copy what you need, and replace it."
         yield Check("disk", f"{store.root} is read-only", advice)
     try:

@@ -6,7 +6,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from coeld.api.members import held_bytes, name_of
-from coeld.checks import machine
+from coeld.checks import is_alone, machine, network, pause
 from coeld.ui.client import add_socket_options, get_json, socket_of
 from coeld.ui.swarm_words import headline
 
@@ -36,10 +36,19 @@ def run(arguments: argparse.Namespace) -> int:
     console = Console(highlight=False, markup=False)
     console.print(headline(status))
     console.print(f"this device: {this_device(status)}")
-    for part in (token, devices, asked, links, older):
+    for part in (token, devices, asked, links, older, remarks):
         if shown := part(status):
             console.print(shown)
     return 0
+
+
+def remarks(status: dict[str, Any]) -> str:
+    """What keeps this device from working with others, and what helps."""
+    found = *pause(status), *network(status)
+    lines = [f"{check.name} {check.found}. {check.advice}".rstrip() for check in found]
+    if is_alone(status) and (advice := status.get("network", {}).get("advice")):
+        lines.append(advice)
+    return "\n".join(lines)
 
 
 def older(status: dict[str, Any]) -> str:
@@ -82,7 +91,7 @@ def devices(status: dict[str, Any]) -> "Table":
         runs = node["owners"].get(member["node"], [])
         table.add_row(
             name_of(member, node["members"]) + (" *" if member["node"] == node["me"] else ""),
-            member["status"] + ("" if member["engine"] else ", no engine"),
+            _state(member),
             _memory(member, model),
             f"{member['kernel_mb_per_s'] / 1e3:.1f} GB/s",
             f"{member['cpu_load_percent']} %",
@@ -105,6 +114,12 @@ def asked(status: dict[str, Any]) -> str:
                 f" and answers {rates['tokens']:,.0f}"
             )
     return "\n".join(lines)
+
+
+def _state(member: dict[str, Any]) -> str:
+    if not member["engine"]:
+        return f"{member['status']}, no engine"
+    return "resting" if member["sparing"] and member["status"] == "alive" else str(member["status"])
 
 
 def _memory(member: dict[str, Any], model: dict[str, Any] | None) -> str:

@@ -20,6 +20,8 @@ def headline(status: dict[str, Any]) -> str:
     text, routes = served(status), node["routes"]
     if not node["model"]:
         return text if status["weights"]["fetching"] else f"{text}: {engine['trouble']}"
+    if fetching := status["weights"]["fetching"]:
+        text += f"\nfetching {fetching}"
     if routes["narrow"]:
         text += (
             f"\nfor want of memory {routes['narrow']} of them are held in fewer bits than stored: "

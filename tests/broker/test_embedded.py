@@ -8,10 +8,12 @@ import socket
 import struct
 from random import Random
 
+import aiomqtt
 import psutil
 import pytest
 
 from coeld.bus.broker import CLIENTS_MAX, SUBSCRIPTIONS_MAX, EmbeddedBroker
+from coeld.bus.patches import write_while_open
 from coeld.bus.topics import Topics
 from coeld.errors import StartError
 from coeld.events import MessageReceived
@@ -345,7 +347,7 @@ def test_a_neighbour_that_publishes_rubbish_is_counted_and_nothing_grows() -> No
             sent = 0
             for number in range(3000):
                 size = MESSAGE_BYTES_MAX + 1 if number % 300 == 0 else rng.randrange(200)
-                await liar.publish(topics[number % 4], rng.randbytes(size))
+                liar.publish(topics[number % 4], rng.randbytes(size))
                 sent += 1
                 if number % 100 == 0:  # no faster than it is read: who does not read is cut off
                     await eventually(lambda so_far=sent: arrived(one) >= so_far)
@@ -400,7 +402,7 @@ def test_a_listener_that_does_not_read_is_cut_off() -> None:
             broker = one.bus._broker
             async with asyncio.timeout(WAIT_S):
                 while one.bus.status()["broker_clients"]:
-                    await broker.publish("coeld/1/test/all/x", bytes(200_000))
+                    broker.publish("coeld/1/test/all/x", bytes(200_000))
                     await asyncio.sleep(0)
             writer.transport.abort()
 
@@ -418,3 +420,17 @@ def test_two_names_of_one_neighbour_end_as_one_link() -> None:
                 assert two.bus.status()["links"][0]["host"] == "localhost"
 
     asyncio.run(scenario())
+
+
+def test_a_socket_that_is_closed_before_it_could_write_is_not_watched() -> None:
+    async def scenario() -> list[object]:
+        failures: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, what: failures.append(what))
+        client = aiomqtt.Client("127.0.0.1")
+        write_while_open(client)
+        with socket.socket() as sock:
+            client._client.on_socket_register_write(client._client, None, sock)
+        await asyncio.sleep(0)
+        return failures
+
+    assert asyncio.run(scenario()) == []

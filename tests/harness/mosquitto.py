@@ -46,3 +46,9 @@ class Mosquitto:
     def stop(self) -> None:
         self.process.kill()
         self.process.wait(10)
+
+    def __enter__(self) -> None:
+        self.start()
+
+    def __exit__(self, *_exc: object) -> None:
+        self.stop()

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from coeld.errors import StartError
+from coeld.host.pause import Pause
 from coeld.host.state_dir import locked, next_identity
+from coeld.trust import swarm_key
 
 
 def test_the_node_stays_and_the_incarnation_rises(tmp_path: Path) -> None:
@@ -95,3 +97,23 @@ def test_who_was_made_before_there_were_keys_stays_until_a_swarm_has_one(tmp_pat
     certified = next_identity(tmp_path, certified=True)
     assert certified.node != "0123456789abcdef"
     assert next_identity(tmp_path).node == certified.node
+
+
+def test_files_without_a_version_are_read_and_those_of_a_later_one_left_alone(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "swarm.json").write_text(f'{{"name": "home", "key": "{"0" * 64}"}}')
+    assert swarm_key.read(tmp_path).version == 1
+    for name, read in (("identity.json", next_identity), ("swarm.json", swarm_key.read)):
+        (tmp_path / name).write_text('{"version": 2}')
+        with pytest.raises(StartError, match="newer coeld"):
+            read(tmp_path)
+        assert (tmp_path / name).read_text() == '{"version": 2}'
+
+
+def test_a_pause_ends_by_itself_only_if_it_has_an_end(tmp_path: Path) -> None:
+    assert not Pause(tmp_path).lasts
+    Pause(tmp_path).begin(None)
+    assert Pause(tmp_path).status() == {"paused": True, "left_s": None}
+    Pause(tmp_path).begin(minutes=-1)
+    assert not Pause(tmp_path).lasts

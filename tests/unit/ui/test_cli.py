@@ -159,6 +159,7 @@ def swarm_status(devices: int) -> dict[str, Any]:
             "node": f"{number:016x}",
             "name": f"raspberry-{number}",
             "status": "alive",
+            "sparing": False,
             "memory_budget_bytes": 1_104_000_000,
             "kernel_mb_per_s": 16_834,
             "cpu_load_percent": 100,
@@ -183,6 +184,7 @@ def test_the_headline_says_how_many_experts_are_narrow() -> None:
     routes = {"covered": 240, "total": 240, "epoch": 9, "missing_bytes": 0, "narrow": 0}
     node = {"model": {"name": "m"}, "routes": routes, "members": []}
     status = {"node": node, "engine": {"trouble": "", "load_trouble": ""}}
+    status["weights"] = {"fetching": ""}
     assert headline(status) == "m: 240 of 240 experts are served, epoch 9"
     routes["narrow"] = 24
     assert "24 of them are held in fewer bits than stored" in headline(status)
@@ -192,7 +194,9 @@ def test_what_could_not_be_loaded_is_said_beside_what_is_missing() -> None:
     routes = {"covered": 239, "total": 240, "epoch": 9, "missing_bytes": 7, "narrow": 0}
     node = {"model": {"name": "m"}, "routes": routes, "members": []}
     status = {"node": node, "engine": {"trouble": "", "load_trouble": "blob 7 is damaged."}}
+    status["weights"] = {"fetching": "8 experts: 1 of 3 MB from pi-1"}
     assert headline(status).splitlines()[1:] == [
+        "fetching 8 experts: 1 of 3 MB from pi-1",
         "7 bytes of memory are missing in the swarm",
         "this device could not load all its experts: blob 7 is damaged.",
     ]

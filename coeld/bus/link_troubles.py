@@ -1,0 +1,52 @@
+"""Why a broker cannot be used, and what to do about it, for people."""
+
+from typing import Final
+
+import aiomqtt
+from aiomqtt.exceptions import MqttConnectError
+
+
+def forbidden(base: str) -> str:
+    """Of a broker that lets this device in, but nothing pass below that topic."""
+    return (
+        "It lets no message pass. Allow this device's user the swarm's topics in the broker's "
+        f"access list; for mosquitto: topic readwrite {base}#"
+    )
+
+
+JOIN: Final = "`coeld invite` there, then `coeld leave` and `coeld join CODE` here"
+
+
+def of_broker(exc: aiomqtt.MqttError) -> str:
+    """One of the user's."""
+    if isinstance(exc, MqttConnectError):
+        return (
+            f"It refuses this device ({exc}). Check user and password in swarm.brokers: "
+            "mqtt://USER:PASSWORD@HOST:PORT"
+        )
+    if _is_distrusted(exc):
+        return (
+            f"Its certificate is not trusted ({exc}). Name the file of its certificate authority "
+            "in swarm.brokers_ca."
+        )
+    return (
+        f"No broker answers there ({exc}). Start it, or check address, port and mqtt:// or "
+        "mqtts:// in swarm.brokers."
+    )
+
+
+def of_neighbour(exc: aiomqtt.MqttError) -> str:
+    """The embedded broker of another device."""
+    if isinstance(exc, MqttConnectError):
+        return "It is in a swarm of another name. Set swarm.name to the same on all devices."
+    if _is_distrusted(exc):
+        return f"It has another key: one of the two was removed, or away meanwhile. Run {JOIN}."
+    return (
+        f"It does not answer ({exc}). Is it on, does coeld run there in the same swarm, and does "
+        "its firewall let that port through?"
+    )
+
+
+def _is_distrusted(exc: aiomqtt.MqttError) -> bool:
+    """aiomqtt keeps nothing of OpenSSL's error but the words."""
+    return "CERTIFICATE_VERIFY_FAILED" in str(exc)

@@ -1,0 +1,23 @@
+"""`coeld pause`: this device is wanted for other things, and leaves its work to the others."""
+
+import argparse
+
+from coeld.host.pause import MINUTES_MAX
+from coeld.ui.arguments import whole
+from coeld.ui.client import add_socket_options, request, socket_of
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--minutes", type=whole(1, MINUTES_MAX), metavar="N", help="default: until `coeld resume`"
+    )
+    add_socket_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    with request(socket_of(arguments), "POST", "/pause", {"minutes": arguments.minutes}):
+        limit = f"for {arguments.minutes} min, or " if arguments.minutes else ""
+    print(f"This device is paused {limit}until `coeld resume`.")
+    print("It keeps only what no other device can hold, and can still be asked.")
+    return 0
