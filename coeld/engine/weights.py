@@ -15,7 +15,7 @@ import mmap
 import os
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -97,7 +97,7 @@ def _ref(part: BlobRef | Cut) -> BlobRef:
 
 
 class Memory:
-    """Room for blobs of a store. One thread at a time loads, any lets go."""
+    """Room for blobs of a store. Any thread."""
 
     def __init__(self, store: Store, parts: Iterable[BlobRef | Cut]) -> None:
         """`parts`: all that may be loaded, those of a layer one after the other."""
@@ -111,6 +111,7 @@ class Memory:
         self._base = _map(None, size, _PROT_NONE, _MAP_NORESERVE)
         weakref.finalize(self, _libc.munmap, self._base, size).atexit = False
         self._held: weakref.WeakValueDictionary[str, Weights] = weakref.WeakValueDictionary()
+        self._reading = threading.Lock()
         self._loading: set[str] = set()
         self._change = threading.RLock()
         """Not held while the disk reads: it is a pass that lets go of weights."""
@@ -123,6 +124,13 @@ class Memory:
         `gently` is asked whether to give way to who answers. Raises OSError.
         """
         named = {_ref(part).sha256: part for part in parts}
+        with self._reading:
+            found = self._load(named, gently)
+        return [found[_ref(part).sha256] for part in parts]
+
+    def _load(
+        self, named: Mapping[str, BlobRef | Cut], gently: Callable[[], bool]
+    ) -> dict[str, Weights | None]:
         with self._change:
             found = {name: self._held.get(name) for name in named}
             new = [part for name, part in named.items() if found[name] is None]
@@ -134,7 +142,7 @@ class Memory:
             self._loading = set()
             for part in new:
                 self._let_go(_ref(part))
-        return [found[_ref(part).sha256] for part in parts]
+        return found
 
     def _fill(self, parts: Sequence[BlobRef | Cut], gently: Callable[[], bool]) -> list[Weights]:
         """Those that are sound. Each file is read once."""

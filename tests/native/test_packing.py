@@ -13,7 +13,7 @@ from coeld.engine.native import library
 
 BLOCK, ROOM = 128, 4 * mmap.PAGESIZE
 KERNELS = ctypes.CDLL(library())
-KERNELS.coeld_pack.argtypes, KERNELS.coeld_pack.restype = [c_void_p, c_int64, c_void_p], c_int64
+KERNELS.coeld_pack.argtypes, KERNELS.coeld_pack.restype = [c_void_p, c_int64] * 2, c_int64
 KERNELS.coeld_unpack.argtypes = [c_void_p, c_int64, c_void_p, c_int64]
 
 
@@ -25,9 +25,11 @@ def fenced(data: bytes) -> np.ndarray:
     return room[ROOM - len(data) : ROOM]
 
 
-def packed(sums: np.ndarray) -> bytes:
+def packed(sums: np.ndarray, tightly: bool = False) -> bytes:
     source, to = fenced(sums.tobytes()), fenced(bytes(sums.nbytes + 2 * -(-len(sums) // BLOCK)))
-    return to[: KERNELS.coeld_pack(source.ctypes.data, len(sums), to.ctypes.data)].tobytes()
+    return to[
+        : KERNELS.coeld_pack(source.ctypes.data, len(sums), to.ctypes.data, tightly)
+    ].tobytes()
 
 
 def added(data: bytes, before: np.ndarray) -> np.ndarray | None:
@@ -54,6 +56,19 @@ def test_numbers_of_every_width_come_back_and_take_no_more_than_it(bits: int) ->
         before = numbers(20, count)
         for sums in (numbers(bits, count), -numbers(bits, count)):
             assert np.array_equal(added(packed(sums), before), before + sums)
+
+
+@pytest.mark.parametrize("spread", [0.1, 1, 7, 300, 5000])
+def test_tightly_packed_numbers_come_back_and_outliers_cost_little(spread: float) -> None:
+    rng = np.random.default_rng(0)
+    for _ in range(100):
+        sums = np.rint(rng.standard_t(2, 5 * BLOCK + 3) * spread)
+        assert np.array_equal(added(packed(sums, True), sums), 2 * sums)
+        assert len(packed(sums, True)) < len(packed(sums)) + (spread > 300)
+        size = rng.integers(300)
+        rubbish = struct.pack("<H", 0x8000 | size << 4 | rng.integers(16)) + rng.bytes(size)
+        taken = added(rubbish, np.zeros(BLOCK))
+        assert taken is None or np.isfinite(taken).all()
 
 
 MIXED = np.concatenate([*map(numbers, (3, 0, 40, 16, 20, 11)), numbers(5, 7)])

@@ -7,6 +7,7 @@ enum {
     PROMPT_MIN = 16 /* rows */
 };
 
+#define LOUD_MAX 1.25f /* see find_steps */
 #define QUIETEST 1e-6f /* that a row counts as: one of zeros has steps, too */
 
 typedef struct {
@@ -31,6 +32,20 @@ static float magnitude(const float *x, int64_t n)
     for (int j = 0; j < 16; j++)
         sum += parts[j] + (i + j < n ? fabsf(x[i + j]) : 0);
     return sum / (float)n;
+}
+
+/* The first token of a text is far louder than all others, in a few channels; coarse steps of that size would
+ * destroy what the model keeps in its other ones ("attention sink"). So these stay near their harmonic mean. */
+static void find_steps(const Sums *job)
+{
+    const int64_t rows = job->stream->rows, hidden = job->stream->hidden;
+    float inverses = 0;
+    for (int64_t row = 0; row < rows; row++) {
+        const float loudness = fmaxf(magnitude(job->stream->residual + row * hidden, hidden), QUIETEST);
+        inverses += 1 / (job->steps[row] = job->stream->pass->step * loudness);
+    }
+    for (int64_t row = 0; job->coarser > 1 && row < rows; row++)
+        job->steps[row] = fminf(job->steps[row], LOUD_MAX * (float)rows / inverses);
 }
 
 /* Some outputs of all terms. */
@@ -87,8 +102,7 @@ int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, i
         return 0;
     Sums job = {team->with, stream, terms, like, count, tile, 0, sums, (float *)(sums + all * values),
                 fmaxf(1, stream->pass->coarse / stream->pass->step)};
-    for (int64_t row = 0; row < rows; row++)
-        job.steps[row] = stream->pass->step * fmaxf(magnitude(stream->residual + row * hidden, hidden), QUIETEST);
+    find_steps(&job);
     for (; job.first < all; job.first += piece) {
         const int64_t some = fewer(all - job.first, piece);
         team->share(team, add_tile, (size_t)some, &job);
