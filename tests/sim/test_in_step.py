@@ -1,6 +1,7 @@
 """Whole swarms, in virtual time, come to work in step where that pays, and only there."""
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -9,6 +10,7 @@ from coeld.facts import ModelDemand, Resources
 from coeld.sim import checkers
 from coeld.sim.device import Device, Spec
 from coeld.sim.world import MODEL
+from tests.harness.seeds import seeds
 from tests.harness.simulated import World, measure_links, unbroken
 
 LAYERS = 4
@@ -100,3 +102,28 @@ def test_with_replicas_a_loss_costs_no_reading() -> None:
     assert checkers.covered(world)
     rest(world)
     assert group_sizes(world) == [3, 3, 3]
+
+
+@pytest.mark.parametrize("seed", seeds(range(40)))
+def test_whatever_changes_in_the_middle_of_a_move_all_come_to_serve_what_they_won(seed) -> None:
+    rng = Random(seed)
+    rooms = [rng.randint(35, 110) for _ in range(4)]
+    world = World(
+        seed, [Spec(ROUTED.trunk_bytes + n * ROUTED.lot_bytes, SLOW) for n in rooms], ROUTED
+    )
+    checkers.watch(world)
+    world.start_all()
+    world.run(4)
+    for _ in range(8):
+        device = world.device(rng.randrange(4))
+        if device.node is None:
+            world.start(device)
+        elif rng.random() < 0.4 and len(world.up()) == 4:
+            world.crash(device)
+        else:
+            measure(world, device, rng.choice([SLOW // 2, SLOW, 2 * SLOW]))
+        world.run(rng.uniform(0.2, 4))
+        measure_links(world, rng.choice([None, None, device]), 4000)
+    world.run(20)
+    rest(world)
+    assert all(device.node.swarm.won.keys() == device.serving for device in world.up())
