@@ -290,7 +290,7 @@ def budget_mb(count: int, model: str = MODEL) -> int:
     layers = manifest.shape.layers
     share = layers * 3 // 5 if count == 2 else math.ceil(layers / (count - 1))
     layer_bytes = manifest.shape.experts * manifest.demand().lot_bytes
-    return math.ceil((manifest.trunk_bytes + share * layer_bytes) / 1e6)
+    return math.ceil((manifest.demand().trunk_bytes + share * layer_bytes) / 1e6)
 
 
 def prepare(arguments: argparse.Namespace) -> list[Device]:
@@ -308,8 +308,7 @@ def prepare(arguments: argparse.Namespace) -> list[Device]:
     manifest = Store(Path(os.environ["COELD_STORE"])).manifest(MODEL)
     say(
         f"\n{len(devices)} devices, each with a budget of {size} MB; the model has "
-        f"{manifest.weights_bytes / 1e6:.0f} MB of weights, {manifest.trunk_bytes / 1e6:.0f} MB of "
-        "them needed by every device that decodes."
+        f"{manifest.weights_bytes / 1e6:.0f} MB of weights."
     )
     return devices
 

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coeld"
 
 STAGES = ("perception", "deployment", "compression", "update")
-VOCABULARY = ("ids", "errors", "head", "routes", "events", "records", "facts", "lot_sets", "shares")
+VOCABULARY = ("ids", "errors", "routes", "events", "records", "facts", "lot_sets", "shares")
 CORE = (*VOCABULARY, "node", "node_status", "swarm")
 PURE = (*CORE, *STAGES, "sim")
 IMPURE_MODULES = {

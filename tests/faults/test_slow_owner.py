@@ -1,8 +1,8 @@
 """A device that turns ten times slower while it answers, with a replica: real engines, one decoder.
 
-The decoder holds nothing, two owners hold every expert. The one that the route table names first
+The decoder holds nothing, two owners hold every expert. They compute in step, and one
 is stopped for nine tenths of the time (SIGSTOP, SIGCONT), as if another program took its processor.
-Prints what a token takes just after that and five seconds later, when answers alternate between
+Prints what a token takes just after that and twenty seconds later, when answers alternate between
 these routes and ones that name the quick owner alone: what a slow device costs is the difference.
 """
 
@@ -18,7 +18,7 @@ from dataclasses import replace
 
 import pytest
 
-from coeld.routes import RouteTable
+from coeld.routes import Group, RouteTable
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import Engine, swarm_with_table
 
@@ -28,7 +28,7 @@ DECODER, FIRST, SECOND = (digit * 16 for digit in "abc")
 PERIOD_S = 0.05
 SHARE = 0.1
 TOKENS = 40
-LOOK_S = 5.0
+LOOK_S = 20.0
 ROUNDS = 3
 
 
@@ -75,7 +75,7 @@ def test_an_owner_that_turns_ten_times_slower_is_left_for_its_replica(real_store
     )
     try:
         decoder = engines[DECODER]
-        both = replace(table, owners=dict.fromkeys(lots, (FIRST, SECOND)))
+        both = replace(table, group=Group((DECODER, FIRST, SECOND), (1, 1, 1)))
         quick = replace(table, owners=dict.fromkeys(lots, (SECOND,)))
         epochs = itertools.count(2)
 
@@ -91,7 +91,7 @@ def test_an_owner_that_turns_ten_times_slower_is_left_for_its_replica(real_store
             began_s, early = time.monotonic(), []
             while time.monotonic() - began_s < LOOK_S:
                 early += answer(both)
-            late, ideal = [], []
+            late, ideal, asked = [], [], decoder.stats_when(bool)["peers"][FIRST]["calls"]
             for _ in range(ROUNDS):
                 late += answer(both)
                 ideal += answer(quick)
@@ -107,5 +107,4 @@ def test_an_owner_that_turns_ten_times_slower_is_left_for_its_replica(real_store
         f"the first {LOOK_S:g} s ({1000 * max(early):.0f} at most), then {late_ms:.1f}; "
         f"{ideal_ms:.1f} with the quick one alone ({late_ms / ideal_ms - 1:+.1%}); {peers}"
     )
-    assert peers[FIRST]["late"] > 0
-    assert peers[SECOND]["calls"] > peers[FIRST]["late"]
+    assert peers[FIRST]["calls"] == asked, "it is left out"

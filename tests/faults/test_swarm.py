@@ -148,7 +148,7 @@ def test_three_devices_answer_and_a_killed_one_does_not_change_the_text(tmp_path
 def test_survivors_with_just_enough_room_go_on_with_all_bits_though_one_seems_slow(
     tmp_path,
 ) -> None:
-    with swarm(tmp_path, [110] * 3, seems_slow=3) as devices:
+    with swarm(tmp_path, [80] * 3, seems_slow=3) as devices:
         demo.wait_settled(devices, 3, time.monotonic())
         poll(
             lambda: at_rest_with_all_bits(devices[0]), 2 * WIDEN_S
@@ -190,8 +190,8 @@ def test_from_cold_start_to_the_first_token(tmp_path, third) -> None:
 @pytest.mark.slow
 def test_a_swarm_that_became_too_small_says_what_is_missing_and_recovers(tmp_path, store) -> None:
     manifest = store.manifest(REAL_MODEL)
-    experts = manifest.weights_bytes - manifest.trunk_bytes
-    half = int((manifest.trunk_bytes + experts * 0.6) / 1e6)
+    experts = manifest.weights_bytes - manifest.demand().trunk_bytes
+    half = int((manifest.demand().trunk_bytes + experts * 0.6) / 1e6)
     with swarm(tmp_path, [half, half]) as devices:
         demo.wait_settled(devices, 2, time.monotonic())
         assert ask(devices[0])[0] == 200

@@ -222,7 +222,7 @@ def test_of_statistics_only_what_the_market_is_told_is_part_of_the_hash(measured
     same = tuple(tuple(part * 1.01 for part in row) for row in skewed)
     assert hashed(popularity=same) == hashed(popularity=skewed), "in levels"
     calibrated = replace(manifest, statistics=replace(statistics, popularity=skewed))
-    assert calibrated.demand().prior[0] == bytes([5, 3] + [4] * (len(even) - 2))
-    assert set(calibrated.demand().prior[1:]) == {b""}
+    assert calibrated.statistics.levels()[0] == bytes([5, 3] + [4] * (len(even) - 2))
+    assert set(calibrated.statistics.levels()[1:]) == {b""}
     assert parse_manifest(calibrated.to_json()).demand() == calibrated.demand()
     assert parse_manifest(replace(manifest, statistics=None).to_json()).statistics is None
