@@ -137,7 +137,7 @@ class Lead:
         group.sent_bytes = group.received_bytes = group.values = 0
         yield
         took_s, done = time.monotonic() - started_s, self._done() - before
-        busy_s = (done[1] / 1e6).tolist()
+        busy_s = (done[1] / 1e6).clip(0, took_s).tolist()
         split.trunk_s += busy_s[0]
         split.away(took_s - busy_s[0], max(busy_s) - busy_s[0])
         split.cuts += len(asked.layers)

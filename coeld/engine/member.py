@@ -25,6 +25,7 @@ from coeld.engine.native import structs
 from coeld.engine.native.structs import Fault
 from coeld.engine.trunk import Trunk
 from coeld.errors import FrameError, PeerGone, PeerRefused, PeerSlow
+from coeld.host.cgroups import cpu_cores
 from coeld.peers.groups import Plan
 from coeld.shares import borders, carriers, dealt, layer_bits
 from coeld.store.shape import Shape
@@ -70,6 +71,7 @@ class Member:
             member.wire, member.work = wires.get(place, -1), seat.work
             member.first, member.stop = logits[place : place + 2]
             member.buffer = self._buffers[place].ctypes.data
+        self._quota = cpu_cores()
         self.told = structs.Pass()
         """Of the last pass."""
 
@@ -89,7 +91,11 @@ class Member:
         self.told = self._told(held, error)
         group.patience_us, group.since_us = int(patience_s * 1e6), time.monotonic_ns() // 1000
         del cache.tokens[cache.length :]
-        out = self._trunk.run(asked, self.told)
+        me, cpu_s = self.members[group.me], time.process_time()
+        busy_us, out = me.busy_us, self._trunk.run(asked, self.told)
+        if self._quota:  # its pauses fall between exchanges, and look like waiting for others
+            granted_us = int((time.process_time() - cpu_s) * 1e6 / self._quota)
+            me.busy_us = max(me.busy_us, busy_us + granted_us)
         if group.fault:
             kind, what = FAULTS[group.fault]
             raise kind(f"{self.plan.seats[group.culprit].node} {what}")

@@ -4,6 +4,8 @@
 #include "step.h"
 #include "tiles.h"
 
+enum { LOGITS_AT_ONCE = 4096 }; /* in a group: so many travel while the next are computed */
+
 /* ---- a matrix ---------------------------------------------------------------------------- */
 
 typedef struct {
@@ -105,12 +107,17 @@ int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, con
     const Member *me = &group->members[group->me];
     if (group->me == 0) /* those of a device that is not there */
         memset(y, 0, (size_t)(rows * n) * sizeof *y);
-    if (!group->fault && !some_logits(team, matrix, me->first, me->stop - me->first, k, x, rows, y + me->first, n))
-        return 0;
     for (Member *each = group->members; each < group->members + group->count; each++)
         each->weights += (each->stop - each->first) * k;
-    for (int64_t row = 0; row < rows; row++)
-        coeld_gather_logits(group, y + row * n);
+    for (int64_t row = 0; row < rows; row++, x += k, y += n) {
+        for (int64_t first = me->first; first < me->stop && !group->fault; first += LOGITS_AT_ONCE) {
+            const int64_t count = fewer(me->stop - first, LOGITS_AT_ONCE);
+            if (!some_logits(team, matrix, first, count, k, x, 1, y + first, n))
+                return 0;
+            coeld_send_logits(group, y, first, count);
+        }
+        coeld_take_logits(group, y);
+    }
     return 1;
 }
 

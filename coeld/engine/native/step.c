@@ -202,13 +202,16 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count
     exchange(group, &(Exchange){.from = working, .to = UINT64_MAX, .sums = sums, .count = count});
 }
 
-void coeld_gather_logits(Group *group, float *logits)
+void coeld_send_logits(Group *group, const float *logits, int64_t first, int64_t count)
 {
-    const Member *me = &group->members[group->me];
-    const int64_t count = me->stop - me->first, bytes = count * (int64_t)sizeof *logits;
-    if (group->me != 0 && count > 0) {
-        memcpy(next_piece(group), logits + me->first, (size_t)bytes);
-        queue_piece(group, 0, count, bytes);
-    }
+    if (group->me == 0)
+        return;
+    memcpy(next_piece(group), logits + first, (size_t)count * sizeof *logits);
+    queue_piece(group, first - group->members[group->me].first, count, count * (int64_t)sizeof *logits);
+    hand_out(group, &group->members[0]);
+}
+
+void coeld_take_logits(Group *group, float *logits)
+{
     exchange(group, &(Exchange){.from = group->me == 0 ? UINT64_MAX : 0, .to = 1, .logits = logits});
 }

@@ -43,8 +43,9 @@ void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t co
 /* End an exchange: add what the others that are `working` have sent. After a fault sums are of no use. */
 void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count);
 
-/* An exchange after which the leader has everybody's logits of one row beside its own. */
-void coeld_gather_logits(Group *group, float *logits);
+/* The same of one row's logits, which go to the leader alone. */
+void coeld_send_logits(Group *group, const float *logits, int64_t first, int64_t count);
+void coeld_take_logits(Group *group, float *logits);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2
  * for each 128 that are begun. `tightly`: a bit or two fewer for each, in more time. */
