@@ -66,6 +66,8 @@ class Link:
         """None: the embedded broker of another device."""
         self.node: str | None = None
         """Whose broker it is, once known."""
+        self.elsewhere: tuple[str, int] | None = None
+        """Where that device is said to be, too: a link to its old address ends only later."""
         self.up = False
         self.messages = 0
         self.dropped = 0

@@ -153,15 +153,18 @@ class ControlBus:
         """Listen to this neighbour's broker too; no effect if one does, or has none oneself."""
         if not self._broker or not (host and port):
             return
-        if any(link.node == node and link.up for link in self._links.values()):
-            return
+        for link in self._links.values():
+            if link.node == node and link.up:
+                if link.address != (host, port):
+                    link.elsewhere = host, port
+                return
         self._listen_at((host, port), give_up_s=GIVE_UP_S)
 
     def disconnect(self, node: NodeId) -> None:
-        """Listen to this neighbour's broker no more."""
-        for address, link in self._links.items():
-            if link.node == node:
-                self._tasks[address].cancel()
+        """Listen to this neighbour's broker no more; if it has moved, find out what it says now."""
+        for link in [link for link in self._links.values() if link.node == node]:
+            self._tasks[link.address].cancel()
+            self._follow(link)
 
     def protocol(self) -> asyncio.Protocol:
         """For a device that has come to the embedded broker through our one port."""
@@ -360,6 +363,13 @@ class ControlBus:
         elif link.node and not link.up:
             self._deliver(NeighbourLost(NodeId(link.node)))
             link.node = None
+            self._follow(link)
+
+    def _follow(self, ended: Link) -> None:
+        """Its device may have another address now."""
+        if ended.elsewhere:
+            self._listen_at(ended.elsewhere, give_up_s=GIVE_UP_S)
+        ended.elsewhere = None
 
     def _met(self, card: Card) -> None:
         """A device connected to our broker: listen to its broker in turn."""

@@ -434,3 +434,14 @@ def test_a_socket_that_is_closed_before_it_could_write_is_not_watched() -> None:
         return failures
 
     assert asyncio.run(scenario()) == []
+
+
+def test_a_new_address_that_is_told_before_the_old_link_ends_is_followed() -> None:
+    async def scenario() -> None:
+        async with Station(1).on_air() as one, Station(2).on_air() as moved:
+            async with Station(2, seeds=(("127.0.0.1", one.bus.port),)).on_air() as before:
+                await linked(one, before)
+                one.bus.connect(moved.node, "127.0.0.1", moved.bus.port)
+            await linked(one, moved)
+
+    asyncio.run(scenario())
