@@ -333,6 +333,8 @@ class Agent:
     # What the API asks
 
     def not_ready(self) -> NoModel:
+        if self._anew.is_set():
+            return Starting("no model can answer yet: this device is changing its swarm")
         if self._weights.fetching:
             return Starting(f"no model can answer yet: fetching {self._weights.fetching}")
         return self._engine.not_ready()

@@ -144,6 +144,8 @@ class EngineClient(EngineRequests):
 
     def not_ready(self) -> NoModel:
         """The error for whoever asks while no model is open."""
+        if self._process and self.model is None:
+            self._open_if_there()  # `coeld model add … && coeld ask` is quicker than the next look
         return type(self._why)(f"no model can answer yet: {self._why}")
 
     # Requests

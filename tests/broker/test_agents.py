@@ -166,6 +166,7 @@ def test_a_model_that_is_installed_later_is_opened(tmp_path: Path) -> None:
         code, answer = device.request("POST", "/v1/completions", {"prompt": "hello"})
         assert (code, answer["error"]["code"]) == (503, "no_model")
         install(tmp_path / "store")
+        assert "no_model" not in str(device.request("POST", "/v1/completions", {"prompt": "hi"}))
         device.wait(serving)
 
 
