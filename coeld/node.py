@@ -296,10 +296,8 @@ class Node:
         """Which layers are served as spans, anew when the auction `rests` and nothing loads: what
         was loaded in an emergency is announced with it."""
         if rests and self._bidder.facts is not None:
-            held_bytes, swarm = self.migration.bytes(*demand.sizes), self.swarm
-            known = self._bidder.facts, swarm.records, swarm.owners
-            self._spans = self.own_spans.wanted(*known, held_bytes)
-            self._borders = self.own_spans.borders(swarm.owners)
+            self._spans = self.own_spans.wanted(self._bidder.facts, self.swarm.records)
+            self._borders = self.own_spans.borders(self.swarm.owners)
         whole = self.migration.staying(demand.experts)
         self.perception.tell(spans=ranges(self._spans.intersection(whole), self._borders))
 

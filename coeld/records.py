@@ -240,6 +240,13 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """Its user wants no spans, which is to be the same everywhere."""
     disk_mb_per_s: Counter = 0
     """How fast it reads weights from its disk; 0: not known."""
+    joins_groups: bool = False
+    """The release before does not: its whole layers are called as spans."""
+
+    @property
+    def can_step(self) -> bool:
+        """Whether others may choose to compute in step with it."""
+        return self.joins_groups and self.probed
 
     @cached_property
     def data(self) -> bytes:

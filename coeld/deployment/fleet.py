@@ -73,7 +73,7 @@ def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = Tr
         )
         for record, room, crowd in zip(some, rooms, crowds, strict=True)
     )
-    measured = all(record.probed for record in some)
+    measured = all(record.can_step for record in some)
     return Facts(demand, devices, _links(some), spans=spans, narrow=narrow, measured=measured)
 
 
@@ -115,7 +115,7 @@ def considered(demand: ModelDemand, records: Iterable[Record]) -> list[Record]:
     lots, rooms = demand.layers * demand.experts, 0
     chosen: list[Record] = []
     for record in ranked[:CONSIDERED_MAX]:
-        may_share = record.probed and not record.spans_off and len(chosen) < SHARDS_MAX
+        may_share = record.can_step and not record.spans_off and len(chosen) < SHARDS_MAX
         if rooms >= ENOUGH * lots and len(chosen) >= ENOUGH and not may_share:
             continue
         if rooms >= lots and UNNEEDED * _speeds(record)[0] < _speeds(chosen[-1])[0]:

@@ -13,7 +13,7 @@ from coeld.deployment.fleet import (
     offer,
     takes_as_long,
 )
-from coeld.deployment.placing import Facts, cache_bytes, whole_layers
+from coeld.deployment.placing import Facts, whole_layers
 from coeld.deployment.routing import cheapest_route
 from coeld.deployment.together import OwnGroup, can_help, numbered
 from coeld.deployment.ways import Way, Ways, held_by
@@ -34,26 +34,13 @@ class OwnSpans:
         self._asked: object = None
         """What it was found for."""
 
-    def wanted(
-        self,
-        facts: Facts,
-        records: Sequence[Record],
-        winners: Mapping[Lot, NodeId],
-        held_bytes: int,
-    ) -> frozenset[int]:
-        """Of the layers that are here whole, those to serve as spans: as many as have room for
-        their KV caches beside lots of `held_bytes`. None while another device's requests may be
-        longer than the context here: they could not end on that route."""
-        demand = facts.demand
+    def wanted(self, facts: Facts, records: Sequence[Record]) -> frozenset[int]:
+        """Layers to serve as spans: those that are here whole. None while another device's requests
+        may be longer than the context here: they could not end on that route."""
         me = next(record for record in records if record.origin == self.me)
         if not facts.spans or not all(takes_as_long(me, record) for record in records):
             return frozenset()
-        owned, found = _owners_by_layer(winners), whole_layers(demand, me.serving)
-        free_bytes = me.memory_budget_bytes - demand.trunk_bytes - held_bytes
-        mine_first = sorted(found, key=lambda layer: (owned.get(layer) != {self.me}, layer))
-        while mine_first and cache_bytes(demand, len(mine_first), len(records)) > free_bytes:
-            mine_first.pop()
-        return frozenset(mine_first)
+        return frozenset(whole_layers(facts.demand, me.serving))
 
     def borders(self, winners: Mapping[Lot, NodeId]) -> frozenset[int]:
         """Where the auction's owner changes: no span crosses it, so that others who hold what is on
@@ -72,7 +59,7 @@ class OwnSpans:
     ) -> tuple[Route, Group | None]:
         """Where this device's requests go: `route`, unless there is a group that is quicker.
         `owners` have won lots."""
-        route = self.route(demand, records, suspects, here, spans)
+        route = self.route(demand, records, suspects, here, [*spans, *_of_older(demand, records)])
         if self._group is None:
             return route, None
         return self._group.find(demand, records, suspects, owners, route)
@@ -116,6 +103,13 @@ class OwnSpans:
         avoid = {index[node] for node in suspects if node in index}
         route = cheapest_route(facts.model(), index[self.me], here, served, avoid, before)
         return tuple(Span(facts.devices[span.device].node, *span[1:]) for span in route)
+
+
+def _of_older(demand: ModelDemand, records: Iterable[Record]) -> list[Span[NodeId]]:
+    """Whole layers of devices that join no groups: they run them, announced or not."""
+    older = (r for r in records if not r.joins_groups and r.model == demand.model)
+    whole = ((r.origin, at) for r in older for at in whole_layers(demand, r.serving))
+    return [Span(node, at, at + 1) for node, at in whole if at < demand.layers]
 
 
 def predicted_token_us(

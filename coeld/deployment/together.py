@@ -76,7 +76,7 @@ class OwnGroup:
 
 def can_help(record: Record, asker: Record) -> bool:
     """Whether a device can compute with an asker: over known links, and for as long requests."""
-    willing = record.data_port > 0 and record.probed and not record.sparing
+    willing = record.data_port > 0 and record.can_step and not record.sparing
     return record is asker or (willing and takes_as_long(record, asker))
 
 

@@ -46,6 +46,12 @@ class Conversations:
             caches = *self._used, *(rest.cache for rest in self._resting.values())
         return sum(cache.bytes for cache in caches)
 
+    @property
+    def used_bytes(self) -> int:
+        """Of answers that are under way."""
+        with self._changed:
+            return sum(cache.bytes for cache in self._used)
+
     def admit(self, cache: KVCache) -> bool:
         """Count it as in use; whether it may grow, for which those that rest give way."""
         with self._changed:

@@ -409,11 +409,14 @@ class Engine:
         active = list(model.scheduler.active) if model else []
         sessions = [request.session for request in active]
         sessions += model.scheduler.resting.sessions if model else []
+        used_bytes = model.conversations.used_bytes if model else 0
+        resting_bytes = max(0, model.conversations.bytes - used_bytes) if model else 0
         return {
             "rss_bytes": resident_bytes(),
             "weights_bytes": model.weights_bytes if model else 0,
-            "kv_bytes": sum(session.bytes for session in sessions if session is not None),
-            "guest_kv_bytes": model.guests.bytes + model.conversations.bytes if model else 0,
+            "kv_bytes": sum(session.bytes for session in sessions if session is not None)
+            + resting_bytes,
+            "guest_kv_bytes": model.guests.bytes + used_bytes if model else 0,
             "lots": len(model.experts.lots) if model else 0,
             "requests": len(active),
             "waiting": len(model.scheduler.waiting) if model else 0,

@@ -488,6 +488,7 @@ def _first_record(node: NodeId, incarnation: int, config: NodeConfig) -> Record:
         context_tokens=config.context_tokens,
         cores=config.cores,
         spans_off=not config.spans,
+        joins_groups=True,
     )
 
 

@@ -37,7 +37,7 @@ class Statistics(Record, frozen=True):
     """By width in bits. Never 0 throughout: see `importance`."""
 
     def levels(self) -> tuple[bytes, ...]:
-        """Popularity as the market takes it, of layers of which enough was seen to say anything
+        """Popularity in coarse steps, of layers of which enough was seen to say anything
         and whose experts are not all used alike (b"" for others); empty if there are none."""
         seen = [sum(row) * self.tokens >= EVIDENCE * len(row) for row in self.popularity]
         found = zip(map(levels_of, self.popularity), seen, strict=True)

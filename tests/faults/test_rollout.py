@@ -58,7 +58,7 @@ class RealDevice(Device):
             assert response.status == 200
             for line in response:
                 data = line.decode().strip().removeprefix("data: ")
-                if data and data != "[DONE]":
+                if line.startswith(b"data: ") and data != "[DONE]":
                     chunk = json.loads(data)
                     assert "error" not in chunk, chunk
                     yield from (choice["text"] for choice in chunk["choices"])

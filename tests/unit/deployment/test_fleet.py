@@ -150,7 +150,7 @@ def test_prices_follow_the_links() -> None:
 
 
 def test_links_count_as_measured_when_everybody_has_measured_its_own() -> None:
-    a, b = (renewed(record(node, 4000), probed=True) for node in (A, B))
+    a, b = (renewed(record(node, 4000), joins_groups=True, probed=True) for node in (A, B))
     assert facts_among(DEMAND, [a, b]).measured
     assert not facts_among(DEMAND, [a, b, record(NodeId("c" * 16), 4000)]).measured
 
@@ -171,4 +171,7 @@ def test_what_is_measured_of_the_same_devices_is_told_from_what_changes_who_is_t
 def test_devices_whose_room_is_not_needed_are_considered_once_their_links_are_known() -> None:
     records = [record(NodeId(f"{i:016x}"), 4000) for i in range(20)]
     assert len(considered(DEMAND, records)) == 2
-    assert len(considered(DEMAND, [renewed(each, probed=True) for each in records])) == 8
+    assert (
+        len(considered(DEMAND, [renewed(each, joins_groups=True, probed=True) for each in records]))
+        == 8
+    )

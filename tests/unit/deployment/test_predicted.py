@@ -59,7 +59,7 @@ def test_a_group_shares_attention_experts_and_head() -> None:
 
 def test_who_calls_a_group_computes_the_head_alone() -> None:
     c = NodeId("c" * 16)
-    records = [renewed(record(node), probed=True) for node in (A, B, c)]
+    records = [renewed(record(node), joins_groups=True, probed=True) for node in (A, B, c)]
     found = predicted(table(lambda _: (B, c), route=(Span(B, 0, 4),)), *records)
     assert found == pytest.approx(6000 + 8 * EXCHANGE_US + REACH_US + 1000, abs=1)
 

@@ -21,7 +21,7 @@ def swarm(speeds: list[int], rtt_us: int = 200) -> list[Record]:
     return [
         Record(
             node, 1, 1, memory_budget_bytes=10**10, kernel_mb_per_s=speed, model=DEMAND.model,
-            data_port=1, serving=tuple(DEMAND.lots()), context_tokens=2048, probed=True,
+            data_port=1, serving=tuple(DEMAND.lots()), context_tokens=2048, joins_groups=True, probed=True,
             links=tuple(MeasuredLink(n, rtt_us, rtt_us, 110) for n in nodes if n != node),
         )
         for node, speed in zip(nodes, speeds, strict=True)
@@ -95,6 +95,6 @@ def test_who_holds_nothing_leads_over_a_quick_link_and_calls_over_a_slow_one() -
 
 def test_who_has_not_measured_its_links_is_in_no_group_and_ends_none() -> None:
     *known, new = swarm([3_000] * 3)
-    new = replace(new, probed=False)
+    new = replace(new, joins_groups=True, probed=False)
     assert found([*known, new]) == found(known)
     assert found([new, *known]) is None

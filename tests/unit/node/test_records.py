@@ -57,6 +57,7 @@ RECORD = Record(
     narrow=((0, 1), (4, 7)),
     cores=CoreShare(0xC0DE, 50),
     links=(MeasuredLink(A, 450, 900, 110), MeasuredLink(B, 6000, 6000, 7)),
+    joins_groups=True,
     probed=True,
     model=ModelHash("5e" * 32),
     data_host="192.168.1.7",

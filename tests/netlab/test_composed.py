@@ -1,0 +1,54 @@
+"""A share that is measured alone, and a link's time, against two real devices on that link."""
+
+import pytest
+
+from coeld.datapath.ports import OWN_LINE
+from coeld.datapath.request import Request
+from coeld.deployment.cost import LAN, SUM_VALUE_BITS, CostModel, Device
+from coeld.engine.measure import Apart, Silent
+from coeld.engine.open_model import OpenModel
+from tests.conftest import REAL_MODEL
+from tests.netlab import PROFILES, Lab, missing
+from tests.netlab.engines import engines_in, node_of
+
+REASON = missing()
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.model,
+    pytest.mark.skipif(bool(REASON), reason=REASON or ""),
+]
+TOKENS, ROUNDS = 32, 5
+
+
+def token_s(model: OpenModel) -> float:
+    model.scheduler.submit(request := Request("share", [1, 2, 3], TOKENS + 1, Silent()))
+    while model.scheduler.active:
+        model.scheduler.turn()
+    return request.decode_s / TOKENS
+
+
+def test_two_devices_exchange_what_a_token_is_composed_of(real_store) -> None:
+    """The times, which are printed, are the best of some rounds by turns."""
+    manifest = real_store.manifest(REAL_MODEL)
+    demand, apart = manifest.demand(), OpenModel(manifest, real_store)
+    apart.hold_everything()
+    apart.decoder.lanes[OWN_LINE] = Apart(apart.here, 2)
+    halves = {
+        n: [lot for lot in demand.lots() if lot.expert // 4 == at] for at, n in enumerate("ab")
+    }
+    with (
+        Lab(list(halves), PROFILES["lan"]) as lab,
+        engines_in(lab, real_store.root, manifest, halves, patience_s=10.0) as engines,
+    ):
+        shares_s, real_s = [], []
+        for turn in range(ROUNDS):
+            done = engines["a"].answer(str(turn), prompt="Once upon a", max_tokens=TOKENS + 1)[1]
+            real_s.append(done["decode_s"] / TOKENS)
+            shares_s.append(token_s(apart))
+    prices = CostModel(demand, [Device(node_of(n), 0, 1) for n in halves], [[LAN] * 2] * 2)
+    exchanges, split = 2 * demand.layers, done["decode_split"]
+    composed_s = min(shares_s) + exchanges * sum(prices.exchange((0, 1))) / 1e9
+    print(f"\nms a token: {1e3 * composed_s:.1f} composed, {1e3 * min(real_s):.1f} real")
+    assert 2 * split["cuts"] == TOKENS * exchanges
+    priced_bytes = TOKENS * exchanges * demand.hidden * SUM_VALUE_BITS / 8
+    assert split["sent_bytes"] == pytest.approx(priced_bytes, rel=0.25)
