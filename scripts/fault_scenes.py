@@ -4,7 +4,9 @@ import os
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import demo
@@ -84,6 +86,26 @@ def disk(folder: Path) -> Iterator[Row]:
 def disk_links(folder: Path) -> Iterator[Row]:
     with swarm_in_lab(folder, [demo.budget_mb(3)] * 3) as devices:
         yield from links_fail(Bench(devices), "disk", Bench.once)
+
+
+def in_step(folder: Path, left: str, share: float) -> Iterator[Row]:
+    """Devices so slow that the market has them share every layer."""
+
+    def ready(bench: Bench) -> None:
+        bench.settle()
+        wait(lambda: stepping(bench.asker), "all compute in step", 120.0)
+
+    with swarm_in_lab(folder, [budget_mb(share)] * 3, cpu=0.3) as devices:
+        yield from devices_fail(Bench(devices), left, ready)
+
+
+def stepping(device: LabDevice) -> bool:
+    """With two others, and nothing is on its way?"""
+    time.sleep(0.5)  # to tell its state is work for it
+    if (status := device.status()) is None:
+        return False
+    rests = all(member["claimed"] == member["serving"] for member in status["node"]["members"])
+    return rests and len(status["node"]["routes"]["group"]) == 3
 
 
 def partition(folder: Path) -> Iterator[Row]:
@@ -278,6 +300,8 @@ SCENES = {
     "loss": loss,
     "disk": disk,
     "disk-links": disk_links,
+    "step-replicas": partial(in_step, left="replica", share=0.8),
+    "step-disk": partial(in_step, left="disk", share=0.54),
     "partition": partition,
     "asked": asked,
     "older-state": older_state,
