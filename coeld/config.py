@@ -174,7 +174,8 @@ def example() -> str:
             text = texts[key.name]
             for rules in getattr(key.type, "__metadata__", ()):
                 if rules.le is not None:
-                    text += f" Range: {rules.ge} to {rules.le}."
+                    kind = type(key.default)  # typing's cache does not tell 1 from 1.0
+                    text += f" Range: {kind(rules.ge)} to {kind(rules.le)}."
             lines += [f"# {line}" for line in textwrap.wrap(text, 96)]
             default = msgspec.json.encode(key.default).decode()
             lines.append(f"{key.name} = {default}")

@@ -398,9 +398,12 @@ class ControlBus:
 def _trusting(ca_file: str) -> ssl.SSLContext:
     """TLS that checks the broker's certificate and name. Raises StartError."""
     try:
-        return ssl.create_default_context(cafile=ca_file or None)
+        context = ssl.create_default_context(cafile=ca_file or None)
     except OSError as exc:  # ssl.SSLError too: no certificate in it
         raise StartError(
             f"swarm.brokers_ca = {ca_file!r} cannot be used: {exc.strerror or exc}. Name a file "
             "with the certificate (PEM) that your brokers' certificates are signed with."
         ) from exc
+    if ca_file:  # home-made authorities seldom have the extensions that Python 3.13 began to want
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

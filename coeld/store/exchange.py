@@ -168,6 +168,8 @@ async def _get(holder: Holder, target: str, start: int, size_max: int) -> AsyncI
             reader, writer = await asyncio.open_connection(
                 holder.host, holder.port, limit=4 * PIECE_BYTES, ssl=holder.tls()
             )
+    except ssl.SSLCertVerificationError as exc:
+        raise OSError("it has not this swarm's key") from exc
     except ValueError as exc:  # a label of the name is empty or endless
         raise OSError(f"not a host name: {exc}") from exc
     part = f"Range: bytes={start}-\r\n" if start else ""

@@ -184,7 +184,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.filterwarnings("ignore:Exception ignored in. <ssl.SSLSocket")  # paho leaves it to gc
+@pytest.mark.filterwarnings("ignore:Exception ignored .*<ssl.SSLSocket")  # paho leaves it to gc
 def test_a_guarded_broker_wants_tls_and_a_password(tmp_path: Path, certificates: Path) -> None:
     async def scenario() -> None:
         right = Broker("127.0.0.1", guarded.port, True, "pi", "secret")

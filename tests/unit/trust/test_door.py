@@ -62,7 +62,7 @@ def stranger(tmp_path: Path, kind: str) -> ssl.SSLContext:
 
 @pytest.mark.parametrize("kind", ["no certificate", "another swarm", "an older TLS"])
 def test_strangers_are_not_let_in(opened: Door, tmp_path: Path, kind: str) -> None:
-    with pytest.raises(OSError, match=r"SSL|reset|closed"):
+    with pytest.raises(OSError, match=r"SSL|reset|closed|pipe"):
         greet(opened, stranger(tmp_path, kind))
 
 
