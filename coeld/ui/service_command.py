@@ -14,6 +14,8 @@ from typing import Final
 
 import coeld
 from coeld.errors import StartError
+from coeld.host.places import SERVICE_SOCKET
+from coeld.store.store import SERVICE_STATE
 
 UNITS: Final = Path("/etc/systemd/system")
 PACKAGED: Final = Path("/usr/lib/systemd/system/coeld.service")
@@ -53,6 +55,7 @@ def _install(_: argparse.Namespace) -> int:
         print(f"{user} may ask it from the next login on, until then: sudo coeld ask …")
     _run("systemctl", "daemon-reload")
     _run("systemctl", "enable", "--quiet", *NAMES)
+    subprocess.run(["systemctl", "reset-failed", *NAMES], capture_output=True, check=False)
     _run("systemctl", "restart", *NAMES)
     print("coeld runs, and starts with this machine. Install a model, if it has none:")
     print("sudo coeld model add smollm2-135m-instruct")
@@ -61,19 +64,30 @@ def _install(_: argparse.Namespace) -> int:
 
 def _remove(arguments: argparse.Namespace) -> int:
     _check("remove")
-    subprocess.run(["systemctl", "disable", "--quiet", "--now", *NAMES], check=False)
+    if installed := [name for name in NAMES if (UNITS / name).exists()]:
+        _run("systemctl", "disable", "--quiet", "--now", *installed)
     for path in (*(UNITS / name for name in NAMES), COMPLETION):
         path.unlink(missing_ok=True)
-    shutil.rmtree(GROUP.parent, ignore_errors=True)
+    for folder in (GROUP.parent, SERVICE_SOCKET.parent):
+        shutil.rmtree(folder, ignore_errors=True)
     if PROGRAM.is_symlink() and PROGRAM.readlink() == Path(sys.prefix, "bin/coeld"):
         PROGRAM.unlink()
     _run("systemctl", "daemon-reload")
     if arguments.purge:
-        Path("/var/lib/coeld").unlink(missing_ok=True)
-        for folder in ("/var/lib/private/coeld", "/etc/coeld", "/run/coeld"):
-            shutil.rmtree(folder, ignore_errors=True)
-        subprocess.run(["userdel", "coeld"], check=False)
+        _purge()
+        print("The service is gone, with all it had.")
+    else:
+        print("The service is gone. Its models, identity and settings stay; --purge deletes them.")
     return 0
+
+
+def _purge() -> None:
+    if SERVICE_STATE.is_symlink():
+        SERVICE_STATE.unlink()
+    for folder in (SERVICE_STATE, "/var/lib/private/coeld", "/etc/coeld"):
+        shutil.rmtree(folder, ignore_errors=True)
+    for command in ("userdel", "groupdel"):  # a group with members outlasts its user
+        subprocess.run([command, "coeld"], capture_output=True, check=False)
 
 
 def _check(verb: str) -> None:

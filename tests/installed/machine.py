@@ -4,6 +4,7 @@ import os
 import platform
 import shutil
 import subprocess
+import sys
 import time
 import tomllib
 from collections.abc import Callable
@@ -13,7 +14,7 @@ import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
 NEEDED = ("mmdebstrap", "systemd-nspawn", "nsenter", "dpkg-deb", "hardlink")
-PACKAGES = "systemd-sysv,dbus,python3,ca-certificates,procps"
+PACKAGES = "systemd-sysv,dbus,python3-venv,ca-certificates,procps"
 BOOT_S = 120.0
 COMMAND_S = 300.0
 
@@ -28,7 +29,7 @@ def impossible() -> str:
 
 def debian(suite: str, folder: Path) -> Path:
     """A new root with that version of Debian; the first takes minutes, its archive is kept."""
-    archive = ROOT / f".demo/debian-{suite}.tar"
+    archive = ROOT / f".demo/debian-{suite}-venv.tar"
     if not archive.exists():
         archive.parent.mkdir(exist_ok=True)
         made = archive.with_suffix(".new.tar")
@@ -47,11 +48,32 @@ def package(machine: str = platform.machine()) -> Path:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     made = ROOT / f"dist/coeld_{version}_{architecture}.deb"
     folders = (ROOT / name for name in ("coeld", "systemd", "scripts"))
-    sources = [path for folder in folders for path in folder.rglob("*.*") if path.suffix != ".pyc"]
+    sources = [
+        path
+        for folder in folders
+        for path in folder.rglob("*")
+        if "__pycache__" not in path.parts and path.is_file()
+    ]
     newest = max(path.stat().st_mtime for path in (ROOT / "pyproject.toml", *sources))
     if not made.exists() or made.stat().st_mtime < newest:
         subprocess.run([ROOT / "scripts/package", machine], check=True, capture_output=True)
     return made
+
+
+def wheel(machine: str = platform.machine()) -> Path:
+    """The same."""
+    made = package(machine).parent.glob(f"coeld-*_{machine}.whl")
+    return max(made, key=lambda path: path.stat().st_mtime)
+
+
+def download_wheels(folder: Path, machine: str = platform.machine()) -> None:
+    """coeld's and all that it needs on Debian 12, for a machine without a network."""
+    tags = [
+        f"--platform=manylinux{glibc}_{machine}"
+        for glibc in ("2014", *(f"_2_{n}" for n in range(17, 37)))
+    ]
+    pip = sys.executable, "-m", "pip", "download", "-qq", "--only-binary=:all:", *tags
+    subprocess.run([*pip, "--python-version=3.11", "--dest", folder, wheel(machine)], check=True)
 
 
 class Machine:
@@ -67,10 +89,8 @@ class Machine:
         command += ["--keep-unit", f"--machine=coeld-{os.getpid()}", "-D", str(self.root)]
         with (self.root.parent / "console").open("wb") as console:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=console)
-        until(
-            lambda: self._find_init() and self.run("systemctl", "is-system-running") != "", BOOT_S
-        )
-        self.run("systemctl", "is-system-running", "--wait")
+        until(self._find_init, BOOT_S)
+        until(lambda: self.run("systemctl", "is-system-running") in ("running", "degraded"), BOOT_S)
 
     def _find_init(self) -> bool:
         assert self._process is not None
@@ -87,7 +107,7 @@ class Machine:
     def run(self, *command: str, user: str = "") -> str:
         """What it prints, errors too, without the last line's end."""
         inside = ["nsenter", f"--target={self._pid}", "--all", "env", "-i", "LANG=C.UTF-8"]
-        inside += ["PATH=/usr/sbin:/usr/bin", "HOME=/root"]
+        inside += ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root"]
         inside += ["runuser", "-u", user, "--"] if user else []
         done = subprocess.run(
             [*inside, *command],

@@ -1,15 +1,17 @@
-"""The Debian package on a machine of its own: who may ask, and what it survives.
+"""The Debian package, then the wheel, on a machine of its own: who may ask, and what it survives.
 
 The tests of a machine follow each other: each leaves the service running for the next.
 """
 
+import json
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.installed.machine import Machine, debian, impossible, package, until
+from tests.installed.machine import Machine, debian, download_wheels, impossible, package, until
 
 pytestmark = [
     pytest.mark.slow,
@@ -28,9 +30,15 @@ def machine(
     shutil.copy(tiny_gguf, machine.root / "tiny.gguf")
     shutil.copy(package(), machine.root / "coeld.deb")
     machine.boot()
-    machine.run("useradd", "anna")
+    machine.run("useradd", "--create-home", "anna")
     yield machine
     machine.stop()
+
+
+@pytest.fixture(autouse=True)
+def starts_forgotten(machine: Machine) -> None:
+    """Those of earlier tests: systemd allows five in two minutes."""
+    machine.run("systemctl", "reset-failed", "coeld.service")
 
 
 def ask(machine: Machine) -> str:
@@ -57,6 +65,9 @@ def answer(machine: Machine) -> str:
 def test_a_member_of_the_group_asks_and_doctor_is_content(machine: Machine, answer: str) -> None:
     assert ask(machine) == answer
     assert "\n-- " not in machine.run("coeld", "doctor")
+    said = machine.run("coeld", "doctor", user="anna")
+    assert "ok swarm" in said, said
+    assert "\n-- " not in said
     assert "tiny " in machine.run("coeld", "model", "list")
 
 
@@ -105,3 +116,91 @@ def test_with_a_full_disk_it_serves_on_and_starts_again(machine: Machine, answer
     machine.run("systemctl", "stop", "coeld.service", "coeld.socket")
     machine.run("umount", STATE, "/mnt")
     machine.run("systemctl", "start", "coeld.socket", "coeld.service")
+
+
+def shown(machine: Machine, what: str) -> str:
+    return machine.run("systemctl", "show", "--value", "-p", what, "coeld.service")
+
+
+def test_the_service_goes_on_when_it_founds_a_swarm(machine: Machine, answer: str) -> None:
+    process = shown(machine, "MainPID")
+    assert "coeld join" in machine.run("coeld", "invite", user="anna")
+    until(lambda: '"encrypted": true' in machine.run("coeld", "status", "--json"), SERVED_S)
+    assert ask(machine) == answer
+    assert (shown(machine, "MainPID"), shown(machine, "ActiveState")) == (process, "active")
+
+
+def test_it_starts_with_the_machine(machine: Machine, answer: str) -> None:
+    machine.stop()
+    machine.boot()
+    assert shown(machine, "ActiveState") == "active"
+    assert ask(machine) == answer
+
+
+def test_a_port_that_is_taken_is_named_five_times(machine: Machine, answer: str) -> None:
+    machine.run("systemctl", "stop", "coeld.service")
+    machine.run("systemd-run", "--unit=other", "--socket-property=ListenStream=1884", "true")
+    machine.run("systemctl", "start", "coeld.service")
+    until(lambda: shown(machine, "ActiveState") == "failed", SERVED_S)
+    log = machine.run("journalctl", "-b", "-u", "coeld.service")
+    assert log.count("Another program may use that port") == 5, log
+    for _ in range(2):  # with the first question the socket goes, too
+        assert "journalctl -u coeld" in machine.run("coeld", "doctor")
+    machine.run("systemctl", "stop", "other.socket")
+    machine.run("systemctl", "reset-failed", "coeld.service")
+    machine.run("systemctl", "start", "coeld.service")
+    assert ask(machine) == answer
+
+
+def test_after_an_upgrade_the_same_device_answers_within_seconds(
+    machine: Machine, answer: str
+) -> None:
+    def me() -> str:
+        return json.loads(machine.run("coeld", "status", "--json"))["node"]["me"]
+
+    newer = """dpkg-deb -R /coeld.deb /next && sed -i '/^Version/s/$/+1/' /next/DEBIAN/control &&
+        dpkg-deb -Znone -b /next /next.deb && rm -r /next"""
+    machine.run("sh", "-c", newer)
+    device, process = me(), shown(machine, "MainPID")
+    assert "+1) over (" in machine.run("dpkg", "-i", "/next.deb")
+    assert ask(machine) == answer
+    stopped_s = int(shown(machine, "ActiveExitTimestampMonotonic")) / 1e6
+    print(f"answered {time.monotonic() - stopped_s:.1f} s after the old one was stopped")
+    assert me() == device
+    assert shown(machine, "MainPID") != process
+
+
+def traces(machine: Machine) -> str:
+    """Files, users, groups and processes."""
+    files = machine.run("find", "/etc", "/usr", "/var", "/run/coeld", "-name", "*coeld*")
+    found = [line for line in files.splitlines() if "No such file" not in line]
+    found += machine.run("grep", "coeld", "/etc/passwd", "/etc/group").splitlines()
+    return "\n".join(found) + machine.run("pgrep", "-af", "coeld")
+
+
+def test_a_purge_leaves_nothing(machine: Machine, answer: str) -> None:
+    machine.run("dpkg", "--remove", "coeld")
+    assert "tiny.json" in machine.run("ls", f"{STATE}/store/models")
+    machine.run("dpkg", "--purge", "coeld")
+    assert traces(machine) == ""
+
+
+def test_a_wheel_in_a_private_home_becomes_a_service_and_goes_again(
+    machine: Machine, answer: str
+) -> None:
+    machine.run("dpkg", "--purge", "coeld")
+    download_wheels(machine.root / "wheels")
+    install = """chmod 700 ~ && python3 -m venv ~/coeld &&
+        ~/coeld/bin/pip install --quiet --no-index --find-links /wheels coeld"""
+    assert machine.run("sh", "-c", install, user="anna") == ""
+    service = "/home/anna/coeld/bin/coeld", "service"
+    assert "sudo /home/anna" in machine.run(*service, "install", user="anna")
+    for _ in range(2):  # as after an upgrade
+        said = machine.run("env", "SUDO_USER=anna", *service, "install")
+        assert "coeld runs" in said, said + machine.run("journalctl", "-n", "20")
+    assert "in /var/lib/coeld/store" in machine.run("coeld", "model", "add", "/tiny.gguf")
+    assert ask(machine) == answer
+    machine.run(*service, "remove")
+    assert "tiny.json" in machine.run("ls", f"{STATE}/store/models")
+    assert machine.run(*service, "remove", "--purge") == "The service is gone, with all it had."
+    assert traces(machine) == ""
