@@ -25,6 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import demo
 from faults import scratch
 
+from coeld.host.memory import anonymous_bytes
 from tests.harness.disasters import DEADLY, LOCAL, Disaster, Havoc
 from tests.harness.household import HomeDevice, household, settle, unite
 from tests.harness.lab_swarm import Heard, Size, listen
@@ -44,7 +45,8 @@ class Held(NamedTuple):
     """By one process."""
 
     memory_mb: float
-    """Resident; of an engine, without the weights and caches that it accounts for: they move."""
+    """Without pages of files, which the kernel takes and gives; of an engine, without the weights
+    and caches that it accounts for: they move."""
     handles: int
 
 
@@ -104,8 +106,8 @@ class Soak:
             stats = status["engine"]["stats"]
             moving = sum(stats[f"{what}_bytes"] for what in ("weights", "kv", "guest_kv"))
             for part, apart_bytes in (("agent", 0), ("engine", moving)):
-                size = Size.of(pid := status[part]["pid"])
-                held = Held((size.rss_bytes - apart_bytes) / 1e6, size.files)
+                pid = status[part]["pid"]
+                held = Held((anonymous_bytes(pid) - apart_bytes) / 1e6, Size.of(pid).files)
                 self.held[f"{device.name} {part}", pid].append(held)
 
 
