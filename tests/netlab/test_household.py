@@ -1,0 +1,83 @@
+"""Devices with no settings for the network, and the real model: joining, and resting."""
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import demo
+import psutil
+import pytest
+
+from coeld.store.store import Store
+from tests.harness.household import HomeDevice, household, settle, unite
+from tests.netlab.lab import missing
+
+pytestmark = [pytest.mark.model, pytest.mark.swarm, pytest.mark.slow]
+if reason := missing():
+    pytestmark.append(pytest.mark.skip(reason=reason))
+
+WATCHED_S = 30.0
+CORES_MAX, SENT_PER_S_MAX = 0.0125, 2000
+"""A quarter above what is measured (docs/operations.md): machines differ."""
+
+
+@pytest.fixture(autouse=True)
+def shared_store(real_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COELD_STORE", str(real_store.root))
+
+
+def test_over_wifi_an_empty_device_serves_within_a_minute_of_joining(tmp_path: Path) -> None:
+    with household(tmp_path, [demo.budget_mb(2)] * 2, "wifi") as (first, new):
+        new.use_own_store()
+        for device in (first, new):
+            device.start()
+            device.wait(lambda status: status["engine"]["kernels"])
+        code = json.loads(first.coeld("invite", "--json"))["code"]
+        began_s = time.monotonic()
+        new.coeld("join", code)
+        new.wait(lambda status: "MB from device-1" in status["weights"]["fetching"])
+        new.wait(lambda status: status["engine"]["stats"].get("lots"))
+        first_s = time.monotonic() - began_s
+        settle([first, new])
+        print(f"first expert after {first_s:.0f} s, all after {time.monotonic() - began_s:.0f} s")
+        assert new.coeld("ask", "--max-tokens", "4", "Hello?")
+    assert first_s <= 60
+
+
+def used(device: HomeDevice) -> Iterator[float]:
+    """So far: seconds of a core by agent and by engine, bytes sent, bytes written."""
+    processes = [psutil.Process(pid) for pids in device.pids().values() for pid in pids]
+    for process in processes:
+        threads = Path(f"/proc/{process.pid}/task").glob("*/schedstat")
+        yield sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+    adapter = Path(f"/proc/{processes[0].pid}/net/dev").read_text().partition("eth0:")[2]
+    yield int(adapter.split()[8])
+    yield sum(process.io_counters().write_bytes for process in processes)
+
+
+def is_quiet(device: HomeDevice) -> bool:
+    before = [*used(device)]
+    time.sleep(WATCHED_S)
+    rates = ((now - then) / WATCHED_S for now, then in zip(used(device), before, strict=True))
+    agent, engine, sent, written = rates
+    print(f"agent {agent:.2%}, engine {engine:.2%}, {sent:.0f} B/s, {60 * written:.0f} B/min")
+    return agent + engine <= CORES_MAX and sent <= SENT_PER_S_MAX and 60 * written <= 8000
+
+
+def test_a_device_that_nobody_asks_comes_to_rest(tmp_path: Path) -> None:
+    with household(tmp_path, [demo.budget_mb(3)] * 3) as devices:
+        unite(devices)
+        assert any(map(is_quiet, 2 * devices))  # by turns: at first links and kernels are measured
+
+
+def test_a_paused_device_leaves_its_experts_to_others_and_still_answers(tmp_path: Path) -> None:
+    with household(tmp_path, [demo.budget_mb(2)] * 3) as devices:
+        unite(devices)
+        laptop = max(devices, key=demo.lots_served)
+        question = "ask", "--temperature", "0", "--max-tokens", "4", "Hello?"
+        laptop.coeld("pause")
+        laptop.wait(lambda status: demo.covered(status) and not demo.lots_served(laptop))
+        assert laptop.coeld(*question)
+        laptop.coeld("resume")
+        laptop.wait(lambda _: demo.lots_served(laptop))
