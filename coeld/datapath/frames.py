@@ -3,7 +3,7 @@
     offset  size  field
     0       4     magic "CoEL"
     4       1     version (7)
-    5       1     kind: HELLO 1, RESULT 3, ERROR 4, SPAN 5, FREE 6, GROUP 11, STEP 12
+    5       1     kind: HELLO 1, RESULT 3, ERROR 4, SPAN 5, FREE 6, GROUP 11, STEP 12, BALLAST 13
     6       1     codec of the rows (coeld.compression.rows): 0 none, 1 float32, …
     7       1     0
     8       4     call id: a RESULT or ERROR repeats that of its request
@@ -25,7 +25,7 @@ carries nothing and is not answered.
 
 GROUP is what devices that compute in step say to each other (coeld.peers.groups). STEP, which is
 not answered, begins a pass of all: the numbers of a `Step` (uint64, two uint32, float32), then the
-rows as float32, or their tokens as rows of one uint32.
+rows as float32, or their tokens as rows of one uint32. BALLAST measures a link and is dropped.
 """
 
 import json
@@ -75,6 +75,7 @@ class Kind(IntEnum):
     FREE = 6
     GROUP = 11
     STEP = 12
+    BALLAST = 13
 
 
 BEFORE_ROWS: Final = {
@@ -171,7 +172,7 @@ def _checked(
         least = most = 0
         fits = plain and dtype == layers == rows == hidden == 0
     else:
-        least, most = 0, GROUP_BYTES_MAX if what is Kind.GROUP else TEXT_BYTES_MAX
+        least, most = 0, GROUP_BYTES_MAX if what in (Kind.GROUP, Kind.BALLAST) else TEXT_BYTES_MAX
         fits = plain and dtype == 0
     if flags or not fits or not least <= size <= most or size > PAYLOAD_BYTES_MAX:
         raise FrameError(
@@ -226,8 +227,12 @@ def pack_step(step: Step, tokens: Sequence[int], x: Rows) -> Pieces:
     return _frame(Kind.STEP, (0, 0, 0), STEP_HEAD.pack(*step[:-1]), rows, None, step.error)
 
 
-def pack_group(said: bytes) -> Pieces:
-    return [HEADER.pack(MAGIC, VERSION, Kind.GROUP, 0, 0, 0, 0, 0, 0, 0, len(said), 0.0) + said]
+def pack_ballast() -> Pieces:
+    return pack_group(bytes(GROUP_BYTES_MAX), Kind.BALLAST)
+
+
+def pack_group(said: bytes, kind: Kind = Kind.GROUP) -> Pieces:
+    return [HEADER.pack(MAGIC, VERSION, kind, 0, 0, 0, 0, 0, 0, 0, len(said), 0.0) + said]
 
 
 def pack_text(kind: Kind, call_id: int, value: dict[str, Any], version: int = VERSION) -> Pieces:

@@ -12,9 +12,9 @@ longer, never shorter, so what counts is the lower quartile of the last RECENT: 
 processors are all busy every other one may take ten times as long. The 99th percentile is that of
 the last KEPT.
 
-Bandwidth is the kernel's delivery rate during large transfers, where what we had to send was not
-the limit: the highest of the last RATES, for whatever else may have been in
-the way only lowers it (Cardwell et al., BBR, CACM 2017). Nothing is sent to learn it.
+Bandwidth is the kernel's delivery rate while a probe sends ballast: the highest of the last RATES,
+for whatever else may have been in the way only lowers it (Cardwell et al., BBR, CACM 2017). The
+first probes do, and those after a link has carried prompts: a swarm at rest sends none.
 """
 
 import threading
@@ -74,6 +74,7 @@ class _Peer:
     rtts_us: deque[int] = field(default_factory=lambda: deque(maxlen=KEPT))
     rates: deque[float] = field(default_factory=lambda: deque(maxlen=RATES))
     probed_s: float = float("-inf")
+    rates_due: int = SURE
 
     @property
     def rtt_us(self) -> int:
@@ -110,11 +111,21 @@ class LinkMeter:
                 peer.probed_s = now_s
 
     def delivered(self, node: NodeId, bytes_per_s: float) -> None:
-        """A large transfer went at this rate, limited by the link."""
+        """A large transfer went at this rate."""
         with self._lock:
             peer = self._peer(node)
-            if peer is not None and bytes_per_s > 0:
-                peer.rates.append(bytes_per_s)
+            if peer is not None:
+                peer.rates_due -= 1
+                peer.rates += [bytes_per_s] if bytes_per_s > 0 else []
+
+    def carried(self, node: NodeId) -> None:
+        """Its link is used for large transfers."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.rates_due = max(1, peer.rates_due)
+
+    def wants_rate(self, node: NodeId) -> bool:
+        peer = self._peers.get(node)
+        return peer is not None and peer.rates_due > 0
 
     def look(self, nodes: Collection[NodeId]) -> tuple[MeasuredLink, ...]:
         """What is known of the links to `nodes`, by id; the rest is forgotten."""

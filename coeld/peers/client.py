@@ -24,7 +24,7 @@ from coeld.ids import NodeId
 from coeld.peers.calls import NEVER, Address, Call, Outgoing, wait_for
 from coeld.peers.groups import Partner
 from coeld.peers.server import Introduction
-from coeld.peers.sockets import arrives, greeting_s
+from coeld.peers.sockets import arrives, greeting_s, highest_rate
 
 CONNECT_S: Final = 0.5
 """For a probe: a link that takes longer tells nothing."""
@@ -190,10 +190,11 @@ class PeerPool:
         stats.rtt_us.append(int(took_s * 1e6))
         if large and (link := connection.link()):
             self.links[connection.node] = link
-            self.meter.delivered(connection.node, link.bytes_per_s)
+        if large:
+            self.meter.carried(connection.node)
 
     def probe(self, node: NodeId, address: Address) -> None:
-        """Measure the round trip with a connection of its own. Any thread. Raises PeerError, which
+        """Measure a link with a connection of its own. Any thread. Raises PeerError, which
         says no more than that there was nothing to measure."""
         connection = Outgoing(node, address, self._introduction)
         try:
@@ -207,6 +208,9 @@ class PeerPool:
                 connection.pump()
             if rtt_s and not connection.said.get("busy"):
                 self.meter.connected(node, rtt_s, time.monotonic())
+                if self.meter.wants_rate(node):
+                    connection.send(frames.pack_ballast(), CONNECT_S)
+                    self.meter.delivered(node, highest_rate(connection.sock, CONNECT_S))
         finally:
             connection.close()
 

@@ -201,6 +201,8 @@ class PeerServer:
         host: SpanHost | None = None
         while True:
             header, payload = connection.receive(None, FRAME_TIMEOUT_S)
+            if header.kind is Kind.BALLAST:
+                continue
             if host is None:
                 if (welcome := self._welcome) is None:
                     raise FrameError("no model is open here any more")

@@ -16,6 +16,8 @@ import contextlib
 import select
 import socket
 import struct
+import sys
+import time
 from typing import Final, Protocol
 
 from coeld.compression.rows import LinkSpeed
@@ -50,7 +52,8 @@ SMALL_BYTES: Final = 1 << 14
 """Of frames: few enough packets that all are under way at once."""
 CONGESTION_NAME_BYTES: Final = 16
 TCP_INFO_BYTES: Final = 192
-RTT, TOTAL_RETRANS, DELIVERY_RATE = 68, 100, 160
+SAMPLE_S: Final = 0.0002
+UNACKED, RTT, TOTAL_RETRANS, NOT_SENT, DELIVERY_RATE = 24, 68, 100, 144, 160
 """Where they are in Linux's struct tcp_info."""
 
 
@@ -140,6 +143,18 @@ def link_of(sock: socket.socket) -> LinkSpeed | None:
         return None
     (bytes_per_s,) = struct.unpack_from("=Q", info, DELIVERY_RATE)
     return LinkSpeed(_number(info, RTT) * 1e-6, float(bytes_per_s)) if bytes_per_s else None
+
+
+def highest_rate(sock: socket.socket, within_s: float) -> float:
+    """Bytes a second, while what was just sent is on its way; 0: no idea. The last rate alone says
+    little: the acknowledgement that ends a transfer is often held back."""
+    until_s, found = time.monotonic() + within_s, 0
+    while True:
+        info = _tcp_info(sock)
+        found = max(found, int.from_bytes(info[DELIVERY_RATE : DELIVERY_RATE + 8], sys.byteorder))
+        if not _number(info, UNACKED) + _number(info, NOT_SENT) or time.monotonic() >= until_s:
+            return float(found)
+        time.sleep(SAMPLE_S)
 
 
 def _tcp_info(sock: socket.socket) -> bytes:

@@ -66,6 +66,17 @@ def test_a_probe_measures_without_a_call_and_a_stranger_is_not_measured(server, 
     assert pool.stats() == {}, "it is no failed call"
 
 
+def test_the_first_probes_tell_the_bandwidth_and_later_ones_only_after_prompts(
+    server, pool
+) -> None:
+    for _ in range(SURE + 2):
+        pool.probe(SERVER, (server.host, server.port))
+    assert pool.meter.look([SERVER])[0].mb_per_s > 0
+    assert (len(pool.meter._peers[SERVER].rates), server.refused) == (SURE, 0)
+    pool.meter.carried(SERVER)
+    assert pool.meter.wants_rate(SERVER)
+
+
 def test_while_lots_are_loaded_at_either_end_nothing_is_measured(server, pool) -> None:
     where = (server.host, server.port)
     server.busy = True
