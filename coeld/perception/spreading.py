@@ -167,7 +167,7 @@ class View:
         )
 
 
-@lru_cache(maxsize=65536)
+@lru_cache(maxsize=2048)  # every new record adds one, for as long as a device runs
 def _share(node: NodeId, incarnation: int, seq: int, status: Status) -> int:
     text = f"{node}/{incarnation}/{seq}/{status:d}"
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big")
