@@ -105,7 +105,7 @@ class Soak:
             status = device.wait(lambda status: status["engine"]["stats"])
             stats = status["engine"]["stats"]
             moving = sum(stats[f"{what}_bytes"] for what in ("weights", "kv", "guest_kv"))
-            for part, apart_bytes in (("agent", 0), ("engine", moving)):
+            for part, apart_bytes in (("agent", 0), ("engine", moving - stats["mapped_bytes"])):
                 pid = status[part]["pid"]
                 held = Held((anonymous_bytes(pid) - apart_bytes) / 1e6, Size.of(pid).files)
                 self.held[f"{device.name} {part}", pid].append(held)

@@ -40,7 +40,7 @@ RECENT: Final = 9
 SURE: Final = 3
 """Nothing is said of a link before it has been probed so often."""
 RATES: Final = 32
-PROBED_AGAIN_S: Final = 15.0
+PROBED_AGAIN_S: Final = 60.0
 UNSURE: Final = 1.5
 """A round trip that differs by this factor from what is known is looked at again soon."""
 

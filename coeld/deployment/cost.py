@@ -241,7 +241,7 @@ def crowds_percent(cores: Sequence[CoreShare]) -> list[int]:
     return [max(100, wanted[machine]) if machine else 100 for machine, _ in cores]
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=1024)
 def _loads(holders: tuple[int, ...], works: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
     """Devices, and how many of some things each is dealt."""
     return tuple(Counter(dealt(holders, works)).items())

@@ -5,6 +5,7 @@ import signal
 import socket
 import sys
 
+from coeld.engine.kvcache import use_one_heap
 from coeld.engine.process import Engine
 from coeld.engine.protocol import EngineOptions, Link
 
@@ -13,6 +14,7 @@ def main() -> int:
     fd, options = EngineOptions.parse()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which says quit
     sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the decoder's Python
+    use_one_heap()
     link = Link(socket.socket(fileno=fd))
     try:
         engine = Engine(options, link)

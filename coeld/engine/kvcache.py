@@ -21,6 +21,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.shape import matrix_form, trunk_matrices
 
 PAGE_BYTES: Final = mmap.PAGESIZE
+M_ARENA_MAX: Final = -8
 NO_RESERVE: Final = 0x4000
 """MAP_NORESERVE of Linux: room that is never written does not count as promised memory."""
 
@@ -120,3 +121,9 @@ def give_memory_back() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)
+
+
+def use_one_heap() -> None:
+    """For all threads (glibc only): their own ones would keep what a prompt once needed."""
+    if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        option(M_ARENA_MAX, 1)

@@ -97,15 +97,15 @@ class OpenModel:
 
     @property
     def weights_bytes(self) -> int:
-        """In memory, with its lots' part of head and embedding, which are mapped."""
-        manifest, lots = self.manifest, len(self.experts.held.weights)
-        layers = sum(map(tensor_bytes, manifest.trunk))
-        mapped = (
-            (manifest.trunk_bytes - layers)
-            * lots
-            // (manifest.shape.layers * manifest.shape.experts)
-        )
-        return layers - sum(map(attention_bytes, manifest.trunk)) + mapped + self.experts.bytes
+        unsharded = sum(tensor_bytes(ref) - attention_bytes(ref) for ref in self.manifest.trunk)
+        return unsharded + self.experts.bytes + self.mapped_bytes
+
+    @property
+    def mapped_bytes(self) -> int:
+        """Of these, its lots' part of head and embedding."""
+        manifest, shape = self.manifest, self.manifest.shape
+        whole = manifest.trunk_bytes - sum(map(tensor_bytes, manifest.trunk))
+        return whole * len(self.experts.held.weights) // (shape.layers * shape.experts)
 
     @property
     def plan(self) -> str:

@@ -80,6 +80,7 @@ class Engine:
         self._tell_use_s: float | None = None
         """When that is to be told; None: there is nothing."""
         self._pool: PeerPool | None = None
+        self._tidied_bytes = 0
         self._requests: dict[str, threading.Event] = {}
         """Of those that are not over: what is set when they are cancelled."""
         self._decoder_jobs: queue.Queue[Callable[[], None] | None] = queue.Queue()
@@ -345,6 +346,9 @@ class Engine:
         if (model := self._model) is not None:
             model.conversations.expire()
         calibration.look(self._busy)
+        if not self._busy() and resident_bytes() != self._tidied_bytes:
+            give_memory_back()
+            self._tidied_bytes = resident_bytes()
 
     def _busy(self) -> bool:
         """Any thread."""
@@ -414,6 +418,7 @@ class Engine:
         return {
             "rss_bytes": resident_bytes(),
             "weights_bytes": model.weights_bytes if model else 0,
+            "mapped_bytes": model.mapped_bytes if model else 0,
             "kv_bytes": sum(session.bytes for session in sessions if session is not None)
             + resting_bytes,
             "guest_kv_bytes": model.guests.bytes + used_bytes if model else 0,

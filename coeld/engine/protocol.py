@@ -40,8 +40,8 @@ Engine to agent (`ev`):
                                                               last time
     measured    {links: [[node, rtt_us, rtt_p99_us, mb_per_s], …]}   see coeld.datapath.pace;  when
                                                               it has changed, at most every 2 s
-    stats       {rss_bytes, weights_bytes, kv_bytes, guest_kv_bytes, lots, requests, waiting,
-                 asked: {requests, prompt_tokens, tokens} since the start, peers:
+    stats       {rss_bytes, weights_bytes, mapped_bytes, kv_bytes, guest_kv_bytes, lots, requests,
+                 waiting, asked: {requests, prompt_tokens, tokens} since the start, peers:
                  {node: {calls, failures, late, rtt_us_p50}}, steps: "…plan in one line…", token_us,
                  costs: []}   token_us: what a token of a lone answer takes
     pong        {}

@@ -30,8 +30,8 @@ TURNED: Final = 1024
 """Positions whose angles are worked out together."""
 GRAPH_LAYERS_MAX: Final = 8
 """Layers in one graph: when the border of a span moves, only these are compiled anew."""
-SESSIONS_MAX: Final = 64
-"""Some 0.4 MB each. Routes that change want ever new ones."""
+SPARE_SESSIONS: Final = 16
+"""Beside those of all layers, some 0.4 MB each. Routes that change want ever new ones."""
 
 
 class Trunk:
@@ -55,7 +55,8 @@ class Trunk:
         """Norm and head."""
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
         graph = partial(layers_graph, self.shape, self.shards, layers, self.last)
-        self._session = lru_cache(SESSIONS_MAX)(lambda *what: make_session(graph(*what)))
+        kept = SPARE_SESSIONS + self.shape.layers // GRAPH_LAYERS_MAX
+        self._session = lru_cache(kept)(lambda *what: make_session(graph(*what)))
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")

@@ -87,6 +87,7 @@ class Sensors:
             cut_us=round(cut_us / pace),
             memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),
+            disk_mb_per_s=self.disk_mb_per_s,
             celsius=min(200, max(0, heat.celsius or 0)),
         )
         self._shown = {

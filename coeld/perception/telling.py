@@ -103,7 +103,7 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
         told["cpu_load_percent"] = fresh.cpu_load_percent
     if abs(fresh.celsius - me.celsius) > HEAT_POINTS:
         told["celsius"] = min(max(0, fresh.celsius), 200)
-    return told | {"sparing": fresh.sparing}
+    return told | {"sparing": fresh.sparing, "disk_mb_per_s": fresh.disk_mb_per_s}
 
 
 def links_told(

@@ -22,10 +22,10 @@ class Engine(Struct, frozen=True):
     """Requests answered at once; up to 64 more wait, in order. Each costs a key-value cache and
     slows the others."""
     call_deadline_ms: Annotated[int, Meta(ge=50, le=60_000)] = 1000
-    """Milliseconds a call to an owner of experts may take before another owner is tried. Shorter
+    """Milliseconds another device may be silent before an answer goes on without it. Shorter
     notices a dead device sooner, longer forgives a slow one."""
     kl_budget: Annotated[float, Meta(ge=0.0, le=1.0)] = 0.0
-    """How much an answer may lose where rows cross slow links: mean divergence of its predictions,
+    """How much an answer may lose where prompts cross links: mean divergence of its predictions,
     in nats per token. 0 = nothing: rows travel whole and answers are those of one device. 0.02
     makes long prompts travel at an eighth of the size and changes the next token in about one of 12
     places. A request may say otherwise (x_coeld.kl_budget)."""

@@ -66,8 +66,8 @@ class Swarm(Struct, frozen=True):
     given away; at least the heartbeat. Longer forgives stalls, shorter recovers sooner."""
     spans: bool = True
     """true: devices run consecutive whole layers for each other in one call where the market finds
-    that cheaper, and share layers where that is clearly faster still. false: every layer whose
-    experts are elsewhere is a call by itself. The same on all devices."""
+    that cheaper, and share layers where that is clearly faster still. false: the asked device
+    computes every layer in step with the owners of its experts. The same on all devices."""
 
     @property
     def embedded(self) -> bool:

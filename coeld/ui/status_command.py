@@ -3,7 +3,7 @@
 import argparse
 import json
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from coeld.api.members import held_bytes, name_of
 from coeld.checks import is_alone, machine, network, pause
@@ -12,6 +12,9 @@ from coeld.ui.swarm_words import headline
 
 if TYPE_CHECKING:
     from rich.table import Table
+
+PARTS_SHOWN: Final = 3
+"""Layers of which a device has some experts, before only their part is said."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -36,7 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
     console = Console(highlight=False, markup=False)
     console.print(headline(status))
     console.print(f"this device: {this_device(status)}")
-    for part in (token, devices, asked, links, older, remarks):
+    for part in (token, devices, takeover, asked, links, older, remarks):
         if shown := part(status):
             console.print(shown)
     return 0
@@ -77,6 +80,8 @@ def token(status: dict[str, Any]) -> str:
     if not found or not found["predicted_us"]:
         return ""
     text = f"a token should take {found['predicted_us'] / 1000:.1f} ms here"
+    if group := status["node"]["routes"].get("group"):
+        text += f" with {len(group)} devices in step"
     if found["measured_us"]:
         text += f", and took {found['measured_us'] / 1000:.1f} ms"
         text += f" (the prediction is {found['error_percent']:+.0f} % off)"
@@ -100,6 +105,17 @@ def devices(status: dict[str, Any]) -> "Table":
         )
     table.caption = "* this device   layers: 24[3-7] = experts 3 to 7 of layer 24"
     return table
+
+
+def takeover(status: dict[str, Any]) -> str:
+    """How long each device reads from its disk for a share that is lost."""
+    members = status["node"]["members"]
+    reading = [
+        f"{name_of(member, members)} {member['takeover_s']:.1f} s"
+        for member in members
+        if member.get("takeover_s")
+    ]
+    return f"reading a lost device's share takes {', '.join(reading)}" if reading else ""
 
 
 def asked(status: dict[str, Any]) -> str:
@@ -154,6 +170,9 @@ def layers_owned(runs: list[list[int]], experts: int) -> str:
     whole = [layer for layer, numbers in owned.items() if len(numbers) == experts]
     parts = sorted(owned.keys() - whole)
     texts = [f"{layer}[{','.join(_ranges(owned[layer]))}]" for layer in parts]
+    if len(parts) > PARTS_SHOWN:
+        percent = round(100 * sum(len(owned[layer]) for layer in parts) / (len(parts) * experts))
+        texts = [f"{percent} % of {', '.join(_ranges(parts))}"]
     return ", ".join([*_ranges(whole), *texts])
 
 

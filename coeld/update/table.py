@@ -110,7 +110,7 @@ class Switchover:
         return min(COUNTER_MAX, 1 + max([self.epoch, *(epoch for epoch, _ in told)]))
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=16)
 def _common(
     demand: ModelDemand, told: tuple[_Told, ...], missing_bytes: int
 ) -> tuple[RouteTable, str]:

@@ -78,6 +78,7 @@ def valid_frames(rng: Random) -> list[bytes]:
             frames.pack_span(call, SpanCall(call, layer, layer, layer + count, rows), x),
             frames.pack_span(call, SpanCall(call, 1, layer, layer + 1, 1), x, coded(rng, x), 0.1),
             frames.pack_free(call),
+            frames.pack_group(bytes(rows), Kind.BALLAST),
             frames.pack_step(step, ids, x),
             frames.pack_step(step, (), x),
             *(frames.pack_group(msgspec.json.encode(order)) for order in orders(rng)),
@@ -164,7 +165,7 @@ def read(data: bytes) -> str:
             if not (0 <= asked.first < asked.stop and 0 < asked.keep <= header.rows):
                 raise Broken(f"a span that cannot be: {asked}")
             check(rows, (header.rows, header.hidden))
-        case Kind.FREE:
+        case Kind.FREE | Kind.BALLAST:
             if payload:
                 raise Broken(f"a {header.kind.name} with a payload")
         case Kind.STEP:

@@ -20,6 +20,7 @@ from coeld.ui.status_command import (
     layers_owned,
     links,
     older,
+    takeover,
     this_device,
 )
 from coeld.ui.swarm_words import headline, rollout
@@ -178,6 +179,14 @@ def swarm_status(devices: int) -> dict[str, Any]:
     }
     owners = {member["node"]: runs for member in members}
     return {"node": {"me": f"{0:016x}", "members": members, "model": model, "owners": owners}}
+
+
+def test_shares_of_many_layers_are_said_in_short_and_how_long_a_lost_one_is_read() -> None:
+    assert layers_owned([[layer, 2, 2] for layer in range(30)], 8) == "25 % of 0-29"
+    status = swarm_status(3)
+    assert takeover(status) == ""
+    status["node"]["members"][1]["takeover_s"] = 7.66
+    assert takeover(status) == "reading a lost device's share takes raspberry-1 7.7 s"
 
 
 def test_the_headline_says_how_many_experts_are_narrow() -> None:
