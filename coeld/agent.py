@@ -294,9 +294,11 @@ class Agent:
                 assert_never(effect)
 
     async def _sample(self) -> None:
-        store_dir = self._where.store_dir
-        self._sensors.disk_mb_per_s = await asyncio.to_thread(read_mb_per_s, store_dir)
+        store_dir, sensors, measured_for = self._where.store_dir, self._sensors, object()
         while True:
+            if not sensors.disk_mb_per_s and measured_for is not self._node.demand:
+                measured_for = self._node.demand  # an empty store has nothing to measure with
+                sensors.disk_mb_per_s = await asyncio.to_thread(read_mb_per_s, store_dir)
             self._deliver(self._resources())
             notify("WATCHDOG=1")
             await asyncio.sleep(SAMPLE_S)

@@ -165,7 +165,9 @@ def read(data: bytes) -> str:
             if not (0 <= asked.first < asked.stop and 0 < asked.keep <= header.rows):
                 raise Broken(f"a span that cannot be: {asked}")
             check(rows, (header.rows, header.hidden))
-        case Kind.FREE | Kind.BALLAST:
+        case Kind.BALLAST:
+            assert len(payload) <= frames.GROUP_BYTES_MAX
+        case Kind.FREE:
             if payload:
                 raise Broken(f"a {header.kind.name} with a payload")
         case Kind.STEP:

@@ -21,7 +21,8 @@ def swarm(speeds: list[int], rtt_us: int = 200) -> list[Record]:
     return [
         Record(
             node, 1, 1, memory_budget_bytes=10**10, kernel_mb_per_s=speed, model=DEMAND.model,
-            data_port=1, serving=tuple(DEMAND.lots()), context_tokens=2048, joins_groups=True, probed=True,
+            data_port=1, serving=tuple(DEMAND.lots()), context_tokens=2048,
+            joins_groups=True, probed=True,
             links=tuple(MeasuredLink(n, rtt_us, rtt_us, 110) for n in nodes if n != node),
         )
         for node, speed in zip(nodes, speeds, strict=True)
