@@ -93,19 +93,19 @@ def in_step(folder: Path, left: str, share: float) -> Iterator[Row]:
 
     def ready(bench: Bench) -> None:
         bench.settle()
-        wait(lambda: stepping(bench.asker), "all compute in step", 120.0)
+        wait(lambda: stepping(bench.asker), "they compute in step", 120.0)
 
-    with swarm_in_lab(folder, [budget_mb(share)] * 3, cpu=0.3) as devices:
+    with swarm_in_lab(folder, [budget_mb(share)] * 4, cpu=0.3) as devices:
         yield from devices_fail(Bench(devices), left, ready)
 
 
 def stepping(device: LabDevice) -> bool:
-    """With two others, and nothing is on its way?"""
+    """With others, and nothing is on its way?"""
     time.sleep(0.5)  # to tell its state is work for it
     if (status := device.status()) is None:
         return False
     rests = all(member["claimed"] == member["serving"] for member in status["node"]["members"])
-    return rests and len(status["node"]["routes"]["group"]) == 3
+    return rests and len(status["node"]["routes"]["group"]) > 1
 
 
 def partition(folder: Path) -> Iterator[Row]:
@@ -300,8 +300,8 @@ SCENES = {
     "loss": loss,
     "disk": disk,
     "disk-links": disk_links,
-    "step-replicas": partial(in_step, left="replica", share=0.8),
-    "step-disk": partial(in_step, left="disk", share=0.54),
+    "step-replicas": partial(in_step, left="replica", share=0.6),
+    "step-disk": partial(in_step, left="disk", share=0.37),
     "partition": partition,
     "asked": asked,
     "older-state": older_state,
