@@ -17,8 +17,8 @@ from coeld.engine.kvcache import KVCache
 ORPHANED_S: Final = 120.0
 """For a cache whose group has ended in mid-answer: until lost shares are read from a slow card, or
 somebody asks another device."""
-HANDED_IN_S: Final = 0.25
-"""For the group before to notice its end."""
+HANDED_IN_S: Final = 1.0
+"""For the group before to notice its end, in the middle of a prompt on a slow device."""
 
 
 class Rest(NamedTuple):

@@ -14,7 +14,7 @@ from coeld.datapath.board import not_covered
 from coeld.datapath.pace import ROW_LAYER_S
 from coeld.datapath.partners import BARRED_S, LOST_S, Partners
 from coeld.datapath.ports import Cache, Pass, Rows, Waiter
-from coeld.engine.conversations import Conversations
+from coeld.engine.conversations import HANDED_IN_S, Conversations
 from coeld.engine.experts import ExpertSet, Held
 from coeld.engine.kvcache import KVCache
 from coeld.engine.lead import Lead
@@ -62,8 +62,10 @@ class Lane:
         """The one that was used last is the last."""
         self._formed_for: object = None
         """Who held what then."""
-        self._stalled: Group | None = None
-        """One that has failed after it had waited for long."""
+        self._stalled: Sequence[NodeId] = ()
+        """Of a pass that has failed after it had waited for long."""
+        self._hurried = False
+        """No group was tried since."""
         self._failures = 0
         """Of passes in a row."""
         self._lenience = 1.0
@@ -144,7 +146,7 @@ class Lane:
             if not lead.has(cache.number):
                 for other in self._leads.values():
                     other.detach(cache.number, "go on")
-                lead.attach(cache, self.here.pool.call_deadline_s)
+                lead.attach(cache, self.here.pool.call_deadline_s + HANDED_IN_S)
             out = lead.run(asked, waiter, self._lenience * (self._silence_s + rows * ROW_LAYER_S))
         except CacheLost:
             raise
@@ -156,8 +158,9 @@ class Lane:
 
     def _give_up(self, group: Group, stalled: bool) -> None:
         """Who answers whenever a group is formed, and never keeps step, is done without."""
-        lead, self._stalled = self._leads.get(group), group if stalled else None
+        lead = self._leads.get(group)
         if lead is not None and lead.culprit is not None:
+            self._stalled, self._hurried = group.devices if stalled else (), stalled
             self._failures += 1
             if self._failures > 1:
                 self.here.partners.avoid(lead.culprit, LOST_S)
@@ -189,12 +192,13 @@ class Lane:
         for other in list(self._leads):
             if other.devices == group.devices or len(self._leads) >= LEADS_MAX:
                 self._leads.pop(other).close()
-        stalled, self._stalled = self._stalled == group, None
+        hurried, self._hurried = self._hurried, False
         lead = self._leads[group] = Lead(group, here.experts, here.pool, here.partners)
-        within_s = self._lenience * (self._silence_s if stalled else here.pool.call_deadline_s)
+        within_s = self._lenience * (self._silence_s if hurried else here.pool.call_deadline_s)
         lead.form(here.trunk, table.addresses, within_s)
-        if stalled:
+        if self._stalled == group.devices:
             self._lenience = min(2 * self._lenience, LENIENCE_MAX)
+        self._stalled = ()
         return lead
 
     def _wait(self, version: int, since_s: float, why: PeerError) -> None:

@@ -20,7 +20,7 @@ ASKED = {"max_tokens": 16}
 @pytest.mark.parametrize("route", [(), (Span(A, 0, 1), Span(B, 1, 3))], ids=["in step", "spans"])
 def test_answers_go_on_though_three_packets_in_ten_are_lost(tiny, tiny_store, route) -> None:
     shares = {"a": LOTS[:EXPERTS], "b": LOTS}
-    options = {"call_deadline_ms": 1000, "patience_s": 10}
+    options = {"call_deadline_ms": 1000, "patience_s": 30}
     with (
         Lab(list(shares), PROFILES["lan"]) as lab,
         engines_in(lab, tiny_store.root, tiny, shares, route, **options) as engines,
@@ -30,7 +30,8 @@ def test_answers_go_on_though_three_packets_in_ten_are_lost(tiny, tiny_store, ro
         lab.link("b", "a", loss=0.3)
         began_s = time.monotonic()
         engines["a"].generate("lossy", **ASKED)
-        text, ends = "", ("done", "error", "call_failed")
+        # A group needs new connections, which may be too slow once: then it is formed again.
+        text, ends = "", ("done", "error", *["call_failed"] * bool(route))
         while (last := engines["a"].hear("token", *ends))["ev"] == "token":
             text += last["text"]
         took_s = time.monotonic() - began_s

@@ -82,7 +82,7 @@ def test_more_graphs_give_the_bits_of_one_and_do_not_pile_up(
 ) -> None:
     expected = logits_of(whole, TOKENS, range(40))
     monkeypatch.setattr(trunk, "GRAPH_LAYERS_MAX", 1)
-    monkeypatch.setattr(trunk, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(trunk, "SPARE_SESSIONS", -1)
     model = opened(tiny, tiny_store)
     model.hold_everything()
     assert (whole.plan, model.plan) == ("1 graph, 0 cuts", "3 graphs, 0 cuts")
