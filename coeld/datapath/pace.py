@@ -118,6 +118,11 @@ class LinkMeter:
                 peer.rates_due -= 1
                 peer.rates += [bytes_per_s] if bytes_per_s > 0 else []
 
+    def doubt(self, node: NodeId) -> None:
+        """Its link is to be probed at once."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.probed_s = float("-inf")
+
     def carried(self, node: NodeId) -> None:
         """Its link is used for large transfers."""
         if (peer := self._peers.get(node)) is not None:

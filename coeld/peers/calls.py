@@ -74,6 +74,11 @@ class Outgoing(Connection):
         """If it is not connected by then, another attempt is to be made: `pump` does so."""
         self._out += frames.pack_text(Kind.HELLO, 0, introduction.to_json())
 
+    @property
+    def dialling(self) -> bool:
+        """Whether an attempt to connect was in vain, and no later one has succeeded."""
+        return self.said is None and self._redial_s > DIAL_S and self.redial_at_s < NEVER
+
     def ask(self, call: Call, pieces: Pieces) -> None:
         """Queue a call. Raises PeerError."""
         assert self.call is None

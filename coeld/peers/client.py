@@ -27,7 +27,8 @@ from coeld.peers.server import Introduction
 from coeld.peers.sockets import arrives, greeting_s, highest_rate
 
 CONNECT_S: Final = 0.5
-"""For a probe: a link that takes longer tells nothing."""
+"""For a probe. A link that is down counts as that slow: so the market stops placing a group over
+it, while both its ends live."""
 RTT_SAMPLES: Final = 256
 """Kept for each peer: their median is in `coeld status`."""
 LINK_BYTES: Final = 1 << 14
@@ -166,6 +167,8 @@ class PeerPool:
             took_s = min(now_s, connection.silent_s + LOOK_S) - call.started_s
             self.used(connection, took_s, call.traffic.sent_bytes >= LINK_BYTES)
             self.paces.needed(call.node, took_s, call.row_layers)
+        elif connection.dialling and now_s >= call.started_s + self.call_deadline_s:
+            raise PeerSlow("no connection before the deadline")
         elif now_s >= call.deadline_s:
             if call.prolonged or not connection.arriving:
                 self.paces.overran(call.node, call.row_layers)
@@ -182,6 +185,7 @@ class PeerPool:
 
     def failed(self, node: NodeId) -> None:
         self._stats[node].failures += 1
+        self.meter.doubt(node)
 
     def used(self, connection: Outgoing, took_s: float, large: bool) -> None:
         """A call or a pass went over it; a `large` one tells how fast its link is."""
@@ -199,6 +203,7 @@ class PeerPool:
         connection = Outgoing(node, address, self._introduction)
         try:
             if not arrives(connection.sock, CONNECT_S, select.POLLOUT):
+                self.meter.connected(node, CONNECT_S, time.monotonic())
                 raise PeerSlow("no connection in time")
             rtt_s, until_s = greeting_s(connection.sock), time.monotonic() + self.call_deadline_s
             connection.pump()

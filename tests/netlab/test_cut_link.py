@@ -1,12 +1,19 @@
 """The link to the only owner of some layers is cut, and everybody else reaches both ends."""
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from coeld.datapath.frames import SpanCall
+from coeld.datapath.pace import SURE
+from coeld.deployment.ways import QUICK_US
+from coeld.errors import PeerSlow
+from coeld.peers.client import PeerPool
 from coeld.routes import Span
 from coeld.store.store import Store
 from tests.harness.importing import import_file
+from tests.harness.peer_ends import CALLER, SERVER, X, introduction
 from tests.netlab import PROFILES, Lab, missing
 from tests.netlab.engines import engines_in, node_of
 from tests.reference.tiny_gguf import write_tiny_llama
@@ -36,3 +43,17 @@ def test_another_device_that_reaches_the_owner_completes_the_answer(tmp_path: Pa
         assert message["ev"] == "done", message
         assert "".join(words) == expected
         assert asked.answer("after", max_tokens=20)[0] == expected
+
+
+def test_a_link_that_is_down_counts_as_too_slow_for_a_group() -> None:
+    pool = PeerPool(introduction(CALLER), 0.2)
+    with Lab(list("ab"), PROFILES["lan"]) as lab, ExitStack() as stack:
+        there = lab.addresses["b"], 1884
+        lab.cut("a", "b")
+        stack.enter_context(lab.inside("a"))
+        for _ in range(SURE):
+            with pytest.raises(PeerSlow):
+                pool.probe(SERVER, there)
+        with pytest.raises(PeerSlow, match="no connection"):  # however long its rows might take
+            pool.result(pool.span(SERVER, there, SpanCall(1, 0, 0, 1000, 1), X))
+    assert pool.meter.look([SERVER])[0].rtt_us > QUICK_US
