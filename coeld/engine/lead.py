@@ -76,9 +76,8 @@ class Lead:
         self._tell(lambda place: Plan(plan.number, place, seats))
         self._links = meet(plan, self._pool.partner)
         self._answers(MEET_S + within_s)
-        self.member = Member(
-            trunk, self._experts, plan, {p: c.wire for p, c in self._links.items()}
-        )
+        wires = {place: link.wire for place, link in self._links.items()}
+        self.member = Member(trunk, self._experts, plan, wires)
 
     def attach(self, cache: KVCache, within_s: float) -> None:
         """Have all devices go on with a cache, or begin an empty one."""
@@ -105,12 +104,11 @@ class Lead:
         assert isinstance(asked.cache, KVCache)
         error = float(np.float32(waiter.quality.error())) if len(asked.x) > 1 else 0.0
         at = asked.cache.number, asked.cache.length
-        step = frames.pack_step(
-            frames.Step(*at, asked.logits, patience_s, error), asked.tokens, asked.x
-        )
+        step = frames.Step(*at, asked.logits, patience_s, error)
+        frame = frames.pack_step(step, asked.tokens, asked.x)
         with self._counting(asked, waiter):
             for other in self._others:
-                other.send(step, patience_s)
+                other.send(frame, patience_s)
             try:
                 out = self.member.run(asked, patience_s, error)
             except PeerError as exc:
@@ -133,7 +131,7 @@ class Lead:
     def _counting(self, asked: Pass, waiter: Waiter) -> Iterator[None]:
         """Where the time and the bytes of a pass go."""
         group, split = self.member.group, waiter.split
-        before, started_s = self._done(), time.monotonic()
+        before, passes, started_s = self._done(), self.member.trunk.passes, time.monotonic()
         group.sent_bytes = group.received_bytes = group.values = 0
         yield
         took_s, done = time.monotonic() - started_s, self._done() - before
@@ -147,7 +145,8 @@ class Lead:
         for link in self._links.values():
             self._pool.used(link, took_s, large=len(asked.x) > 1)
         if len(asked.x) == 1:
-            suffices = self._experts.held.whole.issuperset(asked.layers)
+            lone = self.member.trunk.passes == passes + 1  # else it waited for other requests
+            suffices = lone and self._experts.held.whole.issuperset(asked.layers)
             self._partners.decoded(self.group, Seen(int(took_s * 1e6), *done.tolist()), suffices)
 
     def _done(self) -> Table:

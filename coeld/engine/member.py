@@ -56,7 +56,7 @@ class Member:
         self, trunk: Trunk, experts: ExpertSet, plan: Plan, wires: Mapping[int, int]
     ) -> None:
         """`wires`: the connection to each other place; one that has none is not waited for."""
-        self._trunk, self._experts, self.plan = trunk, experts, plan
+        self.trunk, self._experts, self.plan = trunk, experts, plan
         shape, self._promised = trunk.shape, plan.seats[plan.place].bits
         self._holders = _holders(plan, shape, trunk.shards)
         self._covered = [bool(layer.all()) for layer in self._holders[0]]
@@ -85,14 +85,14 @@ class Member:
         held, cache, group = self._experts.held, asked.cache, self.group
         assert isinstance(cache, KVCache)
         assert len(asked.x) <= ROWS_MAX
-        needed = self._promised & layer_bits(asked.layers, self._trunk.shape.experts)
+        needed = self._promised & layer_bits(asked.layers, self.trunk.shape.experts)
         if needed & ~held.bits or not self.covers(asked.layers):
             raise PeerRefused("experts of these layers have been given away")
         self.told = self._told(held, error)
         group.patience_us, group.since_us = int(patience_s * 1e6), time.monotonic_ns() // 1000
         del cache.tokens[cache.length :]
         me, cpu_s = self.members[group.me], time.process_time()
-        busy_us, out = me.busy_us, self._trunk.run(asked, self.told)
+        busy_us, out = me.busy_us, self.trunk.run(asked, self.told)
         if self._quota:  # its pauses fall between exchanges, and look like waiting for others
             granted_us = int((time.process_time() - cpu_s) * 1e6 / self._quota)
             me.busy_us = max(me.busy_us, busy_us + granted_us)
@@ -110,7 +110,7 @@ class Member:
             self._tabled = weakref.ref(held)
             for table, holders in zip(self._tables, self._holders, strict=True):
                 table[..., -1] = holders
-        told = self._trunk.told(*self._tables)
+        told = self.trunk.told(*self._tables)
         told.group = ctypes.addressof(self.group)
         losses = losses_in_step(error, len(self.members))
         told.coarse, told.pruning.allowed, told.fusion.allowed = losses

@@ -50,6 +50,8 @@ class Trunk:
         self._turns = mapped(room, np.dtype(F32)), mapped(room, np.dtype(F32))
         self._turned = 0
         """Positions whose angles are known."""
+        self.passes = 0
+        """That have begun."""
         self._turning = threading.Lock()
         self.last = Weights(manifest.head, store.tensors(manifest.head))
         """Norm and head."""
@@ -78,6 +80,7 @@ class Trunk:
         """The residual stream (n, H), or the logits (asked.logits, V) if any are wanted."""
         cache, x = asked.cache, asked.x
         assert isinstance(cache, KVCache)
+        self.passes += 1
         if asked.layers:
             cache.reserve(cache.length + len(x))
             self._reach(cache.length + len(x))
