@@ -50,7 +50,8 @@ static int compute_inner(Experts *job, const Stream *stream, Rows *forms)
         int64_t at = 0;
         while (at < known && (of[at]->bits != first->bits || of[at]->block != first->block))
             at++;
-        if (at == known && !rows_of(job->team, &forms[at], of[known++] = first, stream->hidden, stream->x, stream->rows))
+        if (at == known &&
+            !rows_of(job->team, &forms[at], of[known++] = first, stream->hidden, stream->x, stream->rows))
             return 0;
         job->asked[e].x = &forms[at];
         if (!rows_new(&term->inner, term->matrix, job->shape->width, term->count))
@@ -96,7 +97,8 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     const uint64_t working = coeld_deal(stream->pass->group, experts, count, 3 * shape->width * stream->hidden, asking);
     list_terms(&job, experts, asking, gates, rows, which, chosen);
     Rows forms[FORMS_MAX] = {{0}};
-    const int done = compute_inner(&job, stream, forms) && coeld_add_terms(team, stream, terms, job.count, working, like);
+    const int done = compute_inner(&job, stream, forms) &&
+                     coeld_add_terms(team, stream, terms, job.count, working, like);
     for (int64_t e = 0; e < job.count; e++)
         rows_free(&terms[e].inner);
     for (int i = 0; i < FORMS_MAX; i++)

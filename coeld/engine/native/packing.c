@@ -28,7 +28,9 @@ static uint16_t width_of(const double *sums, int64_t count, int32_t *low)
         low[i] = (int32_t)((uint32_t)bits ^ 0x80000000u);
         used |= folded(low[i]);
     }
-    return beyond >> 32 ? 64 : used >> LANE_BITS || count < BLOCK ? 32 : used ? (uint16_t)(32 - __builtin_clz(used)) : 0;
+    if (beyond >> 32)
+        return 64;
+    return used >> LANE_BITS || count < BLOCK ? 32 : used ? (uint16_t)(32 - __builtin_clz(used)) : 0;
 }
 
 static void pack_lanes(const int32_t *low, int width, Lanes *to)

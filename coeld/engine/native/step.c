@@ -98,7 +98,8 @@ static int hand_out(Group *group, Member *other)
     const Member *me = &group->members[group->me];
     if (other->wire < 0 || other->sent == me->have)
         return 0;
-    const int64_t some = wire_send(other->wire, &(struct iovec){me->buffer + other->sent, (size_t)(me->have - other->sent)}, 1);
+    const struct iovec rest = {me->buffer + other->sent, (size_t)(me->have - other->sent)};
+    const int64_t some = wire_send(other->wire, &rest, 1);
     if (some < 0)
         fail(group, other, GONE);
     else
@@ -146,7 +147,8 @@ static int take_in(Group *group, Member *other, const Exchange *what)
     while (other->wire >= 0 && other->taken < count && !group->fault) {
         if (use_piece(group, other, what, count - other->taken))
             continue;
-        const int64_t some = wire_receive(other->wire, other->buffer + other->have, (size_t)(group->room - other->have));
+        const size_t room = (size_t)(group->room - other->have);
+        const int64_t some = wire_receive(other->wire, other->buffer + other->have, room);
         if (some < 0)
             fail(group, other, GONE);
         if (some <= 0)
@@ -164,8 +166,10 @@ static Member *trade(Group *group, const Exchange *what, struct pollfd *polled)
     for (int64_t i = 0; i < group->count; i++) {
         Member *other = &group->members[i];
         if (polled[i].revents) {
-            const int out = what->to >> i & 1 && hand_out(group, other), in = what->from >> i & 1 && take_in(group, other, what);
-            polled[i] = (struct pollfd){out || in ? wire_socket(other->wire) : -1, (short)(out * POLLOUT | in * POLLIN), 0};
+            const int out = what->to >> i & 1 && hand_out(group, other);
+            const int in = what->from >> i & 1 && take_in(group, other, what);
+            const short wanted = (short)(out * POLLOUT | in * POLLIN);
+            polled[i] = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
         }
         awaited = polled[i].events ? other : awaited;
     }

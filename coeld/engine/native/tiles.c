@@ -8,7 +8,8 @@ Rows rows_at(char *memory, const Matrix *m, int64_t k, int64_t count)
     if (m->bits == 32)
         return (Rows){.k = k, .x = (float *)memory};
     const float *scale = (float *)(memory + aligned((size_t)(count * k)));
-    return (Rows){k, k / m->block, padded(m, k), (int8_t *)memory, scale, (int32_t *)(scale + count * padded(m, k)), NULL};
+    const int32_t *zero = (int32_t *)(scale + count * padded(m, k));
+    return (Rows){k, k / m->block, padded(m, k), (int8_t *)memory, scale, zero, NULL};
 }
 
 int rows_new(Rows *rows, const Matrix *m, int64_t k, int64_t count)
