@@ -80,6 +80,8 @@ class ModelDemand:
     """Of one layer."""
     shards: int = 1
     """Of a layer's attention (coeld.shares)."""
+    slices: int = 1
+    """Lots that are one routed expert, and are chosen together (coeld.store.shape)."""
 
     def carrying(self) -> "ModelDemand":
         """With `carried_bytes` added to lots that are bare experts so far."""
@@ -100,6 +102,11 @@ class ModelDemand:
     def sizes(self) -> tuple[int, int]:
         """Bytes of a lot as it is stored, and in fewer bits."""
         return self.lot_bytes, self.narrow_lot_bytes
+
+    @property
+    def routed(self) -> int:
+        """Whole experts of a layer."""
+        return self.experts // self.slices
 
     @property
     def used(self) -> int:

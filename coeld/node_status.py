@@ -105,7 +105,7 @@ def _narrow(record: Record) -> int:
 def _model(demand: ModelDemand | None) -> dict[str, Any] | None:
     if demand is None:
         return None
-    sizes = "layers", "experts", "lot_bytes", "narrow_lot_bytes", "trunk_bytes"
+    sizes = "layers", "experts", "slices", "lot_bytes", "narrow_lot_bytes", "trunk_bytes"
     told = {name: getattr(demand, name) for name in ("name", "version", *sizes)}
     return told | {"hash": demand.model}
 

@@ -182,7 +182,7 @@ class CostModel:
 
         attention = experts = 0
         for layer in layers:
-            draws = _draws(demand.layers, demand.experts, chosen)[layer]
+            draws = _draws(demand.layers, demand.experts, chosen, demand.slices)[layer]
             attention += busiest_ns(layer, carriers(layer, demand.experts, demand.shards), shard_ns)
             experts += sum(busiest_ns(layer, draw, expert_ns) for draw in draws) // len(draws)
         return Cost(attention=attention, experts=experts)
@@ -248,11 +248,13 @@ def _loads(holders: tuple[int, ...], works: tuple[int, ...]) -> tuple[tuple[int,
 
 
 @lru_cache(maxsize=16)
-def _draws(layers: int, experts: int, chosen: int) -> list[list[list[int]]]:
+def _draws(layers: int, experts: int, chosen: int, slices: int) -> list[list[list[int]]]:
     """By layer, some choices of experts. Only `random` is the same in all versions of Python."""
     rng, count = Random(0), -(-DRAWS // layers) if chosen < experts else 1
 
     def draw() -> list[int]:
-        return sorted(sorted(range(experts), key=lambda _: rng.random())[:chosen])
+        routed = experts // slices
+        some = sorted(range(routed), key=lambda _: rng.random())[: chosen // slices]
+        return sorted(expert for first in some for expert in range(first, experts, routed))
 
     return [[draw() for _ in range(count)] for _ in range(layers)]

@@ -174,8 +174,8 @@ def _feed_forward(graph: Graph, shape: Shape, layer: int, trunk: Weights, x: str
 
 
 def _experts(graph: Graph, shape: Shape, layer: int, inputs: Sequence[str], out: str) -> str:
-    """One node for any number of them, whatever their widths. The neuron slices of a dense model
-    are experts that are always asked: swiglu(x) = sum over slices of swiglu_slice(x)."""
+    """One node for any number of them, whatever their widths. Slices are experts with the same gate
+    weight, in a dense model always 1: swiglu(x) = sum over slices of swiglu_slice(x)."""
     act = shape.activation
     floats = {"alpha": float(act.alpha), "beta": float(act.beta), "limit": float(act.limit)}
     counts = {"layer": layer, "count": shape.experts, "width": shape.expert_width}
@@ -206,14 +206,14 @@ def _gates(graph: Graph, shape: Shape, p: str, trunk: Weights, normed: str, out:
     """
     routing = shape.routing
     assert routing is not None, "a dense model has no router"
-    logits = graph.matmul(normed, p + "router", trunk, "router", shape.experts, shape.hidden)
+    logits = graph.matmul(normed, p + "router", trunk, "router", shape.routed, shape.hidden)
     correction = trunk.tensors.get("router.correction")
     inputs = [logits, "" if correction is None else graph.constant(p + "correction", correction)]
     return graph.add(
         "Route",
         inputs,
         [out],
-        chosen=shape.top_k,
+        chosen=shape.top_k // shape.slices,
         sigmoid=routing.score == "sigmoid",
         renormalise=routing.renormalise,
         scale=float(routing.scale),

@@ -116,7 +116,7 @@ class Calibration:
         else:
             logits = times(normed, weights["router.w"]) + weights.get("router.b", 0)
             correction = weights.get("router.correction", np.zeros(1, np.float32))
-            self.gates = route(logits, shape.routing, shape.top_k, correction)
+            self.gates = route(logits, shape.routing, shape.top_k // shape.slices, correction)
         if shape.shared_width:
             parts = {name: weights[f"shared_{name}"] for name in ("gate", "up", "down")}
             y = self._feed(parts, self.rows, every=True)
@@ -187,12 +187,13 @@ class Calibration:
 
 
 def neurons(expert: Weights, index: int, count: int) -> Weights:
-    """Slice `index` of `count`: its neurons' rows of gate and up, columns of down. (Only experts,
-    which are never sliced, have biases.)"""
+    """Slice `index` of `count`: its neurons' rows of gate and up, columns of down, and an equal
+    part of the bias behind that."""
     width = expert["gate"].shape[0] // count
     own = slice(index * width, (index + 1) * width)
-    rows = {name: expert[name][own] for name in ("gate", "up")}
-    return expert | rows | {"down": expert["down"][:, own]}
+    rows = {name: value[own] for name, value in expert.items() if not name.startswith("down")}
+    bias = {"down.b": expert["down.b"] / np.float32(count)} if "down.b" in expert else {}
+    return rows | {"down": expert["down"][:, own]} | bias
 
 
 def times(x: Doubles, weight: Floats) -> Doubles:

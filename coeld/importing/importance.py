@@ -118,17 +118,16 @@ class _Run:
         trunk = plan.trunk(index)
         for states in (exact, *copies):
             states.trunk(trunk)
-        gates = exact.gates.T if shape.routing else np.ones((shape.experts, len(exact.rows)))
+        gates = np.tile(exact.gates.T, (plan.slices, 1))
         squared = np.zeros((shape.experts, len(WIDTHS), len(exact.rows)))
         probe = np.zeros((min(PROBE_TOKENS, len(exact.rows)), shape.hidden))
-        slices = shape.experts if shape.routing is None else 1
         for number in range(len(plan.expert_sources)):
             weights = plan.expert(index, number)
             smoothed = exact.expert(number, dict(weights))
             for states in copies:
                 states.expert(number, dict(weights))
-            for own in range(slices):
-                part, expert = neurons(smoothed, own, slices), number + own
+            for own, expert in enumerate(plan.places(number)):
+                part = neurons(smoothed, own, plan.slices)
                 self._compare(part, exact.carried(own), gates[expert], squared[expert], probe)
         if not np.isfinite(squared).all():
             raise UnsupportedModel(f"layer {index} gives values that are no numbers on this text.")

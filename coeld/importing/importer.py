@@ -1,7 +1,7 @@
 """Checkpoint to store: read, smooth, quantise, write blobs, then the manifest.
 
 Everything streams: experts are read, quantised and written one by one, so that the largest thing
-in memory is one layer without its routed experts, or one expert. A dense feed-forward block becomes
+in memory is one layer without its routed experts, or one expert. A wide feed-forward block becomes
 equal slices of its neurons, which add up to it exactly. A journal in `partial/`, named after the
 content of the source and the precision, records each finished part, so an interrupted import goes
 on where it was; everything is deterministic, so it ends with the same model hash.
@@ -67,6 +67,8 @@ class Precision:
     """Of attention and shared experts. Embedding and head have 8 bits at least."""
     statistics: Statistics | None = None
     """From which `bits` follow; kept in the manifest."""
+    slices: int | None = None
+    """Of each feed-forward block; None: as follows from its sizes."""
 
     def table(self, shape: Shape) -> Table:
         """Per layer, the bits of each expert."""
@@ -120,7 +122,7 @@ class _Import:
     _before: Manifest | None
 
     def __post_init__(self) -> None:
-        self._blueprint: Blueprint = blueprint(self._checkpoint)
+        self._blueprint: Blueprint = blueprint(self._checkpoint, self._precision.slices)
         self._shape = self._blueprint.shape
         self._words = self._checkpoint.vocabulary(self._shape.vocab) or NO_WORDS
         self._trunk_bits = self._precision.trunk_bits
@@ -200,18 +202,21 @@ class _Import:
         yield onnx_blobs.linear_blob(part, weights, self._head_form)
 
     def _build_layer(self, part: str) -> Iterator[Blob]:
-        shape, block = self._shape, self._blueprint.block
+        shape, plan = self._shape, self._blueprint
         several = self._weights(part)
-        form = Form(self._trunk_bits, block)
+        form = Form(self._trunk_bits, plan.block)
         yield onnx_blobs.linear_blob("trunk", trunk_weights(next(several), shape, form), form)
-        slices = shape.experts if shape.routing is None else 1
-        widths = iter(self._bits[_layer(part)])
-        for expert in several:
-            for own in range(slices):
-                form = Form(next(widths), block)
+        for index, expert in enumerate(several):
+            for own, place in enumerate(plan.places(index)):
+                form = Form(self._bits[_layer(part)][place], plan.block)
                 carried = self._calibration.carried(own) if self._calibration else (None, None)
-                weights = expert_weights(neurons(expert, own, slices), form, *carried)
+                weights = expert_weights(neurons(expert, own, plan.slices), form, *carried)
                 yield onnx_blobs.expert_blob(weights, shape)
+
+    def _in_place(self, built: list[BlobRef]) -> tuple[BlobRef, ...]:
+        """A layer's experts, which were built source by source."""
+        slices = self._blueprint.slices
+        return tuple(ref for own in range(slices) for ref in built[own::slices])
 
     def _weights(self, part: str) -> Iterator[dict[str, Floats]]:
         """A layer's trunk, then its experts (or dense block), smoothed, as float32."""
@@ -262,7 +267,7 @@ class _Import:
             embedding=embedding,
             head=head,
             trunk=tuple(layer[0] for layer in layers),
-            experts=tuple(tuple(layer[1:]) for layer in layers),
+            experts=tuple(self._in_place(layer[1:]) for layer in layers),
             tokenizer=self._text(words.json),
             chat_template=self._text((words.chat_template or "").encode()),
             bos_token=words.bos_token,

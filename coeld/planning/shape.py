@@ -18,6 +18,7 @@ from coeld.ids import ModelHash
 from coeld.planning.toml_file import Text, mistake, parse, shipped
 from coeld.shares import shard_count
 from coeld.store.shape import BLOCKS, NARROW_BITS, STORED_BITS, head_form
+from coeld.store.slices import slice_count
 from coeld.store.store import Store
 from coeld.text_files import read_text
 
@@ -28,8 +29,6 @@ Width = Annotated[int, Meta(ge=16, le=1 << 20)]
 Count = Annotated[int, Meta(ge=1, le=4096)]
 WIDTHS: Final = (8, 4)
 """Tried in this order where nobody asks for one; fewer bits cost quality, so they are asked for."""
-SLICES: Final = 8
-"""Of a dense feed-forward block, as an import slices it."""
 HUB: Final = "hf:"
 
 
@@ -61,7 +60,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
     source: Text = ""
 
-    def demand(self, bits: int, trunk_bits: int = 8) -> ModelDemand:
+    def demand(self, bits: int, trunk_bits: int = 8, slices: int | None = None) -> ModelDemand:
         """What the market needs to know, with experts stored in `bits` per weight."""
         q, kv = self.heads * self.head_dim, self.kv_heads * self.head_dim
         matrix = _bytes_per_weight(trunk_bits, self._block)
@@ -73,10 +72,8 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             self.vocab * self.hidden * _bytes_per_weight(*head_form(self.hidden, trunk_bits))
         )
         embedding = 0 if self.tied else head
-        lots, width = self.experts, self.expert_width
-        if lots == 1:
-            lots = next(n for n in range(SLICES, 0, -1) if width % n == 0)
-            width //= lots
+        slices = slice_count(self, self._block, slices)
+        width = self.expert_width // slices
 
         def lot_bytes(bits: int) -> int:
             return int(3 * self.hidden * width * _bytes_per_weight(bits, self._block))
@@ -85,10 +82,10 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             model=ModelHash("0" * 64),
             name=self.name,
             layers=self.layers,
-            experts=lots,
+            experts=self.experts * slices,
             lot_bytes=lot_bytes(bits),
             trunk_bytes=layer * self.layers,
-            top_k=self.top_k if self.experts > 1 else lots,
+            top_k=self.top_k * slices,
             hidden=self.hidden,
             embedding_bytes=embedding,
             head_bytes=head,
@@ -96,6 +93,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             narrow_lot_bytes=lot_bytes(NARROW_BITS) if bits == STORED_BITS else 0,
             attention_bytes=attention,
             shards=1 if self.heads_normed_together else shard_count(self.kv_heads, q, self._block),
+            slices=slices if self.experts > 1 else 1,
         ).carrying()
 
     @property

@@ -45,7 +45,7 @@ class Manifest(Record, frozen=True, dict=True):
     """One imported model.
 
     Tensor names, with H hidden, Q heads*head_dim, KV kv_heads*head_dim, I expert_width, S
-    shared_width, V vocab, E experts; (N, K) are matrices in either form; what is in [ ] may be
+    shared_width, V vocab, E routed; (N, K) are matrices in either form; what is in [ ] may be
     absent and then does not apply:
 
     - embedding: `embedding` (V, H).
@@ -97,6 +97,8 @@ class Manifest(Record, frozen=True, dict=True):
             del value["version"]
         if not self.sampling:
             del value["sampling"]
+        if self.shape.slices == 1:
+            del value["shape"]["slices"]
         return value
 
     @cached_property
@@ -176,6 +178,7 @@ class Manifest(Record, frozen=True, dict=True):
             narrow_first=narrow_first(self) if narrows else (),
             attention_bytes=max(attention),
             shards=self.shards,
+            slices=self.shape.slices,
         ).carrying()
 
 
@@ -227,6 +230,7 @@ def _check(manifest: Manifest) -> None:
     tables = (measured.popularity, *measured.errors.values()) if measured else ()
     for what, good in {
         "top_k": shape.top_k <= shape.experts if routed else shape.top_k == shape.experts,
+        "slices": shape.experts % shape.slices == shape.top_k % shape.slices == 0,
         "kv_heads": shape.heads % shape.kv_heads == 0,
         "rope": 2 * len(shape.rope.inverse_frequencies) == shape.head_dim,
         "windows": len(shape.windows) in (0, layers),
@@ -274,12 +278,12 @@ def _trunk_floats(shape: Shape) -> tuple[Floats, Floats]:
         needed["q_norm"] = (d * shape.heads if wide else d,)
         needed["k_norm"] = (d * shape.kv_heads if wide else d,)
     if shape.routing is not None:
-        needed["router.w"] = (shape.experts, h)
+        needed["router.w"] = (shape.routed, h)
     return needed, {
         "sinks": (shape.heads,),
         "shared_score": (1, h),
-        "router.b": (shape.experts,),
-        "router.correction": (shape.experts,),
+        "router.b": (shape.routed,),
+        "router.correction": (shape.routed,),
     }
 
 

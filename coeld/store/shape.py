@@ -129,7 +129,7 @@ class Shape(Record, frozen=True):
     kv_heads: Count
     head_dim: Count
     experts: Count
-    """Routed experts per layer; in a dense model, the neuron slices of the feed-forward block."""
+    """Per layer. Each slice of a routed expert, or of a dense feed-forward block, counts as one."""
     top_k: Count
     """Experts active per token. In a dense model all: `top_k == experts`."""
     expert_width: Count
@@ -153,6 +153,14 @@ class Shape(Record, frozen=True):
     """Neurons of the shared expert beside the routed ones; 0: there is none."""
     embedding_scale: Factor = 1.0
     """Embedded tokens are multiplied by this. (Other multipliers are folded into weights.)"""
+    slices: Count = 1
+    """Of each routed expert's neurons. The first slices of all come first, then the second ones: so
+    who holds a range of a layer's experts has a part of whichever are chosen."""
+
+    @property
+    def routed(self) -> int:
+        """Whole experts, among which a router chooses."""
+        return self.experts // self.slices
 
 
 class Form(NamedTuple):

@@ -14,6 +14,7 @@ from coeld.importing.catalogue import catalogue, find
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store, name_after
 from coeld.ui import precision_command
+from coeld.ui.arguments import whole
 
 if TYPE_CHECKING:
     from coeld.importing.importer import Progress
@@ -43,6 +44,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add.add_argument(
         "--trunk-bits", type=int, choices=(8, 4, 32), help="per weight of attention (8)"
+    )
+    add.add_argument(
+        "--slices", type=whole(), metavar="N", help="of each expert, for devices to share (by size)"
     )
     add.add_argument(
         "--update", action="store_true",
@@ -110,11 +114,12 @@ def _install(store: Store, args: argparse.Namespace, progress: "Progress") -> Ma
 
 def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     shape = manifest.shape
+    cut = f" in {shape.slices} slices each" if shape.slices > 1 else ""
     if manifest.version > 1:
         print(f"version {manifest.version}: running devices go over to it, see coeld status")
     print(
         f"{manifest.name}: {_megabytes(_stored_bytes(manifest))} in {store.root}, "
-        f"{shape.layers} layers of {shape.experts} experts, {seconds:.1f} s\n"
+        f"{shape.layers} layers of {shape.routed} experts{cut}, {seconds:.1f} s\n"
         f"try: coeld bench {manifest.name}"
     )
 
@@ -152,7 +157,7 @@ def _describe(store: Store, name: str) -> dict[str, Any]:
         "version": manifest.version,
         "bytes": _stored_bytes(manifest),
         "layers": manifest.shape.layers,
-        "experts": manifest.shape.experts,
+        "experts": manifest.shape.routed,
         "context_tokens": manifest.shape.context_max,
         "source": manifest.source,
         "licence": manifest.licence,

@@ -34,6 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--trunk-bits", type=int, choices=(8, 4), default=8, help="per weight of attention (8)"
     )
+    parser.add_argument("--slices", type=whole(), metavar="N", help="of each expert (by size)")
     parser.add_argument(
         "--budget-mb", type=whole(), metavar="N", help="memory.budget_mb of every device"
     )
@@ -68,7 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
     context, trunk_bits, bits, shape = arguments.context_tokens, arguments.trunk_bits, None, None
     if isinstance(found, Shape):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
-        found = found.demand(bits, trunk_bits)
+        found = found.demand(bits, trunk_bits, arguments.slices)
     if status and any(member.get("stays_wide") for member in status["node"]["members"]):
         found = replace(found, narrow_lot_bytes=0)
     spans = status is None or status["agent"].get("spans", True)

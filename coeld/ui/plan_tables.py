@@ -23,6 +23,7 @@ def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, 
     return {
         "model": demand.name,
         "bits": bits,
+        "slices": demand.slices,
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,
         "weights_bytes": _weights_bytes(plan),
@@ -41,7 +42,7 @@ def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, 
             for index, machine in enumerate(plan.machines)
         ],
         "whole_layers": plan.whole,
-        "narrow_experts": len(plan.narrow) * demand.experts,
+        "narrow_experts": len(plan.narrow) * demand.routed,
         "asked": plan.machines[plan.asker].name,
         "tokens_per_s": round(plan.tokens_per_s, 3),
         "token_us": plan.token_us,
@@ -64,8 +65,11 @@ def show(
     """Tables and a few sentences."""
     console, demand = Console(highlight=False), plan.demand
     width = f", experts in {bits} bits" if bits else ""
-    console.print(f"{demand.name}{width}: {_weights_bytes(plan) / 1e9:.2f} GB, {demand.layers} "
-                  f"layers of {demand.experts} experts, {demand.used} used")  # fmt: skip
+    cut = f", each in {demand.slices} slices" if demand.slices > 1 else ""
+    console.print(
+        f"{demand.name}{width}: {_weights_bytes(plan) / 1e9:.2f} GB, {demand.layers} layers of "
+        f"{demand.routed} experts, {demand.used // demand.slices} used{cut}"
+    )
     console.print(_devices(plan))
     if plan.fits:
         _show_speed(console, plan, arguments.prompt_tokens)
@@ -93,7 +97,7 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
     demand = plan.demand
     if plan.narrow:
         console.print(
-            f"Fits with {len(plan.narrow) * demand.experts} of {demand.layers * demand.experts}"
+            f"Fits with {len(plan.narrow) * demand.routed} of {demand.layers * demand.routed}"
             " experts in 4 bits instead of 8: answers are worse (memory.narrow)."
         )
     console.print(

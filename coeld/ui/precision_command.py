@@ -56,8 +56,8 @@ def size(text: str) -> int:
 
 
 def is_given(args: argparse.Namespace) -> bool:
-    """Whether anything is said about widths."""
-    said = (args.bits, args.trunk_bits, args.budget, args.calibrate, args.report)
+    """Whether anything is said about how it is stored."""
+    said = (args.bits, args.trunk_bits, args.slices, args.budget, args.calibrate, args.report)
     return any(value is not None for value in said)
 
 
@@ -84,12 +84,12 @@ def choose(
 
     trunk_bits = args.trunk_bits or BITS
     if args.budget is None:
-        return Precision(args.bits or BITS, trunk_bits)
+        return Precision(args.bits or BITS, trunk_bits, slices=args.slices)
     from coeld.importing.allocation import Allocation
     from coeld.importing.families import blueprint
     from coeld.importing.importance import measure, sample
 
-    plan = blueprint(checkpoint)
+    plan = blueprint(checkpoint, args.slices)
     vocabulary = checkpoint.vocabulary(plan.shape.vocab)
     if vocabulary is None:
         raise BadRequest(
@@ -104,7 +104,7 @@ def choose(
     if args.report is not None:
         path = args.report if args.report.name else Path(f"{name}.svg")
         _report(allocation, chosen, name, path)
-    return Precision(chosen.table, trunk_bits, statistics)
+    return Precision(chosen.table, trunk_bits, statistics, args.slices)
 
 
 def _in_bytes(progress: "Progress", total: int) -> "Progress":

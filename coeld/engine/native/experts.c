@@ -77,7 +77,7 @@ static void list_terms(Experts *job, const Part *experts, const int32_t *asking,
 }
 
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
-                  const float *routed)
+                  const float *given, int64_t routed)
 {
     const int64_t rows = stream->rows, count = shape->count, all = rows * count;
     Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(3 * all + count + rows) * 4);
@@ -86,8 +86,10 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     Experts job = {team, shape, 0, (shape->width + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(terms + count), terms};
     float *gates = (float *)(job.asked + count), *chosen = gates + all;
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
-    for (int64_t i = 0; i < all; i++)
-        gates[i] = routed ? routed[i] : 1;
+    for (int64_t i = 0; given == NULL && i < all; i++)
+        gates[i] = 1;
+    for (int64_t i = 0; given != NULL && i < all; i += routed)
+        memcpy(gates + i, given + i / count * routed, (size_t)routed * sizeof *gates);
     if (stream->pass->pruning.allowed > 0)
         coeld_thin_out(team->with, stream, gates, count, like = asking + count);
     memset(asking, 0, (size_t)count * sizeof *asking);

@@ -90,9 +90,10 @@ typedef struct {
     float alpha, beta, limit; /* of SwiGLU */
 } ExpertShape;
 
-/* Adds gate * expert(x) of each. `gates` (rows, count), where 0 says that an expert is not asked; NULL: all 1. */
+/* Adds gate * expert(x) of each. `gates` (rows, routed), where 0 says that an expert is not asked; NULL: all 1.
+ * Experts that are `routed` apart are slices of one, and have the same gate. */
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
-                  const float *gates);
+                  const float *gates, int64_t routed);
 
 typedef struct {
     int64_t shards, heads, kv_heads; /* heads of each shard */

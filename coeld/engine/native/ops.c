@@ -140,7 +140,7 @@ static int experts(const Kernel *self, const Team *team, const Tensor *in, float
 {
     const Stream stream = stream_of(in, y);
     const Part *parts = stream.pass->experts + self->layer * self->experts.count;
-    return coeld_experts(team, &self->experts, parts, &stream, in[GATES].data);
+    return coeld_experts(team, &self->experts, parts, &stream, in[GATES].data, in[GATES].shape[1]);
 }
 
 /* Any of them. The output is like the first input, but for its N columns if it has that attribute. */

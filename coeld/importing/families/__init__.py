@@ -36,13 +36,14 @@ FAMILIES: Final[tuple[Family, ...]] = (
 )
 
 
-def blueprint(checkpoint: Checkpoint) -> Blueprint:
+def blueprint(checkpoint: Checkpoint, slices: int | None = None) -> Blueprint:
     """Where everything in the checkpoint is. Raises BadModelFile or UnsupportedModel.
 
-    Everything is checked: afterwards only the values of weights can still be bad.
+    Everything is checked: afterwards only the values of weights can still be bad. Each
+    feed-forward block is cut into so many `slices`; None: as follows from its sizes.
     """
     family = check_family(checkpoint.kind, checkpoint.config, checkpoint.source)
-    return draw(checkpoint, family)
+    return draw(checkpoint, family, slices)
 
 
 def check_family(kind: Kind, config: Mapping[str, Any], source: str) -> Family:

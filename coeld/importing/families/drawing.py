@@ -1,7 +1,7 @@
 """How a checkpoint becomes a model: its shape, and where each tensor of the manifest is read from.
 
 A family says what it does differently (`Traits`); what all have in common is here: the names of
-attention and norms in both kinds of source, the slices of a dense feed-forward block, and the
+attention and norms in both kinds of source, the slices of feed-forward blocks, and the
 check of every tensor's presence and shape before anything is read or written.
 
 llama.cpp stores the rows of q and k of some families for interleaved rotary embedding (pairs 2i,
@@ -33,9 +33,8 @@ from coeld.importing.families.family import (
 from coeld.importing.families.rope import FACTORS, read_rope
 from coeld.importing.families.settings import Settings
 from coeld.store.shape import HEAD_BLOCK, Shape
+from coeld.store.slices import slice_count
 
-SLICES_WANTED: Final = 8
-"""Neuron slices per dense feed-forward block: eight let up to eight devices share a layer."""
 BLOCKS_WANTED: Final = (128, 64, 32, 16)
 """Weights that share one scale in layers: the largest that divides all widths."""
 ROWS: Final = 4096
@@ -65,6 +64,15 @@ class Blueprint:
     block: int
     """Weights that share one scale in the layers."""
 
+    @property
+    def slices(self) -> int:
+        """Of each of `expert_sources`."""
+        return self.shape.experts // len(self.expert_sources)
+
+    def places(self, index: int) -> range:
+        """Which of a layer's experts the slices of one of `expert_sources` become."""
+        return range(index, self.shape.experts, len(self.expert_sources))
+
     def prefix(self, layer: int) -> str:
         """What the names of a layer's tensors begin with."""
         return f"blk.{layer}." if self.checkpoint.kind == "gguf" else f"model.layers.{layer}."
@@ -89,7 +97,7 @@ class Blueprint:
         return {name: source.read(self.checkpoint, prefix) for name, source in sources}
 
 
-def draw(checkpoint: Checkpoint, family: Family) -> Blueprint:
+def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprint:
     """Read the configuration and check all tensors. Raises BadModelFile or UnsupportedModel."""
     settings = Settings(checkpoint, family.architecture)
     traits = family.read(settings)
@@ -113,7 +121,7 @@ def draw(checkpoint: Checkpoint, family: Family) -> Blueprint:
             expert[name] = expert[name].scaled(traits.residual_scale)
     blueprint = Blueprint(
         checkpoint=checkpoint,
-        shape=shape if traits.routing else _sliced(shape, block),
+        shape=_sliced(shape, block, slices),
         tied=tied,
         embedding=embedding,
         head=embedding if tied else head,
@@ -184,11 +192,16 @@ def _block(shape: Shape) -> int:
     )
 
 
-def _sliced(shape: Shape, block: int) -> Shape:
-    """A dense feed-forward block as slices of its neurons."""
-    width = shape.expert_width
-    count = next(n for n in range(SLICES_WANTED, 0, -1) if width % (n * block) == 0)
-    return structs.replace(shape, experts=count, top_k=count, expert_width=width // count)
+def _sliced(shape: Shape, block: int, asked: int | None) -> Shape:
+    """With an expert for each slice."""
+    count = slice_count(shape, block, asked)
+    return structs.replace(
+        shape,
+        experts=shape.experts * count,
+        top_k=shape.top_k * count,
+        expert_width=shape.expert_width // count,
+        slices=count if shape.routing else 1,
+    )
 
 
 def _trunk(settings: Settings, shape: Shape, traits: Traits) -> Trunk:

@@ -76,6 +76,19 @@ def test_a_dense_model_is_planned_in_slices_as_it_is_imported() -> None:
     assert (demand.layers, demand.experts, demand.used) == (30, 8, 8)
 
 
+def test_routed_experts_are_sliced_as_far_as_they_are_wide_and_few() -> None:
+    names = "Mixtral-8x7B", "OLMoE-1B-7B", "Granite-3-1B-A400M", "Qwen3-30B-A3B"
+    assert [shape(name).demand(4).slices for name in names] == [8, 4, 2, 2]
+    assert parse_shape(SMALL, "small").demand(4).slices == 1
+
+
+def test_with_slices_four_devices_share_the_two_experts_of_a_token() -> None:
+    demands = (shape("Mixtral-8x7B").demand(4, slices=count) for count in (1, 4))
+    plans = (forecast(demand, read_fleet(f"4x{PI5}"), Usage()) for demand in demands)
+    whole_us, sliced_us = (part.us for p in plans for part in p.parts if part.what == "experts")
+    assert whole_us > 2 * sliced_us
+
+
 def test_a_config_json_gives_the_shipped_shape() -> None:
     config = {
         "model_type": "qwen3_moe", "num_hidden_layers": 48, "hidden_size": 2048,
@@ -280,7 +293,7 @@ def test_the_command_prints_tables_or_json_and_says_by_its_status_whether_it_fit
     told = json.loads(capsys.readouterr().out)
     assert told["fits"]
     assert told["tokens_per_s"] > 1
-    assert sum(device["lots"] for device in told["devices"]) == 16 * 64
+    assert sum(device["lots"] for device in told["devices"]) == 16 * 64 * told["slices"]
     assert main([*command, "4xraspberry-pi-5"]) == 0
     assert "tok/s" in capsys.readouterr().out
     assert main([*command, "raspberry-pi-4"]) == 3

@@ -1,0 +1,88 @@
+"""Routed experts in slices of their neurons: the same model, which devices share more evenly."""
+
+import json
+from dataclasses import replace
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from coeld.engine.measure import logits_of
+from coeld.errors import BadModelFile
+from coeld.importing.families import blueprint
+from coeld.importing.importance import measure
+from coeld.importing.importer import Precision
+from coeld.importing.open_checkpoint import open_checkpoint
+from coeld.store.manifest import parse_manifest
+from coeld.store.shape import expert_matrices, matrix_form
+from coeld.store.store import Store
+from coeld.ui.cli import main
+from tests.golden.test_families import imported_logits
+from tests.harness.importing import import_file, quiet
+from tests.harness.span_devices import A, B, Device, gathered
+from tests.harness.tiny_checkpoints import FAMILIES, write_folder
+
+TOKENS = np.arange(3, 27)[None]
+
+
+@pytest.fixture(scope="module")
+def wide(tmp_path_factory):
+    """Of the family whose experts have biases."""
+    family = FAMILIES["gpt_oss"]
+    wider = replace(family, config=family.config | {"intermediate_size": 512})
+    with patch.dict(FAMILIES, wider=wider):
+        return write_folder(tmp_path_factory.mktemp("wide") / "m", "wider")
+
+
+@pytest.fixture(scope="module")
+def sliced(wide):
+    store = Store(wide.parent / "store")
+    return import_file(store, wide, "tiny"), store
+
+
+def test_slices_give_the_logits_of_whole_experts(wide, tmp_path) -> None:
+    whole, *cut = (
+        imported_logits(Store(tmp_path / str(n)), wide, TOKENS, Precision(32, 32, slices=n))
+        for n in (1, 2, 4)
+    )
+    assert np.abs(cut - whole).max() < 1e-5 * np.abs(whole).max()
+
+
+def test_two_devices_with_a_half_each_say_what_one_says(sliced) -> None:
+    manifest, lots = sliced[0], sliced[0].demand().lots()
+    assert manifest.shape.slices == 2
+    halves = ([lot for lot in lots if lot.expert // manifest.shape.routed == n] for n in (0, 1))
+    held = zip((A, B, B), (*halves, lots), strict=True)
+    *two, alone = (Device(*sliced, node, lots=own, context=64) for node, own in held)
+    try:
+        gathered(two, (1, 1))
+        both = (logits_of(each.model, range(3, 43), range(40)) for each in (two[0], alone))
+        assert np.array_equal(*both)
+    finally:
+        for each in (*two, alone):
+            each.close()
+
+
+def test_each_slice_is_measured_and_has_a_width_of_its_own(wide, tmp_path) -> None:
+    plan = blueprint(open_checkpoint(str(wide), quiet))
+    shape, statistics = plan.shape, measure(plan, TOKENS[0].tolist(), "text", quiet)
+    assert all(row[: shape.routed] == row[shape.routed :] for row in statistics.popularity)
+    row = (8, 4, *[2] * (shape.experts - 2))
+    precision = Precision((row,) * shape.layers, statistics=statistics)
+    stored = import_file(Store(tmp_path), wide, "tiny", precision=precision).experts[0]
+    assert tuple(matrix_form(ref, *expert_matrices(shape)[0]).bits for ref in stored) == row
+
+
+def test_a_manifest_whose_slices_make_no_whole_experts_is_refused(sliced) -> None:
+    value = json.loads(sliced[0].to_json())
+    value["shape"]["slices"] = 7
+    with pytest.raises(BadModelFile, match="slices: contradicts"):
+        parse_manifest(json.dumps(value))
+
+
+def test_the_command_names_what_is_possible_and_keeps_experts_whole(wide, tmp_path, capsys) -> None:
+    add = ["model", "add", str(wide), "--store", str(tmp_path), "--slices"]
+    assert main([*add, "3"]) == 1
+    assert "Take one of 1, 2, 4" in capsys.readouterr().err
+    assert main([*add, "1"]) == 0
+    assert '"slices"' not in Store(tmp_path).manifest("m").to_json(), "older versions read it"
