@@ -77,7 +77,7 @@ class ModelDemand:
     narrow_first: tuple[int, ...] = ()
     """The layers in the order in which they should lose bits; empty: as they come."""
     attention_bytes: int = 0
-    """Of one layer."""
+    """Of one layer, with its shared expert if it has one: both are shared out alike."""
     shards: int = 1
     """Of a layer's attention (coeld.shares)."""
     slices: int = 1

@@ -3,7 +3,8 @@
 A layer consists of experts and of *shards* of its attention: some heads of keys and values, their
 queries, and the columns of the matrix behind them. Each shard belongs to one of the layer's lots,
 its *carrier*, and is in memory wherever that is. So who holds a third of a layer's experts, one
-beside the other, holds a third of its attention, and the auction shares out both.
+beside the other, holds a third of its attention, and the auction shares out both. A shared
+expert, which every token asks, is carried in the same way, in slices of its neurons.
 
 What several devices of a group hold is dealt to the one that is done first with it: shards once,
 experts for every pass anew (coeld/engine/native/step.h).
@@ -23,10 +24,11 @@ SHARDS_MAX: Final = 8
 """Of a layer's attention: narrower ones would slow down a device that computes all."""
 
 
-def shard_count(kv_heads: int, columns: int, block: int) -> int:
-    """Of an attention whose last matrix has `columns`, in blocks that cannot be cut."""
+def shard_count(units: int, columns: int, block: int) -> int:
+    """Of so many heads of keys and values, or neurons, whose last matrix has `columns`, in blocks
+    that cannot be cut."""
     counts = range(SHARDS_MAX, 1, -1)
-    return next((n for n in counts if kv_heads % n == 0 and columns % (n * block) == 0), 1)
+    return next((n for n in counts if units % n == 0 and columns % (n * block) == 0), 1)
 
 
 def carriers(layer: int, experts: int, shards: int) -> list[int]:

@@ -8,7 +8,7 @@ from coeld.datapath.guests import CACHES_PER_CALLER_MAX, Guest, Ledger
 from coeld.datapath.ports import Pass
 from coeld.engine.kvcache import KVCache
 from coeld.engine.lane import Lane
-from coeld.engine.member import Member, alike
+from coeld.engine.member import Member
 from coeld.errors import FrameError, PeerError, PeerRefused
 from coeld.peers.connection import Connection
 from coeld.peers.groups import (
@@ -52,9 +52,9 @@ class Companion(Guest):
 
     def _obey(self, connection: Connection, order: Order) -> None:
         match order:
-            case Enquiry(theirs):
-                if theirs != (mine := alike(self._trunk.shape)):
-                    raise PeerRefused(f"this device computes otherwise: {mine!r}, not {theirs!r}")
+            case Enquiry(alike):
+                if alike:
+                    raise PeerRefused("this device computes otherwise: upgrade the one that asks")
                 reply(connection, Answer(held=as_bytes(self._here.experts.held.bits)))
             case Meet():
                 self._meetings.attend(order, connection)

@@ -1,4 +1,4 @@
-"""The lots this device holds in memory: experts, and the shards of attention that they carry.
+"""The lots this device holds in memory: experts, and what they carry (coeld.shares).
 
 What is held is a value with tables of addresses; when a lot comes or goes, there is another. A pass
 keeps the one that it began with, and with it the weights. Threads: the loader changes the set, the
@@ -15,11 +15,11 @@ import numpy as np
 from coeld.compression.weights import requantize
 from coeld.engine.graphs import Table, open_model, part_row, some_experts
 from coeld.engine.native.structs import PART_FIELDS
-from coeld.engine.shards import shard_matrices, shard_of
+from coeld.engine.shards import carried_by
 from coeld.engine.weights import Cut, Memory, Weights, never
 from coeld.errors import BadChecksum
 from coeld.ids import Lot
-from coeld.shares import carriers, lot_bits
+from coeld.shares import lot_bits
 from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef, Shape, expert_matrices, narrow_ref, tensor_bytes
 from coeld.store.store import Store
@@ -40,15 +40,17 @@ class Held:
     """What is in memory at one time. Never changed: there is another instead."""
 
     def __init__(
-        self, weights: Mapping[Lot, Sequence[Weights]], experts: Table, shards: Table
+        self, weights: Mapping[Lot, Sequence[Weights]], lots: int, experts: Table, shards: Table
     ) -> None:
+        """A layer has so many `lots`."""
         self.weights = weights
-        """Of each lot its expert, then its shards."""
+        """Of each lot its expert, then what it carries."""
         self.experts, self.shards = experts, shards
-        """(layers, count, PART_FIELDS); rows of what is not here are of no use."""
-        self.bits = lot_bits(weights, experts.shape[1])
+        """(layers, count, PART_FIELDS); rows of what is not here are of no use. The slices of a
+        shared expert follow the other experts."""
+        self.bits = lot_bits(weights, lots)
         counts = Counter(lot.layer for lot in weights)
-        self.whole = frozenset(layer for layer in counts if counts[layer] == experts.shape[1])
+        self.whole = frozenset(layer for layer in counts if counts[layer] == lots)
         """Layers."""
 
 
@@ -60,15 +62,12 @@ class ExpertSet:
     ) -> None:
         shape = manifest.shape
         self._manifest, self._store, self._gently = manifest, store, gently
-        self._carried: dict[Lot, dict[int, Cut]] = {}
-        for layer in range(shape.layers):
-            for shard, expert in enumerate(carriers(layer, shape.experts, manifest.shards)):
-                carried = self._carried.setdefault(Lot(layer, expert), {})
-                carried[shard] = shard_of(manifest, layer, shard)
+        self._carried = carried_by(manifest)
         lots = (Lot(*at) for at in np.ndindex(shape.layers, shape.experts))
         self._memory = Memory(store, (part for lot in lots for part in self._parts(lot)))
-        counts = shape.experts, manifest.shards
-        self.held = Held({}, *(np.zeros((shape.layers, n, PART_FIELDS), np.int64) for n in counts))
+        counts = shape.experts + manifest.shared_slices, manifest.shards
+        tables = (np.zeros((shape.layers, count, PART_FIELDS), np.int64) for count in counts)
+        self.held = Held({}, shape.experts, *tables)
         self._narrow: frozenset[Lot] = frozenset()
         """What is here in fewer bits than it is stored in."""
         self._change = threading.Lock()
@@ -106,7 +105,7 @@ class ExpertSet:
             gone, held = frozenset(lots), self.held
             self._narrow -= gone
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
-            self.held = Held(left, held.experts, held.shards)
+            self.held = Held(left, self._manifest.shape.experts, held.experts, held.shards)
 
     def deviation(self) -> float | None:
         """How far an expert here is from what ONNX Runtime's own operators make of its file, which
@@ -125,7 +124,7 @@ class ExpertSet:
         return float(np.sqrt(errors / np.maximum(np.square(exact).mean(axis=1), 1e-30)).max())
 
     def _parts(self, lot: Lot) -> list[BlobRef | Cut]:
-        return [self._expert(lot), *self._carried.get(lot, {}).values()]
+        return [self._expert(lot), *(each.cut for each in self._carried.get(lot, ()))]
 
     def _expert(self, lot: Lot) -> BlobRef:
         return self._manifest.experts[lot.layer][lot.expert]
@@ -143,12 +142,12 @@ class ExpertSet:
     def _put(self, new: Mapping[Lot, Sequence[Weights]]) -> None:
         shape, held = self._manifest.shape, self.held
         experts, shards = held.experts.copy(), held.shards.copy()
-        of_shard = shard_matrices(shape, self._manifest.shards)
         for lot, (expert, *carried) in new.items():
             experts[lot] = part_row(expert, expert_matrices(shape))
-            for shard, weights in zip(self._carried.get(lot, ()), carried, strict=True):
-                shards[lot.layer, shard] = part_row(weights, of_shard)
-        self.held = Held({**held.weights, **new}, experts, shards)
+            for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
+                table = shards if each.attends else experts
+                table[lot.layer, each.place] = part_row(weights, each.matrices)
+        self.held = Held({**held.weights, **new}, shape.experts, experts, shards)
 
 
 def _narrow_weights(shape: Shape, memory: Memory, ref: BlobRef) -> Weights | None:

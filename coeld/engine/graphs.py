@@ -12,15 +12,23 @@ from typing import Any, Final
 
 import numpy as np
 import onnxruntime as ort
-from msgspec.structs import replace
+from msgspec.structs import asdict
 from numpy.typing import NDArray
 
 from coeld.datapath.ports import Rows
 from coeld.engine.native import library, structs
 from coeld.engine.weights import Weights
 from coeld.store import onnx_messages
+from coeld.store.manifest import Manifest
 from coeld.store.onnx_messages import FLOAT, INT64, Node, Value
-from coeld.store.shape import Shape, cache_dtype, expert_matrices, matrix_form, trunk_matrices
+from coeld.store.shape import (
+    Routing,
+    Shape,
+    cache_dtype,
+    expert_matrices,
+    matrix_form,
+    trunk_matrices,
+)
 
 F32, I64 = FLOAT, INT64
 Table = NDArray[np.int64]
@@ -28,13 +36,9 @@ STEP: Final = 2.0**-11
 """Of sums (coeld/engine/native/layers.h): it errs a tenth as much as activations in int8 do."""
 STEP_FLOAT32: Final = 2.0**-26
 """Of a model in float32: below its last bit."""
-MICROSOFT: Final = "com.microsoft"
-DOMAINS: Final = {
-    **dict.fromkeys(("Attention", "Experts", "Linear", "Norm", "Route"), "coeld"),
-    "QuickGelu": MICROSOFT,
-}
+DOMAINS: Final = dict.fromkeys(("Attention", "Experts", "FeedForward", "Linear"), "coeld")
 """Of operators that are not ONNX's own."""
-OPSETS: Final = {"": 21, MICROSOFT: 1, "coeld": 1}
+OPSETS: Final = {"": 21, "coeld": 1}
 ARENA: Final = {
     "max_mem": 0,  # no limit of its own
     "arena_extend_strategy": 1,  # as much as is asked for, not the next power of two
@@ -70,41 +74,47 @@ class Graph:
     def give(self, name: str, dtype: int, shape: Sequence[str | int]) -> None:
         self.outputs.append(Value(name, dtype, shape))
 
-    def matmul(self, x: str, out: str, weights: Weights, name: str, n: int, k: int) -> str:
-        """out = x @ W.T + b, where W is matrix `name` (n, k) of a blob and b its bias if any."""
+    def matrix(self, prefix: str, weights: Weights, name: str, n: int, k: int) -> str:
+        """A constant that says where matrix `name` (n, k) of a blob is, and its bias if any."""
         self.weights.append(weights)
-        where = self.constant(f"{out}.matrix", np.array(weights.matrix(name, n, k), np.int64))
-        return self.add("Linear", [x, where, "pass" if name == "head" else ""], [out], N=n)
+        return self.constant(prefix + name, np.array(weights.matrix(name, n, k), np.int64))
 
-    def norm(self, x: str, out: str, weight: NDArray[Any], epsilon: float) -> str:
-        inputs = [x, self.constant(f"{out}.weight", weight)]
-        return self.add("Norm", inputs, [out], epsilon=float(epsilon))
+    def optional(self, prefix: str, weights: Weights, *names: str) -> list[str]:
+        """Constants of these tensors; "" for each that the blob lacks."""
+        tensors = weights.tensors
+        return [self.constant(prefix + n, tensors[n]) if n in tensors else "" for n in names]
+
+    def matmul(self, x: str, out: str, weights: Weights, name: str, n: int, k: int) -> str:
+        """out = x @ W.T + b, of such a matrix."""
+        inputs = [x, "", "", self.matrix(f"{out}.", weights, name, n, k)]
+        return self.add("Linear", inputs, [out], N=n, epsilon=0.0)
 
 
 # ---- graphs ---------------------------------------------------------------------------------
 
 
 def layers_graph(
-    shape: Shape, shards: int, trunk: Sequence[Weights], last: Weights, layers: range, head: bool
+    manifest: Manifest, trunk: Sequence[Weights], last: Weights, layers: range, head: bool
 ) -> Graph:
     """From the residual stream `x` (n, H) and the address of a `pass` to the residual stream `y`.
 
     With the `head`, `y` are the logits (m, V) of some `rows`, int64 (m,): only these go further
     than the last attention.
     """
-    graph = Graph()
+    graph, shape = Graph(), manifest.shape
     x = graph.take("x", F32, ["n", shape.hidden])
     graph.take("pass", I64, [1])
     for layer in layers:
         ends = layer == layers[-1]
-        x = attention(graph, shape, shards, layer, trunk[layer], x)
+        x = attention(graph, shape, manifest.shards, layer, trunk[layer], x)
         x = _picked(graph, x) if ends and head else x
         out = "y" if ends and not head else f"l{layer}.y"
-        x = _feed_forward(graph, shape, layer, trunk[layer], x, out)
+        x = _feed_forward(graph, shape, manifest.shared_slices, layer, trunk[layer], x, out)
     if head:
         x = x if layers else _picked(graph, x)
-        x = graph.norm(x, "final", last.tensors["norm"], shape.norm_epsilon)
-        graph.matmul(x, "y", last, "head", shape.vocab, shape.hidden)
+        matrix = graph.matrix("", last, "head", shape.vocab, shape.hidden)
+        inputs = [x, *graph.optional("", last, "norm"), "pass", matrix]
+        graph.add("Linear", inputs, ["y"], N=shape.vocab, epsilon=float(shape.norm_epsilon))
     graph.give("y", F32, ["m", shape.vocab if head else shape.hidden])
     return graph
 
@@ -112,9 +122,10 @@ def layers_graph(
 def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Rows], Rows]:
     """What makes their sum (n, H) of rows (n, H) and gate weights (n, experts)."""
     graph, rows = Graph(weights=[*experts]), ("n", shape.hidden)
-    inputs = [graph.take(name, F32, rows) for name in ("x", "residual")]
-    inputs += graph.take("pass", I64, [1]), graph.take("gates", F32, ["n", len(experts)])
-    graph.give(_experts(graph, replace(shape, experts=len(experts)), 0, inputs, "y"), F32, rows)
+    inputs = [graph.take("x", F32, rows), "", graph.take("pass", I64, [1])]
+    inputs += graph.take("residual", F32, rows), graph.take("gates", F32, ["n", len(experts)])
+    graph.add("Experts", inputs, ["y"], count=len(experts), **_of_experts(shape))
+    graph.give("y", F32, rows)
     session = make_session(graph)
     table = np.array([part_row(expert, expert_matrices(shape)) for expert in experts], np.int64)
 
@@ -137,15 +148,11 @@ def part_row(weights: Weights, matrices: Sequence[tuple[str, int, int]]) -> list
 
 def attention(graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str) -> str:
     """The residual stream after it."""
-    p, tensors = f"l{layer}.", trunk.tensors
-    normed = graph.norm(x, p + "n", tensors["attention_norm"], shape.norm_epsilon)
-    optional = [
-        graph.constant(p + name, tensors[name]) if name in tensors else ""
-        for name in ("q_norm", "k_norm", "sinks")
-    ]
+    p = f"l{layer}."
+    norm, *others = graph.optional(p, trunk, "attention_norm", "q_norm", "k_norm", "sinks")
     return graph.add(
         "Attention",
-        [normed, x, "pass", *optional],
+        [x, norm, "pass", *others],
         [p + "attended"],
         layer=layer,
         shards=shards,
@@ -154,6 +161,7 @@ def attention(graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weight
         dim=shape.head_dim,
         window=shape.windows[layer] if shape.windows else 0,
         half=cache_dtype(trunk.ref) == "float16",
+        normed_together=shape.qk_norm == "all",
         scale=float(shape.attention_scale),
         epsilon=float(shape.norm_epsilon),
         **matrix_form(trunk.ref, *trunk_matrices(shape)[0])._asdict(),
@@ -164,60 +172,35 @@ def _picked(graph: Graph, x: str) -> str:
     return graph.add("Gather", [x, graph.take("rows", I64, ["m"])], ["picked"], axis=0)
 
 
-def _feed_forward(graph: Graph, shape: Shape, layer: int, trunk: Weights, x: str, out: str) -> str:
-    p = f"l{layer}."
-    normed = graph.norm(x, p + "normed", trunk.tensors["ffn_norm"], shape.norm_epsilon)
-    if shape.shared_width:
-        x = graph.add("Add", [x, _shared_expert(graph, shape, trunk, p, normed)], [p + "shared"])
-    gates = _gates(graph, shape, p, trunk, normed, p + "gates") if shape.routing else ""
-    return _experts(graph, shape, layer, [normed, x, "pass", gates], out)
-
-
-def _experts(graph: Graph, shape: Shape, layer: int, inputs: Sequence[str], out: str) -> str:
-    """One node for any number of them, whatever their widths. Slices are experts with the same gate
-    weight, in a dense model always 1: swiglu(x) = sum over slices of swiglu_slice(x)."""
-    act = shape.activation
-    floats = {"alpha": float(act.alpha), "beta": float(act.beta), "limit": float(act.limit)}
-    counts = {"layer": layer, "count": shape.experts, "width": shape.expert_width}
-    return graph.add("Experts", inputs, [out], **counts, **floats)
-
-
-def _shared_expert(graph: Graph, shape: Shape, weights: Weights, p: str, normed: str) -> str:
-    """What the shared expert gives for the normed rows, gated by its own score if it has one."""
-    width, hidden = shape.shared_width, shape.hidden
-    for name in ("shared_gate", "shared_up"):
-        graph.matmul(normed, p + name, weights, name, width, hidden)
-    graph.add("QuickGelu", [p + "shared_gate"], [p + "shared_silu"], alpha=1.0)
-    graph.add("Mul", [p + "shared_silu", p + "shared_up"], [p + "shared_h"])
-    out = graph.matmul(p + "shared_h", p + "shared_down", weights, "shared_down", hidden, width)
-    if "shared_score" not in weights.tensors:
-        return out
-    score = Weights.made({"score.w": weights.tensors["shared_score"]})
-    graph.matmul(normed, p + "score", score, "score", 1, hidden)
-    graph.add("Sigmoid", [p + "score"], [p + "open"])
-    return graph.add("Mul", [out, p + "open"], [p + "shared_y"])
-
-
-def _gates(graph: Graph, shape: Shape, p: str, trunk: Weights, normed: str, out: str) -> str:
-    """The router: `normed` (n, H) to `out` (n, E). See manifest.Routing.
-
-    Gate weights are dense, 0 for every expert that was not chosen: the form in which a kernel skips
-    what is 0, and in which nothing remains to be known about the family's routing convention.
-    """
-    routing = shape.routing
-    assert routing is not None, "a dense model has no router"
-    logits = graph.matmul(normed, p + "router", trunk, "router", shape.routed, shape.hidden)
-    correction = trunk.tensors.get("router.correction")
-    inputs = [logits, "" if correction is None else graph.constant(p + "correction", correction)]
+def _feed_forward(
+    graph: Graph, shape: Shape, shared: int, layer: int, trunk: Weights, x: str, out: str
+) -> str:
+    """Router and experts, whatever their widths, and the `shared` slices of a shared expert. Slices
+    have the same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
+    p, routing = f"l{layer}.", shape.routing or Routing("softmax", False)
+    norm, *others = graph.optional(p, trunk, "ffn_norm", "router.correction", "shared_score")
+    router = graph.matrix(p, trunk, "router", shape.routed, shape.hidden) if shape.routing else ""
     return graph.add(
-        "Route",
-        inputs,
+        "FeedForward",
+        [x, norm, "pass", router, *others],
         [out],
+        layer=layer,
+        count=shape.experts,
+        shared=shared,
+        shared_width=shared and shape.shared_width // shared,
+        routed=shape.routed,
         chosen=shape.top_k // shape.slices,
         sigmoid=routing.score == "sigmoid",
         renormalise=routing.renormalise,
         scale=float(routing.scale),
+        epsilon=float(shape.norm_epsilon),
+        **_of_experts(shape),
     )
+
+
+def _of_experts(shape: Shape) -> dict[str, float]:
+    swiglu = {name: float(value) for name, value in asdict(shape.activation).items()}
+    return {"width": shape.expert_width, **swiglu}
 
 
 # ---- sessions -------------------------------------------------------------------------------

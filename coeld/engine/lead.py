@@ -21,7 +21,7 @@ from coeld.datapath.ports import Pass, Rows, Waiter
 from coeld.engine.experts import ExpertSet
 from coeld.engine.graphs import Table
 from coeld.engine.kvcache import KVCache
-from coeld.engine.member import Member, alike
+from coeld.engine.member import Member
 from coeld.engine.trunk import Trunk
 from coeld.errors import CacheLost, FrameError, PeerError, PeerRefused
 from coeld.ids import NodeId
@@ -66,7 +66,7 @@ class Lead:
         for node in self.group.devices[1:]:
             with self._due_to(node):
                 self._others.append(self._pool.partner(node, addresses[node]))
-        told = self._ask(lambda _place: Enquiry(alike(trunk.shape)), within_s)
+        told = self._ask(lambda _place: Enquiry(), within_s)
         held = as_bytes(self._experts.held.bits), *(answer.held for answer in told)
         places = ("", 0), *(other.address for other in self._others)
         seats = tuple(map(Seat, *self.group, places, held))

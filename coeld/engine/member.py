@@ -5,19 +5,16 @@ other devices by themselves, at the end of each half of a layer (coeld/engine/na
 """
 
 import ctypes
-import platform
 import time
 import weakref
 from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
-import onnxruntime as ort
 
 from coeld.compression.rows import losses_in_step
 from coeld.datapath.frames import ROWS_MAX
 from coeld.datapath.ports import Pass, Rows
-from coeld.engine import native
 from coeld.engine.experts import ExpertSet, Held
 from coeld.engine.graphs import Table
 from coeld.engine.kvcache import KVCache, mapped
@@ -28,7 +25,7 @@ from coeld.errors import FrameError, PeerGone, PeerRefused, PeerSlow
 from coeld.host.cgroups import cpu_cores
 from coeld.peers.groups import Plan
 from coeld.shares import borders, carriers, dealt, layer_bits
-from coeld.store.shape import Shape
+from coeld.store.manifest import Manifest
 
 FAULTS: Final = {
     Fault.GONE: (PeerGone, "has left the group"),
@@ -40,15 +37,6 @@ TILE_MAX: Final = 256
 """As in tiles.h: by as much the sums of a row are padded."""
 
 
-def alike(shape: Shape) -> str:
-    """What has to be the same for all devices to have the same rows, and so to choose the same
-    experts. Our kernels give the same bits on every processor; ONNX Runtime's own compute only
-    where a model has a shared expert."""
-    if not shape.shared_width:
-        return ""
-    return f"{platform.machine()} {native.use(None)} {ort.__version__}"
-
-
 class Member:
     """One thread. Between passes it keeps no weights in memory."""
 
@@ -58,7 +46,7 @@ class Member:
         """`wires`: the connection to each other place; one that has none is not waited for."""
         self.trunk, self._experts, self.plan = trunk, experts, plan
         shape, self._promised = trunk.shape, plan.seats[plan.place].bits
-        self._holders = _holders(plan, shape, trunk.shards)
+        self._holders = _holders(plan, trunk.manifest)
         self._covered = [bool(layer.all()) for layer in self._holders[0]]
         self._tables = self._holders
         self._tabled: weakref.ref[Held] | None = None
@@ -117,9 +105,10 @@ class Member:
         return told
 
 
-def _holders(plan: Plan, shape: Shape, shards: int) -> tuple[Table, Table]:
-    """A bit for each place: of those that hold an expert (layers, experts), and of the one that
-    computes a shard (layers, shards), whose keys and values stay where they are."""
+def _holders(plan: Plan, manifest: Manifest) -> tuple[Table, Table]:
+    """For the tables of what is held, a bit for each place: of those that hold an expert, and of
+    the one that computes a shard, whose keys and values stay where they are."""
+    shape, shards = manifest.shape, manifest.shards
     of_experts = np.zeros((shape.layers, shape.experts), np.int64)
     for place, seat in enumerate(plan.seats):
         held = np.unpackbits(
@@ -130,4 +119,6 @@ def _holders(plan: Plan, shape: Shape, shards: int) -> tuple[Table, Table]:
     for layer in np.flatnonzero(of_experts.all(axis=1)).tolist():
         holders = of_experts[layer, carriers(layer, shape.experts, shards)].tolist()
         of_shards[layer] = [1 << place for place in dealt(holders, works)]
-    return of_experts, of_shards
+    rows = enumerate(of_experts)
+    of_shared = [row[carriers(at, shape.experts, manifest.shared_slices)] for at, row in rows]
+    return np.hstack([of_experts, of_shared]), of_shards

@@ -40,7 +40,7 @@ class Trunk:
     def __init__(self, manifest: Manifest, store: Store, context_tokens: int) -> None:
         """Raises BadChecksum when a blob is missing or damaged; OSError."""
         store.verify(manifest.trunk_blobs())
-        self.shape, self.shards = manifest.shape, manifest.shards
+        self.manifest, self.shape = manifest, manifest.shape
         self.context_tokens = context_tokens
         self.positions = min(self.shape.context_max, POSITION_MAX)
         """The longest context of any device's."""
@@ -56,7 +56,7 @@ class Trunk:
         self.last = Weights(manifest.head, store.tensors(manifest.head))
         """Norm and head."""
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
-        graph = partial(layers_graph, self.shape, self.shards, layers, self.last)
+        graph = partial(layers_graph, manifest, layers, self.last)
         kept = SPARE_SESSIONS + self.shape.layers // GRAPH_LAYERS_MAX
         self._session = lru_cache(kept)(lambda *what: make_session(graph(*what)))
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)

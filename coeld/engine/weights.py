@@ -88,8 +88,8 @@ class Cut(NamedTuple):
     ref: BlobRef
     """How they lie in memory; `sha256` is only their name."""
     source: BlobRef
-    take: Callable[[str, Array], Array]
-    """Their part of one of its tensors."""
+    take: Callable[[str, Mapping[str, Array]], Array]
+    """One of their tensors, of those of the source."""
 
 
 def _ref(part: BlobRef | Cut) -> BlobRef:
@@ -188,7 +188,7 @@ class Memory:
         whole, made = self._store.tensors(source), [self._weights(cut.ref) for cut in cuts]
         for cut, weights in zip(cuts, made, strict=True):
             for name, tensor in weights.tensors.items():
-                tensor[...] = cut.take(name, whole[name])
+                tensor[...] = cut.take(name, whole)
         return made
 
     def _room(self, ref: BlobRef) -> Array:

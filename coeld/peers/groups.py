@@ -36,8 +36,8 @@ Then = Literal["free", "rest", "go on"]
 class Enquiry(Struct, frozen=True, tag=True):
     """Are you there, and what do you hold?"""
 
-    alike: str
-    """See coeld.engine.member.alike."""
+    alike: str = ""
+    """Anything else is of a version whose sums have other bits."""
 
 
 class Seat(Struct, frozen=True, array_like=True):

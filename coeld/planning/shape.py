@@ -67,7 +67,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         attention = int((self.hidden * (q + 2 * kv) + q * self.hidden) * matrix)
         shared = int(3 * self.hidden * self.shared_width * matrix)
         router = 4 * self.hidden * self.experts if self.experts > 1 else 0
-        layer = shared + router + 8 * self.hidden
+        layer = router + 8 * self.hidden
         head = int(
             self.vocab * self.hidden * _bytes_per_weight(*head_form(self.hidden, trunk_bits))
         )
@@ -91,7 +91,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             head_bytes=head,
             kv_bytes_per_token=(8 if trunk_bits == 32 else 4) * self.layers * kv,
             narrow_lot_bytes=lot_bytes(NARROW_BITS) if bits == STORED_BITS else 0,
-            attention_bytes=attention,
+            attention_bytes=attention + shared,
             shards=1 if self.heads_normed_together else shard_count(self.kv_heads, q, self._block),
             slices=slices if self.experts > 1 else 1,
         ).carrying()

@@ -154,6 +154,15 @@ class Manifest(Record, frozen=True, dict=True):
         normed_together = shape.qk_norm == "all"
         return 1 if normed_together else shard_count(shape.kv_heads, o[2], block)
 
+    @cached_property
+    def shared_slices(self) -> int:
+        """Of each layer's shared expert; 0: there is none."""
+        if not self.shape.shared_width:
+            return 0
+        down = trunk_matrices(self.shape)[-1]
+        block = max(1, *(matrix_form(ref, *down).block for ref in self.trunk))
+        return shard_count(self.shape.shared_width, down[2], block)
+
     def demand(self) -> ModelDemand:
         """What the market has to know of a model, the narrow form of its experts included."""
         refs = self.expert_blobs()

@@ -49,8 +49,8 @@ STORED_BITS: Final = 8
 NARROW_BITS: Final = 4
 """Of that form."""
 
-SHARDED: Final = ("qkv.", "o.")
-"""How the names of those tensors of a trunk layer begin that are cut into shards."""
+SHARDED: Final = ("qkv.", "o.", "shared_gate.", "shared_up.", "shared_down.")
+"""How the names of those tensors of a trunk layer begin that lots carry (coeld.shares)."""
 
 BYTES_PER_DTYPE: Final = {"uint8": 1, "float32": 4}
 
@@ -197,7 +197,7 @@ def tensor_bytes(ref: BlobRef) -> int:
 
 
 def attention_bytes(trunk_layer: BlobRef) -> int:
-    """Of the matrices that are shared out."""
+    """Of the matrices that are shared out: with those of a shared expert."""
     return sum(t.bytes for name, t in trunk_layer.tensors.items() if name.startswith(SHARDED))
 
 

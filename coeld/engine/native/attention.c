@@ -45,10 +45,10 @@ static void project_tile(void *data, size_t task)
 }
 
 /* Norm and rotation of the heads in `n` values of one row. */
-static void turn(const Attention *job, float *x, int64_t n, const float *norm, int64_t width, int64_t position)
+static void turn(const Attention *job, float *x, int64_t n, const float *norm, int64_t position)
 {
     const Processor *with = job->team->with;
-    const int64_t dim = job->shape->dim, half = dim / 2;
+    const int64_t dim = job->shape->dim, half = dim / 2, width = job->shape->normed_together ? n : dim;
     for (int64_t i = 0; norm != NULL && i < n; i += width)
         with->norm(x + i, width, norm, job->shape->epsilon);
     for (int64_t i = 0; i < n; i += dim)
@@ -90,8 +90,8 @@ static void prepare_some(void *data, size_t task)
     for (int64_t i = first; i < fewer(first + SOME_ROWS, job->count * job->rows); i++) {
         const int64_t shard = i / job->rows, position = job->position + i % job->rows;
         float *row = job->qkv + i * job->width, *k = row + job->q_width;
-        turn(job, row, job->q_width, shape->q_norm, shape->q_norm_width, position);
-        turn(job, k, kv_width, shape->k_norm, shape->k_norm_width, position);
+        turn(job, row, job->q_width, shape->q_norm, position);
+        turn(job, k, kv_width, shape->k_norm, position);
         memcpy(job->q + i * job->q_width, row, (size_t)job->q_width * sizeof *row);
         for (int64_t head = 0; head < shape->kv_heads; head++) {
             keep(cached(job, 0, shard, head), position * dim, k + head * dim, dim, (int)shape->half);

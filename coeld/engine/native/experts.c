@@ -11,12 +11,13 @@ enum {
 typedef struct {
     const Matrix *first;
     const Rows *x; /* all rows, as that wants them */
+    int64_t width;
 } Asked;
 
 typedef struct {
     const Team *team;
     const ExpertShape *shape;
-    int64_t count, blocks; /* of asked ones; tasks of each */
+    int64_t count, blocks; /* of asked ones; tasks of the widest */
     Asked *asked;
     Term *terms;
 } Experts;
@@ -28,9 +29,9 @@ static void inner_tile(void *data, size_t task)
     const Processor *with = job->team->with;
     const Asked *asked = &job->asked[(int64_t)task / job->blocks];
     const Term *term = &job->terms[(int64_t)task / job->blocks];
-    const int64_t first = (int64_t)task % job->blocks * BLOCK_MAX, n = fewer(job->shape->width - first, BLOCK_MAX);
+    const int64_t first = (int64_t)task % job->blocks * BLOCK_MAX, n = fewer(asked->width - first, BLOCK_MAX);
     float pairs[AT_ONCE * 2 * BLOCK_MAX], out[BLOCK_MAX];
-    for (int64_t row = 0; row < term->count; row += AT_ONCE) {
+    for (int64_t row = 0; n > 0 && row < term->count; row += AT_ONCE) {
         const int64_t some = fewer(term->count - row, AT_ONCE);
         rows_times(with, asked->x, some, term->which + row, asked->first, 2 * first, 2 * n, pairs, 2 * n);
         for (int64_t i = 0; i < some; i++) {
@@ -54,50 +55,69 @@ static int compute_inner(Experts *job, const Stream *stream, Rows *forms)
             !rows_of(job->team, &forms[at], of[known++] = first, stream->hidden, stream->x, stream->rows))
             return 0;
         job->asked[e].x = &forms[at];
-        if (!rows_new(&term->inner, term->matrix, job->shape->width, term->count))
+        if (!rows_new(&term->inner, term->matrix, job->asked[e].width, term->count))
             return 0;
     }
     job->team->share(job->team, inner_tile, (size_t)(job->count * job->blocks), job);
     return 1;
 }
 
-/* A term for each expert that rows are `asking` here; its lists lie in `which` and `chosen`. */
-static void list_terms(Experts *job, const Part *experts, const int32_t *asking, const float *gates, int64_t rows,
-                       int32_t *which, float *chosen)
+/* A term for each expert, of the rows that ask it and stand for themselves; their lists lie in `which` and
+ * `chosen`. */
+static void list_terms(Experts *job, const Gates *gates, const int32_t *like, int64_t rows, int32_t *which,
+                       float *chosen)
 {
-    for (int64_t e = 0, count = job->shape->count; e < count; e++) {
-        if (asking[e] == 0)
+    const ExpertShape *shape = job->shape;
+    for (int64_t e = 0; e < shape->count + shape->shared; e++) {
+        Term *term = &job->terms[e];
+        if (gates->count <= e && e < shape->count) { /* a further slice */
+            *term = term[-gates->count];
             continue;
-        job->asked[job->count].first = &experts[e].first;
-        job->terms[job->count++] = (Term){&experts[e].last, {0}, asking[e], which, chosen};
-        for (int64_t row = 0; row < rows; row++)
-            if (gates[row * count + e] != 0)
-                *which++ = (int32_t)row, *chosen++ = gates[row * count + e];
+        }
+        *term = (Term){.which = which, .gates = chosen};
+        for (int64_t row = 0; row < rows; row++) {
+            const float gate = e < shape->count ? gates->routed[row * gates->count + e] : gates->shared[row];
+            if (gate != 0 && (like == NULL || like[row] == row))
+                *which++ = (int32_t)row, *chosen++ = gate, term->count++;
+        }
     }
 }
 
-int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
-                  const float *given, int64_t routed)
+/* Keep the terms that are this device's to compute; who has any, a bit for each place. */
+static uint64_t take_terms(Experts *job, const Part *experts, const Stream *stream, int32_t *asking)
 {
-    const int64_t rows = stream->rows, count = shape->count, all = rows * count;
-    Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(3 * all + count + rows) * 4);
+    const ExpertShape *shape = job->shape;
+    const int64_t count = shape->count + shape->shared;
+    for (int64_t e = 0; e < count; e++)
+        asking[e] = (int32_t)job->terms[e].count;
+    const uint64_t working = coeld_deal(stream->pass->group, experts, count, 3 * shape->width * stream->hidden, asking);
+    for (int64_t e = 0; e < count; e++) {
+        if (asking[e] == 0)
+            continue;
+        const int64_t width = e < shape->count ? shape->width : shape->shared_width;
+        job->asked[job->count] = (Asked){&experts[e].first, NULL, width};
+        job->terms[job->count] = job->terms[e];
+        job->terms[job->count++].matrix = &experts[e].last;
+    }
+    return working;
+}
+
+int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
+                  const Gates *gates)
+{
+    const int64_t rows = stream->rows, count = shape->count + shape->shared;
+    const int64_t all = rows * (gates->count + shape->shared);
+    const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
+    Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(2 * all + count + rows) * 4);
     if (terms == NULL)
         return 0;
-    Experts job = {team, shape, 0, (shape->width + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(terms + count), terms};
-    float *gates = (float *)(job.asked + count), *chosen = gates + all;
+    Experts job = {team, shape, 0, (widest + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(terms + count), terms};
+    float *chosen = (float *)(job.asked + count);
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
-    for (int64_t i = 0; given == NULL && i < all; i++)
-        gates[i] = 1;
-    for (int64_t i = 0; given != NULL && i < all; i += routed)
-        memcpy(gates + i, given + i / count * routed, (size_t)routed * sizeof *gates);
     if (stream->pass->pruning.allowed > 0)
-        coeld_thin_out(team->with, stream, gates, count, like = asking + count);
-    memset(asking, 0, (size_t)count * sizeof *asking);
-    for (int64_t row = 0; row < rows; row++)
-        for (int64_t e = 0; e < count; e++)
-            asking[e] += gates[row * count + e] != 0;
-    const uint64_t working = coeld_deal(stream->pass->group, experts, count, 3 * shape->width * stream->hidden, asking);
-    list_terms(&job, experts, asking, gates, rows, which, chosen);
+        coeld_thin_out(team->with, stream, gates->routed, gates->count, like = asking + count);
+    list_terms(&job, gates, like, rows, which, chosen);
+    const uint64_t working = take_terms(&job, experts, stream, asking);
     Rows forms[FORMS_MAX] = {{0}};
     const int done = compute_inner(&job, stream, forms) &&
                      coeld_add_terms(team, stream, terms, job.count, working, like);

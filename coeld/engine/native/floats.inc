@@ -129,10 +129,18 @@ static float dot_floats(const float *a, const float *b, int64_t n)
 static void multiply_floats(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
                             const int32_t *which, float *out, int64_t stride)
 {
-    for (int64_t j = 0; j < count; j++)
-        for (int64_t i = 0; i < n; i++)
-            out[i * stride + j] = dot_floats((const float *)m->w + (first + j) * rows->k,
-                                             rows->x + (which ? which[i] : i) * rows->k, rows->k);
+    const int64_t k = rows->k;
+    for (int64_t j = 0, some; j < count; j += some) {
+        const float *w = (const float *)m->w + (first + j) * k;
+        some = j + 4 <= count ? 4 : 1;
+        for (int64_t i = 0; i < n; i++) {
+            const float *x = rows->x + (which ? which[i] : i) * k;
+            if (some == 4)
+                dots(4, w, k, x, 0, k, out + i * stride + j);
+            else
+                out[i * stride + j] = dot_floats(w, x, k);
+        }
+    }
 }
 
 /* Root mean square normalisation (Zhang and Sennrich, 2019), times `weight`. */

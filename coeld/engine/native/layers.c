@@ -149,25 +149,27 @@ void coeld_norm(const Team *team, const float *x, const float *weight, float eps
 }
 
 /* One row; `scores` and `order` have room for its experts. */
-static void route_one(const Processor *with, const Routing *routing, const float *logits,
-                      const float *correction, int64_t experts, float *scores, float *order, float *gates)
+static void route_one(const Processor *with, const Router *router, const float *logits, float *scores, float *order,
+                      float *gates)
 {
-    const int among = !routing->sigmoid && routing->renormalise && correction == NULL;
+    const int64_t experts = router->experts;
+    const float *correction = router->correction;
+    const int among = !router->sigmoid && router->renormalise && correction == NULL;
     float top = logits[0], sum = 0;
     for (int64_t e = 1; e < experts; e++)
         top = logits[e] > top ? logits[e] : top;
     for (int64_t e = 0; e < experts; e++)
-        scores[e] = routing->sigmoid ? -logits[e] : logits[e] - top;
+        scores[e] = router->sigmoid ? -logits[e] : logits[e] - top;
     with->exponentials(scores, experts);
     for (int64_t e = 0; e < experts; e++)
         sum += scores[e];
     for (int64_t e = 0; e < experts; e++) {
-        scores[e] = routing->sigmoid ? 1 / (1 + scores[e]) : among ? scores[e] : scores[e] / sum;
+        scores[e] = router->sigmoid ? 1 / (1 + scores[e]) : among ? scores[e] : scores[e] / sum;
         order[e] = among ? logits[e] : scores[e] + (correction ? correction[e] : 0);
         gates[e] = 0;
     }
     sum = 0;
-    for (int64_t i = 0; i < routing->chosen; i++) { /* of equals the first */
+    for (int64_t i = 0; i < router->chosen; i++) { /* of equals the first */
         int64_t best = -1;
         for (int64_t e = 0; e < experts; e++)
             if (gates[e] == 0 && (best < 0 || order[e] > order[best]))
@@ -176,16 +178,30 @@ static void route_one(const Processor *with, const Routing *routing, const float
         sum += gates[best];
     }
     for (int64_t e = 0; e < experts; e++)
-        gates[e] = (routing->renormalise ? gates[e] / sum : gates[e]) * routing->scale;
+        gates[e] = (router->renormalise ? gates[e] / sum : gates[e]) * router->scale;
 }
 
-int coeld_route(const Processor *with, const Routing *routing, const float *logits, const float *correction,
-                int64_t rows, int64_t experts, float *gates)
+static float shared_gate(const Processor *with, const float *score, const float *x, int64_t n)
 {
-    float *scores = malloc((size_t)(2 * experts) * sizeof *scores);
-    for (int64_t row = 0; scores != NULL && row < rows; row++)
-        route_one(with, routing, logits + row * experts, correction, experts, scores, scores + experts,
-                  gates + row * experts);
+    float against = -with->dot(score, x, n);
+    with->exponentials(&against, 1);
+    return 1 / (1 + against);
+}
+
+int coeld_route(const Team *team, const Router *router, const Stream *stream, const Gates *gates)
+{
+    const int64_t rows = stream->rows, k = stream->hidden, n = router->experts;
+    for (int64_t row = 0; row < rows; row++)
+        gates->shared[row] = router->score ? shared_gate(team->with, router->score, stream->x + row * k, k) : 1;
+    if (router->matrix == NULL) {
+        for (int64_t i = 0; i < rows * n; i++)
+            gates->routed[i] = 1;
+        return 1;
+    }
+    float *scores = malloc((size_t)((2 + rows) * n) * sizeof *scores);
+    const int done = scores != NULL && coeld_linear(team, router->matrix, n, k, stream->x, rows, scores + 2 * n);
+    for (int64_t row = 0; done && row < rows; row++)
+        route_one(team->with, router, scores + (2 + row) * n, scores, scores + n, gates->routed + row * n);
     free(scores);
-    return scores != NULL;
+    return done;
 }

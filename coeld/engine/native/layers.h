@@ -68,16 +68,23 @@ int coeld_linear(const Team *team, const Matrix *matrix, int64_t n, int64_t k, c
 void coeld_norm(const Team *team, const float *x, const float *weight, float epsilon, int64_t rows, int64_t n,
                 float *y);
 
-/* How a router's logits become gate weights: see Routing in coeld/store/shape.py. */
+/* Which experts rows ask: see Routing in coeld/store/shape.py. */
 typedef struct {
-    int64_t chosen, sigmoid, renormalise;
+    int64_t experts, chosen, sigmoid, renormalise;
     float scale;
-} Routing;
+    const Matrix *matrix;    /* NULL: all, with a weight of 1 */
+    const float *correction; /* (experts), or NULL: counts for who is chosen */
+    const float *score;      /* (hidden): of the shared expert; NULL: its weight is 1 */
+} Router;
 
-/* gates (rows, experts): 0 for those that are not chosen. `correction` (experts), or NULL, counts for who
- * is. 0: no memory. */
-int coeld_route(const Processor *with, const Routing *routing, const float *logits, const float *correction,
-                int64_t rows, int64_t experts, float *gates);
+/* Weights of experts in rows; 0 where one is not asked. */
+typedef struct {
+    int64_t count;
+    float *routed, *shared; /* (rows, count), (rows) */
+} Gates;
+
+/* Fill in those of a stream. 0: no memory. */
+int coeld_route(const Team *team, const Router *router, const Stream *stream, const Gates *gates);
 
 /* Logits y (rows, n) = x (rows, k) @ W.T; of a group its leader alone gets all. Of each row also what rounding
  * it to int8 loses is multiplied and added: activations of about 15 bits for the price of a second row, which is
@@ -87,13 +94,14 @@ int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, con
 
 typedef struct {
     int64_t count, width;
-    float alpha, beta, limit; /* of SwiGLU */
+    int64_t shared, shared_width; /* slices of the shared expert, which follow the others */
+    float alpha, beta, limit;     /* of SwiGLU */
 } ExpertShape;
 
-/* Adds gate * expert(x) of each. `gates` (rows, routed), where 0 says that an expert is not asked; NULL: all 1.
- * Experts that are `routed` apart are slices of one, and have the same gate. */
+/* Adds gate * expert(x) of each. Experts that are `gates->count` apart are slices of one. Where the pass may
+ * lose something, gates are thinned out. */
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
-                  const float *gates, int64_t routed);
+                  const Gates *gates);
 
 typedef struct {
     int64_t shards, heads, kv_heads; /* heads of each shard */
@@ -101,9 +109,9 @@ typedef struct {
     int64_t half;                    /* whether keys and values have 16 bits, not 32 */
     Matrix form;                     /* bits and block of the first matrices */
     float scale, epsilon;
-    const float *q_norm, *k_norm;       /* NULL: none */
-    int64_t q_norm_width, k_norm_width; /* weights: of one head, or of all together */
-    const float *sinks;                 /* for all heads: logits of a key without a value; NULL: none */
+    const float *q_norm, *k_norm; /* NULL: none */
+    int64_t normed_together;      /* whether these are of all heads, not of each */
+    const float *sinks;           /* for all heads: logits of a key without a value; NULL: none */
 } AttentionShape;
 
 /* Adds what each shard attends to. The cache is given these rows, in place of any from their position on. */

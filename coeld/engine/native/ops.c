@@ -1,19 +1,21 @@
 /* Operators for ONNX Runtime, domain "coeld", over weights that lie where they are mapped.
  *
- *   Linear(x (n, K), matrix (5), pass (1)?) -> (n, N)         with a pass it is the head
- *   Norm(x (n, H), weight (H)) -> (n, H)
- *   Route(logits (n, E), correction (E)?) -> gates (n, E)
- *   Attention(x, residual (n, H), pass (1), q_norm?, k_norm?, sinks (heads)?) -> (n, H)
- *   Experts(x, residual (n, H), pass (1), gates (n, E)?) -> (n, H)
+ *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?) -> (n, H)
+ *   FeedForward(x (n, H), norm (H)?, pass (1), router (5)?, correction (E)?, score (H)?) -> (n, H)
+ *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (5)) -> (n, N)         with a pass it is the head
+ *   Experts(x (n, H), norm (H)?, pass (1), residual (n, H), gates (n, E)) -> (n, H)
  *
- * Their attributes are listed in `operators`. `matrix` is a Matrix and `pass` the address of a Pass (layers.h),
- * as int64. Whoever makes these keeps the memory that they name for as long as a session may run. */
+ * Each begins by normalising x, if it is given a `norm`; the first two add their result to x. A layer is only two
+ * nodes because each finds ONNX Runtime's caches cold, and all devices of a group pay for that alike.
+ *
+ * Their attributes are listed in `operators`. `matrix` and `router` are a Matrix and `pass` the address of a Pass
+ * (layers.h), as int64. Whoever makes these keeps the memory that they name for as long as a session may run. */
 #include <pthread.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "layers.h"
 #include "ort.h"
+#include "tiles.h"
 
 static const Processor *chosen;
 
@@ -26,17 +28,11 @@ const char *coeld_use(const char *name)
     return NULL;
 }
 
-enum { INPUTS_MAX = 6 };
+enum { X, NORM, PASS, OWN, INPUTS_MAX = 6 };
 
-/* A tensor's values and shape. */
-typedef struct Tensor {
-    void *data;
-    int64_t shape[8];
-    size_t dimensions;
-} Tensor;
-
+/* Of an operator, with the inputs that are its own; returns 0 if there is no memory. */
 struct Kernel;
-typedef int Run(const struct Kernel *, const Team *, const Tensor *in, float *y);
+typedef int Run(const struct Kernel *, const Team *, Stream *, void *const *own);
 
 /* A node of a graph: what ONNX Runtime keeps for it. */
 typedef struct Kernel {
@@ -44,9 +40,10 @@ typedef struct Kernel {
     Run *run;
     const char *inputs; /* as of its operator */
     int64_t n, layer;
+    float epsilon;
     ExpertShape experts;
     AttentionShape attention;
-    Routing routing;
+    Router router;
 } Kernel;
 
 static void share(const Team *team, void (*work)(void *, size_t), size_t count, void *data)
@@ -60,99 +57,106 @@ static void share(const Team *team, void (*work)(void *, size_t), size_t count, 
             work(data, i);
 }
 
-static Status *look(const Api *api, const Value *value, Tensor *out)
+static Status *matrix_shape(const Api *api, const Value *value, int64_t shape[2])
 {
     TensorInfo *info = NULL;
-    Status *status;
-    if ((status = api->tensor_data((Value *)value, &out->data)) != NULL ||
-        (status = api->tensor_info(value, &info)) != NULL)
+    size_t dimensions = 0;
+    Status *status = api->tensor_info(value, &info);
+    if (status != NULL)
         return status;
-    status = api->dimensions_count(info, &out->dimensions);
-    if (status == NULL && out->dimensions > 8)
-        status = api->create_status(ORT_INVALID_ARGUMENT, "more than 8 dimensions");
+    if ((status = api->dimensions_count(info, &dimensions)) == NULL && dimensions != 2)
+        status = api->create_status(ORT_INVALID_ARGUMENT, "not two dimensions");
     if (status == NULL)
-        status = api->dimensions(info, out->shape, out->dimensions);
+        status = api->dimensions(info, shape, 2);
     api->release_tensor_info(info);
     return status;
 }
 
-/* All inputs; those that are absent have no data. */
-static Status *take(const Kernel *self, const KernelContext *context, Tensor *in)
+/* The values of all inputs that are there, and the shape of the first. */
+static Status *take(const Kernel *self, const KernelContext *context, void **in, int64_t shape[2])
 {
     Status *status = NULL;
-    memset(in, 0, INPUTS_MAX * sizeof *in);
     for (size_t i = 0; status == NULL && self->inputs[i] != 0; i++) {
         const Value *value = NULL;
         status = self->api->input(context, i, &value);
         if (status == NULL && value != NULL)
-            status = look(self->api, value, &in[i]);
+            status = self->api->tensor_data((Value *)value, &in[i]);
+        if (status == NULL && i == X)
+            status = matrix_shape(self->api, value, shape);
     }
     return status;
 }
 
-static Status *give(const Kernel *self, KernelContext *context, const Tensor *like, void **out)
+static Status *give(const Kernel *self, KernelContext *context, int64_t rows, int64_t columns, void **out)
 {
     Value *output = NULL;
-    Status *status = self->api->output(context, 0, like->shape, like->dimensions, &output);
+    Status *status = self->api->output(context, 0, (int64_t[]){rows, columns}, 2, &output);
     return status ? status : self->api->tensor_data(output, out);
 }
 
-/* ---- the operators: all return 0 if there is no memory ----------------------------------- */
+/* ---- the operators ----------------------------------------------------------------------- */
 
-enum { X, RESIDUAL, PASS, GATES, Q_NORM = GATES, K_NORM, SINKS };
-
-static Stream stream_of(const Tensor *in, float *y)
+static int linear(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
-    return (Stream){*(Pass **)in[PASS].data, in[X].data, in[RESIDUAL].data, y, in[X].shape[0], in[X].shape[1]};
+    if (stream->pass == NULL)
+        return coeld_linear(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->y);
+    return coeld_head(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->pass->group, stream->y);
 }
 
-static int linear(const Kernel *self, const Team *team, const Tensor *in, float *y)
+static int attention(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
-    const int64_t rows = in[X].shape[0], k = in[X].shape[1];
-    if (in[PASS].data == NULL)
-        return coeld_linear(team, in[1].data, self->n, k, in[X].data, rows, y);
-    return coeld_head(team, in[1].data, self->n, k, in[X].data, rows, (*(Pass **)in[PASS].data)->group, y);
-}
-
-static int norm(const Kernel *self, const Team *team, const Tensor *in, float *y)
-{
-    coeld_norm(team, in[X].data, in[1].data, self->attention.epsilon, in[X].shape[0], in[X].shape[1], y);
-    return 1;
-}
-
-static int route(const Kernel *self, const Team *team, const Tensor *in, float *y)
-{
-    return coeld_route(team->with, &self->routing, in[X].data, in[1].data, in[X].shape[0], in[X].shape[1], y);
-}
-
-static int attention(const Kernel *self, const Team *team, const Tensor *in, float *y)
-{
-    const Stream stream = stream_of(in, y);
     AttentionShape shape = self->attention;
-    shape.q_norm = in[Q_NORM].data, shape.q_norm_width = in[Q_NORM].shape[0];
-    shape.k_norm = in[K_NORM].data, shape.k_norm_width = in[K_NORM].shape[0];
-    shape.sinks = in[SINKS].data;
-    return coeld_attention(team, &shape, stream.pass->shards + self->layer * shape.shards,
-                           stream.pass->caches + self->layer, &stream);
+    shape.epsilon = self->epsilon, shape.q_norm = own[0], shape.k_norm = own[1], shape.sinks = own[2];
+    return coeld_attention(team, &shape, stream->pass->shards + self->layer * shape.shards,
+                           stream->pass->caches + self->layer, stream);
 }
 
-static int experts(const Kernel *self, const Team *team, const Tensor *in, float *y)
+static int feed_forward(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
-    const Stream stream = stream_of(in, y);
-    const Part *parts = stream.pass->experts + self->layer * self->experts.count;
-    return coeld_experts(team, &self->experts, parts, &stream, in[GATES].data, in[GATES].shape[1]);
+    Router router = self->router;
+    router.matrix = own[0], router.correction = own[1], router.score = own[2];
+    float *room = malloc((size_t)(stream->rows * (router.experts + 1)) * sizeof *room);
+    if (room == NULL)
+        return 0;
+    const Gates gates = {router.experts, room + stream->rows, room};
+    const Part *parts = stream->pass->experts + self->layer * (self->experts.count + self->experts.shared);
+    const int done = coeld_route(team, &router, stream, &gates) &&
+                     coeld_experts(team, &self->experts, parts, stream, &gates);
+    free(room);
+    return done;
+}
+
+static int experts(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+{
+    stream->residual = own[0];
+    return coeld_experts(team, &self->experts, stream->pass->experts, stream, &(Gates){self->experts.count, own[1]});
+}
+
+static int run_normed(const Kernel *self, const Team *team, Stream *stream, void *const *in)
+{
+    float *normed = NULL;
+    if (in[NORM] != NULL) {
+        stream->x = normed = aligned_alloc(ALIGNED, aligned((size_t)(stream->rows * stream->hidden) * sizeof *normed));
+        if (normed == NULL)
+            return 0;
+        coeld_norm(team, in[X], in[NORM], self->epsilon, stream->rows, stream->hidden, normed);
+    }
+    const int done = self->run(self, team, stream, in + OWN);
+    free(normed);
+    return done;
 }
 
 /* Any of them. The output is like the first input, but for its N columns if it has that attribute. */
 static Status *compute(void *kernel, KernelContext *context)
 {
     const Kernel *self = kernel;
-    Tensor in[INPUTS_MAX];
-    Status *status = take(self, context, in);
-    Tensor y = {NULL, {in[X].shape[0], self->n ? self->n : in[X].shape[1]}, 2};
-    if (status != NULL || (status = give(self, context, &y, &y.data)) != NULL)
+    void *in[INPUTS_MAX] = {0}, *y = NULL;
+    int64_t shape[2] = {0};
+    Status *status = take(self, context, in, shape);
+    if (status != NULL || (status = give(self, context, shape[0], self->n ? self->n : shape[1], &y)) != NULL)
         return status;
-    const int done = self->run(self, &(Team){chosen, share, self->api, context}, in, y.data);
+    Stream stream = {in[PASS] ? *(Pass **)in[PASS] : NULL, in[X], in[X], y, shape[0], shape[1]};
+    const int done = run_normed(self, &(Team){chosen, share, self->api, context}, &stream, in);
     return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
 }
 
@@ -172,7 +176,7 @@ typedef struct {
     const char *name;
     Run *run;
     const char *inputs; /* a letter each: float32 or int64 (long); capitals may be absent */
-    Attribute attributes[12];
+    Attribute attributes[16];
 } Operator;
 
 static Status *create(const CustomOp *op, const Api *api, const KernelInfo *info, void **out)
@@ -224,20 +228,22 @@ static int newest(const CustomOp *op) { return (void)op, INT32_MAX; }
         .compute_v2 = compute, .first_version = one_of, .last_version = newest                  \
     }
 
+#define OF_EXPERTS                                                                              \
+    COUNT("count", experts.count), COUNT("width", experts.width), REAL("alpha", experts.alpha), \
+        REAL("beta", experts.beta), REAL("limit", experts.limit)
+
 static const Operator operators[] = {
-    {ASKED, "Linear", linear, "flL", {COUNT("N", n)}},
-    {ASKED, "Norm", norm, "ff", {REAL("epsilon", attention.epsilon)}},
-    {ASKED, "Route", route, "fF",
-     {COUNT("chosen", routing.chosen), COUNT("sigmoid", routing.sigmoid), COUNT("renormalise", routing.renormalise),
-      REAL("scale", routing.scale)}},
-    {ASKED, "Attention", attention, "fflFFF",
+    {ASKED, "Attention", attention, "fFlFFF",
      {COUNT("layer", layer), COUNT("shards", attention.shards), COUNT("heads", attention.heads),
       COUNT("kv_heads", attention.kv_heads), COUNT("dim", attention.dim), COUNT("window", attention.window),
       COUNT("half", attention.half), COUNT("bits", attention.form.bits), COUNT("block", attention.form.block),
-      REAL("scale", attention.scale), REAL("epsilon", attention.epsilon)}},
-    {ASKED, "Experts", experts, "fflF",
-     {COUNT("layer", layer), COUNT("count", experts.count), COUNT("width", experts.width),
-      REAL("alpha", experts.alpha), REAL("beta", experts.beta), REAL("limit", experts.limit)}},
+      COUNT("normed_together", attention.normed_together), REAL("scale", attention.scale), REAL("epsilon", epsilon)}},
+    {ASKED, "FeedForward", feed_forward, "fFlLFF",
+     {OF_EXPERTS, COUNT("layer", layer), COUNT("shared", experts.shared), COUNT("shared_width", experts.shared_width),
+      COUNT("routed", router.experts), COUNT("chosen", router.chosen), COUNT("sigmoid", router.sigmoid),
+      COUNT("renormalise", router.renormalise), REAL("scale", router.scale), REAL("epsilon", epsilon)}},
+    {ASKED, "Linear", linear, "fFLl", {COUNT("N", n), REAL("epsilon", epsilon)}},
+    {ASKED, "Experts", experts, "fFlff", {OF_EXPERTS}},
 };
 
 static OpDomain *domain;

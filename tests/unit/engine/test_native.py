@@ -129,8 +129,8 @@ def test_cached_values_are_the_nearest_numbers_of_16_bits() -> None:
 def attended(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Of one head whose values are the rows (n, 16) themselves: its cache, and what it gives."""
     graph, eye = Graph(), np.eye(48, 16, -32, np.float32)
-    inputs = [graph.take("x", F32, ["n", 16]), "x", graph.take("pass", I64, [1]), "", "", ""]
-    heads = {"shards": 1, "heads": 1, "kv_heads": 1, "dim": 16, "window": 0}
+    inputs = [graph.take("x", F32, ["n", 16]), "", graph.take("pass", I64, [1]), "", "", ""]
+    heads = {"shards": 1, "heads": 1, "kv_heads": 1, "dim": 16, "window": 0, "normed_together": 0}
     form = {"half": 1, "bits": 32, "block": 0, "scale": 1.0, "epsilon": 0.0}
     graph.give(graph.add("Attention", inputs, ["y"], layer=0, **heads, **form), F32, ["n", 16])
     shard = Weights.made({"qkv.w": eye, "o.w": eye[32:]})

@@ -72,7 +72,7 @@ def test_for_one_row_the_kernels_of_every_place_deal_as_python_does(seed: int) -
 
 def test_a_device_that_names_no_lots_is_dealt_none(tiny) -> None:
     seats = (Seat("a" * 16, 1, ("", 0), b"\xff" * 3), *[Seat("b" * 16, 1, ("", 0), b"")] * 3)
-    assert all((table == 1).all() for table in _holders(Plan(1, 1, seats), tiny.shape, tiny.shards))
+    assert all((table == 1).all() for table in _holders(Plan(1, 1, seats), tiny))
 
 
 def carrying(manifest, layer: int) -> list[Lot]:
@@ -100,6 +100,17 @@ def test_shards_put_together_are_the_stored_attention_bit_for_bit(tmp_path, fami
         else:
             whole = np.hstack(cut)
         assert (whole.shape, whole.tobytes()) == (stored[name].shape, stored[name].tobytes()), name
+
+
+def test_a_shared_expert_is_shared_out_with_the_lots(tmp_path) -> None:
+    store = Store(tmp_path / "store")
+    manifest = import_file(store, write_folder(tmp_path / "m", "qwen2_moe"), "tiny")
+    shape, demand, experts = manifest.shape, manifest.demand(), ExpertSet(manifest, store)
+    assert demand.trunk_bytes == 4 * shape.layers * shape.hidden * (2 + shape.experts + 1)
+    experts.load(demand.lots_of(0))
+    carried = [[*part.tensors] for parts in experts.held.weights.values() for part in parts[1:]]
+    assert sum("shared_down.w" in names for names in carried) == manifest.shared_slices == 3
+    assert experts.bytes == shape.experts * demand.expert_bytes + demand.attention_bytes
 
 
 @pytest.mark.parametrize("narrow", [False, True])
