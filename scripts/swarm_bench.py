@@ -11,6 +11,10 @@ is asked. Modes:
     encrypted  the same with a key
 
 With the profile `loopback`, engines that are placed by hand are on one device, without a switch.
+With `rooms`, the first half of the devices and the second are each a `lan`, with `wifi` between.
+
+Before each answer one device alone, with the cores of the first, gives the same: ratios are medians
+of these pairs.
 
 llama.cpp's RPC, where LLAMA_BENCH names a llama-bench built with it, runs in the same lab: a
 server with one thread on each device, llama-bench on the first. Rounds alternate over everything
@@ -26,11 +30,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from itertools import cycle
+from itertools import cycle, permutations
 from pathlib import Path
 from statistics import median
 
@@ -53,9 +57,22 @@ QUIET_S = 5.0
 """Without news of routes: the swarm has organised itself."""
 LOOK_S = 0.5
 """Between two looks at that: to tell its state is work for a device with a third of a core."""
+WIRED = {"loopback": "lan", "rooms": "lan"}
 RPC_PORT = 50052
 READY_S = 240.0
 WORDS = "the quick brown fox jumps over a lazy dog while seven wizards quietly boil green soup "
+
+
+@dataclass
+class Answer:
+    """Tokens per second, and where a token's time went."""
+
+    decode: float
+    prefill: float
+    splits: list[dict[str, float]]
+
+
+Alone = Callable[[], Answer]
 
 
 @dataclass
@@ -68,15 +85,23 @@ class Runs:
     """Of each answer: seconds and bytes per token, by name."""
     rss_bytes: int = 0
     """Of all engines, and agents if there are any."""
+    alone: list[Answer] = field(default_factory=list)
+    """Of one device, before each of these answers."""
+
+    def add(self, answer: Answer) -> None:
+        self.decode.append(answer.decode)
+        self.prefill.append(answer.prefill)
+        self.splits += answer.splits
 
     def row(self, *cells: str) -> str:
-        speeds = [
-            f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f})"
-            for values in (self.decode, self.prefill)
-        ]
-        return (
-            "| " + " | ".join([*cells, *speeds, f"{self.rss_bytes / 1e6:.0f}", self.split()]) + " |"
-        )
+        speeds = self._speed("decode"), self._speed("prefill")
+        return f"| {' | '.join([*cells, *speeds])} | {self.rss_bytes / 1e6:.0f} | {self.split()} |"
+
+    def _speed(self, name: str) -> str:
+        values = getattr(self, name)
+        ratios = [x / getattr(one, name) for x, one in zip(values, self.alone, strict=False)]
+        times = f", × {median(ratios):.2f}" if ratios else ""
+        return f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f}){times}"
 
     def split(self) -> str:
         if not self.splits:
@@ -166,31 +191,37 @@ def ask(engine: Engine, ident: str, text: str, tokens: int, answers: int = 1) ->
     return found
 
 
-def measure(made: list[Engine], runs: Runs, arguments: argparse.Namespace) -> None:
-    engine, prompt = made[0], arguments.prompt
-    text = WORDS * (prompt // 16)
+def answering(engine: Engine, arguments: argparse.Namespace) -> Callable[[], Answer]:
+    """After a first answer, which opens connections and warms caches."""
+    text = WORDS * (arguments.prompt // 16)
     count = ask(engine, "length", text, 1)[0]["prompt_tokens"]
-    text = (text * 2)[: len(text) * prompt // count]
-    for repeat in range(arguments.repeats + 1):
-        found = ask(engine, f"r{repeat}", text, GEN_TOKENS, arguments.answers)
-        if repeat == 0:
-            continue  # it opened connections and warmed caches
-        for done in found:
-            assert done["completion_tokens"] > GEN_TOKENS // 2, done
-            note_split(runs, done)
-        runs.decode.append(sum((d["completion_tokens"] - 1) / d["decode_s"] for d in found))
-        runs.prefill.append(sum(d["prompt_tokens"] / d["prefill_s"] for d in found) / len(found))
-    runs.rss_bytes = sum(each.stats_when(bool)["rss_bytes"] for each in made)
+    text = (text * 2)[: len(text) * arguments.prompt // count]
+
+    def answer() -> Answer:
+        found = ask(engine, str(time.monotonic_ns()), text, GEN_TOKENS, arguments.answers)
+        assert all(done["completion_tokens"] > GEN_TOKENS // 2 for done in found), found
+        decode = sum((done["completion_tokens"] - 1) / done["decode_s"] for done in found)
+        prefill = sum(done["prompt_tokens"] / done["prefill_s"] for done in found) / len(found)
+        return Answer(decode, prefill, [*map(split_of, found)])
+
+    answer()
+    return answer
 
 
-def note_split(runs: Runs, done: dict) -> None:
+def split_of(done: dict) -> dict[str, float]:
     """Milliseconds and kilobytes per decoded token."""
-    split = done.get("decode_split")
-    if split:
-        steps = done["completion_tokens"] - 1
-        found = {name[:-2]: 1000 * split[name] / steps for name in split if name.endswith("_s")}
-        sent = split["sent_bytes"] + split["received_bytes"]
-        runs.splits.append({**found, "KB": sent / steps / 1000})
+    split, steps = done["decode_split"], done["completion_tokens"] - 1
+    found = {name[:-2]: 1000 * split[name] / steps for name in split if name.endswith("_s")}
+    return found | {"KB": (split["sent_bytes"] + split["received_bytes"]) / steps / 1000}
+
+
+def lay_out(lab: Lab, profile: str) -> None:
+    names = list(lab.addresses)
+    first = names[: len(names) // 2]
+    for a, b in permutations(names, 2):
+        if profile == "rooms" and (a in first) != (b in first):
+            wifi = PROFILES["wifi"]
+            lab.link(a, b, **asdict(wifi.link) | {"rate_bps": wifi.port_bps})
 
 
 def run_market(
@@ -200,6 +231,7 @@ def run_market(
     count: int,
     arguments: argparse.Namespace,
     runs: Runs,
+    alone: Alone,
 ) -> None:
     """Daemons that organise themselves; the first one is asked."""
     demand = manifest.demand()
@@ -211,26 +243,26 @@ def run_market(
         swarm_in_lab(
             Path(folder),
             sizes,
-            profile,
+            WIRED.get(profile, profile),
             manifest.name,
             cpu=arguments.cpu[0],
             key=key,
             engine=context,
         ) as devices,
     ):
+        lay_out(devices[0].lab, profile)
         wait_quiet(devices)
         text = WORDS * (arguments.prompt // 16)
         tokens = complete(devices[0], text, 1)["prompt_tokens"]
         text = (text * 2)[: len(text) * arguments.prompt // tokens]
-        for repeat in range(arguments.repeats + 1):
+        complete(devices[0], text, GEN_TOKENS)
+        wait_quiet(devices)  # links have been measured now: routes may follow
+        for _ in range(arguments.repeats):
+            runs.alone.append(alone())
             usage = complete(devices[0], text, GEN_TOKENS)
-            if repeat == 0:
-                wait_quiet(devices)  # links have been measured now: routes may follow
-                continue
-            times = usage["x_coeld"]
-            runs.decode.append(times["decode_tokens_per_s"])
-            runs.prefill.append(usage["prompt_tokens"] / times["prefill_s"])
-            note_split(runs, usage | times)
+            done = usage | usage["x_coeld"]
+            prefill = done["prompt_tokens"] / done["prefill_s"]
+            runs.add(Answer(done["decode_tokens_per_s"], prefill, [split_of(done)]))
         pids = [pid for device in devices for pid in device.lab.pids(device.name)]
         runs.rss_bytes = sum(Size.of(pid).rss_bytes for pid in pids)
 
@@ -297,7 +329,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--model", default=demo.MODEL, help="an installed model")
     parser.add_argument("--vocabulary", help="whose tokenizer to use for a model without one")
     parser.add_argument("--gguf", type=Path, help="the same for llama.cpp")
-    parser.add_argument("--devices", default="1,2,3")
+    parser.add_argument("--devices", default="2,3")
     parser.add_argument("--profiles", default="lan,wifi")
     parser.add_argument("--modes", default="step,spans")
     parser.add_argument("--prompt", type=int, default=128, help="tokens; at least 16")
@@ -352,14 +384,16 @@ def run(
     manifest: Manifest,
     arguments: argparse.Namespace,
     runs: Runs,
+    alone: Alone,
 ) -> None:
     """One setting, once."""
     if mode in ("market", "encrypted"):
         key = SwarmKey("demo", new_key()) if mode == "encrypted" else None
-        run_market(key, manifest, profile, count, arguments, runs)
+        run_market(key, manifest, profile, count, arguments, runs, alone)
         return
     names = [f"d{n}" for n in range(1, count + 1)]
-    with Lab(names, PROFILES["lan" if profile == "loopback" else profile]) as lab:
+    with Lab(names, PROFILES[WIRED.get(profile, profile)]) as lab:
+        lay_out(lab, profile)
         for name, cpu in zip(names, cycle(arguments.cpu)):
             lab.limit(name, cpu)
         if mode == "llama":
@@ -367,7 +401,19 @@ def run(
             return
         names = names[:1] * count if profile == "loopback" else names
         with engines(lab, names, store, manifest, mode, arguments.answers) as made:
-            measure(made, runs, arguments)
+            answer = answering(made[0], arguments)
+            for _ in range(arguments.repeats):
+                runs.alone.append(alone())
+                runs.add(answer())
+            runs.rss_bytes = sum(each.stats_when(bool)["rss_bytes"] for each in made)
+
+
+@contextmanager
+def one_device(store: Store, manifest: Manifest, arguments: argparse.Namespace) -> Iterator[Alone]:
+    with Lab(["alone"], PROFILES["lan"]) as lab:
+        lab.limit("alone", arguments.cpu[0])
+        with engines(lab, ["alone"], store, manifest, "spans", arguments.answers) as (engine,):
+            yield answering(engine, arguments)
 
 
 def main() -> None:
@@ -376,11 +422,11 @@ def main() -> None:
     store = Store(Path(os.environ["COELD_STORE"]))
     manifest = with_words(store, arguments.model, arguments.vocabulary)
     found: dict[tuple[str, ...], Runs] = {}
-    for _ in range(arguments.rounds):
-        for profile, count, mode in settings(arguments):
+    with one_device(store, manifest, arguments) as alone:
+        for profile, count, mode in [*settings(arguments)] * arguments.rounds:
             key = profile, str(count), "one device" if count == 1 and mode != "llama" else mode
             runs = found.setdefault(key, Runs())
-            run(mode, profile, count, store, manifest, arguments, runs)
+            run(mode, profile, count, store, manifest, arguments, runs, alone)
             tell(key, runs)
     print(
         "| model | network | devices | mode | decode tok/s | prefill tok/s | MB | ms, KB a token |"
