@@ -287,7 +287,8 @@ class Node:
         room, swarm, migration = self._room(), self.swarm, self.migration
         held = migration.narrow_layers
         narrow = self.widths.want(demand, swarm.won, room.beside_trunk_bytes, held, now)
-        sizes = room.capacity_bytes, room.fill_bytes(self._bidder.most, self._bidder.whole)
+        whole = self._bidder.whole and not migration.has_parts(demand.experts)
+        sizes = room.capacity_bytes, room.fill_bytes(self._bidder.most, whole)
         there, gone = swarm.taken_over(migration.serving)
         moving = settled and self.rollout.serving
         return Wish(swarm.won, there, *sizes, urgent, moving, narrow, now, gone)

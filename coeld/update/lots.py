@@ -110,6 +110,10 @@ class Migration:
         forms = sum(map(len, (self._serving, self._loading, self._draining, self._changing)))
         return (forms - narrow) * lot_bytes + narrow * narrow_bytes
 
+    def has_parts(self, experts: int) -> bool:
+        """Of layers. Devices that exchange such for whole ones need all their room for it."""
+        return any(n < experts for n in Counter(lot.layer for lot in self._serving).values())
+
     def staying(self, experts: int) -> set[int]:
         """Layers that are served whole, of which nothing is spare."""
         counts = Counter(lot.layer for lot in self._serving)
