@@ -42,7 +42,7 @@ Route = tuple[Span[NodeId], ...]
 
 
 class Group(NamedTuple):
-    """Devices that compute every layer together (coeld.shares)."""
+    """Devices that compute every layer of a span together (coeld.shares)."""
 
     devices: tuple[NodeId, ...]
     """The first one leads."""
@@ -76,8 +76,8 @@ class RouteTable:
     """Layers whose experts are held in fewer bits than they are stored in, at least some, or are
     about to be; ascending."""
     group: Group | None = None
-    """With whom this device computes a span of all layers; None: with as few as can be. Devices
-    have groups of their own, like routes."""
+    """With whom this device computes spans that all of them have a part of; None: with as few as
+    can be. Devices have groups of their own, like routes."""
 
     def owners_of(self, lot: Lot) -> tuple[NodeId, ...]:
         return self.owners.get(lot, ())

@@ -155,17 +155,18 @@ class Decoder:
         route = self.route()
         refused = any(by is not None for _at_s, by in [*self._lost_at.values()])
         session.looked_at = None if refused else table  # who refused is asked again soon
-        if (tokens is not session.tokens or not session.astray) and self._outgrown(session):
+        if (tokens is not session.tokens or not session.astray) and self._outgrown(session, route):
             session.free()
         session.sync(tokens, route)
 
-    def _outgrown(self, session: Session) -> bool:
+    def _outgrown(self, session: Session, route: Route) -> bool:
         """Whether the market's group has devices that lack its tokens: all have to read them."""
-        table, kv = self._board.table, session.caches[0].kv
+        table = self._board.table
         if table is None or table.group is None:
             return False
-        there = kv.devices if kv is not None and len(session.caches) == 1 else frozenset()
-        return not there.issuperset(self.lane.company(range(self._layers)))
+        there = {c.span: c.kv.devices for c in session.caches if c.kv is not None}
+        own = (span for span in route if span.device == self._me)
+        return any({*self.lane.company(s.layers)}.difference(there.get(s, ())) for s in own)
 
     def route(self) -> Route:
         """The table's, around devices that failed. Any thread."""

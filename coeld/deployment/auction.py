@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from coeld.deployment.cost import CostModel
-from coeld.deployment.parts import mostly_torn, with_replicas
+from coeld.deployment.parts import with_replicas
 from coeld.deployment.placing import is_whole, tie
 from coeld.ids import Lot, NodeId
 from coeld.records import Claim, Record
@@ -62,7 +62,7 @@ def replicas(model: CostModel, owners: Mapping[Lot, NodeId], copies: int) -> dic
     nodes = [device.node for device in model.devices]
     rows = map(demand.lots_of, range(demand.layers))
     placed = tuple(tuple(nodes.index(owners[lot]) for lot in row) for row in rows)
-    held = with_replicas(model, placed, copies if mostly_torn(placed) else 1)
+    held = with_replicas(model, placed, copies)
     return {
         node: {
             lot for lot in owners if held[lot.layer][lot.expert] >> d & 1 and owners[lot] != node

@@ -37,6 +37,8 @@ SUM_VALUE_BITS: Final = 13
 """Of a value of a sum that is exchanged in step."""
 ROW_VALUE_BYTES: Final = 4
 """Rows between spans, and logits, travel as float32."""
+LOGITS_AT_ONCE: Final = 4096
+"""So many travel while the next are computed, as in layers.c."""
 HIDING_PERCENT: Final = 33
 """Of a prompt's computing in step: meanwhile its first rows travel."""
 ROW_SPEED: Final = 8
@@ -195,6 +197,12 @@ class CostModel:
         trunk = layers * max(trunk_ns[device] for device in group)
         return shared._replace(trunk=trunk, exchanges=count * sum(one) + unhidden)
 
+    def even_layer_ns(self, group: Sequence[int]) -> int:
+        """A layer at one device, or in step at several if none waited for another."""
+        size = self._attention_bytes + self.demand.used * self.demand.expert_bytes
+        talking_ns = 2 * sum(self.exchange(group)) if len(group) > 1 else 0
+        return size * 1000 // sum(self.works[device] for device in group) + talking_ns
+
     def exchange(self, group: Sequence[int]) -> Exchange:
         """By the worst link and the slowest processor of at least two devices."""
         links, peers = {self.links[a][b] for a, b in permutations(group, 2)}, len(group) - 1
@@ -214,8 +222,10 @@ class CostModel:
             return Cost(head=self.devices[asker].read_ns(demand.head_bytes))
         work = sum(self.works[device] for device in sharing)
         sent = {d: logits_bytes(demand) * self.works[d] // work for d in sharing if d != asker}
-        logits = sum(self.links[asker][device].carry_ns(size) for device, size in sent.items())
-        return Cost(head=demand.head_bytes * 1000 // work, logits=logits)
+        carried = [(self.links[asker][device].carry_ns, size) for device, size in sent.items()]
+        head, all_ns = demand.head_bytes * 1000 // work, sum(ns(size) for ns, size in carried)
+        last_ns = sum(ns(min(size, LOGITS_AT_ONCE * ROW_VALUE_BYTES)) for ns, size in carried)
+        return Cost(head=head, logits=max(last_ns, all_ns - head))
 
     def _chosen(self, rows: int) -> tuple[int, float]:
         """How many experts of a layer so many rows use, and how many rows each then has."""

@@ -11,6 +11,7 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 
 from coeld.deployment.cost import CostModel, Held
+from coeld.deployment.ways import islands
 
 Placed = tuple[tuple[int, ...], ...]
 """By layer and expert, the device that owns the lot."""
@@ -28,9 +29,10 @@ def room_for_parts(model: CostModel, device: int) -> int:
     return max(0, model.rooms[device] - 1)
 
 
-def in_ranges(model: CostModel, members: Sequence[int]) -> Placed:
-    """Every layer over devices that have room for the model, by their speed as far as it fits."""
-    layers, experts = model.demand.layers, model.demand.experts
+def in_ranges(model: CostModel, members: Sequence[int], layers: int = 0) -> Placed:
+    """So many layers, or all, each over devices that have room for them: by their speed as far as
+    it fits."""
+    layers, experts = layers or model.demand.layers, model.demand.experts
     left = Counter({device: room_for_parts(model, device) for device in sorted(members)})
     placed = []
     for to_come in range(layers, 0, -1):
@@ -83,10 +85,19 @@ def filled(model: CostModel, served: Served, wanted: Placed) -> Placed | None:
 
 
 def with_replicas(model: CostModel, placed: Placed, copies: int) -> Held:
-    """Up to so many `copies` of each lot among the owners, as many in every layer."""
+    """Up to so many `copies` of each lot among the owners on its island, if most layers there are
+    in parts."""
     owned = Counter(device for layer in placed for device in layer)
-    left = Counter({device: model.rooms[device] - owned[device] for device in sorted(owned)})
     held = [[1 << device for device in layer] for layer in placed]
+    for island in islands(model, owned):
+        layers = [held[at] for at, layer in enumerate(placed) if {*layer} <= {*island}]
+        if mostly_torn(layers):
+            _copy(model, layers, {d: model.rooms[d] - owned[d] for d in sorted(island)}, copies)
+    return held
+
+
+def _copy(model: CostModel, held: list[list[int]], left: dict[int, int], copies: int) -> None:
+    """As many in every layer, into the room that is `left`."""
     for _ in range(1, copies):
         for done, layer in enumerate(held):
             most = {device: room // (len(held) - done) for device, room in left.items()}
@@ -96,7 +107,6 @@ def with_replicas(model: CostModel, placed: Placed, copies: int) -> Held:
                     device = takers[holders].pop()
                     layer[expert] |= 1 << device
                     left[device] -= 1
-    return held
 
 
 def _takers(

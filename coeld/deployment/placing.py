@@ -13,9 +13,9 @@ layers each takes follows from facts alone, and so does the order of the blocks 
 device): the placement stays the same while it is carried out. What fits only if some layers lose
 bits is placed in blocks as well (coeld.deployment.widths).
 
-**Layers in parts** (coeld.deployment.parts): all of them, over the group that is quickest in step,
-if that is predicted to gain clearly over links all of which have been measured. Else only as many
-as do not fit whole.
+**Layers in parts** (coeld.deployment.parts): all of them over the group that is quickest in step,
+or a block on each of some islands, if that is predicted to gain clearly over links all of which
+have been measured. Else only as many as do not fit whole.
 
 What is served now is priced as well, completed where there are holes. Moving costs time, so whether
 the fresh placement is worth it is decided elsewhere (coeld.update.lots), and borders do not wander
@@ -33,7 +33,7 @@ from coeld.deployment import parts
 from coeld.deployment.cost import CostModel, Device, Links
 from coeld.deployment.parts import Placed
 from coeld.deployment.routing import spans_of
-from coeld.deployment.ways import STEP_GAIN_PERCENT, Members, Way, Ways, candidates, gains
+from coeld.deployment.ways import STEP_GAIN_PERCENT, Members, Way, Ways, candidates, gains, islands
 from coeld.deployment.widths import quotas
 from coeld.facts import ModelDemand
 from coeld.ids import Lot, NodeId
@@ -116,7 +116,7 @@ def fresh(facts: Facts) -> Proposal | None:
 
 
 def _in_step(facts: Facts, limit_ns: int) -> Placed | None:
-    """The cheapest placement of all layers in parts, if one costs less than `limit_ns`."""
+    """The cheapest placement for working in step, if one costs less than `limit_ns`."""
     model, demand, best = facts.model(), facts.demand, None
     rooms = [parts.room_for_parts(model, device) for device in range(len(model.devices))]
 
@@ -131,7 +131,31 @@ def _in_step(facts: Facts, limit_ns: int) -> Placed | None:
             placed = parts.in_ranges(model, members)
             if (price_ns := placement_ns(facts, placed)) < limit_ns:
                 best, limit_ns = placed, price_ns
-    return best
+    placed = _on_islands(facts, rooms)
+    return placed if placed and placement_ns(facts, placed) < limit_ns else best
+
+
+def _on_islands(facts: Facts, rooms: Sequence[int]) -> Placed:
+    """Blocks as of whole layers, with an island in place of each device. Empty: there is no room,
+    or that is nothing new."""
+    model, demand, order = facts.model(), facts.demand, _order(facts)
+    found = islands(model, (device for device, room in enumerate(rooms) if room))
+    found.sort(key=lambda island: min(order[device] for device in island))
+
+    def fit(members: Members) -> int:
+        return sum(rooms[device] for device in members) // demand.experts
+
+    def quickest(island: Members, layers: int) -> Members:
+        firsts = (island[: count + 1] for count in range(len(island)))
+        return min((some for some in firsts if fit(some) >= layers), key=model.even_layer_ns)
+
+    prices = [model.even_layer_ns(quickest(i, min(fit(i), demand.layers))) for i in found]
+    alike = [[at for at, ns in enumerate(prices) if ns == price] for price in sorted({*prices})]
+    counts = _counts(alike, [*map(fit, found)], demand.layers, share=True)
+    used = {quickest(found[at], count): count for at, count in sorted(counts.items()) if count}
+    if sum(used.values()) < demand.layers or not 1 < len(used) < sum(map(len, used)):
+        return ()
+    return tuple(layer for block in used.items() for layer in parts.in_ranges(model, *block))
 
 
 def kept(facts: Facts, served: Mapping[Lot, NodeId], best: Proposal) -> Proposal | None:
@@ -155,16 +179,16 @@ def kept(facts: Facts, served: Mapping[Lot, NodeId], best: Proposal) -> Proposal
 
 def placement_ns(facts: Facts, placed: Placed) -> int:
     """A token and its part of a prompt, summed over askers by weight: from owner to owner, or where
-    most layers are in parts in step with all owners and the replicas that fit."""
+    layers are in parts in step, with the replicas that fit."""
     model, at = facts.model(), _whole_at(placed)
-    in_step = facts.spans and parts.mostly_torn(placed)
-    ways = Ways(model, parts.with_replicas(model, placed, facts.copies if in_step else 1))
+    ways = Ways(model, parts.with_replicas(model, placed, facts.copies if facts.spans else 1))
 
     def open_to(asker: int) -> list[Way]:
-        if in_step:
-            return ways.through(asker, ways.holders)
+        across = ways.across(asker, ways.holders) if facts.spans and None in at else []
+        if facts.spans and parts.mostly_torn(placed):
+            return across or ways.through(asker, ways.holders)
         places = (asker if device is None or not facts.spans else device for device in at)
-        return [Way(asker, tuple(spans_of(enumerate(places))))]
+        return [Way(asker, tuple(spans_of(enumerate(places)))), *across]
 
     return sum(weight * min(map(ways.price_ns, open_to(a))) for a, weight in model.askers.items())
 

@@ -56,15 +56,15 @@ def cheapest_route(
         for step, busy in priced
         if all(places.get(layer) == step.device for layer in range(step.first, step.stop))
     ]
-    cost, found = _shortest(model, asker, priced) or (0, ())
-    kept = _shortest(model, asker, same)
+    cost, found = shortest(model, asker, priced) or (0, ())
+    kept = shortest(model, asker, same)
     at_home = all(step.device == asker for step in found)
     if kept and not at_home and kept[0] * (100 - GAIN_PERCENT) <= cost * 100:
         return list(before)
     return spans_of((layer, s.device) for s in found for layer in s.layers)
 
 
-def _shortest(
+def shortest(
     model: CostModel, asker: int, steps: Sequence[tuple[Span[int], int]]
 ) -> tuple[int, tuple[Span[int], ...]] | None:
     """The cheapest path from layer to layer along some of these steps, each with its price; None:

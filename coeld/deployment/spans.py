@@ -128,13 +128,15 @@ def predicted_token_us(
     facts = facts_among(demand, some.values())
     index, model = facts.index(), facts.model()
     ways = Ways(model, held_by(model, [served[node] for node in index]))
-    way = numbered(facts, me, table.route, members)
+    way = numbered(facts, me, table.route, [table.group] if table.group and not table.route else ())
     if not ways.suffice(way.group or ways.holders):
         return None
     if len(table.route) == 1 and not members:  # who is called for all layers chooses a group
         leader = some[table.route[0].device]
         groups = ways.groups([index[node] for node in some if can_help(some[node], leader)])
         way = ways.best(Way(index[leader.origin], way.route), groups)._replace(asker=way.asker)
+    elif members or any(map(ways.lacking, way.route)):
+        way = next((w for w in ways.across(way.asker, ways.holders) if w.route == way.route), way)
     return sum(ways.token(way)) // 1000
 
 

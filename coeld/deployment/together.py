@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from coeld.deployment.fleet import CONSIDERED_MAX, facts_among, offer, takes_as_long
 from coeld.deployment.placing import Facts
-from coeld.deployment.ways import Way, Ways, can_step, held_by
+from coeld.deployment.ways import Way, Ways, held_by
 from coeld.facts import ModelDemand
 from coeld.ids import NodeId
 from coeld.records import Record
@@ -15,12 +15,13 @@ from coeld.routes import Group, Route, Span
 
 
 class OwnGroup:
-    """Remembers the group so far."""
+    """Remembers the groups so far."""
 
     def __init__(self, me: NodeId) -> None:
         self.me = me
-        self._group: Group | None = None
-        """This device leads it, or calls its leader."""
+        self._route: Route = ()
+        self._groups: tuple[Group, ...] = ()
+        """Of its spans: this device leads each, or calls its leader. Empty: none pays."""
         self._asked: object = None
         """What it was found for."""
 
@@ -32,7 +33,8 @@ class OwnGroup:
         owners: Collection[NodeId],
         route: Route,
     ) -> tuple[Route, Group | None]:
-        """A group to lead, a route to the leader of one, or `route` if that is about as quick."""
+        """A route along the leaders of groups, and the one that this device leads; or `route`, if
+        that is about as quick."""
         me = next(record for record in records if record.origin == self.me)
         if not me.probed:
             return route, None
@@ -43,11 +45,12 @@ class OwnGroup:
         able = {r.origin for r in some if can_help(r, me) and r.origin not in suspects}
         asked = demand, [(offer(r), r.serving) for r in some], able, owners, route
         if self._asked != asked:
-            self._asked, self._group = asked, self._best(demand, some, able, owners, route)
-        if self._group is None:
+            self._asked = asked
+            self._route, self._groups = self._best(demand, some, able, owners, route)
+        if not self._groups:
             return route, None
-        leader = self._group.devices[0]
-        return ((), self._group) if leader == self.me else ((Span(leader, 0, demand.layers),), None)
+        own = next((g for g in self._groups if g.devices[0] == self.me and g.devices[1:]), None)
+        return () if own and len(self._groups) == 1 else self._route, own
 
     def _best(
         self,
@@ -56,22 +59,26 @@ class OwnGroup:
         able: set[NodeId],
         owners: Collection[NodeId],
         route: Route,
-    ) -> Group | None:
+    ) -> tuple[Route, tuple[Group, ...]]:
         facts, served = facts_among(demand, records), {r.origin: r.serving for r in records}
         model, index = facts.model(), facts.index()
         ways = Ways(model, held_by(model, [served[node] for node in index]))
-        groups = ways.groups({index[n] for n in able}, {index[n] for n in able if n in owners})
-        way = ways.best(numbered(facts, self.me, route), groups, self._before(ways, index, able))
-        nodes = tuple(facts.devices[device].node for device in way.group)
-        return Group(nodes, tuple(model.works[device] for device in way.group)) if nodes else None
+        owning = {index[node] for node in able if node in owners}
+        groups = ways.groups({index[node] for node in able}, owning)
+        plain, before = numbered(facts, self.me, route), self._before(ways, facts, able)
+        way, nodes = ways.best(plain, groups, owning, before), [*index]
+        return tuple(Span(nodes[device], *layers) for device, *layers in way.route), tuple(
+            Group(tuple(nodes[d] for d in group), tuple(model.works[d] for d in group))
+            for group in way.groups
+        )
 
-    def _before(self, ways: Ways, index: dict[NodeId, int], able: set[NodeId]) -> Way | None:
+    def _before(self, ways: Ways, facts: Facts, able: set[NodeId]) -> Way | None:
         """The way so far, if it is still open."""
-        if self._group is None or not able.issuperset(self._group.devices):
+        known = self._groups and self._route[-1].stop == facts.demand.layers
+        if not known or not all(able.issuperset(group.devices) for group in self._groups):
             return None
-        members = tuple(index[node] for node in self._group.devices)
-        way = ways.led(members[0], members)._replace(asker=index[self.me])
-        return way if ways.suffice(members) and can_step(ways.model, members) else None
+        way = numbered(facts, self.me, self._route, self._groups)
+        return way if ways.is_open(way) else None
 
 
 def can_help(record: Record, asker: Record) -> bool:
@@ -80,8 +87,8 @@ def can_help(record: Record, asker: Record) -> bool:
     return record is asker or (willing and takes_as_long(record, asker))
 
 
-def numbered(facts: Facts, asker: NodeId, route: Route, group: Sequence[NodeId] = ()) -> Way:
+def numbered(facts: Facts, asker: NodeId, route: Route, groups: Sequence[Group] = ()) -> Way:
     """What a route table says, as the price list names it."""
     index, spans = facts.index(), route or (Span(asker, 0, facts.demand.layers),)
     by_index = tuple(Span(index[node], first, stop) for node, first, stop in spans)
-    return Way(index[asker], by_index, tuple(index[node] for node in group))
+    return Way(index[asker], by_index, tuple(tuple(index[n] for n in g.devices) for g in groups))

@@ -1,16 +1,18 @@
 """The ways that a request can take through what devices hold, and which is quickest. Pure.
 
-There are three: along a route of spans, in step with a group that the asker leads, or by one call
-to a group that another device leads. They are compared by a token and its part of a prompt.
+There are four: along a route of spans, in step with a group that the asker leads, by one call to a
+group that another device leads, or along a route whose spans are computed by *islands*: groups with
+quick links inside and slow ones between. They are compared by a token and its part of a prompt.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
-from itertools import permutations
+from itertools import permutations, zip_longest
 from operator import and_, or_
 from typing import Final, NamedTuple
 
 from coeld.deployment.cost import CHUNK_ROWS, Cost, CostModel, Held, added
+from coeld.deployment.routing import shortest, spans_of
 from coeld.ids import Lot
 from coeld.routes import Span
 from coeld.shares import GROUP_MAX, SHARDS_MAX
@@ -37,8 +39,13 @@ class Way(NamedTuple):
 
     asker: int
     route: tuple[Span[int], ...]
-    group: Members = ()
-    """That computes the route's only span, its device first; empty: as few as can be."""
+    groups: tuple[Members, ...] = ()
+    """That compute the spans, each with the span's device first; empty: as few as can be."""
+
+    @property
+    def group(self) -> Members:
+        """That computes all layers, if one does."""
+        return self.groups[0] if len(self.groups) == 1 else ()
 
 
 def held_by(model: CostModel, lots: Iterable[Iterable[Lot]]) -> Held:
@@ -76,6 +83,15 @@ def can_step(model: CostModel, group: Members) -> bool:
     return len(group) <= GROUP_MAX and all(quick)
 
 
+def islands(model: CostModel, devices: Iterable[int]) -> list[Members]:
+    """Of those that can work in step with each other; the quickest devices come first."""
+    found: list[list[int]] = [[]]
+    for device in sorted(devices, key=lambda device: (-model.works[device], device)):
+        next(island for island in found if can_step(model, (*island, device))).append(device)
+        found += [[]] if found[-1] else []
+    return [tuple(island) for island in found[:-1]]
+
+
 def gains(before_ns: int, after_ns: int, percent: int) -> bool:
     return after_ns * 100 < before_ns * (100 - percent)
 
@@ -96,17 +112,36 @@ class Ways:
 
     def led(self, asker: int, members: Iterable[int]) -> Way:
         """In step with these."""
-        group = asker, *sorted({*members} - {asker})
-        return Way(asker, (Span(asker, 0, len(self.held)),), group)
+        return Way(asker, (Span(asker, 0, len(self.held)),), (_led(asker, members),))
 
     def through(self, asker: int, members: Members) -> list[Way]:
         """In step with these; for who is none of them also by a call to the nearest."""
         if asker in members:
             return [self.led(asker, members)]
-        nearest = min(members, key=lambda device: (self.model.reach_ns(asker, device), device))
-        called = self.led(nearest, members)._replace(asker=asker)
+        called = self.led(self._nearest(asker, members), members)._replace(asker=asker)
         led = self.led(asker, members)
         return [called, led] if can_step(self.model, led.group) else [called]
+
+    def across(self, asker: int, devices: Collection[int]) -> list[Way]:
+        """From one island of these devices to the next, if that is another way than all others."""
+        found = {self._nearest(asker, each): each for each in islands(self.model, devices)}
+        if not 1 < len(found) < len(devices):
+            return []
+        layers = (Span(leader, at, at + 1) for at in range(len(self.held)) for leader in found)
+        held = (span for span in layers if self.suffice(found[span.device], span.layers))
+        priced = [(span, sum(self._computing(found[span.device], span, 1))) for span in held]
+        _ns, steps = shortest(self.model, asker, priced) or (0, ())
+        route = tuple(spans_of((step.first, step.device) for step in steps))
+        groups = tuple(_led(span.device, found[span.device]) for span in route)
+        return [Way(asker, route, groups)] if 1 < len(route) < sum(map(len, groups)) else []
+
+    def _nearest(self, asker: int, members: Members) -> int:
+        return min(members, key=lambda device: (self.model.reach_ns(asker, device), device))
+
+    def is_open(self, way: Way) -> bool:
+        """Whether its groups can compute their spans."""
+        both = zip(way.groups, way.route, strict=True)
+        return all(can_step(self.model, g) and self.suffice(g, span.layers) for g, span in both)
 
     def groups(self, able: Collection[int], owners: Collection[int] = ()) -> list[Members]:
         """Of `able` devices, those that hold the model together; the quickest group first. `owners`
@@ -116,10 +151,10 @@ class Ways:
         found = candidates(self.model, ranked, self.suffice)
         return sorted(found, key=lambda members: self.price_ns(self.led(members[0], members)))
 
-    def suffice(self, members: Members) -> bool:
-        """Whether they hold the model together."""
-        bits = _bits(members)
-        return all(holders & bits for holders in self._all)
+    def suffice(self, members: Members, layers: range | None = None) -> bool:
+        """Whether they hold these layers together; None: the model."""
+        bits, kinds = _bits(members), [self._kinds[at] for at in layers] if layers else [self._all]
+        return all(holders & bits for kind in kinds for holders in kind)
 
     def lacking(self, span: Span[int]) -> list[int]:
         """The layers that its device does not hold whole."""
@@ -133,20 +168,33 @@ class Ways:
             group.append(max(self.holders, key=lambda d: sum(bits >> d & 1 for bits in left)))
         return tuple(group)
 
-    def stepping(self, way: Way, span: Span[int]) -> tuple[Members, Sequence[int]]:
-        """Who computes which layers of a span in step."""
-        return (way.group, span.layers) if way.group else (self.fewest(span), self.lacking(span))
+    def stepping(self, way: Way) -> list[tuple[Members, Sequence[int]]]:
+        """Who computes which layers of each span in step."""
+        return [self._stepping(group, span) for group, span in zip_longest(way.groups, way.route)]
+
+    def _stepping(self, group: Members | None, span: Span[int]) -> tuple[Members, Sequence[int]]:
+        if group and len(group) > 1:
+            return group, span.layers
+        return self.fewest(span), self.lacking(span)
 
     # ---- which is quickest -----------------------------------------------------------------
 
-    def best(self, plain: Way, groups: Sequence[Members], before: Way | None = None) -> Way:
-        """`plain`, which names no group, unless one of `groups` pays. Only the first can be called:
-        its members choose it themselves. The group `before` stays while little is gained."""
-        if not groups:
-            return plain
-        ways = self.through(plain.asker, groups[0])
+    def best(
+        self,
+        plain: Way,
+        groups: Sequence[Members],
+        owners: Collection[int] = (),
+        before: Way | None = None,
+    ) -> Way:
+        """`plain`, which names no group, unless one of `groups` pays, or the islands of `owners`
+        do. Only the first group can be called: its members choose it themselves. The way `before`
+        stays while little is gained."""
+        ways = self.through(plain.asker, groups[0]) if groups else []
         ways += [self.led(plain.asker, members) for members in groups[1:]]
-        found = min((way for way in ways if can_step(self.model, way.group)), key=self.price_ns)
+        ways += self.across(plain.asker, owners)
+        if not ways:
+            return plain
+        found = min(filter(self.is_open, ways), key=self.price_ns)
         price_ns, torn = self.price_ns(found), any(map(self.lacking, plain.route))
         if before and not gains(self.price_ns(before), price_ns, JOIN_GAIN_PERCENT):
             found = before
@@ -167,8 +215,8 @@ class Ways:
 
     def sharing(self, way: Way) -> list[int]:
         """Who computes the head; empty: the asker alone."""
-        leads = way.route[0].device == way.asker
-        return [device for device in way.group if leads and device in self.holders]
+        last = way.groups[-1] if way.groups and way.route[-1].device == way.asker else ()
+        return [device for device in last if len(last) > 1 and device in self.holders]
 
     def prompt_ns(self, way: Way, rows: int) -> int:
         """Devices along a route are busy with different chunks (coeld.datapath.passes): the first
@@ -186,20 +234,27 @@ class Ways:
 
     def stages(self, way: Way, rows: int) -> list[Cost]:
         """Of a pass, span by span."""
-        return [self._stage(way, span, rows) for span in way.route]
+        return [
+            self._computing(group, span, rows)._replace(
+                calls=self.model.reach_ns(way.asker, span.device, rows)
+            )
+            for group, span in zip_longest(way.groups, way.route)
+        ]
 
-    def _stage(self, way: Way, span: Span[int], rows: int) -> Cost:
-        group, torn = self.stepping(way, span)
+    def _computing(self, named: Members | None, span: Span[int], rows: int) -> Cost:
+        group, torn = self._stepping(named, span)
         cost = self.model.whole(span.device, len(span.layers) - len(torn), rows)
-        if torn:
-            cost = added([cost, self._in_step(group, torn, rows)])
-        return cost._replace(calls=self.model.reach_ns(way.asker, span.device, rows))
+        return added([cost, self._in_step(group, torn, rows)]) if torn else cost
 
     def _in_step(self, group: Members, layers: Sequence[int], rows: int) -> Cost:
         key = tuple(layers), _bits(group) & _bits(self.holders), rows
         if key not in self._shared:
             self._shared[key] = self.model.shared(self.held, *key)
         return self.model.in_step(group, len(layers), self._shared[key], rows)
+
+
+def _led(leader: int, members: Iterable[int]) -> Members:
+    return leader, *sorted({*members} - {leader})
 
 
 def _bits(devices: Iterable[int]) -> int:

@@ -133,11 +133,19 @@ class Lane:
         raise PeerRefused("some have no owner that answers")
 
     def _choose(self, layers: range, held: Held, among: Collection[NodeId] | None) -> Group | None:
-        table, partners = self._board.table, self.here.partners
-        named = table.group if table is not None and layers == self._all else None
+        named, partners = self._named(layers), self.here.partners
         if named is None and held.whole.issuperset(layers):
             return Group((partners.me,), (1,))
         return partners.choose(layer_bits(layers, partners.experts) & ~held.bits, named, among)
+
+    def _named(self, layers: range) -> Group | None:
+        """The market's group, unless these layers are other devices' business."""
+        table, partners = self._board.table, self.here.partners
+        if table is None or table.group is None:
+            return None
+        bits, held = layer_bits(layers, partners.experts), partners.held()
+        theirs = all(held.get(node, 0) & bits for node in table.group.devices[1:])
+        return table.group if theirs or layers == self._all else None
 
     def _in_step(self, group: Group, asked: Pass, cache: KVCache, waiter: Waiter) -> Rows:
         started_s, rows = time.monotonic(), len(asked.x)

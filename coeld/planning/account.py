@@ -28,7 +28,7 @@ class Account:
     def __init__(self, ways: Ways, way: Way, machines: Sequence[Machine], context: int) -> None:
         self.ways, self.way, self.machines, self.context = ways, way, machines, context
         self.demand, self.cost = ways.model.demand, ways.token(way)
-        self.devices = way.group or sorted({d for span in way.route for d in ways.fewest(span)})
+        self.devices = sorted({device for group, _ in ways.stepping(way) for device in group})
         """That compute layers."""
 
     def parts(self) -> tuple[Part, ...]:
@@ -53,7 +53,7 @@ class Account:
 
     def slowest(self) -> str:
         """Whom the token waits for longest."""
-        if self.way.group:
+        if self.way.groups:
             return "every layer waits for its busiest device"
         waits = Counter({self.way.asker: self.cost.head})
         for span, cost in zip(self.way.route, self.ways.stages(self.way, 1), strict=True):
@@ -65,7 +65,7 @@ class Account:
         machines = [self.machines[device] for device in at or self.devices]
         speeds = _each(f"{machine.kernel_mb_per_s / 1000:.1f}" for machine in machines)
         how = f"{terms}{_mb(size)} at {speeds} GB/s"
-        if self.way.group and len(machines) > 1:
+        if self.way.groups and len(machines) > 1:
             alone_ns = max(1, size) * 1000 / max(machine.kernel_mb_per_s for machine in machines)
             how += f"; the busiest takes {ns / alone_ns:.0%} of the quickest alone"
         return Part(what, ns // 1000, how, _each((m.source for m in machines), "; "))
@@ -76,7 +76,7 @@ class Account:
         told = (
             f"{calls} × {cost.calls // max(1, calls) // 1000} µs: round trip, work, a row each way",
             " + ".join(self._exchanges()),
-            f"the others' part of {_mb(logits_bytes(self.demand))} over its link",
+            f"the others' part of {_mb(logits_bytes(self.demand))}, less what left while computing",
         )
         machines = [self.machines[device] for device in (way.asker, *self.devices)]
         source = _each(map(_link_source, machines), "; ")
@@ -85,8 +85,7 @@ class Account:
 
     def _exchanges(self) -> Iterable[str]:
         row_bytes = self.demand.hidden * SUM_VALUE_BITS // 8
-        for span in self.way.route:
-            group, layers = self.ways.stepping(self.way, span)
+        for group, layers in self.ways.stepping(self.way):
             if layers:
                 latency, work, wire = (round(ns / 1000) for ns in self.ways.model.exchange(group))
                 yield (

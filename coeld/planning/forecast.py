@@ -59,9 +59,8 @@ class Forecast:
     asker: int = 0
     route: tuple[Span[int], ...] = ()
     """Of a token: layers and the machine that is asked for them."""
-    group: tuple[int, ...] = ()
-    """Machines that compute every layer together, their leader first; empty: the route is as
-    quick."""
+    groups: tuple[tuple[int, ...], ...] = ()
+    """Machines that compute each span together, their leader first; empty: that does not pay."""
     token_us: int = 0
     prefill_us: int = 0
     parts: tuple[Part, ...] = ()
@@ -71,6 +70,11 @@ class Forecast:
     @property
     def fits(self) -> bool:
         return self.missing_bytes == 0
+
+    @property
+    def group(self) -> tuple[int, ...]:
+        """Machines that work in step with others."""
+        return tuple(dict.fromkeys(d for group in self.groups if group[1:] for d in group))
 
     @property
     def tokens_per_s(self) -> float:
@@ -161,15 +165,16 @@ def _narrow(demand: ModelDemand, owners: Mapping[Lot, int], rooms: Sequence[int]
 def _timed(plan: Forecast, model: CostModel) -> Forecast:
     """With the times at the device that answers fastest."""
     ways = Ways(model, held_by(model, plan.held))
-    groups = ways.groups(ways.holders, {*plan.owners.values()}) if model.spans else []
-    each = [ways.best(plain, groups) for plain in _routes(plan, model)]
+    owners = {*plan.owners.values()} if model.spans else set()
+    groups = ways.groups(ways.holders, owners) if model.spans else []
+    each = [ways.best(plain, groups, owners) for plain in _routes(plan, model)]
     way = min(each, key=lambda way: sum(ways.token(way)))
     account = Account(ways, way, plan.machines, plan.usage.prompt_tokens)
     return replace(
         plan,
         asker=way.asker,
         route=way.route,
-        group=way.group,
+        groups=way.groups,
         token_us=sum(ways.token(way)) // 1000,
         prefill_us=ways.prompt_ns(way, plan.usage.prompt_tokens) // 1000,
         parts=account.parts(),

@@ -9,10 +9,13 @@ what has to be said.
 
 from collections.abc import Iterable
 
+from coeld.deployment.fleet import facts_among
+from coeld.deployment.ways import can_step
 from coeld.events import Effect, LoadLots, Publish, Send, SwapRoutes
+from coeld.facts import ModelDemand
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.perception.neighbours import NEIGHBOURS_MAX
-from coeld.routes import RouteTable
+from coeld.routes import RouteTable, Span
 from coeld.sim.device import Device
 from coeld.sim.world import World
 
@@ -72,28 +75,40 @@ def _absent(world: World, device: Device, model: ModelHash, lots: Iterable[Lot])
 
 
 def _safe_ways(world: World, device: Device, table: RouteTable) -> None:
-    """Routes lead through all layers, and elsewhere only to devices that serve them whole or
-    are called for all. A group is led by this device and holds the model."""
+    """Routes lead through all layers, and elsewhere only to devices that serve them whole, hold
+    them with their island, or are called for all. A group is led by this device and holds its
+    spans."""
     demand = world.models[table.model]
+    route = table.route or (Span(device.id, 0, demand.layers),)
+
+    def lots(span: Span[NodeId]) -> list[Lot]:
+        return [lot for layer in span.layers for lot in demand.lots_of(layer)]
+
+    def hold(nodes: set[NodeId], span: Span[NodeId]) -> bool:
+        return all(nodes.intersection(table.owners_of(lot)) for lot in lots(span))
+
+    edges = [0, *(span.stop for span in route)]
+    assert [span.first for span in route] == edges[:-1], "a way with gaps"
+    assert edges[-1] == demand.layers, "a way that ends too early"
     if table.group:
-        members = set(table.group.devices)
-        assert (table.group.devices[0], table.route) == (device.id, ()), "a group that is not used"
-        assert all(members.intersection(table.owners_of(lot)) for lot in demand.lots())
-    hops = table.route if len(table.route) > 1 else ()
-    for spans in (hops, table.spans):
-        for node, first, stop in spans:
-            if node != device.id:
-                lots = [lot for layer in range(first, stop) for lot in demand.lots_of(layer)]
-                absent = _absent(world, world.devices[node], table.model, lots)
-                assert not absent, f"a span leads to {node}, which has no {absent[0]}"
-    if table.route:
-        edges = [0, *(span.stop for span in table.route)]
-        assert [span.first for span in table.route] == edges[:-1], "a way with gaps"
-        assert edges[-1] == demand.layers, "a way that ends too early"
-        served = {(node, layer) for node, *layers in table.spans for layer in range(*layers)}
-        for span in hops:
-            needed = {(span.device, layer) for layer in span.layers}
-            assert span.device == device.id or needed <= served, f"nobody serves {span}"
+        own = [span for span in route if span.device == device.id == table.group.devices[0]]
+        assert own, "a group that is not used"
+        assert all(hold({*table.group.devices}, span) for span in own)
+    for span in (span for span in table.spans if span.device != device.id):
+        absent = _absent(world, world.devices[span.device], table.model, lots(span))
+        assert not absent, f"a span leads to {span.device}, which has no {absent[0]}"
+    served = {(node, layer) for node, *layers in table.spans for layer in range(*layers)}
+    for span in (span for span in route if span.device != device.id and len(route) > 1):
+        whole = served >= {(span.device, layer) for layer in span.layers}
+        assert whole or hold(_near(device, demand, span.device), span), f"nobody serves {span}"
+
+
+def _near(device: Device, demand: ModelDemand, node: NodeId) -> set[NodeId]:
+    """Who can work in step with a node, by what a device knows."""
+    assert device.node is not None
+    facts = facts_among(demand, (r for r in device.node.perception.present() if r.can_step))
+    index, model = facts.index(), facts.model()
+    return {n for n in index if node in index and can_step(model, (index[n], index[node]))}
 
 
 def same_knowledge(world: World) -> None:

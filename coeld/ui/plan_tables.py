@@ -104,12 +104,13 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
         f"Fits. Predicted at {plan.machines[plan.asker].name}: {plan.tokens_per_s:.1f} tok/s; first"
         f" token of a prompt of {prompt_tokens} tokens after {plan.first_token_us / 1e6:.1f} s."
     )
-    route = ", ".join(
-        f"{plan.machines[span.device].name} (layers {span.first} to {span.stop - 1})"
-        for span in plan.route
+    groups = plan.groups or [(span.device,) for span in plan.route]
+    names = (" + ".join(plan.machines[device].name for device in group) for group in groups)
+    way = "A token goes through " + ", ".join(
+        f"{who} (layers {span.first} to {span.stop - 1})"
+        for who, span in zip(names, plan.route, strict=True)
     )
-    way = f"A token goes through {route}"
-    if plan.group:
+    if len(plan.groups) == 1:
         way = f"{len(plan.group)} devices compute every layer together"
     console.print(f"{way}. Limited by {limit(plan)}.")
     table = table_of("time per token", "part", "ms", "how")
@@ -154,7 +155,7 @@ def _devices(plan: Forecast) -> Table:
     for index, machine in enumerate(plan.machines):
         held = Counter(lot.layer for lot, owner in plan.owners.items() if owner == index)
         what = f"parts of {len(held)} layers"
-        if plan.whole:
+        if {*held.values()} == {plan.demand.experts}:
             rows = [[layer, 0, count] for layer, count in sorted(held.items())]
             what = "layers " + layers_owned(rows, plan.demand.experts)
         table.add_row(

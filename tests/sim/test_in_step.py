@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from coeld.events import ResourcesSampled
+from coeld.events import LinksMeasured, ResourcesSampled
 from coeld.facts import ModelDemand, Resources
+from coeld.records import MeasuredLink
 from coeld.sim import checkers
 from coeld.sim.device import Device, Spec
 from coeld.sim.world import MODEL
@@ -19,6 +20,7 @@ ROUTED = replace(
     trunk_bytes=560_000, attention_bytes=3_240_000, shards=8, head_bytes=8_650_000,
 ).carrying()  # fmt: skip
 """A sixth of a mixture of experts with 1.3 B parameters."""
+DEEPER = replace(ROUTED, layers=LAYERS + 3)
 DENSE = replace(
     MODEL, layers=LAYERS, hidden=576, trunk_bytes=20_000, attention_bytes=940_000, shards=3,
     head_bytes=4_250_000,
@@ -84,6 +86,43 @@ def test_a_device_on_a_slow_link_calls_the_group_of_the_others() -> None:
     assert len(world.device(0).table.route) == 1
 
 
+def in_rooms(world: World, rooms: str) -> None:
+    """Devices with the same letter share a switch; between rooms is Wi-Fi."""
+    room = {world.device(at).id: letter for at, letter in enumerate(rooms)}
+    for device in world.up():
+        others = sorted(other.id for other in world.up() if other is not device)
+        us = {node: 300 if room[node] == room[device.id] else 4000 for node in others}
+        links = (MeasuredLink(node, us[node], 3 * us[node], 110) for node in others)
+        world.feed(device, LinksMeasured(tuple(links)))
+
+
+@pytest.mark.parametrize(("rooms", "sizes"), [("aabb", [2, 2, 2, 2]), ("aab", [2, 2, 0])])
+def test_islands_that_cannot_hold_the_model_alone_are_joined_by_spans(rooms, sizes) -> None:
+    world = swarm(len(rooms), SLOW, 3, DEEPER, rtt_us=4000)
+    in_rooms(world, rooms)
+    rest(world)
+    assert group_sizes(world) == sizes
+    for device in world.up():
+        assert len(device.table.route) == 2
+        assert device.id in [span.device for span in device.table.route]
+
+
+def test_an_island_that_loses_a_device_goes_on_and_takes_it_back() -> None:
+    world = swarm(4, SLOW, 3, DEEPER, rtt_us=4000)
+    in_rooms(world, "aabb")
+    rest(world)
+    world.watchers.pop()  # `unbroken` is for swarms without faults
+    world.crash(world.device(3))
+    rest(world)
+    assert checkers.covered(world)
+    world.start(world.device(3))
+    world.run(4)
+    measure(world, world.device(3), SLOW)
+    in_rooms(world, "aabb")
+    rest(world)
+    assert group_sizes(world) == [2, 2, 2, 2]
+
+
 def test_who_slows_down_gets_less_and_then_nothing() -> None:
     world = swarm(3, SLOW, 3)
     measure(world, world.device(2), 2100)
@@ -104,7 +143,7 @@ def test_with_replicas_a_loss_costs_no_reading() -> None:
     assert group_sizes(world) == [3, 3, 3]
 
 
-@pytest.mark.parametrize("seed", seeds(range(40)))
+@pytest.mark.parametrize("seed", seeds(dict.fromkeys([0, 15, *range(60)])))
 def test_whatever_changes_in_the_middle_of_a_move_all_come_to_serve_what_they_won(seed) -> None:
     rng = Random(seed)
     rooms = [rng.randint(35, 110) for _ in range(4)]
@@ -124,6 +163,8 @@ def test_whatever_changes_in_the_middle_of_a_move_all_come_to_serve_what_they_wo
             measure(world, device, rng.choice([SLOW // 2, SLOW, 2 * SLOW]))
         world.run(rng.uniform(0.2, 4))
         measure_links(world, rng.choice([None, None, device]), 4000)
+        if seed % 2:
+            in_rooms(world, rng.choice(["aabb", "abab", "aabc"]))
     world.run(20)
     rest(world)
     assert all(device.node.swarm.won.keys() == device.serving for device in world.up())

@@ -5,6 +5,7 @@ import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from random import Random
 
 import numpy as np
@@ -18,7 +19,7 @@ from coeld.engine.member import Member
 from coeld.errors import FrameError, PeerError, PeerGone, PeerRefused, PeerSlow
 from coeld.ids import NodeId
 from coeld.peers.groups import Attach, Enquiry, Plan, Seat, answers, as_bytes
-from coeld.routes import Span
+from coeld.routes import Group, Span
 from tests.harness.span_devices import (
     DEADLINE_S,
     LAYERS,
@@ -77,6 +78,19 @@ def test_groups_are_joined_by_spans(device, expected) -> None:
     devices = [device(node, lots=lots) for node, lots in zip((A, B, C, D), halves, strict=True)]
     for each in devices:
         each.follow(table(devices, [Span(A, 0, 1), Span(C, 1, LAYERS)]))
+    assert devices[0].answer() == expected
+    assert [set(each.pool.stats()) for each in devices] == [{B, C}, set(), {D}, set()]
+
+
+def test_a_span_is_computed_by_the_markets_group_also_if_its_leader_has_it_whole(
+    device, expected
+) -> None:
+    early, late = ([lot for lot in LOW + HIGH if (lot.layer > 0) == is_] for is_ in (0, 1))
+    held = {A: early, B: early, C: late, D: late}
+    devices = [device(node, lots=lots) for node, lots in held.items()]
+    routes = table(devices, [Span(A, 0, 1), Span(C, 1, LAYERS)])
+    for each, partner in zip(devices, (B, A, D, C), strict=True):
+        each.follow(replace(routes, group=Group((each.node, partner), (1, 1))))
     assert devices[0].answer() == expected
     assert [set(each.pool.stats()) for each in devices] == [{B, C}, set(), {D}, set()]
 

@@ -341,6 +341,14 @@ def test_a_shape_needs_what_the_imported_model_does(real_store) -> None:
         assert getattr(planned, name) == pytest.approx(getattr(stored, name), rel=0.01), name
 
 
+def test_wired_devices_work_in_step_and_one_on_wifi_has_the_layers_that_do_not_fit() -> None:
+    wired = f'[[device]]\nprofile = "{PI5}"\ncount = 3\nmemory_gb = 4\n'
+    fleet = parse_fleet(wired + '[[device]]\nprofile = "n100"\nlink = "wifi"', "t")
+    found = forecast(shape("Qwen3-30B-A3B").demand(4), fleet, Usage())
+    assert sorted(map(sorted, found.groups)) == [[0, 1, 2], [3]]
+    assert sum(part.us for part in found.parts) == pytest.approx(found.token_us, abs=10)
+
+
 def test_a_device_with_two_gigabytes_helps_with_a_large_model() -> None:
     demand, three = shape("Qwen3-30B-A3B").demand(4), read_fleet(f"3x{PI5}")
     small = parse_fleet(f'[[device]]\nprofile = "{PI5}"\nmemory_gb = 2', "t")
