@@ -100,7 +100,7 @@ def tie(node: NodeId, of: int | NodeId) -> int:
     return int.from_bytes(hashlib.sha256(f"{node}/{of}".encode()).digest()[:2], "big")
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=4)
 def fresh(facts: Facts) -> Proposal | None:
     """The best placement. None: the model does not fit; then bids alone decide."""
     model = facts.model()
@@ -193,7 +193,7 @@ def placement_ns(facts: Facts, placed: Placed) -> int:
     return sum(weight * min(map(ways.price_ns, open_to(a))) for a, weight in model.askers.items())
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=4)
 def _proposal(facts: Facts, placed: Placed) -> Proposal:
     nodes = (facts.devices[device].node for layer in placed for device in layer)
     owners = dict(zip(facts.demand.lots(), nodes, strict=True))

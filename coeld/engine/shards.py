@@ -9,7 +9,7 @@ from coeld.engine.weights import Array, Cut
 from coeld.ids import Lot
 from coeld.shares import carriers
 from coeld.store.manifest import Manifest
-from coeld.store.shape import ALIGN, BlobRef, Shape, TensorRef, trunk_matrices
+from coeld.store.shape import BlobRef, Shape, TensorRef, trunk_matrices
 
 Matrices = tuple[tuple[str, int, int], tuple[str, int, int]]
 """(name, N, K) of the first and the last."""
@@ -71,7 +71,7 @@ def _cut(
     """Some `rows` of the first matrix, and its part of the columns of the last, whose bias is
     with the first part."""
     (first, height, _k), (last, _n, _k) = matrices
-    tensors, size = {}, 0
+    tensors = {}
     for name, whole in source.tensors.items():
         if name.startswith(f"{first}."):
             sizes = height, *whole.shape[1:]
@@ -79,12 +79,11 @@ def _cut(
             sizes = tuple(n // count if axis == 1 else n for axis, n in enumerate(whole.shape))
         else:
             continue
-        tensors[name] = TensorRef(whole.dtype, sizes, size)
-        size += -(-tensors[name].bytes // ALIGN) * ALIGN
+        tensors[name] = TensorRef(whole.dtype, sizes, 0)
 
     def take(name: str, whole: Tensors) -> Array:
         if name.startswith(f"{first}."):
             return rows(name, whole)
         return whole[name] if name.endswith(".b") else np.split(whole[name], count, axis=1)[index]
 
-    return Cut(BlobRef(f"{source.sha256}/{first}/{index}", size, tensors), source, take)
+    return Cut(BlobRef(f"{source.sha256}/{first}/{index}", 0, tensors), source, take)

@@ -17,13 +17,14 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
-from coeld.store.shape import BlobRef, TensorRef, matrix_form
+from coeld.store.shape import ALIGN, BlobRef, TensorRef, matrix_form
 from coeld.store.store import Store
 
 Array = NDArray[Any]
@@ -86,7 +87,7 @@ class Cut(NamedTuple):
     """Weights that are in no file of their own but cut out of a blob."""
 
     ref: BlobRef
-    """How they lie in memory; `sha256` is only their name."""
+    """Their tensors; `sha256` is only their name."""
     source: BlobRef
     take: Callable[[str, Mapping[str, Array]], Array]
     """One of their tensors, of those of the source."""
@@ -102,14 +103,14 @@ class Memory:
     def __init__(self, store: Store, parts: Iterable[BlobRef | Cut]) -> None:
         """`parts`: all that may be loaded, those of a layer one after the other."""
         self._store = store
-        self._places: dict[str, int] = {}
-        size = 0
+        sizes: dict[str, int] = {}
         for ref in map(_ref, parts):
-            if ref.sha256 not in self._places:
-                self._places[ref.sha256] = size
-                size += _pages(ref)
+            sizes[ref.sha256] = max(_pages(ref), sizes.get(ref.sha256, 0))
+        *places, size = accumulate(sizes.values(), initial=0)
+        self._places = dict(zip(sizes, places, strict=True))
         self._base = _map(None, size, _PROT_NONE, _MAP_NORESERVE)
         weakref.finalize(self, _libc.munmap, self._base, size).atexit = False
+        self._all: Array = as_array((ctypes.c_uint8 * size).from_address(self._base))
         self._held: weakref.WeakValueDictionary[str, Weights] = weakref.WeakValueDictionary()
         self._reading = threading.Lock()
         self._loading: set[str] = set()
@@ -180,7 +181,16 @@ class Memory:
             _libc.madvise(at, size, _MADV_HUGEPAGE)
 
     def _read(self, ref: BlobRef) -> list[Weights]:
-        return [self._weights(ref)] if self._store.read(ref, self._room(ref).data) else []
+        """What lies between its tensors in the file is not kept: some pages for each blob."""
+        if not self._store.has(ref):
+            return []
+        pieces, end = [], 0
+        for name, room in self._rooms(ref).items():
+            offset = ref.tensors[name].offset
+            pieces += [memoryview(bytearray(max(0, offset - end))), room.data]
+            end = offset + len(room)
+        pieces.append(memoryview(bytearray(ref.bytes - end)))
+        return [self._weights(ref)] if self._store.read(ref, pieces) else []
 
     def _cut(self, source: BlobRef, cuts: Sequence[Cut]) -> list[Weights]:
         if not self._store.read(source):
@@ -191,17 +201,18 @@ class Memory:
                 tensor[...] = cut.take(name, whole)
         return made
 
-    def _room(self, ref: BlobRef) -> Array:
-        at = self._base + self._places[ref.sha256]
-        return as_array((ctypes.c_uint8 * ref.bytes).from_address(at))
+    def _rooms(self, ref: BlobRef) -> dict[str, Array]:
+        """The bytes of its tensors, close together in the order of the file."""
+        found, at = {}, self._places[ref.sha256]
+        for name, tensor in sorted(ref.tensors.items(), key=lambda item: item[1].offset):
+            found[name] = self._all[at : at + tensor.bytes]
+            at += _rounded(tensor.bytes, ALIGN)
+        return found
 
     def _weights(self, ref: BlobRef) -> Weights:
-        data = self._room(ref)
         tensors = {
-            name: data[tensor.offset : tensor.offset + tensor.bytes]
-            .view(DTYPES[tensor.dtype])
-            .reshape(tensor.shape)
-            for name, tensor in ref.tensors.items()
+            name: room.view(DTYPES[ref.tensors[name].dtype]).reshape(ref.tensors[name].shape)
+            for name, room in self._rooms(ref).items()
         }
         weights = Weights(ref, tensors)
         weakref.finalize(weights, self._let_go, ref).atexit = False
@@ -220,7 +231,11 @@ class Memory:
 
 
 def _pages(ref: BlobRef) -> int:
-    return -(-ref.bytes // mmap.PAGESIZE) * mmap.PAGESIZE
+    return _rounded(sum(_rounded(t.bytes, ALIGN) for t in ref.tensors.values()), mmap.PAGESIZE)
+
+
+def _rounded(size: int, step: int) -> int:
+    return -(-size // step) * step
 
 
 def _map(at: int | None, size: int, protection: int, flags: int) -> int:

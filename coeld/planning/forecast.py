@@ -102,9 +102,11 @@ def choose_width(
 
 
 def rooms_bytes(demand: ModelDemand, machines: Sequence[Machine], context_tokens: int) -> list[int]:
-    """For lots at each device, beside trunk and KV cache."""
+    """For lots at each device, beside trunk and KV cache; a running one has told a budget that is
+    for weights alone."""
     cache = demand.kv_bytes_per_token * context_tokens
-    return [max(0, m.budget_bytes - demand.trunk_bytes - cache * m.asks) for m in machines]
+    budgets = (m.budget_bytes - cache * (m.asks and m.node is None) for m in machines)
+    return [max(0, budget - demand.trunk_bytes) for budget in budgets]
 
 
 def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: int) -> int:

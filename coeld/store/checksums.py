@@ -10,6 +10,7 @@ keep it, sha256 decides.
 import hashlib
 import os
 import zlib
+from collections.abc import Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
@@ -31,16 +32,25 @@ def keep_crc32(path: Path) -> None:
         os.setxattr(path, ATTRIBUTE, b"%d" % _crc32(file))
 
 
-def is_sound(path: Path, sha256: str, memory: memoryview | None = None) -> bool:
-    """Read a file, into memory of its size if there is any: is it unaltered? Raises OSError."""
+def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool:
+    """Read a file, into pieces of memory that add up to it if there are any: is it unaltered?
+    Raises OSError."""
     with FileIO(path) as file:
-        kept = _kept(file)
-        if memory is None:
+        kept, found = _kept(file), 0
+        if not memory:
             return (kept is not None and _crc32(file) == kept) or file_sha256(path) == sha256
-        found = _crc32(file, memory)
-        if file.read(1):
+        for piece in memory:
+            found = _crc32(file, piece, found)
+        if file.tell() != sum(map(len, memory)) or file.read(1):
             return False
-        return found == kept or hashlib.sha256(memory).hexdigest() == sha256
+    return found == kept or _sha256(memory) == sha256
+
+
+def _sha256(pieces: Sequence[memoryview]) -> str:
+    digest = hashlib.sha256()
+    for piece in pieces:
+        digest.update(piece)
+    return digest.hexdigest()
 
 
 def _kept(file: FileIO) -> int | None:
@@ -49,9 +59,9 @@ def _kept(file: FileIO) -> int | None:
     return None
 
 
-def _crc32(file: FileIO, memory: memoryview | None = None) -> int:
-    """Of all that is left to be read, or that memory takes."""
-    found, at = 0, 0
+def _crc32(file: FileIO, memory: memoryview | None = None, found: int = 0) -> int:
+    """Of all that is left to be read, or that memory takes, after what was `found` before."""
+    at = 0
     buffer = memoryview(bytearray(PIECE_BYTES)) if memory is None else memory
     while got := file.readinto(buffer[at : at + PIECE_BYTES]):
         found = zlib.crc32(buffer[at : at + got], found)

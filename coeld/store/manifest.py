@@ -10,11 +10,13 @@ number, and `parse_manifest` sees to it that nothing contradicts the rest.
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from functools import cached_property
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, ValidationError, convert, field, to_builtins
+from msgspec.structs import asdict, replace
 
 from coeld.errors import BadModelFile
 from coeld.facts import ModelDemand
@@ -27,6 +29,7 @@ from coeld.store.shape import (
     Record,
     Shape,
     Size,
+    TensorRef,
     attention_bytes,
     cache_dtype,
     expert_matrices,
@@ -92,7 +95,12 @@ class Manifest(Record, frozen=True, dict=True):
 
     def _value(self) -> dict[str, Any]:
         """What says nothing is left out, so that older manifests keep their hash."""
-        value: dict[str, Any] = to_builtins(self)
+        value: dict[str, Any] = to_builtins(replace(self, experts=()))
+        told = {id(ref.tensors): to_builtins(ref.tensors) for ref in self.kinds_of_experts()}
+        value["experts"] = [
+            [asdict(ref) | {"tensors": told[id(ref.tensors)]} for ref in layer]
+            for layer in self.experts
+        ]
         if self.version == 1:
             del value["version"]
         if not self.sampling:
@@ -126,6 +134,10 @@ class Manifest(Record, frozen=True, dict=True):
 
     def expert_blobs(self) -> list[BlobRef]:
         return [ref for layer in self.experts for ref in layer]
+
+    def kinds_of_experts(self) -> list[BlobRef]:
+        """One of those that have the same size, and share their table of tensors."""
+        return list({(ref.bytes, id(ref.tensors)): ref for ref in self.expert_blobs()}.values())
 
     def blobs(self) -> list[BlobRef]:
         """Every blob once."""
@@ -165,7 +177,7 @@ class Manifest(Record, frozen=True, dict=True):
 
     def demand(self) -> ModelDemand:
         """What the market has to know of a model, the narrow form of its experts included."""
-        refs = self.expert_blobs()
+        refs = self.kinds_of_experts()
         lot_bytes = max(map(tensor_bytes, refs))
         narrow_bytes = max(tensor_bytes(narrow_ref(self.shape, ref)) for ref in refs)
         narrows = narrow_bytes < lot_bytes
@@ -218,7 +230,7 @@ def narrow_first(manifest: Manifest) -> tuple[int, ...]:
 def parse_manifest(text: str | bytes) -> Manifest:
     """Read and check a manifest. Raises BadModelFile when it is malformed or contradicts itself."""
     try:
-        value = convert(json.loads(text), dict[str, Any])
+        value = convert(json.loads(text, object_hook=_sharing()), dict[str, Any])
         if (found := value.pop("format", None)) != FORMAT:
             raise BadModelFile(
                 f"it was imported by another version of coeld (store format {found}, this one "
@@ -229,6 +241,21 @@ def parse_manifest(text: str | bytes) -> Manifest:
     except (ValueError, ValidationError, RecursionError) as exc:
         raise BadModelFile(f"it is damaged ({exc}).") from exc
     return manifest
+
+
+def _sharing() -> Callable[[dict[str, Any]], object]:
+    """Makes blobs while a file is read. Thousands of experts have the same tensors, and so one
+    table of them: else a large model's would take tens of megabytes."""
+    known: dict[str, dict[str, TensorRef]] = {}
+
+    def made(value: dict[str, Any]) -> object:
+        if "tensors" in value:
+            with suppress(ValidationError):  # it is told later, with where it is
+                blob = convert(value, BlobRef)
+                return replace(blob, tensors=known.setdefault(repr(value["tensors"]), blob.tensors))
+        return value
+
+    return made
 
 
 def _check(manifest: Manifest) -> None:
@@ -270,7 +297,7 @@ def _check_blobs(manifest: Manifest) -> None:
         _check_blob(blob, matrices, needed, optional | biases)
     matrices = expert_matrices(shape)
     biases = {f"{name}.b": (1, n) for name, n, _k in matrices}
-    for blob in manifest.expert_blobs():
+    for blob in manifest.kinds_of_experts():
         _check_blob(blob, matrices, {}, biases)
 
 

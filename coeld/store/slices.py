@@ -14,8 +14,8 @@ from coeld.shares import SHARDS_MAX
 
 NEURONS_MIN: Final = 256
 """Of a routed expert's slice: thinner ones slow down a device that computes all."""
-LOTS_MAX: Final = 12288
-"""That slices may make of a model: every agent keeps track of each."""
+LOTS_MAX: Final = 4096
+"""That slices may make of a model: each costs every device memory, and time after a loss."""
 
 
 class Sizes(Protocol):

@@ -230,9 +230,9 @@ class Store:
             "it again: coeld model rm, coeld model add."
         )
 
-    def read(self, ref: BlobRef, memory: memoryview | None = None) -> bool:
-        """Read a blob, into memory of its size if there is any; False if it is missing or altered.
-        Raises OSError."""
+    def read(self, ref: BlobRef, memory: Sequence[memoryview] = ()) -> bool:
+        """Read a blob, into pieces of memory that add up to it if there are any; False if it is
+        missing or altered. Raises OSError."""
         try:
             return self.has(ref) and is_sound(self.blob_path(ref), ref.sha256, memory)
         except OSError as exc:

@@ -110,20 +110,21 @@ class Switchover:
         return min(COUNTER_MAX, 1 + max([self.epoch, *(epoch for epoch, _ in told)]))
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=2)
 def _common(
     demand: ModelDemand, told: tuple[_Told, ...], missing_bytes: int
 ) -> tuple[RouteTable, str]:
     """What is the same at all devices, and its fingerprint: owners are by id, there is no route.
 
-    Every device with the model has an address, owner or not: it may call as a decoder. Kept for a
-    while: what comes and goes is often told again, and in a simulation by all.
+    Every device with the model has an address, owner or not: it may call as a decoder. The last are
+    kept: what comes and goes is often told again, and in a simulation by all.
     """
-    found: dict[Lot, list[NodeId]] = {}
+    found: dict[Lot, tuple[NodeId, ...]] = {}
+    joined = cache(lambda nodes, node: (*nodes, node))  # most lots have the same as others
     for origin, serving, *_ in told:
         for lot in serving:
-            found.setdefault(lot, []).append(origin)
-    owners = {lot: tuple(found[lot]) for lot in demand.lots() if lot in found}
+            found[lot] = joined(found.get(lot, ()), origin)
+    owners = {lot: found[lot] for lot in demand.lots() if lot in found}
     addresses = {origin: (host, port) for origin, *_, host, port in told}
     spans = tuple(sorted(span for record in told for span in _spans(demand, record)))
     narrow = {layer for *_, runs, _host, _port in told for run in runs for layer in range(*run)}

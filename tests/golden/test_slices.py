@@ -73,6 +73,12 @@ def test_each_slice_is_measured_and_has_a_width_of_its_own(wide, tmp_path) -> No
     assert tuple(matrix_form(ref, *expert_matrices(shape)[0]).bits for ref in stored) == row
 
 
+def test_all_share_one_table_of_tensors(sliced) -> None:
+    read = parse_manifest(sliced[0].to_json())
+    assert (read, read.hash) == (sliced[0], sliced[0].hash)
+    assert len(read.kinds_of_experts()) == 1
+
+
 def test_a_manifest_whose_slices_make_no_whole_experts_is_refused(sliced) -> None:
     value = json.loads(sliced[0].to_json())
     value["shape"]["slices"] = 7

@@ -45,6 +45,12 @@ def test_blobs_are_where_they_were_read_to_and_shared(store) -> None:
     assert all(each.tensors["w"].ctypes.data % 64 == 0 for each in first + again)
 
 
+def test_what_lies_between_tensors_in_files_takes_no_memory(store) -> None:
+    refs = put(store, [MB, MB])
+    one, two = Memory(store, refs).load(refs)
+    assert two.tensors["w"].ctypes.data - one.tensors["w"].ctypes.data == MB < refs[0].bytes
+
+
 def test_what_nobody_has_any_more_takes_no_memory(store) -> None:
     refs = put(store, [8 * MB] * 4)
     memory = Memory(store, refs)

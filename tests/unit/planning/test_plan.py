@@ -78,7 +78,7 @@ def test_a_dense_model_is_planned_in_slices_as_it_is_imported() -> None:
 
 def test_routed_experts_are_sliced_as_far_as_they_are_wide_and_few() -> None:
     names = "Mixtral-8x7B", "OLMoE-1B-7B", "Granite-3-1B-A400M", "Qwen3-30B-A3B"
-    assert [shape(name).demand(4).slices for name in names] == [8, 4, 2, 2]
+    assert [shape(name).demand(4).slices for name in names] == [8, 4, 2, 1]
     assert parse_shape(SMALL, "small").demand(4).slices == 1
 
 
@@ -237,6 +237,15 @@ def test_the_running_swarm_is_planned_with_what_its_devices_told() -> None:
     ]
     with pytest.raises(ConfigError, match="0 devices"):
         swarm_machines({"node": {"members": [dead]}})
+
+
+def test_a_model_that_fits_a_running_devices_budget_fits_its_plan() -> None:
+    demand = shape("SmolLM2-135M").demand(8)
+    member = {
+        "status": "alive", "engine": True, "name": "", "node": "a" * 16, "kernel_mb_per_s": 9000,
+        "memory_budget_bytes": demand.trunk_bytes + len(demand.lots()) * demand.lot_bytes,
+    }  # fmt: skip
+    assert lacking(demand, swarm_machines({"node": {"members": [member]}}), 2048) == 0
 
 
 def test_a_plan_for_a_running_swarm_uses_the_links_that_devices_measured() -> None:

@@ -27,7 +27,7 @@ def test_a_sound_file_is_read(file: Path) -> None:
     memory, sha256 = bytearray(len(DATA)), hashlib.sha256(DATA).hexdigest()
     assert file_sha256(file) == sha256
     assert is_sound(file, sha256)
-    assert is_sound(file, sha256, memoryview(memory))
+    assert is_sound(file, sha256, [memoryview(memory)[:7], memoryview(memory)[7:]])
     assert memory == DATA
 
 
@@ -48,7 +48,7 @@ def test_another_length_is_noticed(file: Path, size: int) -> None:
 def refused(file: Path) -> None:
     sha256 = hashlib.sha256(DATA).hexdigest()
     assert not is_sound(file, sha256)
-    assert not is_sound(file, sha256, memoryview(bytearray(len(DATA))))
+    assert not is_sound(file, sha256, [memoryview(bytearray(len(DATA)))])
 
 
 def test_sha256_is_computed_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,4 +59,4 @@ def test_sha256_is_computed_only_once(tmp_path: Path, monkeypatch: pytest.Monkey
         pytest.skip("this file system keeps no attributes")
     monkeypatch.setattr(checksums, "hashlib", None)
     assert is_sound(path, sha256)
-    assert is_sound(path, sha256, memoryview(bytearray(len(DATA))))
+    assert is_sound(path, sha256, [memoryview(bytearray(len(DATA)))])
