@@ -7,7 +7,7 @@ from typing import Final
 
 from coeld.deployment.cost import PEER_PERCENT, SUM_VALUE_BITS, logits_bytes
 from coeld.deployment.ways import Way, Ways
-from coeld.planning.fleet import LINKS, Machine
+from coeld.planning.fleet import Machine
 
 NETWORK: Final = "calls to other devices", "exchanges between devices", "logits to the asker"
 
@@ -95,8 +95,10 @@ class Account:
 
 
 def _link_source(machine: Machine) -> str:
-    rtt_us, mb_per_s = LINKS[machine.link]
+    rtt_us, mb_per_s = machine.usual_link
     assumed = f"{machine.link} is assumed to have a round trip of {rtt_us} µs and {mb_per_s} MB/s"
+    if machine.ethernet and machine.link == "ethernet":
+        assumed += f" ({machine.ethernet.source})"
     work = f"work for a peer is {PEER_PERCENT} % of cut_us = {machine.cut_us}"
     return f"{'links as measured' if machine.links else assumed}, {work} ({machine.cut_source})"
 

@@ -34,6 +34,13 @@ Work = Annotated[int, Meta(ge=1, le=CUT_US_MAX)]
 SHORT: Final = re.compile(r"(?:(\d{1,3})x)?([a-z0-9.-]+)")
 
 
+class Ethernet(Struct, frozen=True, forbid_unknown_fields=True):
+    """As somebody measured it between devices of one kind."""
+
+    rtt_us: Work
+    source: Text
+
+
 @dataclass(frozen=True, slots=True)
 class Machine:
     """One device of a plan."""
@@ -65,6 +72,13 @@ class Machine:
     cut_source: str = "measured by the device"
     share: tuple[int, float] | None = None
     """N, and the tokens per second of `coeld bench --share 1/N` with the plan's model."""
+    ethernet: Ethernet | None = None
+
+    @property
+    def usual_link(self) -> Link:
+        """To another of its kind."""
+        known = self.ethernet if self.link == "ethernet" else None
+        return LINKS[self.link]._replace(rtt_us=known.rtt_us) if known else LINKS[self.link]
 
     @property
     def link_kind(self) -> str:
@@ -86,6 +100,7 @@ class Profile(Struct, frozen=True, forbid_unknown_fields=True):
     measured: bool
     """False: its speed is an estimate."""
     source: Text
+    ethernet: Ethernet | None = None
 
 
 class Devices(Struct, frozen=True, forbid_unknown_fields=True):
@@ -172,6 +187,7 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         disk_measured=some.disk_mb_per_s is not None,
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,
+        ethernet=profile.ethernet,
         share=(some.share or 1, some.share_tokens_per_s) if some.share_tokens_per_s else None,
     )
 
@@ -223,5 +239,5 @@ def link_between(a: Machine, b: Machine) -> Link:
     known = both_ways(out.get(b.node), back.get(a.node)) if a.node and b.node else None
     if known is not None:
         return known
-    one, two = LINKS[a.link], LINKS[b.link]
+    one, two = a.usual_link, b.usual_link
     return Link((one.rtt_us + two.rtt_us) // 2, min(one.mb_per_s, two.mb_per_s))
