@@ -41,6 +41,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import demo
+import psutil
 from msgspec import structs
 
 from coeld.ids import Lot, NodeId
@@ -49,7 +50,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.trust.swarm_key import SwarmKey, new_key
 from tests.harness.engine import Engine
-from tests.harness.lab_swarm import LabDevice, Size, swarm_in_lab
+from tests.harness.lab_swarm import LabDevice, swarm_in_lab
 from tests.netlab import PROFILES, Lab
 
 GEN_TOKENS, CONTEXT_TOKENS = 64, 2048
@@ -83,8 +84,8 @@ class Runs:
     prefill: list[float] = field(default_factory=list)
     splits: list[dict[str, float]] = field(default_factory=list)
     """Of each answer: seconds and bytes per token, by name."""
-    rss_bytes: int = 0
-    """Of all engines, and agents if there are any."""
+    memory: list[tuple[int, int]] = field(default_factory=list)
+    """After each answer: see `memory_of`."""
     alone: list[Answer] = field(default_factory=list)
     """Of one device, before each of these answers."""
 
@@ -95,7 +96,8 @@ class Runs:
 
     def row(self, *cells: str) -> str:
         speeds = self._speed("decode"), self._speed("prefill")
-        return f"| {' | '.join([*cells, *speeds])} | {self.rss_bytes / 1e6:.0f} | {self.split()} |"
+        mb = ", ".join(f"{median(each) / 1e6:.0f}" for each in zip(*self.memory, strict=True))
+        return f"| {' | '.join([*cells, *speeds, mb, self.split()])} |"
 
     def _speed(self, name: str) -> str:
         values = getattr(self, name)
@@ -215,6 +217,12 @@ def split_of(done: dict) -> dict[str, float]:
     return found | {"KB": (split["sent_bytes"] + split["received_bytes"]) / steps / 1000}
 
 
+def memory_of(lab: Lab) -> tuple[int, int]:
+    """Resident bytes of all its processes; and of these, files that the system may take back."""
+    found = [psutil.Process(pid).memory_info() for name in lab.addresses for pid in lab.pids(name)]
+    return sum(each.rss for each in found), sum(each.shared for each in found)
+
+
 def lay_out(lab: Lab, profile: str) -> None:
     names = list(lab.addresses)
     first = names[: len(names) // 2]
@@ -263,8 +271,7 @@ def run_market(
             done = usage | usage["x_coeld"]
             prefill = done["prompt_tokens"] / done["prefill_s"]
             runs.add(Answer(done["decode_tokens_per_s"], prefill, [split_of(done)]))
-        pids = [pid for device in devices for pid in device.lab.pids(device.name)]
-        runs.rss_bytes = sum(Size.of(pid).rss_bytes for pid in pids)
+            runs.memory.append(memory_of(devices[0].lab))
 
 
 def complete(device: LabDevice, prompt: str, tokens: int) -> dict:
@@ -405,7 +412,7 @@ def run(
             for _ in range(arguments.repeats):
                 runs.alone.append(alone())
                 runs.add(answer())
-            runs.rss_bytes = sum(each.stats_when(bool)["rss_bytes"] for each in made)
+                runs.memory.append(memory_of(lab))
 
 
 @contextmanager
@@ -429,7 +436,8 @@ def main() -> None:
             run(mode, profile, count, store, manifest, arguments, runs, alone)
             tell(key, runs)
     print(
-        "| model | network | devices | mode | decode tok/s | prefill tok/s | MB | ms, KB a token |"
+        "| model | network | devices | mode | decode tok/s | prefill tok/s | MB, of them files |",
+        "ms, KB a token |",
     )
     print("|---|---|---|---|---|---|---|---|")
     for key in sorted(found):
