@@ -345,10 +345,16 @@ class Engine:
         """The watch's, every few seconds."""
         if (model := self._model) is not None:
             model.conversations.expire()
-        calibration.look(self._busy)
+        passes = self._passes()
+        calibration.look(lambda: self._busy() or self._passes() != passes)
         if not self._busy() and resident_bytes() != self._tidied_bytes:
             give_memory_back()
             self._tidied_bytes = resident_bytes()
+
+    def _passes(self) -> int:
+        """That have begun here, also for other devices."""
+        model = self._model
+        return model.trunk.passes if model else 0
 
     def _busy(self) -> bool:
         """Any thread."""
