@@ -1,7 +1,7 @@
 """The names of things: devices, lots, epochs. Imports nothing, imported by everything.
 
-A *lot* is what changes hands in the auction: here one routed expert (or, in a dense model, one
-neuron slice of a feed-forward block) of one layer. `Lot` sorts by layer, then expert.
+A *lot* is what changes hands in the auction: here one routed expert (or one neuron slice of it, or
+of a dense feed-forward block) of one layer. `Lot` sorts by layer, then expert.
 """
 
 from typing import NamedTuple, NewType

@@ -67,10 +67,9 @@ class OwnGroup:
         groups = ways.groups({index[node] for node in able}, owning)
         plain, before = numbered(facts, self.me, route), self._before(ways, facts, able)
         way, nodes = ways.best(plain, groups, owning, before), [*index]
-        return tuple(Span(nodes[device], *layers) for device, *layers in way.route), tuple(
-            Group(tuple(nodes[d] for d in group), tuple(model.works[d] for d in group))
-            for group in way.groups
-        )
+        seats = ([(nodes[device], model.works[device]) for device in each] for each in way.groups)
+        named = tuple(Group(*zip(*each, strict=True)) for each in seats)
+        return tuple(Span(nodes[device], *layers) for device, *layers in way.route), named
 
     def _before(self, ways: Ways, facts: Facts, able: set[NodeId]) -> Way | None:
         """The way so far, if it is still open."""

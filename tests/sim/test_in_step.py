@@ -143,7 +143,7 @@ def test_with_replicas_a_loss_costs_no_reading() -> None:
     assert group_sizes(world) == [3, 3, 3]
 
 
-@pytest.mark.parametrize("seed", seeds(dict.fromkeys([0, 15, *range(60)])))
+@pytest.mark.parametrize("seed", seeds(dict.fromkeys([0, 15, *range(80)])))
 def test_whatever_changes_in_the_middle_of_a_move_all_come_to_serve_what_they_won(seed) -> None:
     rng = Random(seed)
     rooms = [rng.randint(35, 110) for _ in range(4)]
