@@ -1,13 +1,27 @@
 /* Every way to multiply, attend and sum that this processor has against plain C, in every form: to the
  * last bit. */
+#define _DEFAULT_SOURCE
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 
 #include "rows.h"
 
 enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, K_MAX = 128 * 11, DIM = 48, TOKENS = 70 };
+
+/* A copy behind which nothing may be read, as behind the last lot that a device holds. */
+static void *at_an_end(int which, const void *from, int64_t bytes)
+{
+    enum { ROOM = 1 << 16 };
+    static char *rooms[2];
+    if (rooms[which] == NULL) {
+        rooms[which] = mmap(NULL, 2 * ROOM, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        mprotect(rooms[which], ROOM, PROT_READ | PROT_WRITE);
+    }
+    return memcpy(rooms[which] + ROOM - bytes, from, (size_t)bytes);
+}
 
 static void product(const Processor *with, const Matrix *m, const float *x, int64_t k, int64_t rows,
                     float *out)
@@ -76,7 +90,8 @@ int main(void)
                 scale[i] = (float)(rand() % 1000) / 1e5f;
             for (size_t i = 0; i < sizeof x / sizeof *x; i++)
                 x[i] = (float)(rand() % 2001 - 1000) / 300;
-            const Matrix m = {bits, block, w, scale, NULL};
+            const Matrix m = {bits, block, at_an_end(0, w, WEIGHT_ROWS * k * bits / 8),
+                              at_an_end(1, scale, WEIGHT_ROWS * k / block * 4), NULL};
             product(&coeld_plain, &m, x, k, rows, out[0]);
             product(*all, &m, x, k, rows, out[1]);
             tried++;
