@@ -36,6 +36,8 @@ class Tensor:
     bytes: int
     decode: Callable[[NDArray[np.uint8]], NDArray[np.float32]]
     """Of rows of bytes."""
+    type: str = ""
+    """The ggml type of a GGUF tensor, such as "Q4_K"."""
 
 
 class Checkpoint(ABC):
@@ -70,6 +72,12 @@ class Checkpoint(ABC):
         contents = "".join(f"{p.name}\0{file_sha256(p)}\n" for p in sorted(self._files))
         return sha256(contents.encode()).hexdigest()
 
+    def release(self) -> None:  # noqa: B027 - local files have nothing to free
+        """The tensors read so far are in the store; this import will not read them again."""
+
+    def verify(self) -> None:  # noqa: B027 - local files have no published hash
+        """Called before the manifest is saved. Raises ModelError if the source fails its hash."""
+
     def _add(self, path: Path, tensors: Mapping[str, Tensor]) -> None:
         """A file and all that is in it."""
         if twice := sorted(tensors.keys() & self.tensors.keys()):
@@ -86,6 +94,12 @@ class Checkpoint(ABC):
         Raises BadModelFile, naming the tensor, when it does not exist, the file got shorter, or a
         value is not finite; ModelError when the file cannot be read.
         """
+        data = self.read_bytes(name, start, stop)
+        tensor = self.tensors[name]
+        return finite(tensor.decode(data), name, tensor.path).reshape(-1, *tensor.shape[1:])
+
+    def read_bytes(self, name: str, start: int = 0, stop: int | None = None) -> NDArray[np.uint8]:
+        """The same rows as they are encoded in the file: (stop - start, bytes per row)."""
         if name not in self.tensors:
             raise BadModelFile(f"{self.source} has no tensor {name}: it is not a complete model.")
         tensor = self.tensors[name]
@@ -100,8 +114,7 @@ class Checkpoint(ABC):
             raise ModelError(f"cannot read {tensor.path}: {exc.strerror}.") from exc
         if got != len(data):
             raise BadModelFile(f"{tensor.path} became shorter while tensor {name} was read.")
-        values = tensor.decode(data.reshape(rows, tensor.bytes // count) if rest else data[None])
-        return finite(values, name, tensor.path).reshape(rows, *rest)
+        return data.reshape(rows, tensor.bytes // count) if rest else data[None]
 
 
 def finite(values: NDArray[np.float32], name: str, source: object) -> NDArray[np.float32]:

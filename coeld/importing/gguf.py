@@ -204,7 +204,8 @@ class _Header:
         if min(shape) < 1 or shape[-1] % block:
             self.bad(f"tensor {name!r} has the shape {shape}")
         size = prod(shape) // block * block_bytes
-        return Tensor(self.path, shape, offset, size, partial(_floats, kind=Type(kind)))
+        decode = partial(_floats, kind=Type(kind))
+        return Tensor(self.path, shape, offset, size, decode, Type(kind).name)
 
 
 def _floats(rows: NDArray[np.uint8], kind: gguf.GGMLQuantizationType) -> NDArray[np.float32]:

@@ -97,6 +97,18 @@ def import_checkpoint(
         return _Import(store, checkpoint, name, precision or Precision(), progress, before).run()
 
 
+def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:
+    """About how much disk the weights will take, from the checkpoint's headers alone.
+
+    Raises BadModelFile, UnsupportedModel.
+    """
+    plan = blueprint(checkpoint, precision.slices)
+    experts = [bits for row in precision.table(plan.shape) for bits in row]
+    total = trunk_bytes(plan, precision.trunk_bits)
+    total += sum(expert_bytes(plan, bits) for bits in experts)
+    return total + (4 + plan.shape.layers + len(experts)) * FRAMING_BYTES
+
+
 def require_new(store: Store, name: str, update: bool = False) -> Manifest | None:
     """The model of that name, which an `update` is to replace. Raises ModelError when there is one
     and it is no update."""
@@ -157,6 +169,8 @@ class _Import:
                 total = self._checkpoint.bytes
                 self._progress(total * number // len(self._parts), total, part)
                 refs[part] = self._finish(part, journal, log)
+                self._checkpoint.release()
+        self._checkpoint.verify()
         manifest = self._manifest(refs)
         before = self._before
         if before and structs.replace(manifest, version=before.version).hash == before.hash:
@@ -245,12 +259,7 @@ class _Import:
 
     def _wanted_bytes(self, journal: dict[str, list[BlobRef]]) -> int:
         """About what is still to be written."""
-        plan = self._blueprint
-        experts = [bits for row in self._bits for bits in row]
-        total = trunk_bytes(plan, self._trunk_bits)
-        total += sum(expert_bytes(plan, bits) for bits in experts)
-        total += (4 + self._shape.layers + len(experts)) * FRAMING_BYTES
-        total += len(self._words.json)
+        total = installed_bytes(self._checkpoint, self._precision) + len(self._words.json)
         return max(0, total - sum(ref.bytes for refs in journal.values() for ref in refs))
 
     def _manifest(self, refs: dict[str, list[BlobRef]]) -> Manifest:

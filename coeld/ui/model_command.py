@@ -14,7 +14,6 @@ from coeld.importing.catalogue import catalogue, find
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store, name_after
 from coeld.ui import precision_command
-from coeld.ui.arguments import whole
 
 if TYPE_CHECKING:
     from coeld.importing.importer import Progress
@@ -36,18 +35,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="a known model, a GGUF file, a Hugging Face folder, or hf:ORG/NAME[@REVISION]",
     )
     add.add_argument("--name", help="what to call it (default: after the file, or as it is known)")
-    add.add_argument(
-        "--bits",
-        type=int,
-        choices=(8, 4, 3, 2, 32),
-        help="per weight of experts (8); 32 for float32",
-    )
-    add.add_argument(
-        "--trunk-bits", type=int, choices=(8, 4, 32), help="per weight of attention (8)"
-    )
-    add.add_argument(
-        "--slices", type=whole(), metavar="N", help="of each expert, for devices to share (by size)"
-    )
     add.add_argument(
         "--update", action="store_true",
         help="make it the next version of the model of that name; running devices go over to it",

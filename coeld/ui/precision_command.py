@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from coeld.errors import BadRequest, ConfigError
 from coeld.text_files import read_text, size_bytes
+from coeld.ui.arguments import whole
 from coeld.ui.status_command import table_of
 
 if TYPE_CHECKING:
@@ -27,6 +28,18 @@ TEXT_BYTES_MAX: Final = 16 << 20
 
 
 def add_arguments(add: argparse.ArgumentParser) -> None:
+    add.add_argument(
+        "--bits",
+        type=int,
+        choices=(8, 4, 3, 2, 32),
+        help="per weight of experts (8); 32 for float32",
+    )
+    add.add_argument(
+        "--trunk-bits", type=int, choices=(8, 4, 32), help="per weight of attention (8)"
+    )
+    add.add_argument(
+        "--slices", type=whole(), metavar="N", help="of each expert, for devices to share (by size)"
+    )
     group = add.add_argument_group("mixed precision")
     group.add_argument(
         "--budget",
