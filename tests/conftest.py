@@ -14,6 +14,7 @@ from tests.harness.mosquitto import Mosquitto
 from tests.reference.tiny_gguf import write_tiny_llama
 
 REAL_MODEL = "smollm2-135m-instruct"
+GRANITE = "granite-3.1-1b-a400m"
 
 # A shell that starts tests in the background has them ignore it, and so all that they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -57,13 +58,23 @@ def two_versions(tmp_path, tiny_store, tiny_next_gguf) -> Store:
     return store
 
 
+def _store_with(model: str) -> Store:
+    store = Store(default_store())
+    if model not in store.names():
+        pytest.skip(f"{model} is not in {default_store()}: coeld model add {model}")
+    return store
+
+
 @pytest.fixture(scope="session")
 def real_store() -> Store:
     """The store that holds SmolLM2; scripts/test sees to it."""
-    store = Store(default_store())
-    if REAL_MODEL not in store.names():
-        pytest.skip(f"{REAL_MODEL} is not in {default_store()}: coeld model add {REAL_MODEL}")
-    return store
+    return _store_with(REAL_MODEL)
+
+
+@pytest.fixture(scope="session")
+def granite_store() -> Store:
+    """The store that holds Granite, a trained MoE model; scripts/test installs it."""
+    return _store_with(GRANITE)
 
 
 @pytest.fixture
