@@ -75,6 +75,14 @@ class Ask(Struct, frozen=True, kw_only=True):
     """How much to think first; "none": not at all."""
     template: dict[str, Any] = {}
     """More variables of the chat template, such as enable_thinking."""
+    documents: tuple[dict[str, Any], ...] = ()
+    """Sources to answer from, usually with `title` and `text`."""
+    continue_final: bool = False
+    """Continue a final assistant message (prefill) instead of starting a new turn."""
+    truncate: bool = False
+    """Drop the oldest turns of a conversation that does not fit the context."""
+    context: tuple[int, ...] | None = None
+    """`Done.context` of the answer to continue from. Empty: none yet, but return one."""
     max_tokens: int | None = None
     stop: tuple[str, ...] = ()
     temperature: float | None = None
@@ -131,7 +139,7 @@ class Reasoning(Struct, frozen=True, tag_field="ev", tag="reasoning"):
 
 
 class CallBegun(Struct, frozen=True, tag_field="ev", tag="call"):
-    """The model calls a tool; its arguments follow."""
+    """The model has written a complete call; its arguments follow at once."""
 
     index: int
     """The first call of an answer is 0."""
@@ -140,7 +148,7 @@ class CallBegun(Struct, frozen=True, tag_field="ev", tag="call"):
 
 
 class Arguments(Struct, frozen=True, tag_field="ev", tag="arguments"):
-    """More of a call's arguments, which together are a JSON object."""
+    """A call's arguments: one complete JSON object."""
 
     index: int
     text: str
@@ -157,6 +165,14 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     reasoning_tokens: int = 0
     repeats: bool = False
     """It only repeated itself, and was ended for that."""
+    stop_sequence: str | None = None
+    """The stop string that ended the answer."""
+    incomplete_call: bool = False
+    """The output ended inside a tool call, which was withheld."""
+    dropped_messages: int = 0
+    """How many messages `Ask.truncate` removed."""
+    context: tuple[int, ...] = ()
+    """Tokens of prompt and answer, if `Ask.context` was given."""
     prefill_s: float
     decode_s: float
     decode_split: dict[str, Any]
@@ -175,3 +191,5 @@ class Embedded(NamedTuple):
     """Of length 1, in the order of the texts."""
     prompt_tokens: int
     """Of all texts."""
+    truncated: tuple[int, ...] = ()
+    """Indices of the texts that were cut to fit the context."""

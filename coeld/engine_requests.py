@@ -33,6 +33,8 @@ class EngineRequests(ABC):
     def __init__(self) -> None:
         self._answers: dict[str, Buffer] = {}
         self._ids = itertools.count(1)
+        self.can_think = False
+        """Whether the open model can reason before it answers."""
 
     @abstractmethod
     async def _until_admitted(self) -> None:
@@ -68,19 +70,31 @@ class EngineRequests(ABC):
                         progress = said if isinstance(said, Progress) else Progress(0)
                     yield said
 
-    async def embed(self, texts: Sequence[str | Sequence[int]]) -> Embedded:
-        """A vector of length 1 for each text, or for its tokens. Raises as `ask` does."""
+    async def embed(self, texts: Sequence[str | Sequence[int]], truncate: bool = False) -> Embedded:
+        """A vector of length 1 for each text, or for its tokens. `truncate`: cut texts to the
+        context instead of refusing them. Raises as `ask` does."""
         vectors: list[list[float]] = []
-        async with self._asked("embed", {"texts": list(texts)}) as buffer:
+        async with self._asked("embed", {"texts": list(texts), "truncate": truncate}) as buffer:
             while (event := await _next(buffer))["ev"] != "done":
                 vectors.append(event["vector"])
-        return Embedded(vectors, event["prompt_tokens"])
+        return Embedded(vectors, event["prompt_tokens"], tuple(event.get("truncated", ())))
 
     async def tokenize(self, text: str | Ask, special: bool = True) -> list[int]:
         """The tokens of a text, or of a whole prompt; `special`: with those that begin one."""
-        value = text if isinstance(text, str) else msgspec.to_builtins(text)
-        found: list[int] = (await self._once("tokenize", text=value, special=special))["tokens"]
-        return found
+        return [token async for chunk in self.token_chunks(text, special) for token in chunk]
+
+    async def token_chunks(
+        self, text: str | Ask, special: bool = True
+    ) -> AsyncGenerator[list[int], None]:
+        """Like `tokenize`, in non-empty chunks, so that a large text needs little memory."""
+        fields = {"text": msgspec.to_builtins(text), "special": special}
+        async with self._asked("tokenize", fields) as buffer:
+            while True:
+                event = await _next(buffer)
+                if event.get("tokens"):
+                    yield event["tokens"]
+                if event["ev"] == "done":
+                    return
 
     async def detokenize(self, tokens: Sequence[int]) -> str:
         return str((await self._once("detokenize", tokens=list(tokens)))["text"])

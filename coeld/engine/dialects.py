@@ -45,3 +45,8 @@ def dialect_of(template: str) -> Dialect:
     if "tools" not in template:
         return HERMES
     return next((dialect for sign, dialect in SIGNS if sign in template), HERMES)
+
+
+def can_think(template: str) -> bool:
+    """Whether a model with this chat template can reason before it answers."""
+    return any(sign in template for sign in ("<think>", "[THINK]", "<|channel|>"))

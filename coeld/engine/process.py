@@ -27,6 +27,7 @@ from coeld.datapath.scheduler import WAITING_MAX
 from coeld.engine.calibrate import Calibration
 from coeld.engine.chat import tokenized, way_of
 from coeld.engine.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_of
+from coeld.engine.dialects import can_think
 from coeld.engine.embeddings import Vectors, embeddings
 from coeld.engine.graphs import use_threads
 from coeld.engine.kvcache import give_memory_back
@@ -253,6 +254,7 @@ class Engine:
             context_tokens=self._context.tokens,
             trunk_bytes=model.manifest.trunk_bytes,
             hash=model.manifest.hash,
+            can_think=can_think(model.text.written),
         )
 
     def _let_go(self) -> None:

@@ -22,7 +22,7 @@ Agent to engine (`op`):
 
 Engine to agent (`ev`):
     ready       {data_host, data_port, kernels: Kernels.to_json()}   first thing after start
-    opened      {model: name, context_tokens, trunk_bytes, hash}
+    opened      {model: name, context_tokens, trunk_bytes, hash, can_think}
     failed      {model, type, message}                        could not open it
     loaded      {lots}          dropped {lots}
     load_failed {lots, why}
