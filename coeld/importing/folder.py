@@ -28,10 +28,8 @@ class Folder:
     def path(self, name: str) -> Path:
         """Where a file of the folder really is. Raises BadModelFile when that is elsewhere."""
         path = self.folder / name
-        real, home = path.resolve(), self.folder.resolve()
-        blobs = home.parent.parent / "blobs" if home.parent.name == "snapshots" else home
         plain = name == Path(name).name and name not in ("", ".", "..") and "\0" not in name
-        if not plain or real.parent not in (home, blobs):
+        if not plain or not self._owns(path.resolve()):
             raise BadModelFile(
                 f"{self.source}: {name[:200]!r} points out of the folder. Nothing outside of it "
                 "is read; get the folder again, or copy the file into it."
@@ -39,6 +37,16 @@ class Folder:
         if path.exists() and not path.is_file():
             self._bad(f"{name} is not a file")  # a pipe could be waited for for ever
         return path
+
+    def _owns(self, real: Path) -> bool:
+        """A snapshot in the hub's cache links to its repository's blobs, or to the shared ones."""
+        home = self.folder.resolve()
+        if real.parent == home:
+            return True
+        repository = home.parent.parent
+        return home.parent.name == "snapshots" and (
+            real.parent == repository / "blobs" or real.parent.parent == repository.parent / "blobs"
+        )
 
     def text(self, name: str) -> bytes:
         """A whole file. Raises BadModelFile when it is absurdly large, ModelError."""

@@ -25,10 +25,8 @@ from coeld.importing.gguf_vocabulary import read_vocabulary
 from coeld.importing.vocabulary import Vocabulary
 
 Type = gguf.GGMLQuantizationType
-SUPPORTED_TYPES: Final = (
-    *(Type.F32, Type.F16, Type.BF16, Type.Q8_0, Type.Q4_0, Type.Q4_1, Type.Q5_0, Type.Q5_1),
-    *(Type.Q4_K, Type.Q5_K, Type.Q6_K, Type.MXFP4),
-)
+SUPPORTED_TYPES: Final = (Type.F32, Type.F16, *gguf.quants._type_traits)
+"""Every type that the installed `gguf` package decodes."""
 VERSIONS: Final = (2, 3)
 # Of headers that nobody vouches for: far more than real ones have.
 KEYS_MAX: Final = 10_000
@@ -197,8 +195,8 @@ class _Header:
             known = Type(kind).name if kind in set(Type) else f"number {kind}"
             raise UnsupportedModel(
                 f"tensor {name!r} of {self.path} has the type {known}. coeld imports "
-                f"{', '.join(supported.name for supported in SUPPORTED_TYPES)}; convert the file, "
-                "for example with llama-quantize to Q8_0."
+                f"{', '.join(supported.name for supported in SUPPORTED_TYPES)}. Use another "
+                "quantization of this model, such as Q4_K_M."
             )
         block, block_bytes = gguf.GGML_QUANT_SIZES[Type(kind)]
         if min(shape) < 1 or shape[-1] % block:

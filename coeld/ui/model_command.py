@@ -5,7 +5,7 @@ import json
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -81,22 +81,16 @@ def _install(store: Store, args: argparse.Namespace, progress: "Progress") -> Ma
     if as_it_is and name in store.names():
         return store.manifest(name)
     # Half a second: numpy, onnx, tokenizers.
-    from coeld.importing.fetch import fetched
     from coeld.importing.importer import import_checkpoint, require_new
     from coeld.importing.open_checkpoint import open_checkpoint
 
     require_new(store, name, args.update)
-    with ExitStack() as stack:
-        source = args.model
-        if known:
-            stack.enter_context(store.lock())
-            source = stack.enter_context(fetched(store, known, progress))
-        checkpoint = open_checkpoint(source, progress)
-        if known:
-            checkpoint.source, checkpoint.licence = known.pip.source, known.licence
-        precision = precision_command.choose(args, checkpoint, name, progress)
-        options = {"precision": precision, "update": args.update}
-        return import_checkpoint(store, checkpoint, name, progress, **options)
+    checkpoint = open_checkpoint(known.source if known else args.model, progress)
+    if known:
+        checkpoint.licence = known.licence
+    precision = precision_command.choose(args, checkpoint, name, progress)
+    options = {"precision": precision, "update": args.update}
+    return import_checkpoint(store, checkpoint, name, progress, **options)
 
 
 def _report(store: Store, manifest: Manifest, seconds: float) -> None:
@@ -120,7 +114,7 @@ def _list(args: argparse.Namespace) -> int:
             "name": entry.name,
             "description": entry.description,
             "licence": entry.licence,
-            "download_bytes": entry.pip.download_bytes,
+            "download_bytes": entry.download_bytes,
         }
         for entry in catalogue()
         if entry.name not in names

@@ -1,6 +1,6 @@
-"""The imported real model against a slow fp32 reference that reads the same GGUF by itself.
+"""The imported real model against a slow fp32 reference that reads the same source by itself.
 
-What may differ: weights rounded once more to int8, activations rounded to int8 per block.
+What may differ: weights rounded to int8, activations rounded to int8 per block.
 """
 
 from dataclasses import replace
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from huggingface_hub import snapshot_download
 
 from coeld.datapath.request import PREFILL_CHUNK_TOKENS
 from coeld.engine.measure import logits_of, perplexity
@@ -16,14 +17,12 @@ from coeld.engine.open_model import OpenModel
 from coeld.errors import BadRequest
 from coeld.ids import Lot, NodeId
 from coeld.importing.catalogue import find
-from coeld.importing.fetch import fetched
 from coeld.peers.client import PeerPool
 from coeld.peers.server import Introduction
 from coeld.routes import Span
-from coeld.store.store import Store
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
-from tests.reference import gguf_numpy
+from tests.reference import gguf_numpy, hf_llama
 
 pytestmark = pytest.mark.model
 TEXT = Path(__file__).with_name("text.txt").read_text()
@@ -52,9 +51,13 @@ def model(real_store) -> OpenModel:
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory, real_store) -> gguf_numpy.Reference:
-    store = Store(tmp_path_factory.mktemp("download"))
-    with store.lock(), fetched(store, find(REAL_MODEL), lambda *_progress: None) as path:
-        return gguf_numpy.load(path)
+    source = find(REAL_MODEL).source
+    installed = real_store.manifest(REAL_MODEL).source
+    assert installed == source, f"an older copy is installed: coeld model rm {REAL_MODEL}"
+    repository, commit = source.removeprefix("hf:").split("@")
+    folder, files = tmp_path_factory.mktemp("download"), ["config.json", "model.safetensors"]
+    snapshot_download(repository, revision=commit, allow_patterns=files, local_dir=folder)
+    return hf_llama.load(folder)
 
 
 def log_softmax(logits):

@@ -17,9 +17,8 @@ def test_every_entry_is_well_formed() -> None:
     assert [entry.name for entry in entries] == sorted(p.stem for p in ROOT.glob("models/*.toml"))
     for entry in entries:
         check_name(entry.name)
-        assert len(entry.pip.sha256) == 64
+        assert entry.source.startswith("hf:")
         assert entry.licence
-        assert entry.pip.member.endswith(".gguf")
 
 
 def test_the_folder_of_the_repository_is_the_one_that_is_packaged() -> None:

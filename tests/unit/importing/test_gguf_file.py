@@ -175,14 +175,14 @@ def test_an_absurd_header_is_refused(
         GgufFile(path)
 
 
-@pytest.mark.parametrize("kind", [Type.Q2_K, Type.IQ4_XS, Type.I32])
+@pytest.mark.parametrize("kind", [Type.Q8_1, Type.Q8_K, Type.I32])
 def test_an_unknown_tensor_type_is_unsupported_and_the_known_are_listed(
     tmp_path: Path, kind: Type
 ) -> None:
     path = tmp_path / "m.gguf"
     head = b"GGUF" + struct.pack("<IQQ", 3, 1, 0)
     path.write_bytes(head + tensor(b"t", [256], 0, int(kind)) + bytes(2048))
-    with pytest.raises(UnsupportedModel, match=f"type {kind.name}.*F32, F16, BF16, Q8_0, Q4_0"):
+    with pytest.raises(UnsupportedModel, match=f"type {kind.name}.*F32, F16, BF16, Q4_0.*IQ4_XS"):
         GgufFile(path)
 
 

@@ -19,7 +19,7 @@ from tests.reference.ggml_blocks import BLOCKS, random_block
 
 def write(path: Path, kind: str, blocks: list[bytes], shape: tuple[int, ...]) -> None:
     writer = gguf.GGUFWriter(path, "test")
-    weights, size, _ = BLOCKS[kind]
+    weights, size = gguf.GGML_QUANT_SIZES[Type[kind]]
     raw = np.frombuffer(b"".join(blocks), np.uint8)
     raw = raw.reshape(*shape[:-1], shape[-1] // weights * size)
     writer.add_tensor("t", raw, raw_dtype=Type[kind])
@@ -29,8 +29,18 @@ def write(path: Path, kind: str, blocks: list[bytes], shape: tuple[int, ...]) ->
     writer.close()
 
 
-def test_every_supported_type_is_tested() -> None:
-    assert {kind.name for kind in SUPPORTED_TYPES} == {*BLOCKS, "F32", "F16"}
+@pytest.mark.parametrize("kind", Type, ids=lambda kind: kind.name)
+def test_every_type_that_the_gguf_package_decodes_is_read(tmp_path: Path, kind: Type) -> None:
+    weights, size = gguf.GGML_QUANT_SIZES[kind]
+    # Bytes below 64 are finite in every float format.
+    raw = np.random.default_rng(kind).integers(0, 64, (3, 2, 256 // weights * size), np.uint8)
+    if kind not in SUPPORTED_TYPES:
+        with pytest.raises(NotImplementedError):
+            gguf.quants.dequantize(raw, kind)
+        return
+    write(tmp_path / "m.gguf", kind.name, [raw.tobytes()], (3, 2, 256))
+    found = GgufFile(tmp_path / "m.gguf").read("t", 1, 3)
+    np.testing.assert_array_equal(found, gguf.quants.dequantize(raw, kind)[1:])
 
 
 @pytest.mark.parametrize("kind", sorted(BLOCKS))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coeld.errors import BadRequest, ModelError, UnknownModel
-from coeld.importing import fetch, importer
+from coeld.importing import importer, open_checkpoint
 from coeld.store.shape import matrix_form
 from coeld.store.store import Store, name_after
 from coeld.ui import model_command
@@ -96,7 +96,7 @@ def test_a_known_model_that_is_installed_is_not_taken_for_another_width_of_it(
 def test_what_does_not_go_together_is_refused_before_anything_is_fetched(
     place: Path, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
-    monkeypatch.setattr(fetch, "fetched", lambda *_: pytest.fail("fetched"))
+    monkeypatch.setattr(open_checkpoint, "open_checkpoint", lambda *_: pytest.fail("fetched"))
     with pytest.raises(BadRequest, match="--budget"):
         run("add", "smollm2-135m-instruct", *words.split())
 
