@@ -93,7 +93,7 @@ class EngineClient(EngineRequests):
     ) -> None:
         super().__init__()
         self._options, self._command = options, command
-        self._store = Store(options.store_dir)
+        self.store = Store(options.store_dir)
         self._wanted = model_name
         self._emit = emit
         self._process: Child | None = None
@@ -359,13 +359,13 @@ class EngineClient(EngineRequests):
 
     def _open_if_there(self) -> bool:
         """Whether the model of the configuration is there; asks the engine to open it."""
-        names = self._store.names()
+        names = self.store.names()
         name = self._wanted or (names[0] if len(names) == 1 else "")
         if not names or (name and name not in names):
             wanted = name or "smollm2-135m-instruct"
             self._why = NoModel(
-                f"no model {name or 'at all'} is installed in {self._store.root}. Install one: "
-                f"coeld model add {wanted} --store {self._store.root}. It is opened as soon as it "
+                f"no model {name or 'at all'} is installed in {self.store.root}. Install one: "
+                f"coeld model add {wanted} --store {self.store.root}. It is opened as soon as it "
                 "is there."
             )
             return False
@@ -386,7 +386,7 @@ class EngineClient(EngineRequests):
     def _version_of(self, name: str) -> str:
         """The hash of the version to open; empty if the store cannot say, and the engine will."""
         try:
-            hashes = [manifest.hash for manifest in self._store.versions(name)]
+            hashes = [manifest.hash for manifest in self.store.versions(name)]
         except ModelError:
             return ""
         if self._chosen not in hashes:
@@ -396,7 +396,7 @@ class EngineClient(EngineRequests):
     def _opened(self, event: dict[str, Any]) -> None:
         assert self._address is not None
         try:
-            found = self._store.version(str(event["model"]), ModelHash(str(event["hash"])))
+            found = self.store.version(str(event["model"]), ModelHash(str(event["hash"])))
         except ModelError as exc:
             self._why = Starting(f"the model was replaced while it was being opened: {exc}")
             self._try_open_at = 0.0
@@ -406,6 +406,7 @@ class EngineClient(EngineRequests):
             return  # it was asked for twice, or for another one meanwhile
         self._chosen = demand.model
         self.model, self.serves = demand, (demand.name, int(event["context_tokens"]))
+        self.can_think = bool(event.get("can_think"))
         self._emit(EngineStarted(demand, *self._address))
 
 
