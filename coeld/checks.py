@@ -52,6 +52,8 @@ def machine(sensors: dict[str, Any]) -> Iterator[Check]:
     if memory["pressure_percent"] >= PRESSED_PERCENT:
         found += f", programs wait for it {memory['pressure_percent']} % of the time"
         advice = "More memory is wanted than there is: end something, or lower memory.budget_mb."
+    if not memory.get("pressure_known", True):
+        found += ", pressure unknown (needs a kernel with PSI, booted with psi=1)"
     yield Check("memory", found, advice)
     yield from _heat(sensors["heat"])
     if battery:

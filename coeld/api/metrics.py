@@ -83,7 +83,7 @@ def _here(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "engine_resident_bytes", "Memory of the engine.", one(stats.get("rss_bytes"))
     yield "agent_resident_bytes", "Memory of the agent.", one(status["agent"]["rss_bytes"])
     yield "memory_available_bytes", "Memory free on this device.", one(memory["available_bytes"])
-    pressure = memory["pressure_percent"] / 100
+    pressure = memory["pressure_percent"] / 100 if memory.get("pressure_known", True) else None
     yield "memory_pressure_ratio", "Time in which programs wait for memory.", one(pressure)
     yield "disk_free_bytes", "Room on the store's disk.", one(sensors["disk"]["free_bytes"])
     yield "weights_fetched_bytes_total", "From other devices.", one(weights["fetched_bytes"])

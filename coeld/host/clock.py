@@ -30,6 +30,10 @@ COOLED_DEGREES: Final = 15
 UNREAD: Final = -1 << 30
 SANE_MC: Final = (-50_000, 200_000)
 """Thousandths of a degree: sensors that are not connected say anything."""
+SURFACE_ALERT: Final = "hot-surface-alert"
+"""A Jetson cooling device that only warns of a hot case and throttles nothing."""
+JUNCTION_ZONES: Final = ("tj-thermal", "tj-therm")
+"""A Jetson zone that repeats the maximum of the others, without their trip points."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,23 +122,38 @@ def _throttle_count(root: Path) -> int:
 def _hottest(root: Path) -> tuple[int | None, str, int | None]:
     """Degrees, name and limit of the hottest thermal zone; without zones, of hwmon's sensors."""
     zones = sorted((root / "sys/class/thermal").glob("thermal_zone*"))
-    found = [(number(zone / "temp", UNREAD), text(zone / "type"), _passive(zone)) for zone in zones]
+    found = [(number(zone / "temp", UNREAD), text(zone / "type"), zone) for zone in zones]
     found = found or [
-        (number(at, UNREAD), text(at.parent / "name"), number(at.with_name(f"{at.name[:-5]}max")))
+        (number(at, UNREAD), text(at.parent / "name"), at.with_name(f"{at.name[:-5]}max"))
         for at in sorted((root / "sys/class/hwmon").glob("hwmon*/temp*_input"))
     ]
     sane = [one for one in found if SANE_MC[0] <= one[0] <= SANE_MC[1]]
     if not sane:
         return None, "", None
-    hottest, where, limit = max(sane)
+    hottest, where, path = max([one for one in sane if one[1] not in JUNCTION_ZONES] or sane)
+    limit = _passive(path) if zones else number(path)
     return round(hottest / 1000), where, round(limit / 1000) if limit > 0 else None
 
 
 def _passive(zone: Path) -> int:
-    """The lowest temperature at which the kernel slows things down, in thousandths; 0: none."""
-    trips = [
-        number(kind.with_name(kind.name.replace("_type", "_temp")))
-        for kind in zone.glob("trip_point_*_type")
-        if text(kind) == "passive"
-    ]
-    return min((trip for trip in trips if trip > 0), default=0)
+    """The temperature at which throttling starts, in thousandths of a degree; 0: unknown.
+
+    That is the lowest passive trip point bound to a cooling device. Without bindings it is the
+    highest, because lower ones may be mere notifications.
+    """
+    bound, unbound = [], []
+    for kind in zone.glob("trip_point_*_type"):
+        trip = kind.name.split("_")[2]
+        if text(kind) == "passive" and (limit := number(zone / f"trip_point_{trip}_temp")) > 0:
+            devices = _cooling_devices(zone, trip)
+            if not devices:
+                unbound.append(limit)
+            elif devices != {SURFACE_ALERT}:
+                bound.append(limit)
+    return min(bound, default=max(unbound, default=0))
+
+
+def _cooling_devices(zone: Path, trip: str) -> set[str]:
+    """Types of the cooling devices bound to a trip point."""
+    bindings = (path for path in zone.glob("cdev*_trip_point") if text(path) == trip)
+    return {text(zone / path.name.removesuffix("_trip_point") / "type") for path in bindings}

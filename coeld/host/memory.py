@@ -33,6 +33,8 @@ class MemoryReading:
     """What a new process could still take."""
     pressure_percent: int
     """"full" of the last minute, of machine or own cgroup, whichever is worse; 0: unknown."""
+    pressure_known: bool
+    """False if the kernel has no PSI, as on Raspberry Pi OS without `psi=1`."""
 
 
 def read_memory(root: Path = ROOT) -> MemoryReading:
@@ -42,7 +44,8 @@ def read_memory(root: Path = ROOT) -> MemoryReading:
     if limit:
         total = min(total, limit)
         available = min(available, max(limit - used, 0))
-    return MemoryReading(total, available, _pressure_percent(root))
+    pressure = _pressure_percent(root)
+    return MemoryReading(total, available, pressure or 0, pressure is not None)
 
 
 def anonymous_bytes(pid: int, root: Path = ROOT) -> int:
@@ -56,14 +59,14 @@ def _fields(path: Path) -> dict[str, int]:
     return {name: int(value) * 1024 for name, value in found}
 
 
-def _pressure_percent(root: Path) -> int:
+def _pressure_percent(root: Path) -> int | None:
     files = [root / "proc/pressure/memory"]
     own = [ring for ring, version in rings("memory", root) if version == 2]
     files += [ring / "memory.pressure" for ring in own[:1]]
-    return max(map(_full_percent, files))
+    return max((found for found in map(_full_percent, files) if found is not None), default=None)
 
 
-def _full_percent(path: Path) -> int:
+def _full_percent(path: Path) -> int | None:
     """avg60 of the line "full", as whole percent."""
     found = re.search(r"^full .*avg60=(\d+\.?\d*)", text(path), re.MULTILINE)
-    return min(100, round(float(found[1]))) if found else 0
+    return min(100, round(float(found[1]))) if found else None

@@ -19,10 +19,11 @@ FILE_BYTES_MAX: Final = 64 * 1024
 
 
 def text(path: Path) -> str:
-    """A small file's text without the end of its line; "" if it is not there."""
+    """A small file's text without the end of its line; "" if it is missing or unreadable."""
     try:
         with path.open("rb") as file:
-            return file.read(FILE_BYTES_MAX).decode(errors="replace").strip("\0\n ")
+            data = file.read(FILE_BYTES_MAX) or b""  # None on EAGAIN: a powered-off Jetson sensor
+            return data.decode(errors="replace").strip("\0\n ")
     except OSError:
         return ""
 

@@ -5,6 +5,7 @@ ABI/testing/sysfs-class-power); raspberrypi.com (vcgencmd get_throttled, whose v
 shows); docs.nvidia.com (Jetson Linux developer guide, NVML API reference).
 """
 
+import io
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -12,13 +13,16 @@ from typing import Any
 
 import pytest
 
+from coeld.api.metrics import exposition
+from coeld.checks import machine
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
-from coeld.host.clock import HeatSensor, allowed_mhz
+from coeld.host.clock import HeatSensor, allowed_mhz, strained
 from coeld.host.disk import read_mb_per_s
 from coeld.host.gpu import Gpu, GpuSensor
 from coeld.host.memory import anonymous_bytes, read_memory
 from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
+from tests.harness.swarm_status import member, swarm
 
 MEMINFO = "MemTotal:        8000000 kB\nMemFree:  100 kB\nMemAvailable:    5000000 kB\n"
 CPU = "sys/devices/system/cpu"
@@ -404,3 +408,65 @@ def test_a_pi_offers_half_before_its_firmware_throttles_and_until_it_has_cooled(
     weak = {"name": "rpi_volt", "in0_lcrit_alarm": "1"}
     tree(tmp_path / "sys/class/hwmon/hwmon1", weak)
     assert offered(50) == 4000
+
+
+def thermal_zone(root: Path, name: str, celsius: int, passive: dict[int, str]) -> Path:
+    """`passive`: the cooling device of each passive trip point, by degrees; "" for none."""
+    zone = root / f"sys/class/thermal/thermal_zone{len([*root.glob('sys/class/thermal/*')])}"
+    tree(zone, {"type": name, "temp": f"{celsius}000"})
+    for n, (limit, device) in enumerate(passive.items()):
+        tree(zone, {f"trip_point_{n}_type": "passive", f"trip_point_{n}_temp": f"{limit}000"})
+        if device:
+            tree(zone, {f"cdev{n + 3}_trip_point": f"{n}\n", f"cdev{n + 3}/type": device})
+    return zone
+
+
+@pytest.mark.parametrize(
+    ("passive", "limit"),
+    [
+        ({99: "cpufreq-cpu0", 70: "hot-surface-alert"}, 99),
+        ({99: "", 70: ""}, 99),
+        ({70: "hot-surface-alert"}, None),
+        ({70: "", 85: "cpufreq-cpu0", 95: "cpufreq-cpu4"}, 85),
+    ],
+)
+def test_only_a_trip_point_that_throttles_is_a_limit(
+    tmp_path: Path, passive: dict[int, str], limit: int | None
+) -> None:
+    thermal_zone(tmp_path, "cpu-thermal", 66, passive)
+    heat = HeatSensor(tmp_path).read()
+    assert (heat.limit_celsius, strained(heat, before=False)) == (limit, False)
+
+
+class PoweredOff(io.RawIOBase):
+    """A file whose read(2) fails with EAGAIN."""
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, _: Any) -> None:
+        return None
+
+
+def test_a_hot_orin_with_powered_off_zones_takes_less_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    thermal_zone(tmp_path, "cpu-thermal", 95, {99: "cpufreq-cpu0", 70: "hot-surface-alert"})
+    thermal_zone(tmp_path, "tj-thermal", 95, {})
+    off, real_open = thermal_zone(tmp_path, "cv0-thermal", 120, {}) / "temp", Path.open
+
+    def fake_open(path: Path, *args: Any, **options: Any) -> Any:
+        return io.BufferedReader(PoweredOff()) if path == off else real_open(path, *args, **options)
+
+    monkeypatch.setattr(Path, "open", fake_open)
+    heat = sensors(tmp_path).status()["heat"]
+    assert (heat["celsius"], heat["limit_celsius"], heat["eased"]) == (95, 99, True)
+
+
+@pytest.mark.parametrize("psi", [True, False])
+def test_unknown_memory_pressure_is_not_reported_as_zero(tmp_path: Path, psi: bool) -> None:
+    tree(tmp_path, {"proc/pressure/memory": "full avg10=0.00 avg60=0.00\n"} if psi else {})
+    found = sensors(tmp_path).status()
+    memory = next(machine(found))
+    assert ("psi=1" not in memory.found, memory.advice) == (psi, "")
+    assert ("memory_pressure_ratio 0" in exposition(swarm(member(0)) | {"sensors": found})) == psi
