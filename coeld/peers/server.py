@@ -22,8 +22,9 @@ from typing import Any, Final, Protocol
 from coeld.compression.rows import Rows, encode_for
 from coeld.datapath import frames
 from coeld.datapath.frames import Header, Kind, Pieces, SpanCall
-from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow
+from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
 from coeld.ids import NodeId
+from coeld.peers import handover
 from coeld.peers.connection import Connection
 from coeld.peers.sockets import Trust, peer_of
 from coeld.trust import RENEW
@@ -90,10 +91,10 @@ class PeerServer:
         """`host`: with "@" the name (abstract) at which the agent hands connections over, which are
         then encrypted. Raises OSError when the address is taken."""
         self._trust = trust
+        self._key_outdated = False
         if host.startswith("@"):
             assert trust is not None, "only encrypted connections are handed over"
-            self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-            self._listener.bind(f"\0{host[1:]}")
+            self._listener = handover.listen(host[1:])
             self.host, self.port = host, port
         else:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -144,15 +145,14 @@ class PeerServer:
     def _accept(self) -> None:
         while True:
             try:
-                sock = self._next()
-            except OSError:
+                connection = self._next()
+            except (OSError, MemoryError):
                 if self._listener.fileno() < 0:
                     return
                 time.sleep(ACCEPT_AGAIN_S)  # no file descriptor is free, or it is closed just now
                 continue
-            if sock is None:
+            if connection is None:
                 continue
-            connection = Caller(sock)
             with self._left:
                 strangers = [c.host for c in self._connections if not c.hidden_max]
                 full = len(self._connections) >= CONNECTIONS_MAX
@@ -171,15 +171,34 @@ class PeerServer:
             except RuntimeError:  # the system lets no further thread begin
                 self._let_go(connection)
 
-    def _next(self) -> socket.socket | None:
-        """The next caller; None: it was something else. Raises OSError."""
-        if self._trust is None:
-            return self._listener.accept()[0]
-        what, numbers, _flags, _address = socket.recv_fds(self._listener, 1, 1)
-        if what == RENEW:
-            self._trust.renew()
-            self._hang_up(0)
-        return self._trust.secure(socket.socket(fileno=numbers[0]), True) if numbers else None
+    def _next(self) -> Caller | None:
+        """The next caller; None: it was something else. Raises OSError, MemoryError."""
+        with contextlib.ExitStack() as unless_accepted:
+            if self._trust is None:
+                sock = self._listener.accept()[0]
+            else:
+                what, plain = handover.receive(self._listener)
+                if plain:
+                    unless_accepted.enter_context(plain)
+                if what == RENEW or (plain and self._key_outdated):
+                    self._renew(self._trust)
+                if plain is None or self._key_outdated:
+                    return None
+                sock = self._trust.secure(plain, True)
+            caller = Caller(unless_accepted.enter_context(sock))
+            unless_accepted.pop_all()
+            return caller
+
+    def _renew(self, trust: Trust) -> None:
+        """Load the swarm's new key. Until that succeeds, no caller is accepted with the old one."""
+        try:
+            trust.renew()
+            self._key_outdated = False
+        except StartError as exc:
+            if not self._key_outdated:
+                log.error("refusing peers until the swarm's new key can be loaded: %s", exc)
+            self._key_outdated = True
+        self._hang_up(0)
 
     def _converse(self, connection: Caller) -> None:
         """One caller, until it leaves or breaks the protocol."""
