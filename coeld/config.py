@@ -12,9 +12,7 @@ import inspect
 import itertools
 import re
 import textwrap
-import tomllib
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, get_args
 
@@ -26,7 +24,8 @@ from coeld.settings.api import Api
 from coeld.settings.device import Device, Memory
 from coeld.settings.engine import Engine, Model
 from coeld.settings.network import Network, Swarm, check
-from coeld.text_files import line_of, read_text, size_bytes
+from coeld.text_files import line_of
+from coeld.toml_text import parse_toml, read_toml
 
 SEARCHED: Final = (Path("agent.toml"), Path("/etc/coeld/agent.toml"))
 """Where a configuration is looked for when none is named, in this order."""
@@ -64,16 +63,12 @@ def load(path: Path | None) -> Config:
         path = next((place for place in SEARCHED if place.is_file()), None)
         if path is None:
             return Config()
-    return parse(read_text(path), str(path))
+    return parse(read_toml(path), str(path))
 
 
 def parse(text: str, source: str = "configuration") -> Config:
     """TOML to a checked Config. Raises ConfigError, naming `source` and the line."""
-    try:
-        tables = tomllib.loads(text)
-    except (ValueError, RecursionError) as exc:
-        raise ConfigError(f"{source}: {_why_no_toml(text, exc)}") from exc
-    _read_sizes(tables)
+    tables = parse_toml(text, source)
     for key, value in _keys(tables):
         if problem := _problem(key, value):
             raise ConfigError(f"{source}{line_of(text, key)}: {problem}")
@@ -84,15 +79,6 @@ def parse(text: str, source: str = "configuration") -> Config:
         key = str(exc).partition(" ")[0]
         raise ConfigError(f"{source}{line_of(text, key)}: {exc}") from None
     return config
-
-
-def _read_sizes(tables: dict[str, Any]) -> None:
-    """Megabytes may be written with a unit, as "2 GB"."""
-    for table in tables.values():
-        for key, value in table.items() if isinstance(table, dict) else ():
-            if key.endswith("_mb") and isinstance(value, str) and not value.strip().isdigit():
-                with suppress(ValueError):  # what is no size stays a text, and is refused
-                    table[key] = size_bytes(value) // 1_000_000
 
 
 def _keys(tables: dict[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -134,30 +120,6 @@ def _wanted(kind: Any) -> str:
     if rules is None:
         return "a list of texts"
     return rules.title or f"{plain[get_args(kind)[0]]} between {rules.ge} and {rules.le}"
-
-
-MISTAKES: Final = {
-    "[\u201c\u201d\u201e\u2018\u2019]": 'a text stands between straight quotes, "like this"',
-    "(?i)(yes|on|true|no|off|false)\\b": "write true or false, in small letters",
-    r"[\d_]+,\d": "write a point instead of the comma",
-    r"[\d_.]+ ?[a-zA-Z]": 'write the number alone, in the unit that the key names, or "2 GB"',
-    r'".*\\': r"write \\ instead of \, or put the text between single quotes",
-    r"[^\W\d]": "a text stands between quotes",
-}
-"""Beginnings of values that are no TOML, and what to do."""
-
-
-def _why_no_toml(text: str, exc: Exception) -> str:
-    at = re.search(r"at line (\d+)", str(exc))
-    number = int(at[1]) if at else 0
-    line = text.split("\n")[number - 1] if number else ""
-    key, _, value = (word.strip() for word in line.partition("="))
-    for mistake, advice in MISTAKES.items():
-        if value and re.match(mistake, value):
-            return f"line {number}, {key}: {advice}."
-    if isinstance(exc, tomllib.TOMLDecodeError):
-        return f"not valid TOML: {exc}."
-    return "not valid TOML: a number is too long, or brackets are nested too deeply."
 
 
 def example() -> str:

@@ -22,7 +22,7 @@ from coeld.ids import NodeId
 from coeld.planning.toml_file import Text, mistake, parse, shipped
 from coeld.records import CUT_US_MAX, MeasuredLink
 from coeld.shares import GROUP_MAX
-from coeld.text_files import read_text
+from coeld.toml_text import read_toml
 
 DEVICES_MAX: Final = 64
 LINKS: Final = {"ethernet": Link(300, 110), "wifi": Link(4000, 30), "fast-ethernet": Link(400, 11)}
@@ -31,6 +31,8 @@ Speed = Annotated[int, Meta(ge=1, le=10_000_000)]
 """MB/s."""
 Work = Annotated[int, Meta(ge=1, le=CUT_US_MAX)]
 """Microseconds."""
+MeasuredSpeed = Annotated[float, Meta(ge=1, le=10_000_000)]
+"""MB/s as a benchmark prints them; rounded when read."""
 SHORT: Final = re.compile(r"(?:(\d{1,3})x)?([a-z0-9.-]+)")
 
 
@@ -111,10 +113,10 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     name: Text | None = None
     memory_gb: Gigabytes | None = None
     budget_mb: Annotated[float, Meta(ge=1, le=10_000_000)] | None = None
-    kernel_mb_per_s: Speed | None = None
-    row_mb_per_s: Speed | None = None
-    cut_us: Work | None = None
-    disk_mb_per_s: Speed | None = None
+    kernel_mb_per_s: MeasuredSpeed | None = None
+    row_mb_per_s: MeasuredSpeed | None = None
+    cut_us: Annotated[float, Meta(ge=1, le=CUT_US_MAX)] | None = None
+    disk_mb_per_s: MeasuredSpeed | None = None
     share: Annotated[int, Meta(ge=1, le=GROUP_MAX)] | None = None
     share_tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)] | None = None
     """Of `coeld bench --share 1/N` with N = `share`; counts instead of `kernel_mb_per_s`."""
@@ -135,8 +137,8 @@ def profiles() -> dict[str, Profile]:
 def read_fleet(text: str) -> tuple[Machine, ...]:
     """From a file's path, or a line such as "4xraspberry-pi-5,n100". Raises ConfigError."""
     path = Path(text)
-    if path.suffix == ".toml":
-        return parse_fleet(read_text(path), str(path))
+    if path.suffix.lower() == ".toml":
+        return parse_fleet(read_toml(path), str(path))
     rows = []
     for part in text.split(","):
         found = SHORT.fullmatch(part.strip())
@@ -177,13 +179,13 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         name=some.name or some.profile,
         profile=some.profile,
         budget_bytes=int(some.budget_mb * 1e6) if some.budget_mb else default_bytes,
-        kernel_mb_per_s=some.kernel_mb_per_s or profile.kernel_mb_per_s,
-        row_mb_per_s=some.row_mb_per_s or profile.row_mb_per_s,
-        cut_us=some.cut_us or profile.cut_us,
+        kernel_mb_per_s=round(some.kernel_mb_per_s or profile.kernel_mb_per_s),
+        row_mb_per_s=round(some.row_mb_per_s or profile.row_mb_per_s),
+        cut_us=round(some.cut_us or profile.cut_us),
         link=some.link,
         asks=some.asks,
         measured=profile.measured or None not in (some.kernel_mb_per_s, some.row_mb_per_s),
-        disk_mb_per_s=some.disk_mb_per_s or profile.disk_mb_per_s,
+        disk_mb_per_s=round(some.disk_mb_per_s or profile.disk_mb_per_s),
         disk_measured=some.disk_mb_per_s is not None,
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,

@@ -11,9 +11,8 @@ from msgspec import Meta
 
 from coeld.errors import ConfigError
 from coeld.text_files import line_of
+from coeld.toml_text import parse_toml
 
-BYTES_MAX: Final = 1 << 20
-"""Of a file that people write by hand."""
 WORDS: Final = {
     r" \| null": "", ", got .*": "", "`int`": "a whole number", "`float`": "a number",
     "`str`": "a line of text", "`bool`": "true or false", "`array`": "tables [[{key}]]",
@@ -34,12 +33,7 @@ def shipped(folder: str) -> dict[str, str]:
 
 def parse(text: str, kind: type[Value], source: str) -> Value:
     """Raises ConfigError."""
-    if len(text) > BYTES_MAX:
-        raise ConfigError(f"{source} is larger than {BYTES_MAX} bytes: that is no plan's file.")
-    try:
-        tables = tomllib.loads(text)
-    except (ValueError, RecursionError) as exc:
-        raise ConfigError(f"{source} is not TOML: {exc}.") from exc
+    tables = parse_toml(text, source)
     try:
         return msgspec.convert(tables, kind)
     except msgspec.ValidationError as exc:

@@ -76,7 +76,7 @@ def test_an_empty_file_is_all_defaults() -> None:
         ('[device]\nstore_dir = "C:\\Users"', "line 2, store_dir: write \\\\ instead of \\"),
         ("[device]\nname = kitchen", "line 2, name: a text stands between quotes"),
         ("[device]\nname = " + "[" * 3000, "nested too deeply"),
-        ("[engine]\nthreads = " + "9" * 5000, "a number is too long"),
+        ("[engine]\nthreads = " + "9" * 5000, "the number is too long"),
     ],
 )
 def test_what_is_wrong_is_named_with_what_is_allowed(text: str, says: str) -> None:

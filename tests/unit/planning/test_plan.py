@@ -112,7 +112,7 @@ def test_a_config_json_gives_the_shipped_shape() -> None:
         (("top_k = 2", "top_k = 9"), "at most experts = 8"),
         (("tied = true", "tied = 1"), "tied = 1, expected true or false"),
         (("vocab = 1000", "vocab = 1000\nvocabulary = 3"), "unknown key 'vocabulary'"),
-        (("vocab = 1000", "vocab = = 3"), "is not TOML"),
+        (("vocab = 1000", "vocab = = 3"), "not valid TOML"),
         (("vocab = 1000", "vocab = 1000\npublished = 3"), "published = 3"),
     ],
 )
@@ -158,7 +158,7 @@ def test_files_of_any_editor_are_read_or_answered_with_what_to_do(tmp_path) -> N
     with pytest.raises(ConfigError, match="line 3 is not UTF-8; save it as UTF-8"):
         read_fleet(str(path))
     for strange in ("count = " + "9" * 5000, "count = " + "[" * 3000):
-        with pytest.raises(ConfigError, match="is not TOML"):
+        with pytest.raises(ConfigError, match=r"too long|too deeply"):
             parse_fleet(text + strange, "fleet.toml")
 
 
