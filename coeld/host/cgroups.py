@@ -80,7 +80,7 @@ def memory_limit(root: Path = ROOT) -> tuple[int, int]:
     """(limit, used) bytes of the tightest group around this process; (0, 0) without a limit.
 
     Page cache counts as used in version 1 and 2 alike, although the kernel would give it back;
-    the inactive part of it is therefore subtracted.
+    it is therefore subtracted, as in MemAvailable.
     """
     found = []
     names = {
@@ -91,12 +91,13 @@ def memory_limit(root: Path = ROOT) -> tuple[int, int]:
         used_file, *limit_files = names[version]
         for limit in (number(ring / file) for file in limit_files):
             if 0 < limit < 1 << 60:  # version 1 says "no limit" with a huge number
-                used = number(ring / used_file) - _inactive_file(ring / "memory.stat")
+                used = number(ring / used_file) - _page_cache(ring / "memory.stat")
                 found.append((limit, max(used, 0)))
     return min(found, key=lambda group: group[0] - group[1], default=(0, 0))
 
 
-def _inactive_file(path: Path) -> int:
+def _page_cache(path: Path) -> int:
     values = dict(line.split(" ", 1) for line in text(path).splitlines() if " " in line)
-    words = values.get("total_inactive_file", values.get("inactive_file", "0"))
-    return int(words) if words.isdigit() else 0
+    lists = ("active_file", "inactive_file")
+    sizes = (values.get(f"total_{name}", values.get(name, "")) for name in lists)
+    return sum(int(size) for size in sizes if size.isdigit())

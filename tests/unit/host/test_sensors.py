@@ -93,7 +93,7 @@ def test_version_2_takes_the_tightest_limit_on_the_way_up(tmp_path: Path) -> Non
         "proc/self/cgroup": "0::/a/b\n",
         "sys/fs/cgroup/a/memory.max": "1000\n",
         "sys/fs/cgroup/a/memory.current": "600\n",
-        "sys/fs/cgroup/a/memory.stat": "anon 1\ninactive_file 100\n",
+        "sys/fs/cgroup/a/memory.stat": "anon 1\ninactive_file 70\nactive_file 30\n",
         "sys/fs/cgroup/a/b/memory.max": "max\n",
         "sys/fs/cgroup/a/b/memory.current": "500\n",
     }
@@ -113,7 +113,7 @@ def test_version_1_is_read_in_its_own_hierarchy(tmp_path: Path) -> None:
         "proc/self/cgroup": "5:cpu,cpuacct:/x\n4:memory:/box\n",
         "sys/fs/cgroup/memory/box/memory.limit_in_bytes": "2000\n",
         "sys/fs/cgroup/memory/box/memory.usage_in_bytes": "900\n",
-        "sys/fs/cgroup/memory/box/memory.stat": "total_inactive_file 400\n",
+        "sys/fs/cgroup/memory/box/memory.stat": "total_inactive_file 300\ntotal_active_file 100\n",
         "sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712\n",
     }
     tree(tmp_path, files)
