@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import structs
 
 from coeld.bus.broker import EmbeddedBroker
+from coeld.bus.garbage import Collector
 from coeld.bus.link import Link
 from coeld.bus.repeats import LOOP_COPIES, Repeats
 from coeld.bus.topics import Card, Topics, node_of_client
@@ -120,6 +121,7 @@ class ControlBus:
 
     async def run(self) -> None:
         """Keep all links up until cancelled; then close everything."""
+        collector = Collector(self._clock())
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
@@ -132,6 +134,7 @@ class ControlBus:
                         for address in self._seeds:
                             self._listen_at(address, give_up_s=None)
                     await asyncio.sleep(LONELY_S)
+                    collector.poll(self._clock())
         finally:
             self._group = None
             if self._broker:

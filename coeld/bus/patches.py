@@ -45,19 +45,26 @@ def hand_out(broker: Broker, topic: str, payload: bytes) -> None:
 
 def write_while_open(client: aiomqtt.Client) -> None:
     """aiomqtt has the loop watch a socket's number one turn later, when the socket may be closed
-    and the number somebody else's."""
+    and the number somebody else's. And uvloop refuses to watch a socket that was reset with data
+    still unread, as after a suspend: that is a lost connection."""
     paho, loop = client._client, client._loop
+
+    def lost(exc: Exception) -> None:
+        if not client._disconnected.done():
+            client._disconnected.set_exception(exc)
 
     def write() -> None:
         try:
             paho.loop_write()
         except OSError as exc:
-            if not client._disconnected.done():
-                client._disconnected.set_exception(exc)
+            lost(exc)
 
     def watch(sock: Any) -> None:
-        if sock.fileno() >= 0:
-            loop.add_writer(sock.fileno(), write)
+        try:
+            if sock.fileno() >= 0:
+                loop.add_writer(sock.fileno(), write)
+        except RuntimeError:
+            lost(aiomqtt.MqttError("connection reset"))
 
     def wanted(_paho: object, _data: object, sock: Any) -> None:
         loop.call_soon_threadsafe(watch, sock)

@@ -1,0 +1,28 @@
+"""Frees what closed MQTT connections leave behind.
+
+Clients, sessions and their TLS state form reference cycles in the oldest generation. CPython
+collects that only once its objects have grown by a quarter, and does not count the C memory they
+hold, so an agent on an unreliable network would grow by megabytes between collections.
+"""
+
+import gc
+import sys
+from typing import Final
+
+GROWTH_BLOCKS: Final = 2000
+"""Python allocations; a few closed connections leave that many."""
+PAUSE_S: Final = 30.0
+"""At least, between two collections: each blocks the event loop."""
+
+
+class Collector:
+    """Runs a full collection when the heap has grown since the last one."""
+
+    def __init__(self, now_s: float) -> None:
+        self._blocks, self._collected_s = sys.getallocatedblocks(), now_s
+
+    def poll(self, now_s: float) -> None:
+        grown = sys.getallocatedblocks() - self._blocks >= GROWTH_BLOCKS
+        if grown and now_s - self._collected_s >= PAUSE_S:
+            gc.collect()
+            self._blocks, self._collected_s = sys.getallocatedblocks(), now_s

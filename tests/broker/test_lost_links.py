@@ -1,0 +1,65 @@
+"""A lost MQTT connection leaves neither a traceback nor memory behind."""
+
+import asyncio
+import gc
+import socket
+import struct
+import weakref
+
+import aiomqtt
+import pytest
+import uvloop
+
+from coeld.bus import garbage
+from coeld.bus.patches import close, write_while_open
+from tests.fakes.bus import WAIT_S, Station, eventually, linked
+
+CONNACK, PUBLISH = b"\x20\x02\0\0", b"\x30\x04\0\x01tx"
+
+
+def test_a_reset_behind_unread_messages_is_a_lost_connection() -> None:
+    """What a device finds on its sockets when it wakes from a freeze."""
+
+    async def scenario(server: socket.socket) -> list[object]:
+        failures: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, what: failures.append(what))
+        client = aiomqtt.Client(*server.getsockname(), keepalive=1)
+        write_while_open(client)
+        connecting = asyncio.create_task(client.__aenter__())
+        with (await asyncio.to_thread(server.accept))[0] as broker:
+            await asyncio.to_thread(broker.recv, 1000)
+            broker.sendall(CONNACK)
+            await connecting
+            broker.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            broker.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            broker.sendall(20 * PUBLISH)
+        with pytest.raises(aiomqtt.MqttError):
+            async with asyncio.timeout(WAIT_S):
+                _ = [message async for message in client.messages]
+        await close(client, 1)
+        return failures
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert uvloop.run(scenario(server)) == []
+
+
+def test_closed_clients_are_freed_without_automatic_collection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(garbage, "PAUSE_S", 0)
+    monkeypatch.setattr("coeld.bus.mqtt.LONELY_S", 0.05)
+
+    async def scenario() -> None:
+        async with Station(1).on_air() as one:
+            clients = []
+            for number in range(2, 8):
+                async with Station(number, seeds=[("127.0.0.1", one.bus.port)]).on_air() as other:
+                    await linked(one, other)
+                    clients += [weakref.ref(link._client) for link in other.bus._links.values()]
+            await eventually(lambda: clients[0]() is None)
+
+    gc.disable()
+    try:
+        asyncio.run(scenario())
+    finally:
+        gc.enable()
