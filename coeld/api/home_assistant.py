@@ -5,6 +5,7 @@ the values are. They expire if a device falls silent, for its last will belongs 
 """
 
 import json
+import re
 from typing import Any, Final
 
 from coeld.api.members import celsius, name_of
@@ -13,6 +14,8 @@ LOOK_S: Final = 10.0
 """Between two looks."""
 TEXT_CHARS_MAX: Final = 255
 """Home Assistant refuses longer states."""
+GONE_MAX: Final = 256
+"""Former devices whose names are remembered."""
 SENSORS: Final[dict[str, dict[str, str]]] = {
     "state": {"name": "State", "icon": "mdi:chip"},
     "tokens_per_s": {"name": "Speed", "unit_of_measurement": "tokens/s", "icon": "mdi:speedometer"},
@@ -25,16 +28,22 @@ SENSORS: Final[dict[str, dict[str, str]]] = {
 
 
 class HomeAssistant:
-    """Says what to publish, retained, every LOOK_S. All is said each time, for brokers may forget;
+    """Says what to publish every LOOK_S. All is said each time, for brokers may forget;
     Home Assistant ignores what it knows."""
 
     def __init__(self) -> None:
         self._engine: int | None = None
         self._tokens = 0
+        self._names: dict[str, str] = {}
+        """Of the devices seen, by id, the most recent last: the swarm soon forgets a dead one."""
+        self._removed: set[str] = set()
 
     def messages(self, status: dict[str, Any]) -> dict[str, str]:
         """By topic, after what /status tells now."""
         node = status["node"]
+        self._remember(node["members"], node["me"])
+        if node["me"] in self._removed:
+            return {}
         me = next(member for member in node["members"] if member["node"] == node["me"])
         topic, ident = f"coeld/home/{node['me']}", f"coeld_{node['me']}"
         device = {
@@ -46,11 +55,21 @@ class HomeAssistant:
         values = self._values(status, me)
         known = [name for name in SENSORS if values[name] is not None]
         sensors = {
-            f"homeassistant/sensor/{ident}_{name}/config": _sensor(name, ident, topic)
-            | {"device": device}
+            _config_topic(node["me"], name): _sensor(name, ident, topic) | {"device": device}
             for name in known
         }
         return {where: json.dumps(what) for where, what in (sensors | {topic: values}).items()}
+
+    def removal(self, device: str) -> dict[str, str]:
+        """The empty configs, by topic, that delete the sensors of a device, given by name or id."""
+        named = {node for node, name in self._names.items() if name == device}
+        self._removed = {device} if re.fullmatch("[0-9a-f]{16}", device) else named
+        return {_config_topic(node, name): "" for node in self._removed for name in SENSORS}
+
+    def _remember(self, members: list[dict[str, Any]], me: str) -> None:
+        seen = {member["node"]: member["name"] for member in members if member["node"] != me}
+        gone = [entry for entry in self._names.items() if entry[0] not in seen]
+        self._names = dict(gone[-GONE_MAX:]) | seen
 
     def _values(self, status: dict[str, Any], me: dict[str, Any]) -> dict[str, Any]:
         node, engine = status["node"], status["engine"]
@@ -71,6 +90,10 @@ class HomeAssistant:
         return round(fresh / LOOK_S, 1)
 
 
+def _config_topic(node: str, sensor: str) -> str:
+    return f"homeassistant/sensor/coeld_{node}_{sensor}/config"
+
+
 def _state(node: dict[str, Any], trouble: str) -> str:
     routes = node["routes"]
     if trouble:
@@ -83,7 +106,7 @@ def _sensor(name: str, device: str, topic: str) -> dict[str, Any]:
     return {
         "unique_id": f"{device}_{name}",
         "state_topic": topic,
-        "value_template": f"{{{{ value_json.{name} }}}}",
+        "value_template": f"{{{{ value_json.{name} if value else None }}}}",
         "expire_after": round(3 * LOOK_S),
         **numeric,
         **SENSORS[name],

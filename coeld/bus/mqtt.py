@@ -95,6 +95,8 @@ class ControlBus:
         self._repeats = Repeats()
         self._tls: ssl.SSLContext | None = None
         self._reached = True
+        self._cleared: set[tuple[tuple[str, int], str]] = set()
+        """Brokers and state topics from which a value retained by an older version was deleted."""
         self._clock = asyncio.get_running_loop().time
         self.malformed: Counter[str] = Counter()
         """Messages that were no messages, by who sent them."""
@@ -147,10 +149,15 @@ class ControlBus:
         await self._post(self._topics.one(to, self._me), encode(message))
 
     async def tell_home(self, topic: str, text: str) -> None:
-        """To the user's own brokers, which keep it for whoever asks later."""
+        """Publish for Home Assistant on the user's brokers. Only discovery topics are retained: a
+        retained state would revive a dead device whenever Home Assistant restarts."""
+        retain = topic.endswith("/config")
         for broker in self._brokers:
-            if link := self._links.get(broker[:2]):
-                await link.publish(topic, text.encode(), retain=True)
+            if (link := self._links.get(broker[:2])) and link.up:
+                if not retain and (link.address, topic) not in self._cleared:
+                    self._cleared.add((link.address, topic))
+                    await link.publish(topic, b"", retain=True)
+                await link.publish(topic, text.encode(), retain)
 
     def connect(self, node: NodeId, host: str, port: int) -> None:
         """Listen to this neighbour's broker too; no effect if one does, or has none oneself."""

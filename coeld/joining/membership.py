@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -66,13 +66,14 @@ class Membership:
         swarm: Swarm,
         begin_anew: Callable[[], None],
         others: Callable[[], list[Device]],
+        retire: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
-        """`name`: of this device; `begin_anew`: what it says and listens to has changed. Raises
-        StartError."""
+        """`name`: of this device; `begin_anew`: what it says and listens to has changed; `retire`:
+        deletes a device ("": this one) from Home Assistant. Raises StartError."""
         self.key = swarm_key.read(state_dir)
         self.invitation: Invitation | None = None
         self._state_dir, self._name, self._swarm = state_dir, name, swarm
-        self._begin_anew, self._others = begin_anew, others
+        self._begin_anew, self._others, self._retire = begin_anew, others, retire
         self._invited = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         acts: tuple[Act, ...] = self._invite, self._join, self._leave, self._remove
@@ -141,6 +142,8 @@ class Membership:
         name, self.key = self.key.name, None
         self._withdraw()
         swarm_key.forget(self._state_dir)
+        if self._retire and not self._swarm.brokers:  # with brokers of its own it stays visible
+            await self._retire("")
         self._begin_anew()
         return {"swarm": name}
 
@@ -161,6 +164,8 @@ class Membership:
             )
         staying = [d for d in others if d not in removed]
         new, before = structs.replace(self.key, key=swarm_key.new_key()), self.credentials.http
+        if self._retire and wanted:
+            await self._retire(removed[0].node if removed else wanted)
         async with asyncio.TaskGroup() as group:
             took = {d: group.create_task(_hand(d, new, before), name="new-key") for d in staying}
         missed = [device for device, task in took.items() if not task.result()]

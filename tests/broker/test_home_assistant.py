@@ -2,13 +2,16 @@
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import aiomqtt
 import pytest
 
+from coeld.settings.network import broker_at
 from tests.fakes.agents import Device, running, serving
+from tests.fakes.bus import Station, eventually
 from tests.fakes.fake_model import install
 from tests.harness.mosquitto import Mosquitto
 
@@ -16,10 +19,23 @@ pytestmark = pytest.mark.broker
 
 
 async def kept(port: int, topic: str) -> Any:
-    """What the broker keeps for whoever asks, as soon as it does."""
+    """The first message on a topic, retained or new."""
     async with asyncio.timeout(60), aiomqtt.Client("127.0.0.1", port) as client:
         await client.subscribe(topic)
-        return json.loads((await anext(aiter(client.messages))).payload)
+        while not (payload := (await anext(aiter(client.messages))).payload):
+            pass
+        return json.loads(payload)
+
+
+async def retained(port: int) -> list[str]:
+    """The topics that a new subscriber is sent."""
+    async with asyncio.timeout(60), aiomqtt.Client("127.0.0.1", port) as client:
+        await client.subscribe("#")
+        await client.publish("end")
+        topics = []
+        while str((message := await anext(aiter(client.messages))).topic) != "end":
+            topics += [str(message.topic)] * message.retain
+        return topics
 
 
 def test_home_assistant_finds_a_device_and_its_values(tmp_path: Path) -> None:
@@ -28,10 +44,31 @@ def test_home_assistant_finds_a_device_and_its_values(tmp_path: Path) -> None:
     broker.start()
     device = Device(tmp_path / "one", tmp_path / "store", swarm={"brokers": [broker.url]})
     try:
-        with running(device):
-            device.wait(serving)
+        with ThreadPoolExecutor(1) as pool, running(device):
+            values = pool.submit(asyncio.run, kept(broker.port, "coeld/home/+"))
+            me = device.wait(serving)["node"]["me"]
+            assert values.result()["devices"] == 1
             sensor = asyncio.run(kept(broker.port, "homeassistant/sensor/+/config"))
-            assert sensor["device"]["name"] == "one"
-            assert asyncio.run(kept(broker.port, sensor["state_topic"]))["devices"] == 1
+            assert (sensor["device"]["name"], sensor["state_topic"]) == ("one", f"coeld/home/{me}")
+    finally:
+        broker.stop()
+
+
+def test_states_are_not_retained_and_an_old_retained_one_is_deleted(tmp_path: Path) -> None:
+    broker, state, config = Mosquitto(tmp_path), "coeld/home/x", "homeassistant/sensor/x/config"
+
+    async def scenario() -> list[str]:
+        async with aiomqtt.Client("127.0.0.1", broker.port) as older:
+            await older.publish(state, "{}", qos=1, retain=True)
+        async with Station(1, brokers=[broker_at(broker.url)]).on_air() as one:
+            await eventually(lambda: one.bus.status()["links"][0]["up"])
+            for topic in state, config:
+                await one.bus.tell_home(topic, "{}")
+            await kept(broker.port, config)
+        return await retained(broker.port)
+
+    broker.start()
+    try:
+        assert asyncio.run(scenario()) == [config]
     finally:
         broker.stop()

@@ -39,3 +39,15 @@ def test_long_troubles_are_cut() -> None:
     status["engine"]["trouble"] = "no model " * 100
     *_, text = HomeAssistant().messages(status).values()
     assert len(json.loads(text)["state"]) == TEXT_CHARS_MAX
+
+
+def test_a_device_that_the_swarm_has_forgotten_is_removed_by_name() -> None:
+    gone, me, home = member(1, name="attic"), member(2), HomeAssistant()
+    *configs, _ = HomeAssistant().messages(swarm(me, gone))
+    home.messages(swarm(gone, me))
+    home.messages(swarm(me))
+    assert home.removal("attic") == home.removal(gone["node"]) == dict.fromkeys(configs, "")
+    assert home.removal("cellar") == home.removal(me["name"]) == {}
+    assert home.messages(swarm(me))
+    home.removal(me["node"])
+    assert home.messages(swarm(me)) == {}
