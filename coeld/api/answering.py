@@ -10,6 +10,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from starlette.exceptions import HTTPException
@@ -30,6 +31,10 @@ BODY_S: Final = 60.0
 ALIVE_S: Final = 10.0
 """At most, from one sign of life of a stream to the next: proxies wait for 30 to 60 s."""
 STREAMED: Final = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
+LATEST: Final = ":latest"
+"""What Ollama appends to names without a tag."""
+
+Handler = Callable[[bytes], Awaitable[Response]]
 
 
 class Answering:
@@ -42,11 +47,19 @@ class Answering:
 
     def at(self, path: str, kind: Callable[[bytes], Exchange]) -> Route:
         """Where requests are answered; `kind` makes an exchange from a body."""
+        return self.post(path, partial(self._respond, kind))
 
-        async def answer(request: Request) -> Response:
-            return await self.answer(kind, request)
+    def post(self, path: str, handler: Handler) -> Route:
+        """A route whose handler gets the body and is cancelled if the client disconnects."""
 
-        return Route(path, answer, methods=["POST"])
+        async def endpoint(request: Request) -> Response:
+            work = _response_or_error(handler, await body_of(request))
+            found = await self._unless_it_leaves(work, request.receive)
+            if isinstance(found, CoeldError):
+                raise found
+            return found
+
+        return Route(path, endpoint, methods=["POST"])
 
     def serving(self, wanted: str | None) -> tuple[str, int]:
         """Name and context of the open model, if it is the wanted one. Raises NoModel,
@@ -54,20 +67,20 @@ class Answering:
         found = self._engine.serves
         if found is None:
             raise self._not_ready()
-        if wanted is not None and wanted != found[0]:
-            raise UnknownModel(
-                f"The model {wanted!r} is not served here; {found[0]!r} is. Leave model out, or "
-                f"name that one."
-            )
+        if wanted and model_name(wanted) != found[0]:
+            raise self._not_served(wanted, found[0])
         return found
 
-    async def answer(self, kind: Callable[[bytes], Exchange], request: Request) -> Response:
-        """Raises CoeldError, and as body_of does."""
-        body = await body_of(request)
-        found = await self._unless_it_leaves(self._respond(kind, body), request.receive)
-        if isinstance(found, CoeldError):
-            raise found
-        return found
+    def _not_served(self, wanted: str, served: str) -> UnknownModel:
+        if (name := model_name(wanted)) in self._engine.store.names():
+            return UnknownModel(
+                f"The model {name!r} is installed, but a device serves one model at a time, now "
+                f'{served!r}. To switch, set model.name = "{name}" in agent.toml and restart coeld.'
+            )
+        return UnknownModel(
+            f"The model {wanted!r} is not served here; {served!r} is. Leave model out, or "
+            f"name that one."
+        )
 
     def refuse(self, found: Response) -> Response:
         """Count it."""
@@ -95,26 +108,21 @@ class Answering:
             return self.left()
         return answer.result()
 
-    async def _respond(
-        self, kind: Callable[[bytes], Exchange], body: bytes
-    ) -> Response | CoeldError:
-        """The answer, the beginning of its stream, or why there is none."""
-        try:
-            exchange = kind(body)
-            asked = exchange.asked
-            model, _ = self.serving(asked.model)
-            exchange.begin(secrets.token_hex(12), time.time(), model)
-            self.counters["requests"] += 1
-            events = self._engine.ask(*asked.asks)
-            if asked.stream and asked.asks:
-                chunks = self._chunks(exchange, await anext(events), events)
-                return StreamingResponse(chunks, 200, STREAMED, exchange.media_type)
-            async for said in events:
-                exchange.take(said)
-            self.counters["completed"] += 1
-            return JSONResponse(exchange.whole())
-        except CoeldError as exc:
-            return exc
+    async def _respond(self, kind: Callable[[bytes], Exchange], body: bytes) -> Response:
+        """The answer, or the beginning of its stream. Raises CoeldError."""
+        exchange = kind(body)
+        asked = exchange.asked
+        model, _ = self.serving(asked.model)
+        exchange.begin(secrets.token_hex(12), time.time(), model)
+        self.counters["requests"] += 1
+        events = self._engine.ask(*asked.asks)
+        if asked.stream and asked.asks:
+            chunks = self._chunks(exchange, await anext(events), events)
+            return StreamingResponse(chunks, 200, STREAMED, exchange.media_type)
+        async for said in events:
+            exchange.take(said)
+        self.counters["completed"] += 1
+        return JSONResponse(exchange.whole())
 
     async def _chunks(self, exchange: Exchange, first: Said, rest: Answers) -> AsyncIterator[bytes]:
         """The stream of an answer that begins with `first`."""
@@ -137,22 +145,35 @@ class Answering:
             self.counters[end] += 1
 
 
-async def body_of(request: Request) -> bytes:
+def model_name(requested: str) -> str:
+    """The store's name for a model. As in Ollama, case and the default tag do not matter."""
+    return requested.lower().removesuffix(LATEST)
+
+
+async def _response_or_error(handler: Handler, body: bytes) -> Response | CoeldError:
+    """Return the error instead of raising it, so that no task group wraps it."""
+    try:
+        return await handler(body)
+    except CoeldError as exc:
+        return exc
+
+
+async def body_of(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
     """All of it. Raises HTTPException as soon as it is too large or too slow, and ClientDisconnect
     when there will be no more."""
     try:
         async with asyncio.timeout(BODY_S):
             body = bytearray()
             declared = request.headers.get("content-length", "")
-            too_large = declared.isdigit() and int(declared) > BODY_BYTES_MAX
+            too_large = declared.isdigit() and int(declared) > bytes_max
             chunks = request.stream()
             while not too_large and (chunk := await anext(chunks, None)) is not None:
                 body += chunk
-                too_large = len(body) > BODY_BYTES_MAX
+                too_large = len(body) > bytes_max
     except TimeoutError:
         raise HTTPException(408, f"the body did not arrive within {BODY_S:.0f} s") from None
     if too_large:
-        raise HTTPException(413, f"the body is larger than {BODY_BYTES_MAX} bytes")
+        raise HTTPException(413, f"the body is larger than {bytes_max} bytes")
     return bytes(body)
 
 

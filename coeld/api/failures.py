@@ -1,12 +1,21 @@
-"""Errors as every protocol's clients expect them: OpenAI's form, with the right status."""
+"""HTTP errors: built in OpenAI's format, and converted for Ollama's and Anthropic's clients."""
 
-from typing import Final
+import json
+from typing import Any, Final
 
 from starlette.responses import JSONResponse
 
 from coeld.errors import CoeldError, NotCovered, RequestError, Unavailable, UnknownModel
 
 RETRY_AFTER_S: Final = 2
+ANTHROPIC_TYPES: Final = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    500: "api_error",
+    503: "overloaded_error",
+}
 
 
 def failure(exc: CoeldError) -> JSONResponse:
@@ -35,6 +44,35 @@ def plain(
     """Any error in OpenAI's form."""
     error = {"message": message, "type": kind, "param": param, "code": code}
     return JSONResponse({"error": error | more}, status)
+
+
+def for_path(path: str, response: JSONResponse) -> JSONResponse:
+    """An error in the format of the protocol that is served at `path`."""
+    if path.startswith("/api/"):
+        return as_ollama(response)
+    return as_anthropic(response) if path.startswith("/v1/messages") else response
+
+
+def as_ollama(response: JSONResponse) -> JSONResponse:
+    return _with_body(response, {"error": _error_of(response)["message"]})
+
+
+def as_anthropic(response: JSONResponse) -> JSONResponse:
+    error = _error_of(response)
+    kind = ANTHROPIC_TYPES.get(response.status_code, "invalid_request_error")
+    message = error["message"]
+    if error["code"] == "context_length_exceeded":  # clients recognize it by this phrase
+        message = f"prompt is too long: {message}"
+    return _with_body(response, {"type": "error", "error": {"type": kind, "message": message}})
+
+
+def _error_of(response: JSONResponse) -> Any:
+    return json.loads(bytes(response.body))["error"]
+
+
+def _with_body(response: JSONResponse, body: dict[str, Any]) -> JSONResponse:
+    headers = {name: value for name, value in response.headers.items() if name != "content-length"}
+    return JSONResponse(body, response.status_code, headers)
 
 
 def _code(exc: CoeldError) -> str:

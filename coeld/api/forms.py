@@ -9,17 +9,19 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
+from coeld.api.bodies import loads
 from coeld.asking import Effort, Form, Tool
 from coeld.errors import BadRequest
 
 NAME_CHARS: Final = r"\A[\w.:/-]{1,128}\Z"
+ToolName = Annotated[str, Meta(pattern=NAME_CHARS)]
 Schema = dict[str, Any]
 
 
 class Function(Struct):
     """What may be called."""
 
-    name: Annotated[str, Meta(pattern=NAME_CHARS)]
+    name: ToolName
     description: str | None = None
     parameters: Schema | None = None
     strict: bool | None = None
@@ -129,7 +131,7 @@ def form_of(said: Formed) -> Form | None:
 def _json(schema: Schema | str, strict: bool = False) -> Form:
     if isinstance(schema, str):
         try:
-            schema = json.loads(schema)
+            schema = loads(schema)
         except (ValueError, RecursionError) as exc:
             raise BadRequest(f"guided_json is no JSON: {exc}.", "guided_json") from exc
     return Form(kind="json_schema", value=schema, strict=strict)

@@ -5,7 +5,9 @@
   the page's own name as 127.0.0.1 and then talk to local servers as if it were one of their pages
   (DNS rebinding); the Host header gives it away.
 - Any page may post plain text to any server, though not read the answer; the Origin header gives
-  that away. Pages of this machine and those of api.origins may ask.
+  that away. Pages of this machine, desktop apps and those of api.origins may ask.
+- VS Code sends no key while it discovers Ollama's models. Once the device has keys, other machines
+  may use those three routes without one; they compute nothing and give a reduced answer.
 """
 
 import asyncio
@@ -15,10 +17,10 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
-from starlette.responses import Response
+from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from coeld.api.failures import plain
+from coeld.api.failures import for_path, plain
 from coeld.api.keys import Keys
 from coeld.settings.network import is_loopback
 
@@ -32,6 +34,13 @@ PREFLIGHT_S: Final = 600
 """How long a browser need not ask again whether a page may."""
 OPEN: Final = re.compile(r"/|/page/.*")
 """coeld's own page: files without secrets. It asks people for the key."""
+APP_ORIGINS: Final = ("app://", "tauri://", "vscode-webview://", "vscode-file://")
+"""Origins of installed desktop apps; a website cannot have one."""
+DISCOVERY: Final = frozenset(("GET /api/version", "GET /api/tags", "POST /api/show"))
+LAN_NAME: Final = re.compile(r"[^.]+(\.(local|lan|internal|home\.arpa))?")
+"""Host names outside the public DNS, which a website cannot use for DNS rebinding."""
+ANONYMOUS: Final = "coeld.anonymous"
+"""Present in the scope of a discovery request from another machine without a key."""
 GET_KEY: Final = "`coeld key add NAME`, on the device that is asked, prints one to send as API key."
 
 
@@ -44,29 +53,42 @@ class Gate:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
+        if self._is_discovery(scope, headers):
+            await self._app({**scope, ANONYMOUS: True}, receive, send)
+            return
         asked = headers.get("access-control-request-method") if scope["method"] == "OPTIONS" else ""
         refusal = await self._refusal(scope, headers, preflight=bool(asked))
+        refusal = refusal and for_path(scope["path"], refusal)
         origin = headers.get("origin")
         if origin is not None and (self._keys.names or not refusal):
             send = _readable_by(origin, send)
         await (refusal or (_preflight(headers) if asked else self._app))(scope, receive, send)
 
-    async def _refusal(self, scope: Scope, headers: Headers, preflight: bool) -> Response | None:
+    def _is_discovery(self, scope: Scope, headers: Headers) -> bool:
+        if f"{scope['method']} {scope['path']}" not in DISCOVERY or not self._keys.names:
+            return False
+        if _is_local(scope) or _keys_in(headers) or "origin" in headers:
+            return False
+        host = _host(f"//{headers.get('host', '')}")
+        return host in NAMES | {scope["server"][0]} or bool(LAN_NAME.fullmatch(host))
+
+    async def _refusal(
+        self, scope: Scope, headers: Headers, preflight: bool
+    ) -> JSONResponse | None:
         """None: it may pass. A preflight carries no key, so it passes if there are any."""
         if scope["path"].partition("/keys")[0] == "":
             return _refuse(403, "keys are made and removed on the device itself, with `coeld key`.")
-        (key,) = headers.get("authorization", "").split()[-1:] or ("",)
+        keys = _keys_in(headers)
         if OPEN.fullmatch(scope["path"]) or (preflight and self._keys.names):
             return None
-        if key and self._keys.opens(key):
+        if any(map(self._keys.opens, keys)):
             return None
-        here, client = scope["server"][0], (scope.get("client") or ("",))[0]
-        if client != here and not is_loopback(client):
-            if key:
+        if not _is_local(scope):
+            if keys:
                 await asyncio.sleep(WRONG_KEY_S)
                 return _refuse(401, f"this key is not known here, or was removed. {GET_KEY}")
             return _refuse(401, f"other machines and containers need a key. {GET_KEY}")
-        if stranger := self._stranger(headers, NAMES | {here}):
+        if stranger := self._stranger(headers, NAMES | {scope["server"][0]}):
             return _refuse(403, stranger)
         return None
 
@@ -78,12 +100,25 @@ class Gate:
                 "without a key this port answers only to this machine's own names, such as "
                 f"localhost, not to {host!r}. {GET_KEY}"
             )
-        if origin is None or _host(origin) in names or {origin, "*"} & self._origins:
+        if origin is None or origin.startswith(APP_ORIGINS):
+            return ""
+        if _host(origin) in names or {origin, "*"} & self._origins:
             return ""
         return (
             f"pages of {origin!r} may not ask. Admit them in agent.toml, with [api] origins = "
             f'["{origin}"], or give them a key. {GET_KEY}'
         )
+
+
+def _is_local(scope: Scope) -> bool:
+    client = (scope.get("client") or ("",))[0]
+    return client == scope["server"][0] or is_loopback(client)
+
+
+def _keys_in(headers: Headers) -> list[str]:
+    """Anthropic's clients send `x-api-key`, sometimes beside a bearer token."""
+    values = (headers.get(name, "").split() for name in ("authorization", "x-api-key"))
+    return [words[-1] for words in values if words]
 
 
 def _host(url: str) -> str:
@@ -94,7 +129,7 @@ def _host(url: str) -> str:
         return ""
 
 
-def _refuse(status: int, text: str) -> Response:
+def _refuse(status: int, text: str) -> JSONResponse:
     code = "invalid_api_key" if status == 401 else "forbidden_host"
     return plain(status, f"{text[0].upper()}{text[1:]}", "invalid_request_error", code=code)
 

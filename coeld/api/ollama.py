@@ -1,24 +1,23 @@
 """Ollama's /api/chat and /api/generate: requests in OpenAI's words, answers as its clients expect
 them. Pure.
 
-Ollama cuts a conversation that is too long for the context, without a word; here that is an error.
+Ollama silently cuts a conversation that exceeds the context; here that takes `truncate: true`.
 """
 
 import json
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final, Literal
 
-from msgspec import Struct
-from starlette.responses import JSONResponse
+from msgspec import Struct, structs
 
-from coeld.api.exchange import Exchange
-from coeld.api.failures import failure
-from coeld.api.openai import Asked, parse, read
+from coeld.api.bodies import read
+from coeld.api.exchange import Exchange, omissions
+from coeld.api.failures import as_ollama, failure
+from coeld.api.openai import Asked, parse
 from coeld.asking import Arguments, CallBegun, Done, Reasoning, Said, Text
 from coeld.errors import BadRequest, CoeldError
 
-LATEST: Final = ":latest"
-"""What Ollama appends to names without a tag."""
 OPTIONS: Final = (
     *("temperature", "top_p", "top_k", "min_p", "repeat_penalty", "frequency_penalty"),
     *("presence_penalty", "seed", "stop"),
@@ -26,6 +25,7 @@ OPTIONS: Final = (
 """The others say how Ollama itself should run."""
 RENAMED: Final = {"thinking": "reasoning_content", "tool_name": "name"}
 """Fields of a message that OpenAI calls otherwise."""
+ROLES: Final = ("system", "developer", "user", "assistant", "tool", "function", "thinking")
 
 
 class Body(Struct, kw_only=True):
@@ -37,6 +37,7 @@ class Body(Struct, kw_only=True):
     """"json", or a JSON schema."""
     options: dict[str, Any] = {}
     think: bool | Literal["low", "medium", "high", "max"] | None = None
+    truncate: bool = False
 
 
 class ChatBody(Body, kw_only=True):
@@ -44,6 +45,7 @@ class ChatBody(Body, kw_only=True):
 
     messages: list[dict[str, Any]] = []
     tools: list[dict[str, Any]] = []
+    documents: list[Any] = []
 
 
 class GenerateBody(Body, kw_only=True):
@@ -73,12 +75,11 @@ class Ollama(Exchange):
     def _ask(self, body: Body, kind: Literal["chat", "text"], source: dict[str, Any]) -> None:
         """Understand a request for `source`. Raises BadRequest."""
         self._name = body.model
-        model = body.model.removesuffix(LATEST)
         if not any(source.values()):  # it wants the model to be loaded, which it is
-            self.asked = Asked(kind, model, False, False, ())
+            self.asked = Asked(kind, body.model, False, False, ())
             return
-        said = {"model": model, "stream": body.stream, **source, **_sampling(body)}
-        self.asked = parse(kind, said)
+        said = {"model": body.model, "stream": body.stream, "truncate": body.truncate}
+        self.asked = parse(kind, said | source | _sampling(body))
 
     def take(self, said: Said) -> bytes:
         self._said.append(said)
@@ -103,7 +104,7 @@ class Ollama(Exchange):
         return self._line("")
 
     def broken(self, exc: CoeldError) -> bytes:
-        return bytes(refusal(failure(exc)).body) + b"\n"
+        return bytes(as_ollama(failure(exc)).body) + b"\n"
 
     def _last(self) -> bytes:
         return json.dumps(self._chunk("") | self._end).encode() + b"\n"
@@ -121,7 +122,8 @@ class Chat(Ollama):
 
     def __init__(self, body: bytes) -> None:
         said = read(body, ChatBody)
-        self._ask(said, "chat", {"messages": [*map(_message, said.messages)], "tools": said.tools})
+        source = {"tools": said.tools, "documents": said.documents}
+        self._ask(said, "chat", source | {"messages": [*_messages(said.messages)]})
 
 
 class Generate(Ollama):
@@ -129,33 +131,48 @@ class Generate(Ollama):
 
     def __init__(self, body: bytes) -> None:
         said = read(body, GenerateBody)
-        for name in ("suffix", "template", "context"):
+        for name in ("suffix", "template"):
             if getattr(said, name):
                 raise BadRequest(f"{name} is not supported here: use /api/chat.", name)
+        if said.raw and said.context:
+            raise BadRequest("context cannot be combined with raw: leave one out.", "context")
         if said.raw:
             self._ask(said, "text", {"prompt": said.prompt})
             return
         first = [{"role": "system", "content": said.system}] if said.system else []
         question = {"role": "user", "content": said.prompt, "images": said.images}
         self._ask(said, "chat", {"messages": [*first, _message(question)] if said.prompt else []})
+        asks = (structs.replace(ask, context=tuple(said.context)) for ask in self.asked.asks)
+        self.asked = self.asked._replace(asks=tuple(asks))
 
     def _chunk(self, text: str, **more: Any) -> dict[str, Any]:
         return {**self._frame, "response": text, **more, "done": False}
 
 
-def refusal(found: JSONResponse) -> JSONResponse:
-    """An error in OpenAI's form, as Ollama's clients read it."""
-    more = {name: found.headers[name] for name in ("Retry-After",) if name in found.headers}
-    text = json.loads(bytes(found.body))["error"]["message"]
-    return JSONResponse({"error": text}, found.status_code, more)
+def _messages(turns: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Messages with the role `thinking` (Continue sends them) become the reasoning of the
+    assistant message that follows."""
+    thought = ""
+    for message in map(_message, turns):
+        role = message.get("role")
+        if role == "thinking" and isinstance(message["content"], str):
+            thought += message["content"]
+            continue
+        yield {"reasoning": thought} | message if thought and role == "assistant" else message
+        thought = ""
 
 
 def _message(turn: dict[str, Any]) -> dict[str, Any]:
     """In OpenAI's form."""
-    message = {RENAMED.get(name, name): value for name, value in turn.items()}
+    message = {RENAMED.get(name, name): value for name, value in turn.items() if value is not None}
+    content = message.setdefault("content", "")  # Ollama's Python client omits empty content
+    if isinstance(role := message.get("role"), str):
+        message["role"] = role.lower()
+        if role.lower() not in ROLES and isinstance(content, str):  # Ollama accepts any role
+            message |= {"role": "user", "content": f"{role}: {content}"}
     if pictures := message.pop("images", None):
         parts = [{"type": "image_url", "image_url": {"url": one}} for one in pictures]
-        message["content"] = [{"type": "text", "text": message.get("content") or ""}, *parts]
+        message["content"] = [{"type": "text", "text": content}, *parts]
     return message
 
 
@@ -200,4 +217,6 @@ def _end(done: Done) -> dict[str, Any]:
         "prompt_eval_duration": read_ns,
         "eval_count": done.completion_tokens,
         "eval_duration": decode_ns,
+        "x_coeld": omissions(done),
+        **({"context": done.context} if done.context else {}),
     }

@@ -5,18 +5,15 @@ that are not supported. Fields that coeld does not know are ignored, as by OpenA
 request is ours (`kl_budget`), and in `usage`: how long it took, and what travelled.
 """
 
-import json
-import re
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
-import msgspec
 from msgspec import Meta, Struct, field
 
-from coeld.api.forms import NAME_CHARS, Formed, Tooled, form_of, tools_of
+from coeld.api.bodies import json_object, loads, typed
+from coeld.api.forms import Formed, Tooled, ToolName, form_of, tools_of
 from coeld.asking import Ask, Call, Message
 from coeld.errors import BadRequest
 
-T = TypeVar("T")
 Kind = Literal["chat", "text"]
 
 KL_BUDGET_MAX: Final = 1.0
@@ -24,6 +21,9 @@ KL_BUDGET_MAX: Final = 1.0
 ANSWERS_MAX: Final = 128
 """Of one request."""
 STOPS_MAX: Final = 1024
+MESSAGES_MAX: Final = 4096
+ATTACHMENT_OMITTED: Final = "[Attachment omitted: this model reads text only.]"
+"""Replaces an image or file in a tool result. A refusal would fail every later turn as well."""
 UNSET: Final = ("max_tokens", "max_completion_tokens", "top_k", "seed")
 """Where -1 says nothing, as for llama.cpp and vLLM."""
 FORMED: Final = frozenset(Formed.__struct_fields__)
@@ -57,7 +57,7 @@ class Part(Struct):
 class Called(Struct):
     """A function and its arguments: JSON, or an object."""
 
-    name: Annotated[str, Meta(pattern=NAME_CHARS)]
+    name: ToolName
     arguments: str | dict[str, Any] = ""
 
 
@@ -74,6 +74,8 @@ class Turn(Struct):
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
     content: str | list[Part] | None = None
     reasoning_content: str | None = None
+    reasoning: Any = None
+    """Ollama's and vLLM's name for `reasoning_content`; ignored unless it is a string."""
     tool_calls: list[ToolCall] | None = None
     function_call: Called | None = None
     tool_call_id: str | None = None
@@ -119,7 +121,10 @@ class Body(Formed, kw_only=True):
 class Chat(Body, kw_only=True):
     """/v1/chat/completions."""
 
-    messages: Annotated[list[Turn], Meta(min_length=1, max_length=4096)]
+    messages: Annotated[list[Turn], Meta(min_length=1, max_length=MESSAGES_MAX)]
+    documents: list[str | dict[str, Any]] = field(default_factory=list)
+    continue_final_message: bool = False
+    truncate: bool = False
     logprobs: bool = False
     top_logprobs: Annotated[int, Meta(ge=0, le=20)] = 0
 
@@ -164,7 +169,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any]) -> Asked:
     if isinstance(said, Text):
         sources = _texts(said)
     else:
-        sources = [{"messages": conversation(said.messages)}]
+        sources = [_chat(said)]
         if value.keys() & TOOLED:
             sources[0] |= tools_of(typed(value, Tooled))
     form = form_of(said) if value.keys() & FORMED else None
@@ -193,6 +198,16 @@ def _refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...
         raise BadRequest(f"{name} {text}", name)
 
 
+def _chat(said: Chat) -> dict[str, Any]:
+    documents = ({"text": one} if isinstance(one, str) else one for one in said.documents)
+    return {
+        "messages": conversation(said.messages),
+        "documents": tuple(documents),
+        "continue_final": said.continue_final_message,
+        "truncate": said.truncate,
+    }
+
+
 def _texts(said: Text) -> list[dict[str, Any]]:
     """What is to be continued."""
     prompts = [said.prompt] if isinstance(said.prompt, str) else said.prompt
@@ -204,7 +219,7 @@ def _texts(said: Text) -> list[dict[str, Any]]:
 def _prompt(one: str | int | list[int]) -> str | tuple[int, ...]:
     if isinstance(one, int) or not one:
         raise BadRequest("prompt: give one text, texts, or lists of tokens; none empty.", "prompt")
-    return clean(one, "prompt") if isinstance(one, str) else tuple(one)
+    return one if isinstance(one, str) else tuple(one)
 
 
 def _sampling(said: Chat | Text, number: int) -> dict[str, Any]:
@@ -232,24 +247,12 @@ def conversation(turns: list[Turn]) -> tuple[Message, ...]:
     for index, turn in enumerate(turns):
         where = f"messages[{index}]"
         if turn.role in ("tool", "function"):
-            call = _answered(turn, open_calls, where)
-            text = clean(_text(turn), f"{where}.content")
-            result = Message(role="tool", content=text, call_id=call.id, name=call.name)
-            messages.append(result)
+            messages.append(_result(turn, open_calls))
             continue
         message = _message(turn, index, where)
         open_calls = list(message.calls) or open_calls
         messages.append(message)
     return tuple(messages)
-
-
-def clean(text: str, where: str) -> str:
-    """Refuses half characters (lone surrogates), which no tokenizer can read."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise BadRequest(f"{where} holds a lone surrogate, which is no character.", where) from None
-    return text
 
 
 def _message(turn: Turn, index: int, where: str) -> Message:
@@ -264,10 +267,11 @@ def _message(turn: Turn, index: int, where: str) -> Message:
         )
         for number, call in enumerate(given)
     )
+    reasoning = turn.reasoning_content or turn.reasoning
     return Message(
         role="system" if turn.role == "developer" else turn.role,  # type: ignore[arg-type]
-        content=clean(_text(turn), f"{where}.content"),
-        reasoning=clean(turn.reasoning_content or "", f"{where}.reasoning_content"),
+        content=_text(turn),
+        reasoning=reasoning if isinstance(reasoning, str) else "",
         calls=tuple(calls) if turn.role == "assistant" else (),
     )
 
@@ -281,57 +285,22 @@ def _arguments(given: str | dict[str, Any]) -> dict[str, Any] | str:
     if isinstance(given, dict):
         return given
     try:
-        value = json.loads(given or "{}")
+        value = loads(given or "{}")
     except (ValueError, RecursionError):
         return given
     return value if isinstance(value, dict) else given
 
 
-def _answered(turn: Turn, open_calls: list[Call], where: str) -> Call:
-    """The call that a result is of; without an id the next one, by that name if it has one."""
+def _result(turn: Turn, open_calls: list[Call]) -> Message:
+    """Match a tool result to its call by id, else by name, else by order. There may be none:
+    clients that trim their history can drop a call and keep its result."""
+    ident, name = turn.tool_call_id or "", turn.name or ""
     for call in open_calls:
-        if turn.tool_call_id in (None, call.id) and turn.name in (None, call.name):
+        if ident == call.id or (not ident and name in ("", call.name)):
             open_calls.remove(call)
-            return call
-    field = "name" if turn.role == "function" else "tool_call_id"
-    raise BadRequest(
-        f"{where} is the result of a call that no assistant's message before it has made: "
-        f"{getattr(turn, field)!r}.",
-        f"{where}.{field}",
-    )
-
-
-def read(body: bytes, kind: type[T]) -> T:
-    """A body as a `kind`; null is the same as nothing. Raises BadRequest."""
-    return typed(json_object(body), kind)
-
-
-def json_object(body: bytes) -> dict[str, Any]:
-    """Raises BadRequest."""
-
-    def refuse(text: str) -> None:
-        raise ValueError(f"{text} is not a JSON number")
-
-    try:
-        value = json.loads(body, parse_constant=refuse)
-    except (ValueError, RecursionError) as exc:
-        raise BadRequest(f"The body is not valid JSON: {exc}.") from exc
-    if not isinstance(value, dict):
-        raise BadRequest("The body must be a JSON object.")
-    return value
-
-
-def typed(value: dict[str, Any], kind: type[T]) -> T:
-    """Raises BadRequest."""
-    try:
-        said = {name: one for name, one in value.items() if one is not None}
-        return msgspec.convert(said, kind, str_keys=True)
-    except msgspec.ValidationError as exc:
-        what, _, where = str(exc).partition(" - at ")
-        param = where.rpartition("`$")[2].strip("`.").removesuffix("[...]")
-        if missing := re.search("field `(.+)`", what):
-            param = f"{param}.{missing[1]}".lstrip(".")
-        raise BadRequest(f"{param}: {what[0].lower()}{what[1:]}.", param or None) from None
+            ident, name = call.id, call.name
+            break
+    return Message(role="tool", content=_text(turn), call_id=ident, name=name)
 
 
 def model_card(name: str, created_s: int, context_tokens: int) -> dict[str, Any]:

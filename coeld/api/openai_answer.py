@@ -6,7 +6,7 @@
 import json
 from typing import Any, Final
 
-from coeld.api.exchange import Exchange
+from coeld.api.exchange import Exchange, omissions
 from coeld.api.openai import Asked, Kind, parse
 from coeld.asking import (
     Arguments,
@@ -197,6 +197,7 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "wire": last.wire,
             "narrow": last.narrow,
             "repeats": any(done.repeats for done in answers),
+            **omissions(*answers),
         },
     }
 

@@ -2,13 +2,16 @@
 
 import json
 from collections import OrderedDict
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from coeld.api.exchange import Exchange
-from coeld.api.openai import parse, read, typed
-from coeld.api.responses_answer import Answer
+from coeld.api.bodies import read, typed
+from coeld.api.exchange import Exchange, named_event
+from coeld.api.openai import ATTACHMENT_OMITTED, parse
+from coeld.api.responses_answer import Answer, response_id
+from coeld.api.responses_tools import Tools, qualified
 from coeld.asking import Done, Said
 from coeld.errors import BadRequest, CoeldError
 
@@ -37,6 +40,7 @@ class Body(Struct, kw_only=True):
     temperature: float | None = None
     top_p: float | None = None
     metadata: dict[str, Any] = {}
+    truncation: Literal["auto", "disabled"] = "disabled"
     background: bool = False
     conversation: Any = None
     prompt: Any = None
@@ -55,20 +59,28 @@ class Thought(Struct):
     content: list[Part] = []
 
 
+class Stored(NamedTuple):
+    """A response: the conversation up to its end, its output items, and the size of both."""
+
+    messages: Messages
+    output: Sequence[dict[str, Any]]
+    chars: int
+
+
 class Conversations:
     """What was said up to each response, for requests that go on from one. The oldest go first."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[str, tuple[Messages, int]] = OrderedDict()
+        self._kept: OrderedDict[str, Stored] = OrderedDict()
         self._chars = 0
 
-    def keep(self, ident: str, messages: Messages) -> None:
+    def keep(self, ident: str, messages: Messages, output: Sequence[dict[str, Any]] = ()) -> None:
         """Without instructions, which hold for one response."""
-        chars = len(json.dumps(messages))
-        self._kept[ident] = messages, chars
+        chars = len(json.dumps([messages, output]))
+        self._kept[ident] = Stored(messages, output, chars)
         self._chars += chars
         while self._chars > KEPT_CHARS_MAX:
-            self._chars -= self._kept.popitem(last=False)[1][1]
+            self._chars -= self._kept.popitem(last=False)[1].chars
 
     def before(self, ident: str | None) -> Messages:
         """What a request that names `ident` goes on from. Raises BadRequest."""
@@ -81,7 +93,21 @@ class Conversations:
                 "previous_response_id",
                 "previous_response_not_found",
             )
-        return self._kept[ident][0]
+        return self._kept[ident].messages
+
+    def resolve(self, item: dict[str, Any], number: int) -> dict[str, Any]:
+        """The output item that an `item_reference` names; any other item as it is. Raises
+        BadRequest."""
+        if item.get("type") != "item_reference" and item.keys() != {"id"}:
+            return item
+        ident = str(item.get("id"))
+        stored = self._kept.get(response_id(ident))
+        for found in stored.output if stored else ():
+            if found["id"] == ident:
+                return found
+        where = f"input[{number}].id"
+        text = f"the item {ident!r} is not stored here, or not any more. Send the item itself."
+        raise BadRequest(f"{where}: {text}", where)
 
 
 class Responses(Exchange):
@@ -94,37 +120,44 @@ class Responses(Exchange):
                 raise BadRequest(f"{name} is not supported here: leave it out.", name)
         said = self._body.input
         items = [{"role": "user", "content": said}] if isinstance(said, str) else said
+        items = [conversations.resolve(item, number) for number, item in enumerate(items)]
+        self._tools = Tools(self._body.tools)
         self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
-        self.asked = parse("chat", _chat(self._body, self._messages))
+        self.asked = parse("chat", _chat(self._body, self._messages, self._tools))
 
     def begin(self, ident: str, now_s: float, model: str) -> None:
-        self._answer = Answer(f"resp_{ident}", self._told() | {"created_at": now_s, "model": model})
+        told = self._told() | {"created_at": now_s, "model": model}
+        self._answer = Answer(f"resp_{ident}", told, self._tools)
 
     def take(self, said: Said) -> bytes:
         events = self._answer.take(said)
         if isinstance(said, Done) and self._body.store:
-            answer = turns(self._answer.whole["output"])
-            self._conversations.keep(self._answer.whole["id"], self._messages + answer)
-        return b"".join(map(_sse, events))
+            ident, output = self._answer.whole["id"], self._answer.whole["output"]
+            self._conversations.keep(ident, self._messages + turns(output), output)
+        return b"".join(map(named_event, events))
 
     def whole(self) -> dict[str, Any]:
         return self._answer.whole
 
+    def alive(self) -> bytes:
+        """An event, because comments do not reset Codex's idle timeout."""
+        return named_event(self._answer.in_progress())
+
     def broken(self, exc: CoeldError) -> bytes:
-        return _sse(self._answer.fail(str(exc)))
+        return named_event(self._answer.fail(str(exc)))
 
     def _told(self) -> dict[str, Any]:
         """What a response repeats of its request."""
         names = (
             "instructions", "previous_response_id", "store", "tools", "tool_choice", "reasoning",
-            "max_output_tokens", "temperature", "top_p", "metadata",
+            "max_output_tokens", "temperature", "top_p", "metadata", "truncation",
         )  # fmt: skip
         told = {name: getattr(self._body, name) for name in names}
         told["text"] = {"format": {"type": "text"}} | self._body.text
         return told | {"parallel_tool_calls": self._body.parallel_tool_calls is not False}
 
 
-def _chat(body: Body, messages: Messages) -> dict[str, Any]:
+def _chat(body: Body, messages: Messages, tools: Tools) -> dict[str, Any]:
     """The request as /v1/chat/completions takes it."""
     first = [{"role": "system", "content": body.instructions}] if body.instructions else []
     form = body.text.get("format")
@@ -135,8 +168,9 @@ def _chat(body: Body, messages: Messages) -> dict[str, Any]:
         "model": body.model,
         "messages": first + messages,
         "stream": body.stream,
-        "tools": [_tool(one, number) for number, one in enumerate(body.tools)],
-        "tool_choice": body.tool_choice,
+        "truncate": body.truncation == "auto",
+        "tools": tools.functions,
+        "tool_choice": tools.choice(body.tool_choice),
         "parallel_tool_calls": body.parallel_tool_calls,
         "response_format": form,
         "reasoning_effort": body.reasoning.get("effort"),
@@ -144,15 +178,6 @@ def _chat(body: Body, messages: Messages) -> dict[str, Any]:
         "temperature": body.temperature,
         "top_p": body.top_p,
     }
-
-
-def _tool(tool: dict[str, Any], number: int) -> dict[str, Any]:
-    if tool.get("type") != "function":
-        where = f"tools[{number}].type"
-        text = f"{where}: only functions are supported, and this is {tool.get('type')!r}."
-        raise BadRequest(text, where)
-    function = {name: value for name, value in tool.items() if name != "type" and value is not None}
-    return {"type": "function", "function": function}
 
 
 def turns(items: list[dict[str, Any]]) -> Messages:
@@ -164,20 +189,29 @@ def turns(items: list[dict[str, Any]]) -> Messages:
             case "message":
                 _add(found, str(item.get("role")), content=item.get("content"))
             case "reasoning":
-                parts = typed(item, Thought)
+                parts = typed(item, Thought, f"input[{number}]")
                 thought = "".join(part.text for part in parts.summary or parts.content)
                 _add(found, "assistant", reasoning_content=thought)
             case "function_call":
-                function = {"name": item.get("name"), "arguments": item.get("arguments")}
+                function = {"name": qualified(item), "arguments": item.get("arguments")}
                 call = {"id": item.get("call_id"), "type": "function", "function": function}
                 _add(found, "assistant", tool_calls=[call])
             case "function_call_output":
                 result = {"role": "tool", "tool_call_id": item.get("call_id")}
-                found.append(result | {"content": item.get("output")})
+                found.append(result | {"content": _text_only(item.get("output"))})
             case kind:
                 where = f"input[{number}].type"
                 raise BadRequest(f"{where}: {kind!r} is not supported here.", where)
     return found
+
+
+def _text_only(output: Any) -> Any:
+    match output:
+        case list():
+            return [*map(_text_only, output)]
+        case {"type": "input_image" | "input_file"}:
+            return {"type": "input_text", "text": ATTACHMENT_OMITTED}
+    return output
 
 
 def _add(found: Messages, role: str, **said: Any) -> None:
@@ -190,8 +224,3 @@ def _add(found: Messages, role: str, **said: Any) -> None:
     if last:
         found.pop()
     found.append({"role": role, **last, **said})
-
-
-def _sse(event: dict[str, Any]) -> bytes:
-    data = json.dumps(event, separators=(",", ":"))
-    return f"event: {event['type']}\ndata: {data}\n\n".encode()

@@ -2,6 +2,8 @@
 
 from typing import Any, Final, NamedTuple
 
+from coeld.api.exchange import omissions
+from coeld.api.responses_tools import Tools
 from coeld.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Said, Text
 
 
@@ -41,10 +43,15 @@ PREFIXES: Final = {"message": "msg", "reasoning": "rs", "function_call": "fc"}
 Event = dict[str, Any]
 
 
+def response_id(item_id: str) -> str:
+    """The id of the response that an output item belongs to: msg_ABC_0 is part of resp_ABC."""
+    return "resp_" + item_id.partition("_")[2].rpartition("_")[0]
+
+
 class Answer:
     """`whole` is the response so far."""
 
-    def __init__(self, ident: str, told: dict[str, Any]) -> None:
+    def __init__(self, ident: str, told: dict[str, Any], tools: Tools) -> None:
         """`told`: what else a response says from the beginning."""
         self.whole: dict[str, Any] = {
             "id": ident,
@@ -58,6 +65,7 @@ class Answer:
         }
         self._events: list[Event] = []
         self._count = 0
+        self._tools = tools
         self._item: dict[str, Any] | None = None
         """The one that grows, the last of the output."""
 
@@ -72,7 +80,7 @@ class Answer:
             case Text(text=text) if text:
                 self._more("message", text)
             case CallBegun(call_id=ident, name=name):
-                self._begin("function_call", call_id=ident, name=name, arguments="")
+                self._begin("function_call", call_id=ident, **self._tools.names(name), arguments="")
             case Arguments(text=text) if text and self._item:
                 self._item["arguments"] += text
                 self._tell_item(f"{CALL}.delta", delta=text)
@@ -80,6 +88,11 @@ class Answer:
                 self._end(said)
         events, self._events = self._events, []
         return events
+
+    def in_progress(self) -> Event:
+        """A keep-alive event."""
+        self._tell("response.in_progress", response=self._copy())
+        return self._events.pop()
 
     def fail(self, why: str) -> Event:
         """The last event of a response that breaks."""
@@ -128,6 +141,7 @@ class Answer:
         cut = done.finish_reason == "length"
         status = "incomplete" if cut else "completed"
         self._close(status)
+        self.whole["x_coeld"] = omissions(done) | {"ignored_tools": self._tools.ignored}
         self.whole["status"] = status
         self.whole["incomplete_details"] = {"reason": "max_output_tokens"} if cut else None
         self.whole["usage"] = {

@@ -29,7 +29,7 @@ MODE: Final = 0o660
 BACKLOG: Final = 128
 FIRST_INHERITED_FD: Final = 3
 """SD_LISTEN_FDS_START."""
-OPENAIS: Final = ("chat", "completions", "embeddings", "models", "responses")
+V1_ROUTES: Final = ("chat", "completions", "embeddings", "messages", "models", "responses")
 """What is below /v1."""
 CONNECTIONS_MAX: Final = 512
 """Each costs some kilobytes."""
@@ -132,8 +132,10 @@ def entrance(app: ASGIApp, gate: ASGIApp) -> ASGIApp:
 
     async def enter(scope: Scope, receive: Receive, send: Send) -> None:
         parts = [part for part in scope.get("path", "").split("/") if part]
-        if parts and parts[0] in OPENAIS:
+        if parts and parts[0] in V1_ROUTES:
             parts = ["v1", *parts]
+        elif parts[:2] == ["v1", "v1"]:  # Anthropic's clients append /v1 to the base URL
+            del parts[0]
         _, port = scope.get("server") or ("", None)
         inner = app if port is None else gate
         await inner({**scope, "path": "/" + "/".join(parts)}, receive, send)

@@ -15,7 +15,8 @@ from starlette.routing import Route
 
 from coeld.api import metrics, ollama, ollama_models, page, texts
 from coeld.api.answering import Answering, body_of
-from coeld.api.failures import failure, plain
+from coeld.api.anthropic_answer import Messages, model_info
+from coeld.api.failures import failure, for_path, plain
 from coeld.api.gate import Gate
 from coeld.api.keys import Keys
 from coeld.api.openai import model_card
@@ -56,10 +57,11 @@ class Api:
                 self._answering.at("/v1/chat/completions", partial(Completions, "chat")),
                 self._answering.at("/v1/completions", partial(Completions, "text")),
                 self._answering.at("/v1/responses", partial(Responses, Conversations())),
+                self._answering.at("/v1/messages", Messages),
                 self._answering.at("/api/chat", ollama.Chat),
                 self._answering.at("/api/generate", ollama.Generate),
-                *ollama_models.routes(engine, self._answering.serving),
-                *texts.routes(engine, self._answering.serving),
+                *ollama_models.Models(engine, self._answering.serving).routes,
+                *texts.Texts(engine, self._answering).routes,
                 Route("/status", self._status),
                 Route("/healthz", self._healthz),
                 Route("/keys", self._key_names),
@@ -79,12 +81,16 @@ class Api:
 
     async def _models(self, _: Request) -> Response:
         open_now = self._engine.serves
-        cards = [model_card(open_now[0], self._started_s, open_now[1])] if open_now else []
-        return JSONResponse({"object": "list", "data": cards})
+        cards = [self._card(*open_now)] if open_now else []
+        return JSONResponse({"object": "list", "data": cards, "has_more": False})
 
     async def _model(self, request: Request) -> Response:
-        name, context_tokens = self._answering.serving(request.path_params["name"])
-        return JSONResponse(model_card(name, self._started_s, context_tokens))
+        return JSONResponse(self._card(*self._answering.serving(request.path_params["name"])))
+
+    def _card(self, name: str, context_tokens: int) -> dict[str, Any]:
+        """OpenAI's and Anthropic's clients use the same route."""
+        facts = name, self._started_s, context_tokens
+        return model_card(*facts) | model_info(*facts)
 
     async def _status(self, _: Request) -> Response:
         return JSONResponse(await self._told())
@@ -136,5 +142,4 @@ class Api:
 
     def _refuse(self, request: Request, found: JSONResponse) -> Response:
         """In the form that the client reads."""
-        its = ollama.refusal(found) if request.url.path.startswith("/api/") else found
-        return self._answering.refuse(its)
+        return self._answering.refuse(for_path(request.scope["path"], found))

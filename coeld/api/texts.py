@@ -1,24 +1,24 @@
 """Texts as vectors (OpenAI's /v1/embeddings, Ollama's /api/embed) and as tokens (/tokenize and
-/detokenize, which take and give what both vLLM's and llama.cpp's clients expect).
+/detokenize in vLLM's and llama.cpp's formats, and Anthropic's count_tokens).
 
-A vector is the mean of the last layer, of length 1. It is no embedding model's: good enough to find
-related texts, and said so in the answer.
+A vector is the normalized mean of the chat model's last layer, a poor substitute for an embedding
+model's.
 """
 
 from array import array
 from base64 import b64encode
-from collections.abc import Callable
+from contextlib import aclosing
 from typing import Any, Final, Literal
 
+import msgspec
 from msgspec import Struct
-from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
-from coeld.api.answering import body_of
-from coeld.api.ollama import LATEST
-from coeld.api.openai import parse, read
-from coeld.asking import Ask
+from coeld.api import anthropic
+from coeld.api.answering import Answering
+from coeld.api.bodies import json_object, read, typed
+from coeld.api.openai import parse
+from coeld.asking import Ask, Embedded
 from coeld.engine_client import EngineClient
 from coeld.errors import BadRequest
 
@@ -34,6 +34,7 @@ class EmbedBody(Struct, kw_only=True):
     """What /api/embeddings calls it."""
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: int | None = None
+    truncate: bool = False
 
 
 class TokenBody(Struct, kw_only=True):
@@ -51,62 +52,81 @@ class TokenBody(Struct, kw_only=True):
     tokens: list[int] = []
 
 
-def routes(engine: EngineClient, serving: Callable[[str | None], tuple[str, int]]) -> list[Route]:
-    """`serving`: name and context of the wanted model. Raises NoModel, UnknownModel."""
+class Texts:
+    """Each route stops the engine's work when its client disconnects."""
 
-    async def embeddings(request: Request) -> Response:
-        said = read(await body_of(request), EmbedBody)
-        model, _ = serving(said.model)
-        found = await engine.embed(texts_of(said))
+    def __init__(self, engine: EngineClient, answering: Answering) -> None:
+        self._engine, self._serving = engine, answering.serving
+        self.routes = [
+            answering.post("/v1/embeddings", self._openai_embed),
+            answering.post("/api/embed", self._ollama_embed),
+            answering.post("/api/embeddings", self._ollama_embed),
+            answering.post("/tokenize", self._tokenize),
+            answering.post("/v1/tokenize", self._tokenize),
+            answering.post("/detokenize", self._detokenize),
+            answering.post("/v1/messages/count_tokens", self._count_tokens),
+        ]
+
+    async def _openai_embed(self, body: bytes) -> Response:
+        said = read(body, EmbedBody)
+        model, _ = self._serving(said.model)
+        found = await self._engine.embed(texts_of(said), said.truncate)
         form = _base64 if said.encoding_format == "base64" else list
         data = [
             {"object": "embedding", "index": index, "embedding": form(vector)}
             for index, vector in enumerate(found.vectors)
         ]
         usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
-        answer = {"object": "list", "data": data, "model": model, "usage": usage, "x_coeld": HOW}
-        return JSONResponse(answer)
+        return _embedded(found, object="list", data=data, model=model, usage=usage)
 
-    async def embed(request: Request) -> Response:
-        said = read(await body_of(request), EmbedBody)
-        serving((said.model or "").removesuffix(LATEST) or None)
-        found = await engine.embed(texts_of(said))
+    async def _ollama_embed(self, body: bytes) -> Response:
+        said = read(body, EmbedBody)
+        self._serving(said.model)
+        found = await self._engine.embed(texts_of(said), said.truncate)
         if said.prompt is not None:
-            return JSONResponse({"embedding": found.vectors[0]})
-        counts = {"prompt_eval_count": found.prompt_tokens, "x_coeld": HOW}
-        return JSONResponse({"model": said.model, "embeddings": found.vectors, **counts})
+            return _embedded(found, embedding=found.vectors[0])
+        count = found.prompt_tokens
+        return _embedded(found, model=said.model, embeddings=found.vectors, prompt_eval_count=count)
 
-    async def tokenize(request: Request) -> Response:
-        said = read(await body_of(request), TokenBody)
-        _, context_tokens = serving(said.model)
-        text: str | Ask | None = said.prompt
-        special = said.add_special_tokens
-        if said.messages:
-            (text,) = parse("chat", {"messages": said.messages}).asks
-        elif text is None:
-            text, special = said.content, said.add_special
-        if text is None:
-            raise BadRequest("prompt is missing: the text to tokenize.", "prompt")
-        tokens = await engine.tokenize(text, special)
-        return JSONResponse(
-            {"tokens": tokens, "count": len(tokens), "max_model_len": context_tokens}
-        )
+    async def _tokenize(self, body: bytes) -> Response:
+        """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
+        fields = json_object(body)
+        said = typed(fields, TokenBody)
+        _, context_tokens = self._serving(said.model)
+        encoded, count = bytearray(b'{"tokens":['), 0
+        async with aclosing(self._engine.token_chunks(*_to_tokenize(said, fields))) as chunks:
+            async for chunk in chunks:
+                encoded += (b"," if count else b"") + msgspec.json.encode(chunk)[1:-1]
+                count += len(chunk)
+        encoded += b'],"count":%d,"max_model_len":%d}' % (count, context_tokens)
+        return Response(memoryview(encoded), media_type="application/json")
 
-    async def detokenize(request: Request) -> Response:
-        said = read(await body_of(request), TokenBody)
-        serving(said.model)
-        text = await engine.detokenize(said.tokens)
+    async def _detokenize(self, body: bytes) -> Response:
+        said = read(body, TokenBody)
+        self._serving(said.model)
+        text = await self._engine.detokenize(said.tokens)
         return JSONResponse({"prompt": text, "content": text})
 
-    found: dict[str, Any] = {
-        "/v1/embeddings": embeddings,
-        "/api/embed": embed,
-        "/api/embeddings": embed,
-        "/tokenize": tokenize,
-        "/v1/tokenize": tokenize,
-        "/detokenize": detokenize,
-    }
-    return [Route(path, endpoint, methods=["POST"]) for path, endpoint in found.items()]
+    async def _count_tokens(self, body: bytes) -> Response:
+        asked = anthropic.parse(body)
+        self._serving(asked.model)
+        async with aclosing(self._engine.token_chunks(asked.asks[0])) as chunks:
+            return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
+
+
+def _embedded(found: Embedded, **fields: Any) -> Response:
+    return JSONResponse(fields | {"x_coeld": HOW | {"truncated": found.truncated}})
+
+
+def _to_tokenize(said: TokenBody, fields: dict[str, Any]) -> tuple[str | Ask, bool]:
+    """The text or chat request, and whether to add special tokens. Raises BadRequest."""
+    if said.messages:
+        return parse("chat", fields).asks[0], said.add_special_tokens
+    if said.prompt is not None:
+        return said.prompt, said.add_special_tokens
+    if said.content is not None:
+        return said.content, said.add_special
+    raise BadRequest("prompt is missing: the text to tokenize.", "prompt")
 
 
 def texts_of(said: EmbedBody) -> list[str]:

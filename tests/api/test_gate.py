@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.swarm
 
 with socket.create_server(("127.0.0.1", 0)) as free:
     PORT = free.getsockname()[1]
-PAGE = "app://obsidian.md"
+PAGE = "https://notes.example"
 FOREIGN = "https://chat.example"
 
 
@@ -56,12 +57,16 @@ def key(device: Device) -> str:
 
 
 def ask(
-    method: str = "GET", path: str = "/v1/models", host: str = "127.0.0.1", **headers: str
+    method: str = "GET",
+    path: str = "/v1/models",
+    host: str = "127.0.0.1",
+    body: str = "",
+    **headers: str,
 ) -> tuple[int, http.client.HTTPMessage, str]:
     """Underscores in names of headers are hyphens. X-Forwarded-For makes it another machine's."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     with contextlib.closing(http.client.HTTPConnection(host, PORT, 20)) as connection:
-        connection.request(method, path, headers=named)
+        connection.request(method, path, body, named)
         response = connection.getresponse()
         return response.status, response.headers, response.read().decode()
 
@@ -136,10 +141,13 @@ def test_a_page_cannot_ask_before_it_is_admitted_where_there_are_no_keys(tmp_pat
             response = connection.getresponse()
             assert response.status == 403
             assert "access-control-allow-origin" not in response.headers
+            response.read()
+            connection.request("GET", "/api/tags", headers={"X-Forwarded-For": "192.0.2.7"})
+            assert connection.getresponse().status == 401
 
 
 def test_slashes_too_many_and_a_forgotten_v1_do_no_harm(device: Device) -> None:
-    for path in ("//v1/models", "/v1/models/", "/v1//models//tiny/", "/models"):
+    for path in ("//v1/models", "/v1/models/", "/v1//models//tiny/", "/models", "/v1/v1/models"):
         assert ask(path=path)[0] == 200
 
 
@@ -151,3 +159,57 @@ def test_a_damaged_file_of_keys_stops_nobody_on_this_machine(tmp_path: Path) -> 
         one.wait(lambda _: True)
         assert "no key opens the API" in one.log
         assert coeld(one, "key", "add", "new").returncode == 0
+
+
+remote = partial(ask, X_Forwarded_For="192.0.2.7")
+
+
+def test_the_key_may_come_as_x_api_key(device: Device, key: str) -> None:
+    assert remote(X_Api_Key=key)[0] == 200
+    assert remote(X_Api_Key=key, Authorization="Bearer none")[0] == 200
+
+
+def test_refusals_have_the_format_of_the_protocol(device: Device) -> None:
+    status, _, text = remote("POST", "/v1/messages")
+    assert (status, json.loads(text)["error"]["type"]) == (401, "authentication_error")
+    status, _, text = ask(path="/api/tags", Origin=FOREIGN)
+    assert (status, type(json.loads(text)["error"])) == (403, str)
+
+
+def test_desktop_apps_need_no_key_on_this_machine_only(device: Device) -> None:
+    for origin in ("app://obsidian.md", "tauri://app", "vscode-webview://1a2b"):
+        status, headers, _ = ask(Origin=origin)
+        assert (status, headers["access-control-allow-origin"]) == (200, origin)
+        assert remote(Origin=origin)[0] == 401
+    assert ask(Origin="null")[0] == 403
+
+
+def test_another_machine_discovers_the_model_without_a_key(device: Device, key: str) -> None:
+    assert json.loads(remote(path="/api/version")[2]).keys() == {"version"}
+    (model,) = json.loads(remote(path="/api/tags", Host="pi.local:11434")[2])["models"]
+    assert model.keys() == {"name", "model", "details"}
+    shown = json.loads(remote("POST", "/api/show", body=json.dumps(model))[2])
+    assert shown["capabilities"] == ["completion", "tools"]
+    assert "digest" in remote(path="/api/tags", X_Api_Key=key)[2]
+
+
+def test_discovery_opens_nothing_else(device: Device, key: str) -> None:
+    for path in ("/api/ps", "/v1/models", "/status"):
+        assert remote(path=path)[0] == 401
+    for path in ("/api/chat", "/api/embed", "/api/pull", "/tokenize", "/v1/messages/count_tokens"):
+        assert remote("POST", path)[0] == 401
+    for headers in ({"Origin": FOREIGN}, {"Host": "chat.example"}, {"X_Api_Key": "wrong"}):
+        assert remote(path="/api/tags", **headers)[0] == 401
+    assert remote("POST", "/api/show", body=" " * 5000)[0] == 413
+
+
+def test_another_installed_model_is_explained_but_not_to_strangers(
+    device: Device, key: str
+) -> None:
+    models = device.folder.parent / "store/models"
+    (models / "other.json").write_bytes((models / "tiny.json").read_bytes())
+    body = '{"model": "Other:latest"}'
+    status, _, text = ask("POST", "/api/show", body=body)
+    assert (status, "is installed" in text, "model.name" in text) == (404, True, True)
+    status, _, text = remote("POST", "/api/show", body=body)
+    assert (status, "installed" in text) == (404, False)

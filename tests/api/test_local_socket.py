@@ -413,3 +413,12 @@ def test_without_a_daemon_the_commands_say_what_to_do(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "coeld", "ask", "hi", "--socket", str(tmp_path / "none")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, "coeld up" in done.stderr) == (1, True)
+
+
+@pytest.mark.parametrize("target", ["/api/embed", "/v1/embeddings", "/tokenize"])
+def test_a_client_that_disconnects_cancels_its_batch(device: Device, target: str) -> None:
+    before = cancelled_so_far(device)
+    with contextlib.closing(UnixConnection(device.socket)) as connection:
+        connection.request("POST", target, json.dumps({"input": "x", "content": "x"}))
+        engine_requests(device, 1, before)
+    engine_requests(device, 0, before + 1)

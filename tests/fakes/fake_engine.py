@@ -104,6 +104,12 @@ class FakeEngine:
             steps="fake",
         )
 
+    def op_embed(self, message: dict) -> None:
+        """Runs until it is cancelled."""
+        self.requests[message["id"]] = Job("silent", {"max_tokens": None}, [])
+
+    op_tokenize = op_embed
+
     def op_generate(self, message: dict) -> None:
         text = message.get("prompt")
         if text is None:

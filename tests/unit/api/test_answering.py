@@ -11,7 +11,9 @@ from starlette.requests import Request
 
 from coeld.api import answering, ollama
 from coeld.api.answering import Answering
+from coeld.api.anthropic_answer import Messages
 from coeld.api.openai_answer import Completions
+from coeld.api.responses import Conversations, Responses
 from coeld.asking import Admitted, Progress, Said, Text
 from coeld.errors import ContextTooLong, EngineGone, NoModel
 
@@ -44,13 +46,13 @@ def stream(kind: Any, *says: Said | Exception) -> tuple[int, list[bytes]]:
     async def main() -> tuple[int, list[bytes]]:
         request = Request({"type": "http", "headers": []}, receive)
         answers = Answering(Engine(*says), NoModel)
-        response = await answers.answer(kind, request)
+        response = await answers.at("/", kind).endpoint(request)
         return response.status_code, [chunk async for chunk in response.body_iterator if chunk]
 
     return asyncio.run(main())
 
 
-BODY = {"model": "tiny", "messages": MESSAGES, "stream": True}
+BODY = {"model": "tiny", "messages": MESSAGES, "input": "hi", "stream": True}
 
 
 def test_a_stream_begins_with_its_admission_and_shows_that_it_is_alive(
@@ -74,3 +76,15 @@ def test_a_stream_is_silent_between_signs_of_life() -> None:
 def test_an_error_before_the_admission_is_raised() -> None:
     with pytest.raises(ContextTooLong):
         stream(partial(Completions, "chat"), ContextTooLong("Too long."))
+
+
+@pytest.mark.parametrize(
+    ("kind", "event"),
+    [(Messages, b"ping"), (partial(Responses, Conversations()), b"response.in_progress")],
+)
+def test_keep_alives_are_events_where_clients_ignore_comments(
+    monkeypatch: pytest.MonkeyPatch, kind: Any, event: bytes
+) -> None:
+    monkeypatch.setattr(answering, "ALIVE_S", -1)
+    _, (_, alive, _) = stream(kind, Admitted(9), Progress(0), EngineGone("It died."))
+    assert alive.startswith(b"event: %s\ndata: {" % event)

@@ -148,10 +148,6 @@ def test_calls_and_results_are_part_of_the_history() -> None:
         ({"response_format": {"type": "json_schema"}}, "response_format.json_schema"),
         ({"guided_json": "{"}, "guided_json"),
         ({"reasoning_effort": "some"}, "reasoning_effort"),
-        ({"messages": [*HELLO, {"role": "tool", "tool_call_id": "x", "content": "1"}]},
-         "messages[1].tool_call_id"),
-        ({"messages": [*HELLO, SAID, {"role": "tool", "tool_call_id": "x", "content": "1"}]},
-         "messages[2].tool_call_id"),
         ({"messages": [{"role": "assistant", "tool_calls": [{"id": "1"}]}]},
          "messages[0].tool_calls[0].function"),
     ],
@@ -166,3 +162,10 @@ def test_what_cannot_be_meant_is_refused_by_the_name_of_the_field(
 
 def test_a_thousand_tools_are_read_quickly() -> None:
     assert len(ask(tools=[named(f"f{number}") for number in range(1000)]).tools) == 1000
+
+
+def test_a_tool_result_is_kept_when_its_call_was_trimmed_from_the_history() -> None:
+    result = {"role": "tool", "tool_call_id": "gone", "content": "1"}
+    for before in ([], [*HELLO, SAID]):
+        *_, last = ask(messages=[*before, result]).messages
+        assert last == Message(role="tool", content="1", call_id="gone")

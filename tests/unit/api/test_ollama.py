@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from coeld.api.failures import failure
-from coeld.api.ollama import Chat, Generate, Ollama, refusal
+from coeld.api.failures import as_ollama, failure
+from coeld.api.ollama import Chat, Generate, Ollama
 from coeld.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
 from coeld.errors import BadRequest, Overloaded
 
@@ -44,7 +44,7 @@ def test_a_chat_is_asked_as_ollamas_clients_mean_it() -> None:
     options = {"temperature": 0, "num_predict": 5, "num_ctx": 4096, "top_k": 3, "stop": ["END"]}
     asked = begun(Chat, **CHAT, options=options, keep_alive="5m").asked
     (ask,) = asked.asks
-    assert (asked.model, asked.stream) == ("tiny", True)
+    assert (asked.model, asked.stream) == ("tiny:latest", True)
     assert ask.messages == (
         Message(role="system", content="Be brief."),
         Message(role="user", content="hi"),
@@ -124,7 +124,7 @@ def test_a_request_without_a_question_is_for_loading_the_model(kind: type[Ollama
     [
         (Chat, {"messages": "hello"}, "messages"),
         (Chat, {"messages": [{"role": "user", "content": 5}]}, "messages[0].content"),
-        (Chat, {"messages": [{"role": "king", "content": "x"}]}, "messages[0].role"),
+        (Chat, {"messages": [{"role": 5, "content": "x"}]}, "messages[0].role"),
         (Chat, {"messages": [{"role": "user", "content": "x"}], "options": []}, "options"),
         (
             Chat,
@@ -132,7 +132,7 @@ def test_a_request_without_a_question_is_for_loading_the_model(kind: type[Ollama
             "top_p",
         ),
         (Generate, {"prompt": "x", "suffix": "y"}, "suffix"),
-        (Generate, {"prompt": "x", "context": [1, 2]}, "context"),
+        (Generate, {"prompt": "x", "context": [1, 2], "raw": True}, "context"),
         (Generate, {"prompt": "x", "model": None}, "model"),
     ],
 )
@@ -143,8 +143,31 @@ def test_what_is_wrong_is_named(kind: type[Ollama], fields: dict[str, Any], para
 
 
 def test_errors_are_texts_with_the_status_of_openais() -> None:
-    found = refusal(failure(Overloaded("Too much.")))
+    found = as_ollama(failure(Overloaded("Too much.")))
     assert (found.status_code, json.loads(found.body)) == (503, {"error": "Too much."})
     assert found.headers["retry-after"] == "2"
     assert found.headers["content-length"] == str(len(found.body))
     assert begun(Chat, **CHAT).broken(Overloaded("Too much.")) == b'{"error":"Too much."}\n'
+
+
+def test_messages_are_read_as_leniently_as_ollama_reads_them() -> None:
+    messages = [
+        {"role": "system"},
+        {"role": "tool", "content": "its call was trimmed", "tool_name": "add"},
+        {"role": "User", "content": "Why?"},
+        {"role": "thinking", "content": "Hm."},
+        {"role": "assistant", "content": "Because."},
+        {"role": "narrator", "content": "It rains."},
+        {"role": "assistant"},
+    ]
+    options = {"num_predict": 5.0}
+    (ask,) = begun(Chat, model="tiny", messages=messages, options=options).asked.asks
+    assert ask.max_tokens == 5
+    assert ask.messages == (
+        Message(role="system", content=""),
+        Message(role="tool", content="its call was trimmed", name="add"),
+        Message(role="user", content="Why?"),
+        Message(role="assistant", content="Because.", reasoning="Hm."),
+        Message(role="user", content="narrator: It rains."),
+        Message(role="assistant", content=""),
+    )

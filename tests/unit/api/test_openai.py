@@ -117,7 +117,6 @@ def test_sampling_has_the_names_of_several_servers() -> None:
         (b'{"messages": [{"role": "user", "content": "x"}], "temperature": NaN}', None),
         (b'{"messages": [{"role": "user", "content": "x"}], "temperature": 1e999}', "temperature"),
         (b'{"messages": [{"role": "user", "content": "x"}], "top_p": -Infinity}', None),
-        (b'{"messages": [{"role": "user", "content": "\\ud800"}]}', "messages[0].content"),
         (b"{}", "messages"),
         (chat(messages=[]), "messages"),
         (chat(messages="hello"), "messages"),
@@ -159,7 +158,7 @@ def test_sampling_has_the_names_of_several_servers() -> None:
         (chat(logit_bias={"5": 101}), "logit_bias"),
         (chat(logit_bias={"five": 1}), "logit_bias"),
         (chat(top_logprobs=21), "top_logprobs"),
-        (chat(seed=1.0), "seed"),
+        (chat(seed=1.5), "seed"),
         (chat(seed=2**63), "seed"),
         (chat(seed=-(2**63) - 1), "seed"),
         (chat(n=129), "n"),
@@ -210,9 +209,7 @@ def test_what_would_change_the_answer_and_is_not_supported_is_refused(
         assert with_it == parse(kind, json.dumps(plain).encode())
 
 
-@pytest.mark.parametrize(
-    "prompt", [None, "", 5, [], ["a", ""], [1, "a"], [[]], {"text": "x"}, ["\ud800"]]
-)
+@pytest.mark.parametrize("prompt", [None, "", 5, [], ["a", ""], [1, "a"], [[]], {"text": "x"}])
 def test_a_bad_prompt_is_refused(prompt: Any) -> None:
     with pytest.raises(BadRequest) as caught:
         parse("text", json.dumps({"prompt": prompt}).encode())
@@ -253,3 +250,38 @@ def test_what_an_answer_may_lose_is_passed_on_and_checked() -> None:
         assert caught.value.param == "x_coeld.kl_budget"
     with pytest.raises(BadRequest):
         budget([])
+
+
+def test_whole_numbers_may_be_written_as_floats() -> None:
+    floats = chat(max_tokens=5.0, seed=7.0, n=2.0, top_k=-1.0, temperature=1.0)
+    assert parse("chat", floats) == parse("chat", chat(max_tokens=5, seed=7, n=2, temperature=1))
+
+
+@pytest.mark.parametrize("escaped", [True, False])
+def test_half_an_emoji_becomes_the_replacement_character_anywhere(escaped: bool) -> None:
+    def request(text: str) -> bytes:
+        call = {"function": {"name": "f", "arguments": json.dumps({text: text})}}
+        body = {
+            "messages": [{"role": "assistant", "content": text, "tool_calls": [call]}],
+            "tools": [{"type": "function", "function": {"name": "f", "description": text}}],
+            "stop": text,
+        }
+        return json.dumps(body, ensure_ascii=escaped).encode(errors="surrogatepass")
+
+    mended = "\ufffd 😀 \\ud83d \ufffd"
+    found = parse("chat", request("\ude00 😀 \\ud83d \ud83d"))
+    assert found == parse("chat", request(mended))
+    assert found.asks[0].stop == (mended,)
+
+
+def test_a_body_in_a_legacy_encoding_is_refused_with_the_cause() -> None:
+    with pytest.raises(BadRequest, match="byte 15 is not valid UTF-8"):
+        parse("text", '{"prompt": "café"}'.encode("latin-1"))
+
+
+def test_documents_and_earlier_reasoning_reach_the_engine() -> None:
+    messages = [{"role": "assistant", "content": "Hi", "reasoning": "Hm."}, *HELLO]
+    documents = ["bare", {"title": "t", "text": "titled"}]
+    (ask,) = parse("chat", chat(messages=messages, documents=documents)).asks
+    assert ask.documents == ({"text": "bare"}, documents[1])
+    assert ask.messages[0].reasoning == "Hm."

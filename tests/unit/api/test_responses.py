@@ -178,8 +178,17 @@ def test_an_answer_that_is_cut_off_or_breaks_says_so() -> None:
     ("fields", "param"),
     [
         ({"input": 5}, "input"),
-        ({"input": [{"type": "item_reference", "id": "x"}]}, "input[0].type"),
-        ({"input": "x", "tools": [{"type": "web_search"}]}, "tools[0].type"),
+        ({"input": [{"type": "item_reference", "id": "x"}]}, "input[0].id"),
+        ({"input": [{"type": "computer_call"}]}, "input[0].type"),
+        ({"input": "x", "tools": [{"name": "f"}]}, "tools[0].type"),
+        (
+            {
+                "input": "x",
+                "tools": [{"type": "namespace", "name": "n", "tools": [{"type": "function"}]}],
+            },
+            "tools[0].tools[0].name",
+        ),
+        ({"input": "x", "tool_choice": {"type": "web_search"}}, "tool_choice.type"),
         ({"input": "x", "background": True}, "background"),
         ({}, "input"),
     ],
@@ -188,3 +197,41 @@ def test_what_is_wrong_is_named(fields: dict[str, Any], param: str) -> None:
     with pytest.raises(BadRequest) as caught:
         begun(**fields)
     assert caught.value.param == param
+
+
+OPEN = {"type": "function", "name": "open"}
+MIXED_TOOLS = [
+    OPEN,
+    {"type": "namespace", "name": "files", "tools": [OPEN]},
+    {"type": "web_search"},
+]
+
+
+def test_a_namespaced_call_makes_the_round_trip_and_hosted_tools_are_skipped() -> None:
+    exchange = begun(input="x", tools=MIXED_TOOLS)
+    assert [tool.name for tool in exchange.asked.asks[0].tools] == ["open", "files.open"]
+    events(exchange, Admitted(1), CallBegun(0, "c", "files.open"), Arguments(0, "{}"), DONE)
+    (call,) = exchange.whole()["output"]
+    assert (call["namespace"], call["name"]) == ("files", "open")
+    assert exchange.whole()["x_coeld"]["ignored_tools"] == ["web_search"]
+    result = {"type": "function_call_output", "call_id": "c", "output": [{"type": "input_image"}]}
+    _, called, answered = begun(input=[HELLO, call, result]).asked.asks[0].messages
+    assert called.calls[0].name == answered.name == "files.open"
+    assert "omitted" in answered.content
+
+
+def test_a_namespaced_function_can_be_chosen() -> None:
+    named = OPEN | {"namespace": "files"}
+    for choice in (named, {"type": "allowed_tools", "mode": "required", "tools": [named]}):
+        (ask,) = begun(input="x", tools=MIXED_TOOLS, tool_choice=choice).asked.asks
+        assert ([tool.name for tool in ask.tools], ask.tool_choice) == (["files.open"], "required")
+
+
+def test_an_item_reference_stands_for_the_stored_item() -> None:
+    known = Conversations()
+    first = begun(known, input=[HELLO])
+    events(first, Admitted(1), Reasoning("Hm."), Text("Hi."), DONE)
+    thought, text = first.whole()["output"]
+    references = [{"type": "item_reference", "id": thought["id"]}, {"id": text["id"]}]
+    (ask,) = begun(known, "2", input=[HELLO, *references, HELLO]).asked.asks
+    assert ask.messages[1] == Message(role="assistant", content="Hi.", reasoning="Hm.")
