@@ -46,10 +46,11 @@ function update(node, message, last, busy, again) {
   ].filter(Boolean)));
 }
 
-function told({ tokens, speed, forgotten }) {
+function told({ tokens, speed, forgotten, cut }) {
   const parts = [];
   if (tokens) parts.push(`${tokens} tokens`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);
+  if (cut) parts.push("cut off before its end");
   return parts.join(", ");
 }

@@ -71,6 +71,7 @@ async function hear(messages, model, reply, signal, changed) {
     delete reply.waiting;
     if (delta.reasoning_content) reply.reasoning = (reply.reasoning ?? "") + delta.reasoning_content;
     if (delta.content) reply.content += delta.content;
+    if (chunk.choices[0]?.finish_reason === "length") reply.cut = true;
     if (chunk.usage) {
       reply.tokens = chunk.usage.completion_tokens;
       reply.speed = chunk.usage.x_coeld?.decode_tokens_per_s;

@@ -267,3 +267,9 @@ def test_a_swarm_without_a_model_says_what_to_do(tmp_path: Path, browser: Browse
         command = browser.run("document.querySelector('#first-step code').textContent")
         assert command == f"coeld model add smollm2-135m-instruct --store {tmp_path}/empty"
         assert browser.run("document.documentElement.scrollWidth") == 390
+
+
+def test_an_answer_that_was_cut_off_says_so(url: str, browser: Browser) -> None:
+    browser.open(url)
+    ask(browser, "full")
+    browser.until("document.querySelector('.reply footer')?.innerText.includes('cut off')")
