@@ -69,7 +69,7 @@ class Ask(Struct, frozen=True, kw_only=True):
     tools: tuple[Tool, ...] = ()
     """Only those that may be called now: of a tool that is named, that one, and `required`."""
     tool_choice: Literal["auto", "none", "required"] = "auto"
-    parallel_calls: bool = True
+    parallel_calls: bool | None = None
     form: Form | None = None
     effort: Effort | None = None
     """How much to think first; "none": not at all."""
@@ -168,7 +168,7 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     stop_sequence: str | None = None
     """The stop string that ended the answer."""
     incomplete_call: bool = False
-    """The output ended inside a tool call, which was withheld."""
+    """The output was cut off after a tool call had begun, so no call was delivered."""
     dropped_messages: int = 0
     """How many messages `Ask.truncate` removed."""
     context: tuple[int, ...] = ()

@@ -89,19 +89,13 @@ class EngineRequests(ABC):
         """Like `tokenize`, in non-empty chunks, so that a large text needs little memory."""
         fields = {"text": msgspec.to_builtins(text), "special": special}
         async with self._asked("tokenize", fields) as buffer:
-            while True:
-                event = await _next(buffer)
-                if event.get("tokens"):
+            async for event in _parts(buffer):
+                if event["tokens"]:
                     yield event["tokens"]
-                if event["ev"] == "done":
-                    return
 
     async def detokenize(self, tokens: Sequence[int]) -> str:
-        return str((await self._once("detokenize", tokens=list(tokens)))["text"])
-
-    async def _once(self, op: str, **fields: Any) -> dict[str, Any]:
-        async with self._asked(op, fields) as buffer:
-            return await _next(buffer)
+        async with self._asked("detokenize", {"tokens": list(tokens)}) as buffer:
+            return "".join([event["text"] async for event in _parts(buffer)])
 
     @asynccontextmanager
     async def _asked(self, op: str, fields: dict[str, Any]) -> AsyncGenerator[Buffer, None]:
@@ -138,6 +132,13 @@ class EngineRequests(ABC):
             buffer.put_nowait(why)
         self._answers.clear()
         self._tell_drained()
+
+
+async def _parts(buffer: Buffer) -> AsyncGenerator[dict[str, Any], None]:
+    """All events, including the last."""
+    while (event := await _next(buffer))["ev"] != "done":
+        yield event
+    yield event
 
 
 async def _next(buffer: Buffer) -> dict[str, Any]:

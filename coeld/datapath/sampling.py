@@ -5,7 +5,6 @@ top-k, then top-p on what is left. Min-p compares with the likeliest token, so i
 matter. The repetition penalty counts prompt and answer, the others the answer alone.
 """
 
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
@@ -30,9 +29,6 @@ REPEATED_TOKENS: Final = 160
 """So many that only repeat what is before them end an answer, and"""
 REPEATED_TIMES: Final = 3
 """so many times at least: what people ask for, such as a table of zeros, is rarely longer."""
-
-CLOSING_TOKENS: Final = 128
-"""Before an answer of a given form would be cut off, from where on it is led to its end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,10 +143,6 @@ class Rules(Protocol):
         """It was chosen. True: the answer is complete."""
         ...
 
-    def hurry(self) -> bool:
-        """Lead to the end from now on; False: that is not possible."""
-        ...
-
 
 class Likely(NamedTuple):
     """A token and how likely it was, as a natural logarithm."""
@@ -190,11 +182,10 @@ class Chooser:
         *,
         rules: Rules | None = None,
         top: int | None = None,
-        tokens_max: int = sys.maxsize,
         endless: bool = True,
     ) -> None:
-        """`top`: so many of the likeliest tokens are told with the chosen one; `tokens_max`: at
-        which the answer is cut off; `endless`: one that repeats itself goes on."""
+        """`top`: so many of the likeliest tokens are told with the chosen one; `endless`: an
+        answer that repeats itself goes on."""
         self._sampling = sampling or Sampling()
         self._generator = self._sampling.generator()
         self._seen = np.unique(np.asarray(prompt, np.int64))
@@ -202,8 +193,6 @@ class Chooser:
         self._counts: dict[int, int] = {}
         self._rules, self._top = rules, top
         self._repeats = None if endless else Repeats()
-        self._left = tokens_max
-        self._reserve = min(CLOSING_TOKENS, tokens_max // 4)
         self.complete = False
         """Nothing may follow."""
         self.repeats = False
@@ -220,12 +209,9 @@ class Chooser:
         if token not in self._counts and not (self._seen == token).any():
             self._seen = np.append(self._seen, token)
         self._counts[token] = self._counts.get(token, 0) + 1
-        self._left -= 1
         self.repeats = self._repeats is not None and self._repeats.add(token)
         if self._rules is not None:
             self.complete = self._rules.add(token)
-            if (self.repeats or self._left <= self._reserve) and self._rules.hurry():
-                self.repeats = False
         return token
 
     def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:

@@ -1,18 +1,26 @@
 """A conversation as a chat template takes it: messages, tools, calls and their results.
 
 Templates are written by models' authors for transformers, which hands arguments over as objects;
-some want them as text. One that knows no tools has them told in words.
+some want them as text. Each is probed once for what it prints; what it would drop or reject is
+rewritten first (coeld.engine.history).
 """
 
 import hashlib
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from itertools import product
+from typing import Any, Final, NamedTuple
 
 from jinja2 import Template, TemplateError
+from msgspec.structs import replace
 
 from coeld.asking import Ask, Call, Effort, Message, Tool
+from coeld.engine import history
+from coeld.engine.history import Messages
+from coeld.engine.schemas import Schema, mapped
+from coeld.engine.text import Text
 from coeld.errors import BadRequest
 
 TEMPLATE_ERRORS: Final = (
@@ -39,34 +47,130 @@ To call one, write nothing but this, with its name and its arguments as JSON:
 {"name": "…", "arguments": {…}}
 </tool_call>
 The answer comes in <tool_response>. Call a tool only if it helps."""
+DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
+PROBE: Final = "coeld_probe"
 
 
-def rendered(template: Template, knows_tools: bool, ask: Ask, tokens: Mapping[str, str]) -> str:
-    """The prompt. `tokens`: texts of special tokens, by their names. Raises BadRequest."""
-    messages: Sequence[Message] = ask.messages or ()
-    tools = offered(ask)
-    if not knows_tools:
-        messages, tools = [*_in_words(messages, tools)], ()
-    variables = (
-        _thinking(ask.effort)
-        | ask.template
-        | {
-            "tools": [_tool(tool) for tool in tools] or None,
-            "documents": None,
-            "add_generation_prompt": True,
-            **tokens,
-        }
-    )
-    for as_text in (False, True):
+class Support(NamedTuple):
+    """What a template prints."""
+
+    system: bool
+    later_system: bool
+    documents: bool
+    calls: bool
+    parallel_calls: bool
+    reasoning_with_preamble: bool
+    results: bool
+    orphan_results: bool
+
+
+def rendered(text: Text, ask: Ask) -> str:
+    """The prompt. Raises BadRequest."""
+    if text.template is None:
+        name = text.manifest.name
+        raise BadRequest(f"{name} has no chat template: use /v1/completions.", "messages")
+    support, messages = _support(text.template), ask.messages or ()
+    tools, documents, instructions = offered(ask), _documents(ask), []
+    if tools and not text.knows_tools:
+        listed = (json.dumps(_tool(one), ensure_ascii=False) for one in tools)
+        instructions.append(TOOLS % "\n".join(listed))
+    if documents and not support.documents:
+        instructions.append(DOCUMENTS % "\n\n".join(map(_document_text, documents)))
+    if instructions:
+        messages = tuple(history.with_instructions(messages, "\n\n".join(instructions)))
+    variables = _thinking(ask.effort) | ask.template | text.special_tokens
+    variables["documents"] = documents or None
+    try:
+        return _render(text.template, _adapted(messages, support, text), tools, variables)
+    except TEMPLATE_ERRORS as exc:
+        raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
+
+
+def _adapted(messages: Messages, support: Support, text: Text) -> Messages:
+    if not support.later_system:
+        messages = history.one_system_message(messages)
+    if not support.system:
+        messages = history.system_as_user(messages)
+    results = text.knows_tools and support.results
+    if not (results and support.orphan_results):
+        messages = history.results_as_user(messages, only_orphans=results)
+    if not (text.knows_tools and support.calls):
+        return history.calls_as_content(messages, text.dialect)
+    if not support.reasoning_with_preamble:
+        messages = history.preambles_as_reasoning(messages)
+    return messages if support.parallel_calls else history.one_call_per_turn(messages)
+
+
+def _render(
+    template: Template, messages: Messages, tools: Sequence[Tool], variables: Mapping[str, Any]
+) -> str:
+    """Some templates concatenate arguments or schema defaults, and need them as JSON text."""
+    errors = []
+    for text_arguments, text_defaults in product((False, True), repeat=2):
         try:
-            turns = [_message(one, as_text) for one in messages]
-            return template.render(variables, messages=turns)
+            return template.render(
+                variables,
+                messages=[_message(one, text_arguments) for one in messages],
+                tools=[_tool(one, text_defaults) for one in tools] or None,
+                add_generation_prompt=True,
+            )
         except TEMPLATE_ERRORS as exc:
-            if as_text or not any(one.calls for one in messages):
-                raise BadRequest(
-                    f"the chat template refuses these messages: {exc}", "messages"
-                ) from exc
-    raise AssertionError
+            errors.append(exc)
+    raise errors[0]
+
+
+@lru_cache(maxsize=1)
+def _support(template: Template) -> Support:
+    def prints(*messages: Message, **variables: Any) -> bool:
+        variables |= {"bos_token": "", "eos_token": ""}
+        try:
+            return PROBE in _render(template, messages, [Tool(name="f")], variables)
+        except TEMPLATE_ERRORS:
+            return False
+
+    user, answer = Message(role="user", content="."), Message(role="assistant", content=".")
+    system = Message(role="system", content=PROBE)
+    result = Message(role="tool", content=PROBE, call_id="1", name="f")
+    call, probe = (
+        Call(id="1", name="f", arguments={"n": 1}),
+        Call(id="1", name=PROBE, arguments={"n": 1}),
+    )
+    calling, done = (
+        Message(role="assistant", content="", calls=(call,)),
+        replace(result, content="."),
+    )
+    return Support(
+        system=prints(system, user),
+        later_system=prints(replace(system, content="."), user, answer, system, user),
+        documents=prints(user, documents=[{"doc_id": 0, "title": ".", "text": PROBE}]),
+        calls=prints(user, replace(calling, calls=(probe,)), done),
+        parallel_calls=prints(user, replace(calling, calls=(call, probe)), done, done),
+        reasoning_with_preamble=prints(user, replace(calling, content=".", reasoning="."), result),
+        results=prints(user, calling, result),
+        orphan_results=prints(result, answer, user),
+    )
+
+
+def _documents(ask: Ask) -> list[dict[str, Any]]:
+    """Each with the `text` and `doc_id` that templates print. Raises BadRequest."""
+    given = ask.documents or ask.template.get("documents") or ()
+    if not isinstance(given, list | tuple) or not all(isinstance(d, str | dict) for d in given):
+        raise BadRequest(
+            "documents must be a list of strings or of objects with text.", "documents"
+        )
+    objects = ({"text": one} if isinstance(one, str) else one for one in given)
+    return [
+        {
+            "doc_id": index,
+            **one,
+            "text": str(one.get("text") or json.dumps(one, ensure_ascii=False)),
+        }
+        for index, one in enumerate(objects)
+    ]
+
+
+def _document_text(document: Mapping[str, Any]) -> str:
+    return f"Document {document.get('title') or document['doc_id']}:\n{document['text']}"
 
 
 def offered(ask: Ask) -> tuple[Tool, ...]:
@@ -82,10 +186,18 @@ def _thinking(effort: Effort | None) -> dict[str, Any]:
     return {"enable_thinking": thinks, "thinking": thinks, "reasoning_effort": EFFORTS[effort]}
 
 
-def _tool(tool: Tool) -> dict[str, Any]:
+def _tool(tool: Tool, text_defaults: bool = False) -> dict[str, Any]:
     parameters = tool.parameters or {"type": "object", "properties": {}}
+    if text_defaults:
+        parameters = mapped(parameters, _text_default)
     function = {"name": tool.name, "description": tool.description, "parameters": parameters}
     return {"type": "function", "function": function}
+
+
+def _text_default(schema: Schema, _path: str) -> Schema:
+    if schema.keys() & {"enum", "oneOf"} and not isinstance(schema.get("default", ""), str):
+        return schema | {"default": json.dumps(schema["default"])}
+    return schema
 
 
 def _message(message: Message, as_text: bool) -> dict[str, Any]:
@@ -109,33 +221,3 @@ def _call(call: Call, as_text: bool) -> dict[str, Any]:
 
 def _short(ident: str) -> str:
     return ident if ID.fullmatch(ident) else hashlib.sha256(ident.encode()).hexdigest()[:9]
-
-
-def _in_words(messages: Sequence[Message], tools: Sequence[Tool]) -> Iterator[Message]:
-    """The same for a template that knows no tools; results in a row are one message."""
-    first = messages[0].content if messages and messages[0].role == "system" else ""
-    if tools:
-        told = TOOLS % "\n".join(json.dumps(_tool(one), ensure_ascii=False) for one in tools)
-        yield Message(role="system", content=f"{first}\n\n{told}".strip())
-    results: list[str] = []
-    for message in messages[1:] if tools and first else messages:
-        if message.role == "tool":
-            results.append(f"<tool_response>\n{message.content}\n</tool_response>")
-            continue
-        if results:
-            yield Message(role="user", content="\n".join(results))
-            results = []
-        calls = [{"name": call.name, "arguments": call.arguments} for call in message.calls]
-        written = [
-            f"<tool_call>\n{json.dumps(one, ensure_ascii=False)}\n</tool_call>" for one in calls
-        ]
-        yield Message(
-            role=message.role, content="\n".join(filter(None, (message.content, *written)))
-        )
-    if results:
-        yield Message(role="user", content="\n".join(results))
-
-
-def _written(call: Call) -> str:
-    value = {"name": call.name, "arguments": call.arguments}
-    return f"<tool_call>\n{json.dumps(value, ensure_ascii=False)}\n</tool_call>"

@@ -1,44 +1,81 @@
-"""How families write calls of tools: what their prompts say of it, and what they were trained on.
+"""The tool-call formats of model families, and what one answer may consist of.
 
-A model is recognized by the marks in its chat template. One whose template knows no tools is told
-to write as Qwen and Hermes do.
+A format is recognized by the markers in the chat template. A model whose template has no tool
+support is instructed to use the Hermes format.
 """
 
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
+
+from coeld.asking import Form, Tool
+
+THINKING: Final = {"<think>": "</think>", "[THINK]": "[/THINK]"}
+"""Opening and closing markers of reasoning."""
+CHANNEL: Final = "<|channel|>"
+MESSAGE: Final = "<|message|>"
+CHANNEL_ENDS: Final = ("<|end|>", "<|call|>", "<|start|>", CHANNEL)
+FUNCTION: Final = "<function="
 
 
 class Dialect(NamedTuple):
-    """Several calls are `begin`, one, `between`, one, …, `end`; one is `name`, its name,
-    `arguments`, these, `after`."""
+    """How a family writes tool calls."""
 
-    begin: str
-    between: str
-    end: str
-    name: str = '{"name": "'
-    arguments: str = '", "arguments": '
-    after: str = "}"
+    syntax: Literal["json", "named", "xml", "harmony"]
+    openers: tuple[str, ...] = ()
+    """The documented marker first, then others that the models really write."""
+    closers: tuple[str, ...] = ()
+    parallel: bool = True
+    """Whether one turn may hold several calls."""
 
 
-HERMES: Final = Dialect("<tool_call>\n", "\n</tool_call>\n<tool_call>\n", "\n</tool_call>")
+HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",))
 """Qwen, Hermes, Granite 4, SmolLM3."""
-GRANITE: Final = Dialect("<|tool_call|>[", ", ", "]")
-MISTRAL: Final = Dialect("[TOOL_CALLS][", ", ", "]")
-MISTRAL_NAMED: Final = Dialect("[TOOL_CALLS]", "[TOOL_CALLS]", "", "", "[ARGS]", "")
-LLAMA: Final = Dialect("", "; ", "", arguments='", "parameters": ')
-HARMONY: Final = Dialect(
-    "<|channel|>commentary to=functions.", "", "", "", " <|constrain|>json<|message|>", ""
+GRANITE: Final = Dialect(
+    "json",
+    ("<|tool_call|>", "<tool_call>", "<function_call>"),
+    ("</tool_call>", "</function_call>"),
 )
-"""gpt-oss. One call at a time."""
+QWEN_CODER: Final = Dialect("xml", ("<tool_call>", FUNCTION), ("</tool_call>",))
+MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",))
+MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))
+LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
+"""The marker is optional."""
+HARMONY: Final = Dialect("harmony", parallel=False)
+"""gpt-oss."""
 
 SIGNS: Final = (
     ("[ARGS]", MISTRAL_NAMED),
     ("[TOOL_CALLS]", MISTRAL),
     ("<|tool_call|>", GRANITE),
+    ("<parameter=", QWEN_CODER),
     ("<tool_call>", HERMES),
     ("<|python_tag|>", LLAMA),
     ("ipython", LLAMA),
 )
 """What in a template tells the dialect; the first counts."""
+MARKS: Final = frozenset(
+    (*THINKING, *THINKING.values(), "[ARGS]", "[CALL_ID]", "<|constrain|>", MESSAGE, *CHANNEL_ENDS)
+).union(*(dialect.openers + dialect.closers for _, dialect in SIGNS))
+"""Markers that the parser must see even where they are special tokens."""
+
+
+class Thoughts(NamedTuple):
+    """What they begin and end with, where a model thinks before it answers."""
+
+    begin: str
+    """Empty: the prompt has begun them."""
+    end: str
+
+
+class Expected(NamedTuple):
+    """What an answer may consist of. Its grammar and its parser are both built from this."""
+
+    dialect: Dialect = HERMES
+    tools: tuple[Tool, ...] = ()
+    required: bool = False
+    """It must be a tool call."""
+    parallel: bool = True
+    form: Form | None = None
+    thoughts: Thoughts | None = None
 
 
 def dialect_of(template: str) -> Dialect:
@@ -49,4 +86,4 @@ def dialect_of(template: str) -> Dialect:
 
 def can_think(template: str) -> bool:
     """Whether a model with this chat template can reason before it answers."""
-    return any(sign in template for sign in ("<think>", "[THINK]", "<|channel|>"))
+    return any(sign in template for sign in (*THINKING, CHANNEL))

@@ -1,156 +1,182 @@
 """The grammar of an answer: a given form, calls of tools whose arguments fit their schemas, or both
 beside free text. Pure.
 
-In the language of llguidance: Lark, where <[5]> is the token 5 and @name another grammar.
+In the language of llguidance: Lark, where <[5]> is the token 5 and @name another grammar. Whatever
+coeld.engine.reading takes for the start of a call must lead into the rules for calls here.
 """
 
 import json
-import re
-from collections.abc import Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
-from coeld.asking import Ask, Form, Tool
-from coeld.engine.dialects import HARMONY, Dialect
-from coeld.engine.reading import CALLS, MARKS
+from coeld.asking import Form
+from coeld.engine.argument_rules import JSON_OPTIONS, ArgumentRules, Lark, either, literal
+from coeld.engine.calls import ARGUMENTS_FIRST, FENCE, SPACE, name_first, pattern_of
+from coeld.engine.dialects import CHANNEL, FUNCTION, HARMONY, LLAMA, MESSAGE, Expected
 
-TEXT: Final = r"/(.|\n)*/"
-NOT_JSON: Final = r"/[^{](.|\n)*/"
-"""Where a brace at the beginning says that it is a call."""
-BREAK: Final = r"/\n{1,2}/"
-COMPACT: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-"""As models were trained to write calls; and spaces for ever would be JSON, too."""
-NO_ARGUMENTS: Final = {"type": "object", "properties": {}, "additionalProperties": False}
+TEXT: Final = "/(?s:.*)/"
+SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
+"""How most models were trained to write JSON; gpt-oss omits the spaces."""
 
 
-class Thoughts(NamedTuple):
-    """What they begin and end with, where a model thinks before it answers."""
-
-    begin: str
-    """Empty: the prompt has begun them."""
-    end: str
-
-
-def grammar_of(
-    ask: Ask,
-    tools: tuple[Tool, ...],
-    dialect: Dialect,
-    control: Mapping[str, int],
-    thoughts: Thoughts | None,
-) -> str | None:
-    """None where anything may be said. `control`: the tokens that are no text."""
-    if not tools and ask.form is None:
-        return None
-    grammars = [
-        _schema(f"arguments_{i}", tool.parameters, tool.strict) for i, tool in enumerate(tools)
-    ]
-    if ask.form is not None:
-        grammars.append(_form(ask.form))
-    rules = "\n".join(_Rules(ask, tools, dialect, control, thoughts).lines())
-    return json.dumps({"grammars": [{"name": "answer", "lark_grammar": rules}, *grammars]})
+def grammar_of(expected: Expected, marks: Mapping[str, int]) -> str:
+    """`marks`: the markers that text in a grammar does not match, and their token ids."""
+    grammars = [{"name": "answer", "lark_grammar": _Rules(expected, marks).source()}]
+    if expected.form:
+        grammars.append(
+            _form(expected.form, JSON_OPTIONS if expected.dialect is HARMONY else SPACED)
+        )
+    return json.dumps({"grammars": grammars})
 
 
-def _form(form: Form) -> dict[str, Any]:
+def _form(form: Form, options: Mapping[str, Any]) -> dict[str, Any]:
     if form.kind == "json_schema":
-        return _schema("form", form.value, form.strict)
+        return {"name": "form", "json_schema": form.value | {"x-guidance": options}}
     return {"name": "form", "lark_grammar": form.value}
-
-
-def _schema(name: str, schema: Any, strict: bool) -> dict[str, Any]:
-    """Keywords that the library does not know are overlooked unless `strict`."""
-    if schema == {}:
-        schema = NO_ARGUMENTS if name != "form" else {"type": "object"}
-    if isinstance(schema, dict):
-        options = {**COMPACT, "lenient": not strict}
-        closed = schema if "allOf" in json.dumps(schema) else _closed(schema)
-        schema = {**closed, "x-guidance": options}
-    return {"name": name, "json_schema": schema}
-
-
-def _closed(schema: Any) -> Any:
-    """Objects without properties that nobody has named, unless the schema allows them."""
-    if isinstance(schema, list):
-        return [_closed(one) for one in schema]
-    if not isinstance(schema, dict):
-        return schema
-    as_it_is = ("const", "enum", "default", "examples")
-    found = {key: one if key in as_it_is else _closed(one) for key, one in schema.items()}
-    if isinstance(schema.get("properties"), dict) and schema.get("type") == "object":
-        found.setdefault("additionalProperties", False)
-    return found
 
 
 class _Rules:
     """Writes the grammar."""
 
-    def __init__(
-        self,
-        ask: Ask,
-        tools: tuple[Tool, ...],
-        dialect: Dialect,
-        control: Mapping[str, int],
-        thoughts: Thoughts | None,
-    ) -> None:
-        self._ask, self._tools, self._dialect, self._thoughts = ask, tools, dialect, thoughts
-        self._marks = {mark: control[mark] for mark in MARKS & control.keys()}
+    def __init__(self, expected: Expected, marks: Mapping[str, int]) -> None:
+        self._expected, self._dialect, self._marks = expected, expected.dialect, marks
+        self._lark = Lark()
+        write = ArgumentRules.as_xml if self._dialect.syntax == "xml" else ArgumentRules.as_json
+        self._arguments = {
+            tool.name: write(ArgumentRules(self._lark, tool.parameters)) for tool in expected.tools
+        }
 
-    def lines(self) -> Iterator[str]:
-        yield "%llguidance {}"
-        yield f"TEXT: {TEXT}"
-        free = self._ask.tool_choice != "required" or not self._tools
-        answer = "@form" if self._ask.form else "TEXT"
-        if self._dialect is HARMONY:
-            yield from self._channels(answer if free else "")
-        else:
-            yield from self._plain(answer if free else "")
-        if self._tools:
-            yield from self._calls()
+    def source(self) -> str:
+        start = self._harmony() if self._dialect is HARMONY else self._plain()
+        return "\n".join([*self._lark.lines, f"start: {start}"])
 
-    def _plain(self, answer: str) -> Iterator[str]:
-        begin = self._dialect.begin
-        answers = [answer] if answer else []
-        if self._tools and answer != "TEXT":
-            answers.append(f"{self._written(begin)} calls")
-        elif self._tools and begin:
-            mark = next(mark for mark in CALLS if begin.startswith(mark))
-            answers.append(f"before {self._written(begin.removeprefix(mark))} calls")
-            yield from self._up_to("before", mark)
-        elif self._tools:
-            answers = [NOT_JSON, "calls"]
-        thinking = ""
-        if self._thoughts:
-            begin = self._written(self._thoughts.begin)
-            thinking = f"({begin} thoughts {BREAK}?)?" if begin else f"thoughts {BREAK}?"
-            yield from self._up_to("thoughts", self._thoughts.end)
-        yield f"start: {thinking} ({' | '.join(answers)})"
+    def _plain(self) -> str:
+        expected = self._expected
+        if not expected.required and not expected.form:
+            return f"{self._reasoning('')} {either(self._text_or_calls())}"
+        answers = [] if expected.required else ["@form"]
+        if expected.tools:
+            openers = self._dialect.openers[: 1 if expected.required else None]
+            answers += [f"{self._mark(opener)} {self._calls(opener)}" for opener in openers]
+            if self._dialect is LLAMA:
+                answers.append(self._name_first_call())
+        line_break = r"/\n{1,2}/?"
+        return f"{self._reasoning(line_break)} {either(answers)}"
 
-    def _channels(self, answer: str) -> Iterator[str]:
-        """See coeld.engine.reading."""
-        thought = "<|channel|>analysis<|message|>", "<|end|><|start|>assistant"
-        yield f"thought: {self._written(thought[0])} TEXT {self._written(thought[1])}"
-        answers = [f"{self._written('<|channel|>final<|message|>')} {answer}"] if answer else []
-        if self._tools:
-            answers.append(f"{self._written(self._dialect.begin)} calls")
-        yield f"start: thought? ({' | '.join(answers)})"
+    def _reasoning(self, after: str) -> str:
+        if self._expected.thoughts is None:
+            return ""
+        begin, end = self._expected.thoughts
+        markers = self._dialect.openers + self._dialect.closers
+        mentions = [self._mark(mark) for mark in markers if mark in self._marks]
+        body = f"({TEXT} {either(mentions)})*" if mentions else ""
+        body += f" {self._text_until(end)} {after}"
+        if not begin:
+            return body
+        openers = [self._mark(begin)]
+        if not after:  # free text follows, in which the marker could be spelled out
+            openers.append(self._lark.lazy(f"/{SPACE}/ {literal(begin)}"))
+        return f"({either(openers)} {body})?"
 
-    def _calls(self) -> Iterator[str]:
-        _, between, end, before, middle, after = self._dialect
-        more = f"({self._written(between)} call)*" if between and self._ask.parallel_calls else ""
-        yield f"calls: call {more} {self._written(end)}"
-        yield f"call: {' | '.join(f'call_{i}' for i in range(len(self._tools)))}"
-        for i, tool in enumerate(self._tools):
-            head = self._written(f"{before}{tool.name}{middle}")
-            yield f"call_{i}: {head} @arguments_{i} {self._written(after)}"
+    def _text_or_calls(self) -> Iterator[str]:
+        yield TEXT
+        for opener in self._dialect.openers:
+            yield f"{self._text_until(opener)} {self._calls(opener)}"
+        if self._dialect.syntax == "json":
+            yield f"{self._unmarked_call(FENCE)} {self._after_call()}"
+            in_list = rf"{FENCE}\[{SPACE}"
+            yield f"{self._unmarked_call(in_list)} {self._rest_of_list()}"
 
-    def _written(self, text: str) -> str:
-        """Text with control tokens in it."""
-        pattern = "|".join(map(re.escape, sorted(self._marks, key=len, reverse=True)))
-        pieces = re.split(f"({pattern})", text) if pattern else [text]
-        marks = self._marks
-        return " ".join(f"<[{marks[p]}]>" if p in marks else json.dumps(p) for p in pieces if p)
+    def _unmarked_call(self, before: str) -> str:
+        def head(heads: Sequence[Sequence[str]]) -> str:
+            pattern = (before + pattern_of(heads)).replace("/", r"\/")
+            return self._lark.lazy(f"/{pattern}/")
 
-    def _up_to(self, name: str, mark: str) -> Iterator[str]:
-        """A rule for text that ends with a mark."""
-        if mark in self._marks:
-            yield f"{name}: TEXT {self._written(mark)}"
-        else:
-            yield f"{name}[lazy]: TEXT {json.dumps(mark)}"
+        calls = [
+            f'{head(name_first(tool))} WS? {self._arguments[tool.name]} WS? "}}"'
+            for tool in self._expected.tools
+        ]
+        return either([*calls, f"{head([ARGUMENTS_FIRST])} WS? {self._arguments_then_name()}"])
+
+    def _calls(self, opener: str) -> str:
+        """Everything after the first marker."""
+        calls = [f"{self._call(opener)} {self._after_call()}"]
+        if self._dialect.syntax == "json":
+            calls.append(f'WS? "[" {self._json_call()} {self._rest_of_list()}')
+        return self._lark.rule(either(calls))
+
+    def _rest_of_list(self) -> str:
+        more = f'("," {self._json_call()})*' if self._expected.parallel else ""
+        return f'{more} WS? "]"'
+
+    def _after_call(self) -> str:
+        closers = [*map(self._mark, self._dialect.closers), '"```"']
+        close = f"(WS? {either(closers)})?"
+        if not self._expected.parallel:
+            return close if self._dialect.closers else ""
+        another = either(f"{self._mark(one)} {self._call(one)}" for one in self._dialect.openers)
+        return f"{close} (WS? {another} {close})* WS?"
+
+    def _call(self, opener: str) -> str:
+        if self._dialect.syntax == "json":
+            return self._json_call()
+        if self._dialect.syntax == "named":
+            call_id = f"({self._mark('[CALL_ID]')} /[a-zA-Z0-9]{{9}}/)?"
+            return self._name_then_arguments(f"{call_id} {self._mark('[ARGS]')}")
+        tag = "" if opener == FUNCTION else f"WS? {literal(FUNCTION)}"
+        function = self._name_then_arguments(r'">\n"')
+        return f'{tag} {function} "</function>"'
+
+    def _name_then_arguments(self, between: str) -> str:
+        between = self._lark.rule(between)
+        calls = (f"{literal(name)} {between} {rule}" for name, rule in self._arguments.items())
+        return self._lark.rule(either(calls))
+
+    def _json_call(self) -> str:
+        reverse = f'"{{" {_key("arguments")} {self._arguments_then_name()}'
+        return self._lark.rule(f"WS? {either([self._name_first_call(), reverse])}")
+
+    def _name_first_call(self) -> str:
+        keys = self._lark.rule(f'"," {either(map(_key, ("arguments", "parameters")))}')
+        calls = (f"{_string(name)} {keys} {rule}" for name, rule in self._arguments.items())
+        typed = f'({_key("type")} {_string("function")} ",")?' if self._dialect is LLAMA else ""
+        return self._lark.rule(f'"{{" {typed} {_key("name")} {either(calls)} WS? "}}"')
+
+    def _arguments_then_name(self) -> str:
+        """Only tools that accept the arguments can be named, and the name cannot be left out."""
+        key = self._lark.rule(f'"," {_key("name")}')
+        calls = (f"{rule} {key} {_string(name)}" for name, rule in self._arguments.items())
+        return self._lark.rule(f'{either(calls)} WS? "}}"')
+
+    def _harmony(self) -> str:
+        """Reasoning, perhaps a preamble for the user, then the answer or a call."""
+        expected, channel, message = self._expected, self._mark(CHANNEL), self._mark(MESSAGE)
+        text = self._lark.terminal(f"{TEXT} & ~({TEXT} {literal(MESSAGE)} {TEXT})")
+        aside = f'{message} {text} {self._mark("<|end|>")} {self._mark("<|start|>")} "assistant"'
+        body = f'((" " | " "? {self._mark("<|constrain|>")} " "?) "json")? {message}'
+        answers = []
+        if not expected.required:
+            answers.append(f'{channel} "final" {body} {"@form" if expected.form else text}')
+        if expected.tools:
+            to, where = '" to=functions."', f'{channel} ("commentary" | "analysis")'
+            answers.append(f"{where} {to} {self._name_then_arguments(body)}")
+            answers.append(f"{to} {self._name_then_arguments(f'{where} {body}')}")
+        preamble = "" if expected.form else f'({channel} "commentary" {aside})?'
+        return f'({channel} "analysis" {aside})? {preamble} {either(answers)}'
+
+    def _mark(self, mark: str) -> str:
+        return f"<[{self._marks[mark]}]>" if mark in self._marks else literal(mark)
+
+    def _text_until(self, mark: str) -> str:
+        """Free text, then a marker: as its own token or spelled out."""
+        spelled = self._lark.lazy(f"{TEXT} {literal(mark)}")
+        return either([spelled, f"{TEXT} {self._mark(mark)}"]) if mark in self._marks else spelled
+
+
+def _string(text: str) -> str:
+    """Matches `text` as a JSON string."""
+    return literal(literal(text))
+
+
+def _key(name: str) -> str:
+    return f"WS? {_string(name)} COLON"

@@ -8,12 +8,14 @@ from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
-from llguidance import LLMatcher, LLTokenizer, regex_to_lark
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
 from llguidance.gbnf_to_lark import any_to_lark
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
 from coeld.asking import Form
+from coeld.engine.dialects import MARKS
+from coeld.engine.schemas import cause_of
 from coeld.errors import BadRequest
 
 WORD: Final = 32
@@ -21,16 +23,12 @@ WORD: Final = 32
 _BITS: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
 BIASES: Final = np.where(_BITS == 1, np.float32(0), np.float32(-np.inf))
 """For each byte of the mask what is added to eight logits: 0, or minus infinity."""
-CLOSING: Final = {"}": 300, "]": 300, '"': 200, ",": 100}
-"""First characters of tokens that bring JSON nearer to its end, and how much they are preferred."""
-LETTER: Final = "z"
-"""Allowed within texts of JSON alone, where only a quote ends anything."""
+LIMITS: Final = LLParserLimits(max_items_in_row=20_000, step_max_items=500_000)
+"""Ten times the default: arguments that precede the name are matched against all tools at once."""
 
 
 def in_lark(form: Form) -> Form:
     """With an expression or a grammar of llama.cpp in Lark's language. Raises BadRequest."""
-    if form.kind == "json_schema":
-        return form
     try:
         text = (
             f"start: /{regex_to_lark(form.value)}/"
@@ -46,46 +44,46 @@ class Masking:
     """The vocabulary of one model, as masks need it."""
 
     def __init__(self, tokenizer: Tokenizer, vocab: int, ends: Sequence[int]) -> None:
-        self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends))
-        begins = [(tokenizer.id_to_token(token) or "")[:1] for token in range(vocab)]
-        self.closing = np.array([CLOSING.get(begin, 0) for begin in begins], np.float32)
-        """What is added to logits to bring JSON to its end, and"""
-        self.quotes = np.array([300 * (begin == '"') for begin in begins], np.float32)
-        """the same within a text."""
-        self.letter = tokenizer.token_to_id(LETTER) or 0
+        """Raises BadRequest for a tokenizer that llguidance does not support."""
+        try:
+            self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends))
+        except ValueError as exc:
+            raise BadRequest(
+                "This model's tokenizer supports neither tools nor structured output "
+                f"({cause_of(str(exc))}). Ask without them."
+            ) from exc
+        self.marks = {
+            token.content: index
+            for index, token in tokenizer.get_added_tokens_decoder().items()
+            if token.content in MARKS and self.table.is_special_token(index)
+        }
+        """Markers that a grammar must name by id. llguidance treats every added <…> token as
+        special, including Qwen's, which the tokenizer does not."""
 
 
 class Mask:
     """Of one answer. The decoder's thread."""
 
-    def __init__(self, masking: Masking, grammar: str, param: str, json_only: bool) -> None:
-        """`param`: the field that the grammar is from; `json_only`: no free text is possible.
-        Raises BadRequest."""
-        self._param, self._masking, self._json_only = param, masking, json_only
-        self._matcher = LLMatcher(masking.table, grammar, log_level=0)
+    def __init__(self, masking: Masking, grammar: str, param: str) -> None:
+        """`param`: the field that the grammar is from. Raises BadRequest."""
+        self._param = param
+        self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=LIMITS)
         self._check()
         self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
-        self._hurries = False
 
     def forbid(self, logits: NDArray[np.float32]) -> None:
         """Raises BadRequest when the grammar is too complex to go on."""
         self._matcher.unsafe_compute_mask_ptr(self._bits.ctypes.data, self._bits.nbytes)
         self._check()
         logits += BIASES.take(self._bits.view(np.uint8), axis=0).reshape(-1)[: len(logits)]
-        if self._hurries:
-            inside = logits[self._masking.letter] > -np.inf
-            logits += self._masking.quotes if inside else self._masking.closing
-
-    def hurry(self) -> bool:
-        self._hurries = self._json_only
-        return self._hurries
 
     def add(self, token: int) -> bool:
-        """Whether the answer is complete."""
+        """Whether the answer is complete. Raises BadRequest, as `forbid` does."""
         self._matcher.consume_token(token)
+        self._check()
         return bool(self._matcher.is_stopped())
 
     def _check(self) -> None:
         if self._matcher.is_error():
-            why = str(self._matcher.get_error()).splitlines()[0][:300].rstrip(".")
+            why = cause_of(self._matcher.get_error())
             raise BadRequest(f"{self._param}: no answer can be kept to it: {why}.", self._param)

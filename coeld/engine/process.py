@@ -24,11 +24,11 @@ import msgspec
 from coeld.asking import Ask
 from coeld.datapath.board import not_covered
 from coeld.datapath.scheduler import WAITING_MAX
+from coeld.engine.answer import request_for
 from coeld.engine.calibrate import Calibration
-from coeld.engine.chat import tokenized, way_of
+from coeld.engine.chat import way_of
 from coeld.engine.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_of
 from coeld.engine.dialects import can_think
-from coeld.engine.embeddings import Vectors, embeddings
 from coeld.engine.graphs import use_threads
 from coeld.engine.kvcache import give_memory_back
 from coeld.engine.loader import FAILURES, Loader
@@ -36,7 +36,8 @@ from coeld.engine.measure import resident_bytes
 from coeld.engine.open_model import OpenModel
 from coeld.engine.protocol import EngineOptions, Link, error_to_json
 from coeld.engine.secure import Trust
-from coeld.engine.text import Context, Way, request_for
+from coeld.engine.text import Context
+from coeld.engine.text_jobs import Job, detokenize, embed, tokenize
 from coeld.engine.watch import Watch, Watched
 from coeld.errors import CoeldError, NoModel, Overloaded, PeerError
 from coeld.host.memory import read_memory
@@ -134,12 +135,9 @@ class Engine:
             case {"op": "generate", "id": str(ident)}:
                 self._requests[ident] = cancelled = threading.Event()
                 self._decoder_jobs.put(lambda: self._generate(ident, message, cancelled))
-            case {"op": "embed", "id": str(ident), "texts": list(texts)}:
+            case {"op": "embed" | "tokenize" | "detokenize", "id": str(ident)}:
                 self._requests[ident] = threading.Event()
-                self._decoder_jobs.put(lambda: self._embed(ident, texts))
-            case {"op": "tokenize" | "detokenize", "id": str(ident)}:
-                self._requests[ident] = threading.Event()
-                self._decoder_jobs.put(lambda: self._translate(ident, message))
+                self._decoder_jobs.put(lambda: self._start_job(ident, message))
             case {"op": "cancel", "id": str(ident)}:
                 self._cancel(ident)
             case {"op": "stats"}:
@@ -280,50 +278,41 @@ class Engine:
             model = self._ready_for_request()
             ask = msgspec.convert(order, Ask, str_keys=True)
             context, budget = self._context, self._options.kl_budget
-            if ask.messages is None and ask.form is None:
-                way = Way(model.text.prompt_tokens(ask.prompt, context, "prompt"))
-            else:
-                way = way_of(model.text, ask, context, self)
+            way = way_of(model.text, ask, context, self)
             request = request_for(ident, ask, model.text, way, context, self, budget)
             request.cancelled = cancelled
             self.count(requests=1, prompt_tokens=len(request.prompt))
             self.said(ident, "admitted", prompt_tokens=len(request.prompt))
             model.scheduler.submit(request)
 
-    def _embed(self, ident: str, texts: list[Any]) -> None:
+    def _start_job(self, ident: str, order: dict[str, Any]) -> None:
         with self._telling_errors(ident):
             model = self._ready_for_request()
-            tokens = [model.text.prompt_tokens(t, self._context, "input") for t in texts]
-            count = sum(map(len, tokens))
-            self.count(requests=1, prompt_tokens=count)
-            self._go_on(ident, model, embeddings(model, tokens), count)
+            if order["op"] == "embed":
+                job = embed(model, order, self._context, self.count)
+            elif order["op"] == "tokenize":
+                job = tokenize(model.text, order["text"], order["special"])
+            else:
+                job = detokenize(model.text, order["tokens"])
+            self._go_on(ident, model, job)
 
-    def _go_on(self, ident: str, model: OpenModel, vectors: Vectors, count: int) -> None:
-        """With the next chunk of texts that become vectors, then with a turn of the answers."""
+    def _go_on(self, ident: str, model: OpenModel, job: Job) -> None:
+        """With the next step of a job, then with a turn of the answers."""
         with self._telling_errors(ident):
             if model is not self._model:
                 raise NoModel("Another model is being opened: ask again.")
             if ident not in self._requests:  # cancelled
-                vectors.close()
+                job.close()
                 return
             try:
-                vector = next(vectors)
-            except StopIteration:
-                self.ended(ident, "done", prompt_tokens=count)
+                fields = next(job)
+            except StopIteration as end:
+                self.ended(ident, "done", **end.value)
                 return
-            if vector:
-                self.said(ident, "vector", vector=vector)
-            self._decoder_jobs.put(lambda: self._go_on(ident, model, vectors, count))
+            if fields:
+                self.said(ident, **fields)
+            self._decoder_jobs.put(lambda: self._go_on(ident, model, job))
             model.scheduler.turn()
-
-    def _translate(self, ident: str, order: dict[str, Any]) -> None:
-        """Text to tokens, or back."""
-        with self._telling_errors(ident):
-            text = self._ready_for_request().text
-            if "tokens" in order:
-                self.ended(ident, "done", text=text.decode(order["tokens"]))
-            else:
-                self.ended(ident, "done", tokens=tokenized(text, order["text"], order["special"]))
 
     @contextmanager
     def _telling_errors(self, ident: str) -> Iterator[None]:

@@ -12,7 +12,7 @@ Agent to engine (`op`):
                                                               stored; what is here changes over
     drop        {lots}
     generate    {id, …}         what is asked: the fields of coeld.asking.Ask
-    embed       {id, texts: [str | [token]]}
+    embed       {id, texts: [str | [token]], truncate: bool}
     tokenize    {id, text: str | Ask, special: bool}          special: with tokens that begin one
     detokenize  {id, tokens}
     cancel      {id}
@@ -32,8 +32,8 @@ Engine to agent (`ev`):
                                                               splits: see coeld.datapath.spent;
                 wire: of rows to and from peers, see coeld.datapath.spent
                 narrow: {experts, of, bits}   the most experts held in fewer bits meanwhile
-    vector      {id, vector}    of the next text; then done {id, prompt_tokens}
-    done        {id, tokens} or {id, text}                    of tokenize, detokenize
+    vector      {id, vector}    of the next text; then done {id, prompt_tokens, truncated}
+    part, done  {id, tokens} or {id, text}                    of tokenize, detokenize, in chunks
     error       {id, type, message, param?, code?, missing_bytes?}   ends that request
     call_failed {node, why}
     use         {requests, prompt_tokens, tokens, experts: {}}   asked of this device since the

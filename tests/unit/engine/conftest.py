@@ -1,8 +1,15 @@
 """Devices of `tests/harness/span_devices.py`, which end with the test."""
 
+from collections.abc import Callable
+from functools import cache
+
 import pytest
 
+from coeld.engine.text import Text
 from coeld.ids import NodeId
+from coeld.store.store import Store
+from tests.conftest import GRANITE, REAL_MODEL
+from tests.harness.chat_models import FAMILIES, derived
 from tests.harness.span_devices import A, Device
 
 
@@ -25,3 +32,19 @@ def expected(tiny, tiny_store) -> list[int]:
     alone = Device(tiny, tiny_store, A)
     alone.close()
     return alone.answer()
+
+
+@pytest.fixture(scope="session")
+def family(request, tiny, tiny_store, tmp_path_factory) -> Callable[[str], Text]:
+    """Tokenizer and template by name: Granite's and SmolLM2's real ones, or an imitation."""
+    real = {"granite": ("granite_store", GRANITE), "smollm2": ("real_store", REAL_MODEL)}
+
+    @cache
+    def load(name: str) -> Text:
+        if name in real:
+            store = request.getfixturevalue(real[name][0])
+            return Text(store.manifest(real[name][1]), store)
+        store = Store(tmp_path_factory.mktemp("family"))
+        return derived(Text(tiny, tiny_store), store, *FAMILIES[name])
+
+    return load

@@ -1,192 +1,192 @@
-"""Each family's way of calling tools: what the grammar lets a model write, the reader reads."""
-
-import contextlib
-import json
-from collections.abc import Iterator
+"""Masks and parsers together: what each family really writes passes, and nothing invalid does."""
 
 import numpy as np
 import pytest
+from jsonschema import validate
 from msgspec.structs import replace
-from tokenizers import AddedToken, Tokenizer
 
-from coeld.asking import Ask, Call, Message, Tool
-from coeld.engine.chat import prompt_of, rules_of, thoughts_of
-from coeld.engine.dialects import (
-    GRANITE,
-    HARMONY,
-    HERMES,
-    LLAMA,
-    MISTRAL,
-    MISTRAL_NAMED,
-    dialect_of,
-)
-from coeld.engine.reading import Reader
-from coeld.engine.text import Text
-from coeld.errors import BadRequest
-from coeld.store.store import Store
+from coeld.asking import Ask, Form, Message, Tool
+from coeld.engine.dialects import can_think
+from coeld.engine.text import Context
+from tests.harness.chat_models import NAMES, Forbidden, closing_bias, generated, scripted
 
-PLAIN = "{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}<assistant>"
-TOOLS = "{{ tools | tojson if tools }}"
-WITH_CALLS = (
-    "{% for m in messages %}<{{ m.role }}>{{ m.content }}"
-    "{% for c in m.tool_calls or [] %}[{{ c.id }} {{ c.function.name }} ARGUMENTS]{% endfor %}"
-    "{{ ' to ' + m.tool_call_id if m.tool_call_id }}{% endfor %}"
-)
-SCHEMA = {"type": "object", "properties": {"n": {"type": "integer"}}, "required": ["n"]}
-ADD = Tool(name="add", description="adds", parameters=SCHEMA)
-NEXT = Tool(name="next_one", parameters=SCHEMA)
-FAMILIES = {
-    "qwen": (f"{TOOLS}<tool_call>{PLAIN}", HERMES, ()),
-    "granite": (f"{TOOLS}<|tool_call|>{PLAIN}", GRANITE, ("<|tool_call|>",)),
-    "mistral": (f"{TOOLS}[TOOL_CALLS]{PLAIN}", MISTRAL, ("[TOOL_CALLS]",)),
-    "mistral, newer": (
-        f"{TOOLS}[TOOL_CALLS][ARGS]{PLAIN}",
-        MISTRAL_NAMED,
-        ("[TOOL_CALLS]", "[ARGS]"),
-    ),
-    "llama 3": (f"{TOOLS}Environment: ipython{PLAIN}", LLAMA, ("<|python_tag|>",)),
-    "gpt-oss": (
-        f"{TOOLS}<|channel|>{PLAIN}",
-        HARMONY,
-        ("<|channel|>", "<|message|>", "<|start|>", "<|end|>", "<|constrain|>"),
-    ),
-    "thinks": (f"{TOOLS}<think><tool_call>{PLAIN}", HERMES, ()),
-    "knows no tools": (PLAIN, HERMES, ()),
+SCHEMAS = {
+    "light": {
+        "type": "object",
+        "properties": {"on": {"type": "boolean"}, "room": {"type": "string"}},
+        "required": ["on", "room"],
+    },
+    "light.dim": {"type": "object", "properties": {"level": {"type": "integer"}}},
 }
+TOOLS = tuple(Tool(name=name, parameters=schema) for name, schema in SCHEMAS.items())
+ASK = Ask(messages=(Message(role="user", content="hi"),), tools=TOOLS)
+REQUIRED = replace(ASK, tool_choice="required")
+ANY_JSON = Form(kind="json_schema", value={})
+
+LIGHT = ("light", {"room": "Küche", "on": True})
+ARGS = '{"room": "Küche", "on": true}'
+CALL = f'{{"name": "light", "arguments": {ARGS}}}'
+REVERSED = f'{{"arguments": {ARGS}, "name": "light"}}'
+LLAMA = CALL.replace("arguments", "parameters")
+HERMES = f"<tool_call>\n{CALL}\n</tool_call>"
+XML = (
+    "<tool_call>\n<function=light>\n<parameter=room>\nKüche\n</parameter>\n"
+    "<parameter=on>\ntrue\n</parameter>\n</function>\n</tool_call>"
+)
+NEXT = "<|end|><|start|>assistant"
+ANALYSIS = f"<|channel|>analysis<|message|>Hm.{NEXT}"
+HARMONY = f"<|channel|>commentary to=functions.light <|constrain|>json<|message|>{ARGS}"
+DOCUMENTED = [
+    ("granite", f"<|tool_call|>[{CALL}]"),
+    ("granite", f"<|tool_call|>[{REVERSED}, {CALL}]"),
+    ("smollm2", HERMES),
+    ("qwen", f"{HERMES}\n{HERMES}"),
+    ("qwen", f"<think>\nHm.\n</think>\n\n{HERMES}"),
+    ("qwen-thinking", f"Hm.\n</think>\n\n{HERMES}"),
+    ("qwen-coder", f"{XML}\n{XML}"),
+    ("plain-markers", f"<think>Hm.</think>\n{HERMES}"),
+    ("mistral", f"[TOOL_CALLS][{CALL}, {CALL}]"),
+    (
+        "mistral-named",
+        f"[THINK]Hm.[/THINK][TOOL_CALLS]light[ARGS]{ARGS}"
+        f"[TOOL_CALLS]light[CALL_ID]a1b2c3d4e[ARGS]{ARGS}",
+    ),
+    ("llama", LLAMA),
+    ("llama", f"<|python_tag|>{LLAMA}"),
+    ("llama", '{"type": "function", ' + LLAMA[1:]),
+    ("gpt-oss", ANALYSIS + HARMONY),
+    ("gpt-oss", HARMONY.replace(ARGS, ARGS.replace(" ", ""))),
+    ("gpt-oss", f" to=functions.light<|channel|>commentary json<|message|>{ARGS}"),
+    ("gpt-oss", f"{ANALYSIS} to=functions.light<|channel|>commentary<|message|>{ARGS}"),
+]
+WRITTEN = [
+    *DOCUMENTED,
+    ("granite", f"<tool_call>[{REVERSED}]"),
+    ("granite", f"Sure. <function_call> {CALL}"),
+    ("granite", f"<tool_call>{REVERSED}</tool_call>\n"),
+    ("granite", f"[{REVERSED}, {CALL}]"),
+    ("granite", f'```json\n{{\n  "name": "light",\n  "arguments": {ARGS}\n}}\n```'),
+    ("qwen", f"<think>\nHm.\n</think>\n\nSure.\n{HERMES}"),
+    ("qwen", f"<think>\nHm.\n</think>\n\n{CALL}"),
+    ("qwen-coder", "Sure.\n\n" + XML.removeprefix("<tool_call>\n")),
+    ("gpt-oss", f"{ANALYSIS}<|channel|>commentary<|message|>Sure.{NEXT}{HARMONY}"),
+]
 
 
-@pytest.fixture(scope="module")
-def texts(tiny, tiny_store, tmp_path_factory) -> dict[str, Text]:
-    """The tiny model's vocabulary with the marks and a template as each family has them."""
-    store, found = Store(tmp_path_factory.mktemp("families")), {}
-    plain = Text(tiny, tiny_store).tokenizer.to_str()
-    for name, (template, _, special) in FAMILIES.items():
-        tokenizer = Tokenizer.from_str(plain)
-        tokenizer.add_special_tokens([AddedToken(mark, special=True) for mark in special])
-        with store.lock():
-            refs = [store.put(data.encode()) for data in (tokenizer.to_str(), template)]
-        shape = replace(tiny.shape, vocab=tokenizer.get_vocab_size())
-        manifest = replace(tiny, tokenizer=refs[0], chat_template=refs[1], shape=shape)
-        found[name] = Text(manifest, store)
-    return found
+@pytest.mark.parametrize(("name", "output"), WRITTEN)
+def test_calls_are_allowed_and_parsed_as_models_write_them(family, name: str, output: str) -> None:
+    others = (REQUIRED, replace(ASK, form=ANY_JSON)) if (name, output) in DOCUMENTED else ()
+    for ask in ASK, *others:
+        heard = scripted(family(name), ask, output)
+        assert (heard.calls, heard.reason) == ([LIGHT] * output.count("Küche"), "tool_calls")
+        assert heard.text == ("Sure." if "Sure." in output else "")
+        assert heard.reasoning == ("Hm." if "Hm." in output else "")
 
 
-class Calm:
-    """Nobody waits for this process."""
-
-    pausing = staticmethod(contextlib.nullcontext)
-
-
-def walk(text: Text, ask: Ask, seed: int) -> Iterator[tuple[str, str]]:
-    """What is read of what a model with random logits writes, until the grammar lets it end."""
-    thoughts = thoughts_of(text, prompt_of(text, ask), ask)
-    mask, random = rules_of(text, ask, thoughts, Calm()), np.random.default_rng(seed)
-    assert mask is not None
-    reader = Reader({tool.name for tool in ask.tools}, harmony=text.dialect is HARMONY)
-    stream, ends = text.stream((), reader), text.manifest.eos_tokens
-    for step in range(600):
-        logits = random.standard_normal(text.manifest.shape.vocab).astype(np.float32)
-        logits[text.control.get("<|end|>", 0)] += 4  # thoughts have an end
-        if step == 100:
-            assert mask.hurry()
-        mask.forbid(logits)
-        token = int(logits.argmax())
-        if token in ends:
-            break
-        yield from stream.push(token)[0]
-        if mask.add(token):
-            break
-    yield from stream.flush()
-
-
-@pytest.mark.parametrize("family", FAMILIES)
-def test_what_the_grammar_allows_is_read_as_calls(texts, family: str) -> None:
-    text, dialect = texts[family], FAMILIES[family][1]
-    assert text.dialect == dialect
-    for seed in range(3):
-        ask = Ask(
-            messages=(Message(role="user", content="hi"),),
-            tools=(ADD, NEXT),
-            tool_choice="required",
-            parallel_calls=seed == 2,
-            effort="none",
-        )
-        calls: list[list[str]] = []
-        for kind, piece in walk(text, ask, seed):
-            if kind == "call":
-                calls.append([piece, ""])
-            elif kind == "arguments":
-                calls[-1][1] += piece
-            else:
-                assert kind == "reasoning", (kind, piece)
-        assert calls, f"seed={seed}"
-        for name, arguments in calls:
-            assert name in ("add", "next_one")
-            assert isinstance(json.loads(arguments)["n"], int), f"seed={seed}: {arguments}"
-        assert seed == 2 or len(calls) == 1
-
-
-def test_templates_tell_their_dialect() -> None:
-    for template, dialect, _ in FAMILIES.values():
-        assert dialect_of(template) == (HERMES if dialect is HARMONY else dialect)
-
-
-CALL = Call(id="call_1", name="add", arguments={"n": 1})
-HISTORY = (
-    Message(role="system", content="Be kind."),
-    Message(role="user", content="1 + 2?"),
-    Message(role="assistant", content="", calls=(CALL,)),
-    Message(role="tool", content="3", call_id="call_1", name="add"),
-    Message(role="tool", content="4", call_id="call_1", name="add"),
-)  # fmt: skip
-
-
-def test_a_template_that_knows_no_tools_is_told_in_words(texts) -> None:
-    prompt = prompt_of(texts["knows no tools"], Ask(messages=HISTORY, tools=(ADD,)))
-    system, rest = prompt.removeprefix("<system>").split("<user>", 1)
-    assert system.startswith("Be kind.\n\nYou can call these tools:\n")
-    assert '"description": "adds"' in system
-    assert rest == (
-        '1 + 2?<assistant><tool_call>\n{"name": "add", "arguments": {"n": 1}}\n</tool_call>'
-        "<user><tool_response>\n3\n</tool_response>\n<tool_response>\n4\n</tool_response><assistant>"
-    )
-    without = prompt_of(
-        texts["knows no tools"], Ask(messages=HISTORY, tools=(ADD,), tool_choice="none")
-    )
-    assert without.startswith("<system>Be kind.<user>")
+@pytest.mark.parametrize(("name", "output"), WRITTEN)
+def test_no_spelling_of_a_call_escapes_its_schema(family, name: str, output: str) -> None:
+    for right, wrong in ("true", "1"), ("room", "place"):
+        with pytest.raises(Forbidden):
+            scripted(family(name), ASK, output.replace(right, wrong))
 
 
 @pytest.mark.parametrize(
-    ("arguments", "shown"),
-    [("{{ c.function.arguments.n + 1 }}", "2"), ("{{ '' + c.function.arguments }}", '{"n": 1}')],
+    "call",
+    [
+        f'{{"arguments": {ARGS}}}',
+        REVERSED.replace("light", "light.dim"),
+        CALL.replace("light", "unknown"),
+        CALL.replace(', "on": true', ""),
+        CALL.replace("true", 'true, "on": false'),
+    ],
 )
-def test_templates_get_arguments_as_they_want_them(texts, arguments: str, shown: str) -> None:
-    text = texts["qwen"]
-    template = text.template
-    try:
-        text.template = template.environment.from_string(WITH_CALLS.replace("ARGUMENTS", arguments))
-        prompt = prompt_of(text, Ask(messages=HISTORY))
-    finally:
-        text.template = template
-    ident = prompt.partition("[")[2].partition(" ")[0]
-    assert len(ident) == 9, "Mistral wants nine letters"
-    assert ident.isalnum()
-    assert f"[{ident} add {shown}]<tool>3 to {ident}" in prompt
+def test_a_call_needs_a_fitting_name_and_each_required_argument_once(family, call: str) -> None:
+    with pytest.raises(Forbidden):
+        scripted(family("granite"), ASK, f"<tool_call>[{call}]")
 
 
-def test_efforts_and_variables_reach_the_template(texts) -> None:
-    text = texts["qwen"]
-    template = text.template
-    source = "{{ [enable_thinking, reasoning_effort, mood] }}"
-    try:
-        text.template = template.environment.from_string(source)
-        hello = (Message(role="user", content="hi"),)
-        ask = Ask(messages=hello, effort="none", template={"mood": "good", "messages": 5})
-        assert prompt_of(text, ask) == "[False, 'low', 'good']"
-        ask = Ask(messages=hello, effort="high", template={"enable_thinking": False, "mood": 1})
-        assert prompt_of(text, ask) == "[False, 'high', 1]"
-        text.template = template.environment.from_string("{{ nothing.at.all }}")
-        with pytest.raises(BadRequest, match="refuses"):
-            prompt_of(text, ask)
-    finally:
-        text.template = template
+@pytest.mark.parametrize(("name", "output"), dict(WRITTEN).items())
+def test_a_shortened_answer_ends_with_length_and_has_no_call(
+    family, name: str, output: str
+) -> None:
+    text = family(name)
+    needed = len(text.tokens(output))
+    for allowed in range(needed - 1, 1, -7):
+        heard = scripted(text, replace(ASK, max_tokens=allowed), output)
+        assert (heard.calls, heard.reason) == ([], "length"), allowed
+        assert "light" not in heard.text
+    assert scripted(text, replace(ASK, max_tokens=needed + 1), output).reason == "tool_calls"
+
+
+def test_the_context_and_the_repetition_guard_cut_like_max_tokens(family) -> None:
+    text, output = family("granite"), f"<|tool_call|>[{CALL}]"
+    done = scripted(text, ASK, output).done
+    total = done["prompt_tokens"] + done["completion_tokens"]
+    assert scripted(text, ASK, output, Context(total, "", "")).calls == [LIGHT]
+    cut = scripted(text, ASK, output, Context(total - 1, "", ""))
+    looping = scripted(text, REQUIRED, output.replace("Küche", "a b " * 200))
+    for heard in cut, looping:
+        assert (heard.text, heard.calls, heard.reason) == ("", [], "length")
+        assert heard.done["incomplete_call"]
+
+
+def test_stop_strings_end_text_but_never_a_call(family) -> None:
+    text, ask = family("qwen"), replace(ASK, stop=("Küche", "}"))
+    assert scripted(text, ask, HERMES).calls == [LIGHT]
+    heard = scripted(text, ask, f"In der Küche {HERMES}")
+    assert (heard.text, heard.calls, heard.reason) == ("In der ", [], "stop")
+    assert heard.done["stop_sequence"] == "Küche"
+
+
+def test_json_is_untouched_if_it_fits_and_ends_with_length_if_not(family) -> None:
+    text, ask = family("granite"), replace(ASK, tools=(), form=ANY_JSON)
+    output = '{"days": ["Monday", "Tuesday", "Wednesday", "Thursday"]}'
+    needed = len(text.tokens(output))
+    heard = scripted(text, replace(ask, max_tokens=needed), output)
+    assert (heard.text, heard.reason) == (output, "stop")
+    for short in replace(ask, max_tokens=needed - 1), replace(ask, stop=("Thu",)):
+        heard = scripted(text, short, output)
+        assert (output.startswith(heard.text), heard.reason) == (True, "length")
+
+
+@pytest.mark.parametrize("name", ["granite", "qwen", "qwen-coder", "llama"])
+@pytest.mark.parametrize(
+    "output", ["", "a < b <tool", '{"name": "light", "watts": 5}', "```json\n[1]\n```", "[{"]
+)
+def test_text_and_other_json_stay_content(family, name: str, output: str) -> None:
+    heard = scripted(family(name), ASK, output)
+    assert (heard.text, heard.calls, heard.reason) == (output, [], "stop")
+
+
+def test_markers_in_reasoning_and_in_structured_output_are_data(family) -> None:
+    ask = replace(ASK, form=ANY_JSON)
+    heard = scripted(family("qwen"), ask, "<think>No <tool_call> here.</think>\n\n{}")
+    assert (heard.reasoning, heard.text) == ("No <tool_call> here.", "{}")
+    output = '{"arguments": "<tool_call>"}'
+    assert scripted(family("granite"), ask, output).text == output
+    final = f'{ANALYSIS}<|channel|>final <|constrain|>json<|message|>{{"a":1}}'
+    assert scripted(family("gpt-oss"), ask, final).text == '{"a":1}'
+
+
+def test_one_call_where_the_client_or_the_template_allows_no_more(family) -> None:
+    assert scripted(family("llama"), ASK, f"{LLAMA} {LLAMA}").calls == [LIGHT]
+    single = replace(ASK, parallel_calls=False)
+    assert scripted(family("qwen"), single, f"{HERMES}\n{HERMES}").calls == [LIGHT]
+    assert scripted(family("smollm2"), REQUIRED, f"{HERMES}\n{HERMES}").calls == [LIGHT]
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if name != "qwen-coder"])
+@pytest.mark.parametrize("seed", range(3))
+def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, seed: int) -> None:
+    text, random = family(name), np.random.default_rng(seed)
+    ask = replace(REQUIRED, effort="none", logit_bias=closing_bias(text, 3))
+    vocab = text.manifest.shape.vocab
+    heard = generated(text, ask, lambda by: by.choose(random.standard_normal(vocab, np.float32)))
+    assert heard.reason == "tool_calls"
+    for tool, arguments in heard.calls:
+        validate(arguments, SCHEMAS[tool])
+
+
+def test_templates_tell_whether_a_model_can_think(family) -> None:
+    thinks = [can_think(family(name).written) for name in ("qwen", "gpt-oss", "granite", "llama")]
+    assert thinks == [True, True, False, False]

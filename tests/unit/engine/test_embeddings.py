@@ -20,8 +20,8 @@ def engine(tiny_store, tiny):
     made.close()
 
 
-def embed(engine: Engine, *texts: str | list[int]) -> tuple[list[list[float]], dict]:
-    engine.say("embed", id="e", texts=texts)
+def embed(engine: Engine, *texts: str | list[int], **fields) -> tuple[list[list[float]], dict]:
+    engine.say("embed", id="e", texts=texts, **fields)
     vectors = []
     while (said := engine.hear("vector", "done", "error"))["ev"] == "vector":
         vectors.append(said["vector"])
@@ -54,9 +54,32 @@ def test_answers_go_on_while_texts_become_vectors(engine) -> None:
 
 
 def test_texts_that_are_empty_or_too_long_are_refused(engine) -> None:
-    assert embed(engine, "a", "")[1]["param"] == "input"
+    assert embed(engine, "a", "")[1]["param"] == "input[1]"
+    assert "input[2] has" in embed(engine, "a", "b", "cat " * 400)[1]["message"]
     assert embed(engine, "cat " * 400)[1]["code"] == "context_length_exceeded"
     assert embed(engine, [10**6])[1]["param"] == "input"
+
+
+def test_truncate_embeds_the_beginning_of_a_long_text(engine, tiny, tiny_store) -> None:
+    long = "the cat " * 400
+    fitting = Text(tiny, tiny_store).encode(long)[:255]
+    (beginning, cut), done = embed(engine, fitting, long, truncate=True)
+    assert (cut, done["truncated"], done["prompt_tokens"]) == (beginning, [1], 510)
+
+
+def test_a_cancelled_batch_is_not_computed_further(engine) -> None:
+    engine.say("embed", id="gone", texts=["the cat " * 20] * 2000)
+    engine.hear("vector")
+    engine.say("cancel", id="gone")
+    embed(engine, "a")  # behind whatever was already sent
+    assert len(embed(engine, *"abcde")[0]) == 5
+
+
+def test_answers_go_on_while_megabytes_are_tokenized(engine) -> None:
+    engine.say("tokenize", id="large", text="the other cat " * 500_000, special=True)
+    engine.hear("part")
+    assert engine.answer("small")[1]["id"] == "small", "it ends first"
+    engine.say("cancel", id="large")
 
 
 def test_text_becomes_tokens_and_text_again(engine, tiny, tiny_store) -> None:

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers
 
 from coeld.asking import Ask, Message
-from coeld.engine.chat import prompt_of
-from coeld.engine.dialects import HARMONY
+from coeld.engine import tokenizing
+from coeld.engine.dialects import Expected
+from coeld.engine.prompts import prompt_of
 from coeld.engine.reading import Reader, Said, overlap
 from coeld.engine.text import Text
 from coeld.errors import BadRequest
@@ -27,14 +28,14 @@ def shown(
     text: Text, tokens: list[int], stop: list[str], prompt: list[int] | None = None
 ) -> tuple[str, bool]:
     """What is text of it, as an answer or, with a prompt, as its continuation."""
-    reader = Reader((), harmony=text.dialect is HARMONY) if prompt is None else None
+    reader = Reader(Expected(text.dialect)) if prompt is None else None
     stream, found = text.stream(stop, reader, prompt or ()), []
     for token in tokens:
         pieces, stopped = stream.push(token)
         found += pieces
         if stopped:
             return written(found), True
-    return written(found + stream.flush()), False
+    return written(found + stream.finish().pieces), stream.stopped_by is not None
 
 
 def written(pieces: list[Said]) -> str:
@@ -150,18 +151,24 @@ def test_an_answer_to_a_conversation_begins_without_a_space(sentences) -> None:
     assert shown(sentences, sentences.encode("a b"), []) == ("a b", False)
 
 
-def test_of_text_that_is_far_too_long_only_the_beginning_is_looked_at(text, monkeypatch) -> None:
-    long = "the other 12 ab " * 500
-    whole = text.encode(long)
-    first = text.encode(long, 50)
-    assert 2 * 50 < len(first) < len(whole)
-    assert first[:-1] == whole[: len(first) - 1]
-    assert text.encode(long, len(whole)) == whole
-    monkeypatch.setattr("coeld.engine.text.LOOK_CHARS", 1)
-    assert text.encode(long, 50) == whole, "the beginning says nothing"
-    message = [Message(role="user", content=long)]
-    monkeypatch.setattr("coeld.engine.text.LOOK_CHARS", 32)
-    assert 2 * 50 < len(encode_chat(text, message, 50)) < len(encode_chat(text, message))
+def test_of_text_that_is_far_too_long_only_the_beginning_is_looked_at(text) -> None:
+    assert 50 < len(text.encode("the other 12 ab " * 500_000, 50)) < 2 * tokenizing.CHUNK_CHARS
+
+
+@pytest.mark.parametrize("name", ["granite", "smollm2", "qwen", "sentencepiece"])
+def test_chunks_give_the_same_tokens_and_text(family, sentences, monkeypatch, name: str) -> None:
+    tokenizer = (sentences if name == "sentencepiece" else family(name)).tokenizer
+    monkeypatch.setattr(tokenizing, "CHUNK_CHARS", 300)
+    monkeypatch.setattr(tokenizing, "CHUNK_TOKENS", 50)
+    words = "a", " the", "'ll", "日本。", "\n\n", "   ", "🎉", "1234", "<|im_end|>", "<|tool_call|>"
+    whole = "".join(Random(0).choices([*words, "<s>"], k=5000))
+    tokens = tokenizer.encode(whole, add_special_tokens=False).ids
+    assert [one for chunk in tokenizing.encoded(tokenizer, whole) for one in chunk] == tokens
+    assert "".join(tokenizing.decoded(tokenizer, tokens)) == tokenizer.decode(tokens, False)
+    for run in "a" * 3000, "日" * 3000, "a" + " " * 3000:
+        chunks = list(tokenizing.encoded(tokenizer, run))
+        assert len(chunks) > 4
+        assert tokenizer.decode([one for chunk in chunks for one in chunk]) == run
 
 
 def test_other_threads_run_while_a_text_becomes_tokens(text) -> None:

@@ -10,12 +10,16 @@ import msgspec
 import pytest
 
 from coeld.api.openai import parse
+from coeld.engine.text import Text
 from coeld.store.store import Store
+from tests.harness.chat_models import closing_bias
 from tests.harness.engine import Engine
 from tests.harness.importing import import_file
 from tests.reference.tiny_gguf import write_tiny_llama
 
 NAMES = ("a", "city", "unit_2", "größe", "is open")
+CLOSING: dict[int, float] = {}
+"""A logit bias, without which random weights would never end a value."""
 
 
 @pytest.fixture(scope="module")
@@ -24,6 +28,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     store = Store(folder / "store")
     manifest = import_file(store, write_tiny_llama(folder / "long.gguf", context=8192), "long")
     made = Engine(store.root, context=8192)
+    CLOSING.update(closing_bias(Text(manifest, store), 6))
     made.hear("ready")
     made.say("open", model="long", hash=manifest.hash)
     made.hear("opened")
@@ -70,7 +75,7 @@ def answer(engine: Engine, **fields: Any) -> tuple[str, list[list[str]], dict[st
     """Text, calls with their arguments, and the last message."""
     messages = [{"role": "user", "content": "hi"}]
     (ask,) = parse("chat", {"messages": messages, "max_tokens": 600, **fields}).asks
-    engine.say("generate", id="x", **msgspec.to_builtins(ask))
+    engine.say("generate", id="x", **msgspec.to_builtins(ask) | {"logit_bias": CLOSING})
     text, calls = "", []
     while (said := engine.hear("token", "call", "arguments", "done", "error"))["ev"] != "done":
         if said["ev"] == "error":

@@ -1,0 +1,161 @@
+"""Turns a client's JSON schema into one that llguidance can enforce, or says why there is none."""
+
+import json
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+from urllib.parse import unquote
+
+from llguidance import LLMatcher
+
+from coeld.errors import BadRequest
+
+Schema = dict[str, Any]
+
+MAPS: Final = ("properties", "patternProperties", "$defs", "definitions")
+COMBINATORS: Final = frozenset(("anyOf", "oneOf", "allOf", "$ref"))
+NESTED: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
+ENFORCED: Final = frozenset((
+    *NESTED, "$ref", "type", "enum", "const", "properties", "patternProperties", "required",
+    "minProperties", "maxProperties", "additionalItems", "minItems", "maxItems", "minLength",
+    "maxLength", "pattern", "format", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum",
+    "multipleOf",
+))  # fmt: skip
+"""The keywords that constrain generation."""
+
+
+def mapped(schema: Any, change: Callable[[Schema, str], Schema], path: str = "#") -> Any:
+    """A copy with `change(subschema, path)` applied to every subschema, innermost first."""
+    if isinstance(schema, list):
+        return [mapped(one, change, f"{path}/{index}") for index, one in enumerate(schema)]
+    if not isinstance(schema, dict):
+        return schema
+    copy = dict(schema)
+    for key, value in schema.items():
+        if key in NESTED:
+            copy[key] = mapped(value, change, f"{path}/{key}")
+        elif key in MAPS and isinstance(value, dict):
+            copy[key] = {k: mapped(v, change, f"{path}/{key}/{k}") for k, v in value.items()}
+    return change(copy, path)
+
+
+def enforceable(schema: Any, strict: bool, param: str, subject: str) -> Schema:
+    """The schema to generate by. Unless `strict`, unsupported patterns and keywords are ignored.
+    Raises BadRequest for `param`, naming `subject`, the place in the schema and the cause."""
+    found: Schema = _closed(schema) if isinstance(schema, dict) else {"allOf": [schema]}
+    if not strict:
+        found = mapped(found, _without_unsupported_patterns)
+    if cause := problem(found, strict):
+        place, cause = next(_problems(found, strict), ("#", cause))
+        raise BadRequest(
+            f"{param}: {subject} cannot be enforced at {place}: {cause}. Change the schema"
+            f"{' or turn strict off' if strict else ''}.",
+            param,
+        )
+    return found
+
+
+def best_effort(schema: Schema) -> Schema:
+    """For the arguments of a tool: the parts that cannot be enforced accept any value."""
+    root = mapped(_closed(schema), _without_unsupported_patterns)
+    if problem(root):
+        root = mapped(root, lambda part, _: {} if problem(standalone(part, root)) else part)
+    return root if root and not problem(root) else {"type": "object"}
+
+
+def problem(schema: Schema, strict: bool = False) -> str:
+    """Why llguidance rejects a schema; empty if it does not."""
+    grammar = {"json_schema": schema | {"x-guidance": {"lenient": not strict}}}
+    return cause_of(LLMatcher.validate_grammar(json.dumps({"grammars": [grammar]})))
+
+
+def cause_of(error: str) -> str:
+    """The informative line of an llguidance error; for a regex it is not the first."""
+    lines = error.splitlines() or [""]
+    line = next((line for line in lines if line.startswith("error: ")), lines[0])
+    return line.removeprefix("error: ")[:300].rstrip(".")
+
+
+def constraints(schema: Any) -> Schema:
+    """Without annotations and ignored keywords."""
+    if not isinstance(schema, dict):
+        return {} if schema is True else {"allOf": [schema]}
+    return {key: value for key, value in schema.items() if key in ENFORCED}
+
+
+def standalone(part: Schema, root: Schema) -> Schema:
+    """A subschema whose references into `root` still resolve."""
+    if "$ref" not in json.dumps(part):
+        return part
+    definitions = {"root": {key: one for key, one in root.items() if key != "$id"}}
+    return dict(mapped(part | {"$defs": definitions}, _rebased))
+
+
+def resolved(schema: Any, root: Schema) -> Schema:
+    """The constraints of a subschema, or of its target if it is only a local reference."""
+    found = constraints(schema)
+    if found.keys() != {"$ref"} or not _is_pointer(found["$ref"]):
+        return found
+    target: Any = root
+    for step in unquote(found["$ref"]).split("/")[1:]:
+        key = step.replace("~1", "/").replace("~0", "~")
+        if not isinstance(target, dict) or key not in target:
+            return found
+        target = target[key]
+    return constraints(target)
+
+
+def alternatives(schema: Any, root: Schema) -> list[Schema]:
+    """The branches of a union, or the schema itself."""
+    found = resolved(schema, root)
+    if found.keys() == {"anyOf"}:
+        return [resolved(one, root) for one in found["anyOf"]]
+    if isinstance(found.get("type"), list):
+        return [found | {"type": kind} for kind in found["type"]]
+    return [found]
+
+
+def _is_pointer(ref: Any) -> bool:
+    return isinstance(ref, str) and ref.partition("/")[0] == "#"
+
+
+def _rebased(schema: Schema, _path: str) -> Schema:
+    ref = schema.get("$ref", "")
+    return schema | {"$ref": f"#/$defs/root{ref[1:]}"} if _is_pointer(ref) else schema
+
+
+def _subschemas(schema: Schema) -> dict[str, Schema]:
+    found: dict[str, Schema] = {}
+    mapped(schema, lambda part, path: found.setdefault(path, part))
+    return found
+
+
+def _problems(root: Schema, strict: bool) -> Iterator[tuple[str, str]]:
+    for path, part in _subschemas(root).items():
+        if cause := problem(standalone(part, root), strict):
+            yield path, cause
+
+
+def _without_unsupported_patterns(schema: Schema, _path: str) -> Schema:
+    if "pattern" in schema and problem({"type": "string", "pattern": schema["pattern"]}):
+        del schema["pattern"]
+    keys = schema.get("patternProperties")
+    if isinstance(keys, dict) and problem({"patternProperties": dict.fromkeys(keys, True)}):
+        schema["additionalProperties"] = {"anyOf": [*schema.pop("patternProperties").values()]}
+    return schema
+
+
+def _closed(schema: Schema) -> Schema:
+    """Forbid undeclared properties by default, unless objects are composed of several schemas."""
+    composed = any(
+        "allOf" in part or ("properties" in part and COMBINATORS & part.keys())
+        for part in _subschemas(schema).values()
+    )
+    return schema if composed else dict(mapped(schema, _close))
+
+
+def _close(schema: Schema, _path: str) -> Schema:
+    names, required = schema.get("properties"), schema.get("required", [])
+    declared = isinstance(names, dict) and isinstance(required, list)
+    if declared and all(str(name) in schema["properties"] for name in required):
+        schema.setdefault("additionalProperties", False)
+    return schema

@@ -1,0 +1,73 @@
+"""Embedding, tokenization and detokenization, in short steps between which answers continue."""
+
+from array import array
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+from typing import Any, Final
+
+from msgspec import convert
+
+from coeld.asking import Ask
+from coeld.engine.embeddings import embeddings
+from coeld.engine.open_model import OpenModel
+from coeld.engine.prompts import prompt_of
+from coeld.engine.text import Context, Text
+from coeld.engine.tokenizing import CHUNK_TOKENS, decoded, encoded
+from coeld.errors import BadRequest
+
+DECODED_CHARS_MAX: Final = 16 << 20
+
+Job = Generator[dict[str, Any] | None, None, dict[str, Any]]
+"""Yields after each step, with the fields of an event if there is one; returns those of `done`."""
+
+
+def embed(
+    model: OpenModel, order: dict[str, Any], context: Context, count: Callable[..., None]
+) -> Job:
+    """All texts are checked before any is computed. Raises BadRequest, ContextTooLong."""
+    texts, inputs, truncated, total = order["texts"], [], [], 0
+    for index, text in enumerate(texts):
+        param = f"input[{index}]" if len(texts) > 1 else "input"
+        tokens = model.text.encode(text, context.counted) if isinstance(text, str) else text
+        if order.get("truncate") and len(tokens) >= context.tokens:
+            tokens = tokens[: context.tokens - 1]
+            truncated.append(index)
+        inputs.append(array("i", model.text.prompt_tokens(tokens, context, param)))
+        total += len(tokens)
+        if total % CHUNK_TOKENS < len(tokens):
+            yield None
+    count(requests=1, prompt_tokens=total)
+    with closing(embeddings(model, inputs)) as vectors:
+        for vector in vectors:
+            yield {"event": "vector", "vector": vector} if vector else None
+    return {"prompt_tokens": total, "truncated": truncated}
+
+
+def tokenize(text: Text, value: Any, special: bool) -> Job:
+    """Of a text, or of the prompt of an Ask. Raises BadRequest."""
+    if not isinstance(value, str):
+        ask = convert(value, Ask, str_keys=True)
+        special = ask.messages is None
+        value = str(ask.prompt) if special else prompt_of(text, ask)
+    first = text.encode("")  # refuses a model without a tokenizer
+    chunks = encoded(text.tokenizer, value)
+    tokens = (first if special else []) + next(chunks, [])
+    for chunk in chunks:
+        yield {"event": "part", "tokens": tokens}
+        tokens = chunk
+    return {"tokens": tokens}
+
+
+def detokenize(text: Text, tokens: Sequence[int]) -> Job:
+    """Raises BadRequest."""
+    text.check(tokens, "tokens")
+    chunks = decoded(text.tokenizer, tokens)
+    part = next(chunks, "")
+    size = len(part)
+    for chunk in chunks:
+        yield {"event": "part", "text": part}
+        part, size = chunk, size + len(chunk)
+        if size > DECODED_CHARS_MAX:
+            message = f"tokens: their text exceeds {DECODED_CHARS_MAX} characters. Send fewer."
+            raise BadRequest(message, "tokens")
+    return {"text": part}

@@ -1,0 +1,134 @@
+"""Tokenizers and chat templates that behave like those of real families, and a scripted model."""
+
+import json
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+
+import numpy as np
+from msgspec.structs import replace
+from tokenizers import AddedToken, Tokenizer
+
+from coeld.asking import Ask
+from coeld.datapath.scheduler import Scheduler
+from coeld.engine.answer import request_for
+from coeld.engine.chat import way_of
+from coeld.engine.text import Context, Text
+from coeld.store.store import Store
+
+CONTEXT = Context(8192, "", "")
+TOOLS = "{{ tools | tojson if tools }}"
+ALL_CALLS = "{% for c in m.tool_calls or [] %}{{ c.function | tojson }}{% endfor %}"
+ONE_CALL = "{{ raise_exception('one call') if m.tool_calls | length > 1 }}" + ALL_CALLS
+HARMONY = (
+    "{% for t in tools or [] %}{{ t.function.name }}"
+    "{% for p in t.function.parameters.get('properties', {}).values() if p.enum and p.default %}"
+    "{{ ' = ' + p.default }}{% endfor %}{% endfor %}"
+    "{% for m in messages if m.role != 'system' or m is sameas messages[0] %}"
+    "{{ raise_exception('both') if m.tool_calls and m.content and m.thinking }}"
+    "{{ raise_exception('no call') if m.role == 'tool' and not loop.previtem.tool_calls }}"
+    "<|start|>{{ m.role }}<|channel|>final<|message|>{{ m.content }}"
+    "{{ m.tool_calls[0].function | tojson if m.tool_calls }}<|end|>{% endfor %}<|start|>assistant"
+)
+
+
+def turns(extra: str = "") -> str:
+    return (
+        "{% for m in messages %}<{{ m.role }}>{{ m.content }}" + extra + "{% endfor %}<assistant>"
+    )
+
+
+QWEN = [
+    AddedToken(m, special=False) for m in ("<tool_call>", "</tool_call>", "<think>", "</think>")
+]
+FAMILIES: dict[str, tuple[str, list[Any]]] = {
+    "qwen": (f"{TOOLS}<think><tool_call>{turns(ALL_CALLS)}", QWEN),
+    "qwen-thinking": (f"{TOOLS}<tool_call>{turns(ALL_CALLS)}<think>\n", QWEN),
+    "qwen-coder": (f"{TOOLS}<tool_call><parameter={turns(ALL_CALLS)}", QWEN),
+    "plain-markers": (f"{TOOLS}<think><tool_call>{turns(ALL_CALLS)}", []),
+    "mistral": (f"{TOOLS}[TOOL_CALLS]{turns(ALL_CALLS)}", ["[TOOL_CALLS]"]),
+    "mistral-named": (
+        f"{TOOLS}[THINK][TOOL_CALLS][ARGS]{turns(ALL_CALLS)}",
+        ["[TOOL_CALLS]", "[ARGS]", "[CALL_ID]", "[THINK]", "[/THINK]"],
+    ),
+    "llama": (f"{TOOLS}Environment: ipython{turns(ONE_CALL)}", ["<|python_tag|>"]),
+    "gpt-oss": (HARMONY, ["<|channel|>", "<|message|>", "<|start|>", "<|end|>", "<|constrain|>"]),
+}
+"""Template and added tokens; a plain string is a special token."""
+NAMES = (*FAMILIES, "granite", "smollm2")
+
+
+def derived(base: Text, store: Store, template: str, added: list[Any]) -> Text:
+    """The vocabulary of `base` with more tokens and another template."""
+    tokenizer = Tokenizer.from_str(base.tokenizer.to_str())
+    tokenizer.add_tokens([AddedToken(t, special=True) if isinstance(t, str) else t for t in added])
+    with store.lock():
+        refs = [store.put(data.encode()) for data in (tokenizer.to_str(), template)]
+    shape = replace(base.manifest.shape, vocab=tokenizer.get_vocab_size())
+    return Text(
+        replace(base.manifest, tokenizer=refs[0], chat_template=refs[1], shape=shape), store
+    )
+
+
+class Forbidden(Exception):
+    """The mask did not let the model write what it wanted to."""
+
+
+class Heard:
+    """Stands in for the engine and collects the events of one answer."""
+
+    narrow = experts = 0
+    pausing = staticmethod(nullcontext)
+
+    def __init__(self) -> None:
+        self.text = self.reasoning = self.reason = self._name = ""
+        self.calls: list[tuple[str, Any]] = []
+        self.done: dict[str, Any] = {}
+
+    def count(self, **_asked: int) -> None: ...
+
+    def said(self, _ident: str, event: str, text: str = "", name: str = "", **_: Any) -> None:
+        if event == "token":
+            self.text += text
+        elif event == "reasoning":
+            self.reasoning += text
+        elif event == "call":
+            self._name = name
+        elif event == "arguments":
+            self.calls.append((self._name, json.loads(text)))
+
+    def ended(self, _ident: str, _event: str, **fields: Any) -> None:
+        self.done, self.reason = fields, fields["finish_reason"]
+
+
+def generated(text: Text, ask: Ask, step: Callable[..., int], context: Context = CONTEXT) -> Heard:
+    """Runs all of a request but the layers: `step(chooser)` gives the next token."""
+    heard, ask = Heard(), replace(ask, temperature=0, repetition_penalty=1)
+    request = request_for("x", ask, text, way_of(text, ask, context, heard), context, heard, 0)
+    scheduler = Scheduler(None)
+    scheduler.submit(request)
+    while not (reason := scheduler._emit(request, step(request.chooser))):
+        pass
+    request.listener.done(request, reason)
+    return heard
+
+
+def scripted(text: Text, ask: Ask, output: str, context: Context = CONTEXT) -> Heard:
+    """The answer of a model that wants to write `output` and stop. Raises Forbidden."""
+    tokens = [*text.tokens(output), text.manifest.eos_tokens[0]]
+    wanted = enumerate(tokens)
+
+    def step(chooser: Any) -> int:
+        (at, token), logits = next(wanted), np.zeros(text.manifest.shape.vocab, np.float32)
+        logits[token] = 1
+        if chooser.choose(logits) != token:
+            raise Forbidden(text.decode(tokens[: at + 1]))
+        return token
+
+    return generated(text, ask, step, context)
+
+
+def closing_bias(text: Text, bias: float) -> dict[int, float]:
+    """Makes a random model end its strings, numbers and answers."""
+    ids = [text.tokenizer.token_to_id(one) for one in ('"', ",", "}", "]", "<|end|>", "</think>")]
+    return {one: bias for one in (*ids, *text.manifest.eos_tokens) if one is not None}

@@ -1,0 +1,179 @@
+"""Nothing a client sends is lost on its way into the prompt, whatever the template supports."""
+
+from copy import copy
+
+import pytest
+from msgspec.structs import replace
+
+from coeld.asking import Ask, Call, Form, Message, Tool
+from coeld.engine.prompts import prompt_for, prompt_of
+from coeld.engine.text import Context, Text
+from coeld.errors import BadRequest, ContextTooLong
+from coeld.store.chat_template import compile_template
+from tests.harness.chat_models import CONTEXT, NAMES, scripted, turns
+
+SCHEMA = {"type": "object", "properties": {"n": {"type": "integer", "enum": [1, 2], "default": 2}}}
+ADD = Tool(name="add", description="adds", parameters=SCHEMA)
+
+
+def user(content: str) -> Message:
+    return Message(role="user", content=content)
+
+
+def system(content: str) -> Message:
+    return Message(role="system", content=content)
+
+
+def assistant(content: str, *numbers: int, reasoning: str = "") -> Message:
+    calls = tuple(Call(id=f"c{n}", name="add", arguments={"n": n}) for n in numbers)
+    return Message(role="assistant", content=content, calls=calls, reasoning=reasoning)
+
+
+def result(number: int) -> Message:
+    return Message(role="tool", content=f"sum {number}", call_id=f"c{number}", name="add")
+
+
+def with_template(text: Text, source: str) -> Text:
+    changed = copy(text)
+    changed.template = compile_template(source)
+    return changed
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_call_and_result_is_in_the_prompt(family, name: str) -> None:
+    calling = assistant("Let me see.", 7101, 7102, reasoning="Hm.")
+    messages = user("Add."), calling, result(7102), result(7101)
+    prompt = prompt_of(family(name), Ask(messages=messages, tools=(ADD,)))
+    for number in "7101", "7102":
+        assert prompt.count(number) == 2
+        assert prompt.index(number) < prompt.index(f"sum {number}")
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_system_message_and_a_result_without_its_call_are_kept(family, name: str) -> None:
+    messages = system("s-1"), system("s-2"), result(5), assistant("a-1"), system("s-3"), user("u-1")
+    prompt = prompt_of(family(name), Ask(messages=messages, tools=(ADD,)))
+    assert [prompt.count(one.content) for one in messages] == [1] * len(messages)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_documents_are_in_the_prompt_once(family, name: str) -> None:
+    ask, documents = Ask(messages=(user("Code?"),)), ({"text": "code 5150"}, {"body": "pin 6262"})
+    prompt = prompt_of(family(name), replace(ask, documents=documents))
+    assert prompt.count("5150") == prompt.count("6262") == 1
+    assert prompt_of(family(name), replace(ask, template={"documents": [*documents]})) == prompt
+    with pytest.raises(BadRequest, match="documents must be a list"):
+        prompt_of(family(name), replace(ask, template={"documents": "text"}))
+
+
+def test_a_template_without_a_system_role_gets_the_text_from_the_user(family) -> None:
+    text = with_template(family("qwen"), turns("{{ raise_exception('no') if m.role == 'system' }}"))
+    prompt = prompt_of(text, Ask(messages=(system("Be kind."), user("Hi"))))
+    assert prompt == "<user>Be kind.\n\nHi<assistant>"
+
+
+HISTORY = system("Be kind."), user("1 + 2?"), assistant("", 1), result(1)
+
+
+def test_granite_sees_its_calls_in_its_own_format(family) -> None:
+    call = '<|end_of_role|><|tool_call|>[{"name": "add", "arguments": {"n": 1}}]<|end_of_text|>'
+    assert call in prompt_of(family("granite"), Ask(messages=HISTORY, tools=(ADD,)))
+
+
+def test_a_template_that_knows_no_tools_is_told_in_words(family) -> None:
+    ask = Ask(messages=HISTORY, tools=(ADD,))
+    prompt = prompt_of(family("smollm2"), ask)
+    assert "system\nBe kind.\n\nYou can call these tools:\n" in prompt
+    assert '"description": "adds"' in prompt
+    assert 'assistant\n<tool_call>\n{"name": "add", "arguments": {"n": 1}}\n</tool_call>' in prompt
+    assert "user\n<tool_response>\nsum 1\n</tool_response>" in prompt
+    assert "adds" not in prompt_of(family("smollm2"), replace(ask, tool_choice="none"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "shown"),
+    [("{{ c.function.arguments.n + 1 }}", "2"), ("{{ '' + c.function.arguments }}", '{"n": 1}')],
+)
+def test_templates_get_arguments_as_they_want_them(family, arguments: str, shown: str) -> None:
+    calls = "{% for c in m.tool_calls or [] %}[{{ c.id }} {{ c.function.name }} " + arguments
+    source = turns(calls + "]{% endfor %}{{ ' to ' + m.tool_call_id if m.tool_call_id }}")
+    prompt = prompt_of(with_template(family("qwen"), source), Ask(messages=HISTORY))
+    ident = prompt.partition("[")[2].partition(" ")[0]
+    assert len(ident) == 9, "Mistral wants nine letters"
+    assert ident.isalnum()
+    assert f"[{ident} add {shown}]<tool>sum 1 to {ident}" in prompt
+
+
+def test_efforts_and_variables_reach_the_template(family) -> None:
+    text = with_template(family("qwen"), "{{ [enable_thinking, reasoning_effort, mood] }}")
+    ask = Ask(messages=(user("hi"),), effort="none", template={"mood": "good", "messages": 5})
+    assert prompt_of(text, ask) == "[False, 'low', 'good']"
+    ask = replace(ask, effort="high", template={"enable_thinking": False, "mood": 1})
+    assert prompt_of(text, ask) == "[False, 'high', 1]"
+    with pytest.raises(BadRequest, match="refuses"):
+        prompt_of(with_template(text, "{{ nothing.at.all }}"), ask)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_final_assistant_message_is_continued(family, name: str) -> None:
+    messages = system("Be kind."), user("Capital?"), assistant("It is")
+    ask = Ask(messages=messages, tools=(ADD,), continue_final=True)
+    prompt = prompt_of(family(name), ask)
+    assert prompt.endswith("It is")
+    assert "Be kind." in prompt
+    assert scripted(family(name), ask, " Bern.").text == " Bern."
+    with pytest.raises(BadRequest, match="cannot be continued"):
+        scripted(family(name), replace(ask, form=Form(kind="json_schema", value={})), "{}")
+
+
+SMALL = Context(1024, "", "")
+
+
+def test_truncation_drops_the_oldest_turns_and_rarely_moves_the_cut(family) -> None:
+    text, messages, dropped = family("smollm2"), [system("Be kind.")], []
+    for turn in range(80):
+        messages.append(user(f"Question {turn}?"))
+        prompt = prompt_for(text, Ask(messages=(*messages,), truncate=True), SMALL)
+        kept = messages[0], *messages[1 + prompt.dropped_messages :]
+        assert kept[1].role == "user"
+        assert prompt.source == prompt_of(text, Ask(messages=kept))
+        assert 700 * bool(prompt.dropped_messages) < len(prompt.tokens) <= 896
+        dropped.append(prompt.dropped_messages)
+        messages.append(assistant(f"Answer {turn}."))
+    assert 1 < len(set(dropped)) < sum(map(bool, dropped)) / 3
+    with pytest.raises(ContextTooLong):
+        prompt_for(text, Ask(messages=(*messages,)), SMALL)
+
+
+def test_truncation_keeps_the_question_of_a_long_tool_loop(family) -> None:
+    rounds = [one for n in range(100, 160) for one in (assistant("", n), result(n))]
+    ask = Ask(messages=(user("Add them all."), *rounds), truncate=True)
+    prompt = prompt_for(family("granite"), ask, SMALL)
+    assert "Add them all." in prompt.source
+    assert "sum 159" in prompt.source
+    assert {prompt.source.count(str(n)) for n in range(100, 160)} == {0, 2}
+    with pytest.raises(ContextTooLong):
+        prompt_for(family("granite"), replace(ask, messages=(user("word " * 2000),)), SMALL)
+
+
+@pytest.mark.parametrize("name", ["granite", "smollm2"])
+def test_continuing_from_a_context_equals_sending_the_conversation(family, name: str) -> None:
+    text, first = family(name), (system("Be kind."), user("My dog is Rex."))
+    context = scripted(text, Ask(messages=first, context=()), "Noted.").done["context"]
+    ask = Ask(messages=(first[0], user("Its name?")), context=(*context,))
+    whole = Ask(messages=(*first, assistant("Noted."), user("Its name?")))
+    assert prompt_for(text, ask, CONTEXT).tokens == prompt_for(text, whole, CONTEXT).tokens
+    with pytest.raises(BadRequest, match="context: tokens"):
+        prompt_for(text, replace(ask, context=(10**7,)), CONTEXT)
+
+
+def test_a_context_that_outgrows_the_window_loses_its_oldest_turns(family) -> None:
+    text, done = family("smollm2"), {"context": ()}
+    for turn in range(12):
+        messages = system("Be kind."), user(f"Question {turn}?")
+        ask = Ask(messages=messages, context=(*done["context"],), truncate=True)
+        done = scripted(text, ask, "Yes.", Context(128, "", "")).done
+    kept = text.decode(done["context"])
+    assert kept.startswith("<|im_start|>system\nBe kind.<|im_end|>\n<|im_start|>user\n")
+    assert ("Question 0?" in kept, "Question 10?" in kept) == (False, True)
+    assert done["dropped_messages"] == 2
