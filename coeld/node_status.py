@@ -53,19 +53,22 @@ def _members(perception: Perception, takeovers: dict[NodeId, float | None]) -> l
     rows = [_member(me.origin, me, me.incarnation, Status.ALIVE)]
     for member in perception.membership.members.values():
         record = member.record if member.seq else None  # of this life
-        rows.append(_member(member.node, record, member.incarnation, member.status))
+        rows.append(
+            _member(member.node, record, member.incarnation, member.status, member.suspicions)
+        )
     rows = [row | {"takeover_s": takeovers.get(row["node"])} for row in rows]
     return sorted(rows, key=lambda row: str(row["node"]))
 
 
 def _member(
-    node: NodeId, record: Record | None, incarnation: int, status: Status
+    node: NodeId, record: Record | None, incarnation: int, status: Status, suspicions: int = 0
 ) -> dict[str, Any]:
     known = record or Record(node, incarnation, 0)
     here = status <= Status.SUSPECT  # of who is gone the last record is history
     return {name: getattr(known, name) for name in AS_TOLD} | {
         "node": node,
         "status": status.name.lower(),
+        "suspicions": suspicions,
         "incarnation": incarnation,
         "host": known.data_host or known.mqtt_host,
         "cores": list(known.cores),

@@ -50,6 +50,8 @@ class Member:
     """Is it a neighbour, whose silence this device must notice?"""
     accusers: frozenset[NodeId] = frozenset()
     """Who suspects it by its own observation: at most CONFIRMATIONS + 1."""
+    suspicions: int = 0
+    """How often it has become suspect, as seen from this device."""
     record: Record | None = None
     """What it last said of itself, perhaps in an earlier incarnation."""
     seq: int = 0
@@ -247,6 +249,7 @@ class Membership:
         before = member.status
         if status == before and not reborn:
             return False
+        member.suspicions += status == SUSPECT
         self.present_count += (status <= SUSPECT) - member.present
         member.status = status
         member.changed_at = now

@@ -45,6 +45,14 @@ def test_a_silent_device_becomes_suspect_then_dead_then_forgotten() -> None:
     assert A not in members.members
 
 
+def test_a_refuted_suspicion_is_still_counted_once() -> None:
+    members = membership()
+    members.suspect(A, 1.0)
+    members.suspect(A, 1.1)
+    members.apply(news(heartbeat=2), 1.2)
+    assert (status(members), members.members[A].suspicions) == (Status.ALIVE, 1)
+
+
 def test_a_newer_heartbeat_refutes_a_suspicion_and_an_older_one_does_not() -> None:
     members = membership()
     members.apply(news(heartbeat=5), 1.0)
