@@ -67,6 +67,7 @@ from coeld.joining.reach import Openly, Reach
 from coeld.node import Node, NodeConfig
 from coeld.settings.engine import CONTEXT_TOKENS_MAX
 from coeld.store.keeper import Keeper
+from coeld.store.rate import rate_for
 from coeld.store.store import Store
 from coeld.trust.swarm_key import SwarmKey
 
@@ -116,7 +117,9 @@ class Agent:
         self._clock = asyncio.get_running_loop().time
         swarm, folder = self._config.swarm, self._where.state_dir
         with state_dir.locked(folder), self._listening() as sockets:
-            self._members = Membership(folder, self._name, swarm, self._anew.set, self._others)
+            self._members = Membership(
+                folder, self._name, swarm, self._anew.set, self._others, self._retire
+            )
             while not self._stop.is_set():
                 self._anew.clear()
                 gc.collect()  # earlier lives: an idle process hardly ever looks at what is old
@@ -126,6 +129,7 @@ class Agent:
         """As long as this device is in the same swarm."""
         _on_signals(self._stop.set)
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
+        self._home = HomeAssistant()
         folder, key = self._where.state_dir, self._members.key
         self._identity = state_dir.next_identity(folder, key is not None, taken=self._cloned)
         self._cloned = False
@@ -144,7 +148,7 @@ class Agent:
             self._weights = Keeper(
                 Store(self._where.store_dir),
                 config.model.name,
-                config.network.blob_mb_per_s * 1e6,
+                lambda: rate_for(config.network.blob_mb_per_s, self._engine.idle_s),
                 config.device.disk_mb * 1_000_000,
                 config.device.disk_free_mb * 1_000_000,
                 self._node.holders,
@@ -305,11 +309,15 @@ class Agent:
 
     async def _tell_home(self) -> None:
         """Home Assistant, if it listens at the user's broker."""
-        home = HomeAssistant()
         while True:
-            for topic, text in home.messages(await self.status()).items():
+            for topic, text in self._home.messages(await self.status()).items():
                 await self._bus.tell_home(topic, text)
             await asyncio.sleep(HOME_S)
+
+    async def _retire(self, device: str) -> None:
+        """Delete a device from Home Assistant; "" is this one."""
+        for topic, text in self._home.removal(device or self._identity.node).items():
+            await self._bus.tell_home(topic, text)
 
     async def _hand_over(self) -> None:
         """Let others take over what only this device serves, while it still serves it."""

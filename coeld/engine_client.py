@@ -8,6 +8,7 @@ as they would wait for experts, and are then answered by the version that is the
 
 import asyncio
 import logging
+import math
 import signal
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -177,6 +178,11 @@ class EngineClient(EngineRequests):
             except TimeoutError:
                 log.debug("the engine is too busy to answer a stats request")
         return self._stats
+
+    async def idle_s(self) -> float:
+        """Seconds since the engine last ran a forward pass, for any device; 0 during one."""
+        idle_s = (await self.stats()).get("idle_s") if self.model else None
+        return math.inf if idle_s is None else float(idle_s)
 
     # Effects
 

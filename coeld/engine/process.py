@@ -427,6 +427,7 @@ class Engine:
             "refused": self._server.refused,
             "steps": model.plan if model else "",
             "token_us": round(model.scheduler.token_s * 1e6) if model else 0,
+            "idle_s": model.trunk.idle_s if model else None,
             "costs": [],
         }
 

@@ -8,6 +8,7 @@ in step with other devices, without a lock.
 
 import ctypes
 import threading
+import time
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from itertools import pairwise
@@ -52,6 +53,9 @@ class Trunk:
         """Positions whose angles are known."""
         self.passes = 0
         """That have begun."""
+        self._running: set[int] = set()
+        """Threads that are in a pass."""
+        self._ended_s: float | None = None
         self._turning = threading.Lock()
         self.last = Weights(manifest.head, store.tensors(manifest.head))
         """Norm and head."""
@@ -76,8 +80,23 @@ class Trunk:
         told.cosine, told.sine = (turns.ctypes.data for turns in self._turns)
         return told
 
+    @property
+    def idle_s(self) -> float | None:
+        """Seconds since the last pass ended; 0 during a pass, None before the first."""
+        if self._running:
+            return 0.0
+        return None if self._ended_s is None else time.monotonic() - self._ended_s
+
     def run(self, asked: Pass, told: structs.Pass) -> Rows:
         """The residual stream (n, H), or the logits (asked.logits, V) if any are wanted."""
+        self._running.add(thread := threading.get_ident())
+        try:
+            return self._run(asked, told)
+        finally:
+            self._ended_s = time.monotonic()
+            self._running.discard(thread)
+
+    def _run(self, asked: Pass, told: structs.Pass) -> Rows:
         cache, x = asked.cache, asked.x
         assert isinstance(cache, KVCache)
         self.passes += 1

@@ -17,7 +17,8 @@ class Device(Struct, frozen=True):
     systemd, else $XDG_STATE_HOME/coeld (~/.local/state/coeld)."""
     store_dir: Text = ""
     """Models on disk; several daemons of one machine may share it. "" = $COELD_STORE, else
-    $STATE_DIRECTORY/store under systemd, else ~/.local/share/coeld/store."""
+    $STATE_DIRECTORY/store under systemd, else ~/.local/share/coeld/store. For the service, run
+    `sudo coeld service install` after changing it."""
     disk_free_mb: Megabytes = 2000
     """Megabytes (10^6 bytes) that stay free on the store's disk. While there are more, this device
     also keeps weights that it does not serve: a copy for when others vanish."""

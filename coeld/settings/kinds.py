@@ -1,6 +1,6 @@
 """Kinds of values that several sections have."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -18,3 +18,7 @@ Hours = Annotated[
 ]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Megabytes = Annotated[int, Meta(ge=0, le=1_000_000_000)]
+TransferRate = Annotated[
+    Annotated[float, Meta(ge=0.0, le=100000.0)] | Literal["auto"],
+    Meta(title='"auto" or a number between 0 and 100000'),
+]

@@ -8,7 +8,7 @@ from urllib.parse import unquote
 from msgspec import Meta, Struct
 
 from coeld.errors import ConfigError
-from coeld.settings.kinds import Name, Port, Text
+from coeld.settings.kinds import Name, Port, Text, TransferRate
 
 
 class Network(Struct, frozen=True):
@@ -23,9 +23,10 @@ class Network(Struct, frozen=True):
     blob_port: Port = 0
     """Without a key: TCP port where other devices fetch weights that are on this one's disk. 0 =
     any free one."""
-    blob_mb_per_s: Annotated[float, Meta(ge=0.0, le=100000.0)] = 10.0
+    blob_mb_per_s: TransferRate = "auto"
     """Megabytes (10^6 bytes) of weights per second that this device sends, and as many that it
-    fetches. More fills a new device sooner and disturbs answers more. 0 = no limit."""
+    fetches. "auto" = link speed, but 10 while this device computes an answer. A number up to 100000
+    is a fixed limit; 0 = no limit, even during answers."""
     mqtt_port: Port = 1884
     """The one TCP port at which other devices reach this one; without a key, that of the embedded
     MQTT broker, unused when swarm.brokers replace it. Not 1883, where a broker of yours may live. 0

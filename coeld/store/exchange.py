@@ -2,10 +2,10 @@
 
 HTTP/1.1, because range requests, libraries and curl exist for it: `GET /blobs/<sha256>` with an
 optional `Range: bytes=N-`, `GET /manifests/<model hash>`. On connections of its own, so that a long
-transfer never stands before rows of tokens; sent in small pieces at a limited rate, so that it does
-not fill the queues of the link either.
+transfer never stands before rows of tokens. Under a rate limit (coeld.store.rate) it is sent in
+small pieces, so that it does not fill the queues of the link either.
 
-A fetch asks all holders at once, one blob at a time from each. What has arrived lies in the
+A fetch asks all holders at once, over a few persistent connections each. What has arrived is in the
 store's `partial/<sha256>.part` and is continued by whoever comes next: after a lost connection,
 from another holder, or by the next run. A blob gets its name in the store only after its sha256 was
 checked; a holder whose bytes were wrong is not asked for that blob again. Refused: anything but the
@@ -40,11 +40,18 @@ from coeld.errors import (
 from coeld.ids import ModelHash
 from coeld.store.checksums import file_sha256, keep_crc32
 from coeld.store.manifest import Manifest, parse_manifest
+from coeld.store.rate import Rate
 from coeld.store.shape import BlobRef
 from coeld.store.store import MANIFEST_BYTES_MAX, Store, disk_errors
 
 PIECE_BYTES: Final = 64 << 10
-"""Sent at once: 0.5 ms of a gigabit, 2 ms of fast Wi-Fi."""
+"""Sent at once under a rate limit: 0.5 ms of a gigabit, 2 ms of fast Wi-Fi."""
+CHUNK_BYTES: Final = 1 << 20
+"""Read from or written to disk at once, in a thread."""
+STREAMS: Final = 3
+"""Connections per holder: the link stays busy while a finished blob is hashed and synced."""
+STREAMS_MAX: Final = 12
+"""In total, to bound buffer memory; but every holder gets one."""
 CONNECT_S: Final = 3.0
 IDLE_S: Final = 10.0
 """For a piece: who takes longer holds a blob up that others could send."""
@@ -55,25 +62,6 @@ PAUSE_S: Final = 0.1
 NAME: Final = re.compile(r"[0-9a-f]{64}")
 RANGE: Final = re.compile(r"bytes=(\d{1,15})-")
 LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,15})\r\n", re.IGNORECASE)
-
-
-class Rate:
-    """At most so many bytes per second, shared by everybody who takes from it. 0 = no limit."""
-
-    def __init__(self, bytes_per_s: float) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._free_s = 0.0
-        self.taken_bytes = 0
-
-    async def take(self, count: int) -> None:
-        """Returns when `count` more bytes may pass."""
-        self.taken_bytes += count
-        if self._bytes_per_s:
-            now_s = asyncio.get_running_loop().time()
-            start_s = max(now_s, self._free_s)
-            self._free_s = start_s + count / self._bytes_per_s
-            if start_s > now_s:
-                await asyncio.sleep(start_s - now_s)
 
 
 def listening(host: str, port: int) -> socket.socket:
@@ -102,6 +90,9 @@ class BlobServer:
 
     async def _manifest(self, request: Request) -> Response:
         wanted = ModelHash(request.path_params["name"])
+        return await asyncio.to_thread(self._read_manifest, wanted)
+
+    def _read_manifest(self, wanted: ModelHash) -> Response:
         for name in self._store.names():
             with contextlib.suppress(BadModelFile, UnknownModel):
                 manifest = self._store.version(name, wanted)
@@ -132,9 +123,12 @@ class BlobServer:
         """The rest of a blob. Reading may wait for a slow disk: in a thread."""
         with path.open("rb") as file:
             file.seek(start)
-            while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
-                await self.rate.take(len(piece))
-                yield piece
+            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                step = PIECE_BYTES if self.rate.bytes_per_s else CHUNK_BYTES
+                for at in range(0, len(chunk), step):
+                    piece = chunk[at : at + step]
+                    await self.rate.take(len(piece))
+                    yield piece
 
 
 Tls = Callable[[], ssl.SSLContext | None]
@@ -157,51 +151,95 @@ class Holder:
         return f"{self.host}:{self.port}"
 
 
-async def _get(holder: Holder, target: str, start: int, size_max: int) -> AsyncIterator[bytes]:
-    """The body from byte `start`, at most `size_max` bytes of it.
+class _Connection:
+    """A persistent HTTP connection to one holder, opened on demand."""
 
-    Raises OSError (TimeoutError among them) when the connection fails, FetchFailed when this holder
-    does not have it or sends nonsense: ask another.
-    """
-    try:
-        async with asyncio.timeout(CONNECT_S):
-            reader, writer = await asyncio.open_connection(
-                holder.host, holder.port, limit=4 * PIECE_BYTES, ssl=holder.tls()
-            )
-    except ssl.SSLCertVerificationError as exc:
-        raise OSError("it has not this swarm's key") from exc
-    except ValueError as exc:  # a label of the name is empty or endless
-        raise OSError(f"not a host name: {exc}") from exc
-    part = f"Range: bytes={start}-\r\n" if start else ""
-    try:
-        writer.write(f"GET {target} HTTP/1.1\r\nHost: {holder}\r\n{part}\r\n".encode())
+    def __init__(self, holder: Holder) -> None:
+        self._holder = holder
+        self._writer: asyncio.StreamWriter | None = None
+        self._reusable = False
+        """Whether the last response was read to its end."""
+
+    async def get(self, target: str, start: int, size_max: int) -> AsyncIterator[bytes]:
+        """The body from byte `start`, at most `size_max` bytes of it.
+
+        Raises OSError (TimeoutError among them) when the connection fails, FetchFailed when this
+        holder does not have it or sends nonsense: ask another.
+        """
+        try:
+            left = await self._body_length(await self._request(target, start), start, size_max)
+            while left:
+                piece = await self._read(min(left, PIECE_BYTES))
+                left -= len(piece)
+                yield piece
+            self._reusable = True
+        except asyncio.LimitOverrunError as exc:
+            raise FetchFailed("it does not speak HTTP") from exc
+        except EOFError as exc:
+            raise ConnectionError("it closed the connection") from exc
+
+    def close(self) -> None:
+        if self._writer:
+            self._writer.close()
+            self._writer = None
+
+    async def _request(self, target: str, start: int) -> bytes:
+        """Send a request and return the head of its response."""
+        part = f"Range: bytes={start}-\r\n" if start else ""
+        request = f"GET {target} HTTP/1.1\r\nHost: {self._holder}\r\n{part}\r\n".encode()
+        reusable, self._reusable = self._reusable, False
+        if reusable:
+            with contextlib.suppress(EOFError, ConnectionError):  # servers close idle connections
+                return await self._send(request)
+        await self._connect()
+        return await self._send(request)
+
+    async def _connect(self) -> None:
+        self.close()
+        holder = self._holder
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                self._reader, self._writer = await asyncio.open_connection(
+                    holder.host, holder.port, limit=4 * PIECE_BYTES, ssl=holder.tls()
+                )
+        except ssl.SSLCertVerificationError as exc:
+            raise OSError("it has not this swarm's key") from exc
+        except ValueError as exc:  # a label of the name is empty or endless
+            raise OSError(f"not a host name: {exc}") from exc
+
+    async def _send(self, request: bytes) -> bytes:
+        if self._writer is None or self._writer.is_closing() or self._reader.at_eof():
+            raise EOFError
+        self._writer.write(request)
         async with asyncio.timeout(IDLE_S):
-            head = await reader.readuntil(b"\r\n\r\n")
-        if not head.startswith(b"HTTP/1.1 %d " % (206 if start else 200)):
-            raise FetchFailed(f"it answers {head[:12].decode(errors='replace')}")
+            return await self._reader.readuntil(b"\r\n\r\n")
+
+    async def _body_length(self, head: bytes, start: int, size_max: int) -> int:
+        """Raises FetchFailed unless the response is the one that was asked for."""
         length = LENGTH.search(head)
-        if length is None or (left := int(length[1])) > size_max:
+        if not head.startswith(b"HTTP/1.1 %d " % (206 if start else 200)):
+            if length and int(length[1]) <= PIECE_BYTES:  # a 404 should not cost a TLS handshake
+                await self._read(int(length[1]))
+                self._reusable = True
+            raise FetchFailed(f"it answers {head[:12].decode(errors='replace')}")
+        if length is None or int(length[1]) > size_max:
             raise FetchFailed(f"it sends more than {size_max} bytes")
-        while left:
-            async with asyncio.timeout(IDLE_S):
-                piece = await reader.readexactly(min(left, PIECE_BYTES))
-            left -= len(piece)
-            yield piece
-    except asyncio.LimitOverrunError as exc:
-        raise FetchFailed("it does not speak HTTP") from exc
-    except EOFError as exc:
-        raise ConnectionError("it closed the connection") from exc
-    finally:
-        writer.close()
+        return int(length[1])
+
+    async def _read(self, count: int) -> bytes:
+        async with asyncio.timeout(IDLE_S):
+            return await self._reader.readexactly(count)
 
 
 async def fetch_manifest(model: str, holders: Sequence[Holder]) -> Manifest:
     """The manifest with that hash from the first holder that has it. Raises FetchFailed."""
     reasons = []
     for holder in holders:
-        pieces = _get(holder, f"/manifests/{model}", 0, MANIFEST_BYTES_MAX)
         try:
-            manifest = parse_manifest(b"".join([piece async for piece in pieces]))
+            with contextlib.closing(_Connection(holder)) as connection:
+                pieces = connection.get(f"/manifests/{model}", 0, MANIFEST_BYTES_MAX)
+                text = b"".join([piece async for piece in pieces])
+            manifest = await asyncio.to_thread(parse_manifest, text)
             if manifest.hash == model:
                 return manifest
             reasons.append(f"{holder}: it sent another model")
@@ -215,8 +253,10 @@ async def fetch(
     refs: Iterable[BlobRef],
     holders: Iterable[Holder],
     rate: Rate,
+    preempted: Callable[[], bool] = lambda: False,
 ) -> None:
     """Bring blobs into the store, from all holders at once; those that are here are skipped.
+    Once `preempted` is true, the blobs in flight are finished and the others are left out.
 
     Raises FetchFailed when some blob cannot be had from anybody (what has arrived is kept, and
     continued by the next call); DiskFull.
@@ -224,18 +264,13 @@ async def fetch(
     wanted = {ref.sha256: ref for ref in refs if not store.has(ref)}
     with store.lock():  # makes the directories
         pass
-    work = _Work(store, rate, [*wanted.values()])
+    work = _Work(store, rate, [*wanted.values()], preempted)
     try:
-        for attempt in range(ATTEMPTS_MAX):
-            able = [each for each in dict.fromkeys(holders) if work.next_for(each)]
-            able.sort(key=work.reasons.__contains__)  # who failed gets what others leave
-            await asyncio.sleep(PAUSE_S * 2**attempt if able and attempt else 0)
-            async with asyncio.TaskGroup() as group:
-                for holder in able:
-                    group.create_task(work.ask(holder), name=f"fetch from {holder}")
+        await work.run([*dict.fromkeys(holders)])
     except* DiskFull as full:
         raise full.exceptions[0] from None
-    if missing := [ref for ref in wanted.values() if not store.has(ref)]:
+    missing = [ref for ref in wanted.values() if not store.has(ref)]
+    if missing and not preempted():
         reasons = "; ".join(work.reasons.values()) or "no device is known that has them"
         raise FetchFailed(
             f"{len(missing)} of {len(wanted)} blobs could not be fetched ({reasons}). What has "
@@ -246,34 +281,50 @@ async def fetch(
 
 @dataclass(slots=True)
 class _Work:
-    """What a fetch still has to do, shared by its workers, one for each holder."""
+    """What a fetch still has to do, shared by its workers, one for each connection."""
 
     store: Store
     rate: Rate
     waiting: list[BlobRef]
+    preempted: Callable[[], bool]
     refused: set[tuple[Holder, str]] = field(default_factory=set)
     """Who does not have which blob."""
     reasons: dict[Holder, str] = field(default_factory=dict)
 
+    async def run(self, holders: Sequence[Holder]) -> None:
+        """Until no holder is left to ask, or connections have failed in ATTEMPTS_MAX rounds."""
+        failures = 0
+        while failures < ATTEMPTS_MAX and (able := [h for h in holders if self.next_for(h)]):
+            able.sort(key=self.reasons.__contains__)  # who failed gets what others leave
+            await asyncio.sleep(PAUSE_S * 2**failures if failures else 0)
+            streams = able * max(1, min(STREAMS, STREAMS_MAX // len(able)))
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(self.ask(h), name=f"fetch from {h}") for h in streams]
+            failures += not all(task.result() for task in tasks)
+
     def next_for(self, holder: Holder) -> BlobRef | None:
         """A blob that this holder may have."""
+        if self.preempted():
+            return None
         return next((r for r in self.waiting if (holder, r.sha256) not in self.refused), None)
 
-    async def ask(self, holder: Holder) -> None:
-        """Until nothing waits that it could send, or a connection fails: what is left is for the
-        others, and for the next attempt."""
-        while ref := self.next_for(holder):
-            self.waiting.remove(ref)
-            try:
-                await self.bring(ref, holder)
-            except (OSError, FetchFailed) as exc:
-                self.waiting.append(ref)
-                self.reasons[holder] = f"{holder}: {exc or type(exc).__name__}"
-                if isinstance(exc, OSError):
-                    return
-                self.refused.add((holder, ref.sha256))
+    async def ask(self, holder: Holder) -> bool:
+        """Until nothing waits that it could send, or the connection fails (False): what is left is
+        for the others, and for the next attempt."""
+        with contextlib.closing(_Connection(holder)) as connection:
+            while ref := self.next_for(holder):
+                self.waiting.remove(ref)
+                try:
+                    await self.bring(ref, connection)
+                except (OSError, FetchFailed) as exc:
+                    self.waiting.append(ref)
+                    self.reasons[holder] = f"{holder}: {exc or type(exc).__name__}"
+                    if isinstance(exc, OSError):
+                        return False
+                    self.refused.add((holder, ref.sha256))
+        return True
 
-    async def bring(self, ref: BlobRef, holder: Holder) -> None:
+    async def bring(self, ref: BlobRef, connection: _Connection) -> None:
         """Continue or begin one blob, check it, and give it its name."""
         if self.store.has(ref):
             return
@@ -286,7 +337,7 @@ class _Work:
             for have in (begun, 0) if 0 < begun <= ref.bytes else (0,):
                 file.truncate(file.seek(have))
                 if have < ref.bytes:
-                    await self._receive(ref, have, file, holder)
+                    await self._receive(ref, have, file, connection)
                 if sound := await asyncio.to_thread(file_sha256, part) == ref.sha256:
                     break
             if not sound:
@@ -297,10 +348,21 @@ class _Work:
             await asyncio.to_thread(os.fsync, file.fileno())
             part.replace(self.store.blob_path(ref))
 
-    async def _receive(self, ref: BlobRef, have: int, file: BinaryIO, holder: Holder) -> None:
-        async for piece in _get(holder, f"/blobs/{ref.sha256}", have, ref.bytes - have):
-            await self.rate.take(len(piece))
-            file.write(piece)
+    async def _receive(
+        self, ref: BlobRef, have: int, file: BinaryIO, connection: _Connection
+    ) -> None:
+        """Writes in a thread: a disk that is slower than the link must not delay heartbeats."""
+        pieces: list[bytes] = []
+        try:
+            async for piece in connection.get(f"/blobs/{ref.sha256}", have, ref.bytes - have):
+                pieces.append(piece)
+                await self.rate.take(len(piece))
+                if len(pieces) * PIECE_BYTES >= CHUNK_BYTES:
+                    chunk, pieces = pieces, []
+                    await asyncio.to_thread(file.writelines, chunk)
+        finally:
+            if pieces:  # also after a failure: the next attempt continues from here
+                await asyncio.to_thread(file.writelines, pieces)
         file.flush()
         if file.tell() < ref.bytes:
             raise ConnectionError("its blob is shorter than it should be")

@@ -19,6 +19,7 @@ when the store takes more than it may.
 import asyncio
 import contextlib
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
@@ -30,8 +31,9 @@ from coeld.events import Event, LoadFailed, ReleaseFound
 from coeld.facts import ModelDemand
 from coeld.ids import Lot, ModelHash
 from coeld.records import Progress, Release
-from coeld.store.exchange import BlobServer, Holder, Rate, Tls, fetch, fetch_manifest, openly
+from coeld.store.exchange import BlobServer, Holder, Tls, fetch, fetch_manifest, openly
 from coeld.store.manifest import Manifest
+from coeld.store.rate import Rate
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
 from coeld.update.lots import Blob, Wanted
@@ -45,8 +47,9 @@ PATIENCE_S: Final = 30.0
 """Failures in a row for so long mean that this device cannot have the next version now."""
 COLLECT_S: Final = 10.0
 """Between looks whether the store takes more than it may, or lacks some of the model."""
-AT_ONCE: Final = 8
-"""Blobs that are fetched together: orders of the node wait no longer than for these."""
+BATCH_BYTES: Final = 512 << 20
+"""Of a background fetch. Choosing a batch scans the whole store, which small batches would spend
+most of their time on. A load order preempts it."""
 HOSTS_SHOWN: Final = 3
 """Of those from which something is fetched."""
 RESERVE_BYTES: Final = 64 << 20
@@ -67,7 +70,7 @@ class Keeper:
         self,
         store: Store,
         wanted_name: str,
-        bytes_per_s: float,
+        new_rate: Callable[[], Rate],
         disk_bytes: int,
         spare_bytes: int,
         holders: Holders,
@@ -79,13 +82,14 @@ class Keeper:
         called: Callable[[str, int], str] = lambda host, _port: host,
     ) -> None:
         """`disk_bytes`: what the store may take, 0 = no limit. `spare_bytes`: copies are fetched
-        only while more than this is free. `called`: the name of the device at an address."""
+        only while more than this is free. `called`: the name of the device at an address.
+        `new_rate` makes the limit for each direction."""
         self._store, self._name, self._holders = store, wanted_name, holders
         self._releases, self._load, self._emit = releases, load, emit
         self._disk_bytes, self._spare_bytes, self._wanted = disk_bytes, spare_bytes, wanted
         self._tls, self._called, self._rng = tls, called, Random()
-        self._incoming = Rate(bytes_per_s)
-        self.server = BlobServer(store, Rate(bytes_per_s))
+        self._incoming = new_rate()
+        self.server = BlobServer(store, new_rate())
         self._orders: deque[tuple[tuple[Lot, ...], bool]] = deque()
         self._changed = asyncio.Event()
         self._open: ModelDemand | None = None
@@ -198,9 +202,15 @@ class Keeper:
         return [*{ref.sha256: ref for ref in refs if not self._store.has(ref)}.values()]
 
     async def _bring(
-        self, refs: Sequence[BlobRef], model: ModelHash, what: str, level: int = logging.INFO
+        self,
+        refs: Sequence[BlobRef],
+        model: ModelHash,
+        what: str,
+        level: int = logging.INFO,
+        background: bool = False,
     ) -> None:
-        """Fetch blobs from the devices that have that model. Raises FetchFailed, DiskFull."""
+        """Fetch blobs from the devices that have that model. A background fetch ends early when a
+        load order arrives. Raises FetchFailed, DiskFull."""
         if not refs:
             return
         size = sum(ref.bytes for ref in refs)
@@ -213,7 +223,13 @@ class Keeper:
         self._under_way = what, size, self._incoming.taken_bytes, whom or "nobody yet"
         log.log(level, "fetching %s", self.fetching)
         try:
-            await fetch(self._store, refs, holders, self._incoming)
+            await fetch(
+                self._store,
+                refs,
+                holders,
+                self._incoming,
+                lambda: background and bool(self._orders),
+            )
         finally:
             self._under_way = None
 
@@ -262,10 +278,12 @@ class Keeper:
         """Some blobs that nobody waits for; False when all are here, or there is no room."""
         rest = self._missing(manifest.blobs())
         rest = [ref for ref in rest if ref.sha256 in first] or rest
-        some = self._rng.sample(rest, min(AT_ONCE, len(rest)))
-        if not some or not self._has_room(sum(ref.bytes for ref in some)):
+        self._rng.shuffle(rest)
+        some = _batch(rest, self._room_bytes())
+        if not some:
             return False
-        await self._bring(some, manifest.hash, f"the rest of {manifest.name}", logging.DEBUG)
+        what = f"the rest of {manifest.name}"
+        await self._bring(some, manifest.hash, what, logging.DEBUG, background=True)
         return True
 
     async def _find_model(self, _: None) -> bool:
@@ -308,7 +326,8 @@ class Keeper:
             self._tell(opened, manifest.release, Progress.FETCHING)
         what = f"version {manifest.version} of {manifest.name}"
         if missing := self._missing(self._needed(manifest)):
-            await self._bring(missing[:AT_ONCE], manifest.hash, f"{len(missing)} parts of {what}")
+            parts = f"{len(missing)} parts of {what}"
+            await self._bring(_batch(missing), manifest.hash, parts, background=True)
             return True
         if manifest is not self._installed:
             self._store.save(manifest)
@@ -370,10 +389,10 @@ class Keeper:
 
     # The budget of the disk
 
-    def _has_room(self, more_bytes: int) -> bool:
-        """For that much that nobody waits for."""
-        free = free_bytes(self._store.root)
-        return free >= more_bytes + self._spare_bytes and self._excess(more_bytes) <= 0
+    def _room_bytes(self) -> int:
+        """Disk space available for background copies."""
+        free = free_bytes(self._store.root) - max(self._spare_bytes, RESERVE_BYTES)
+        return min(free, -self._excess(0)) if self._disk_bytes else free
 
     def _excess(self, more_bytes: int) -> int:
         """By how much the store would exceed its budget with that many bytes more."""
@@ -413,3 +432,14 @@ class Keeper:
             self.deleted_bytes += size
             log.info("deleted %d copies (%.0f MB) that others serve", len(gone), size / 1e6)
         return size
+
+
+def _batch(refs: Iterable[BlobRef], room_bytes: float = math.inf) -> list[BlobRef]:
+    """The first of `refs`, about BATCH_BYTES in total and never more than `room_bytes`."""
+    batch, size = [], 0
+    for ref in refs:
+        if size >= BATCH_BYTES or size + ref.bytes > room_bytes:
+            break
+        batch.append(ref)
+        size += ref.bytes
+    return batch

@@ -4,7 +4,7 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
@@ -13,8 +13,9 @@ from coeld.api.serve import serve
 from coeld.errors import FetchFailed
 from coeld.store import exchange
 from coeld.store.checksums import file_sha256
-from coeld.store.exchange import BlobServer, Holder, Rate, fetch, fetch_manifest
+from coeld.store.exchange import BlobServer, Holder, fetch, fetch_manifest
 from coeld.store.manifest import Manifest
+from coeld.store.rate import Rate
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 
@@ -345,3 +346,45 @@ def test_json_of_the_manifest_is_what_the_store_has(tiny_store, tiny) -> None:
             return await fetch_manifest(tiny.hash, [holder])
 
     assert json.loads(asyncio.run(main()).to_json()) == json.loads(tiny.to_json())
+
+
+def test_connections_are_reused_also_after_a_404(tiny_store, tiny, empty, tmp_path) -> None:
+    connections = []
+
+    def counted(holder: Holder) -> Holder:
+        return Holder(holder.host, holder.port, lambda: connections.append(holder))
+
+    async def main() -> None:
+        async with holding(Store(tmp_path / "new")) as (new, _), holding(tiny_store) as (full, _):
+            with pytest.raises(FetchFailed, match="404"):
+                await fetch(empty, tiny.blobs(), [counted(new)], NO_LIMIT)
+            await fetch(empty, tiny.blobs(), [counted(full)], NO_LIMIT)
+
+    asyncio.run(main())
+    assert complete(empty, tiny)
+    assert len(connections) == 2 * exchange.STREAMS < len(tiny.blobs())
+
+
+def test_a_holder_may_close_the_connection_after_each_blob(tiny_store, tiny, empty) -> None:
+    async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        target = (await reader.readuntil(b"\r\n\r\n")).decode().split()[1]
+        data = (tiny_store.root / target[1:]).read_bytes()
+        writer.write(status_line(0) + b"Content-Length: %d\r\n\r\n" % len(data) + data)
+
+    async def main() -> None:
+        async with misbehaving(once) as holder:
+            await fetch(empty, tiny.blobs(), [holder], NO_LIMIT)
+
+    asyncio.run(main())
+    assert complete(empty, tiny)
+
+
+def test_the_only_holder_is_found_among_many_empty_devices(tiny_store, tiny, empty) -> None:
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            others = [await stack.enter_async_context(misbehaving(refusing)) for _ in range(15)]
+            full, _ = await stack.enter_async_context(holding(tiny_store))
+            await fetch(empty, [tiny.head], [*others, full], NO_LIMIT)
+
+    asyncio.run(main())
+    assert right(empty, [tiny.head])

@@ -13,6 +13,7 @@ from coeld.ids import Lot, ModelHash
 from coeld.records import Release
 from coeld.store import exchange, keeper
 from coeld.store.keeper import Keeper
+from coeld.store.rate import Rate
 from coeld.store.store import Store
 from coeld.update.lots import Wanted
 from tests.unit.net.test_blobs import complete, holding
@@ -42,7 +43,7 @@ class Device:
         self.weights = Keeper(
             self.store,
             wanted,
-            0,
+            lambda: Rate(0),
             disk_bytes,
             spare_bytes,
             lambda: self.holders,
@@ -274,3 +275,25 @@ def test_what_only_one_other_device_serves_is_copied_first_and_the_budget_is_kep
     here = [lot for lot in lots if device.store.has(tiny.experts[lot.layer][lot.expert])]
     assert {lot.layer for lot in here} == {1}
     assert device.weights.deleted_bytes == 0
+
+
+def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -> None:
+    device = Device(tmp_path, spare_bytes=0)
+    with_trunk(device, tiny_store, tiny)
+    lots, present = tuple(tiny.demand().lots()[:5]), []
+    device.weights._load = lambda *_: present.extend(filter(device.store.has, tiny.expert_blobs()))
+
+    class OrderAtFirstByte(Rate):
+        async def take(self, count: int) -> None:
+            if not self.taken_bytes:
+                device.weights.load(tiny.demand(), lots)
+            await super().take(count)
+
+    async def main() -> None:
+        async with holding(tiny_store) as (holder, server):
+            server.rate = OrderAtFirstByte(0)
+            device.holders = [(tiny.hash, holder.host, holder.port)]
+            await device.until(lambda: all(map(device.store.has, tiny.blobs())))
+
+    asyncio.run(main())
+    assert len(lots) <= len(present) <= len(lots) + exchange.STREAMS
