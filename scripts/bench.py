@@ -15,9 +15,10 @@ from typing import Any
 import bench_engines
 import demo
 import psutil
-from demo import COELD, MODEL, Device
+from demo import COELD, GRANITE, Device
 
-PROMPT = "Write a long story about a lighthouse keeper and a young engineer. " * 9
+STORY = (demo.ROOT / "tests/golden/text.txt").read_text().partition("\n")[0]
+PROMPT = f"Write a long story that begins like this:\n\n{STORY}"
 GEN_TOKENS = 128
 ENGINE_BASE_BYTES = 150e6
 ENGINE_FACTOR = 1.35
@@ -35,7 +36,7 @@ def row(what: str, value: str, command: str) -> None:
 
 
 def one_device(threads: int, repeats: int, text: Path | None) -> None:
-    command = f"coeld bench {MODEL} --prompt-tokens 128 --gen-tokens 64 --threads {threads}"
+    command = f"coeld bench {GRANITE} --prompt-tokens 128 --gen-tokens 64 --threads {threads}"
     runs = [coeld(*command.split()[1:]) for _ in range(repeats)]
     for key, what in (("decode", "decode 64"), ("prefill", "prefill 128")):
         speeds = sorted(run[f"{key}_tokens_per_s"] for run in runs)
@@ -48,9 +49,9 @@ def one_device(threads: int, repeats: int, text: Path | None) -> None:
     )
     row("one device, resident", memory, command)
     if text is not None:
-        found = coeld("eval", "perplexity", MODEL, text, "--context", "512", "--chunks", "24")
+        found = coeld("eval", "perplexity", GRANITE, text, "--context", "512", "--chunks", "24")
         value = f"{found['perplexity']:.3f} ± {found['standard_error']:.2f}"
-        row("perplexity", value, f"coeld eval perplexity {MODEL} FILE --context 512 --chunks 24")
+        row("perplexity", value, f"coeld eval perplexity {GRANITE} FILE --context 512 --chunks 24")
 
 
 def last_usage(device: Device, then: Any = None) -> tuple[dict[str, Any], float]:
@@ -58,7 +59,7 @@ def last_usage(device: Device, then: Any = None) -> tuple[dict[str, Any], float]
     usage: dict[str, Any] = {}
     silence_s, last = 0.0, None
     for pieces, chunk in enumerate(
-        demo.stream(device.socket, PROMPT, GEN_TOKENS, cache_prompt=False)
+        demo.stream(device.socket, PROMPT, GEN_TOKENS, model=GRANITE, cache_prompt=False)
     ):
         now = time.monotonic()
         silence_s, last = max(silence_s, now - (last or now)), now
@@ -70,23 +71,20 @@ def last_usage(device: Device, then: Any = None) -> tuple[dict[str, Any], float]
 
 def three_devices(folder: Path, repeats: int) -> None:
     command = "scripts/bench"
-    devices = [Device(n + 1, folder / f"device-{n + 1}") for n in range(3)]
-    ports = demo.free_ports(3)
-    for device, port in zip(devices, ports, strict=True):
-        device.configure(port, ports[0], demo.budget_mb(3), threads=1)
+    devices = demo.granite_swarm(folder, 3, threads=1)
     started = time.monotonic()
     try:
         for device in devices:
             device.start()
         while not ((status := devices[0].status()) and demo.covered(status)):
-            time.sleep(0.02)
-        next(demo.stream(devices[0].socket, "Hello", 2))
+            time.sleep(0.1)
+        next(demo.stream(devices[0].socket, "Hello", 2, model=GRANITE))
         row(
             "three devices, cold start to first token",
             f"{time.monotonic() - started:.1f} s",
             command,
         )
-        demo.wait_settled(devices, 3, time.monotonic())
+        demo.wait_quiet(devices)
         usages = [last_usage(devices[0])[0] for _ in range(repeats + 1)][1:]
         speeds = sorted(usage["x_coeld"]["decode_tokens_per_s"] for usage in usages)
         value = (
@@ -142,7 +140,7 @@ def main() -> int:
             arguments.gguf, arguments.bits or ["8", "4/4"], arguments.threads, arguments.repeats
         )
         return 0
-    subprocess.run([COELD, "model", "add", MODEL], check=True, stdout=subprocess.DEVNULL)
+    demo.install(GRANITE)
     load = os.getloadavg()[0]
     print(
         f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, {os.cpu_count()} cores, load {load:.2f} before\n"

@@ -300,7 +300,7 @@ def torment(
     return outcomes
 
 
-def report(folder: Path, seeds: range, minutes: float = 0, model: str = demo.MODEL) -> bool:
+def report(folder: Path, seeds: range, minutes: float = 0, model: str = demo.GRANITE) -> bool:
     """Live through these schedules, or as many as begin within so many minutes, and say what came
     of them. True if every promise was kept."""
     demo.ORGANISE_S_MAX = FORMING_S_MAX

@@ -1,4 +1,4 @@
-"""The demo: separate daemons on loopback organise themselves, answer, lose one, and go on.
+"""The demo: an encrypted swarm on loopback runs Granite, loses a device, and gives the same text.
 
 Every device gets a memory budget that cannot hold the whole model; all but one can. With two
 devices the survivor alone cannot hold it, so there the killed device is started again at once and
@@ -26,9 +26,13 @@ from pathlib import Path
 from typing import Any
 
 from coeld.store.store import Store
+from coeld.trust import swarm_key
 
 ROOT = Path(__file__).resolve().parent.parent
 MODEL = "smollm2-135m-instruct"
+"""The default of the helpers below, which the tests share: it loads quickly."""
+GRANITE = "granite-3.1-1b-a400m"
+"""The model of the demo and the benchmarks."""
 COELD = Path(sys.executable).with_name("coeld")
 MEASURE = """
 import sys
@@ -41,7 +45,8 @@ use_threads(threads)
 depends_on = conditions(threads)
 remember(Path(sys.argv[1]), depends_on, measure(depends_on["clock_mhz"]).to_json())
 """
-ORGANISE_S_MAX = 30.0
+ORGANISE_S_MAX = 120.0
+QUIET_S, QUIET_S_MAX = 5.0, 240.0
 ANSWER_TOKENS = 160
 KILL_AT_PIECE = 25
 
@@ -70,6 +75,8 @@ class Device:
     model: str = MODEL
     narrow: bool = False
     """Hold layers in fewer bits where memory is short: the text then differs."""
+    key: swarm_key.SwarmKey | None = None
+    """Encrypts the swarm, as `coeld invite` and `coeld join` do."""
 
     @property
     def name(self) -> str:
@@ -83,6 +90,9 @@ class Device:
         state = self.folder / "state"
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
         (state / "calibration.json").write_bytes(calibration(threads))
+        if self.key:
+            swarm_key.write(state, self.key)
+        host = 'host = "localhost"' if self.key else ""  # else it would listen on all addresses
         neighbours = [] if seed_port == mqtt_port else [f"127.0.0.1:{seed_port}"]
         (self.folder / "agent.toml").write_text(
             f"""
@@ -101,6 +111,7 @@ name = "{self.model}"
 socket = "{self.socket}"
 [network]
 mqtt_port = {mqtt_port}
+{host}
 [swarm]
 name = "demo"
 neighbours = {json.dumps(neighbours)}
@@ -108,11 +119,14 @@ discovery = "off"
 """
         )
 
+    def command(self, *words: str | Path) -> list[str | Path]:
+        return [COELD, *words]
+
     def start(self) -> None:
         log = (self.folder / "log.txt").open("ab")
         with log:
             self.process = subprocess.Popen(
-                [COELD, "up", "--config", self.folder / "agent.toml"],
+                self.command("up", "--config", self.folder / "agent.toml"),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -213,7 +227,7 @@ def ask(device: Device, prompt: str, at_piece: int = -1, then: Any = None) -> An
     """Stream an answer to the terminal; call `then` after `at_piece` pieces of text."""
     say(f'\n\033[1m> coeld ask "{prompt}"\033[0m   (through {device.name})')
     answer, last = Answer(), None
-    for chunk in stream(device.socket, prompt):
+    for chunk in stream(device.socket, prompt, model=device.model):
         now = time.monotonic()
         answer.silence_s = max(answer.silence_s, now - (last or now))
         last = now
@@ -262,9 +276,24 @@ def wait_settled(devices: list[Device], members: int, since: float) -> float:
             return time.monotonic() - since
         if any(device.process and device.process.poll() is not None for device in devices):
             break
-        time.sleep(0.05)
+        time.sleep(0.1)
     logs = devices[0].folder.parent / "*/log.txt"
     raise Failed(f"the devices did not organise themselves: see {logs}")
+
+
+def wait_quiet(devices: Sequence[Device]) -> None:
+    """Until links are measured, the placement has followed, and routes were stable for QUIET_S."""
+    deadline_s, since_s, before = time.monotonic() + QUIET_S_MAX, time.monotonic(), None
+    while time.monotonic() - since_s < QUIET_S:
+        if time.monotonic() > deadline_s:
+            raise Failed(f"the swarm does not come to rest: {before}")
+        nodes = [(device.status() or {}).get("node", {}) for device in devices]
+        alive = [m for m in nodes[0].get("members", ()) if m["status"] == "alive"]
+        probed = len(alive) == 1 or all(member["probed"] for member in alive)
+        now = [node.get("routes") for node in nodes]
+        if not probed or now != before or not settled([*devices], len(devices)):
+            since_s, before = time.monotonic(), now
+        time.sleep(0.5)  # a status request is real work for a device with a third of a core
 
 
 def lots_served(device: Device) -> int:
@@ -293,21 +322,35 @@ def budget_mb(count: int, model: str = MODEL) -> int:
     return math.ceil((manifest.demand().trunk_bytes + share * layer_bytes) / 1e6)
 
 
+def install(model: str) -> None:
+    if model not in Store(Path(os.environ["COELD_STORE"])).names():
+        subprocess.run([COELD, "model", "add", model], check=True, stdout=sys.stderr)
+
+
+def new_key() -> swarm_key.SwarmKey:
+    return swarm_key.SwarmKey("demo", swarm_key.new_key())
+
+
+def granite_swarm(folder: Path, count: int, threads: int) -> list[Device]:
+    """Configured, encrypted devices, none of which can hold Granite alone."""
+    key, ports, size = new_key(), free_ports(count), budget_mb(count, GRANITE)
+    numbers = range(1, count + 1)
+    devices = [Device(n, folder / f"device-{n}", model=GRANITE, key=key) for n in numbers]
+    for device, port in zip(devices, ports, strict=True):
+        device.configure(port, ports[0], size, threads)
+    return devices
+
+
 def prepare(arguments: argparse.Namespace) -> list[Device]:
-    if MODEL not in Store(Path(os.environ["COELD_STORE"])).names():
-        subprocess.run([COELD, "model", "add", MODEL], check=True)
-    folder = ROOT / ".demo"
-    devices = [Device(n + 1, folder / f"device-{n + 1}") for n in range(arguments.devices)]
+    install(GRANITE)
+    folder, count = ROOT / ".demo", arguments.devices
     for earlier in folder.glob("device-*"):
         stop_kept(Device(0, earlier))
         shutil.rmtree(earlier)
-    ports = free_ports(len(devices))
-    size, threads = budget_mb(len(devices)), max(1, (os.cpu_count() or 1) // len(devices))
-    for device, port in zip(devices, ports, strict=True):
-        device.configure(port, ports[0], size, threads)
-    manifest = Store(Path(os.environ["COELD_STORE"])).manifest(MODEL)
+    devices = granite_swarm(folder, count, max(1, (os.cpu_count() or 1) // count))
+    manifest = Store(Path(os.environ["COELD_STORE"])).manifest(GRANITE)
     say(
-        f"\n{len(devices)} devices, each with a budget of {size} MB; the model has "
+        f"\n{count} devices, each with a budget of {budget_mb(count, GRANITE)} MB; {GRANITE} has "
         f"{manifest.weights_bytes / 1e6:.0f} MB of weights."
     )
     return devices
@@ -317,34 +360,44 @@ def show(device: Device) -> None:
     subprocess.run([COELD, "status", "--socket", device.socket], check=True)
 
 
+def check_swarm(devices: list[Device]) -> None:
+    """Raises Failed unless every device is encrypted and holds only a part of the model."""
+    for device in devices:
+        status = request(device.socket, "GET", "/status")
+        if not status["network"]["encrypted"]:
+            raise Failed(f"{device.name} is not encrypted")
+        if lots_served(device) >= status["node"]["routes"]["total"]:
+            raise Failed(f"{device.name} holds the whole model")
+
+
 def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     started = time.monotonic()
     for device in devices:
         device.start()
     took_s = wait_settled(devices, len(devices), started)
-    say(f"They organised themselves in {took_s:.1f} s.")
+    check_swarm(devices)
+    say(f"They formed an encrypted swarm in {took_s:.1f} s, and now measure their links.")
+    wait_quiet(devices)
     show(devices[0])
     undisturbed = ask(devices[0], arguments.prompt)
 
     victim = max(devices, key=lots_served)
     others = [device for device in devices if device is not victim]
-    killed_at = 0.0
 
     def pull_the_plug() -> None:
-        nonlocal killed_at
         victim.kill()
-        killed_at = time.monotonic()
         print(f"\033[31m <kill -9 {victim.name}> \033[0m", end="", flush=True)
         if len(devices) == 2:  # one device alone cannot hold the model: the answer waits for it
             victim.start()
 
     middle = min(KILL_AT_PIECE, max(1, undisturbed.pieces // 2))
     answer = ask(others[0], arguments.prompt, middle, pull_the_plug)
-    same = "the same as" if answer.text == undisturbed.text else "not the same as"
-    say(f"The text is {same} that of the undisturbed answer.")
+    if answer.text != undisturbed.text:
+        raise Failed("the text differs from that of the undisturbed answer")
+    say("The text is the same as that of the undisturbed answer.")
     alive = devices if len(devices) == 2 else others
-    took_s = wait_settled(alive, len(alive), killed_at)
-    say(f"\n{victim.name} was killed in mid-answer; {took_s:.1f} s later everything had an owner.")
+    wait_settled(alive, len(alive), time.monotonic())
+    say(f"\n{victim.name} was killed in mid-answer; every expert has an owner again.")
     show(others[0])
     if arguments.keep:
         keep(devices, victim)
@@ -387,7 +440,7 @@ def stop(devices: Sequence[Device]) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/demo", description=__doc__)
     parser.add_argument("--devices", type=int, default=3, choices=range(2, 9), metavar="2-8")
-    parser.add_argument("--prompt", default="Explain in a few sentences why the sky is blue.")
+    parser.add_argument("--prompt", default="Explain in two sentences why the sky is blue.")
     parser.add_argument("--keep", action="store_true", help="leave it running")
     arguments = parser.parse_args()
     os.environ.setdefault("COELD_STORE", str(ROOT / ".demo" / "store"))

@@ -279,7 +279,7 @@ def wait(check: Callable[[], object], what: str, timeout_s: float = SETTLE_S_MAX
 def budget_mb(share: float) -> int:
     """Megabytes for the trunk and that share of all experts, rounded up to a layer, with the KV
     caches of three devices that ask: copies come after them."""
-    manifest = Store(default_store()).manifest(demo.MODEL)
+    manifest = Store(default_store()).manifest(demo.GRANITE)
     demand = manifest.demand()
     layers = math.ceil(manifest.shape.layers * share)
     weights = demand.trunk_bytes + layers * manifest.shape.experts * demand.lot_bytes

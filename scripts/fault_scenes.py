@@ -16,6 +16,7 @@ from coeld.store.store import Store
 from tests.harness.lab_swarm import BROKER, Heard, LabDevice, listen, start_mosquitto, swarm_in_lab
 
 Ready = Callable[[Bench], None]
+swarm = partial(swarm_in_lab, model=demo.GRANITE, key=demo.new_key())
 
 
 def devices_fail(bench: Bench, left: str, ready: Ready) -> Iterator[Row]:
@@ -49,18 +50,18 @@ def two_copies() -> list[int]:
 
 
 def replicas(folder: Path) -> Iterator[Row]:
-    with swarm_in_lab(folder, two_copies()) as devices:
+    with swarm(folder, two_copies()) as devices:
         yield from devices_fail(Bench(devices), "replica", Bench.twice)
 
 
 def replicas_links(folder: Path) -> Iterator[Row]:
-    with swarm_in_lab(folder, two_copies()) as devices:
+    with swarm(folder, two_copies()) as devices:
         yield from links_fail(Bench(devices), "replica", Bench.twice)
 
 
 def replicas_parts(folder: Path) -> Iterator[Row]:
     """Half of a device dies."""
-    with swarm_in_lab(folder, two_copies()) as devices:
+    with swarm(folder, two_copies()) as devices:
         bench = Bench(devices)
         for fault, kind in (
             ("owner's agent killed, back after 10 s", "kill agent"),
@@ -71,7 +72,7 @@ def replicas_parts(folder: Path) -> Iterator[Row]:
 
 
 def loss(folder: Path) -> Iterator[Row]:
-    with swarm_in_lab(folder, two_copies()) as devices:
+    with swarm(folder, two_copies()) as devices:
         bench = Bench(devices, tokens=300)
         bench.twice()
         me = bench.asker.name
@@ -79,12 +80,12 @@ def loss(folder: Path) -> Iterator[Row]:
 
 
 def disk(folder: Path) -> Iterator[Row]:
-    with swarm_in_lab(folder, [demo.budget_mb(3)] * 3) as devices:
+    with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
         yield from devices_fail(Bench(devices), "disk", Bench.once)
 
 
 def disk_links(folder: Path) -> Iterator[Row]:
-    with swarm_in_lab(folder, [demo.budget_mb(3)] * 3) as devices:
+    with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
         yield from links_fail(Bench(devices), "disk", Bench.once)
 
 
@@ -95,7 +96,7 @@ def in_step(folder: Path, left: str, share: float) -> Iterator[Row]:
         bench.settle()
         wait(lambda: stepping(bench.asker), "they compute in step", 120.0)
 
-    with swarm_in_lab(folder, [budget_mb(share)] * 4, cpu=0.3) as devices:
+    with swarm(folder, [budget_mb(share)] * 4, cpu=0.3) as devices:
         yield from devices_fail(Bench(devices), left, ready)
 
 
@@ -111,7 +112,7 @@ def stepping(device: LabDevice) -> bool:
 def partition(folder: Path) -> Iterator[Row]:
     """The asked device, which has room for everything, alone against two others that hold
     everything between them. Both sides are asked meanwhile."""
-    with swarm_in_lab(folder, [budget_mb(1.0), *[budget_mb(1 / 2)] * 2]) as devices:
+    with swarm(folder, [budget_mb(1.0), *[budget_mb(1 / 2)] * 2]) as devices:
         bench = Bench(devices)
         bench.whole_apart()
         me, other = bench.asker.name, bench.devices[1]
@@ -136,7 +137,7 @@ def partition(folder: Path) -> Iterator[Row]:
 
 
 def asked(folder: Path) -> Iterator[Row]:
-    with swarm_in_lab(folder, [demo.budget_mb(3)] * 3) as devices:
+    with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
         bench = Bench(devices)
         for fault, kind in (
             ("asked device killed", "kill"),
@@ -148,7 +149,7 @@ def asked(folder: Path) -> Iterator[Row]:
 
 def older_state(folder: Path) -> Iterator[Row]:
     """A device comes back with the state directory of three lives ago."""
-    with swarm_in_lab(folder, [demo.budget_mb(3)] * 3) as devices:
+    with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
         bench = Bench(devices)
         bench.once()
         victim = bench.owner()
@@ -168,7 +169,7 @@ def older_state(folder: Path) -> Iterator[Row]:
 
 def broker(folder: Path) -> Iterator[Row]:
     """All devices meet at a broker of the user's own, on a device of its own."""
-    with swarm_in_lab(folder, two_copies(), mosquitto=True) as devices:
+    with swarm(folder, two_copies(), mosquitto=True) as devices:
         bench = Bench(devices)
         bench.twice()
         lab = bench.asker.lab
@@ -199,7 +200,7 @@ def during_load(folder: Path) -> Iterator[Row]:
     """Five devices, any three of which have room for everything: not all lots are served twice.
     The sole owner of some dies, and then whoever loads for it, which is not the asked one: that has
     least room."""
-    with swarm_in_lab(folder, [budget_mb(8 / 30), *[budget_mb(11 / 30)] * 4]) as devices:
+    with swarm(folder, [budget_mb(8 / 30), *[budget_mb(11 / 30)] * 4]) as devices:
         bench = Bench(devices, tokens=120)
         bench.once()
         first = bench.owner()
@@ -231,8 +232,8 @@ def loads(device: LabDevice) -> bool:
 
 def during_transfer(folder: Path) -> Iterator[Row]:
     """A device without weights joins and fetches them from three others; one of these dies."""
-    rate = "blob_mb_per_s = 5"
-    with swarm_in_lab(folder, [budget_mb(2 / 3)] * 4, network=rate) as devices:
+    rate = "blob_mb_per_s = 25"
+    with swarm(folder, [budget_mb(2 / 3)] * 4, network=rate) as devices:
         bench = Bench(devices, tokens=100)
         new = bench.devices[3]
         new.kill()
@@ -250,7 +251,7 @@ def during_transfer(folder: Path) -> Iterator[Row]:
         yield bench.row("holder killed while weights are fetched", "replica", begin, holder.start)
         wait(lambda: weights(new)["missing_blobs"] == 0, "all weights are fetched", 120.0)
         there = Store(store)
-        manifest = there.manifest(demo.MODEL)
+        manifest = there.manifest(demo.GRANITE)
         there.verify(manifest.blobs())
         size = sum(ref.bytes for ref in manifest.blobs())
         if fetched_bytes(new) != size:
@@ -268,7 +269,7 @@ def fetched_bytes(device: LabDevice) -> int:
 
 def moves(folder: Path) -> Iterator[Row]:
     """Nothing breaks: parts move while an answer streams."""
-    with swarm_in_lab(folder, [demo.budget_mb(3)] * 3) as devices:
+    with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
         bench = Bench(devices)
         mover = bench.devices[2]
         toml = mover.folder / "agent.toml"
@@ -280,7 +281,7 @@ def moves(folder: Path) -> Iterator[Row]:
             mover.start()
 
         def come_larger() -> None:
-            small, large = demo.budget_mb(3), budget_mb(1.0)
+            small, large = demo.budget_mb(3, demo.GRANITE), budget_mb(1.0)
             text = toml.read_text()
             toml.write_text(text.replace(f"budget_mb = {small}", f"budget_mb = {large}"))
             mover.start()

@@ -1,4 +1,4 @@
-"""What each fault costs: real devices with the real model on an emulated wired network.
+"""What each fault costs: an encrypted swarm that runs Granite on an emulated wired network.
 
 For each fault a long greedy answer is asked of device-1; in the middle of it the fault begins, and
 ends 10 s later where it has an end. A row of the table says
@@ -27,7 +27,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import chaos
 import demo
-from fault_bench import SETTLE_S_MAX
 from fault_scenes import SCENES
 
 from tests.harness.lab_swarm import ALWAYS
@@ -71,13 +70,13 @@ def main() -> int:
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
+    demo.install(demo.GRANITE)
     if arguments.cuts:
         ALWAYS["swarm"] = "spans = false"
     if arguments.random or arguments.minutes:
         with scratch(arguments.keep) as folder:
             seeds = range(arguments.seed, arguments.seed + (arguments.random or 0))
             return int(not chaos.report(folder, seeds, arguments.minutes))
-    demo.ORGANISE_S_MAX = SETTLE_S_MAX
     print("| fault | what is left | longest silence | whole again | text | afterwards |")
     print("|---|---|---|---|---|---|", flush=True)
     with scratch(arguments.keep) as folder:

@@ -8,11 +8,12 @@ is asked. Modes:
     parts      the same, but each device holds only its part of every layer
     market     whole daemons, whose memory budgets allow each only its share and a layer more: the
                auction places, and routes go by what the cost model predicts
-    encrypted  the same with a key
+    encrypted  the same with a key, as users run it (the default; the other modes are unencrypted)
 
 With the profile `loopback`, engines that are placed by hand are on one device, without a switch.
 With `rooms`, the first half of the devices and the second are each a `lan`, with `wifi` between.
 
+The prompt is English prose. End-of-sequence tokens are suppressed, so all answers are equally long.
 Before each answer one device alone, with the cores of the first, gives the same: ratios are medians
 of these pairs.
 
@@ -34,7 +35,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from itertools import cycle, permutations
+from itertools import cycle, islice, permutations
 from pathlib import Path
 from statistics import median
 
@@ -43,25 +44,22 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import demo
 import psutil
 from msgspec import structs
+from tokenizers import Tokenizer
 
 from coeld.ids import Lot, NodeId
 from coeld.routes import Group, RouteTable, Span
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.trust.swarm_key import SwarmKey, new_key
+from coeld.trust.swarm_key import SwarmKey
 from tests.harness.engine import Engine
 from tests.harness.lab_swarm import LabDevice, swarm_in_lab
 from tests.netlab import PROFILES, Lab
 
 GEN_TOKENS, CONTEXT_TOKENS = 64, 2048
-QUIET_S = 5.0
-"""Without news of routes: the swarm has organised itself."""
-LOOK_S = 0.5
-"""Between two looks at that: to tell its state is work for a device with a third of a core."""
 WIRED = {"loopback": "lan", "rooms": "lan"}
 RPC_PORT = 50052
 READY_S = 240.0
-WORDS = "the quick brown fox jumps over a lazy dog while seven wizards quietly boil green soup "
+TEXT = demo.ROOT / "tests/golden/text.txt"
 
 
 @dataclass
@@ -184,10 +182,24 @@ def engines(
             engine.close()
 
 
-def ask(engine: Engine, ident: str, text: str, tokens: int, answers: int = 1) -> list[dict]:
+def request_for(store: Store, manifest: Manifest, text: str, prompt_tokens: int) -> dict:
+    """The fields of every measured request. A text that is too short is repeated."""
+    if manifest.tokenizer is None:
+        raise SystemExit(f"{manifest.name} has no tokenizer: borrow one with --vocabulary MODEL")
+    tokens = Tokenizer.from_file(str(store.blob_path(manifest.tokenizer))).encode(text).ids
+    return {
+        "prompt": [*islice(cycle(tokens), prompt_tokens)],
+        "max_tokens": GEN_TOKENS,
+        "logit_bias": {str(token): -100 for token in manifest.eos_tokens},
+        "temperature": 0,
+        "cache_prompt": False,
+    }
+
+
+def ask(engine: Engine, ident: str, request: dict, answers: int) -> list[dict]:
     """How each of several answers at the same time ended."""
     for number in range(answers):
-        engine.generate(f"{ident}-{number}", prompt=text, max_tokens=tokens)
+        engine.generate(f"{ident}-{number}", **request)
     found = [engine.hear("done", "error") for _ in range(answers)]
     assert all(done["ev"] == "done" for done in found), found
     return found
@@ -195,13 +207,10 @@ def ask(engine: Engine, ident: str, text: str, tokens: int, answers: int = 1) ->
 
 def answering(engine: Engine, arguments: argparse.Namespace) -> Callable[[], Answer]:
     """After a first answer, which opens connections and warms caches."""
-    text = WORDS * (arguments.prompt // 16)
-    count = ask(engine, "length", text, 1)[0]["prompt_tokens"]
-    text = (text * 2)[: len(text) * arguments.prompt // count]
 
     def answer() -> Answer:
-        found = ask(engine, str(time.monotonic_ns()), text, GEN_TOKENS, arguments.answers)
-        assert all(done["completion_tokens"] > GEN_TOKENS // 2 for done in found), found
+        found = ask(engine, str(time.monotonic_ns()), arguments.request, arguments.answers)
+        assert all(done["completion_tokens"] == GEN_TOKENS for done in found), found
         decode = sum((done["completion_tokens"] - 1) / done["decode_s"] for done in found)
         prefill = sum(done["prompt_tokens"] / done["prefill_s"] for done in found) / len(found)
         return Answer(decode, prefill, [*map(split_of, found)])
@@ -259,25 +268,21 @@ def run_market(
         ) as devices,
     ):
         lay_out(devices[0].lab, profile)
-        wait_quiet(devices)
-        text = WORDS * (arguments.prompt // 16)
-        tokens = complete(devices[0], text, 1)["prompt_tokens"]
-        text = (text * 2)[: len(text) * arguments.prompt // tokens]
-        complete(devices[0], text, GEN_TOKENS)
-        wait_quiet(devices)  # links have been measured now: routes may follow
+        demo.wait_quiet(devices)
+        complete(devices[0], arguments.request)
+        demo.wait_quiet(devices)  # links have been measured now: routes may follow
         for _ in range(arguments.repeats):
             runs.alone.append(alone())
-            usage = complete(devices[0], text, GEN_TOKENS)
+            usage = complete(devices[0], arguments.request)
             done = usage | usage["x_coeld"]
             prefill = done["prompt_tokens"] / done["prefill_s"]
             runs.add(Answer(done["decode_tokens_per_s"], prefill, [split_of(done)]))
             runs.memory.append(memory_of(devices[0].lab))
 
 
-def complete(device: LabDevice, prompt: str, tokens: int) -> dict:
+def complete(device: LabDevice, request: dict) -> dict:
     """The usage of a greedy completion."""
-    body = {"model": device.model, "prompt": prompt, "max_tokens": tokens, "temperature": 0}
-    body["cache_prompt"] = False  # it is read each time
+    body = {"model": device.model, **request}
     with closing(demo.UnixConnection(device.socket)) as connection:
         connection.timeout = READY_S
         headers = {"Content-Type": "application/json"}
@@ -286,22 +291,6 @@ def complete(device: LabDevice, prompt: str, tokens: int) -> dict:
     if "usage" not in answer:
         raise SystemExit(f"the answer failed: {answer}")
     return answer["usage"]
-
-
-def wait_quiet(devices: list[LabDevice]) -> None:
-    """Everything is served, links are known, all agree, and that has been so for QUIET_S."""
-    deadline_s, since_s, before = time.monotonic() + READY_S, time.monotonic(), None
-    while time.monotonic() - since_s < QUIET_S:
-        if time.monotonic() > deadline_s:
-            raise SystemExit(f"the swarm does not come to rest: {before}")
-        nodes = [(device.status() or {}).get("node", {}) for device in devices]
-        alive = [m for m in nodes[0].get("members", ()) if m["status"] == "alive"]
-        probed = len(alive) == 1 or all(member["probed"] for member in alive)
-        now = [node.get("routes") for node in nodes]
-        whole = demo.settled(devices, len(devices))  # type: ignore[arg-type]
-        if not whole or not probed or now != before:
-            since_s, before = time.monotonic(), now
-        time.sleep(LOOK_S)
 
 
 def run_llama(lab: Lab, program: Path, arguments: argparse.Namespace, runs: Runs) -> None:
@@ -333,13 +322,14 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--model", default=demo.MODEL, help="an installed model")
+    parser.add_argument("--model", default=demo.GRANITE, help="a name, or its unique prefix")
+    parser.add_argument("--text", type=Path, default=TEXT, help="where the prompt is taken from")
     parser.add_argument("--vocabulary", help="whose tokenizer to use for a model without one")
     parser.add_argument("--gguf", type=Path, help="the same for llama.cpp")
     parser.add_argument("--devices", default="2,3")
     parser.add_argument("--profiles", default="lan,wifi")
-    parser.add_argument("--modes", default="step,spans")
-    parser.add_argument("--prompt", type=int, default=128, help="tokens; at least 16")
+    parser.add_argument("--modes", default="encrypted")
+    parser.add_argument("--prompt", type=int, default=128, help="tokens")
     parser.add_argument(
         "--cpu",
         type=lambda text: [*map(float, text.split(","))],
@@ -361,6 +351,16 @@ def tell(key: tuple[str, ...], runs: Runs) -> None:
     """How far it is."""
     words = [*key, f"decode {runs.decode[-1]:.1f}, prefill {runs.prefill[-1]:.1f}", runs.split()]
     print(*words, file=sys.stderr, flush=True)
+
+
+def resolve(store: Store, model: str) -> str:
+    """The full name of an installed model; Granite is installed on demand."""
+    names = sorted({*store.names(), demo.GRANITE})
+    matches = [model] if model in names else [name for name in names if name.startswith(model)]
+    if len(matches) != 1:
+        raise SystemExit(f"--model {model}: choose one of {', '.join(matches or names)}")
+    demo.install(matches[0])
+    return matches[0]
 
 
 def with_words(store: Store, model: str, vocabulary: str | None) -> Manifest:
@@ -395,7 +395,7 @@ def run(
 ) -> None:
     """One setting, once."""
     if mode in ("market", "encrypted"):
-        key = SwarmKey("demo", new_key()) if mode == "encrypted" else None
+        key = demo.new_key() if mode == "encrypted" else None
         run_market(key, manifest, profile, count, arguments, runs, alone)
         return
     names = [f"d{n}" for n in range(1, count + 1)]
@@ -427,7 +427,8 @@ def main() -> None:
     arguments = parse()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     store = Store(Path(os.environ["COELD_STORE"]))
-    manifest = with_words(store, arguments.model, arguments.vocabulary)
+    manifest = with_words(store, resolve(store, arguments.model), arguments.vocabulary)
+    arguments.request = request_for(store, manifest, arguments.text.read_text(), arguments.prompt)
     found: dict[tuple[str, ...], Runs] = {}
     with one_device(store, manifest, arguments) as alone:
         for profile, count, mode in [*settings(arguments)] * arguments.rounds:
@@ -441,7 +442,7 @@ def main() -> None:
     )
     print("|---|---|---|---|---|---|---|---|")
     for key in sorted(found):
-        print(found[key].row(arguments.model, *key))
+        print(found[key].row(manifest.name, *key))
 
 
 if __name__ == "__main__":
