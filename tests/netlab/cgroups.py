@@ -101,6 +101,7 @@ class Group:
 
     def __init__(self, name: str, where: dict[str, Path]) -> None:
         self._of = {controller: path / name for controller, path in where.items()}
+        self.memory = self._of["memory"]
         self.paths = sorted(set(self._of.values()))
         for path in self.paths:
             path.mkdir()
@@ -122,6 +123,12 @@ class Group:
             (at / "memory.limit_in_bytes").write_text(str(memory_bytes or -1))
         else:
             (at / "memory.max").write_text(str(memory_bytes or "max"))
+
+    def oom_kills(self) -> int:
+        """Processes of this group that the kernel has killed for lack of memory."""
+        events = self.memory / "memory.events"
+        text = (events if events.exists() else self.memory / "memory.oom_control").read_text()
+        return int(dict(map(str.split, text.splitlines()))["oom_kill"])
 
     def pids(self) -> list[int]:
         return _pids(self.paths)

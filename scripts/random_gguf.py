@@ -1,0 +1,121 @@
+"""Writes a GGUF file with the shape of Qwen3-30B-A3B and random weights, one tensor at a time.
+
+Types are those of a Q4_0 release: Q4_0 matrices, a Q6_K head, float32 norms and routers. Blocks are
+written directly, with scales that give weights a standard deviation of about 0.02.
+"""
+
+import itertools
+import math
+import string
+from collections.abc import Iterator
+from pathlib import Path
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Type
+from tokenizers.pre_tokenizers import ByteLevel
+
+LAYERS, HIDDEN, HEADS, KV_HEADS, HEAD_DIM = 48, 2048, 32, 4, 128
+EXPERTS, TOP_K, EXPERT_WIDTH, VOCAB, CONTEXT = 128, 8, 768, 151_936, 40_960
+DEVIATION = 0.02
+SPECIAL = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
+EOS = VOCAB - 1
+TEMPLATE = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+SCALES = {Type.Q4_0: (0, 4.6), Type.Q6_K: (-1, 18.5 * 74)}
+"""Which float16 of a block is its scale, and the deviation of random blocks at a scale of one."""
+
+Shape = tuple[int, ...]
+
+
+def tensors(layers: int) -> Iterator[tuple[str, Type, Shape]]:
+    yield "token_embd", Type.Q4_0, (VOCAB, HIDDEN)
+    yield "output_norm", Type.F32, (HIDDEN,)
+    yield "output", Type.Q6_K, (VOCAB, HIDDEN)
+    for layer in range(layers):
+        for name, kind, shape in (
+            ("attn_norm", Type.F32, (HIDDEN,)),
+            ("attn_q", Type.Q4_0, (HEADS * HEAD_DIM, HIDDEN)),
+            ("attn_k", Type.Q4_0, (KV_HEADS * HEAD_DIM, HIDDEN)),
+            ("attn_v", Type.Q4_0, (KV_HEADS * HEAD_DIM, HIDDEN)),
+            ("attn_q_norm", Type.F32, (HEAD_DIM,)),
+            ("attn_k_norm", Type.F32, (HEAD_DIM,)),
+            ("attn_output", Type.Q4_0, (HIDDEN, HEADS * HEAD_DIM)),
+            ("ffn_norm", Type.F32, (HIDDEN,)),
+            ("ffn_gate_inp", Type.F32, (EXPERTS, HIDDEN)),
+            ("ffn_gate_exps", Type.Q4_0, (EXPERTS, EXPERT_WIDTH, HIDDEN)),
+            ("ffn_up_exps", Type.Q4_0, (EXPERTS, EXPERT_WIDTH, HIDDEN)),
+            ("ffn_down_exps", Type.Q4_0, (EXPERTS, HIDDEN, EXPERT_WIDTH)),
+        ):
+            yield f"blk.{layer}.{name}", kind, shape
+
+
+def tensor_bytes(kind: Type, shape: Shape) -> int:
+    return math.prod(gguf.quant_shape_to_byte_shape(shape, kind))
+
+
+def weights_bytes(layers: int) -> int:
+    return sum(tensor_bytes(kind, shape) for _, kind, shape in tensors(layers))
+
+
+def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape) -> np.ndarray:
+    if len(shape) == 1:
+        return np.ones(shape, np.float32)
+    if kind == Type.F32:
+        return rng.standard_normal(shape, np.float32) * np.float32(DEVIATION)
+    raw = rng.bit_generator.random_raw(tensor_bytes(kind, shape) // 8)
+    column, deviation = SCALES[kind]
+    scales = raw.view(np.uint16).reshape(-1, gguf.GGML_QUANT_SIZES[kind][1] // 2)[:, column]
+    scales &= 0x801F  # a random sign keeps the mean at zero; the low bits vary the magnitude
+    scales |= np.float16(DEVIATION / deviation).view(np.uint16) & 0x7FE0
+    return raw.view(np.uint8)
+
+
+def add_vocabulary(writer: gguf.GGUFWriter) -> None:
+    """A byte-level BPE of full size: all bytes, then lowercase strings of growing length."""
+    alphabet = sorted(ByteLevel.alphabet())
+    spellings = (itertools.product(string.ascii_lowercase, repeat=n) for n in (2, 3, 4))
+    count = VOCAB - len(alphabet) - len(SPECIAL)
+    words = [*map("".join, itertools.islice(itertools.chain(*spellings), count))]
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("qwen2")
+    writer.add_token_list([*alphabet, *words, *SPECIAL])
+    normal = [gguf.TokenType.NORMAL] * (VOCAB - len(SPECIAL))
+    writer.add_token_types(normal + [gguf.TokenType.CONTROL] * len(SPECIAL))
+    writer.add_token_merges([f"{word[:-1]} {word[-1]}" for word in words])
+    writer.add_eos_token_id(EOS)
+    writer.add_chat_template(TEMPLATE)
+
+
+def add_shape(writer: gguf.GGUFWriter, layers: int) -> None:
+    writer.add_block_count(layers)
+    writer.add_context_length(CONTEXT)
+    writer.add_embedding_length(HIDDEN)
+    writer.add_head_count(HEADS)
+    writer.add_head_count_kv(KV_HEADS)
+    writer.add_key_length(HEAD_DIM)
+    writer.add_value_length(HEAD_DIM)
+    writer.add_expert_count(EXPERTS)
+    writer.add_expert_used_count(TOP_K)
+    writer.add_expert_feed_forward_length(EXPERT_WIDTH)
+    writer.add_feed_forward_length(TOP_K * EXPERT_WIDTH)
+    writer.add_rope_freq_base(1e6)
+    writer.add_layer_norm_rms_eps(1e-6)
+    writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_0)
+
+
+def write(path: Path, layers: int = LAYERS) -> None:
+    writer, rng = gguf.GGUFWriter(path, "qwen3moe"), np.random.default_rng(0)
+    add_shape(writer, layers)
+    add_vocabulary(writer)
+    for name, kind, shape in tensors(layers):
+        size = tensor_bytes(kind, shape)
+        writer.add_tensor_info(f"{name}.weight", shape, np.dtype(np.float32), size, kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    for _, kind, shape in tensors(layers):
+        writer.write_tensor_data(random_tensor(rng, kind, shape))
+    writer.close()

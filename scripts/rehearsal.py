@@ -1,0 +1,261 @@
+"""Full-size rehearsal: a random-weight Q4_0 model with the shape of Qwen3-30B-A3B on four daemons.
+
+Each daemon has its own store, loopback address and memory control group, and measures its own
+memory budget. The model is imported on the first; the others join with a code and fetch their
+share. A long prompt is answered, one device is killed and restarted, and the answer must be the
+same again. Exit status 1 if a target is missed. Logs stay in the folder; the stores are deleted.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from itertools import cycle, islice
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+import demo
+import psutil
+import random_gguf
+from demo import COELD, Failed
+
+from coeld.host.memory import anonymous_bytes
+from tests.netlab import cgroups
+
+MODEL, DEVICES, ANSWER_TOKENS = "rehearsal", 4, 32
+IMPORT_S_MAX, WAIT_S_MAX = 300, 1200
+STORE_SHARE, STORE_BASE_BYTES = 0.38, 700e6
+"""The store of a joining device is limited to this share of the model, plus head and embedding."""
+ENTER = 'echo 0 > "$0/cgroup.procs" && exec "$@"'
+
+
+class Device(demo.Device):
+    """A daemon and its commands, inside one memory control group."""
+
+    def set_up(self, group: cgroups.Group, port: int, disk_mb: int, budget_mb: int) -> None:
+        self.group, self.address, self.peak_bytes = group, f"127.0.1.{self.number}:{port}", 0
+        self.config = self.folder / "agent.toml"
+        (self.folder / "state").mkdir(mode=0o700, parents=True)
+        (self.folder / "state/calibration.json").write_bytes(demo.calibration(1))
+        self.config.write_text(
+            f"""
+device.name = "{self.name}"
+device.state_dir = "{self.folder}/state"
+device.store_dir = "{self.folder}/store"
+device.disk_mb = {disk_mb}
+memory.budget_mb = {budget_mb}
+engine.threads = 1
+api.socket = "{self.socket}"
+network.host = "127.0.1.{self.number}"
+network.mqtt_port = {port}
+swarm.discovery = "off"
+"""
+        )
+
+    def command(self, *words: str | Path) -> list[str | Path]:
+        return ["sh", "-c", ENTER, self.group.memory, COELD, *words]
+
+    def run(self, *words: str | Path) -> str:
+        done = subprocess.run(self.command(*words), capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise Failed(f"`coeld {words[0]}` ended with {done.returncode}: {done.stderr}")
+        return done.stdout
+
+    def join(self, inviter: "Device") -> None:
+        code = json.loads(inviter.run("invite", "--json", "--config", inviter.config))["code"]
+        self.run("join", code, "--at", inviter.address, "--config", self.config)
+
+    def get(self, section: str) -> dict[str, Any]:
+        if (status := self.status()) is None:
+            raise Failed(f"{self.name} does not answer")
+        return status[section]
+
+    def post(self, target: str, **body: Any) -> dict[str, Any]:
+        with closing(demo.UnixConnection(self.socket)) as connection:
+            connection.timeout = WAIT_S_MAX
+            headers = {"Content-Type": "application/json"}
+            connection.request("POST", target, json.dumps({"model": MODEL, **body}), headers)
+            answer = json.load(connection.getresponse())
+        if "error" in answer:
+            raise Failed(f"{self.name} answered {answer['error']}")
+        return answer
+
+
+@contextmanager
+def sampling_memory(devices: list[Device]) -> Iterator[None]:
+    """Tracks peak anonymous memory. A group's own peak includes page cache, which fills it."""
+    over = threading.Event()
+
+    def sample() -> None:
+        while not over.wait(0.1):
+            for device in devices:
+                used = sum(map(anonymous_bytes, device.group.pids()))
+                device.peak_bytes = max(device.peak_bytes, used)
+
+    thread = threading.Thread(target=sample, name="memory")
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+
+
+@contextmanager
+def swarm(arguments: argparse.Namespace) -> Iterator[list[Device]]:
+    """Configured devices that are not started yet."""
+    size, name = random_gguf.weights_bytes(arguments.layers), cgroups.lab_name()
+    disk_mb = round((STORE_SHARE * size + STORE_BASE_BYTES) / 1e6)
+    budget_mb = 0 if arguments.layers == random_gguf.LAYERS else round(0.28 * size / 1e6)
+    devices = [Device(n, arguments.folder / f"device-{n}") for n in range(1, DEVICES + 1)]
+    with ExitStack() as stack:
+        for device, port in zip(devices, demo.free_ports(DEVICES), strict=True):
+            shutil.rmtree(device.folder, ignore_errors=True)
+            stack.callback(shutil.rmtree, device.folder / "store", ignore_errors=True)
+            group = cgroups.Group(f"{name}.{device.name}", cgroups.places())
+            stack.callback(group.remove)
+            group.limit(0, arguments.memory_mb * 1_000_000)
+            device.set_up(group, port, disk_mb if device.number > 1 else 0, budget_mb)
+        needed = size + max(size, (DEVICES - 1) * disk_mb * 1e6) + 2e9
+        if shutil.disk_usage(arguments.folder).free < needed:
+            raise Failed(f"{needed / 1e9:.0f} GB must be free: choose another --folder")
+        stack.enter_context(sampling_memory(devices))
+        yield devices
+
+
+def row(what: str, figure: str, met: bool = True) -> bool:
+    demo.say(f"| {what} | {figure}{'' if met else ' (MISSED)'} |")
+    return met
+
+
+def wait(devices: list[Device], what: str, done: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while not done():
+        if any(device.process and device.process.poll() is not None for device in devices):
+            raise Failed(f"a daemon exited while waiting for {what}")
+        if time.monotonic() > deadline_s:
+            raise Failed(f"timed out waiting for {what}")
+        time.sleep(1)
+
+
+def import_model(device: Device, layers: int) -> bool:
+    source = device.folder / f"{MODEL}.gguf"
+    try:
+        random_gguf.write(source, layers)
+        row("source file", f"{source.stat().st_size / 1e9:.1f} GB, {layers} layers")
+        with source.open("rb") as file:  # the import has to read it from disk
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        started_s, cpu_s = time.monotonic(), sum(os.times()[2:4])
+        device.run("model", "add", source, "--store", device.folder / "store")
+        took_s, cpu_s = time.monotonic() - started_s, sum(os.times()[2:4]) - cpu_s
+    finally:
+        source.unlink(missing_ok=True)
+    figure = f"{took_s:.0f} s, {cpu_s:.0f} CPU-s, peak memory {device.peak_bytes / 1e6:.0f} MB"
+    return row("import", figure, took_s <= IMPORT_S_MAX)
+
+
+def complete(device: Device, prompt: list[int], tokens: int = ANSWER_TOKENS) -> dict[str, Any]:
+    options = {"temperature": 0, "logit_bias": {random_gguf.EOS: -100}, "cache_prompt": False}
+    return device.post("/v1/completions", prompt=prompt, max_tokens=tokens, **options)
+
+
+def first_answer(devices: list[Device], prompt: list[int]) -> str:
+    """The answer as soon as every expert is served, whatever is still being moved."""
+    wait(devices, "all experts", lambda: demo.settled([*devices], DEVICES))
+    return complete(devices[0], prompt, 8)["choices"][0]["text"]
+
+
+def form_swarm(devices: list[Device]) -> None:
+    for device in devices:
+        device.start()
+    wait(devices, "the daemons", lambda: all(device.status() for device in devices))
+    for device in devices[1:]:
+        device.join(devices[0])
+
+
+def long_answer(device: Device, prompt: list[int]) -> None:
+    usage = complete(device, prompt)["usage"]
+    prefill_s, decode = usage["x_coeld"]["prefill_s"], usage["x_coeld"]["decode_tokens_per_s"]
+    row(
+        f"prompt of {usage['prompt_tokens']:,} tokens",
+        f"first token after {prefill_s:.0f} s, then {usage['completion_tokens']} at {decode} tok/s",
+    )
+
+
+def suspicions(observers: list[Device], but: str = "") -> int:
+    """How often these devices have suspected a device, other than the one named."""
+    members = [member for device in observers for member in device.get("node")["members"]]
+    return sum(member["suspicions"] for member in members if member["name"] != but)
+
+
+def restart(devices: list[Device], prompt: list[int], expected: str) -> bool:
+    victim, others = devices[-1], devices[:-1]
+    suspected = suspicions(devices) - suspicions(others, but=victim.name)
+    victim.kill()
+    started_s = time.monotonic()
+    victim.start()
+    same = first_answer(devices, prompt) == expected
+    figure = f"{time.monotonic() - started_s:.0f} s, {'the same' if same else 'another'} text"
+    row("kill -9 and restart of a device, to the next answer", figure, same)
+    suspected += suspicions(devices, but=victim.name)
+    return row("healthy devices suspected", str(suspected), not suspected) and same
+
+
+def report_transfers(devices: list[Device]) -> None:
+    fetched = sum(device.get("weights")["fetched_bytes"] for device in devices)
+    cpu_s = sum(sum(psutil.Process(d.get("agent")["pid"]).cpu_times()[:2]) for d in devices)
+    row("fetched by then", f"{fetched / 1e9:.1f} GB; {cpu_s:.0f} CPU-s in all four agents")
+
+
+def report_memory(devices: list[Device]) -> bool:
+    row("peak memory per device", ", ".join(f"{d.peak_bytes / 1e9:.2f}" for d in devices) + " GB")
+    kills = sum(device.group.oom_kills() for device in devices)
+    restarts = sum(device.get("engine")["restarts"] for device in devices)
+    return row("out-of-memory kills; engine restarts", f"{kills}; {restarts}", not kills + restarts)
+
+
+def rehearse(devices: list[Device], arguments: argparse.Namespace) -> bool:
+    prompt = [*islice(cycle(range(1000, 150_000, 71)), arguments.prompt)]
+    imported = import_model(devices[0], arguments.layers)
+    started_s = time.monotonic()
+    form_swarm(devices)
+    text = first_answer(devices, prompt[:16])
+    row("start, join and fetch, to the first answer", f"{time.monotonic() - started_s:.0f} s")
+    demo.check_swarm([*devices])
+    report_transfers(devices)
+    long_answer(devices[0], prompt)
+    return all([imported, restart(devices, prompt[:16], text), report_memory(devices)])
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/rehearsal", description=__doc__)
+    parser.add_argument(
+        "--layers", type=int, default=random_gguf.LAYERS, help="fewer also scale the budgets down"
+    )
+    parser.add_argument("--memory-mb", type=int, default=5500, help="of each control group")
+    parser.add_argument("--prompt", type=int, default=2000, help="tokens")
+    parser.add_argument("--folder", type=Path, default=demo.ROOT / ".demo", help="gets rehearsal/")
+    arguments = parser.parse_args()
+    arguments.folder = arguments.folder.resolve() / "rehearsal"
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the daemons are stopped
+    try:
+        with swarm(arguments) as devices:
+            demo.say("| step | result |\n|---|---|")
+            return int(not rehearse(devices, arguments))
+    except (Failed, cgroups.NoCgroups) as exc:
+        print(f"The rehearsal failed: {exc}. Logs: {arguments.folder}/*/log.txt", file=sys.stderr)
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
