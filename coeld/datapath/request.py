@@ -67,6 +67,8 @@ class Request:
     """How many of the prompt's were in the caches of an ended answer."""
     lost_since_s: float | None = None
     """When its route was lost after its last token; None: it was not."""
+    losses: int = 0
+    """Routes lost since then."""
     prefill_s: float = 0.0
     """Of its own prompt's chunks."""
     decode_s: float = 0.0

@@ -33,6 +33,8 @@ LOOK_S: Final = 0.002
 ASTRAY_S_MAX: Final = 20.0
 """For how long one token may lose route after route: a swarm that takes over twice in a row is
 whole again before."""
+LOSSES_MIN: Final = 10
+"""And how many it must have lost by then: one rebuild of a long KV cache can take all that time."""
 TOKEN_GAIN: Final = 1 / 16
 """Of each token in what one takes: some seconds of a slow device, and no single pause shows."""
 
@@ -162,8 +164,9 @@ class Scheduler:
         self.resting.clear()  # perhaps a peer has no room for this one beside them
         now_s = time.monotonic()
         if request.lost_since_s is None:
-            request.lost_since_s = now_s
-        if now_s - request.lost_since_s < ASTRAY_S_MAX:
+            request.lost_since_s, request.losses = now_s, 0
+        request.losses += 1
+        if now_s - request.lost_since_s < ASTRAY_S_MAX or request.losses < LOSSES_MIN:
             return None
         return NotCovered(
             f"The devices that run this model's layers fail one after the other ({lost}): the "

@@ -311,6 +311,14 @@ def test_what_was_generated_is_replayed_in_chunks() -> None:
     assert [count for _id, count in decoder.passes] == [2, 1, 1, 1, 2, 4]
 
 
+def test_slow_replays_between_a_few_lost_routes_do_not_fail_an_answer(monkeypatch) -> None:
+    monkeypatch.setattr(scheduler, "ASTRAY_S_MAX", 0)
+    decoder, notes = CountingDecoder(), Notes()
+    decoder.lost_after = [4, 5, 6]
+    play(decoder, Request("a", [0, 1], 5, notes))
+    assert (len(notes.tokens), notes.end, decoder.lost_after) == (5, "length", [])
+
+
 def test_a_request_that_gets_nowhere_fails_with_what_to_do(monkeypatch) -> None:
     monkeypatch.setattr(scheduler, "ASTRAY_S_MAX", 0.01)
     decoder, notes = CountingDecoder(), Notes()
