@@ -11,8 +11,6 @@ from typing import Final
 
 from msgspec import convert
 
-from coeld.errors import UnknownModel
-
 FOLDER: Final = Path(__file__).parents[1] / "catalogue"
 
 
@@ -28,6 +26,11 @@ class Entry:
     source: str
     """A hub reference, as `coeld model add` takes it."""
     download_bytes: int
+    shape: str
+    """Its dimensions: a file in coeld/planning/shapes."""
+    bits: int = 8
+    trunk_bits: int = 8
+    """Nominal bits per weight of experts and of attention, as installed."""
 
 
 def catalogue() -> list[Entry]:
@@ -36,12 +39,8 @@ def catalogue() -> list[Entry]:
     return [convert({**tomllib.loads(p.read_text()), "name": p.stem}, Entry) for p in paths]
 
 
-def find(name: str) -> Entry:
-    """Raises UnknownModel, listing the known ones."""
-    known = {entry.name: entry for entry in catalogue()}
-    if name not in known:
-        raise UnknownModel(
-            f"no model {name!r} in the catalogue (it has: {', '.join(known)}). To install a GGUF "
-            "file of your own: coeld model add ./file.gguf --name NAME"
-        )
-    return known[name]
+def lookup(name: str) -> Entry | None:
+    """By its name in any case, or by the name of its shape in `coeld plan`."""
+    name, entries = name.lower().removesuffix(":latest"), catalogue()
+    by_name = [entry for entry in entries if entry.name == name]
+    return next(iter(by_name or [entry for entry in entries if entry.shape.lower() == name]), None)

@@ -6,6 +6,7 @@ nothing is memory-mapped, so that a file cut short while it is read is an error,
 What a configuration *means* is the business of `coeld.importing.families`.
 """
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -17,8 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.errors import BadModelFile, ModelError
+from coeld.importing.files import LOCAL, Files
 from coeld.importing.vocabulary import Vocabulary
-from coeld.store.checksums import file_sha256
 
 T = TypeVar("T")
 
@@ -52,7 +53,10 @@ class Checkpoint(ABC):
     licence: str
     """As the source says it, else "unknown"."""
 
-    def __init__(self) -> None:
+    def __init__(self, files: Files = LOCAL) -> None:
+        self._access = files
+        self._consumed: set[str] = set()
+        """Tensors read since the import began."""
         self.tensors: dict[str, Tensor] = {}
         self.bytes = 0
         """Size of all files with tensors."""
@@ -67,16 +71,20 @@ class Checkpoint(ABC):
         """
 
     def fingerprint(self) -> str:
-        """sha256 over everything that an import depends on. Names the journal of an interrupted
-        import."""
-        contents = "".join(f"{p.name}\0{file_sha256(p)}\n" for p in sorted(self._files))
-        return sha256(contents.encode()).hexdigest()
+        """Identifies everything that an import depends on, and marks the import's start. Names the
+        journal of an interrupted import."""
+        self._consumed.clear()
+        contents = "".join(f"{p.name}\0{self._access.identity(p)}\n" for p in sorted(self._files))
+        return sha256(os.fsencode(contents)).hexdigest()
 
-    def release(self) -> None:  # noqa: B027 - local files have nothing to free
+    def release(self) -> None:
         """The tensors read so far are in the store; this import will not read them again."""
+        left = (tensor for name, tensor in self.tensors.items() if name not in self._consumed)
+        self._access.retain([(tensor.path, tensor.offset, tensor.bytes) for tensor in left])
 
-    def verify(self) -> None:  # noqa: B027 - local files have no published hash
-        """Called before the manifest is saved. Raises ModelError if the source fails its hash."""
+    def verify(self) -> None:
+        """Called before the manifest is saved. Downloads were verified before they were read."""
+        self._access.finish()
 
     def _add(self, path: Path, tensors: Mapping[str, Tensor]) -> None:
         """A file and all that is in it."""
@@ -84,7 +92,7 @@ class Checkpoint(ABC):
             other = self.tensors[twice[0]].path.name
             raise unusable(path, "model", f"tensor {twice[0]!r} occurs twice, also in {other}")
         self.tensors |= tensors
-        self.bytes += path.stat().st_size
+        self.bytes += self._access.size(path)
         self._files.append(path)
 
     def read(self, name: str, start: int = 0, stop: int | None = None) -> NDArray[np.float32]:
@@ -106,10 +114,10 @@ class Checkpoint(ABC):
         count, *rest = tensor.shape
         rows = (count if stop is None else min(stop, count)) - start
         data = np.empty(rows * tensor.bytes // count, np.uint8)
+        offset = tensor.offset + start * tensor.bytes // count
+        self._consumed.add(name)
         try:
-            with tensor.path.open("rb") as file:
-                file.seek(tensor.offset + start * tensor.bytes // count)
-                got = file.readinto(data.data)
+            got = self._access.read_into(tensor.path, offset, data.data)
         except OSError as exc:
             raise ModelError(f"cannot read {tensor.path}: {exc.strerror}.") from exc
         if got != len(data):

@@ -73,6 +73,6 @@ def read_config(folder: Path, source: str) -> dict[str, Any]:
     if not found.has(CONFIG):
         raise ModelError(
             f"{source} has no {CONFIG}: it is not a model in Hugging Face's form. Of GGUF files, "
-            "name the file itself; one that is on the hub has to be downloaded first."
+            "name the file itself."
         )
     return found.json(CONFIG)

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, Kind, Tensor, expect, unusable
+from coeld.importing.files import LOCAL, Files
 from coeld.importing.gguf_vocabulary import read_vocabulary
 from coeld.importing.vocabulary import Vocabulary
 
@@ -49,15 +50,15 @@ class GgufFile(Checkpoint):
 
     kind: Kind = "gguf"
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, files: Files = LOCAL) -> None:
         """`path`: of a file, or of any of its parts.
 
         Raises BadModelFile or UnsupportedModel; OSError when the file cannot be opened.
         """
-        super().__init__()
-        parts = [_Header(path)]
+        super().__init__(files)
+        parts = [_Header(path, files)]
         if parts[0].metadata.get("split.count", 1) not in (0, 1):  # 0: llama-gguf-split merged it
-            parts = _all_parts(parts[0])
+            parts = _all_parts(parts[0], files)
         for part in parts:
             self._add(part.path, part.tensors)
         self.config, self.source = parts[0].metadata, parts[0].path.name
@@ -67,7 +68,7 @@ class GgufFile(Checkpoint):
         return read_vocabulary(self, rows)
 
 
-def _all_parts(found: "_Header") -> "list[_Header]":
+def _all_parts(found: "_Header", files: Files) -> "list[_Header]":
     """The file of which it is a part, in order."""
     name, count = PART_NAME.fullmatch(found.path.name), found.metadata["split.count"]
     if name is None or type(count) is not int or int(name[3]) != count:
@@ -77,12 +78,12 @@ def _all_parts(found: "_Header") -> "list[_Header]":
     parts = []
     for number in range(count):
         path = found.path.with_name(f"{name[1]}-{number + 1:05}-of-{count:05}.gguf")
-        if not path.exists():
+        if not files.exists(path):
             raise BadModelFile(
                 f"{path.name} is missing: {found.path.name} is one of {count} parts, and the "
                 "model needs all of them, in one folder."
             )
-        part = _Header(path)
+        part = _Header(path, files)
         said = tuple(part.metadata.get(key) for key in ("split.no", "split.count"))
         if said != (number, count):
             part.bad(f"it is called part {number + 1} of {count}, and says {said}")
@@ -93,10 +94,10 @@ def _all_parts(found: "_Header") -> "list[_Header]":
 class _Header:
     """What a file says of itself, read in one pass."""
 
-    def __init__(self, path: Path) -> None:
-        self.path, self._bytes, self._at = path, path.stat().st_size, 0
+    def __init__(self, path: Path, files: Files) -> None:
+        self.path, self._bytes, self._at = path, files.size(path), 0
         self.metadata: dict[str, Any] = {}
-        with path.open("rb") as self._file:
+        with files.open(path) as self._file:
             tensor_count, key_count = self._start()
             for _ in range(key_count):
                 self._key()

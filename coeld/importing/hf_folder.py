@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from coeld.errors import UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, Kind, unusable
+from coeld.importing.files import LOCAL, Files
 from coeld.importing.folder import CONFIG, Folder, read_config
 from coeld.importing.hf_vocabulary import read_vocabulary
 from coeld.importing.safetensors_file import read_header
@@ -33,16 +34,17 @@ class HfFolder(Checkpoint, Folder):
 
     kind: Kind = "huggingface"
 
-    def __init__(self, folder: Path, source: str | None = None) -> None:
+    def __init__(self, folder: Path, source: str | None = None, files: Files = LOCAL) -> None:
         """`source`: what to call it. Raises BadModelFile, UnsupportedModel, ModelError;
         OSError when a file cannot be opened."""
         Folder.__init__(self, folder, source or folder.resolve().name)
-        Checkpoint.__init__(self)
+        Checkpoint.__init__(self, files)
         self.config: Mapping[str, Any] = read_config(folder, self.source)
+        check_quantization(self.config, self.source)
         self.licence = self._licence()
         self._files += [self.path(name) for name in (CONFIG, *TEXTS) if self.has(name)]
-        for name in [WHOLE] if self.has(WHOLE) else shards(self):
-            self._add(self.path(name), read_header(self.path(name)))
+        for name in [WHOLE] if files.exists(folder / WHOLE) else shards(self):
+            self._add(self.path(name), read_header(self.path(name), files))
 
     def _licence(self) -> str:
         """The line `license:` in the head of the model card."""
@@ -56,14 +58,24 @@ class HfFolder(Checkpoint, Folder):
         return read_vocabulary(self, self.config, rows)
 
 
+def check_quantization(config: Mapping[str, Any], source: str) -> None:
+    """Refuse FP8, AWQ, GPTQ and the like. Raises UnsupportedModel."""
+    packing = config.get("quantization_config")
+    method = packing.get("quant_method") if isinstance(packing, dict) else packing
+    if packing is not None and method != "mxfp4":
+        raise UnsupportedModel(
+            f"{source} has a quantization_config ({str(method or packing)[:40]!r}) that coeld "
+            "cannot read: use the original model or a GGUF of it, as hf:ORG/NAME-GGUF:Q4_K_M."
+        )
+
+
 def shards(folder: Folder) -> list[str]:
     """The files over which the weights are spread. Raises BadModelFile, UnsupportedModel."""
     if not folder.has(INDEX):
         raise UnsupportedModel(
             f"{folder.source} has neither {WHOLE} nor {INDEX}. If its weights are in a pickle "
             "(pytorch_model.bin): that can run any program when it is opened, and coeld never "
-            "does; use a checkpoint in safetensors. If they are in GGUF: name that file, once "
-            "it is on this device."
+            "does; use a checkpoint in safetensors. If they are in GGUF: name that file."
         )
     index = folder.json(INDEX).get("weight_map")
     if not isinstance(index, dict) or not all(isinstance(v, str) for v in index.values()):

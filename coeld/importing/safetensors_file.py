@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from coeld.errors import UnsupportedModel
 from coeld.importing.checkpoint import Tensor, unusable
+from coeld.importing.files import LOCAL, Files
 
 HEADER_BYTES_MAX: Final = 100_000_000
 """As in the safetensors package."""
@@ -52,13 +53,13 @@ Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Header = Annotated[dict[Name, StoredTensor], Meta(max_length=TENSORS_MAX)]
 
 
-def read_header(path: Path) -> dict[str, Tensor]:
+def read_header(path: Path, files: Files = LOCAL) -> dict[str, Tensor]:
     """The tensors of a file. A scalar gets the shape (1,).
 
     Raises BadModelFile or UnsupportedModel; OSError when the file cannot be opened.
     """
-    size = path.stat().st_size
-    with path.open("rb") as file:
+    size = files.size(path)
+    with files.open(path) as file:
         length = int.from_bytes(file.read(8), "little")
         if length > min(HEADER_BYTES_MAX, size - 8):
             _bad(path, f"it claims a header of {length} bytes, the file has {size}")

@@ -4,6 +4,7 @@
     models/<name>.json   a model exists if, and only if, its manifest is here; written last
     models/<name>@<hash>.json   an older version, until no device answers with it any more
     partial/             downloads, journals, files being written; may be deleted at any time
+    partial/<name>.import/   what belongs to one unfinished import (coeld.store.staging)
     lock                 held (flock) by whoever changes the store
 
 Every file appears under its final name by one rename of a complete, flushed temporary file, and the
@@ -23,6 +24,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
+from stat import S_ISDIR
 from typing import TYPE_CHECKING, Final, TextIO
 from unicodedata import combining, normalize
 
@@ -45,6 +47,9 @@ if TYPE_CHECKING:
 SERVICE_STATE: Final = Path("/var/lib/coeld")
 """The service's state directory, where a service is installed."""
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
+IMPORT_SUFFIX: Final = ".import"
+BLOB_LIST: Final = "blobs"
+"""In the folder of an unfinished import: the names of the blobs it has stored."""
 MANIFEST_BYTES_MAX: Final = 64 << 20
 """Several times that of a model with the most experts that there are."""
 
@@ -118,6 +123,19 @@ def free_bytes(path: Path) -> int:
     while not path.exists():
         path = path.parent
     return shutil.disk_usage(path).free
+
+
+def tree_bytes(path: Path) -> int:
+    """Size of a file, or of all files below a folder. What vanishes meanwhile counts nothing."""
+    try:
+        found = path.lstat()
+        return sum(map(tree_bytes, path.iterdir())) if S_ISDIR(found.st_mode) else found.st_size
+    except FileNotFoundError:
+        return 0
+
+
+def size_text(count: int) -> str:
+    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"
 
 
 class Store:
@@ -288,7 +306,10 @@ class Store:
                     f"another coeld process is adding or removing a model in {self.root}. "
                     "Wait for it to finish, then run the command again."
                 ) from None
-            for path in self.partial.glob("*.tmp"):
+            for path in (
+                *self.partial.glob("*.tmp"),
+                *self.partial.glob(f"*{IMPORT_SUFFIX}/*.tmp"),
+            ):
                 _discard(path)
             self._locked = True
             try:
@@ -298,20 +319,25 @@ class Store:
                 self._hand_over()
 
     def _hand_over(self) -> None:
-        """What root has written belongs to the owner of the folder around the store: the service,
-        or whoever used sudo."""
-        owner = self.root.parent.stat()
+        """What root has written belongs to the owner of the store's folder, or else of the folder
+        around it: the service, or whoever used sudo."""
+        owner = self.root.stat() if self.root.stat().st_uid else self.root.parent.stat()
         if os.geteuid() or not owner.st_uid:
             return
         for path in (self.root, *self.root.rglob("*")):
             if not path.lstat().st_uid:
                 os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
+    def create(self) -> None:
+        """Make the folders; needs no lock. Raises DiskFull, OSError."""
+        with disk_errors(self.root):
+            for directory in (self._blobs, self._models, self.partial):
+                directory.mkdir(parents=True, exist_ok=True)
+
     def _lock_file(self) -> TextIO:
         try:
+            self.create()
             with disk_errors(self.root):
-                for directory in (self._blobs, self._models, self.partial):
-                    directory.mkdir(parents=True, exist_ok=True)
                 return (self.root / "lock").open("a")
         except OSError as exc:
             raise ModelError(
@@ -325,7 +351,8 @@ class Store:
         if free < wanted_bytes:
             raise DiskFull(
                 f"not enough room in {self.root}: {wanted_bytes} bytes are needed, {free} are "
-                f"free. Free {wanted_bytes - free} bytes, or choose another place with --store."
+                f"free. Free {size_text(wanted_bytes - free)}, or choose another place with "
+                "--store."
             )
 
     def put(
@@ -358,7 +385,7 @@ class Store:
     def remove(self, name: str) -> None:
         """Remove a model, and the blobs that no other model uses. Raises UnknownModel.
 
-        Also forgets interrupted imports, since their blobs belong to no model.
+        Unfinished imports stay: a model is often removed to make room for one.
         """
         path = self._models / f"{check_name(name)}.json"
         if not path.exists():
@@ -366,7 +393,7 @@ class Store:
         with self.lock():
             older = self._models.glob(f"{name}@*.json")
             self._forget([*older, path], {path.name for path in self._blobs.iterdir()})
-            for left in self.partial.iterdir():
+            for left in set(self.partial.iterdir()) - set(self.imports()):
                 _discard(left)
 
     def retire(self, name: str) -> bool:
@@ -384,13 +411,30 @@ class Store:
             path.unlink(missing_ok=True)
         _flush_directory(self._models)
         try:
-            used = {ref.sha256 for manifest in self.models() for ref in manifest.blobs()}
+            unused = self.unused_blobs()
         except BadModelFile as exc:
             raise ModelError(
                 "the model is removed, but its files are kept because another one may use them: "
                 f"{exc}"
             ) from exc
-        self.delete(blobs - used)
+        self.delete(blobs & unused)
+
+    def imports(self) -> list[Path]:
+        """The folders of unfinished imports."""
+        return sorted(self.partial.glob(f"*{IMPORT_SUFFIX}"))
+
+    def listed_blobs(self, folder: Path) -> set[str]:
+        """The blobs that the unfinished import in `folder` has stored."""
+        try:
+            return set(re.findall("[0-9a-f]{64}", (folder / BLOB_LIST).read_text("latin-1")))
+        except FileNotFoundError:
+            return set()
+
+    def unused_blobs(self, ignoring: Path | None = None) -> set[str]:
+        """Those of no model and no unfinished import but `ignoring`. Raises BadModelFile."""
+        used = {ref.sha256 for manifest in self.models() for ref in manifest.blobs()}
+        used.update(*(self.listed_blobs(path) for path in self.imports() if path != ignoring))
+        return {path.name for path in self._blobs.iterdir()} - used
 
     def used_bytes(self) -> int:
         """What blobs and unfinished files take."""

@@ -29,11 +29,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=run, wrong=parser.error)
 
 
-def add_asking_options(parser: argparse.ArgumentParser) -> None:
-    """Of `ask` and `chat`."""
+def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> None:
+    """Of `ask`, `chat` and `run`."""
     add_socket_options(parser)
     parser.add_argument("--system", help="who the model shall be")
-    parser.add_argument("--model", help="must be the one that is served")
+    if model:
+        parser.add_argument("--model", help="must be the one that is served")
     parser.add_argument("--max-tokens", type=int, metavar="N", help="default: until it has ended")
     parser.add_argument(
         "--temperature",
@@ -66,11 +67,15 @@ def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    text = _question(arguments.text)
+    text = read_question(arguments.text)
     if not text.strip():
         if not arguments.text:
             arguments.wrong("what is the question?")
         raise BadRequest("There is no question.")
+    return ask(text, arguments)
+
+
+def ask(text: str, arguments: argparse.Namespace) -> int:
     body = {"seed": SEED, "stream_options": {"include_usage": True}} | sampling(arguments)
     if arguments.raw:
         url = "/v1/completions"
@@ -85,7 +90,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _question(words: list[str]) -> str:
+def read_question(words: list[str]) -> str:
     """The words, and what is piped in: where "-" stands, or after them."""
     if "-" not in words and not _is_piped_in():
         return " ".join(words)

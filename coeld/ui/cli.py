@@ -18,6 +18,7 @@ from coeld import __version__
 from coeld.errors import CoeldError
 
 COMMANDS: Final = {
+    "run": "install a model if needed, then answer a question or chat",
     "up": "run a device in the foreground",
     "ask": "ask one question, stream the answer",
     "chat": "talk, with memory of what was said",
@@ -65,8 +66,8 @@ def main(words: list[str] | None = None) -> int:
     """Run the command line; returns the exit status."""
     _mend_streams()
     words = sys.argv[1:] if words is None else words
-    arguments = parser_for(words).parse_args(words)
     try:
+        arguments = _parse(words)
         status: int = arguments.run(arguments)
         sys.stdout.flush()
     except CoeldError as exc:
@@ -78,6 +79,18 @@ def main(words: list[str] | None = None) -> int:
     except OSError as exc:
         return _without_output(exc)
     return status
+
+
+def _parse(words: list[str]) -> argparse.Namespace:
+    """Options may stand anywhere in a question, as in `run MODEL --seed 1 QUESTION`."""
+    parser = parser_for(words)
+    arguments, rest = parser.parse_known_args(words)
+    if rest:
+        options = any(word.startswith("-") and word != "-" and " " not in word for word in rest)
+        if options or not isinstance(getattr(arguments, "text", None), list):
+            parser.error(f"unrecognized arguments: {' '.join(rest)}")
+        arguments.text += rest
+    return arguments
 
 
 def _mend_streams() -> None:

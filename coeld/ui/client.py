@@ -27,6 +27,8 @@ from coeld.host.places import SERVICE_SOCKET, socket_to_ask
 CONNECT_S: Final = 5.0
 ANSWER_S: Final = 600.0
 """Without a byte from the daemon."""
+STATUS_S: Final = 60.0
+"""A daemon listens before it has finished starting."""
 POLL_S: Final = 0.3
 PASSING: Final = (Starting, NotCovered, Overloaded, EngineGone)
 """What ends by itself: the daemon starts, devices organise themselves, others have asked first."""
@@ -83,6 +85,16 @@ def get_json(path: Path, url: str, answer_s: float = ANSWER_S) -> dict[str, Any]
         except (OSError, http.client.HTTPException) as exc:
             raise Unavailable(_nobody(path, exc)) from exc
         return value
+
+
+def daemon_status(path: Path) -> dict[str, Any] | None:
+    """None if no daemon listens there. Raises CoeldError if one does and cannot be asked."""
+    try:
+        return get_json(path, "/status", STATUS_S)
+    except Unavailable as exc:
+        if isinstance(exc.__cause__, FileNotFoundError | ConnectionError):
+            return None
+        raise
 
 
 def stream(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -22,7 +22,8 @@ from coeld.host.places import places
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
 from coeld.settings.network import is_loopback
-from coeld.store.store import Store
+from coeld.store.staging import remove_unfinished, unfinished
+from coeld.store.store import Store, size_text
 from coeld.ui.client import add_socket_options, get_json, socket_of
 
 __all__ = ["machine", "run"]
@@ -37,7 +38,8 @@ PYTHONS: Final = ((3, 11), (3, 14))
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_socket_options(parser)
     parser.add_argument("--fix", action="store_true", help="also read all files of the models, and "
-                        "remove those that are damaged, to be fetched again")  # fmt: skip
+                        "remove those that are damaged, to be fetched again, and unfinished "
+                        "imports")  # fmt: skip
     parser.add_argument("--json", action="store_true", help="for programs")
     parser.set_defaults(run=run)
 
@@ -126,6 +128,7 @@ def _model(store: Store, fix: bool) -> Iterator[Check]:
     except CoeldError as exc:
         yield Check("model", "damaged", str(exc))
         return
+    yield from _unfinished(store, fix)
     if not models:
         command = f"coeld model add smollm2-135m-instruct --store {shlex.quote(str(store.root))}"
         yield Check("model", f"none in {store.root}", f"Install one: {command}")
@@ -134,6 +137,18 @@ def _model(store: Store, fix: bool) -> Iterator[Check]:
     if fix:
         advice = f"{store.complaint(damaged)}" if damaged else ""
         yield Check("files", f"{len(refs)} were read, {len(damaged)} were damaged", advice)
+
+
+def _unfinished(store: Store, fix: bool) -> Iterator[Check]:
+    for name, size in unfinished(store).items():
+        outcome, advice = f"`coeld model rm {name} --unfinished` frees it", ""
+        if fix:
+            try:
+                remove_unfinished(store, name)
+                outcome = "removed"
+            except CoeldError as exc:
+                advice = str(exc)
+        yield Check("unfinished import", f"{name}, {size_text(size)}; {outcome}", advice)
 
 
 def _machine(config: Config, store: Store) -> Iterator[Check]:

@@ -64,7 +64,7 @@ def test_two_devices_with_a_half_each_say_what_one_says(sliced) -> None:
 
 
 def test_each_slice_is_measured_and_has_a_width_of_its_own(wide, tmp_path) -> None:
-    plan = blueprint(open_checkpoint(str(wide), quiet))
+    plan = blueprint(open_checkpoint(wide))
     shape, statistics = plan.shape, measure(plan, TOKENS[0].tolist(), "text", quiet)
     assert all(row[: shape.routed] == row[shape.routed :] for row in statistics.popularity)
     row = (8, 4, *[2] * (shape.experts - 2))

@@ -16,7 +16,7 @@ from coeld.engine.open_model import ALONE as ME
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadRequest
 from coeld.ids import Lot, NodeId
-from coeld.importing.catalogue import find
+from coeld.importing.catalogue import lookup
 from coeld.peers.client import PeerPool
 from coeld.peers.server import Introduction
 from coeld.routes import Span
@@ -51,7 +51,7 @@ def model(real_store) -> OpenModel:
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory, real_store) -> gguf_numpy.Reference:
-    source = find(REAL_MODEL).source
+    source = lookup(REAL_MODEL).source
     installed = real_store.manifest(REAL_MODEL).source
     assert installed == source, f"an older copy is installed: coeld model rm {REAL_MODEL}"
     repository, commit = source.removeprefix("hf:").split("@")

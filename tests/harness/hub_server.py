@@ -8,131 +8,149 @@ import hashlib
 import json
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import unquote
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
-LARGE = ".safetensors"
+LARGE = (".safetensors", ".gguf")
+TOKEN = "hf_stand_in"
+PAGE_FILES = 5
+PIECE_BYTES = 1 << 16
 
 
 class Hub:
-    """The server's state. `asked` lists the content requests: (file name, Range header)."""
+    """The server's state. `sent` lists the content responses: [file name, offset, bytes]."""
 
     def __init__(self) -> None:
         self.repositories: dict[str, Path] = {}
         self.gated: set[str] = set()
+        """Listed for everybody, served only with TOKEN."""
         self.faults: dict[str, str] = {}
-        """File name to "drop" (the connection breaks in the middle, once) or "down" (503)."""
-        self.asked: list[tuple[str, str | None]] = []
+        """By file name. In the middle of the file: "drop" (the connection breaks, once), "cut"
+        (always), "stall" (until the hub stops), "corrupt". Else "down" (503), "limited" (429),
+        "whole" (ranges are ignored), "page" (the first bytes are HTML)."""
+        self.sent: list[list] = []
+        self.stopped = threading.Event()
         handler = type("BoundHandler", (Handler,), {"hub": self})
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
         self.url = f"http://127.0.0.1:{self.server.server_port}"
         self.elsewhere = f"http://localhost:{self.server.server_port}"
         """Another host, as the real hub's store of contents is."""
 
-    def content(self) -> dict[str, Path]:
-        files = [f for folder in self.repositories.values() for f in folder.iterdir()]
-        return {hashlib.sha256(f.read_bytes()).hexdigest(): f for f in files}
+    def weight_bytes(self) -> int:
+        return sum(count for name, _, count in self.sent if name.endswith(LARGE))
+
+
+@cache
+def sha256(file: Path) -> str:
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()
 
 
 class Handler(BaseHTTPRequestHandler):
     """Answers one request out of the hub's state."""
 
     hub: Hub
-    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
 
     def log_message(self, *args) -> None:
         pass
 
-    def do_HEAD(self) -> None:
-        self.answer(body=False)
-
     def do_GET(self) -> None:
-        self.answer(body=True)
-
-    def answer(self, body: bool) -> None:
-        match self.path.split("?")[0].strip("/").split("/"):
+        path, _, query = self.path.partition("?")
+        match [unquote(part) for part in path.strip("/").split("/")]:
             case ["api", "models", org, name, "revision", revision]:
                 self.info(f"{org}/{name}", revision)
             case ["api", "models", org, name, "tree", _commit]:
-                self.tree(self.hub.repositories[f"{org}/{name}"])
-            case [org, name, "resolve", _commit, file]:
-                self.resolve(self.hub.repositories[f"{org}/{name}"] / file, body)
-            case ["content", digest]:
-                self.send_content(self.hub.content()[digest])
+                first = int(query.partition("cursor=")[2] or 0)
+                self.tree(self.hub.repositories[f"{org}/{name}"], path, first)
+            case [org, name, "resolve", _commit, *file]:
+                self.resolve(f"{org}/{name}", "/".join(file))
+            case ["content", *_] if "Authorization" in self.headers:
+                self.reply(400, b"the token must stay with the hub")
+            case ["content", org, name, "resolve", _commit, *file]:
+                self.content(self.hub.repositories[f"{org}/{name}"].joinpath(*file))
             case _:
                 self.reply(404, b"")
 
     def info(self, name: str, revision: str) -> None:
-        if name in self.hub.gated:
-            self.reply(403, b"{}", {"X-Error-Code": "GatedRepo"})
-        elif name not in self.hub.repositories:
+        if name not in self.hub.repositories:
             self.reply(401, b"{}", {"X-Error-Code": "RepoNotFound"})
         elif revision not in ("main", "v1", COMMIT):
             self.reply(404, b"{}", {"X-Error-Code": "RevisionNotFound"})
         else:
-            files = [{"rfilename": f.name} for f in self.hub.repositories[name].iterdir()]
-            found = {"id": name, "sha": COMMIT, "siblings": files, "private": False}
-            self.reply(200, json.dumps(found).encode())
+            self.reply(200, json.dumps({"id": name, "sha": COMMIT}).encode())
 
-    def tree(self, folder: Path) -> None:
-        found = []
-        for file in sorted(folder.iterdir()):
-            data = file.read_bytes()
-            entry = {"type": "file", "path": file.name, "size": len(data)}
-            entry["oid"] = hashlib.sha1(data).hexdigest()
-            if file.suffix == LARGE:
-                digest = hashlib.sha256(data).hexdigest()
-                entry["lfs"] = {"oid": digest, "size": len(data), "pointerSize": 134}
+    def tree(self, folder: Path, path: str, first: int) -> None:
+        files, found, stop = sorted(folder.rglob("*")), [], first + PAGE_FILES
+        for file in files[first:stop]:
+            kind, size = "file" if file.is_file() else "directory", file.stat().st_size
+            entry = {"type": kind, "path": str(file.relative_to(folder)), "size": size}
+            if file.suffix in LARGE:
+                entry["lfs"] = {"oid": sha256(file), "size": size, "pointerSize": 134}
             found.append(entry)
-        self.reply(200, json.dumps(found).encode())
+        link = {"Link": f'<{self.hub.url}{path}?recursive=true&cursor={stop}>; rel="next"'}
+        self.reply(200, json.dumps(found).encode(), link if files[stop:] else {})
 
-    def resolve(self, file: Path, body: bool) -> None:
-        if not file.exists():
-            self.reply(404, b"", {"X-Error-Code": "EntryNotFound"})
-            return
-        data = file.read_bytes()
-        head = {"X-Repo-Commit": COMMIT, "ETag": f'"{hashlib.sha1(data).hexdigest()}"'}
-        if file.suffix != LARGE:
-            if body:
-                self.hub.asked.append((file.name, self.headers["Range"]))
-            self.reply(200, data, head, body)
-            return
-        digest = hashlib.sha256(data).hexdigest()
-        head |= {"X-Linked-Size": str(len(data)), "X-Linked-Etag": f'"{digest}"'}
-        self.reply(302, b"", {**head, "Location": f"{self.hub.elsewhere}/content/{digest}"})
-
-    def send_content(self, file: Path) -> None:
-        wanted, data = self.headers["Range"], file.read_bytes()
-        self.hub.asked.append((file.name, wanted))
-        fault = self.hub.faults.get(file.name)
-        if fault == "down":
-            self.reply(503, b"")
-        elif fault == "drop":
-            del self.hub.faults[file.name]
-            self.send_response(200)
-            self.send_header("Content-Length", str(len(data)))
-            self.end_headers()
-            self.wfile.write(data[: len(data) // 2])
-            self.close_connection = True
-        elif wanted:
-            start = int(wanted.removeprefix("bytes=").split("-")[0])
-            place = f"bytes {start}-{len(data) - 1}/{len(data)}"
-            self.reply(206, data[start:], {"Content-Range": place})
+    def resolve(self, name: str, file: str) -> None:
+        if name in self.hub.gated and self.headers["Authorization"] != f"Bearer {TOKEN}":
+            self.reply(401, b"", {"X-Error-Code": "GatedRepo"})
+        elif file.endswith(LARGE):
+            self.reply(302, b"", {"Location": f"{self.hub.elsewhere}/content{self.path}"})
         else:
-            self.reply(200, data)
+            self.content(self.hub.repositories[name] / file)
 
-    def reply(
-        self, status: int, data: bytes, head: dict[str, str] | None = None, body=True
-    ) -> None:
+    def content(self, file: Path) -> None:
+        fault, size = self.hub.faults.get(file.name), file.stat().st_size
+        if fault in ("down", "limited"):
+            self.reply(503 if fault == "down" else 429, b"", {"RateLimit": '"resolvers";r=0;t=240'})
+            return
+        start, last = 0, size - 1
+        if fault == "whole":
+            self.send_response(200)
+        else:
+            start, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
+            self.send_response(206)
+            self.send_header("Content-Range", f"bytes {start}-{last}/{size}")
+        self.send_header("Content-Length", str(last + 1 - start))
+        self.end_headers()
+        self.hub.sent.append(record := [file.name, start, 0])
+        with suppress(ConnectionError):
+            for piece in self.pieces(file, start, last + 1, fault):
+                record[2] += len(piece)
+                self.wfile.write(piece)
+
+    def pieces(self, file: Path, start: int, stop: int, fault: str | None) -> Iterator[bytes]:
+        middle = file.stat().st_size // 2
+        with file.open("rb") as opened:
+            opened.seek(start)
+            for at in range(start, stop, PIECE_BYTES):
+                piece = bytearray(opened.read(min(PIECE_BYTES, stop - at)))
+                if fault == "page" and at == 0:
+                    piece[:6] = b"<html>"
+                if fault == "corrupt" and at <= middle < at + len(piece):
+                    piece[middle - at] ^= 1
+                if fault in ("drop", "cut", "stall") and at >= middle:
+                    self.break_off(file, fault)
+                    return
+                yield piece
+
+    def break_off(self, file: Path, fault: str) -> None:
+        if fault == "drop":
+            del self.hub.faults[file.name]
+        elif fault == "stall":
+            self.hub.stopped.wait()
+
+    def reply(self, status: int, data: bytes, head: dict[str, str] | None = None) -> None:
         self.send_response(status)
         for key, value in (head or {}).items():
             self.send_header(key, value)
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
-        if body and self.command != "HEAD":
-            self.wfile.write(data)
+        self.wfile.write(data)
 
 
 @contextmanager
@@ -143,6 +161,7 @@ def running_hub() -> Iterator[Hub]:
     try:
         yield hub
     finally:
+        hub.stopped.set()
         hub.server.shutdown()
         thread.join()
         hub.server.server_close()

@@ -28,6 +28,15 @@ HARMLESS: Final = frozenset(
     max_window_layers initial_context_length experts_per_token task_specific_params
     _attn_implementation_autoset neftune_noise_alpha bos_token eos_token pad_token use_bfloat16
     temperature top_p do_sample max_length repetition_penalty
+    model_name name_or_path _commit_hash gradient_checkpointing return_dict torchscript
+    tf_legacy_loss finetuning_task problem_type prefix num_labels _num_labels is_decoder
+    _attn_implementation attn_implementation _flash_attn_2_enabled _from_model_config
+    embd_pdrop attn_pdrop classifier_dropout keys_to_ignore_at_inference
+    sep_token_id unk_token_id decoder_start_token_id forced_bos_token_id forced_eos_token_id
+    top_k min_p typical_p min_length max_new_tokens early_stopping num_beams num_beam_groups
+    diversity_penalty length_penalty exponential_decay_length_penalty no_repeat_ngram_size
+    encoder_no_repeat_ngram_size bad_words_ids suppress_tokens begin_suppress_tokens
+    num_return_sequences output_scores return_dict_in_generate remove_invalid_values
     """.split()  # noqa: SIM905
 )
 """Keys that are checked elsewhere, or say nothing about the computation (but about training)."""
@@ -59,6 +68,7 @@ NEUTRAL: Final[dict[str, Any]] = {
     "is_encoder_decoder": False,
     "chunk_size_feed_forward": 0,
     "tie_encoder_decoder": False,
+    "pruned_heads": {},
 }
 """Keys that are fine with this one value. Any key is fine when it is null."""
 

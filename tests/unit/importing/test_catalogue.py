@@ -6,7 +6,12 @@ import pytest
 
 import coeld
 from coeld.errors import UnknownModel
-from coeld.importing.catalogue import catalogue, find
+from coeld.importing.catalogue import catalogue, lookup
+from coeld.importing.hub_reference import parse_reference
+from coeld.importing.sources import resolve
+from coeld.planning.fit import catalogue_demand
+from coeld.planning.shape import parse_shape
+from coeld.planning.toml_file import shipped
 from coeld.store.store import check_name
 
 ROOT = Path(coeld.__file__).parent.parent
@@ -17,7 +22,7 @@ def test_every_entry_is_well_formed() -> None:
     assert [entry.name for entry in entries] == sorted(p.stem for p in ROOT.glob("models/*.toml"))
     for entry in entries:
         check_name(entry.name)
-        assert entry.source.startswith("hf:")
+        assert parse_reference(entry.source)
         assert entry.licence
 
 
@@ -26,5 +31,19 @@ def test_the_folder_of_the_repository_is_the_one_that_is_packaged() -> None:
 
 
 def test_an_unknown_model_is_answered_with_the_known_ones() -> None:
-    with pytest.raises(UnknownModel, match=r"'gpt-5'.*smollm2-135m-instruct.*file\.gguf"):
-        find("gpt-5")
+    with pytest.raises(UnknownModel, match=r"'gpt-5'.*smollm2-135m-instruct.*hf:.*file\.gguf"):
+        resolve("gpt-5")
+
+
+@pytest.mark.parametrize("entry", catalogue(), ids=lambda entry: entry.name)
+def test_shape_and_size_of_an_entry_agree(entry) -> None:
+    shape = parse_shape(shipped("shapes")[entry.shape], entry.shape)
+    nominal, demand = shape.demand(entry.bits, entry.trunk_bits), catalogue_demand(entry)
+    assert demand.lot_bytes == pytest.approx(nominal.lot_bytes, rel=0.2)
+    total = demand.trunk_bytes + len(demand.lots()) * demand.lot_bytes
+    assert total == pytest.approx(entry.installed_bytes, rel=1e-4)
+
+
+@pytest.mark.parametrize("name", ["Granite-3-1B-A400M", "Granite-3.1-1B-A400M:latest"])
+def test_an_entry_is_found_in_any_case_and_by_its_shape(name: str) -> None:
+    assert lookup(name).name == "granite-3.1-1b-a400m"

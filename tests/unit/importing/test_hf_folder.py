@@ -13,6 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coeld.errors import BadModelFile, ModelError, UnsupportedModel
+from coeld.importing import files
+from coeld.importing.families import blueprint
 from coeld.importing.hf_folder import HfFolder
 from coeld.importing.open_checkpoint import open_checkpoint
 from coeld.importing.safetensors_file import HEADER_BYTES_MAX, read_header
@@ -354,3 +356,29 @@ def test_flipped_bytes_give_a_model_error_or_another_model_but_nothing_else(tmp_
         except ModelError:
             refused += 1
     assert refused > 200
+
+
+def test_a_snapshot_may_link_to_the_shared_blobs_of_the_cache(folder: Path, tmp_path: Path) -> None:
+    snapshot, shared = tmp_path / "hub/models--a--b/snapshots/c", tmp_path / "hub/blobs/5a"
+    snapshot.mkdir(parents=True)
+    shared.mkdir(parents=True)
+    expected = HfFolder(folder).tensors.keys()
+    for number, path in enumerate(sorted(folder.iterdir())):
+        (snapshot / path.name).symlink_to(path.rename(shared / str(number)))
+    assert HfFolder(snapshot).tensors.keys() == expected
+
+
+def test_keys_of_training_and_generation_are_ignored(folder: Path) -> None:
+    expected, path = blueprint(HfFolder(folder)).shape, folder / "config.json"
+    extra = {"model_name": "a/b", "top_k": 50, "gradient_checkpointing": True, "return_dict": True}
+    path.write_text(json.dumps(json.loads(path.read_text()) | extra | {"pruned_heads": {}}))
+    assert blueprint(HfFolder(folder)).shape == expected
+
+
+def test_a_large_file_is_fingerprinted_without_reading_it(folder: Path, monkeypatch) -> None:
+    monkeypatch.setattr(files, "HASHED_BYTES_MAX", 0)
+    monkeypatch.delattr(files, "file_sha256")
+    before = HfFolder(folder).fingerprint()
+    assert HfFolder(folder).fingerprint() == before
+    os.utime(folder / "model-00002-of-00003.safetensors", (1, 1))
+    assert HfFolder(folder).fingerprint() != before

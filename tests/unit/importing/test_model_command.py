@@ -2,15 +2,19 @@
 
 import argparse
 import json
+import os
 from pathlib import Path
 
 import pytest
 
 from coeld.errors import BadRequest, ModelError, UnknownModel
-from coeld.importing import importer, open_checkpoint
+from coeld.planning.fleet import read_fleet
 from coeld.store.shape import matrix_form
+from coeld.store.staging import unfinished
 from coeld.store.store import Store, name_after
-from coeld.ui import model_command
+from coeld.ui import model_command, model_list
+from coeld.ui.cli import main
+from coeld.ui.progress import Lines
 
 
 def run(*words: str) -> int:
@@ -24,6 +28,8 @@ def run(*words: str) -> int:
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("COELD_STORE", str(tmp_path / "store"))
+    monkeypatch.setattr(model_list, "socket_of", lambda _: tmp_path / "no.sock")
+    monkeypatch.setattr(model_list, "this_machine", lambda _: read_fleet("raspberry-pi-5")[0])
     return tmp_path / "store"
 
 
@@ -96,7 +102,7 @@ def test_a_known_model_that_is_installed_is_not_taken_for_another_width_of_it(
 def test_what_does_not_go_together_is_refused_before_anything_is_fetched(
     place: Path, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
-    monkeypatch.setattr(open_checkpoint, "open_checkpoint", lambda *_: pytest.fail("fetched"))
+    monkeypatch.setattr(model_command, "install", lambda *_: pytest.fail("fetched"))
     with pytest.raises(BadRequest, match="--budget"):
         run("add", "smollm2-135m-instruct", *words.split())
 
@@ -118,7 +124,7 @@ def test_an_interruption_is_reported_without_a_traceback(
     def interrupt(*_arguments: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(importer, "quantize", interrupt)
+    monkeypatch.setattr(Store, "save", interrupt)
     assert run("add", str(tiny_gguf)) == 130
     assert "to continue" in capsys.readouterr().err
     assert Store(place).names() == []
@@ -143,8 +149,7 @@ def test_a_terminal_gets_a_bar(
         ("Café.gguf", "cafe"),
     ],
 )
-def test_a_source_is_recognised_and_gives_the_name(source: str, name: str) -> None:
-    assert model_command._is_source(source)
+def test_a_source_gives_the_name(source: str, name: str) -> None:
     assert name_after(source) == name
 
 
@@ -174,3 +179,100 @@ def test_a_width_that_does_not_exist_is_answered_with_those_that_do(
         run("add", "smollm2-135m-instruct", option, bits)
     assert "choose from 8, 4, " in capsys.readouterr().err
     assert not place.exists()
+
+
+def add_interrupted(*words: str) -> None:
+    def interrupt(*_arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "save", interrupt)
+        assert run("add", *words) == 130
+
+
+@pytest.mark.parametrize(
+    ("name", "command"),
+    [
+        ("other", "model rm other"),
+        ("tiny", "model rm tiny --unfinished"),
+        ("other", "doctor --fix --socket nowhere"),
+    ],
+)
+def test_remains_are_listed_and_removed_without_touching_installed_models(
+    place: Path, tiny_gguf: Path, capsys: Captured, name: str, command: str
+) -> None:
+    run("add", str(tiny_gguf), "--bits", "8")
+    before = set(place.rglob("*"))
+    add_interrupted(str(tiny_gguf), "--bits", "32", "--name", name, "--update")
+    assert f"coeld model rm {name} --unfinished" in capsys.readouterr().err
+    size = sum(path.stat().st_size for path in set(place.rglob("*")) - before if path.is_file())
+    run("list", "--json")
+    assert json.loads(capsys.readouterr().out)["unfinished"] == [{"name": name, "bytes": size}]
+    main(command.split())
+    assert set(place.rglob("*")) == before
+
+
+def test_removing_a_model_to_make_room_keeps_an_unfinished_import(
+    place: Path, tiny_gguf: Path, tiny_next_gguf: Path
+) -> None:
+    run("add", str(tiny_gguf))
+    add_interrupted(str(tiny_next_gguf), "--name", "next")
+    before = unfinished(Store(place))
+    run("rm", "tiny")
+    assert unfinished(Store(place)) == before != {}
+
+
+def test_remains_of_an_older_version_can_be_removed(place: Path) -> None:
+    store = Store(place)
+    with store.lock():
+        store.put(b"weights")
+        (store.partial / "0123.journal").write_text("[]")
+    assert unfinished(store) == {"unnamed": 9}
+    run("rm", "unnamed")
+    assert store.used_bytes() == 0
+
+
+def test_the_configured_store_is_used(
+    place: Path, tiny_gguf: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
+) -> None:
+    monkeypatch.chdir(place.parent)
+    Path("agent.toml").write_text(f'[device]\nstore_dir = "{place.parent / "ssd"}"')
+    run("add", str(tiny_gguf))
+    assert " MB once installed in " in capsys.readouterr().err.splitlines()[0]
+    assert Store(place.parent / "ssd").names() == ["tiny"]
+    assert run("rm", "tiny") == 0
+    assert not place.exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_what_root_adds_belongs_to_the_owner_of_the_store(place: Path, tiny_gguf: Path) -> None:
+    place.mkdir()
+    os.chown(place, 4321, 4321)
+    run("add", str(tiny_gguf))
+    assert {path.stat().st_uid for path in place.rglob("*")} == {4321}
+
+
+def test_the_list_says_what_fits_this_device_and_a_swarm_without_a_model(
+    place: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
+) -> None:
+    device = {"status": "alive", "engine": False, "name": "", "stays_wide": False}
+    device |= {"memory_budget_bytes": 4 * 10**9, "kernel_mb_per_s": 10_000}
+    members = [device | {"node": letter * 16} for letter in "ab"]
+    status = {"node": {"me": "a" * 16, "members": members}}
+    monkeypatch.setattr(model_list, "get_json", lambda *_: status)
+    run("list")
+    lines = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
+    assert "this swarm" in lines["name"]
+    assert lines["granite-3.1-1b-a400m"].count("tok/s") == 2
+    assert lines["olmoe-1b-7b"].index("short") < lines["olmoe-1b-7b"].index("tok/s")
+    assert lines["qwen3-30b-a3b"].count("GB short") == 2
+
+
+def test_rate_and_time_left_leave_out_what_was_resumed(capsys: Captured) -> None:
+    report = Lines(iter([0.0, 10.0, 20.0]).__next__)
+    for megabytes in (500, 550, 600):
+        report(megabytes * 10**6, 10**9, "downloading")
+    assert capsys.readouterr().err.splitlines() == [
+        "downloading 50 % of 1.0 GB",
+        "downloading 60 % of 1.0 GB, 5.0 MB/s, 0:01:20 left",
+    ]

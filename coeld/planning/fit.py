@@ -1,0 +1,35 @@
+"""Whether a model fits some devices and how fast it should decode: the plan, in short."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from coeld.facts import ModelDemand
+from coeld.importing.catalogue import Entry
+from coeld.planning.fleet import Machine
+from coeld.planning.forecast import Usage, forecast
+from coeld.planning.shape import parse_shape
+from coeld.planning.toml_file import shipped
+
+
+def catalogue_demand(entry: Entry) -> ModelDemand:
+    """From the entry's shape, scaled to its size: a GGUF file mixes several tensor types."""
+    shape = parse_shape(shipped("shapes")[entry.shape], entry.shape)
+    demand = shape.demand(entry.bits, entry.trunk_bits)
+    lots = demand.layers * demand.experts
+    scale = (entry.installed_bytes - demand.trunk_bytes) / (lots * demand.lot_bytes)
+    fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"
+    sizes = {field: round(getattr(demand, field) * scale) for field in fields}
+    return replace(demand, name=entry.name, **sizes)
+
+
+def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[str, Any]:
+    """`narrow`: whether devices may requantize layers to 4 bits when memory is short."""
+    plan = forecast(demand if narrow else replace(demand, narrow_lot_bytes=0), machines, Usage())
+    timed = plan.fits and all(machine.measured for machine in machines)
+    return {
+        "fits": plan.fits,
+        "missing_bytes": plan.missing_bytes,
+        "requantized": bool(plan.narrow),
+        "tokens_per_s": round(plan.tokens_per_s, 2) if timed else None,
+    }

@@ -1,0 +1,68 @@
+"""This device's memory budget and kernel speeds, for predictions while no daemon reports them.
+
+The engine's own calibration runs in a child process, since ONNX Runtime's thread pool can be set
+only once in a process. It takes about two seconds, and is cached in the state directory.
+"""
+
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coeld.config import Config
+from coeld.deployment.cost import CUT_US
+from coeld.engine.kernels import Kernels
+from coeld.errors import StartError
+from coeld.host.cgroups import usable_cores
+from coeld.host.child import environment
+from coeld.host.memory import given_bytes, read_memory
+from coeld.host.places import places
+from coeld.planning.fleet import Machine
+
+MEASURE_S: Final = 60.0
+
+
+def this_machine(config: Config) -> Machine:
+    """`measured` is False if the speeds are unknown."""
+    kernels, available = _kernels(config), read_memory().available_bytes
+    decode, prefill = kernels.speeds(routed=True) if kernels else (1, 1)
+    return Machine(
+        name="this device",
+        profile="this kind",
+        budget_bytes=min(config.memory.budget_mb * 1_000_000 or given_bytes(available), available),
+        kernel_mb_per_s=decode,
+        row_mb_per_s=prefill,
+        cut_us=CUT_US,
+        link="ethernet",
+        asks=True,
+        measured=kernels is not None,
+    )
+
+
+def _kernels(config: Config) -> Kernels | None:
+    with suppress(StartError, subprocess.SubprocessError, msgspec.DecodeError):
+        threads = config.engine.threads or usable_cores()
+        command = [sys.executable, "-m", __name__, str(places(config).state_dir), str(threads)]
+        done = subprocess.run(
+            command, capture_output=True, env=environment(), timeout=MEASURE_S, check=True
+        )
+        return msgspec.json.decode(done.stdout, type=Kernels)
+    return None
+
+
+def _main(state_dir: Path, threads: int) -> None:
+    from coeld.engine.calibrate import Calibration
+    from coeld.engine.graphs import use_threads
+
+    with suppress(OSError):
+        state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    use_threads(threads)
+    calibration = Calibration(state_dir / "calibration.json", threads, lambda *_, **__: None)
+    sys.stdout.buffer.write(msgspec.json.encode(calibration.kernels))
+
+
+if __name__ == "__main__":
+    _main(Path(sys.argv[1]), int(sys.argv[2]))

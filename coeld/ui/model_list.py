@@ -1,0 +1,129 @@
+"""`coeld model list`: installed, unfinished and catalogue models, with fit and predicted speed."""
+
+import argparse
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from coeld.config import Config, load
+from coeld.errors import CoeldError, ModelError
+from coeld.facts import UNSHARED, ModelDemand
+from coeld.importing.catalogue import Entry, catalogue
+from coeld.planning.fit import catalogue_demand, fit
+from coeld.planning.fleet import Machine, swarm_machines
+from coeld.store.staging import unfinished
+from coeld.store.store import Store, size_text
+from coeld.ui.client import get_json, socket_of
+from coeld.ui.device_speed import this_machine
+
+Row = dict[str, Any]
+Predict = Callable[[ModelDemand], Row]
+
+STATUS_S: Final = 5.0
+
+
+def list_models(store: Store, args: argparse.Namespace) -> None:
+    names, predict = store.names(), _predictor(args)
+    entries = sorted(catalogue(), key=lambda entry: entry.installed_bytes)
+    listing: dict[str, list[Row]] = {
+        "installed": [_installed(store, name, predict) for name in names],
+        "unfinished": [{"name": name, "bytes": size} for name, size in unfinished(store).items()],
+        "available": [_available(entry, predict) for entry in entries if entry.name not in names],
+    }
+    if args.json:
+        print(json.dumps(listing, indent=1))
+        return
+    _print_installed(store, listing["installed"])
+    _print_unfinished(listing["unfinished"])
+    _print_available(listing["available"])
+
+
+def _predictor(args: argparse.Namespace) -> Predict:
+    """From the running daemon's figures, or else from a measurement of this device."""
+    config, status, swarm = Config(), Row(), tuple[Machine, ...]()
+    with suppress(CoeldError):
+        config = load(args.config)
+        status = get_json(socket_of(args), "/status", STATUS_S)
+        for member in status["node"]["members"]:  # also those that have no model yet
+            member["engine"] = member["kernel_mb_per_s"] > 0
+        swarm = swarm_machines(status)
+    own = [replace(m, cores=UNSHARED) for m in swarm if m.node == status["node"]["me"]]
+    device = own or [this_machine(config)]
+    members = status["node"]["members"] if status else []
+    narrow = config.memory.narrow and not any(member["stays_wide"] for member in members)
+    return lambda demand: {
+        "device": fit(demand, device, narrow),
+        "swarm": fit(demand, swarm, narrow) if len(swarm) > len(own) else None,
+    }
+
+
+def _installed(store: Store, name: str, predict: Predict) -> Row:
+    """A damaged model is listed with its error, so that it can be removed."""
+    try:
+        manifest = store.manifest(name)
+    except ModelError as exc:
+        return {"name": name, "error": str(exc)}
+    return {
+        "name": name,
+        "hash": manifest.hash,
+        "version": manifest.version,
+        "bytes": sum(ref.bytes for ref in manifest.blobs()),
+        "layers": manifest.shape.layers,
+        "experts": manifest.shape.routed,
+        "context_tokens": manifest.shape.context_max,
+        "source": manifest.source,
+        "licence": manifest.licence,
+    } | predict(manifest.demand())
+
+
+def _available(entry: Entry, predict: Predict) -> Row:
+    keys = "name", "description", "licence", "source", "download_bytes", "installed_bytes"
+    return {key: getattr(entry, key) for key in keys} | predict(catalogue_demand(entry))
+
+
+def _print_installed(store: Store, models: list[Row]) -> None:
+    print(f"installed in {store.root}:" if models else f"nothing installed in {store.root}")
+    for model in models:
+        if "error" in model:
+            print(f"  {model['name']}  DAMAGED: {model['error']}")
+            continue
+        fits = "; ".join(f"{where}: {text}" for where, text in _fits(model).items())
+        print(
+            f"  {model['name']}  {size_text(model['bytes'])}, {model['layers']} layers of "
+            f"{model['experts']} experts, {model['licence']}, from {model['source']}\n    {fits}"
+        )
+
+
+def _print_unfinished(imports: list[Row]) -> None:
+    if imports:
+        print("\nunfinished (repeat the command to resume, or: coeld model rm NAME --unfinished):")
+    for each in imports:
+        print(f"  {each['name']}  {size_text(each['bytes'])}")
+
+
+def _print_available(models: list[Row]) -> None:
+    if not models:
+        return
+    print("\navailable (coeld run NAME, or coeld model add NAME); speeds are predictions:")
+    rows = [["name", "download", "size", *_fits(models[0]), "licence", ""]]
+    for model in models:
+        sizes = size_text(model["download_bytes"]), size_text(model["installed_bytes"])
+        about = model["licence"], model["description"]
+        rows.append([model["name"], *sizes, *_fits(model).values(), *about])
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
+
+
+def _fits(model: Row) -> dict[str, str]:
+    return {f"this {key}": _fit_text(model[key]) for key in ("device", "swarm") if model[key]}
+
+
+def _fit_text(found: Row) -> str:
+    if not found["fits"]:
+        return f"{size_text(found['missing_bytes'])} short"
+    speed = found["tokens_per_s"]
+    text = f"fits, {speed:.{1 if speed < 10 else 0}f} tok/s" if speed else "fits"
+    return f"{text} (partly 4-bit)" if found["requantized"] else text

@@ -1,0 +1,153 @@
+"""`coeld run`: install a model if needed, find or start a daemon for it, then ask or chat."""
+
+import argparse
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from coeld.config import Config, load
+from coeld.errors import BadRequest, ModelError
+from coeld.host.memory import given_bytes, read_memory
+from coeld.importing.hub_reference import HubReference, is_hub_reference, parse_reference
+from coeld.importing.sources import ModelSource, resolve
+from coeld.store.store import Store, name_after, size_text
+from coeld.ui import ask_command, chat_command, precision_command
+from coeld.ui.client import POLL_S, daemon_status, socket_of
+from coeld.ui.install import install, store_of
+from coeld.ui.model_command import SOURCES
+from coeld.ui.temporary_daemon import temporary_daemon
+
+Status = dict[str, Any]
+
+STALL_S: Final = 60.0
+"""Without progress in loading the model; then the request is sent, and its error says why."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("source", metavar="MODEL", help=f"an installed model, {SOURCES}")
+    parser.add_argument("text", nargs="*", metavar="QUESTION", help="without one, a chat opens")
+    parser.add_argument("--name", help="what to call the model when it is installed")
+    parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
+    parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")
+    ask_command.add_asking_options(parser, model=False)
+    precision = argparse.ArgumentParser()
+    precision_command.add_arguments(precision)
+    parser.set_defaults(run=run, raw=False, update=False, **vars(precision.parse_args([])))
+
+
+def run(args: argparse.Namespace) -> int:
+    question = ask_command.read_question(args.text)
+    if args.text and not question.strip():
+        raise BadRequest("The question is empty: write one, or leave it out to chat.")
+    status = daemon_status(socket_of(args))
+    store = (
+        Store(Path(status["agent"]["store_dir"])) if status and not args.store else store_of(args)
+    )
+    args.model = _installed(args, store, status)
+    with _daemon(args, store) as args.socket:
+        return ask_command.ask(question, args) if question.strip() else chat_command.run(args)
+
+
+def _installed(args: argparse.Namespace, store: Store, status: Status | None) -> str:
+    """The model's name, once it is in the store."""
+    served = status["engine"]["model"] if status else None
+    name: str = args.source.lower().removesuffix(":latest")
+    # The served one first: a user who may ask the service may not be able to read its store.
+    if not args.name and (name == served or name in store.names()):
+        return name
+    source = resolve(args.source)
+    name = args.name or name_after(source.label)
+    if name == served and not os.access(store.root, os.R_OK):
+        return name
+    if name in store.names():
+        if not (source.entry and source.entry.name == name):
+            _check_same_source(source, name, store.manifest(name).source)
+        return name
+    _warn_if_too_large(source, status)
+    install(store, source, name, args)
+    if len(store.names()) > 1 and not load(args.config).model.name:
+        _say("several models are installed now: for `coeld up`, set model.name in agent.toml")
+    return name
+
+
+def _check_same_source(source: ModelSource, name: str, installed_from: str) -> None:
+    """Two sources can have the same default name. Raises ModelError."""
+    wanted, from_hub = source.location, is_hub_reference(installed_from)
+    if isinstance(wanted, HubReference):
+        repository = parse_reference(installed_from).repository if from_hub else ""
+        same = repository.lower() == wanted.repository.lower()
+    else:
+        same = not from_hub
+    if not same:
+        raise ModelError(
+            f"a model {name!r} is installed already, from {installed_from}: use that with "
+            f"`coeld run {name}`, or give this one another --name."
+        )
+    _say(f"using the installed {name}, from {installed_from}")
+
+
+def _warn_if_too_large(source: ModelSource, status: Status | None) -> None:
+    members = status["node"]["members"] if status else []
+    budgets = [member["memory_budget_bytes"] for member in members if member["status"] == "alive"]
+    memory = sum(budgets) or given_bytes(read_memory().available_bytes)
+    if source.entry and source.entry.installed_bytes > memory:
+        _say(
+            f"{source.label} has {size_text(source.entry.installed_bytes)} of weights, and only "
+            f"{size_text(memory)} of memory is available: `coeld model list` shows what fits"
+        )
+
+
+@contextmanager
+def _daemon(args: argparse.Namespace, store: Store) -> Iterator[Path]:
+    """The socket of a daemon that has loaded `args.model`."""
+    config, socket = load(args.config), socket_of(args)
+    status = daemon_status(socket)
+    if status and _serves(status, config, args.model):
+        _wait_until_loaded(socket, lambda: None)
+        yield socket
+        return
+    beside = " on this device alone, since the running daemon does not serve it" if status else ""
+    _say(f"loading {args.model}{beside}")
+    config = replace(
+        config,
+        model=replace(config.model, name=args.model),
+        device=replace(config.device, store_dir=str(store.root)),
+        api=replace(config.api, socket=str(args.socket or config.api.socket)),
+    )
+    with temporary_daemon(config, private=status is not None) as (socket, check_alive):
+        _wait_until_loaded(socket, check_alive)
+        yield socket
+
+
+def _serves(status: Status, config: Config, name: str) -> bool:
+    """Whether the daemon has the model open, or is about to open it."""
+    if served := status["engine"]["model"]:
+        return bool(served == name)
+    names = Store(Path(status["agent"]["store_dir"])).names()
+    return name in names and (config.model.name == name if config.model.name else len(names) == 1)
+
+
+def _wait_until_loaded(socket: Path, check_alive: Callable[[], None]) -> None:
+    """Also returns when waiting does not help, as when memory is short."""
+    seen, deadline = None, time.monotonic() + STALL_S
+    while time.monotonic() < deadline:
+        check_alive()
+        if status := daemon_status(socket):
+            routes, engine = status["node"]["routes"], status["engine"]
+            stuck = routes["missing_bytes"] or engine["load_trouble"]
+            if stuck or 0 < routes["total"] == routes["covered"]:
+                return
+            state = routes["covered"], engine["stats"].get("lots"), status["weights"]["fetching"]
+            if state != seen:
+                seen, deadline = state, time.monotonic() + STALL_S
+        time.sleep(POLL_S)
+
+
+def _say(text: str) -> None:
+    print(f"coeld: {text}", file=sys.stderr)

@@ -1,0 +1,91 @@
+"""`coeld run` with real daemons, on free ports and without discovery."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from coeld.config import load
+from coeld.host.state_dir import locked
+from coeld.ui.client import daemon_status
+from coeld.ui.temporary_daemon import temporary_daemon
+from tests.harness.hub_server import running_hub
+from tests.harness.terminal import Terminal
+
+SHORT = ("--max-tokens", "4", "--stats")
+
+
+@pytest.fixture(autouse=True)
+def socket(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    home = tmp_path_factory.mktemp("run")
+    monkeypatch.chdir(home)
+    Path("agent.toml").write_text(
+        f'[device]\nstate_dir = "state"\nstore_dir = "store"\n[api]\nsocket = "{home}/s"\n'
+        '[engine]\nthreads = 1\n[network]\nmqtt_port = 0\n[swarm]\ndiscovery = "off"\n'
+    )
+    yield home / "s"
+    assert not (home / "s").exists()
+
+
+def coeld(*words: object, text: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "coeld", *map(str, words)]
+    return subprocess.run(command, input=text, capture_output=True, text=True, timeout=180)
+
+
+def test_one_command_downloads_installs_and_answers(tiny_gguf: Path, monkeypatch) -> None:
+    with running_hub() as hub:
+        hub.repositories["org/Tiny-GGUF"] = tiny_gguf.parent
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)
+        done = coeld("run", "org/Tiny-GGUF", *SHORT, "Why?")
+        other = coeld("run", "another/Tiny-GGUF", "Why?")
+    assert (done.returncode, "4 tokens" in done.stderr) == (0, True), done.stderr
+    assert (other.returncode, "another --name" in other.stderr) == (1, True), other.stderr
+
+
+@pytest.mark.slow
+def test_a_running_daemon_is_used_and_keeps_its_model(socket, tiny_gguf, tiny_next_gguf) -> None:
+    with temporary_daemon(load(None), private=False) as (_, check_alive):
+        while not daemon_status(socket):
+            check_alive()
+        first = coeld("run", tiny_gguf, *SHORT, text="Why?")
+        assert first.stdout == coeld("ask", "Why?", *SHORT).stdout != "", first.stderr
+        other = coeld("run", tiny_next_gguf, "Why?", "--name", "next", *SHORT)
+        assert "on this device alone" in other.stderr
+        assert other.stdout not in ("", first.stdout), other.stderr
+        status = daemon_status(socket)
+        assert (status["engine"]["model"], status["api"]["completed"]) == ("tiny", 2)
+
+
+@pytest.mark.slow
+def test_the_daemon_of_a_chat_survives_ctrl_c_but_not_the_command(tiny_gguf: Path) -> None:
+    coeld("model", "add", tiny_gguf)
+    terminal = Terminal("run", "tiny", *SHORT, XDG_STATE_HOME=str(Path.cwd()))
+    try:
+        terminal.until("> ")
+        terminal.type("\x03")
+        terminal.until("/exit ends")
+        terminal.type("Why?\r")
+        terminal.until("answered by 1 device")
+        children = psutil.Process(terminal.process.pid).children(recursive=True)
+    finally:
+        terminal.process.kill()
+        terminal.ends()
+    gone, alive = psutil.wait_procs(children, timeout=30)
+    assert (len(gone), alive) == (2, [])
+
+
+def test_a_daemon_that_cannot_start_says_why(tiny_store) -> None:
+    with locked(Path("state")):
+        done = coeld("run", "Tiny:latest", "Why?", "--store", tiny_store.root)
+    assert done.returncode == 1
+    assert "another coeld daemon uses the state directory" in done.stderr
+
+
+def test_without_a_daemon_the_list_measures_this_device() -> None:
+    smallest = json.loads(coeld("model", "list", "--json").stdout)["available"][0]
+    assert smallest["device"]["tokens_per_s"] > 0
+    assert smallest["swarm"] is None
