@@ -1,7 +1,7 @@
 """What this processor's kernels are worth: whether they compute what models say, and how fast.
 
-A stored expert is an ONNX model by itself, and so the contract: at the first start on a processor
-one is run by ONNX Runtime's own operators and by our kernels, and if they do not agree, plain C
+A stored expert is an ONNX model by itself, and so the contract: on its first use each weight layout
+is run by ONNX Runtime's own operators and by our kernels, and if they do not agree, plain C
 computes from then on. Bids are made of how fast the kernels run (coeld.engine.timing). Both are
 remembered on disk under everything they depend on, so only the first engine on a machine takes that
 time; a machine that was busy measured too little and is not remembered.
@@ -58,10 +58,12 @@ class Calibration:
         """Takes two seconds if nothing is remembered. `say` is the engine's link to its agent."""
         self._file, self._threads, self._say = file, threads, say
         self._proof = file.with_stem(f"{file.stem}-kernels")
-        """What is wrong with them, or an empty text."""
-        wrong = recall(self._proof, processor())
-        self._proven = isinstance(wrong, str)
-        self._wrong = wrong if isinstance(wrong, str) else ""
+        """What is wrong with them, or the layouts for which they are known to be right."""
+        known = recall(self._proof, processor())
+        self._checked = {*map(str, known)} if isinstance(known, list) else set()
+        self._unable: set[str] = set()
+        """Layouts that ONNX Runtime could not run; not tried again before the next start."""
+        self._wrong = known if isinstance(known, str) else ""
         self._begin()
 
     def _begin(self) -> None:
@@ -75,23 +77,23 @@ class Calibration:
         self.kernels = replace(found, name=self._name, warning=self._wrong)
 
     def verify(self, experts: ExpertSet) -> None:
-        """Compare one with ONNX Runtime, if none was on this processor. The loader's thread."""
-        if self._proven:
-            return
-        try:
-            off = experts.deviation()
-        except UNABLE:  # then nobody knows, and it is not tried again before the next start
-            off, self._proven = None, True
-        if off is None:
-            return
-        self._proven = True
+        """Compare each layout with ONNX Runtime, once per processor. The loader's thread."""
+        for layout, probe in experts.probes().items():
+            if not self._wrong and layout not in self._checked | self._unable:
+                try:
+                    self._judge(layout, probe())
+                except UNABLE:
+                    self._unable.add(layout)
+
+    def _judge(self, layout: str, off: float) -> None:
+        self._checked.add(layout)
         if not off <= ROUNDING:  # nor if it is no number
             self._wrong = (
                 f"The kernels for this processor ({self._name}) differ from ONNX Runtime by "
-                f"{100 * off:.0f} %: plain ones compute instead, several times slower. Please "
-                f"report it, with the processor's name: {processor()['cpu']}"
+                f"{100 * off:.0f} % ({layout}): plain ones compute instead, several times slower. "
+                f"Please report it, with the processor's name: {processor()['cpu']}"
             )
-        remember(self._proof, processor(), self._wrong)
+        remember(self._proof, processor(), self._wrong or sorted(self._checked))
         if self._wrong:
             self._begin()
             self._tell()

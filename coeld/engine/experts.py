@@ -8,24 +8,21 @@ decoder and the peers' connections run it.
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
 
 import numpy as np
 
-from coeld.compression.weights import requantize
-from coeld.engine.graphs import Table, open_model, part_row, some_experts
+from coeld.engine.graphs import Table, expert_row, part_row
+from coeld.engine.narrowing import narrowed
 from coeld.engine.native.structs import PART_FIELDS
 from coeld.engine.shards import carried_by
+from coeld.engine.verification import Probe, expert_probes, trunk_probes
 from coeld.engine.weights import Cut, Memory, Weights, never
 from coeld.errors import BadChecksum
 from coeld.ids import Lot
 from coeld.shares import lot_bits
 from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef, Shape, expert_matrices, narrow_ref, tensor_bytes
+from coeld.store.shape import BlobRef, tensor_bytes
 from coeld.store.store import Store
-
-PROBED: Final = 5
-"""Rows with which an expert is compared: few go other ways through the kernels than many."""
 
 
 class LotsDamaged(BadChecksum):
@@ -107,21 +104,13 @@ class ExpertSet:
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
             self.held = Held(left, self._manifest.shape.experts, held.experts, held.shards)
 
-    def deviation(self) -> float | None:
-        """How far an expert here is from what ONNX Runtime's own operators make of its file, which
-        is a model by itself: the largest error of a row, as a part of the row. None: there is none
-        here as it is stored."""
-        lot, shape = min(self.lots - self._narrow, default=None), self._manifest.shape
-        if lot is None:
-            return None
-        expert = self.held.weights[lot][0]
-        rows = np.random.default_rng(0).standard_normal((PROBED, shape.hidden))
-        x, gate = rows.astype(np.float32), np.ones((PROBED, 1), np.float32)
-        blob = open_model(str(self._store.blob_path(expert.ref)))
-        exact, run = blob.run(None, {"x": x, "gate": gate})[0], some_experts(shape, [expert])
-        alone = np.concatenate([run(row[None], gate[:1]) for row in x])
-        errors = np.square(np.stack([run(x, gate), alone]) - exact).mean(axis=2)
-        return float(np.sqrt(errors / np.maximum(np.square(exact).mean(axis=1), 1e-30)).max())
+    def probes(self) -> dict[str, Probe]:
+        """One comparison with ONNX Runtime for each layout in the trunk and the loaded experts."""
+        found = dict(trunk_probes(self._manifest, self._store))
+        experts = (parts[0] for lot, parts in self.held.weights.items() if lot not in self._narrow)
+        for expert in {id(each.ref.tensors): each for each in experts}.values():
+            found = dict(expert_probes(self._manifest.shape, self._store, expert)) | found
+        return found
 
     def _parts(self, lot: Lot) -> list[BlobRef | Cut]:
         return [self._expert(lot), *(each.cut for each in self._carried.get(lot, ()))]
@@ -135,30 +124,16 @@ class ExpertSet:
         read = iter(self._memory.load([p for some in wanted.values() for p in some], self._gently))
         found = {lot: [next(read) for _ in parts] for lot, parts in wanted.items()}
         for lot in lots if narrow else ():
-            expert = _narrow_weights(self._manifest.shape, self._memory, self._expert(lot))
-            found[lot].insert(0, expert)
+            (stored,) = self._memory.load([self._expert(lot)])
+            found[lot].insert(0, stored and narrowed(self._manifest.shape, stored))
         return {lot: [*filter(None, parts)] for lot, parts in found.items() if all(parts)}
 
     def _put(self, new: Mapping[Lot, Sequence[Weights]]) -> None:
         shape, held = self._manifest.shape, self.held
         experts, shards = held.experts.copy(), held.shards.copy()
         for lot, (expert, *carried) in new.items():
-            experts[lot] = part_row(expert, expert_matrices(shape))
+            experts[lot] = expert_row(shape, expert)
             for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
                 table = shards if each.attends else experts
                 table[lot.layer, each.place] = part_row(weights, each.matrices)
         self.held = Held({**held.weights, **new}, shape.experts, experts, shards)
-
-
-def _narrow_weights(shape: Shape, memory: Memory, ref: BlobRef) -> Weights | None:
-    """An expert in 4 bits that is stored in 8; as it is if it has no narrow form. None if its blob
-    is missing or damaged."""
-    stored = memory.load([ref])[0]
-    narrow = narrow_ref(shape, ref)
-    if stored is None or narrow is ref:
-        return stored
-    made = {name: value.copy() for name, value in stored.tensors.items() if name[-2:] == ".b"}
-    for name in ("fc1", "fc2"):
-        w, s = requantize(stored.tensors[f"{name}.w"][0], stored.tensors[f"{name}.s"][0])
-        made |= {f"{name}.w": w[None], f"{name}.s": s[None]}
-    return Weights(narrow, made)

@@ -19,14 +19,15 @@ from coeld.datapath.ports import Rows
 from coeld.engine.native import library, structs
 from coeld.engine.weights import Weights
 from coeld.store import onnx_messages
+from coeld.store.layer_specs import layer_spec
 from coeld.store.manifest import Manifest
 from coeld.store.onnx_messages import FLOAT, INT64, Node, Value
 from coeld.store.shape import (
     Routing,
     Shape,
+    activation_form,
     cache_dtype,
     expert_matrices,
-    matrix_form,
     trunk_matrices,
 )
 
@@ -127,7 +128,7 @@ def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Ro
     graph.add("Experts", inputs, ["y"], count=len(experts), **_of_experts(shape))
     graph.give("y", F32, rows)
     session = make_session(graph)
-    table = np.array([part_row(expert, expert_matrices(shape)) for expert in experts], np.int64)
+    table = np.array([expert_row(shape, expert) for expert in experts], np.int64)
 
     def run(x: Rows, gates: Rows) -> Rows:
         told = structs.Pass(table.ctypes.data, step=STEP)
@@ -140,7 +141,13 @@ def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Ro
 
 def part_row(weights: Weights, matrices: Sequence[tuple[str, int, int]]) -> list[int]:
     """Of an expert or a shard in a table; valid as long as the weights live."""
-    return [*(field for matrix in matrices for field in weights.matrix(*matrix)), 0]
+    *first, last = (weights.matrix(*matrix) for matrix in matrices)
+    unused = [0] * (structs.PART_FIELDS - 1 - len(matrices) * structs.MATRIX_FIELDS)
+    return [*(field for matrix in first for field in matrix), *unused, *last, 0]
+
+
+def expert_row(shape: Shape, expert: Weights) -> list[int]:
+    return part_row(expert, expert_matrices(shape, expert.ref.tiled))
 
 
 # ---- parts of a layer -----------------------------------------------------------------------
@@ -148,7 +155,7 @@ def part_row(weights: Weights, matrices: Sequence[tuple[str, int, int]]) -> list
 
 def attention(graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str) -> str:
     """The residual stream after it."""
-    p = f"l{layer}."
+    p, mixer = f"l{layer}.", layer_spec(shape, layer).mixer
     norm, *others = graph.optional(p, trunk, "attention_norm", "q_norm", "k_norm", "sinks")
     return graph.add(
         "Attention",
@@ -156,15 +163,15 @@ def attention(graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weight
         [p + "attended"],
         layer=layer,
         shards=shards,
-        heads=shape.heads // shards,
-        kv_heads=shape.kv_heads // shards,
-        dim=shape.head_dim,
-        window=shape.windows[layer] if shape.windows else 0,
+        heads=mixer.heads // shards,
+        kv_heads=mixer.kv_heads // shards,
+        dim=mixer.head_dim,
+        window=mixer.window,
         half=cache_dtype(trunk.ref) == "float16",
         normed_together=shape.qk_norm == "all",
         scale=float(shape.attention_scale),
         epsilon=float(shape.norm_epsilon),
-        **matrix_form(trunk.ref, *trunk_matrices(shape)[0])._asdict(),
+        **activation_form(trunk.ref, *trunk_matrices(shape, trunk.ref.tiled)[0])._asdict(),
     )
 
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from coeld.engine.native.structs import CACHE_FIELDS
 from coeld.ids import NodeId
 from coeld.store.manifest import Manifest
-from coeld.store.shape import matrix_form, trunk_matrices
+from coeld.store.shape import activation_form, trunk_matrices
 
 PAGE_BYTES: Final = mmap.PAGESIZE
 M_ARENA_MAX: Final = -8
@@ -39,7 +39,8 @@ class Layout(NamedTuple):
     @staticmethod
     def of(manifest: Manifest) -> "Layout":
         shape = manifest.shape
-        blocks = (matrix_form(ref, *trunk_matrices(shape)[0]).block for ref in manifest.trunk)
+        forms = (activation_form(r, *trunk_matrices(shape, r.tiled)[0]) for r in manifest.trunk)
+        blocks = (form.block for form in forms)
         size = shape.hidden
         kept = max(size + 64 * -(-size // (8 * block)) if block else 4 * size for block in blocks)
         head = manifest.cached_token_bytes // (2 * shape.layers * shape.kv_heads)

@@ -25,6 +25,7 @@ from coeld.engine.weights import Weights
 from coeld.store.manifest import Manifest
 from coeld.store.shape import SHARDED, BlobRef, cache_dtype
 from coeld.store.store import Store
+from coeld.store.tiles import Tiled, dequantize
 
 F32: Final = np.float32
 TURNED: Final = 1024
@@ -66,6 +67,7 @@ class Trunk:
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
+        self._embedding_layout = manifest.embedding.tensors[f"{name}.w"].layout
         self.graphs = len(self._sessions(range(self.shape.layers), True))
         """Of all layers; made now, else the first token would wait for them."""
 
@@ -122,8 +124,9 @@ class Trunk:
         """Rows (n, H)."""
         w, s = self._embedding
         ids = np.asarray(tokens, np.int64)
-        rows: Rows = w[ids].astype(F32, copy=False)
-        if s is not None:  # 8 bits in blocks, as of every head
+        layout = self._embedding_layout
+        rows: Rows = dequantize(Tiled(w, layout), ids) if layout else w[ids].astype(F32, copy=False)
+        if s is not None:  # 8 bits in blocks, as of every row-major head
             rows -= F32(128)
             rows *= s[ids][..., None]
             rows = rows.reshape(len(ids), -1)

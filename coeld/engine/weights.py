@@ -24,8 +24,11 @@ import numpy as np
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
-from coeld.store.shape import ALIGN, BlobRef, TensorRef, matrix_form
+from coeld.engine.native.structs import layout_address
+from coeld.store.onnx_blobs import describe
+from coeld.store.shape import ALIGN, BlobRef, activation_form
 from coeld.store.store import Store
+from coeld.store.tiles import Tiled
 
 Array = NDArray[Any]
 Item = TypeVar("Item")
@@ -66,21 +69,19 @@ class Weights:
         """Not to be changed."""
 
     @staticmethod
-    def made(tensors: dict[str, Array]) -> "Weights":
+    def made(weights: Mapping[str, Tiled | Array]) -> "Weights":
         """Of a blob that is in no file."""
-        refs = {
-            name: TensorRef("uint8" if value.dtype == np.uint8 else "float32", value.shape, 0)
-            for name, value in tensors.items()
-        }
-        return Weights(BlobRef("", 0, refs), tensors)
+        described = {name: describe(weight) for name, weight in weights.items()}
+        refs = {name: ref for name, (_array, ref) in described.items()}
+        return Weights(BlobRef("", 0, refs), {name: each[0] for name, each in described.items()})
 
     def matrix(self, name: str, n: int, k: int) -> list[int]:
         """Where matrix `name` (n, k) is, as the kernels are told: bits, block,
-        and the addresses of levels, scales and bias (0: there is none)."""
-        form = matrix_form(self.ref, name, n, k)
+        and the addresses of levels, scales, bias and tiled layout (0: there is none)."""
+        form, w = activation_form(self.ref, name, n, k), self.ref.tensors[f"{name}.w"]
         found = (self.tensors.get(f"{name}.{part}") for part in "wsb")
         at = [0 if a is None else a.ctypes.data for a in found]
-        return [form.bits, form.block, *at]
+        return [*form, *at, layout_address(w.layout, w.multiplier) if w.layout else 0]
 
 
 class Cut(NamedTuple):

@@ -11,8 +11,7 @@ from typing import Final
 
 from coeld.compression.budget import Choice, solve
 from coeld.importing.families.drawing import Blueprint
-from coeld.importing.onnx_blobs import FLOAT_BITS
-from coeld.store.shape import Form, expert_matrices, head_form, trunk_matrices
+from coeld.store.shape import Form, expert_matrices, head_form, matrix_bytes, trunk_matrices
 from coeld.store.statistics import Statistics
 
 Table = tuple[tuple[int, ...], ...]
@@ -96,10 +95,3 @@ def trunk_bytes(blueprint: Blueprint, trunk_bits: int) -> int:
         count = sum(prod(source.shape) for source in sources)
         total += shape.layers * matrices.get(name, 4 * count)
     return total
-
-
-def matrix_bytes(n: int, k: int, form: Form) -> int:
-    """Levels and scales of a matrix (n, k)."""
-    if form.bits == FLOAT_BITS:
-        return 4 * n * k
-    return n * k * form.bits // 8 + 4 * n * k // form.block

@@ -49,13 +49,16 @@ class Calibration:
     whole feed-forward block), in any order. Between, `rows` and `gates` describe the layer.
     """
 
-    def __init__(self, blueprint: Blueprint, tokens: list[int]) -> None:
-        """Reads the embeddings of the tokens. Raises BadModelFile."""
+    def __init__(
+        self, blueprint: Blueprint, tokens: list[int], saved: tuple[int, bytes] | None = None
+    ) -> None:
+        """Reads the embeddings of the tokens, or continues from `saved`: a number of layers and the
+        states after them. Raises BadModelFile."""
         self._shape = shape = blueprint.shape
-        self._layer = -1
-        embedding, checkpoint = blueprint.embedding, blueprint.checkpoint
-        found = [checkpoint.read(embedding.name, token, token + 1) for token in tokens]
-        self.states: Doubles = np.concatenate(found).astype(np.float64) * shape.embedding_scale
+        self.layers = saved[0] if saved else 0
+        """Seen so far."""
+        states = np.frombuffer(saved[1]).copy() if saved else _embed(blueprint, tokens)
+        self.states: Doubles = states.reshape(len(tokens), shape.hidden)
         """The residual: (tokens, H)."""
         self.rows: Doubles = np.zeros((len(tokens), shape.hidden))
         """What the experts of the layer read: (tokens, H), after smoothing."""
@@ -68,7 +71,7 @@ class Calibration:
 
     def trunk(self, weights: Weights) -> Weights:
         """The next layer's trunk with smoothed channels: the same function."""
-        self._layer += 1
+        self.layers += 1
         shape, smooth = self._shape, dict(weights)
         normed = rms_norm(self.states, weights["attention_norm"], shape.norm_epsilon)
         into_qkv = smoothing(np.abs(normed).max(0))
@@ -162,7 +165,7 @@ class Calibration:
         q, k, v = (part.reshape(n, -1, d).swapaxes(0, 1) for part in (q, k, v))
         q, k = self._rotate(q), self._rotate(k)
         past = np.arange(n)[:, None] - np.arange(n)
-        window = shape.windows[self._layer] if shape.windows else 0
+        window = shape.windows[self.layers - 1] if shape.windows else 0
         hidden = (past < 0) | ((past >= window) & (window > 0))
         sinks = weights.get("sinks")
         mixed = np.empty((n, heads, d))
@@ -184,6 +187,12 @@ class Calibration:
         cos, sin = np.cos(angles) * rope.scale, np.sin(angles) * rope.scale
         a, b = x[..., :half], x[..., half:]
         return np.concatenate([a * cos - b * sin, b * cos + a * sin], axis=-1)
+
+
+def _embed(blueprint: Blueprint, tokens: list[int]) -> Doubles:
+    embedding, checkpoint = blueprint.embedding, blueprint.checkpoint
+    found = [checkpoint.read(embedding.name, token, token + 1) for token in tokens]
+    return np.concatenate(found).astype(np.float64) * blueprint.shape.embedding_scale
 
 
 def neurons(expert: Weights, index: int, count: int) -> Weights:

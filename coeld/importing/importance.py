@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
-from coeld.compression.weights import WIDTHS, dequantize, quantize
+from coeld.compression.weights import WIDTHS, dequantize
 from coeld.errors import BadRequest, UnsupportedModel
 from coeld.importing.calibration import (
     Calibration,
@@ -41,6 +41,7 @@ from coeld.importing.calibration import (
 )
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importer import Progress
+from coeld.importing.quantizer import quantize
 from coeld.store.statistics import Statistics
 
 TOKENS_MAX: Final = 1024

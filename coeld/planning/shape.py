@@ -17,7 +17,7 @@ from coeld.facts import ModelDemand
 from coeld.ids import ModelHash
 from coeld.planning.toml_file import Text, mistake, parse, shipped
 from coeld.shares import shard_count
-from coeld.store.shape import BLOCKS, NARROW_BITS, STORED_BITS, head_form
+from coeld.store.shape import BLOCKS, NARROW_BITS, STORED_BITS, Form, head_form, matrix_bytes
 from coeld.store.slices import slice_count
 from coeld.store.store import Store
 from coeld.text_files import read_text
@@ -103,7 +103,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _bytes_per_weight(bits: int, block: int) -> float:
-    return 4.0 if bits == 32 else bits / 8 + 4 / block
+    return matrix_bytes(256, 256, Form(bits, block)) / 256**2
 
 
 def parse_shape(text: str, source: str) -> Shape:
@@ -165,7 +165,7 @@ def find_demand(model: str, store: Store) -> "ModelDemand | Shape":
 
         folder = path if path.is_dir() else path.parent
         return from_config(read_config(folder, str(folder)), str(folder.resolve()))
-    if path.suffix == ".toml":
+    if path.suffix.lower() == ".toml":
         return parse_shape(read_text(path), str(path))
     raise ModelError(
         f"{model!r} is no installed model and no known shape ({', '.join(known)}). Name one of "

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef, expert_matrices, matrix_form, tensor_bytes
+from coeld.store.shape import BlobRef, expert_matrices, form_name, tensor_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +32,12 @@ def footprint(manifest: Manifest) -> list[Part]:
     if not manifest.tied:
         parts.insert(0, _part("embedding", [manifest.embedding], Fraction(1, shape.vocab)))
     parts.append(_part("trunk layers", manifest.trunk))
-    widths: dict[int, list[BlobRef]] = defaultdict(list)
+    widths: dict[str, list[BlobRef]] = defaultdict(list)
     for ref in manifest.expert_blobs():
-        widths[matrix_form(ref, *expert_matrices(shape)[0]).bits].append(ref)
+        names = {form_name(ref, *matrix) for matrix in expert_matrices(shape, ref.tiled)}
+        widths[" and ".join(sorted(names))].append(ref)
     used = Fraction(shape.top_k, shape.experts)
-    return parts + [_part(f"experts, {bits} bits", widths[bits], used) for bits in sorted(widths)]
+    return parts + [_part(f"experts, {name}", widths[name], used) for name in sorted(widths)]
 
 
 def _part(name: str, refs: Sequence[BlobRef], read: Fraction = Fraction(1)) -> Part:

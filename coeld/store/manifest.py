@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, ValidationError, convert, field, to_builtins
+from msgspec.json import encode
 from msgspec.structs import asdict, replace
 
 from coeld.errors import BadModelFile
@@ -23,6 +24,7 @@ from coeld.facts import ModelDemand
 from coeld.ids import ModelHash
 from coeld.records import VERSION_MAX, Release
 from coeld.shares import shard_count
+from coeld.store.layer_specs import LayerSpec, layer_spec
 from coeld.store.shape import (
     NARROW_BITS,
     BlobRef,
@@ -40,15 +42,16 @@ from coeld.store.shape import (
 )
 from coeld.store.statistics import Statistics
 
-FORMAT: Final = 2
-"""Bumped when an older engine could not read the blobs."""
+FORMATS: Final = (2, 3)
+"""Format 3 adds tiled matrices and layer specs. A model is written in the lowest format that holds
+it, so that its hash stays the same and older releases open it."""
 
 
 class Manifest(Record, frozen=True, dict=True):
     """One imported model.
 
     Tensor names, with H hidden, Q heads*head_dim, KV kv_heads*head_dim, I expert_width, S
-    shared_width, V vocab, E routed; (N, K) are matrices in either form; what is in [ ] may be
+    shared_width, V vocab, E routed; (N, K) are matrices in any form; what is in [ ] may be
     absent and then does not apply:
 
     - embedding: `embedding` (V, H).
@@ -63,6 +66,9 @@ class Manifest(Record, frozen=True, dict=True):
       [`shared_score` float32 (1, H): its output is times sigmoid(x @ shared_score)].
     - experts[l][e]: `fc1` (2*I, H), rows of gate and up alternating (gate 0, up 0, gate 1, ...),
       [`fc1.b` float32 (1, 2*I)]; `fc2` (H, I), [`fc2.b` float32 (1, H)].
+
+    Tiled blobs fuse nothing, because each matrix has its own layout: they have `q`, `k`, `v` in
+    place of `qkv`, and `gate`, `up`, `down` in place of `fc1` and `fc2`; all biases are (N,).
     """
 
     name: str
@@ -91,7 +97,7 @@ class Manifest(Record, frozen=True, dict=True):
     """What its maker recommends: temperature, top_k, top_p, min_p, repetition_penalty."""
 
     def to_json(self) -> str:
-        return json.dumps({"format": FORMAT, **self._value()}, sort_keys=True, indent=1)
+        return json.dumps(self._value(), sort_keys=True, indent=1)
 
     def _value(self) -> dict[str, Any]:
         """What says nothing is left out, so that older manifests keep their hash."""
@@ -107,7 +113,22 @@ class Manifest(Record, frozen=True, dict=True):
             del value["sampling"]
         if self.shape.slices == 1:
             del value["shape"]["slices"]
-        return value
+        if self.format > 2:
+            value["layers"] = to_builtins(self.layers)
+        return value | {"format": self.format}
+
+    @cached_property
+    def format(self) -> int:
+        return 3 if any(ref.tiled for ref in self.trunk_blobs() + self.kinds_of_experts()) else 2
+
+    @cached_property
+    def layers(self) -> tuple[LayerSpec, ...]:
+        sizes = self._of_each_expert(tensor_bytes)
+        return tuple(layer_spec(self.shape, *each) for each in enumerate(sizes))
+
+    def _of_each_expert(self, size: Callable[[BlobRef], int]) -> list[tuple[int, ...]]:
+        known = {id(ref.tensors): size(ref) for ref in self.kinds_of_experts()}
+        return [tuple(known[id(ref.tensors)] for ref in layer) for layer in self.experts]
 
     @cached_property
     def hash(self) -> ModelHash:
@@ -117,7 +138,7 @@ class Manifest(Record, frozen=True, dict=True):
         value.pop("sampling", None)
         if prior := self.statistics and self.statistics.levels():
             value["prior"] = [row.hex() for row in prior]
-        text = json.dumps({"format": FORMAT, **value}, sort_keys=True)
+        text = json.dumps(value, sort_keys=True)
         return ModelHash(hashlib.sha256(text.encode()).hexdigest())
 
     @property
@@ -231,13 +252,21 @@ def parse_manifest(text: str | bytes) -> Manifest:
     """Read and check a manifest. Raises BadModelFile when it is malformed or contradicts itself."""
     try:
         value = convert(json.loads(text, object_hook=_sharing()), dict[str, Any])
-        if (found := value.pop("format", None)) != FORMAT:
+        if (found := value.pop("format", None)) not in FORMATS:
             raise BadModelFile(
                 f"it was imported by another version of coeld (store format {found}, this one "
-                f"reads {FORMAT})."
+                f"reads {FORMATS[0]} to {FORMATS[-1]})."
             )
+        layers = value.pop("layers", None) if found > 2 else None
         manifest = convert(value, Manifest, str_keys=True)
         _check(manifest)
+        if found != manifest.format:
+            raise ValueError("format: contradicts the rest")
+        if found > 2 and layers != json.loads(encode(manifest.layers)):
+            raise BadModelFile(
+                "its layer specs are not ones that this version of coeld runs: it is damaged, or "
+                "was imported by a newer version."
+            )
     except (ValueError, ValidationError, RecursionError) as exc:
         raise BadModelFile(f"it is damaged ({exc}).") from exc
     return manifest
@@ -290,14 +319,14 @@ def _check_blobs(manifest: Manifest) -> None:
     _check_blob(manifest.head, [("head", *vocabulary)], {"norm": (shape.hidden,)})
     if not manifest.tied:
         _check_blob(manifest.embedding, [("embedding", *vocabulary)], {})
-    matrices = trunk_matrices(shape)
-    biases: dict[str, tuple[int, ...]] = {f"{name}.b": (n,) for name, n, _k in matrices}
     needed, optional = _trunk_floats(shape)
     for blob in manifest.trunk:
+        matrices = trunk_matrices(shape, blob.tiled)
+        biases: Floats = {f"{name}.b": (n,) for name, n, _k in matrices}
         _check_blob(blob, matrices, needed, optional | biases)
-    matrices = expert_matrices(shape)
-    biases = {f"{name}.b": (1, n) for name, n, _k in matrices}
     for blob in manifest.kinds_of_experts():
+        matrices = expert_matrices(shape, blob.tiled)
+        biases = {f"{name}.b": (n,) if blob.tiled else (1, n) for name, n, _k in matrices}
         _check_blob(blob, matrices, {}, biases)
 
 
@@ -329,9 +358,13 @@ def _check_blob(
     needed: Floats,
     optional: Floats | None = None,
 ) -> None:
-    """All matrices of a blob are there, in one width, and its other tensors have their shapes."""
+    """All matrices of a blob are there, tiled or in one width; other tensors have their shapes."""
     _check_places(blob)
-    if len({matrix_form(blob, *matrix).bits for matrix in matrices}) > 1:
+    widths = {f"{name}.w": matrix_form(blob, name, n, k).bits for name, n, k in matrices}
+    tiled = {name for name, tensor in blob.tensors.items() if tensor.layout}
+    if tiled and tiled != widths.keys():
+        raise ValueError("a blob mixes tiled and other matrices")
+    if not tiled and len({*widths.values()}) > 1:
         raise ValueError("matrices of one blob have two widths")
     present = {name: want for name, want in (optional or {}).items() if name in blob.tensors}
     for name, want in (needed | present).items():

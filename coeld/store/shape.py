@@ -1,10 +1,11 @@
 """A model's dimensions, and how its matrices lie in blobs. Pure.
 
-A matrix (N, K) is stored in one of two ways, and its tensors say which:
+A matrix (N, K) is stored in one of three ways, and its tensors say which:
 
-- quantised in blocks of B along K to 2, 3, 4 or 8 bits: `x.w` uint8, K*bits/8 bytes a row, and the
-  scales `x.s` float32, K/B a row; value = (w - 2**(bits-1)) * scale. Blobs of experts have the
-  shape com.microsoft::QMoE reads, (1, N, K*bits/8) and (1, N, K/B); all others that of
+- tiled: `x.w` uint8, which names its layout (coeld.store.layouts).
+- row-major, quantised in blocks of B along K to 2, 3, 4 or 8 bits: `x.w` uint8, K*bits/8 bytes a
+  row, and the scales `x.s` float32, K/B a row; value = (w - 2**(bits-1)) * scale. Blobs of experts
+  have the shape com.microsoft::QMoE reads, (1, N, K*bits/8) and (1, N, K/B); all others that of
   com.microsoft::MatMulNBits, (N, K/B, B*bits/8) and (N, K/B).
 - as it is: `x.w` float32, (1, N, K) for experts, (N, K) for all others, without `x.s`.
 
@@ -21,6 +22,9 @@ from math import prod
 from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from coeld.store.layouts import COLUMNS_MAX, LAYOUTS, RUN
 
 ALIGN: Final = 64
 """Every weight begins at a multiple of this many bytes."""
@@ -49,7 +53,7 @@ STORED_BITS: Final = 8
 NARROW_BITS: Final = 4
 """Of that form."""
 
-SHARDED: Final = ("qkv.", "o.", "shared_gate.", "shared_up.", "shared_down.")
+SHARDED: Final = ("qkv.", "q.", "k.", "v.", "o.", "shared_gate.", "shared_up.", "shared_down.")
 """How the names of those tensors of a trunk layer begin that lots carry (coeld.shares)."""
 
 BYTES_PER_DTYPE: Final = {"uint8": 1, "float32": 4}
@@ -67,13 +71,17 @@ class Record(Struct, frozen=True, forbid_unknown_fields=True):
     """A part of a manifest: its types say what a file may hold."""
 
 
-class TensorRef(Record, frozen=True):
+class TensorRef(Record, frozen=True, omit_defaults=True):
     """A weight inside its blob's file."""
 
     dtype: Literal["uint8", "float32"]
     shape: tuple[Count, ...]
     offset: Annotated[int, Meta(ge=0, lt=NUMBER_MAX, multiple_of=ALIGN)]
     """Bytes from the start of the blob."""
+    layout: str = ""
+    """Of a tiled matrix."""
+    multiplier: Factor = 1.0
+    """Of all weights of a tiled matrix."""
 
     @property
     def bytes(self) -> int:
@@ -86,6 +94,11 @@ class BlobRef(Record, frozen=True):
     sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     bytes: Size
     tensors: dict[str, TensorRef]
+
+    @property
+    def tiled(self) -> bool:
+        """Whether its quantized matrices are tiled: either all are, or none."""
+        return any(tensor.layout for tensor in self.tensors.values())
 
 
 class Routing(Record, frozen=True):
@@ -152,7 +165,7 @@ class Shape(Record, frozen=True):
     shared_width: Size = 0
     """Neurons of the shared expert beside the routed ones; 0: there is none."""
     embedding_scale: Factor = 1.0
-    """Embedded tokens are multiplied by this. (Other multipliers are folded into weights.)"""
+    """Embedded tokens are multiplied by this. (Other multipliers belong to weights.)"""
     slices: Count = 1
     """Of each routed expert's neurons. The first slices of all come first, then the second ones: so
     who holds a range of a layer's experts has a part of whichever are chosen."""
@@ -168,12 +181,14 @@ class Form(NamedTuple):
 
     bits: int
     block: int
-    """Weights that share one scale; 0 for float32."""
+    """Columns that share a scale and cannot be split; 0 for float32."""
 
 
 def matrix_form(blob: BlobRef, name: str, n: int, k: int) -> Form:
     """The form of matrix `name` (n, k). Raises ValueError when its tensors contradict that."""
     w, s = blob.tensors.get(f"{name}.w"), blob.tensors.get(f"{name}.s")
+    if w and w.layout:
+        return _tiled_form(w, name, n, k)
     lead = (1,) if name in ("fc1", "fc2") else ()
     if w and w.dtype == "float32" and s is None and w.shape == (*lead, n, k):
         return Form(32, 0)
@@ -186,9 +201,40 @@ def matrix_form(blob: BlobRef, name: str, n: int, k: int) -> Form:
     raise ValueError(f"weight {name} has not the shape the model says")
 
 
+def _tiled_form(w: TensorRef, name: str, n: int, k: int) -> Form:
+    if (layout := LAYOUTS.get(w.layout)) is None:
+        raise ValueError(f"weight {name} has the unknown layout {w.layout[:40]!r}")
+    if k % layout.block or k > COLUMNS_MAX or (w.dtype, w.shape) != ("uint8", layout.shape(n, k)):
+        raise ValueError(f"weight {name} has not the shape the model says")
+    return Form(layout.bits, layout.block)
+
+
+def activation_form(blob: BlobRef, name: str, n: int, k: int) -> Form:
+    """The form that tells the kernels how to round the activations for a matrix."""
+    form = matrix_form(blob, name, n, k)
+    return Form(8, RUN) if blob.tensors[f"{name}.w"].layout else form
+
+
+def form_name(blob: BlobRef, name: str, n: int, k: int) -> str:
+    """For people: "Q4_K" or "8 bits"."""
+    return blob.tensors[f"{name}.w"].layout or f"{matrix_form(blob, name, n, k).bits} bits"
+
+
+def trunk_layout(bits: int) -> str:
+    """The tiled layout of trunk widths that have no row-major form; "" for the others."""
+    return "" if bits in BITS else f"Q{bits}_0"
+
+
+def matrix_bytes(n: int, k: int, form: Form) -> int:
+    """Levels and scales of a matrix (n, k) that an import quantizes."""
+    if layout := trunk_layout(form.bits):
+        return prod(LAYOUTS[layout].shape(n, k))
+    return 4 * n * k if form.bits == 32 else n * k * form.bits // 8 + 4 * n * k // form.block
+
+
 def cache_dtype(trunk_layer: BlobRef) -> Literal["float16", "float32"]:
     """Of keys and values: only a trunk that was imported in float32 deserves more than float16."""
-    return "float32" if trunk_layer.tensors["qkv.w"].dtype == "float32" else "float16"
+    return "float32" if trunk_layer.tensors["o.w"].dtype == "float32" else "float16"
 
 
 def tensor_bytes(ref: BlobRef) -> int:
@@ -208,15 +254,19 @@ def head_form(hidden: int, trunk_bits: int) -> Form:
     return Form(8, BLOCKS[-1] if hidden >= WIDE and hidden % BLOCKS[-1] == 0 else HEAD_BLOCK)
 
 
-def expert_matrices(shape: Shape) -> tuple[tuple[str, int, int], ...]:
+def expert_matrices(shape: Shape, tiled: bool = False) -> tuple[tuple[str, int, int], ...]:
     """(name, N, K) of the matrices of one expert."""
-    return ("fc1", 2 * shape.expert_width, shape.hidden), ("fc2", shape.hidden, shape.expert_width)
+    h, width = shape.hidden, shape.expert_width
+    if tiled:
+        return ("gate", width, h), ("up", width, h), ("down", h, width)
+    return ("fc1", 2 * width, h), ("fc2", h, width)
 
 
-def trunk_matrices(shape: Shape) -> tuple[tuple[str, int, int], ...]:
+def trunk_matrices(shape: Shape, tiled: bool = False) -> tuple[tuple[str, int, int], ...]:
     """(name, N, K) of the matrices of one trunk layer that may be quantised."""
     h, q, kv = shape.hidden, shape.heads * shape.head_dim, shape.kv_heads * shape.head_dim
-    attention = ("qkv", q + 2 * kv, h), ("o", h, q)
+    first = [("q", q, h), ("k", kv, h), ("v", kv, h)] if tiled else [("qkv", q + 2 * kv, h)]
+    attention = *first, ("o", h, q)
     if not (shared := shape.shared_width):
         return attention
     up, down = ("shared_up", shared, h), ("shared_down", h, shared)
@@ -226,9 +276,11 @@ def trunk_matrices(shape: Shape) -> tuple[tuple[str, int, int], ...]:
 def narrow_ref(shape: Shape, ref: BlobRef) -> BlobRef:
     """The narrow form of a stored expert, which is in no file; the expert itself if it has none."""
     tensors = dict(ref.tensors)
-    for name, n, k in expert_matrices(shape):
+    for name, n, k in expert_matrices(shape, ref.tiled):
         if matrix_form(ref, name, n, k).bits != STORED_BITS:
             return ref
         stored = tensors[f"{name}.w"]
-        tensors[f"{name}.w"] = TensorRef("uint8", (1, n, k * NARROW_BITS // 8), stored.offset)
+        layout = stored.layout and f"Q{NARROW_BITS}_0"
+        sizes = LAYOUTS[layout].shape(n, k) if layout else (1, n, k * NARROW_BITS // 8)
+        tensors[f"{name}.w"] = replace(stored, shape=sizes, layout=layout)
     return BlobRef(ref.sha256, ref.bytes, tensors)

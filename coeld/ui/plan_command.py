@@ -32,7 +32,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--bits", type=int, choices=(8, 4, 3, 2), help="per weight of experts; default: what fits"
     )
     parser.add_argument(
-        "--trunk-bits", type=int, choices=(8, 4), default=8, help="per weight of attention (8)"
+        "--trunk-bits",
+        type=int,
+        choices=(8, 6, 5, 4),
+        default=8,
+        help="per weight of attention (8)",
     )
     parser.add_argument("--slices", type=whole(), metavar="N", help="of each expert (by size)")
     parser.add_argument(

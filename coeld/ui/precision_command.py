@@ -6,6 +6,7 @@ widths, as a table, and draws the curve of expected error over size.
 """
 
 import argparse
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
     from coeld.importing.checkpoint import Checkpoint
     from coeld.importing.importer import Precision, Progress
 
-BITS: Final = 8
-"""Where nothing else is asked for."""
 WIDTHS: Final = (8, 4, 3, 2)
 """What an expert may have within a budget, and what the report compares with."""
 TEXT_BYTES_MAX: Final = 16 << 20
@@ -32,10 +31,13 @@ def add_arguments(add: argparse.ArgumentParser) -> None:
         "--bits",
         type=int,
         choices=(8, 4, 3, 2, 32),
-        help="per weight of experts (8); 32 for float32",
+        help="per weight of experts; 32 for float32 (default: as the source is quantized, else 8)",
     )
     add.add_argument(
-        "--trunk-bits", type=int, choices=(8, 4, 32), help="per weight of attention (8)"
+        "--trunk-bits",
+        type=int,
+        choices=(8, 6, 5, 4, 32),
+        help="per weight of attention (default: 8; without --bits, as the source is quantized)",
     )
     add.add_argument(
         "--slices", type=whole(), metavar="N", help="of each expert, for devices to share (by size)"
@@ -93,11 +95,12 @@ def choose(
 ) -> "Precision":
     """The widths to import with, of arguments that were checked. Raises BadRequest, BudgetTooSmall,
     and what reading raises."""
-    from coeld.importing.importer import BLOCK_OF_3_BITS, Precision
+    from coeld.importing.precision import BLOCK_OF_3_BITS, DEFAULT_BITS, Precision
 
-    trunk_bits = args.trunk_bits or BITS
     if args.budget is None:
-        return Precision(args.bits or BITS, trunk_bits, slices=args.slices)
+        _warn_of_cut_blocks(args, checkpoint)
+        return Precision(args.bits, args.trunk_bits, slices=args.slices)
+    trunk_bits = args.trunk_bits or DEFAULT_BITS
     from coeld.importing.allocation import Allocation
     from coeld.importing.families import blueprint
     from coeld.importing.importance import measure, sample
@@ -118,6 +121,21 @@ def choose(
         path = args.report if args.report.name else Path(f"{name}.svg")
         _report(allocation, chosen, name, path)
     return Precision(chosen.table, trunk_bits, statistics, args.slices)
+
+
+def _warn_of_cut_blocks(args: argparse.Namespace, checkpoint: "Checkpoint") -> None:
+    if args.bits or not args.slices:
+        return
+    from coeld.importing.families import blueprint
+    from coeld.importing.precision import source_block
+
+    plan = blueprint(checkpoint, args.slices)
+    if (block := source_block(plan)) and plan.shape.expert_width % block:
+        print(
+            f"--slices {args.slices} cuts this file's blocks of {block} weights, so it is stored "
+            "in 8 bits. Leave the option out to keep its size.",
+            file=sys.stderr,
+        )
 
 
 def _in_bytes(progress: "Progress", total: int) -> "Progress":

@@ -39,6 +39,12 @@ class MemoryCheckpoint:
             raise BadModelFile(f"tensor {name} of {self.source} holds infinities or NaN")
         return value
 
+    def release(self) -> None:
+        pass
+
+    def verify(self) -> None:
+        pass
+
     def fingerprint(self) -> str:
         return "0" * 64
 

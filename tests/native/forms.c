@@ -35,8 +35,38 @@ static void product(const Processor *with, const Matrix *m, const float *x, int6
     for (int64_t i = 0; i < rows; i++)
         with->round(x + i * k, k, m->bits, m->block, q + i * k, scale + i * padded, zero + i * padded);
     const Rows rounded = {k, blocks, padded, q, scale, zero, x};
-    with->multiply(m, 0, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS);
+    if (m->layout) /* from the middle of a tile to the middle of another */
+        with->multiply_tiled(m, 8, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS);
+    else
+        with->multiply(m, 0, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS);
 }
+
+/* `extreme`: the largest codes and activations, which must not overflow a partial sum. */
+static int tiled_differs(const Processor *with, Geometry g, int64_t rows, int extreme)
+{
+    enum { K = 512, TILES = 3 };
+    static uint8_t w[TILES * TILE_ROWS * K * 2];
+    static float x[ROWS_MAX * K], out[2][WEIGHT_ROWS * ROWS_MAX];
+    const Record size = record_of(g);
+    const int bytes = TILES * K / RUN / size.runs * size.bytes, largest = value_bits(g) == 8 ? 128 : 255;
+    Layout layout = {g, g.minimums ? 0 : 3, 0.22f};
+    for (int i = 0; i < 16; i++)
+        layout.table[i] = (uint8_t)((extreme ? largest : rand() >> 7) % (1 << value_bits(g)));
+    for (int i = 0; i < bytes; i++) {
+        const int at = i % size.bytes, any = rand() >> 7;
+        const int scale = g.scales == SCALE_E8M0 ? 120 + any % 16 : at < size.scales && at % 2 ? any & 0xbf : any;
+        w[i] = (uint8_t)(at < size.codes ? scale : extreme ? largest : any);
+    }
+    for (int i = 0; i < ROWS_MAX * K; i++)
+        x[i] = extreme ? (i / RUN % 2 ? 1 : -2) : (float)(rand() % 2001 - 1000) / 300;
+    const Matrix m = {8, RUN, at_an_end(0, w, bytes), .layout = &layout};
+    product(&coeld_plain, &m, x, K, rows, out[0]);
+    product(with, &m, x, K, rows, out[1]);
+    return memcmp(out[0], out[1], (size_t)(rows * WEIGHT_ROWS) * sizeof(float)) != 0;
+}
+
+#define LISTED(bits, group, scales, minimums, table_bits) {bits, group, SCALE_##scales, minimums, table_bits},
+static const Geometry geometries[] = {GEOMETRIES(LISTED)};
 
 static int attention_differs(const Processor *with, int64_t rows, int64_t step, int half)
 {
@@ -97,6 +127,8 @@ int main(void)
             tried++;
             differ += memcmp(out[0], out[1], (size_t)(rows * WEIGHT_ROWS) * sizeof(float)) != 0;
         }
+        for (size_t i = 0; i < 6 * sizeof geometries / sizeof *geometries; i++, tried++)
+            differ += tiled_differs(*all, geometries[i / 6], 1 + i % 3 * 4, i % 2);
         for (int i = 0; i < 32; i++, tried++)
             differ += attention_differs(*all, 1 + i / 4, i / 2 % 2, i % 2);
         for (int i = 0; i < 40; i++, tried++)

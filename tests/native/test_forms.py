@@ -76,7 +76,7 @@ def test_this_processor(tmp_path) -> None:
     program, kernels = tmp_path / "forms", coeld.engine.native.library()
     subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
     found = run(program)
-    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 600 forms differ" in found
+    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 702 forms differ" in found
 
 
 @pytest.mark.slow
@@ -85,10 +85,19 @@ def test_this_processor(tmp_path) -> None:
 def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name) -> None:
     emulated = re.sub(r",avx512\w+|,avxvnni", "", (SOURCES / f"{name}.c").read_text())
     emulated = re.sub(r"__builtin_cpu_supports\(\"\w+\"\)", "1", emulated)
-    emulated = re.sub(r"_mm256_dpbusd_(avx_)?epi32", "emulated", emulated)
+    emulated = re.sub(r"_mm\d+_dpbusd_(avx_)?epi32", "emulated", emulated)
     at = emulated.index("#define DOT")
     (tmp_path / f"{name}.c").write_text(emulated[:at] + DPBUSD + emulated[at:])
-    assert f"\n{name}: 0 of 600" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+    assert f"\n{name}: 0 of 702" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="x86 only")
+@pytest.mark.skipif(not Path("/usr/include/simde").exists(), reason="needs libsimde-dev")
+@pytest.mark.parametrize("defines", ["", "#define DPBUSD dpbusd\n"], ids=["bw", "vnni"])
+def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
+    (tmp_path / "avx512.c").write_text(defines + FORMS.with_name("emulated_avx512.c").read_text())
+    assert "emulated: 0 of 702" in run(linked(objects, "gcc", tmp_path / "avx512.c"))
 
 
 @pytest.mark.slow
@@ -98,5 +107,5 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
 )
 def test_arm(objects) -> None:
     found = run("qemu-aarch64", "-cpu", "max", linked(objects, "aarch64-linux-gnu-gcc"))
-    assert "neon: 0 of 600" in found
-    assert "dotprod: 0 of 600" in found
+    assert "neon: 0 of 702" in found
+    assert "dotprod: 0 of 702" in found

@@ -42,3 +42,23 @@ def read_memory(values: NDArray[np.float32]) -> None:
     sums.restype = ctypes.c_uint64
     sums.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
     sums(values.ctypes.data, values.nbytes // 8)
+
+
+def search_scales(
+    weight: NDArray[np.float32],
+    importance: NDArray[np.float32],
+    candidates: NDArray[np.float32],
+    bits: int,
+    block: int,
+) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
+    """Levels (N, K) and scales (N, K/block) of a matrix; see coeld.importing.quantizer."""
+    n, k = weight.shape
+    assert (importance.shape, k % block) == ((k,), 0)
+    assert block <= 128, "BLOCK_MAX of scale_search.c"
+    inputs = [np.ascontiguousarray(each, np.float32) for each in (weight, importance, candidates)]
+    outputs = np.empty((n, k), np.uint8), np.empty((n, k // block), np.float32)
+    search = ctypes.CDLL(library()).coeld_search_scales
+    search.restype, search.argtypes = None, [ctypes.c_void_p] * 5 + [ctypes.c_int64] * 5
+    arrays: list[NDArray[np.generic]] = [*inputs, *outputs]
+    search(*(each.ctypes.data for each in arrays), n, k, bits, block, len(candidates))
+    return outputs

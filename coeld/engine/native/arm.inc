@@ -11,6 +11,18 @@
 
 #define AHEAD 1024 /* bytes of weights that are fetched before they are needed */
 
+/* 16 levels of 2 or 3 bits, from the `first` on, out of a stream of bits. */
+ALWAYS int8x16_t small_levels(uint8x16_t stream, int first, int bits)
+{
+    const uint8x16_t index = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
+    const uint8x16_t bit = (index + (uint8_t)first) * (uint8_t)bits;
+    const int8x16_t shift = -(int8x16_t)(bit & 7);
+    uint8x16_t found = vshlq_u8(vqtbl1q_u8(stream, bit >> 3), shift);
+    if (bits == 3) /* a level may continue in the next byte */
+        found |= vshlq_u8(vqtbl1q_u8(stream, (bit >> 3) + 1), shift + 8);
+    return (int8x16_t)(found & (uint8_t)((1 << bits) - 1)) - (int8_t)(1 << (bits - 1));
+}
+
 /* 32 levels of one row, from the i-th on (a multiple of 32): of 4 bits first the even ones. */
 ALWAYS int8x16x2_t levels(const uint8_t *row, int64_t i, int bits)
 {
@@ -19,6 +31,12 @@ ALWAYS int8x16x2_t levels(const uint8_t *row, int64_t i, int bits)
         const uint8x16_t sign = vdupq_n_u8(0x80);
         out.val[0] = vreinterpretq_s8_u8(veorq_u8(vld1q_u8(row + i), sign));
         out.val[1] = vreinterpretq_s8_u8(veorq_u8(vld1q_u8(row + i + 16), sign));
+    } else if (bits < 4) {
+        uint32_t last = 0;
+        memcpy(&last, row + i / 8 * bits + 8, (size_t)(4 * bits - 8));
+        const uint8x16_t stream = vcombine_u8(vld1_u8(row + i / 8 * bits), vcreate_u8(last));
+        out.val[0] = small_levels(stream, 0, bits);
+        out.val[1] = small_levels(stream, 16, bits);
     } else {
         const uint8x16_t both = vld1q_u8(row + i / 2);
         const int8x16_t half = vdupq_n_s8(8);
@@ -34,7 +52,7 @@ ALWAYS int32x4_t block_sum(const uint8_t *w, const int8_t *q, int64_t b, int bit
 #pragma GCC unroll 4
     for (int i = 0; i < block; i += 32) {
         const int64_t at = b * block + i;
-        if (at * bits % 512 == 0)
+        if (at * bits % 512 < 32 * bits)
             __builtin_prefetch(w + at * bits / 8 + AHEAD);
         const int8x16x2_t some = levels(w, at, bits);
         even = DOT(even, some.val[0], vld1q_s8(q + at));
@@ -189,15 +207,15 @@ static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *
                      const int32_t *which, float *out, int64_t stride)
 {
 #define FORM(bits, block) products(m, first, count, rows, n, which, out, stride, bits, block)
+#define WIDTH(bits) (block == 128 ? FORM(bits, 128) : block == 64 ? FORM(bits, 64) : FORM(bits, 32))
     const int block = (int)m->block;
     if (m->bits == 32)
         multiply_floats(m, first, count, rows, n, which, out, stride);
-    else if ((m->bits != 8 && m->bits != 4) || block % 32)
+    else if (block % 32)
         coeld_plain.multiply(m, first, count, rows, n, which, out, stride);
-    else if (m->bits == 8)
-        block == 128 ? FORM(8, 128) : block == 64 ? FORM(8, 64) : FORM(8, 32);
     else
-        block == 128 ? FORM(4, 128) : block == 64 ? FORM(4, 64) : FORM(4, 32);
+        m->bits == 8 ? WIDTH(8) : m->bits == 4 ? WIDTH(4) : m->bits == 3 ? WIDTH(3) : WIDTH(2);
+#undef WIDTH
 #undef FORM
 }
 

@@ -30,6 +30,22 @@ static char *cached(const Attention *job, int values, int64_t shard, int64_t hea
     return job->cache->heads + place * job->pass->capacity * shape->dim * (shape->half ? 2 : 4);
 }
 
+typedef struct {
+    const Matrix *matrix;
+    int64_t row, rows;
+} Projection;
+
+/* The matrix and row that give one of a shard's outputs, counted through q, k and v. */
+static Projection projection(const AttentionShape *shape, const Part *shard, int64_t output)
+{
+    const int64_t q = shape->heads * shape->dim, kv = shape->kv_heads * shape->dim;
+    if (shard->first->layout == NULL)
+        return (Projection){shard->first, output, q + 2 * kv};
+    if (output < q)
+        return (Projection){shard->first, output, q};
+    return (Projection){&shard->first[1 + (output - q) / kv], (output - q) % kv, kv};
+}
+
 /* Some outputs of the first matrices, as if these were one. */
 static void project_tile(void *data, size_t task)
 {
@@ -38,8 +54,9 @@ static void project_tile(void *data, size_t task)
     const int64_t skipped = job->shape->heads * job->shape->dim - job->q_width;
     for (int64_t at = (int64_t)task * tile_of(all), n; at < stop; at += n) {
         const int64_t shard = at / width, first = at % width;
-        n = fewer(stop - at, width - first);
-        rows_times(job->team->with, &job->x, job->rows, NULL, &job->shards[job->which[shard]].first, skipped + first, n,
+        const Projection from = projection(job->shape, &job->shards[job->which[shard]], skipped + first);
+        n = fewer(stop - at, from.rows - from.row);
+        rows_times(job->team->with, &job->x, job->rows, NULL, from.matrix, from.row, n,
                    job->qkv + shard * job->rows * width + first, width);
     }
 }

@@ -3,6 +3,7 @@
 #if defined(__x86_64__)
 #pragma GCC target("avx2,f16c")
 #include "x86.inc"
+#include "tiled.inc"
 
 #include <cpuid.h>
 
@@ -12,5 +13,5 @@ static int usable(void)
     return __builtin_cpu_supports("avx2") && __get_cpuid(1, &a, &b, &c, &d) && (c & bit_F16C);
 }
 
-const Processor coeld_avx2 = {"avx2", usable, round_row, multiply, FLOATS};
+const Processor coeld_avx2 = {"avx2", usable, round_row, multiply, multiply_tiled, FLOATS};
 #endif

@@ -7,9 +7,11 @@
 #define WIDE(sum) (sum)
 #define DOT8 DOT
 #define ZERO8 128
+#define DPBUSD _mm256_dpbusd_avx_epi32
 #include "x86.inc"
+#include "tiled.inc"
 
 static int usable(void) { return __builtin_cpu_supports("avxvnni"); }
 
-const Processor coeld_avxvnni = {"avxvnni", usable, round_row, multiply, FLOATS};
+const Processor coeld_avxvnni = {"avxvnni", usable, round_row, multiply, multiply_tiled, FLOATS};
 #endif

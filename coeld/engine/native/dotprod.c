@@ -6,10 +6,11 @@
 #define PLACED(w) (w)
 #define FOUR vdotq_laneq_s32
 #include "arm.inc"
+#include "tiled.inc"
 
 #include <sys/auxv.h>
 
 static int usable(void) { return (getauxval(AT_HWCAP) & 1 << 20) != 0; } /* HWCAP_ASIMDDP */
 
-const Processor coeld_dotprod = {"dotprod", usable, round_row, multiply, FLOATS};
+const Processor coeld_dotprod = {"dotprod", usable, round_row, multiply, multiply_tiled, FLOATS};
 #endif

@@ -22,6 +22,21 @@ typedef struct {
     Term *terms;
 } Experts;
 
+/* pairs (count, n, 2): gate and up of `n` neurons. */
+static void gate_and_up(const Processor *with, const Asked *asked, int64_t count, const int32_t *which, int64_t first,
+                        int64_t n, float *pairs)
+{
+    if (asked->first->layout == NULL) {
+        rows_times(with, asked->x, count, which, asked->first, 2 * first, 2 * n, pairs, 2 * n);
+        return;
+    }
+    float gate[count * n], up[count * n];
+    rows_times(with, asked->x, count, which, &asked->first[0], first, n, gate, n);
+    rows_times(with, asked->x, count, which, &asked->first[1], first, n, up, n);
+    for (int64_t i = 0; i < count * n; i++)
+        pairs[2 * i] = gate[i], pairs[2 * i + 1] = up[i];
+}
+
 /* Some neurons of one expert: gate and up, SwiGLU, rounded as the last matrix wants them. */
 static void inner_tile(void *data, size_t task)
 {
@@ -33,7 +48,7 @@ static void inner_tile(void *data, size_t task)
     float pairs[AT_ONCE * 2 * BLOCK_MAX], out[BLOCK_MAX];
     for (int64_t row = 0; n > 0 && row < term->count; row += AT_ONCE) {
         const int64_t some = fewer(term->count - row, AT_ONCE);
-        rows_times(with, asked->x, some, term->which + row, asked->first, 2 * first, 2 * n, pairs, 2 * n);
+        gate_and_up(with, asked, some, term->which + row, first, n, pairs);
         for (int64_t i = 0; i < some; i++) {
             with->swiglu(pairs + i * 2 * n, n, job->shape->alpha, job->shape->beta, job->shape->limit, out);
             rows_put(with, &term->inner, term->matrix, row + i, first, out, n);
@@ -95,7 +110,7 @@ static uint64_t take_terms(Experts *job, const Part *experts, const Stream *stre
         if (asking[e] == 0)
             continue;
         const int64_t width = e < shape->count ? shape->width : shape->shared_width;
-        job->asked[job->count] = (Asked){&experts[e].first, NULL, width};
+        job->asked[job->count] = (Asked){experts[e].first, NULL, width};
         job->terms[job->count] = job->terms[e];
         job->terms[job->count++].matrix = &experts[e].last;
     }

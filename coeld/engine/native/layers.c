@@ -87,7 +87,7 @@ static void add_lost(const Matrix *m, int64_t k, const float *x, int64_t rows, f
 static int some_logits(const Team *team, const Matrix *matrix, int64_t first, int64_t count, int64_t k,
                        const float *x, int64_t rows, float *y, int64_t stride)
 {
-    Linear job = {team, matrix, first, count, rows, stride, y, matrix->bits != 32};
+    Linear job = {team, matrix, first, count, rows, stride, y, matrix->bits != 32 && matrix->layout == NULL};
     if (!job.fine)
         return run_linear(&job, k, x);
     float *both = malloc((size_t)(2 * rows * k) * sizeof *both);

@@ -14,9 +14,10 @@ typedef struct Team {
 } Team;
 
 /* An expert, or a shard of attention. Rows of the first matrix are gate and up by turns, or queries, then keys,
- * then values; the last one leads back to the residual stream. */
+ * then values; the last one leads back to the residual stream. Tiled matrices are not fused, because each has
+ * its own layout: `first` is then gate and up, or q, k and v. */
 typedef struct {
-    Matrix first, last;
+    Matrix first[3], last;
     uint64_t holders; /* in a group: a bit for the place of each device that has it */
 } Part;
 
@@ -88,7 +89,8 @@ int coeld_route(const Team *team, const Router *router, const Stream *stream, co
 
 /* Logits y (rows, n) = x (rows, k) @ W.T; of a group its leader alone gets all. Of each row also what rounding
  * it to int8 loses is multiplied and added: activations of about 15 bits for the price of a second row, which is
- * nothing while memory is the limit. It halves the error of the logits. */
+ * nothing while memory is the limit. It halves the error of the logits. A tiled head does without: its
+ * activations have a scale per 32 values. */
 int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, const float *x, int64_t rows,
                struct Group *group, float *y);
 

@@ -1,8 +1,8 @@
 /* Operators for ONNX Runtime, domain "coeld", over weights that lie where they are mapped.
  *
  *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?) -> (n, H)
- *   FeedForward(x (n, H), norm (H)?, pass (1), router (5)?, correction (E)?, score (H)?) -> (n, H)
- *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (5)) -> (n, N)         with a pass it is the head
+ *   FeedForward(x (n, H), norm (H)?, pass (1), router (6)?, correction (E)?, score (H)?) -> (n, H)
+ *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (6)) -> (n, N)         with a pass it is the head
  *   Experts(x (n, H), norm (H)?, pass (1), residual (n, H), gates (n, E)) -> (n, H)
  *
  * Each begins by normalising x, if it is given a `norm`; the first two add their result to x. A layer is only two

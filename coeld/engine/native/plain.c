@@ -1,6 +1,7 @@
 /* Rows in plain C, for any processor and any form. Levels are in their natural order. */
 #include "rows.h"
 #include "floats.inc"
+#include "tiled_plain.inc"
 
 static int level(const uint8_t *row, int64_t i, int64_t bits)
 {
@@ -60,7 +61,7 @@ static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, in
 
 static int usable(void) { return 1; }
 
-const Processor coeld_plain = {"plain", usable, round_row, multiply, FLOATS};
+const Processor coeld_plain = {"plain", usable, round_row, multiply, multiply_tiled, FLOATS};
 
 const Processor *const coeld_processors[] = {
 #if defined(__x86_64__)

@@ -1,5 +1,7 @@
 /* Rows of activations and rows of weights: what one device's kernels have in common.
  *
+ * Tiled matrices are specified in tiled.h; what follows is about row-major ones.
+ *
  * A matrix of weights is stored as coeld.store.shape says: N rows of K levels of 2, 3, 4 or 8
  * bits, and for each block of B levels along K a float32 scale; a weight is
  * (level - 2^(bits-1)) * scale. Activations are rounded to int8 with a scale for each such block.
@@ -15,6 +17,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "tiled.h"
+
 /* What is added to this float64 loses its fraction; and its bits. */
 #define WHOLE 0x1.8p52
 #define WHOLE_BITS 0x4338000000000000ull
@@ -27,7 +31,8 @@ typedef struct {
     int64_t block; /* levels with one scale: 16, 32, 64 or 128 */
     const uint8_t *w;
     const float *scale;
-    const float *bias; /* (N), or NULL */
+    const float *bias;    /* (N), or NULL */
+    const Layout *layout; /* of a tiled matrix, whose `bits` and `block` are those of its activations; else NULL */
 } Matrix;
 
 /* Rounded rows of activations; of a matrix of float32, the rows themselves. */
@@ -50,6 +55,8 @@ typedef struct {
      * 0, 1, ...): out[i * stride + j] of row which[i] and weight row first + j. No bias. */
     void (*multiply)(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
                      const int32_t *which, float *out, int64_t stride);
+    void (*multiply_tiled)(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
+                           const int32_t *which, float *out, int64_t stride);
     /* See floats.inc. */
     void (*add_whole)(double *sums, const float *x, float factor, int64_t n);
     float (*dot)(const float *a, const float *b, int64_t n);

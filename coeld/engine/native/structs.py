@@ -1,13 +1,16 @@
 """What the kernels are told, as layers.h and step.h declare and explain it."""
 
-from ctypes import Structure, c_float, c_int64
+from ctypes import Structure, addressof, c_float, c_int32, c_int64, c_uint8
 from enum import IntEnum
 from typing import Any, Final
 
 from coeld.shares import GROUP_MAX, SHARDS_MAX
+from coeld.store.layouts import LAYOUTS
 
-PART_FIELDS: Final = 11
-"""Of a Part, all int64: two matrices of five (Weights.matrix), and its holders."""
+MATRIX_FIELDS: Final = 6
+"""Of a Matrix, all int64 (Weights.matrix)."""
+PART_FIELDS: Final = 4 * MATRIX_FIELDS + 1
+"""Of a Part: its matrices and its holders."""
 CACHE_FIELDS: Final = 2 + SHARDS_MAX
 """Of a Cache, all int64."""
 
@@ -15,6 +18,32 @@ CACHE_FIELDS: Final = 2 + SHARDS_MAX
 def _numbers(names: str) -> list[tuple[str, Any]]:
     """Fields that are int64, or addresses."""
     return [(name, c_int64) for name in names.split()]
+
+
+class Layout(Structure):
+    _fields_ = (
+        ("geometry", c_int32 * 5),
+        ("zero", c_int32),
+        ("multiplier", c_float),
+        ("table", c_uint8 * 16),
+    )
+
+
+_layouts: Final[dict[tuple[str, float], Layout]] = {}
+"""Never freed: weight tables hold their addresses."""
+
+
+def layout_address(name: str, multiplier: float) -> int:
+    """Of a tiled layout's descriptor (tiled.h). Any thread."""
+    key = name, multiplier
+    return addressof(_layouts.get(key) or _layouts.setdefault(key, _describe(*key)))
+
+
+def _describe(name: str, multiplier: float) -> Layout:
+    layout = LAYOUTS[name]
+    geometry = layout.bits, layout.group, layout.scales, layout.minimums, layout.table_bits
+    table = tuple((value + layout.zero) % 256 for value in layout.codebook)
+    return Layout(geometry, layout.zero, multiplier * layout.unit, table)
 
 
 class Loss(Structure):

@@ -80,7 +80,7 @@ int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const floa
 void rows_times(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
                 int64_t first, int64_t n, float *out, int64_t stride)
 {
-    with->multiply(m, first, n, rows, count, which, out, stride);
+    (m->layout ? with->multiply_tiled : with->multiply)(m, first, n, rows, count, which, out, stride);
     for (int64_t i = 0; m->bias != NULL && i < count; i++)
         for (int64_t j = 0; j < n; j++)
             out[i * stride + j] += m->bias[first + j];

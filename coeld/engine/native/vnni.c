@@ -6,12 +6,14 @@
 #define WIDE(sum) (sum)
 #define DOT8 DOT
 #define ZERO8 128
+#define DPBUSD _mm512_dpbusd_epi32
 #include "x86.inc"
+#include "tiled.inc"
 
 static int usable(void)
 {
     return __builtin_cpu_supports("avx512vnni") && __builtin_cpu_supports("avx512vl");
 }
 
-const Processor coeld_vnni = {"vnni", usable, round_row, multiply, FLOATS};
+const Processor coeld_vnni = {"vnni", usable, round_row, multiply, multiply_tiled, FLOATS};
 #endif

@@ -156,6 +156,7 @@ def _shape(settings: Settings, family: Family, traits: Traits) -> Shape:
             f"whole number of heads for each, and a multiple of {HEAD_DIM_STEP} values per head."
         )
     rows = (settings.shape(_embedding(settings.gguf)) or (1,))[0]  # `_check` misses it
+    epsilon = None if settings.gguf else traits.norm_epsilon
     return Shape(
         family=family.name,
         layers=settings.count("num_hidden_layers", "block_count"),
@@ -168,7 +169,7 @@ def _shape(settings: Settings, family: Family, traits: Traits) -> Shape:
         expert_width=traits.width,
         vocab=settings.count("vocab_size", "vocab_size", rows),
         context_max=settings.count("max_position_embeddings", "context_length"),
-        norm_epsilon=settings.number("rms_norm_eps", "attention.layer_norm_rms_epsilon"),
+        norm_epsilon=settings.number("rms_norm_eps", "attention.layer_norm_rms_epsilon", epsilon),
         rope=read_rope(settings, head_dim, traits.theta, traits.yarn_truncate),
         attention_scale=traits.attention_scale or head_dim**-0.5,
         routing=traits.routing,
@@ -242,8 +243,8 @@ def _qkv(shape: Shape, gguf: bool, permuted: bool, end: str, *columns: int) -> t
     def part(name: str, heads: int) -> Source:
         full = f"attn_{name}.{end}" if gguf else f"self_attn.{name}_proj.{end}"
         turned = gguf and permuted and name != "v"
-        change = (lambda rows: half_rotated(rows, heads)) if turned else None
-        return Source(full, (heads * shape.head_dim, *columns), change=change)
+        source = Source(full, (heads * shape.head_dim, *columns))
+        return source.then(partial(half_rotated, heads=heads)) if turned else source
 
     return part("q", shape.heads), part("k", shape.kv_heads), part("v", shape.kv_heads)
 

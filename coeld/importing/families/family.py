@@ -5,16 +5,19 @@ What all have in common is in `coeld.importing.families.drawing`.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.importing import mxfp4
 from coeld.importing.checkpoint import Checkpoint, finite
 from coeld.importing.families.settings import Settings
+from coeld.importing.ggml_blocks import PARSERS
 from coeld.store.shape import Activation, Routing
 
 Floats = NDArray[np.float32]
+Change = Callable[[NDArray[Any]], NDArray[Any]]
 
 SILU: Final = Activation()
 
@@ -29,33 +32,52 @@ class Source:
     """The whole tensor's, as it must be in the checkpoint."""
     index: int | None = None
     """Read only this one of the first dimension (an expert of many)."""
-    change: Callable[..., Floats] | None = None
-    """Of what was read; and of what `beside` gives, where there is that."""
+    change: Change = lambda value: value
+    """Rearranges what was read. In a quantized tensor it may only select and reorder rows."""
     beside: "Source | None" = None
-    """Another tensor that is needed for this one: the scales of packed weights."""
+    """The exponents of MXFP4 weights in safetensors."""
+    scale: float = 1.0
+    """Multiplies all values."""
+
+    def kind(self, checkpoint: Checkpoint, prefix: str = "") -> str:
+        """The layout that holds its values exactly; "" if it is not quantized."""
+        if checkpoint.kind != "gguf":
+            return "MXFP4" if self.beside else ""
+        kind = checkpoint.tensors[prefix + self.name].type
+        return kind if kind in PARSERS else ""
 
     def read(self, checkpoint: Checkpoint, prefix: str = "") -> Floats:
         """`prefix`: of the names of the layer. Raises BadModelFile."""
-        name = prefix + self.name
-        if self.index is None:
-            value = checkpoint.read(name)
-        else:
-            value = checkpoint.read(name, self.index, self.index + 1)[0]
-        if self.change is None:
-            return value
         if self.beside is None:
-            return self.change(value)
-        value = self.change(value, self.beside.read(checkpoint, prefix))
-        return finite(value, name, checkpoint.source)
+            value = self._own(checkpoint.read, prefix)
+        else:
+            value = mxfp4.to_floats(*self._mxfp4(checkpoint, prefix))
+            finite(value, prefix + self.name, checkpoint.source)
+        value = self.change(value)
+        return value if self.scale == 1 else value * np.float32(self.scale)
 
-    def then(self, change: Callable[[Floats], Floats]) -> "Source":
+    def read_blocks(self, checkpoint: Checkpoint, prefix: str = "") -> NDArray[np.uint8]:
+        """A quantized matrix as rows of ggml blocks, without `scale`. Raises BadModelFile."""
+        if self.beside is not None:
+            return self.change(mxfp4.to_ggml(*self._mxfp4(checkpoint, prefix)))
+        return self.change(self._own(checkpoint.read_bytes, prefix).reshape(self.shape[-2], -1))
+
+    def _own(self, read: Callable[..., NDArray[Any]], prefix: str) -> NDArray[Any]:
+        if self.index is None:
+            return read(prefix + self.name)
+        return read(prefix + self.name, self.index, self.index + 1).squeeze(0)
+
+    def _mxfp4(self, checkpoint: Checkpoint, prefix: str) -> list[NDArray[np.uint8]]:
+        parts = filter(None, (self, self.beside))
+        return [part._own(checkpoint.read, prefix).astype(np.uint8) for part in parts]
+
+    def then(self, change: Change) -> "Source":
         """The same, with what it gives changed once more."""
-        before = self.change or (lambda value: value)
-        return replace(self, change=lambda *values: change(before(*values)))
+        return replace(self, change=lambda value: change(self.change(value)))
 
     def scaled(self, factor: float) -> "Source":
         """The same, with what it gives multiplied by `factor`."""
-        return self if factor == 1 else self.then(lambda value: value * np.float32(factor))
+        return replace(self, scale=self.scale * factor)
 
 
 Trunk = dict[str, tuple[Source, ...]]
@@ -71,6 +93,8 @@ class Traits:
 
     theta: float = 10_000.0
     """The rotary base where the configuration names none."""
+    norm_epsilon: float = 1e-6
+    """The default of transformers, for a config.json that names none."""
     yarn_truncate: bool = True
     permuted: bool = False
     """GGUF files hold q and k for interleaved rotary embedding."""

@@ -2,23 +2,15 @@
 
 A softmax over the chosen experts' logits, which is a softmax over all, renormalised. The clamped
 SwiGLU is g * sigmoid(1.702 g) * (u + 1). Hugging Face keeps the experts' matrices transposed, with
-columns of gate and up alternating; or, as published, not transposed and in MXFP4: 32 weights of a
-row in 16 bytes, low nibble first, and a power of two (OCP Microscaling Formats, version 1.0). The
+columns of gate and up alternating; or, as published, not transposed and in MXFP4. The
 ramp of YaRN is not rounded (llama.cpp's is, GGUF or not).
 """
 
-from typing import Final
-
-import numpy as np
-
-from coeld.importing.families.family import Expert, Family, Floats, Source, Traits
+from coeld.importing.families.family import Expert, Family, Source, Traits
 from coeld.importing.families.settings import Settings
 from coeld.store.shape import Activation, Routing
 
 ALPHA, BETA, LIMIT = 1.702, 1.0, 7.0
-E2M1: Final = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6], np.float32)
-E2M1_SIGNED: Final = np.concatenate([E2M1, -E2M1])
-"""What the four bits stand for."""
 
 
 def read(settings: Settings) -> Traits:
@@ -28,6 +20,7 @@ def read(settings: Settings) -> Traits:
     if packing is not None and not packed:
         settings.refuse("quantization_config", packing)
     return Traits(
+        norm_epsilon=1e-5,
         theta=150_000.0,
         yarn_truncate=False,
         biases=(biased, biased),
@@ -71,16 +64,7 @@ def _transposed(name: str, count: int, n: int, k: int, index: int) -> Source:
 def _packed(name: str, count: int, n: int, k: int, index: int) -> Source:
     groups = (count, n, k // 32)
     scales = Source(f"mlp.experts.{name}_scales", groups, index)
-    return Source(f"mlp.experts.{name}_blocks", (*groups, 16), index, unpacked, scales)
-
-
-def unpacked(blocks: Floats, scales: Floats) -> Floats:
-    """MXFP4: bytes (N, K/32, 16) and exponents (N, K/32), as the numbers 0..255, to (N, K)."""
-    codes = blocks.astype(np.uint8)
-    values = E2M1_SIGNED[np.stack([codes & 15, codes >> 4], -1)]
-    with np.errstate(over="ignore"):  # a damaged exponent; the result is checked
-        scaled: Floats = np.ldexp(values, scales.astype(np.int32)[..., None, None] - 127)
-    return scaled.reshape(len(blocks), -1)
+    return Source(f"mlp.experts.{name}_blocks", (*groups, 16), index, beside=scales)
 
 
 FAMILY = Family("gpt_oss", "gpt-oss", read, expert)

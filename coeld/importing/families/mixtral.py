@@ -7,6 +7,7 @@ from coeld.store.shape import Routing
 
 def read(settings: Settings) -> Traits:
     return Traits(
+        norm_epsilon=1e-5,
         theta=10_000.0 if settings.gguf else 1e6,
         permuted=True,
         windows=settings.windows(lambda _layer: True),

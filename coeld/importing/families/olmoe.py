@@ -8,6 +8,7 @@ from coeld.store.shape import Routing
 
 def read(settings: Settings) -> Traits:
     return Traits(
+        norm_epsilon=1e-5,
         biases=settings.attention_biases(),
         qk_norm="all",
         width=settings.count("intermediate_size", "feed_forward_length"),

@@ -6,7 +6,8 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from coeld.compression.weights import CANDIDATES, dequantize, quantize, requantize, unpack
+from coeld.compression.weights import CANDIDATES, dequantize, requantize, unpack
+from coeld.importing.quantizer import quantize
 
 
 def stored(seed: int, block: int, rows: int = 5, columns: int = 256) -> tuple:

@@ -8,12 +8,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coeld.engine import calibrate, native, timing
+from coeld.engine import calibrate, native, timing, verification
 from coeld.engine.calibrate import Calibration
 from coeld.engine.experts import ExpertSet
 from coeld.engine.kernels import KINDS, Kernels, Timing
 from coeld.errors import FrameError
 from coeld.ids import Lot
+from coeld.importing.precision import Precision
+from coeld.store.store import Store
+from tests.harness.importing import import_file
 
 
 def kernels(us: int = 1000) -> Kernels:
@@ -138,8 +141,12 @@ def quiet(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.fixture
-def experts(tiny, tiny_store) -> ExpertSet:
-    held = ExpertSet(tiny, tiny_store)
+def experts(tiny_gguf, tmp_path) -> ExpertSet:
+    return loaded(Store(tmp_path / "store"), tiny_gguf, 8)
+
+
+def loaded(store: Store, path: Path, bits: int) -> ExpertSet:
+    held = ExpertSet(import_file(store, path, f"m{bits}", precision=Precision(bits)), store)
     held.load([Lot(0, 0), Lot(1, 3)])
     return held
 
@@ -151,9 +158,18 @@ def test_kernels_that_agree_with_the_stored_model_are_proven_once(
     calibration = Calibration(tmp_path / "c.json", 1, told.say)
     calibration.verify(experts)
     assert (calibration.kernels.name, calibration.kernels.warning) == (native.use(None), "")
-    monkeypatch.setattr(ExpertSet, "deviation", lambda _self: pytest.fail("compared again"))
+    monkeypatch.setattr(verification, "open_model", lambda _model: pytest.fail("compared again"))
     Calibration(tmp_path / "c.json", 1, told.say).verify(experts)
     assert told == []
+
+
+def test_a_4_bit_model_is_checked_after_an_8_bit_one(quiet, experts, tiny_gguf, tmp_path) -> None:
+    Calibration(tmp_path / "c.json", 1, Told().say).verify(experts)
+    later = loaded(Store(tmp_path / "store"), tiny_gguf, 4)
+    later.held.weights[Lot(0, 0)][0].tensors["fc2.s"][...] *= 2
+    calibration = Calibration(tmp_path / "c.json", 1, Told().say)
+    calibration.verify(later)
+    assert "experts, 4 bits" in calibration.kernels.warning
 
 
 def test_kernels_that_compute_something_else_give_way_to_plain_ones(

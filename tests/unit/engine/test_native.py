@@ -7,13 +7,14 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.compression.weights import dequantize, quantize
+from coeld.compression.weights import dequantize
 from coeld.engine import native
 from coeld.engine.graphs import F32, I64, STEP, Graph, make_session, part_row, some_experts
 from coeld.engine.kvcache import KVCache, Layout
 from coeld.engine.native import structs
 from coeld.engine.timing import SHAPE
 from coeld.engine.weights import Weights
+from coeld.importing.quantizer import quantize
 from coeld.store.shape import Activation, expert_matrices
 
 FORMS = [*product((8, 4, 3, 2), (16, 32, 64, 128)), (32, 0)]

@@ -9,7 +9,7 @@ import pytest
 
 from coeld.engine.measure import resident_bytes
 from coeld.engine.weights import Memory
-from coeld.importing.onnx_blobs import append_weights
+from coeld.store.onnx_blobs import append_weights
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 

@@ -208,7 +208,6 @@ def test_weird_values_give_a_model_error_or_another_model_but_nothing_else(
     [
         ("llama", "rms_norm_eps", float("nan")),
         ("llama", "rms_norm_eps", -1.0),
-        ("llama", "rms_norm_eps", None),
         ("llama", "rope_theta", float("inf")),
         ("llama", "rope_theta", "big"),
         ("llama", "rope_scaling", 8),
@@ -384,3 +383,10 @@ def test_rows_come_back_in_the_order_before_llama_cpp_permuted_them() -> None:
     wanted = np.arange(heads * dim * columns, dtype=np.float32).reshape(heads * dim, columns)
     permuted = wanted.reshape(heads, 2, dim // 2, columns).swapaxes(1, 2).reshape(wanted.shape)
     np.testing.assert_array_equal(half_rotated(permuted, heads), wanted)
+
+
+@pytest.mark.parametrize(("name", "epsilon"), [("olmoe", 1e-5), ("mixtral", 1e-5), ("llama", 1e-6)])
+def test_a_config_without_rms_norm_eps_gets_the_default_of_transformers(name, epsilon) -> None:
+    checkpoint = huggingface(name)
+    del checkpoint.config["rms_norm_eps"]
+    assert blueprint(checkpoint).shape.norm_epsilon == epsilon

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from coeld.importing.gguf import GgufFile
-from coeld.importing.importer import import_checkpoint
+from coeld.importing.importer import Precision, import_checkpoint
 from coeld.store.store import Store
 from tests.fakes.memory_checkpoint import ARCHITECTURES, MemoryCheckpoint, gguf_spelling
 from tests.harness.importing import import_file, quiet
@@ -36,5 +36,8 @@ def test_a_file_gives_the_model_that_memory_gives(name: str, tmp_path: Path) -> 
     file = GgufFile(path)
     checkpoint.config = dict(file.config)  # its numbers are float32
     from_file = import_file(Store(tmp_path / "a"), path, "m")
-    assert from_file.hash == import_checkpoint(Store(tmp_path / "b"), checkpoint, "m", quiet).hash
+    store, precision = Store(tmp_path / "b"), Precision(8)
+    assert (
+        from_file.hash == import_checkpoint(store, checkpoint, "m", quiet, precision=precision).hash
+    )
     assert from_file.tokenizer is None

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.compression.weights import dequantize, quantize
+from coeld.compression.weights import dequantize
 from coeld.errors import BadRequest, BudgetTooSmall
 from coeld.importing import importance
 from coeld.importing.allocation import Allocation, Plan, expert_bytes, trunk_bytes
@@ -13,6 +13,7 @@ from coeld.importing.families import blueprint
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importance import measure, sample, shared_out
 from coeld.importing.importer import Precision, import_checkpoint
+from coeld.importing.quantizer import quantize
 from coeld.store.manifest import parse_manifest
 from coeld.store.shape import tensor_bytes
 from coeld.store.statistics import Statistics

@@ -16,7 +16,6 @@ import pytest
 
 from coeld.compression.weights import dequantize
 from coeld.errors import BadModelFile, DiskFull, ModelError, UnsupportedModel
-from coeld.importing import onnx_blobs
 from coeld.importing.families import blueprint
 from coeld.importing.gguf import GgufFile
 from coeld.importing.importer import Precision, import_checkpoint
@@ -28,7 +27,7 @@ from tests.fakes.memory_checkpoint import ARCHITECTURES, huggingface
 from tests.harness.importing import import_file, quiet
 from tests.harness.tiny_checkpoints import FAMILIES, write_folder
 from tests.reference import gguf_numpy
-from tests.reference.tiny_gguf import write_tiny_llama
+from tests.reference.tiny_gguf import Type, write_tiny_llama
 
 Imported = tuple[Store, Manifest]
 FC = ("fc1", "fc2")
@@ -64,10 +63,11 @@ def test_three_bits_in_blocks_that_the_kernel_refuses_are_unsupported(
 
 
 def test_each_expert_holds_its_neurons_of_the_feed_forward_block(
-    imported: Imported, tiny_gguf: Path
+    tmp_path: Path, tiny_gguf: Path
 ) -> None:
     """Up to smoothing, which scales input channels: of x by 1/a and of the neurons by 1/b."""
-    store, manifest = imported
+    store = Store(tmp_path)
+    manifest = import_file(store, tiny_gguf, "tiny", precision=Precision(8))
     tensors = gguf_numpy.load(tiny_gguf).tensors
     width = manifest.shape.expert_width
     for layer in range(3):
@@ -109,7 +109,7 @@ def test_the_same_file_gives_the_same_hash(
 def test_an_untied_model_gets_an_embedding_of_its_own(tmp_path: Path) -> None:
     path = write_tiny_llama(tmp_path / "m.gguf", layers=1, tied=False)
     store = Store(tmp_path / "s")
-    manifest = import_file(store, path, "untied")
+    manifest = import_file(store, path, "untied", precision=Precision(8))
     tensors = gguf_numpy.load(path).tensors
     views = store.tensors(manifest.embedding)
     rows = vocabulary(views, "embedding")
@@ -182,11 +182,14 @@ import_file(Store(Path(sys.argv[1])), Path(sys.argv[2]), "x", stop_at_layer_3)
 """
 
 
-@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize(
+    ("stop", "kind"),
+    [(signal.SIGINT, Type.F16), (signal.SIGTERM, Type.Q8_0), (signal.SIGKILL, Type.F16)],
+)
 def test_an_interrupted_import_goes_on_and_ends_with_the_same_hash(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stop: signal.Signals
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stop: signal.Signals, kind: Type
 ) -> None:
-    path = write_tiny_llama(tmp_path / "m.gguf", layers=6)
+    path = write_tiny_llama(tmp_path / "m.gguf", layers=6, kind=kind)
     store = Store(tmp_path / "s")
     child = subprocess.Popen(
         [sys.executable, "-c", CHILD, str(store.root), str(path)],
@@ -202,11 +205,10 @@ def test_an_interrupted_import_goes_on_and_ends_with_the_same_hash(
     assert store.names() == []
     assert list(store.partial.glob("*.tmp")) == []
 
-    redone: list[int] = []
-    build = onnx_blobs.linear_blob
-    monkeypatch.setattr(onnx_blobs, "linear_blob", lambda *w: redone.append(1) or build(*w))
+    names, read = [], GgufFile.read_bytes
+    monkeypatch.setattr(GgufFile, "read_bytes", lambda *a: names.append(a[1]) or read(*a))
     resumed = import_file(store, path, "x")
-    assert len(redone) == 3
+    assert {name[:5] for name in names} == {"blk.3", "blk.4", "blk.5"}
     store.verify(resumed.blobs())
     fresh = import_file(Store(tmp_path / "fresh"), path, "x")
     assert resumed.hash == fresh.hash

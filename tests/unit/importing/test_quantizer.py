@@ -8,7 +8,9 @@ import onnxruntime as ort
 import pytest
 from onnx import helper, numpy_helper
 
-from coeld.compression.weights import dequantize, pack, quantize, unpack
+from coeld.compression.weights import dequantize, pack, unpack
+from coeld.importing.quantizer import quantize
+from tests.reference.scale_search import search
 
 LOW = [2, 3, 4]
 
@@ -199,3 +201,16 @@ def test_qmoe_reads_these_bytes(bits: int, kind: str, level: int) -> None:
         want = (gate / (1 + np.exp(-gate)) * up) @ dequantize(*fc2[expert], bits).T
         exact = bits == 2 or (bits == 4 and level == 0)
         assert relative(y[row], want) < (1e-5 if exact else 0.03)
+
+
+@pytest.mark.parametrize("block", [16, 32, 128])
+@pytest.mark.parametrize("bits", [2, 3, 4])
+def test_the_compiled_search_equals_numpy_to_the_bit(bits: int, block: int) -> None:
+    rng = np.random.default_rng(bits * block)
+    weight, importance = rng.standard_t(3, (37, 256)).astype("f4"), rng.random(256, "f4") + 0.01
+    weight[3], weight[4], importance = 0, -0.0, importance / importance.max()
+    blocks = weight.reshape(37, -1, block).transpose(2, 0, 1)
+    levels, scales = search(blocks, importance.reshape(-1, block).T[:, None], bits)
+    w, found = quantize(weight, bits, block, importance)
+    assert np.array_equal(unpack(w, bits), levels.transpose(1, 2, 0).reshape(37, -1))
+    assert found.tobytes() == scales.tobytes()

@@ -9,13 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.compression.weights import dequantize
-from coeld.importing import onnx_blobs
 from coeld.importing.families import blueprint
-from coeld.importing.importer import expert_weights, trunk_weights
+from coeld.importing.precision import Precision
+from coeld.importing.requantizer import expert_weights, trunk_weights
+from coeld.store import onnx_blobs
 from coeld.store.manifest import Manifest
 from coeld.store.shape import PAGE, Activation, BlobRef, Form
 from coeld.store.store import Store
 from tests.fakes.memory_checkpoint import huggingface
+from tests.harness.importing import import_file
 from tests.reference import gguf_numpy
 
 Imported = tuple[Store, Manifest]
@@ -35,6 +37,13 @@ def open_blob(store: Store, ref: BlobRef) -> ort.InferenceSession:
 
 def relative_error(found: np.ndarray, wanted: np.ndarray) -> float:
     return float(np.linalg.norm(found - wanted) / np.linalg.norm(wanted))
+
+
+@pytest.fixture(scope="module")
+def imported(tmp_path_factory, tiny_gguf) -> Imported:
+    """Row-major; test_tiles.py covers tiled blobs."""
+    store = Store(tmp_path_factory.mktemp("row-major"))
+    return store, import_file(store, tiny_gguf, "tiny", precision=Precision(8))
 
 
 def weight_blobs(manifest: Manifest) -> list[BlobRef]:

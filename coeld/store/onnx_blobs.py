@@ -12,22 +12,28 @@ with that one initializer.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from coeld.compression.weights import quantize
 from coeld.store import onnx_messages
+from coeld.store.layouts import LAYOUTS, TILE_ROWS
 from coeld.store.onnx_messages import FLOAT, FLOAT16, Node, Value, varint
+from coeld.store.onnx_tiled import TiledGraph
 from coeld.store.shape import ALIGN, PAGE, Activation, Form, Shape, TensorRef
+from coeld.store.tiles import Tiled
 
-Weights = Mapping[str, NDArray[Any]]
-"""Arrays by their name in the blob, uint8 or float32; a matrix `x` is `x.w` and perhaps `x.s`."""
+Weights = Mapping[str, Any]
+"""By their name in the blob: `Tiled`, or arrays of uint8 or float32. A matrix `x` is `x.w` and
+perhaps `x.s`."""
 
 ACCURACY: Final = 4
 """Activations are quantised to int8 per block: several times faster than float32."""
 FLOAT_BITS: Final = 32
+FLOAT_FORM: Final = Form(FLOAT_BITS, 0)
 
 MICROSOFT: Final = "com.microsoft"
 OPSETS: Final = {"": 21, MICROSOFT: 1}
@@ -47,28 +53,29 @@ class Blob:
     tensors: dict[str, TensorRef]
 
 
-def matrix(
-    weight: NDArray[np.float32],
-    name: str,
-    form: Form,
-    importance: NDArray[np.float32] | None = None,
-) -> Weights:
-    """(N, K) as QMoE and MoE read the matrices of an expert, and MatMulNBits all others."""
-    of_expert = name in ("fc1", "fc2")
-    if form.bits == FLOAT_BITS:
-        return {f"{name}.w": weight[None] if of_expert else weight}
-    w, s = quantize(weight, form.bits, form.block, importance)
-    if of_expert:
-        return {f"{name}.w": w[None], f"{name}.s": s[None]}
-    return {f"{name}.w": w.reshape(*s.shape, -1), f"{name}.s": s}
-
-
 def expert_blob(weights: Weights, shape: Shape) -> Blob:
     """x (n, H) and gate (n, 1) to y (n, H), the expert's output times the gate."""
+    if "fc1.w" in weights:
+        return append_weights(_expert_model(shape, _expert_nodes(weights, shape), {}), weights)
+    return append_weights(_tiled_expert_model(shape, tuple(_refs(weights).items())), weights)
+
+
+def _refs(weights: Weights) -> dict[str, TensorRef]:
+    return {name: describe(weight)[1] for name, weight in weights.items()}
+
+
+@lru_cache(maxsize=4)
+def _tiled_expert_model(shape: Shape, tensors: tuple[tuple[str, TensorRef], ...]) -> bytes:
+    """Cached: serializing the graph takes as long as converting a small expert."""
+    graph = TiledGraph(dict(tensors))
+    graph.expert("x", "gate", shape.activation, "y")
+    return _expert_model(shape, graph.nodes, graph.constants)
+
+
+def _expert_model(shape: Shape, nodes: list[Node], constants: Weights) -> bytes:
     inputs = [_floats("x", "n", shape.hidden), _floats("gate", "n", 1)]
     outputs = [_floats("y", "n", shape.hidden)]
-    nodes = _expert_nodes(weights, shape)
-    return append_weights(onnx_messages.model("expert", nodes, inputs, outputs, OPSETS), weights)
+    return onnx_messages.model("expert", nodes, inputs, outputs, OPSETS, constants)
 
 
 def _expert_nodes(weights: Weights, shape: Shape) -> list[Node]:
@@ -113,15 +120,21 @@ def _moe_attributes(activation: Activation) -> dict[str, Any]:
     return found | ({"swiglu_limit": activation.limit} if activation.limit else {})
 
 
-def linear_blob(name: str, weights: Weights, form: Form) -> Blob:
+def linear_blob(name: str, weights: Weights, form: Form = FLOAT_FORM) -> Blob:
     """For every matrix `m`: m.in (n, K) to m.out (n, N), with its bias; other weights as they are.
 
-    `form`: of those that are quantised.
+    `form`: of those that are quantised and row-major.
     """
-    nodes, inputs, outputs = [], [], []
+    graph = TiledGraph(_refs(weights))
+    nodes, inputs, outputs = graph.nodes, [], []
     for key, value in weights.items():
         matrix, _, end = key.rpartition(".")
-        if end == "w":
+        if isinstance(value, Tiled):
+            tiles, blocks, _bytes = value.data.shape
+            inputs.append(_floats(f"{matrix}.in", "n", blocks * LAYOUTS[value.layout].block))
+            outputs.append(_floats(f"{matrix}.out", "n", tiles * TILE_ROWS))
+            graph.linear(f"{matrix}.in", matrix, f"{matrix}.out")
+        elif end == "w":
             scale = weights.get(f"{matrix}.s")
             n = value.shape[0]
             k = value.shape[1] if scale is None else scale.shape[1] * form.block
@@ -131,7 +144,8 @@ def linear_blob(name: str, weights: Weights, form: Form) -> Blob:
         elif end not in ("s", "b"):
             outputs.append(_floats(f"{key}.out", *value.shape))
             nodes.append(Node("Identity", [key], [f"{key}.out"]))
-    return append_weights(onnx_messages.model(name, nodes, inputs, outputs, OPSETS), weights)
+    model = onnx_messages.model(name, nodes, inputs, outputs, OPSETS, graph.constants)
+    return append_weights(model, weights)
 
 
 def _linear(name: str, n: int, k: int, form: Form | None, weights: Weights) -> list[Node]:
@@ -156,21 +170,30 @@ def _floats(name: str, *dims: int | str) -> Value:
     return Value(name, FLOAT, dims)
 
 
+def describe(weight: Tiled | NDArray[Any]) -> tuple[NDArray[Any], TensorRef]:
+    """A weight's array, and its entry in a manifest with offset 0."""
+    if isinstance(weight, Tiled):
+        data, layout, multiplier = weight
+        return data, TensorRef("uint8", data.shape, 0, layout, multiplier)
+    return weight, TensorRef("uint8" if weight.dtype == np.uint8 else "float32", weight.shape, 0)
+
+
 def append_weights(model: bytes, weights: Weights) -> Blob:
     """The serialised model with the weights as initializers."""
     pieces: list[bytes | memoryview] = [model]
     at = len(model)
     refs = {}
-    for name, value in weights.items():
+    for name, weight in weights.items():
+        value, ref = describe(weight)
         raw = np.ascontiguousarray(value, value.dtype.newbyteorder("<"))
         tensor = onnx_messages.tensor(name, raw.dtype, raw.shape)
         tensor += TENSOR_RAW_DATA + varint(raw.nbytes)
         initializer = GRAPH_INITIALIZER + varint(len(tensor) + raw.nbytes) + tensor
         head = MODEL_GRAPH + varint(len(initializer) + raw.nbytes) + initializer
-        paged = raw.nbytes >= PAGE and raw.nbytes % PAGE == 0
+        paged = raw.nbytes >= PAGE and raw.nbytes % PAGE == 0 and not ref.layout
         pad = _padding(at + len(head), PAGE if paged else ALIGN)
         at += len(pad) + len(head)
-        refs[name] = TensorRef("uint8" if raw.dtype == np.uint8 else "float32", raw.shape, at)
+        refs[name] = replace(ref, offset=at)
         pieces += [pad, head, raw.reshape(-1).view(np.uint8).data]
         at += raw.nbytes
     return Blob(pieces, refs)

@@ -1,0 +1,208 @@
+/* Matrix multiplication over tiled weights (tiled.h), for any vector width.
+ *
+ * A vector lane is a weight row, so there are no horizontal sums and the width cannot change a result. Each
+ * group of weights is decoded once, into registers, and multiplied with all tokens of a batch. */
+#if defined(__x86_64__)
+#include "tiled_x86.h"
+#else
+#include "tiled_arm.h"
+#endif
+
+enum {
+    VECTORS = LINE / sizeof(Bytes), /* per line */
+    VECTOR_ROWS = TILE_ROWS / VECTORS,
+    BATCH_MAX = 32,
+    PREFETCH_BYTES = 2048
+};
+
+/* One run of one token. */
+typedef struct {
+    _Alignas(16) int8_t q[RUN];
+    float scale;
+    union {
+        float sum;    /* of q, in layouts with minimums */
+        int32_t bias; /* in all others: cancels the zero point */
+    } group[2];
+} Activations;
+
+typedef struct {
+    Bytes quads[RUN / 4];
+    Floats scale, minimum;
+} Decoded;
+
+ALWAYS Bytes plane(const uint8_t *lines, int quad, int width, int to_bit)
+{
+    Bytes line;
+    memcpy(&line, lines + quad * width / 8 * LINE, sizeof line);
+    return bit_field(line, quad * width % 8, width, to_bit);
+}
+
+/* Four values of each row. */
+ALWAYS Bytes decode_quad(Geometry g, const uint8_t *lines, int quad, Bytes table)
+{
+    const int low = low_bits(g.bits);
+    Bytes codes = plane(lines, quad, low, 0);
+    if (g.bits > low)
+        codes |= plane(lines + low * LINE, quad, g.bits - low, low);
+    return g.table_bits ? look_up(table, codes) : codes;
+}
+
+ALWAYS Floats to_floats(Ints x) { return __builtin_convertvector(x, Floats); }
+
+ALWAYS Floats group_scale(Geometry g, const uint8_t *record, int group, int row)
+{
+    if (g.scales == SCALE_F16)
+        return load_halves(record + 2 * row);
+    const Ints stored = load_int8(record + record_of(g).scales + group * TILE_ROWS + row);
+    if (g.scales == SCALE_E8M0)
+        return (Floats)((stored & 255) << 23);
+    if (g.scales == SCALE_E4M3)
+        return (Floats)((stored & 127) << 20) * 0x1p120f;
+    return load_halves(record + 2 * row) * to_floats(g.scales == SCALE_UINT4 ? stored & 15 : stored);
+}
+
+ALWAYS Floats group_minimum(Geometry g, const uint8_t *record, int group, int row)
+{
+    const Floats block = load_halves(record + 2 * (TILE_ROWS + row));
+    const uint8_t *own = record + group * TILE_ROWS + row;
+    if (g.scales == SCALE_F16)
+        return block;
+    if (g.scales == SCALE_UINT4)
+        return block * to_floats(load_int8(own + record_of(g).scales) >> 4 & 15);
+    return block * to_floats(load_int8(own + record_of(g).minimums));
+}
+
+/* Group `part` of a run, for the rows from `row` on. */
+ALWAYS void decode_group(Geometry g, const uint8_t *record, int run, int part, int row, Bytes table, Decoded *w)
+{
+    const uint8_t *lines = record + record_of(g).codes + run * g.bits * LINE + 4 * row;
+    const int group = run * (RUN / g.group) + part;
+#pragma GCC unroll 8
+    for (int i = 0; i < g.group / 4; i++)
+        w->quads[i] = decode_quad(g, lines, part * 4 + i, table);
+    w->scale = group_scale(g, record, group, row);
+    if (g.minimums)
+        w->minimum = group_minimum(g, record, group, row);
+}
+
+ALWAYS Floats group_product(Geometry g, const Decoded *w, const Activations *x, int part)
+{
+    const Ints start = (Ints){0} + (g.minimums ? 0 : x->group[part].bias);
+    const Ints sum = dot_quads(start, w->quads, x->q + part * g.group, g.group / 4, value_bits(g));
+    const Floats scaled = to_floats(sum) * w->scale;
+    return (g.minimums ? scaled + w->minimum * x->group[part].sum : scaled) * x->scale;
+}
+
+/* One group of as many vectors as fit in registers, from `vector` on, times all tokens. */
+ALWAYS void add_group(Geometry g, const uint8_t *record, int run, int part, int vector, Bytes table,
+                      const Activations *x, int64_t tokens, Floats (*totals)[VECTORS])
+{
+    Decoded w[IN_REGISTERS];
+#pragma GCC unroll 2
+    for (int v = 0; v < IN_REGISTERS; v++)
+        decode_group(g, record, run, part, (vector + v) * VECTOR_ROWS, table, &w[v]);
+    for (int64_t t = 0; t < tokens; t++)
+#pragma GCC unroll 2
+        for (int v = 0; v < IN_REGISTERS; v++)
+            totals[t][vector + v] += group_product(g, &w[v], x + t, part);
+}
+
+/* totals[token] += one tile times x (runs, tokens). */
+ALWAYS void add_tile(Geometry g, const uint8_t *record, int64_t runs, Bytes table, const Activations *x,
+                     int64_t tokens, Floats (*totals)[VECTORS])
+{
+    const Record size = record_of(g);
+    for (; runs > 0; runs -= size.runs, record += size.bytes)
+#pragma GCC unroll 1
+        for (int run = 0; run < size.runs; run++, x += tokens) {
+#pragma GCC unroll 9
+            for (int i = 0; i < size.bytes / size.runs; i += LINE)
+                __builtin_prefetch(record + run * (size.bytes / size.runs) + i + PREFETCH_BYTES);
+#pragma GCC unroll 2
+            for (int part = 0; part < RUN / g.group; part++)
+#pragma GCC unroll 2
+                for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS)
+                    add_group(g, record, run, part, vector, table, x, tokens, totals);
+        }
+}
+
+#define TILE_ARGUMENTS                                                                          \
+    const uint8_t *restrict tile, int64_t runs, Bytes table, const Activations *restrict x,     \
+        int64_t tokens, Floats(*restrict totals)[VECTORS]
+typedef void TileKernel(TILE_ARGUMENTS);
+
+#define SPECIALIZE(bits, group, scales, minimums, table_bits)                                   \
+    static void tile_##bits##_##group##_##scales##_##minimums##_##table_bits(TILE_ARGUMENTS)    \
+    {                                                                                           \
+        const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                 \
+        if (tokens == 1) /* its totals stay in registers */                                     \
+            add_tile(g, tile, runs, table, x, 1, totals);                                       \
+        else                                                                                    \
+            add_tile(g, tile, runs, table, x, tokens, totals);                                  \
+    }
+GEOMETRIES(SPECIALIZE)
+
+static TileKernel *tile_kernel(Geometry g)
+{
+#define MATCH(b, n, s, m, t)                                                                    \
+    if (g.bits == b && g.group == n && g.scales == SCALE_##s && g.minimums == m && g.table_bits == t) \
+        return tile_##b##_##n##_##s##_##m##_##t;
+    GEOMETRIES(MATCH)
+    __builtin_trap(); /* manifests can name only known layouts */
+}
+
+/* Copy one token into a batch of `tokens`. */
+static void gather_token(const Layout *layout, const Rows *rows, int64_t row, Activations *to, int64_t tokens)
+{
+    const Geometry g = layout->geometry;
+    const int32_t zero = value_bits(g) == 8 ? SIGNED_ZERO : layout->zero;
+    const int8_t *q = rows->q + row * rows->k;
+    for (int64_t run = 0; run < rows->blocks; run++, to += tokens, q += RUN) {
+        const int32_t second = sum_16(q + 16), first = sum_16(q) + (g.group == RUN ? second : 0);
+        memcpy(to->q, q, RUN);
+        to->scale = rows->scale[row * rows->padded + run];
+        if (g.minimums)
+            to->group[0].sum = (float)first, to->group[1].sum = (float)second;
+        else
+            to->group[0].bias = -zero * first, to->group[1].bias = -zero * second;
+    }
+}
+
+/* Write the outputs at..at+15 of one token, as far as they lie in 0..count-1. */
+ALWAYS void store_tile(Floats *totals, float multiplier, int64_t at, int64_t count, float *out)
+{
+    for (int v = 0; v < VECTORS; v++)
+        totals[v] *= multiplier;
+    if (at >= 0 && at + TILE_ROWS <= count)
+        memcpy(out + at, totals, LINE);
+    else
+        for (int64_t i = at < 0 ? -at : 0; i < TILE_ROWS && at + i < count; i++)
+            out[at + i] = ((const float *)totals)[i];
+    for (int v = 0; v < VECTORS; v++)
+        totals[v] = (Floats){0};
+}
+
+static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
+                           const int32_t *which, float *out, int64_t stride)
+{
+    const Layout *layout = m->layout;
+    const Record size = record_of(layout->geometry);
+    const int64_t runs = rows->blocks, tile_bytes = runs / size.runs * size.bytes;
+    const int64_t batch = runs * BATCH_MAX <= RUNS_MAX ? BATCH_MAX : RUNS_MAX / runs;
+    TileKernel *kernel = tile_kernel(layout->geometry);
+    for (int i = 0; i < PREFETCH_BYTES; i += LINE)
+        __builtin_prefetch(m->w + first / TILE_ROWS * tile_bytes + i);
+    for (int64_t done = 0; done < n; done += batch) {
+        const int64_t tokens = n - done < batch ? n - done : batch;
+        Activations x[runs * tokens];
+        Floats totals[tokens][VECTORS];
+        memset(totals, 0, sizeof totals);
+        for (int64_t t = 0; t < tokens; t++)
+            gather_token(layout, rows, which ? which[done + t] : done + t, x + t, tokens);
+        for (int64_t tile = first / TILE_ROWS; tile * TILE_ROWS < first + count; tile++) {
+            kernel(m->w + tile * tile_bytes, runs, load_table(layout->table), x, tokens, totals);
+            for (int64_t t = 0; t < tokens; t++)
+                store_tile(totals[t], layout->multiplier, tile * TILE_ROWS - first, count, out + (done + t) * stride);
+        }
+    }
+}

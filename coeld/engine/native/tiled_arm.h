@@ -1,0 +1,54 @@
+/* Vector primitives of tiled.inc for NEON, with or without the dot product extension. See tiled_x86.h. */
+typedef uint8x16_t Bytes;
+typedef int32x4_t Ints;
+typedef float32x4_t Floats;
+
+enum { IN_REGISTERS = 2, SIGNED_ZERO = 0 };
+
+ALWAYS Bytes load_table(const uint8_t *table) { return vld1q_u8(table); }
+ALWAYS Bytes look_up(Bytes table, Bytes codes) { return vqtbl1q_u8(table, codes); }
+ALWAYS Floats load_halves(const uint8_t *at) { return vcvt_f32_f16(vreinterpret_f16_u8(vld1_u8(at))); }
+ALWAYS int32_t sum_16(const int8_t *q) { return vaddlvq_s8(vld1q_s8(q)); }
+
+/* Reads four bytes too many; in a record, codes always follow. */
+ALWAYS Ints load_int8(const uint8_t *at) { return vmovl_s16(vget_low_s16(vmovl_s8(vld1_s8((const int8_t *)at)))); }
+
+ALWAYS Bytes bit_field(Bytes x, int from, int width, int to)
+{
+    const Bytes moved = from >= to ? x >> (from - to) : x << (to - from);
+    return to == 0 && from + width == 8 ? moved : moved & vdupq_n_u8((uint8_t)(((1 << width) - 1) << to));
+}
+
+#ifdef __ARM_FEATURE_DOTPROD
+ALWAYS Ints dot_quads(Ints sum, const Bytes *w, const int8_t *q, int quads, int bits)
+{
+    (void)bits;
+#pragma GCC unroll 2
+    for (int i = 0; i < quads; i += 4) {
+        const int8x16_t x = vld1q_s8(q + 4 * i);
+        sum = vdotq_laneq_s32(sum, (int8x16_t)w[i], x, 0);
+        sum = vdotq_laneq_s32(sum, (int8x16_t)w[i + 1], x, 1);
+        sum = vdotq_laneq_s32(sum, (int8x16_t)w[i + 2], x, 2);
+        sum = vdotq_laneq_s32(sum, (int8x16_t)w[i + 3], x, 3);
+    }
+    return sum;
+}
+#else
+ALWAYS Ints dot_quads(Ints sum, const Bytes *w, const int8_t *q, int quads, int bits)
+{
+    const int fit = bits == 8 ? 2 : 256 >> bits; /* products in 16 bits */
+    int16x8_t low = {0}, high = {0};
+#pragma GCC unroll 8
+    for (int i = 0; i < quads; i++) {
+        int32_t quad;
+        memcpy(&quad, q + 4 * i, sizeof quad);
+        const int8x16_t x = (int8x16_t)vdupq_n_s32(quad), v = (int8x16_t)w[i];
+        low = i % fit ? vmlal_s8(low, vget_low_s8(v), vget_low_s8(x)) : vmull_s8(vget_low_s8(v), vget_low_s8(x));
+        high = i % fit ? vmlal_high_s8(high, v, x) : vmull_high_s8(v, x);
+        if ((i + 1) % fit == 0 || i + 1 == quads)
+            sum = 2 * quads <= fit ? vpadalq_s16(sum, vpaddq_s16(low, high))
+                                   : sum + vpaddq_s32(vpaddlq_s16(low), vpaddlq_s16(high));
+    }
+    return sum;
+}
+#endif

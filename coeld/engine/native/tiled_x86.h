@@ -1,0 +1,82 @@
+/* Vector primitives of tiled.inc for AVX2 and AVX-512, each with or without VNNI. */
+#ifdef __AVX512BW__
+typedef __m512i Bytes;
+#define MM(name) _mm512_##name
+
+ALWAYS Bytes load_table(const uint8_t *table) { return _mm512_broadcast_i32x4(_mm_loadu_si128((const void *)table)); }
+ALWAYS __m256i half_vector(const uint8_t *at) { return _mm256_loadu_si256((const void *)at); }
+ALWAYS __m128i quarter_vector(const uint8_t *at) { return _mm_loadu_si128((const void *)at); }
+ALWAYS Bytes times_sign(Bytes x, Bytes w) { return _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(w), (Bytes){0}, x); }
+#else
+typedef __m256i Bytes;
+#define MM(name) _mm256_##name
+
+ALWAYS Bytes load_table(const uint8_t *table) { return _mm256_broadcastsi128_si256(_mm_loadu_si128((const void *)table)); }
+ALWAYS __m128i half_vector(const uint8_t *at) { return _mm_loadu_si128((const void *)at); }
+ALWAYS __m128i quarter_vector(const uint8_t *at) { return _mm_loadl_epi64((const void *)at); }
+ALWAYS Bytes times_sign(Bytes x, Bytes w) { return _mm256_sign_epi8(x, w); }
+#endif
+
+typedef int32_t Ints __attribute__((vector_size(sizeof(Bytes))));
+typedef float Floats __attribute__((vector_size(sizeof(Bytes))));
+
+enum { IN_REGISTERS = 1 };
+
+ALWAYS Floats load_halves(const uint8_t *at) { return (Floats)MM(cvtph_ps)(half_vector(at)); }
+ALWAYS Ints load_int8(const uint8_t *at) { return (Ints)MM(cvtepi8_epi32)(quarter_vector(at)); }
+ALWAYS Bytes look_up(Bytes table, Bytes codes) { return MM(shuffle_epi8)(table, codes); }
+
+/* In each byte, move `width` bits from bit `from` to bit `to` and clear the others. */
+ALWAYS Bytes bit_field(Bytes x, int from, int width, int to)
+{
+    const Bytes moved = from > to ? MM(srli_epi16)(x, from - to) : from < to ? MM(slli_epi16)(x, to - from) : x;
+    return moved & MM(set1_epi8)((char)(((1 << width) - 1) << to));
+}
+
+ALWAYS int32_t sum_16(const int8_t *q)
+{
+    const __m128i halves = _mm_sad_epu8(_mm_loadu_si128((const void *)q) ^ _mm_set1_epi8(-128), (__m128i){0});
+    return (int32_t)(halves[0] + halves[1]) - 16 * 128;
+}
+
+ALWAYS Bytes broadcast_quad(const int8_t *q)
+{
+    int32_t quad;
+    memcpy(&quad, q, sizeof quad);
+    return MM(set1_epi32)(quad);
+}
+
+/* dot_quads: sum + each row's products of `quads` times four values of `bits` bits with q. Signed values count
+ * as SIGNED_ZERO more than they are. */
+#ifdef DPBUSD
+enum { SIGNED_ZERO = 128 };
+
+ALWAYS Ints dot_quads(Ints sum, const Bytes *w, const int8_t *q, int quads, int bits)
+{
+    Bytes chains[2] = {(Bytes)sum}; /* two, to hide the instruction's latency */
+#pragma GCC unroll 8
+    for (int i = 0; i < quads; i++)
+        chains[i % 2] = DPBUSD(chains[i % 2], w[i] ^ MM(set1_epi8)(bits == 8 ? -128 : 0), broadcast_quad(q + 4 * i));
+    return (Ints)chains[0] + (Ints)chains[1];
+}
+#else
+enum { SIGNED_ZERO = 0 };
+
+ALWAYS Ints dot_quads(Ints sum, const Bytes *w, const int8_t *q, int quads, int bits)
+{
+    const int fit = bits == 8 ? 1 : 128 >> bits; /* pairs of products in 16 bits */
+    Bytes partial = {0};
+#pragma GCC unroll 8
+    for (int i = 0; i < quads; i++) {
+        const Bytes x = broadcast_quad(q + 4 * i);
+        partial = MM(add_epi16)(partial, bits == 8 ? MM(maddubs_epi16)(MM(abs_epi8)(w[i]), times_sign(x, w[i]))
+                                                   : MM(maddubs_epi16)(w[i], x));
+        __asm__("" : "+v"(partial)); /* else GCC reorders the sum and runs out of registers */
+        if ((i + 1) % fit == 0 || i + 1 == quads) {
+            sum += (Ints)MM(madd_epi16)(partial, MM(set1_epi16)(1));
+            partial = (Bytes){0};
+        }
+    }
+    return sum;
+}
+#endif

@@ -1,0 +1,155 @@
+"""Builds blobs from float weights: reads, smooths and quantizes them.
+
+Experts are processed one by one, so the largest thing in memory is one layer without its routed
+experts, or one expert.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.importing.allocation import Table, expert_bytes, trunk_bytes
+from coeld.importing.calibration import Calibration, neurons
+from coeld.importing.families.drawing import Blueprint
+from coeld.importing.families.family import Floats, Source
+from coeld.importing.quantizer import quantize, quantize_tiled
+from coeld.store.onnx_blobs import FLOAT_BITS, Blob, expert_blob, linear_blob
+from coeld.store.shape import Form, Shape, head_form, trunk_layout, trunk_matrices
+
+Weights = dict[str, Any]
+
+
+@dataclass
+class Requantizer:
+    _plan: Blueprint
+    _bits: Table
+    _trunk_bits: int
+    calibration: Calibration | None = None
+    """None: nothing is smoothed."""
+
+    @property
+    def rounds(self) -> bool:
+        """Whether any weight is quantized."""
+        return {self._trunk_bits, *(bits for row in self._bits for bits in row)} != {FLOAT_BITS}
+
+    def vocabulary_blob(self, name: str) -> Blob:
+        """For the head or the embedding."""
+        plan, form = self._plan, head_form(self._plan.shape.hidden, self._trunk_bits)
+        weights = self._vocabulary_matrix(
+            plan.head if name == "head" else plan.embedding, name, form
+        )
+        if name == "head":
+            weights["norm"] = plan.norm.read(plan.checkpoint)
+        return linear_blob(name, weights, form)
+
+    def layer_blobs(self, layer: int) -> Iterator[Blob]:
+        """The trunk, then the slices of one expert after the other."""
+        plan, several = self._plan, self._weights(layer)
+        form = Form(self._trunk_bits, plan.block)
+        yield linear_blob("trunk", trunk_weights(next(several), plan.shape, form), form)
+        for index, expert in enumerate(several):
+            for own, place in enumerate(plan.places(index)):
+                form = Form(self._bits[layer][place], plan.block)
+                carried = self.calibration.carried(own) if self.calibration else (None, None)
+                weights = expert_weights(neurons(expert, own, plan.slices), form, *carried)
+                yield expert_blob(weights, plan.shape)
+
+    def weights_bytes(self) -> int:
+        experts = sum(expert_bytes(self._plan, bits) for row in self._bits for bits in row)
+        return experts + trunk_bytes(self._plan, self._trunk_bits)
+
+    def _weights(self, layer: int) -> Iterator[dict[str, Floats]]:
+        """As `_read`, after the calibration has caught up with layers of an earlier run."""
+        for earlier in range(self.calibration.layers, layer) if self.calibration else ():
+            for _ in self._read(earlier):
+                pass
+        return self._read(layer)
+
+    def _read(self, layer: int) -> Iterator[dict[str, Floats]]:
+        """A layer's trunk, then its experts (or dense block), smoothed, as float32."""
+        plan, calibration = self._plan, self.calibration
+        yield calibration.trunk(plan.trunk(layer)) if calibration else plan.trunk(layer)
+        for index in range(len(plan.expert_sources)):
+            expert = plan.expert(layer, index)
+            yield calibration.expert(index, expert) if calibration else expert
+
+    def _vocabulary_matrix(self, source: Source, name: str, form: Form) -> Weights:
+        vocab, hidden = source.shape
+        bits, block = form
+        if bits == FLOAT_BITS:
+            return {f"{name}.w": source.read(self._plan.checkpoint)}
+        w = np.empty((vocab, hidden // block, block), np.uint8)
+        s = np.empty((vocab, hidden // block), np.float32)
+        for start, rows in self._plan.rows(source):
+            part = slice(start, start + len(rows))
+            found, s[part] = quantize(rows, bits, block)
+            w[part] = found.reshape(len(rows), -1, block)
+        return {f"{name}.w": w, f"{name}.s": s}
+
+
+def matrix(
+    weight: NDArray[np.float32],
+    name: str,
+    form: Form,
+    importance: NDArray[np.float32] | None = None,
+) -> Weights:
+    """(N, K) as QMoE and MoE read the matrices of an expert, and MatMulNBits all others; 5
+    and 6 bits are tiled."""
+    of_expert = name in ("fc1", "fc2")
+    if form.bits == FLOAT_BITS:
+        return {f"{name}.w": weight[None] if of_expert else weight}
+    if trunk_layout(form.bits):
+        return {f"{name}.w": quantize_tiled(weight, form.bits)}
+    w, s = quantize(weight, form.bits, form.block, importance)
+    if of_expert:
+        return {f"{name}.w": w[None], f"{name}.s": s[None]}
+    return {f"{name}.w": w.reshape(*s.shape, -1), f"{name}.s": s}
+
+
+def trunk_weights(layer: dict[str, Floats], shape: Shape, form: Form) -> Weights:
+    """A layer without its routed experts, quantised, under the names of the manifest."""
+    tiled = bool(trunk_layout(form.bits))
+    layer = _unfused(layer, shape) if tiled else layer
+    matrices = {name for name, _, _ in trunk_matrices(shape, tiled)}
+    weights: Weights = {}
+    for name, value in layer.items():
+        weights |= matrix(value, name, form) if name in matrices else {name: value}
+    return weights
+
+
+def _unfused(layer: dict[str, Floats], shape: Shape) -> dict[str, Floats]:
+    """With q, k and v apart."""
+    ends = [shape.heads * shape.head_dim, (shape.heads + shape.kv_heads) * shape.head_dim]
+    return {
+        name.replace("qkv", part): rows
+        for name, value in layer.items()
+        for part, rows in zip("qkv", np.split(value, ends if "qkv" in name else 1), strict=False)
+    }
+
+
+def expert_weights(
+    expert: dict[str, Floats],
+    form: Form,
+    into_gate: Floats | None = None,
+    into_down: Floats | None = None,
+) -> Weights:
+    """An expert, quantised, under the names of the manifest: rows of gate and up alternate.
+
+    `into_gate` (H,) and `into_down` (I,) are the mean squares of what the matrices read.
+    """
+
+    def woven(gate: Floats, up: Floats) -> Floats:
+        return np.stack([gate, up], 1).reshape(2 * len(gate), *gate.shape[1:])
+
+    fc1 = woven(expert["gate"], expert["up"])
+    weights: Weights = dict(matrix(fc1, "fc1", form, into_gate))
+    if "gate.b" in expert:
+        weights["fc1.b"] = woven(expert["gate.b"], expert["up.b"])[None]
+    down = np.ascontiguousarray(expert["down"])
+    weights |= matrix(down, "fc2", form, into_down)
+    if "down.b" in expert:
+        weights["fc2.b"] = expert["down.b"][None]
+    return weights
