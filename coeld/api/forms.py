@@ -163,16 +163,21 @@ def tools_of(said: Tooled) -> dict[str, Any]:
         for one in functions
         if names is None or one.name in names
     )
-    parallel = said.parallel_tool_calls  # unsaid: small models that must call never stop
-    if parallel is None or said.functions:
-        parallel = choice == "auto" and not said.functions
     return {
         "tools": tuple(tools),
         "tool_choice": choice,
-        "parallel_calls": parallel,
+        "parallel_calls": _parallel(said),
         "effort": said.reasoning_effort,
         "template": said.chat_template_kwargs,
     }
+
+
+def _parallel(said: Tooled) -> bool | None:
+    """Whether an answer may hold several calls; None leaves it to the engine."""
+    if said.functions:
+        return False
+    named = isinstance(said.tool_choice, Choice) and not said.tool_choice.allowed_tools
+    return bool(said.parallel_tool_calls) if named else said.parallel_tool_calls
 
 
 def _choice(said: Tooled) -> tuple[str, set[str] | None]:

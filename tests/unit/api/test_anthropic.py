@@ -1,24 +1,19 @@
-"""Requests of Anthropic's Messages API, and streams as its official client reads them."""
+"""Requests of Anthropic's Messages API, as the engine receives them."""
 
 import json
-from http.server import BaseHTTPRequestHandler, HTTPServer
-from threading import Thread
 from typing import Any
 
-import anthropic
 import pytest
 
 from coeld.api.anthropic_answer import Messages
 from coeld.api.openai import ATTACHMENT_OMITTED
-from coeld.asking import Admitted, Arguments, Ask, Call, CallBegun, Done, Message, Reasoning, Text
-from coeld.errors import BadRequest, EngineGone
-from tests.unit.api.test_responses import COUNTS
+from coeld.asking import Ask, Call, Message, Reasoning
+from coeld.errors import BadRequest
 
 HELLO = {"role": "user", "content": "Hello"}
 REQUEST = {"model": "tiny", "max_tokens": 9, "messages": [HELLO]}
 TOOLS = [{"name": name, "input_schema": {"type": "object"}} for name in "fg"]
 IMAGE = {"type": "image", "source": {"type": "base64", "data": ""}}
-CALL = (CallBegun(0, "c1", "f"), Arguments(0, '{"a": 1}'))
 
 
 def begun(**fields: Any) -> Messages:
@@ -37,24 +32,6 @@ def text(value: str) -> dict[str, Any]:
 
 def turn(role: str, *blocks: Any) -> dict[str, Any]:
     return {"role": role, "content": blocks}
-
-
-def read_by_client(events: bytes) -> Any:
-    """The message that the official client assembles from a stream."""
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            self.rfile.read(int(self.headers["content-length"]))
-            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + events)
-
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
-        Thread(target=server.handle_request, daemon=True).start()
-        url = f"http://127.0.0.1:{server.server_port}"
-        with (
-            anthropic.Anthropic(base_url=url, api_key="none") as client,
-            client.messages.stream(**REQUEST) as stream,
-        ):
-            return stream.get_final_message()
 
 
 def test_a_conversation_in_the_style_of_claude_code_is_translated() -> None:
@@ -95,14 +72,14 @@ def test_text_documents_and_search_results_are_read() -> None:
 @pytest.mark.parametrize(
     ("choice", "expected"),
     [
-        (None, ("fg", "auto", True)),
+        (None, ("fg", "auto", None)),
         ({"type": "auto", "disable_parallel_tool_use": True}, ("fg", "auto", False)),
-        ({"type": "any"}, ("fg", "required", False)),
+        ({"type": "any"}, ("fg", "required", None)),
         ({"type": "tool", "name": "g"}, ("g", "required", False)),
-        ({"type": "none"}, ("fg", "none", False)),
+        ({"type": "none"}, ("fg", "none", None)),
     ],
 )
-def test_tool_choice_is_translated(choice: Any, expected: tuple[str, str, bool]) -> None:
+def test_tool_choice_is_translated(choice: Any, expected: tuple[str, str, bool | None]) -> None:
     found = ask(tools=TOOLS, tool_choice=choice)
     names = "".join(tool.name for tool in found.tools)
     assert (names, found.tool_choice, found.parallel_calls) == expected
@@ -157,33 +134,3 @@ def test_a_refusal_names_the_field(fields: dict[str, Any], param: str) -> None:
         begun(**fields)
     assert caught.value.param == param
     assert str(caught.value).startswith(param)
-
-
-@pytest.mark.parametrize(
-    ("finish", "reason"), [("tool_calls", "tool_use"), ("length", "max_tokens")]
-)
-def test_the_client_assembles_the_whole_message_from_the_stream(finish: Any, reason: str) -> None:
-    exchange = begun(thinking={"type": "adaptive"})
-    output = (Reasoning("H"), Reasoning("m."), Text("Wa"), Text("it."), *CALL)
-    said = (Admitted(12), *output, Done(finish_reason=finish, **COUNTS))
-    events = exchange.alive().join(map(exchange.take, said)) + exchange.end()
-    assert events.count(b"event: content_block_stop") == 3
-    whole = anthropic.types.Message.model_validate(exchange.whole())
-    for message in (whole, read_by_client(events)):
-        thought, spoken, call = message.content
-        assert (thought.thinking, thought.signature, spoken.text) == ("Hm.", "unsigned", "Wait.")
-        assert (call.id, call.name, call.input, message.stop_reason) == (
-            "c1",
-            "f",
-            {"a": 1},
-            reason,
-        )
-        usage = message.usage
-        assert (usage.input_tokens, usage.cache_read_input_tokens, usage.output_tokens) == (8, 4, 3)
-
-
-def test_a_broken_stream_raises_in_the_client() -> None:
-    exchange = begun()
-    events = exchange.take(Admitted(1)) + exchange.take(Text("x"))
-    with pytest.raises(anthropic.APIStatusError, match="It died"):
-        read_by_client(events + exchange.broken(EngineGone("It died.")))

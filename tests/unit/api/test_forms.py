@@ -30,11 +30,11 @@ def named(name: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("fields", "tools", "choice", "parallel"),
     [
-        ({"tools": []}, (), "auto", True),
-        ({"tools": TOOLS}, BOTH, "auto", True),
+        ({"tools": []}, (), "auto", None),
+        ({"tools": TOOLS}, BOTH, "auto", None),
         ({"tools": TOOLS, "parallel_tool_calls": False}, BOTH, "auto", False),
-        ({"tools": TOOLS, "tool_choice": "none"}, BOTH, "none", False),
-        ({"tools": TOOLS, "tool_choice": "required"}, BOTH, "required", False),
+        ({"tools": TOOLS, "tool_choice": "none"}, BOTH, "none", None),
+        ({"tools": TOOLS, "tool_choice": "required"}, BOTH, "required", None),
         (
             {"tools": TOOLS, "tool_choice": "required", "parallel_tool_calls": True},
             *(BOTH, "required", True),
@@ -48,7 +48,7 @@ def named(name: str) -> dict[str, Any]:
                     "allowed_tools": {"mode": "auto", "tools": [named("f")]},
                 },
             },
-            *(BOTH[:1], "auto", True),
+            *(BOTH[:1], "auto", None),
         ),
         ({"functions": [F, {"name": "g"}]}, BOTH, "auto", False),
         (
@@ -58,7 +58,7 @@ def named(name: str) -> dict[str, Any]:
     ],
 )
 def test_tools_and_which_may_be_called(
-    fields: dict[str, Any], tools: tuple[Tool, ...], choice: str, parallel: bool
+    fields: dict[str, Any], tools: tuple[Tool, ...], choice: str, parallel: bool | None
 ) -> None:
     found = ask(**fields)
     assert (found.tools, found.tool_choice, found.parallel_calls) == (tools, choice, parallel)
