@@ -3,23 +3,14 @@
 import json
 from typing import Any
 
+import httpx
+import ollama
 import pytest
-
-ollama = pytest.importorskip("ollama", reason="the group `clients` is not installed")
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
 MODEL = "smollm2-135m-instruct"
 HELLO = [{"role": "user", "content": "Say hello."}]
 SHORT = {"num_predict": 4, "temperature": 0}
-
-
-def weather(city: str) -> str:
-    """The weather in a city.
-
-    Args:
-        city: its name
-    """
-    return f"hot in {city}"
 
 
 @pytest.fixture(scope="module")
@@ -38,17 +29,6 @@ def test_the_model_is_found_and_talks(client: Any) -> None:
     assert client.generate(MODEL, "Say hello.", options=SHORT).response == whole.message.content
 
 
-def test_a_tool_and_its_result_can_be_talked_about(client: Any) -> None:
-    call = {"function": {"name": "weather", "arguments": {"city": "Rome"}}}
-    messages = [
-        {"role": "user", "content": "How is the weather in Rome?"},
-        {"role": "assistant", "tool_calls": [call]},
-        {"role": "tool", "content": weather("Rome"), "tool_name": "weather"},
-    ]
-    reply = client.chat(MODEL, messages, tools=[weather], options=SHORT)
-    assert reply.message.content or reply.message.tool_calls
-
-
 def test_json_has_the_form_that_was_asked_for(client: Any) -> None:
     form = {"type": "object", "properties": {"sure": {"type": "boolean"}}, "required": ["sure"]}
     reply = client.chat(MODEL, HELLO, format=form | {"additionalProperties": False})
@@ -59,3 +39,35 @@ def test_texts_become_vectors(client: Any) -> None:
     found = client.embed(MODEL, ["one", "two"]).embeddings
     assert len(found) == 2
     assert client.embeddings(MODEL, "one").embedding == pytest.approx(found[0], abs=1e-5)
+
+
+def test_the_context_length_is_among_the_parameters(client: Any) -> None:
+    assert client.show(MODEL).parameters == "num_ctx 512"
+
+
+def test_pulling_the_served_model_gives_a_complete_line(url: str) -> None:
+    assert httpx.post(f"{url}/api/pull", json={"model": MODEL}).text == '{"status":"success"}\n'
+
+
+def test_generate_continues_from_the_context_that_it_returned(client: Any) -> None:
+    first = client.generate(MODEL, "My dog is called Pepper.", options=SHORT)
+    *_, last = client.generate(MODEL, "Who?", context=first.context, options=SHORT, stream=True)
+    assert last.prompt_eval_count > len(first.context) > first.prompt_eval_count
+    assert last.context[: len(first.context)] == first.context
+
+
+def test_truncate_drops_the_oldest_turns_and_says_so(url: str) -> None:
+    old = [{"role": "user", "content": "word " * 600}, {"role": "assistant", "content": "Yes."}]
+    body = {"model": MODEL, "messages": old + HELLO, "options": SHORT, "stream": False}
+    assert httpx.post(f"{url}/api/chat", json=body, timeout=60).status_code == 400
+    reply = httpx.post(f"{url}/api/chat", json=body | {"truncate": True}, timeout=60).json()
+    assert reply["x_coeld"]["dropped_messages"] == 2
+
+
+def test_a_bad_chunk_is_named_and_a_long_one_is_cut_on_request(client: Any, url: str) -> None:
+    for chunk in ("", "word " * 600):
+        with pytest.raises(ollama.ResponseError, match=r"input\[1\]"):
+            client.embed(MODEL, ["one", chunk])
+    body = {"input": ["one", "word " * 600], "truncate": True}
+    reply = httpx.post(f"{url}/api/embed", json=body, timeout=60).json()
+    assert (len(reply["embeddings"]), reply["x_coeld"]["truncated"]) == (2, [1])

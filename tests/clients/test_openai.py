@@ -1,12 +1,12 @@
 """OpenAI's own client, at what its quick start shows."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Literal
 
+import openai
+import pydantic
 import pytest
-
-pydantic = pytest.importorskip("pydantic", reason="the group `clients` is not installed")
-openai = pytest.importorskip("openai", reason="the group `clients` is not installed")
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
 MODEL = "smollm2-135m-instruct"
@@ -52,7 +52,7 @@ def test_a_tool_is_called_and_its_result_is_answered(client: Any) -> None:
     reply = client.chat.completions.create(**asked, messages=messages, tool_choice="required")
     (call,) = reply.choices[0].message.tool_calls
     assert call.function.name == "weather"
-    assert call.function.arguments in ('{"city": "Rome"}', '{"city":"Rome"}', '{"city": "Oslo"}')
+    assert json.loads(call.function.arguments) in ({"city": "Rome"}, {"city": "Oslo"})
     messages += [
         reply.choices[0].message,
         {"role": "tool", "tool_call_id": call.id, "content": "hot"},
@@ -119,3 +119,38 @@ def test_related_texts_have_near_vectors(client: Any) -> None:
 
     assert product(cat, cat) == pytest.approx(1, abs=1e-3)
     assert product(cat, kitten) > product(cat, taxes)
+
+
+def test_the_name_that_ollama_lists_is_accepted_in_any_case(client: Any) -> None:
+    name = f"{MODEL.upper()}:latest"
+    assert client.chat.completions.create(model=name, messages=HELLO, max_tokens=1).model == MODEL
+
+
+def test_json_that_is_cut_off_ends_with_length(client: Any) -> None:
+    with pytest.raises(openai.LengthFinishReasonError):
+        client.chat.completions.parse(
+            model=MODEL, messages=HELLO, response_format=Answer, max_tokens=6
+        )
+
+
+def test_truncation_auto_drops_the_oldest_turns_and_says_so(client: Any) -> None:
+    old = [{"role": "user", "content": "word " * 600}, {"role": "assistant", "content": "Yes."}]
+    asked = {"model": MODEL, "input": old + HELLO, "max_output_tokens": 2}
+    with pytest.raises(openai.BadRequestError, match="context_length_exceeded"):
+        client.responses.create(**asked)
+    assert client.responses.create(**asked, truncation="auto").x_coeld["dropped_messages"] == 2
+
+
+def test_tokenize_counts_the_tools_of_a_request(client: Any) -> None:
+    asked = {"model": MODEL, "messages": HELLO, "tools": [WEATHER], "max_tokens": 1}
+    counted = client.post("/tokenize", body=asked, cast_to=object)
+    used = client.chat.completions.create(**asked).usage.prompt_tokens
+    assert counted["count"] == len(counted["tokens"]) == used
+
+
+@pytest.mark.parametrize("repeats", [0, 20_000])
+def test_tokens_of_any_number_of_chunks_give_the_text_back(client: Any, repeats: int) -> None:
+    text = "Grüße, world. " * repeats
+    tokens = client.post("/tokenize", body={"content": text}, cast_to=object)["tokens"]
+    address = str(client.base_url.join("/detokenize"))
+    assert client.post(address, body={"tokens": tokens}, cast_to=object)["content"] == text
