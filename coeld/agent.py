@@ -68,7 +68,6 @@ from coeld.node import Node, NodeConfig
 from coeld.settings.engine import CONTEXT_TOKENS_MAX
 from coeld.store.keeper import Keeper
 from coeld.store.rate import rate_for
-from coeld.store.store import Store
 from coeld.trust.swarm_key import SwarmKey
 
 INBOX_MAX: Final = 4096
@@ -146,7 +145,7 @@ class Agent:
                 self._engine_options(), config.model.name, self._deliver, self._engine_command
             )
             self._weights = Keeper(
-                Store(self._where.store_dir),
+                self._engine.store,
                 config.model.name,
                 lambda: rate_for(config.network.blob_mb_per_s, self._engine.idle_s),
                 config.device.disk_mb * 1_000_000,

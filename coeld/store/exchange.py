@@ -244,7 +244,7 @@ async def fetch_manifest(model: str, holders: Sequence[Holder]) -> Manifest:
                 return manifest
             reasons.append(f"{holder}: it sent another model")
         except (OSError, ModelError) as exc:
-            reasons.append(f"{holder}: {exc or type(exc).__name__}")
+            reasons.append(f"{holder}: {str(exc) or type(exc).__name__}")
     raise FetchFailed(f"no device sent the manifest of model {model}: {'; '.join(reasons)}")
 
 
@@ -262,8 +262,7 @@ async def fetch(
     continued by the next call); DiskFull.
     """
     wanted = {ref.sha256: ref for ref in refs if not store.has(ref)}
-    with store.lock():  # makes the directories
-        pass
+    store.create()
     work = _Work(store, rate, [*wanted.values()], preempted)
     try:
         await work.run([*dict.fromkeys(holders)])
@@ -318,7 +317,7 @@ class _Work:
                     await self.bring(ref, connection)
                 except (OSError, FetchFailed) as exc:
                     self.waiting.append(ref)
-                    self.reasons[holder] = f"{holder}: {exc or type(exc).__name__}"
+                    self.reasons[holder] = f"{holder}: {str(exc) or type(exc).__name__}"
                     if isinstance(exc, OSError):
                         return False
                     self.refused.add((holder, ref.sha256))

@@ -21,7 +21,7 @@ import contextlib
 import logging
 import math
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
@@ -268,16 +268,19 @@ class Keeper:
         """Fetch more of the open model; what only one other device serves comes first."""
         self._experts(model)
         assert self._manifest is not None
-        if not self._missing(self._manifest.blobs()):
+        blobs = self._manifest.blobs()
+        if not (rest := self._missing(blobs)):
             return False
-        wanted, lots = self._wanted(), self._lots
-        alone = {sha256 for sha256 in lots if wanted.copies(lots[sha256]) == 1}
-        return await self._bring_rest(self._manifest, alone)
+        wanted = self._wanted()
+        copies = {sha256: wanted.copies(lots) for sha256, lots in self._lots.items()}
+        if 0 < self._disk_bytes < sum(ref.bytes for ref in blobs):
+            # A copy that nobody serves may not be deleted, and would block this device's own share.
+            rest = [ref for ref in rest if copies.get(ref.sha256) != 0]
+        alone = [ref for ref in rest if copies.get(ref.sha256) == 1]
+        return await self._bring_rest(self._manifest, alone or rest)
 
-    async def _bring_rest(self, manifest: Manifest, first: Collection[str] = ()) -> bool:
-        """Some blobs that nobody waits for; False when all are here, or there is no room."""
-        rest = self._missing(manifest.blobs())
-        rest = [ref for ref in rest if ref.sha256 in first] or rest
+    async def _bring_rest(self, manifest: Manifest, rest: list[BlobRef]) -> bool:
+        """Some of these blobs, which nobody waits for; False when there are none, or no room."""
         self._rng.shuffle(rest)
         some = _batch(rest, self._room_bytes())
         if not some:
@@ -332,7 +335,7 @@ class Keeper:
         if manifest is not self._installed:
             self._store.save(manifest)
         with contextlib.suppress(FetchFailed):  # nobody may have all of it
-            if await self._bring_rest(manifest):
+            if await self._bring_rest(manifest, self._missing(manifest.blobs())):
                 return True
         log.info("%s is on this device's disk", what)
         self._tell(opened, manifest.release, Progress.READY)

@@ -297,3 +297,18 @@ def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -
 
     asyncio.run(main())
     assert len(lots) <= len(present) <= len(lots) + exchange.STREAMS
+
+
+def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_store, tiny) -> None:
+    device = Device(tmp_path, spare_bytes=0, disk_bytes=sum(r.bytes for r in tiny.blobs()) - 1)
+    with_trunk(device, tiny_store, tiny)
+    device.swarm = Wanted(frozenset(), dict.fromkeys(LOTS, 2))
+
+    async def main() -> None:
+        async with holding(tiny_store) as (holder, _server):
+            device.holders = [(tiny.hash, holder.host, holder.port)]
+            while await device.weights._copy(tiny.demand()):
+                pass
+
+    asyncio.run(main())
+    assert sum(map(device.store.has, tiny.expert_blobs())) == len(LOTS)
