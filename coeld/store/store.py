@@ -147,6 +147,7 @@ class Store:
         self._models = root / "models"
         self.partial = root / "partial"
         self._locked = False
+        self._parsed: dict[Path, tuple[bytes, Manifest]] = {}
 
     # Reading
 
@@ -192,7 +193,7 @@ class Store:
         try:
             if len(data) > MANIFEST_BYTES_MAX:
                 raise BadModelFile("it is too long.")
-            manifest = parse_manifest(data)
+            manifest = self._parse(path, data)
             if manifest.name != name:
                 raise BadModelFile(f"it is the manifest of {manifest.name!r}.")
         except BadModelFile as exc:
@@ -201,6 +202,14 @@ class Store:
                 f"coeld model rm {name}"
             ) from exc
         return manifest
+
+    def _parse(self, path: Path, data: bytes) -> Manifest:
+        """Cached by content: parsing thousands of experts takes long enough to delay heartbeats."""
+        digest, cached = hashlib.sha256(data).digest(), self._parsed.get(path)
+        if cached is None or cached[0] != digest:
+            cached = digest, parse_manifest(data)
+            self._parsed = {p: c for p, c in self._parsed.items() if p.exists()} | {path: cached}
+        return cached[1]
 
     def changed(self, name: str) -> tuple[int, ...]:
         """Something that is another after a version was added or removed; () without a model."""
@@ -227,7 +236,7 @@ class Store:
     def has(self, ref: BlobRef) -> bool:
         """Whether the blob is here with the right size; `verify` looks at the bytes."""
         try:
-            return self.blob_path(ref).stat().st_size == ref.bytes
+            return os.stat(f"{self._blobs}/{ref.sha256}").st_size == ref.bytes  # noqa: PTH116
         except FileNotFoundError:
             return False
 
@@ -439,9 +448,10 @@ class Store:
     def used_bytes(self) -> int:
         """What blobs and unfinished files take."""
         total = 0
-        for path in (*self._blobs.glob("*"), *self.partial.glob("*")):
-            with suppress(FileNotFoundError):  # it has got its final name meanwhile
-                total += path.stat().st_size
+        for folder in filter(Path.is_dir, (self._blobs, self.partial)):
+            for entry in list(os.scandir(folder)):
+                with suppress(FileNotFoundError):  # it has got its final name meanwhile
+                    total += entry.stat().st_size
         return total
 
     def delete(self, names: Iterable[str]) -> None:

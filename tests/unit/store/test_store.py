@@ -240,3 +240,11 @@ def test_views_hold_little_endian_numbers(imported: Imported) -> None:
     views = store.tensors(manifest.head)
     assert views["norm"].dtype == np.dtype("<f4")
     assert views["head.w"].dtype == np.uint8
+
+
+def test_a_manifest_is_parsed_again_only_when_its_content_changes(tmp_path, tiny) -> None:
+    store, path = Store(tmp_path), tmp_path / "models/tiny.json"
+    store.save(tiny)
+    assert store.manifest("tiny") is store.manifest("tiny")
+    path.write_text(path.read_text().replace('"licence": "', '"licence": "new '))
+    assert store.manifest("tiny").licence == f"new {tiny.licence}"
