@@ -3,8 +3,9 @@
 Plain frozen values without behaviour beyond checks. Units are in the names.
 """
 
-from dataclasses import dataclass, replace
-from functools import lru_cache
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 from coeld.ids import Lot, ModelHash
@@ -47,7 +48,7 @@ class CoreShare(NamedTuple):
 UNSHARED: Final = CoreShare(0, 0)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ModelDemand:
     """What a model needs, read from its manifest: the auction knows nothing else of a model."""
 
@@ -57,7 +58,7 @@ class ModelDemand:
     experts: int
     """Lots per layer. Every (layer, expert) with layer < layers, expert < experts is a lot."""
     lot_bytes: int
-    """Memory for one lot: its expert (the largest, if they differ), and `carried_bytes`."""
+    """Memory for one lot: its expert (the mean, if they differ), and `carried_bytes`."""
     trunk_bytes: int
     """Bytes that every device holds besides its lots, and reads for a token: norms and routers."""
     top_k: int = 0
@@ -73,7 +74,8 @@ class ModelDemand:
     version: int = 1
     """One above what it replaced when it was imported; see coeld.records."""
     narrow_lot_bytes: int = 0
-    """Bytes of a lot that is held in fewer bits than it is stored in; 0: no lot can be."""
+    """Bytes of a lot that is held in fewer bits than it is stored in; 0: no lot can be. If they
+    differ, the mean in the largest layer."""
     narrow_first: tuple[int, ...] = ()
     """The layers in the order in which they should lose bits; empty: as they come."""
     attention_bytes: int = 0
@@ -82,13 +84,46 @@ class ModelDemand:
     """Of a layer's attention (coeld.shares)."""
     slices: int = 1
     """Lots that are one routed expert, and are chosen together (coeld.store.shape)."""
+    expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
+        default=(), hash=False, repr=False
+    )
+    """With mixed precision, the bytes of each expert by [narrow][layer][expert]; else empty."""
+
+    def size(self, lot: Lot, narrow: bool = False) -> int:
+        """Bytes of this lot."""
+        if not self.expert_sizes:
+            return self.narrow_lot_bytes if narrow else self.lot_bytes
+        return self.expert_sizes[narrow][lot.layer][lot.expert] + self.carried_bytes
+
+    def bytes_of(self, lots: Iterable[Lot]) -> int:
+        return sum(map(self.size, lots))
+
+    @cached_property
+    def layer_bytes(self) -> tuple[int, ...]:
+        return tuple(self.bytes_of(self.lots_of(layer)) for layer in range(self.layers))
+
+    @cached_property
+    def slack_bytes(self) -> int:
+        """Lots of unequal size may leave this much of a device's room unused: the largest lot."""
+        return max(map(self.size, self.lots())) if self.expert_sizes else 0
+
+    @property
+    def reserve_bytes(self) -> int:
+        """The slack, and as much again that is never claimed, so that full devices can swap."""
+        return 2 * self.slack_bytes
+
+    def lots_in(self, room_bytes: int) -> int:
+        """A room in lots of the mean size. If these add up to the model's lots, it fits."""
+        lots, size = self.layers * self.experts, max(1, self.lot_bytes)
+        sure = max(0, room_bytes - self.reserve_bytes) // size
+        return max(sure, lots) if room_bytes >= lots * size else sure
 
     def carrying(self) -> "ModelDemand":
         """With `carried_bytes` added to lots that are bare experts so far."""
         wide, narrow = (size and size + self.carried_bytes for size in self.sizes)
         return replace(self, lot_bytes=wide, narrow_lot_bytes=narrow)
 
-    @property
+    @cached_property
     def carried_bytes(self) -> int:
         """Each lot's equal part of attention, head and embedding."""
         shared = self.layers * self.attention_bytes + self.head_bytes + self.embedding_bytes

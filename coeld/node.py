@@ -275,7 +275,7 @@ class Node:
         urgent, settled = (now >= max(at, self._joined_at) for at in self._quiet.rests)
         effects: list[Effect] = []
         if perception.me.model is not None:
-            effects = migration.plan(self._lots_wanted(demand, urgent, settled, now), *demand.sizes)
+            effects = migration.plan(self._lots_wanted(demand, urgent, settled, now), demand.size)
             narrow = ranges(migration.narrow_layers | self.widths.narrow)
             perception.tell(serving=migration.serving, narrow=narrow)
             self._tell_spans(demand, urgent and not migration.busy)

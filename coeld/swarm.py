@@ -212,8 +212,8 @@ class Bidder:
         room = self.room(swarm)
         narrow = room.narrow or any(record.narrow for record in swarm.records)
         copies = 1 if narrow or swarm.me.sparing else swarm.copies
-        most = room.claimable(self.most, self.whole)
-        return bundle(swarm.me.origin, self._bids, swarm.rivals, most, copies, barred)
+        winning = bundle(swarm.me.origin, self._bids, swarm.rivals, copies, barred)
+        return room.take(winning, self.most, self.whole)
 
 
 def _matters(swarm: Swarm, before: Facts) -> bool:

@@ -79,7 +79,7 @@ class Bidder:
     def rebid(self) -> bytes | None:
         """What to tell the others, if the claims changed."""
         rivals = leaders(self.heard.values())
-        claims = bundle(self.node, self.bids, rivals, self.room, 1, ())
+        claims = tuple(sorted([*bundle(self.node, self.bids, rivals, 1, ())][: self.room]))
         if claims == self.record.claims:
             return None
         seq, model = self.record.seq + 1, self.record.model

@@ -3,7 +3,7 @@
 CBBA (Choi, Brunet, How: "Consensus-Based Decentralized Auctions for Robust Task Allocation",
 IEEE T-RO 2009) with two simplifications that this problem allows. Every device publishes only its
 own claims, so there is no news of third parties to reconcile and a dead device's claims vanish
-with it; and lots have equal size, so both phases (bundle, release what was outbid) are one greedy
+with it; and bids are independent, so both phases (bundle, release what was outbid) are one greedy
 pass. Tasks are copies of lots, copy 0 the owner, higher ones replicas; every copy 0 comes before
 any copy 1, so memory is spent on coverage first. All bids of all devices are in one total order
 (copy, bid, node, lot), hence there is exactly one stable outcome, the one a central greedy would
@@ -14,7 +14,7 @@ it the lot or a replica, and how much that knows; then decides a rendezvous hash
 *layer*. So other replicas are whole layers, which stay where they are when devices join or leave.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from coeld.deployment.cost import CostModel
@@ -122,26 +122,24 @@ def bundle(
     me: NodeId,
     offered: Mapping[Lot, Bid],
     rivals: Mapping[Task, Offer],
-    capacity: int,
     copies: int,
     barred: Collection[Lot],
-) -> tuple[Claim, ...]:
-    """Of the bids `offered` here the best claims that no rival beats, at most `capacity`, by lot.
+) -> Iterator[Claim]:
+    """Of the bids `offered` here the claims that no rival beats, the best first. A device makes as
+    many as fit.
 
     `rivals` are the leaders among the others; lots in `barred` could not be loaded here lately.
     """
     ranked = [(offered[lot], lot) for lot in sorted(offered) if lot not in barred]
     ranked.sort(key=lambda item: item[0], reverse=True)  # of equals the first lot
-    won: dict[Lot, Claim] = {}
+    won: set[Lot] = set()
     for copy in range(copies):
         for mine, lot in ranked:
-            if len(won) >= capacity:
-                return tuple(sorted(won.values()))
             if lot not in won:
                 rival = rivals.get((lot, copy))
                 if rival is None or (mine, me) > rival:
-                    won[lot] = Claim(lot, copy, mine)
-    return tuple(sorted(won.values()))
+                    won.add(lot)
+                    yield Claim(lot, copy, mine)
 
 
 # ---- the outcome, as this device sees it ---------------------------------------------------------

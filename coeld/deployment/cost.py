@@ -143,7 +143,7 @@ class CostModel:
         self.demand, self.devices, self.links, self.spans = demand, tuple(devices), links, spans
         self.askers = {d: device.weight for d, device in enumerate(devices) if device.weight > 0}
         """With their weights."""
-        self.rooms = [device.memory_bytes // max(1, demand.lot_bytes) for device in devices]
+        self.rooms = [demand.lots_in(device.memory_bytes) for device in devices]
         """Lots that fit at each device."""
         self.works = tuple(device.work for device in devices)
         cache_bytes = demand.kv_bytes_per_token * context_tokens // demand.layers

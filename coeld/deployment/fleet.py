@@ -16,7 +16,7 @@ import msgspec
 
 from coeld.deployment.cost import CUT_US, LAN, ROW_SPEED, Device, Link, Links, crowds_percent
 from coeld.deployment.placing import Facts, tie
-from coeld.deployment.widths import capacity, must_narrow
+from coeld.deployment.widths import capacity, must_narrow, usable_bytes
 from coeld.facts import ModelDemand
 from coeld.records import OFFERED, MeasuredLink, Rates, Record
 from coeld.shares import SHARDS_MAX
@@ -65,7 +65,7 @@ def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = Tr
     devices = tuple(
         Device(
             record.origin,
-            room if narrow else capacity(record.memory_budget_bytes, demand) * demand.lot_bytes,
+            room if narrow else usable_bytes(record.memory_budget_bytes, demand),
             *_speeds(record),
             weight=weight(record.asked.rates),
             cut_us=record.cut_us or CUT_US,

@@ -8,10 +8,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 
 from coeld.deployment.cost import CostModel, Held
 from coeld.deployment.ways import islands
+from coeld.ids import Lot
 
 Placed = tuple[tuple[int, ...], ...]
 """By layer and expert, the device that owns the lot."""
@@ -67,21 +68,51 @@ def with_rest(model: CostModel, whole: Sequence[int]) -> Placed:
 def filled(model: CostModel, served: Served, wanted: Placed) -> Placed | None:
     """What is `served`, and the holes of each layer at those who have less of it than is `wanted`,
     else where most room is. None: a device has no room for what it serves."""
-    taken = Counter(device for layer in served for device in layer)
-    left = [room - taken[device] for device, room in enumerate(model.rooms)]
-    if min(left) < 0:
+    demand, left = model.demand, _free_bytes(model, served)
+    if min(left) < -demand.slack_bytes:
         return None
 
-    def layer_filled(layer: Sequence[int | None], aim: Sequence[int]) -> tuple[int, ...]:
-        due = Counter(aim) - Counter(device for device in layer if device is not None)
-        takers = (device for device in due.elements() if left[device])
+    def layer_filled(index: int, layer: Sequence[int | None]) -> tuple[int, ...]:
+        due = Counter(wanted[index]) - Counter(device for device in layer if device is not None)
+        takers = (device for device in due.elements() if left[device] > 0)
         found = []
-        for device in layer:
+        for lot, device in zip(demand.lots_of(index), layer, strict=True):
             found.append(next(takers, left.index(max(left))) if device is None else device)
-            left[found[-1]] -= device is None
+            left[found[-1]] -= demand.size(lot) if device is None else 0
         return tuple(found)
 
-    return tuple(map(layer_filled, served, wanted))
+    return tuple(layer_filled(*each) for each in enumerate(served))
+
+
+def _free_bytes(model: CostModel, served: Served) -> list[int]:
+    """At each device; it may go below zero by the model's `slack_bytes`."""
+    left = [room * model.demand.lot_bytes for room in model.rooms]
+    for lot, device in zip(model.demand.lots(), chain(*served), strict=True):
+        if device is not None:
+            left[device] -= model.demand.size(lot)
+    return left
+
+
+def fitted(model: CostModel, placed: Placed) -> Placed:
+    """A placement that was made by counting lots, corrected for their real sizes.
+
+    Overfull devices hand lots to one with room, first of layers that are in parts anyway, and to a
+    device that has a part of the layer if possible.
+    """
+    demand, left = model.demand, _free_bytes(model, placed)
+    found, torn = [*map(list, placed)], [len({*layer}) > 1 for layer in placed]
+
+    def order(lot: Lot) -> tuple[int, int]:
+        return (0, lot.expert) if torn[lot.layer] else (1, -lot.layer)
+
+    for lot in sorted(demand.lots(), key=order) if min(left) < -demand.slack_bytes else ():
+        layer = found[lot.layer]
+        if left[layer[lot.expert]] < -demand.slack_bytes:
+            taker = max(range(len(left)), key=lambda d: (left[d] > 0, d in layer, left[d]))
+            left[layer[lot.expert]] += demand.size(lot)
+            left[taker] -= demand.size(lot)
+            layer[lot.expert] = taker
+    return tuple(map(tuple, found))
 
 
 def with_replicas(model: CostModel, placed: Placed, copies: int) -> Held:

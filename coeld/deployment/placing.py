@@ -27,6 +27,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from coeld.deployment import parts
@@ -107,6 +108,7 @@ def fresh(facts: Facts) -> Proposal | None:
     if not facts.narrow and sum(model.rooms) < len(facts.demand.lots()):
         return None
     whole = blocks(model, _layers_that_fit(facts), _order(facts))
+    whole = _with_real_borders(facts, whole) if _by_size(facts) else whole
     found = _proposal(facts, parts.with_rest(model, whole))
     if facts.narrow or not (facts.spans and facts.measured):
         return found
@@ -170,7 +172,7 @@ def kept(facts: Facts, served: Mapping[Lot, NodeId], best: Proposal) -> Proposal
     there = [[*map(places.get, demand.lots_of(layer))] for layer in range(demand.layers)]
     if facts.narrow or not (parts.mostly_torn(there) or None in _whole_at(best.placed)):
         wanted = [layer[0] for layer in best.placed]
-        whole = completed(model, _whole_at(there), _layers_that_fit(facts), wanted)
+        whole = completed(model, _whole_at(there), *_layer_rooms(facts), wanted)
         placed = parts.with_rest(model, whole) if whole else None
     else:
         placed = parts.filled(model, there, best.placed)
@@ -195,6 +197,7 @@ def placement_ns(facts: Facts, placed: Placed) -> int:
 
 @lru_cache(maxsize=4)
 def _proposal(facts: Facts, placed: Placed) -> Proposal:
+    placed = parts.fitted(facts.model(), placed) if _by_size(facts) else placed
     nodes = (facts.devices[device].node for layer in placed for device in layer)
     owners = dict(zip(facts.demand.lots(), nodes, strict=True))
     return Proposal(owners, placement_ns(facts, placed), placed)
@@ -232,6 +235,45 @@ def _layers_that_fit(facts: Facts) -> list[int]:
         if sum(roomy) >= demand.layers:
             return roomy
     return [room // max(1, demand.lot_bytes) // demand.experts for room in rooms]
+
+
+def _by_size(facts: Facts) -> bool:
+    """Whether lots differ in size. Narrow layers all count as the largest."""
+    return bool(facts.demand.expert_sizes) and not facts.narrow
+
+
+def _layer_rooms(facts: Facts) -> tuple[Sequence[int], Sequence[int]]:
+    """Each device's room for whole layers and each layer's size: in layers if all are alike, else
+    in bytes, less the KV caches of spans if all layers fit so."""
+    demand, counts = facts.demand, _layers_that_fit(facts)
+    if not _by_size(facts):
+        return counts, [1] * demand.layers
+    rooms = [lots and lots * demand.lot_bytes + demand.slack_bytes for lots in facts.model().rooms]
+    askers = len(facts.model().askers) if facts.spans else 0
+    roomy = [room - cache_bytes(demand, n, askers) for room, n in zip(rooms, counts, strict=True)]
+    most = {device: demand.layers for _tie, device in sorted(_order(facts))}
+    fits = len(_fill_in_order(demand.layer_bytes, roomy, most)) == demand.layers
+    return roomy if fits else rooms, demand.layer_bytes
+
+
+def _with_real_borders(facts: Facts, whole: Sequence[int]) -> list[int]:
+    """Blocks for layers of unequal size: as near to `whole` as fits, else with its devices filled
+    up, else with all devices. Layers that fit nowhere are left out."""
+    (rooms, sizes), layers = _layer_rooms(facts), facts.demand.layers
+    ends = {device: layer + 1 for layer, device in enumerate(whole)}
+    everybody = [device for _tie, device in sorted(_order(facts))]
+    tries = ends, dict.fromkeys(ends, layers), dict.fromkeys(everybody, layers)
+    return max((_fill_in_order(sizes, rooms, each) for each in tries), key=len)
+
+
+def _fill_in_order(
+    sizes: Sequence[int], rooms: Sequence[int], ends: Mapping[int, int]
+) -> list[int]:
+    """Each device of `ends` takes the next layers that fit, up to its end."""
+    placed: list[int] = []
+    for device, end in ends.items():
+        placed += [device for used in accumulate(sizes[len(placed) : end]) if used <= rooms[device]]
+    return placed
 
 
 def cache_bytes(demand: ModelDemand, layers: int, askers: int) -> int:
@@ -286,7 +328,11 @@ def _counts(
 
 
 def completed(
-    model: CostModel, served: Sequence[int | None], rooms: Sequence[int], wanted: Sequence[int]
+    model: CostModel,
+    served: Sequence[int | None],
+    rooms: Sequence[int],
+    sizes: Sequence[int],
+    wanted: Sequence[int],
 ) -> list[int] | None:
     """What is served, as far as it has room, and each other layer at the device where it costs
     least. None: there is no room.
@@ -295,8 +341,8 @@ def completed(
     """
     left, placed = list(rooms), list(served)
     for layer, device in enumerate(served):
-        if device is not None and left[device]:
-            left[device] -= 1
+        if device is not None and left[device] >= sizes[layer]:
+            left[device] -= sizes[layer]
         else:
             placed[layer] = None
     alone = [_block_ns(model, device, 1) for device in range(len(left))]
@@ -304,12 +350,12 @@ def completed(
     for layer in [layer for layer, device in enumerate(placed) if device is None]:
         near = {placed[at] for at in (layer - 1, layer + 1) if 0 <= at < len(placed)}
         prices = [(beside if d in near else alone)[d] for d in range(len(left))]
-        free = [d for d, room in enumerate(left) if room > 0]
+        free = [d for d, room in enumerate(left) if room >= sizes[layer]]
         if not free:
             return None
         chosen = min(free, key=lambda d: (prices[d], d != wanted[layer], d))
         placed[layer] = chosen
-        left[chosen] -= 1
+        left[chosen] -= sizes[layer]
     return [device for device in placed if device is not None]
 
 

@@ -1,15 +1,15 @@
 """How much of a model this device may claim and hold, and what the swarm lacks. Pure."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
 from coeld.deployment.cost import CostModel
 from coeld.deployment.fleet import considered
 from coeld.deployment.placing import cache_bytes, whole_layers
-from coeld.deployment.widths import capacity, in_narrow
+from coeld.deployment.widths import capacity, in_narrow, usable_bytes
 from coeld.facts import ModelDemand
 from coeld.ids import Lot, NodeId
-from coeld.records import Record
+from coeld.records import Claim, Record
 
 
 class Room:
@@ -27,7 +27,8 @@ class Room:
         self.lots = capacity(me.memory_budget_bytes, self.demand)
         """How many fit here."""
         self.beside_trunk_bytes = max(0, me.memory_budget_bytes - stored.trunk_bytes)
-        self.capacity_bytes = self.beside_trunk_bytes if narrow else self.lots * stored.lot_bytes
+        usable = usable_bytes(me.memory_budget_bytes, stored)
+        self.capacity_bytes = self.beside_trunk_bytes if narrow else usable
         """For lots; in whole ones while all have one size."""
 
     def claimable(self, most: int, whole: bool) -> int:
@@ -50,7 +51,8 @@ class Room:
         mine = [lot for lot, node in owners.items() if node == self.me.origin]
         layers = whole_layers(self.stored, mine)
         caches = cache_bytes(self.stored, len(layers), len(model.askers))
-        return max(capacity(self.me.memory_budget_bytes - caches, self.stored), len(mine))
+        owned = -(-self.stored.bytes_of(mine) // max(1, self.stored.lot_bytes))
+        return max(capacity(self.me.memory_budget_bytes - caches, self.stored), owned)
 
     @property
     def others_suffice(self) -> bool:
@@ -63,7 +65,26 @@ class Room:
         """What loading may fill up to."""
         if self.narrow:
             return self.capacity_bytes
-        return self.claimable(most, whole) * self.stored.lot_bytes
+        spare = self.stored.slack_bytes
+        return min(self.capacity_bytes, self._claimable_bytes(most, whole) + spare)
+
+    def take(self, claims: Iterable[Claim], most: int, whole: bool) -> tuple[Claim, ...]:
+        """The first of these claims that fit, by lot. Layers of unequal size cannot be counted in
+        advance, so with `whole` the one that does not fit is given up."""
+        left, taken = self._claimable_bytes(most, whole), list[Claim]()
+        for claim in claims:
+            if (left := left - self.demand.size(claim.lot)) < 0:
+                if whole and self.demand.expert_sizes:
+                    taken = [each for each in taken if each.lot.layer != claim.lot.layer]
+                break
+            taken.append(claim)
+        return tuple(sorted(taken))
+
+    def _claimable_bytes(self, most: int, whole: bool) -> int:
+        if self.demand.expert_sizes:
+            counted = min(most, self.lots) * self.demand.lot_bytes
+            return min(self.capacity_bytes, counted + self.demand.slack_bytes)
+        return self.claimable(most, whole) * self.demand.lot_bytes
 
     def missing_bytes(self, unclaimed: int) -> int:
         """What the swarm lacks, once every device claims what it can and `unclaimed` lots are left:

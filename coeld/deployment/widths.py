@@ -41,20 +41,25 @@ def rest_s(narrow: bool, opening: bool, records: Iterable[Record], quiet_s: floa
 
 def in_narrow(demand: ModelDemand) -> ModelDemand:
     """The demand if every lot were narrow."""
-    return replace(demand, lot_bytes=demand.narrow_lot_bytes, narrow_lot_bytes=0)
+    return replace(demand, lot_bytes=demand.narrow_lot_bytes, narrow_lot_bytes=0, expert_sizes=())
 
 
 def capacity(memory_budget_bytes: int, demand: ModelDemand) -> int:
     """How many lots fit beside the trunk. The budget counts bytes of weights, not resident size."""
-    lots = (memory_budget_bytes - demand.trunk_bytes) // max(1, demand.lot_bytes)
-    return max(0, min(lots, LOTS_PER_RECORD_MAX))
+    return min(demand.lots_in(memory_budget_bytes - demand.trunk_bytes), LOTS_PER_RECORD_MAX)
+
+
+def usable_bytes(memory_budget_bytes: int, demand: ModelDemand) -> int:
+    """The room beside the trunk, rounded down as far as `capacity` stays the same."""
+    lots, room = capacity(memory_budget_bytes, demand), memory_budget_bytes - demand.trunk_bytes
+    return lots and min(room, lots * demand.lot_bytes + demand.reserve_bytes)
 
 
 def must_narrow(demand: ModelDemand, rooms_bytes: Sequence[int]) -> bool:
     """Do the lots fit beside the trunks only if some are narrow?"""
     if not demand.narrow_lot_bytes:
         return False
-    if sum(room // max(1, demand.lot_bytes) for room in rooms_bytes) >= len(demand.lots()):
+    if sum(map(demand.lots_in, rooms_bytes)) >= len(demand.lots()):
         return False
     return sum(_layers(demand, demand.narrow_lot_bytes, room) for room in rooms_bytes) >= (
         demand.layers
@@ -79,24 +84,28 @@ def quotas(demand: ModelDemand, rooms_bytes: Sequence[int], order: Sequence[obje
 
 
 def narrow_layers(
-    demand: ModelDemand, won: Iterable[Lot], room_bytes: int, narrow: Collection[int]
+    demand: ModelDemand, won: Collection[Lot], room_bytes: int, narrow: Collection[int]
 ) -> frozenset[int]:
     """Of the layers won, those to hold in fewer bits, so that all fit; `narrow` are already.
 
     Room is left for one lot beside itself, so that a lot can change its width and answer.
     """
-    counts = Counter(lot.layer for lot in won)
-    over = sum(counts.values()) * demand.lot_bytes - room_bytes
+    over = demand.bytes_of(won) - room_bytes
+    if len(won) < demand.layers * demand.experts:
+        over += demand.slack_bytes  # for swaps with the other owners
     if over <= 0 or not demand.narrow_lot_bytes:
         return frozenset()
     over += demand.lot_bytes
+    saved = Counter[int]()
+    for lot in won:
+        saved[lot.layer] += demand.size(lot) - demand.size(lot, narrow=True)
     rank = {layer: place for place, layer in enumerate(demand.narrow_first)}
     chosen: list[int] = []
-    for layer in sorted(counts, key=lambda layer: (layer not in narrow, rank.get(layer, 0), layer)):
+    for layer in sorted(+saved, key=lambda layer: (layer not in narrow, rank.get(layer, 0), layer)):
         if over <= 0:
             break
         chosen.append(layer)
-        over -= counts[layer] * (demand.lot_bytes - demand.narrow_lot_bytes)
+        over -= saved[layer]
     return frozenset(chosen)
 
 

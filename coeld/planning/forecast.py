@@ -112,7 +112,7 @@ def rooms_bytes(demand: ModelDemand, machines: Sequence[Machine], context_tokens
 def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: int) -> int:
     """Bytes of memory that are missing for all lots."""
     rooms = rooms_bytes(demand, machines, context_tokens)
-    short = demand.layers * demand.experts - sum(room // demand.lot_bytes for room in rooms)
+    short = demand.layers * demand.experts - sum(map(demand.lots_in, rooms))
     return max(0, short) * demand.lot_bytes
 
 
@@ -121,7 +121,7 @@ def enough_each(found: Forecast) -> int:
     demand = found.demand
     lots = -(-demand.layers * demand.experts // len(found.machines))
     cache = demand.kv_bytes_per_token * found.usage.context_tokens
-    return demand.trunk_bytes + cache + lots * demand.lot_bytes
+    return demand.trunk_bytes + cache + lots * demand.lot_bytes + demand.reserve_bytes
 
 
 def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Forecast:

@@ -38,9 +38,8 @@ def _safety(world: World, device: Device, effect: Effect) -> None:
         assert not here | lots & (device.loading | device.draining | device.changing), (
             f"{device.id} loads what it holds already"
         )
-        used = (
-            demand.trunk_bytes + bytes_of(world, device) + len(lots) * demand.sizes[effect.narrow]
-        )
+        loaded = sum(demand.size(lot, effect.narrow) for lot in lots)
+        used = demand.trunk_bytes + bytes_of(world, device) + loaded
         assert used <= device.spec.budget_bytes, f"{device.id} loads {used} bytes"
     if isinstance(effect, SwapRoutes):
         before = device.table
@@ -61,9 +60,9 @@ def _safety(world: World, device: Device, effect: Effect) -> None:
 def bytes_of(world: World, device: Device) -> int:
     """The lots in a device's memory, both forms of what is changing its width."""
     held = [*device.serving, *device.loading, *device.draining]
-    sizes = (device.demand or world.demand).sizes
-    now = sum(sizes[lot in device.narrow] for lot in held)
-    return now + sum(sizes[lot not in device.narrow] for lot in device.changing)
+    size = (device.demand or world.demand).size
+    now = sum(size(lot, lot in device.narrow) for lot in held)
+    return now + sum(size(lot, lot not in device.narrow) for lot in device.changing)
 
 
 def _absent(world: World, device: Device, model: ModelHash, lots: Iterable[Lot]) -> list[Lot]:
@@ -135,7 +134,7 @@ def rooms(world: World) -> list[int]:
     """For how many lots there is room at each device with a running engine."""
     demand = world.demand
     return [
-        max(0, device.spec.budget_bytes - demand.trunk_bytes) // demand.lot_bytes
+        demand.lots_in(device.spec.budget_bytes - demand.trunk_bytes)
         for device in world.up()
         if device.engine
     ]

@@ -13,10 +13,12 @@ import json
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import cached_property
+from math import ceil
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, ValidationError, convert, field, to_builtins
 from msgspec.json import encode
+from msgspec.json import format as format_json
 from msgspec.structs import asdict, replace
 
 from coeld.errors import BadModelFile
@@ -97,7 +99,7 @@ class Manifest(Record, frozen=True, dict=True):
     """What its maker recommends: temperature, top_k, top_p, min_p, repetition_penalty."""
 
     def to_json(self) -> str:
-        return json.dumps(self._value(), sort_keys=True, indent=1)
+        return format_json(json.dumps(self._value(), sort_keys=True), indent=1)
 
     def _value(self) -> dict[str, Any]:
         """What says nothing is left out, so that older manifests keep their hash."""
@@ -198,9 +200,10 @@ class Manifest(Record, frozen=True, dict=True):
 
     def demand(self) -> ModelDemand:
         """What the market has to know of a model, the narrow form of its experts included."""
-        refs = self.kinds_of_experts()
-        lot_bytes = max(map(tensor_bytes, refs))
-        narrow_bytes = max(tensor_bytes(narrow_ref(self.shape, ref)) for ref in refs)
+        stored = tuple(layer.expert_bytes for layer in self.layers)
+        narrow = tuple(self._of_each_expert(lambda ref: tensor_bytes(narrow_ref(self.shape, ref))))
+        lot_bytes = ceil(sum(map(sum, stored)) / (self.shape.layers * self.shape.experts))
+        narrow_bytes = ceil(max(map(sum, narrow)) / self.shape.experts)
         narrows = narrow_bytes < lot_bytes
         attention = [attention_bytes(ref) for ref in self.trunk]
         return ModelDemand(
@@ -221,6 +224,7 @@ class Manifest(Record, frozen=True, dict=True):
             attention_bytes=max(attention),
             shards=self.shards,
             slices=self.shape.slices,
+            expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
         ).carrying()
 
 

@@ -147,7 +147,7 @@ def _weights_bytes(plan: Forecast) -> int:
 def _lots_bytes(plan: Forecast, index: int) -> int:
     """Of the lots that a device would own."""
     mine = (lot for lot, owner in plan.owners.items() if owner == index)
-    return sum(plan.demand.sizes[lot.layer in plan.narrow] for lot in mine)
+    return sum(plan.demand.size(lot, lot.layer in plan.narrow) for lot in mine)
 
 
 def _devices(plan: Forecast) -> Table:

@@ -15,13 +15,18 @@ goes before what is loaded, because it makes room, and what gets wider after it.
 lot fits beside itself, some of one layer are dropped first. Pure.
 """
 
+from bisect import bisect
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import accumulate, chain
 from typing import Final, NamedTuple
 
 from coeld.events import DropLots, Effect, LoadLots
 from coeld.ids import Lot, NodeId
 from coeld.records import Record
+
+Size = Callable[[Lot, bool], int]
+"""Bytes of a lot, as it is stored or narrow."""
 
 BATCH_BYTES: Final = 256 << 20
 """That are loaded together, but one lot at least: larger batches compile fewer plans, smaller ones
@@ -103,12 +108,11 @@ class Migration:
         """Layers of which something is here in fewer bits than stored, or is about to be."""
         return {lot.layer for lot in self._narrow | self._changing}
 
-    def bytes(self, lot_bytes: int, narrow_bytes: int = 0) -> int:
+    def bytes(self, size: Size) -> int:
         """What is in memory, or will be in a moment."""
-        widening = len(self._changing & self._narrow)
-        narrow = len(self._narrow) + len(self._changing) - widening
-        forms = sum(map(len, (self._serving, self._loading, self._draining, self._changing)))
-        return (forms - narrow) * lot_bytes + narrow * narrow_bytes
+        held = chain(self._serving, self._loading, self._draining)
+        second_forms = sum(size(lot, lot not in self._narrow) for lot in self._changing)
+        return second_forms + sum(size(lot, lot in self._narrow) for lot in held)
 
     def has_parts(self, experts: int) -> bool:
         """Of layers. Devices that exchange such for whole ones need all their room for it."""
@@ -177,30 +181,30 @@ class Migration:
 
     # ---- what to do next -------------------------------------------------------------------
 
-    def plan(self, wish: Wish, lot_bytes: int, narrow_bytes: int = 0) -> list[Effect]:
+    def plan(self, wish: Wish, size: Size) -> list[Effect]:
         """The next drops and the next batch of loads, already applied to the states.
 
         One batch is in flight at a time, so what is decided while it loads is decided on facts.
         """
-        sizes = lot_bytes, narrow_bytes
-        room = wish.fill_bytes - self.bytes(*sizes)
+        used = self.bytes(size)
+        room = wish.fill_bytes - used
         holes, rest = self._wanted(wish)
         narrower, wider = self._changes(wish)
         drop = self._surplus(wish, bool(narrower or wider))
-        self._make_room(wish, self.bytes(*sizes) - wish.capacity_bytes, 4, drop, sizes)
+        self._make_room(wish, used - wish.capacity_bytes, 4, drop, size)
         if holes and not narrower:
-            self._make_room(wish, _bytes(holes, wish, sizes) - room, 3, drop, sizes)
+            self._make_room(wish, _bytes(holes, wish, size) - room, 3, drop, size)
         elif rest and not holes and not self.busy:
             layer = [lot for lot in rest if lot.layer == rest[0].layer]
             worst = int(wish.won[rest[0]] == 0)
-            self._make_room(wish, _bytes(layer, wish, sizes) - room, worst, drop, sizes)
+            self._make_room(wish, _bytes(layer, wish, size) - room, worst, drop, size)
         load: list[Lot] = []
         wanted = narrower or holes or rest or wider
         if wanted and not self.busy:
-            load = self._batch(wanted, wish.narrow, room, sizes)
+            load = self._batch(wanted, wish.narrow, room, size)
             changes = wanted[0] in self._serving
             if changes and not load and not drop and not self._draining:
-                drop = _instead(wanted, room, sizes, wish.narrow)
+                drop = _instead(wanted, room, size, wish.narrow)
             (self._changing if changes else self._loading).update(load)
         self._serving.difference_update(drop)
         self._draining.update(drop)
@@ -218,7 +222,7 @@ class Migration:
         return narrower if wish.urgent else [], wider if wish.settled else []
 
     def _batch(
-        self, lots: Sequence[Lot], narrow: Collection[int], room: int, sizes: tuple[int, int]
+        self, lots: Sequence[Lot], narrow: Collection[int], room: int, size: Size
     ) -> list[Lot]:
         """The first lots of one width that fit: a batch, or more to complete a layer, for layers
         are served whole. What is smaller goes first where nothing else fits: full devices that
@@ -226,9 +230,9 @@ class Migration:
         first = lots[0].layer in narrow
         for width in (first, not first):
             alike = [lot for lot in lots if (lot.layer in narrow) == width]
-            size = max(1, sizes[width])
-            fits = min(max(0, room) // size, len(alike))
-            count = min(fits, max(1, self._batch_bytes // size))
+            totals = [*accumulate(size(lot, width) for lot in alike)]
+            fits = bisect(totals, room)
+            count = min(fits, max(1, bisect(totals, self._batch_bytes)))
             while 0 < count < fits and alike[count].layer == alike[count - 1].layer:
                 count += 1
             if count:
@@ -256,9 +260,7 @@ class Migration:
         self._spare_since = {lot: since[lot] for lot in since.keys() - drop}
         return drop
 
-    def _make_room(
-        self, wish: Wish, need: int, worst: int, drop: list[Lot], sizes: tuple[int, int]
-    ) -> None:
+    def _make_room(self, wish: Wish, need: int, worst: int, drop: list[Lot], size: Size) -> None:
         """Drop more lots, until `need` bytes are on their way out or none is left whose loss hurts
         no more than `worst`; those missed least first, and of what others serve whole layers."""
 
@@ -267,7 +269,7 @@ class Migration:
                 return 0 if lot not in wish.won else 1 if wish.won[lot] > 0 else 2
             return 3 if lot not in wish.won else 4
 
-        need -= sum(sizes[lot in self._narrow] for lot in (*self._draining, *drop))
+        need -= sum(size(lot, lot in self._narrow) for lot in (*self._draining, *drop))
         if need <= 0:
             return
         begun, going = None, set(drop)
@@ -276,23 +278,22 @@ class Migration:
                 return
             if lot not in going:
                 drop.append(lot)
-                need -= sizes[lot in self._narrow]
+                need -= size(lot, lot in self._narrow)
                 begun = lot.layer, True
 
 
-def _bytes(lots: Iterable[Lot], wish: Wish, sizes: tuple[int, int]) -> int:
+def _bytes(lots: Iterable[Lot], wish: Wish, size: Size) -> int:
     """What these take in memory once they are loaded as wished."""
-    return sum(sizes[lot.layer in wish.narrow] for lot in lots)
+    return sum(size(lot, lot.layer in wish.narrow) for lot in lots)
 
 
-def _instead(
-    lots: Sequence[Lot], room: int, sizes: tuple[int, int], narrow: Collection[int]
-) -> list[Lot]:
+def _instead(lots: Sequence[Lot], room: int, size: Size, narrow: Collection[int]) -> list[Lot]:
     """Lots of one layer to drop, that they may be read in their other width."""
     layer = [lot for lot in lots if lot.layer == lots[0].layer]
     if lots[0].layer in narrow:
         return layer
-    return layer[: max(0, room) // max(1, sizes[0] - sizes[1])]
+    growth = accumulate(size(lot, False) - size(lot, True) for lot in layer)
+    return layer[: bisect([*growth], room)]
 
 
 # ---- is it worth it? ---------------------------------------------------------------------------

@@ -30,14 +30,8 @@ class Bidder:
 
     def rebid(self) -> bool:
         rivals = leaders(self.heard.values())
-        claims = bundle(
-            self.id,
-            self.bids,
-            rivals,
-            self.capacity,
-            self.copies,
-            self.barred,
-        )
+        winning = bundle(self.id, self.bids, rivals, self.copies, self.barred)
+        claims = tuple(sorted([*winning][: self.capacity]))
         if claims == self.record.claims:
             return False
         self.record = Record(self.id, 1, self.record.seq + 1, claims=claims)

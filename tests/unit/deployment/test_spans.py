@@ -201,7 +201,7 @@ def test_the_faster_device_takes_what_it_can() -> None:
 def test_holes_go_to_a_neighbour_among_equals_and_to_a_faster_one_at_once() -> None:
     served = [0, 0, 0, None, None, 1, 1, 1, 1, 1, 1, 1]
     model = priced([4000, 4000, 4000], [LAN] * 3)
-    assert completed(model, served, [4, 8, 9], [2] * 12) == [0, 0, 0, 0, 1] + [1] * 7
+    assert completed(model, served, [4, 8, 9], [1] * 12, [2] * 12) == [0, 0, 0, 0, 1] + [1] * 7
     fast = priced([4000, 4000, 90_000], [LAN] * 3, lot=10**7)
-    assert completed(fast, served, [4, 8, 9], [0] * 12) == [0, 0, 0, 2, 2] + [1] * 7
-    assert completed(model, served, [4, 7, 0], [2] * 12) is None
+    assert completed(fast, served, [4, 8, 9], [1] * 12, [0] * 12) == [0, 0, 0, 2, 2] + [1] * 7
+    assert completed(model, served, [4, 7, 0], [1] * 12, [2] * 12) is None
