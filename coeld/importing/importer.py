@@ -31,8 +31,8 @@ from coeld.store.store import Store, check_name
 Progress = Callable[[int, int, str], None]
 """(done bytes, total bytes, what): called often, with rising `done`."""
 
-FRAMING_BYTES: Final = 16 << 10
-"""About what ONNX and padding to pages add to the weights of a blob."""
+FRAMING_BYTES: Final = 8 << 10
+"""About what the ONNX graph adds to the weights of a blob."""
 
 NO_WORDS: Final = Vocabulary(b"", None, (), False, None)
 
@@ -64,7 +64,8 @@ def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:
     """
     plan, builder = plan_import(checkpoint, precision)
     blobs = 4 + plan.shape.layers * (1 + plan.shape.experts)
-    return builder.weights_bytes() + blobs * FRAMING_BYTES
+    padding = builder.padding_bytes() if isinstance(builder, Requantizer) else 0
+    return builder.weights_bytes() + padding + blobs * FRAMING_BYTES
 
 
 def require_new(store: Store, name: str, update: bool = False) -> Manifest | None:

@@ -17,7 +17,15 @@ from coeld.importing.families.drawing import Blueprint
 from coeld.importing.families.family import Floats, Source
 from coeld.importing.quantizer import quantize, quantize_tiled
 from coeld.store.onnx_blobs import FLOAT_BITS, Blob, expert_blob, linear_blob
-from coeld.store.shape import Form, Shape, head_form, trunk_layout, trunk_matrices
+from coeld.store.shape import (
+    PAGE,
+    Form,
+    Shape,
+    expert_matrices,
+    head_form,
+    trunk_layout,
+    trunk_matrices,
+)
 
 Weights = dict[str, Any]
 
@@ -60,6 +68,14 @@ class Requantizer:
     def weights_bytes(self) -> int:
         experts = sum(expert_bytes(self._plan, bits) for row in self._bits for bits in row)
         return experts + trunk_bytes(self._plan, self._trunk_bits)
+
+    def padding_bytes(self) -> int:
+        """On disk: a tensor that fills whole pages begins at one."""
+        counts = [n * k for _name, n, k in expert_matrices(self._plan.shape)]
+        widths = [
+            width for row in self._bits for bits in row for width in (bits, 32 / self._plan.block)
+        ]
+        return PAGE * sum(count * width % (8 * PAGE) == 0 for width in widths for count in counts)
 
     def _weights(self, layer: int) -> Iterator[dict[str, Floats]]:
         """As `_read`, after the calibration has caught up with layers of an earlier run."""

@@ -11,12 +11,16 @@ from coeld.errors import BadModelFile, ModelError, UnsupportedModel
 from coeld.importing.calibration import Calibration, rms_norm, times
 from coeld.importing.families import FAMILIES, blueprint
 from coeld.importing.families.drawing import Blueprint, half_rotated
+from coeld.importing.importer import import_checkpoint
+from coeld.store.store import Store
+from coeld.store.tiles import Tiled, dequantize
 from tests.fakes.memory_checkpoint import (
     ARCHITECTURES,
     MemoryCheckpoint,
     gguf_spelling,
     huggingface,
 )
+from tests.harness.importing import quiet
 from tests.harness.tiny_checkpoints import golden_tokens
 
 GOLDEN = Path(__file__).parents[2] / "golden/families"
@@ -67,7 +71,7 @@ def test_granites_shared_expert_adds_to_the_routed_ones() -> None:
     assert np.abs(logits(blueprint(shared), tokens) - silent).max() > 0.1
 
 
-def test_gpt_oss_as_it_is_published_is_in_mxfp4() -> None:
+def test_gpt_oss_as_it_is_published_is_in_mxfp4(tmp_path) -> None:
     """Bytes drawn by lot; what they mean is looked up one nibble at a time."""
     rng = np.random.default_rng(0)
     plain = huggingface("gpt_oss")
@@ -91,6 +95,12 @@ def test_gpt_oss_as_it_is_published_is_in_mxfp4() -> None:
     tokens = golden_tokens("gpt_oss")[0].tolist()
     expected = logits(blueprint(plain), tokens)
     np.testing.assert_array_equal(logits(blueprint(packed), tokens), expected)
+    store = Store(tmp_path)
+    stored = store.tensors(import_checkpoint(store, packed, "m", quiet).experts[1][3])
+    for part in "gate", "up", "down":
+        wanted = blueprint(plain).expert(1, 3)[part]
+        found = dequantize(Tiled(stored[f"{part}.w"], "MXFP4"), np.arange(len(wanted)))
+        np.testing.assert_array_equal(found, wanted)
     packed.tensors["model.layers.1.mlp.experts.down_proj_scales"][3, 5, 1] = 255
     with pytest.raises(BadModelFile, match=r"layers\.1\.mlp\.experts\.down_proj_blocks"):
         blueprint(packed).expert(1, 3)

@@ -2,7 +2,8 @@
 
 `tests/samples/format-2` was written by `coeld model add` of commit dee04c6 and is never written
 anew: "dense" in two versions, and "routed", a gpt-oss whose experts have widths that a
-calibration text chose.
+calibration text chose. `format-2-sliced` is from commit afa80b9, and `format-3` holds the same Q5_1
+file with its values unchanged.
 """
 
 import json
@@ -54,6 +55,7 @@ def test_models_are_found_with_their_hashes_and_whole_blobs(store: Store) -> Non
 def test_they_are_listed(store: Store, capsys: pytest.CaptureFixture[str]) -> None:
     main(["model", "list", "--json", "--store", str(store.root)])
     dense, routed = json.loads(capsys.readouterr().out)["installed"]
+    del dense["device"], dense["swarm"]  # predictions for this machine
     assert dense == {
         "name": "dense",
         "hash": DENSE_2,
@@ -88,3 +90,19 @@ def test_the_same_source_still_becomes_the_same_model(
     store, precision = Store(tmp_path), Precision(bits, trunk_bits)
     manifest = import_checkpoint(store, huggingface(name), "x", quiet, precision=precision)
     assert manifest.hash == IMPORTS[name, bits, trunk_bits]
+
+
+@pytest.mark.parametrize(
+    ("sample", "hash_start", "logits"),
+    [
+        ("format-2-sliced", "432b823061680595", [-0.051, 0.495, 3.013, -0.871]),
+        ("format-3", "93ba9cb46549fb08", [-0.002, 0.436, 2.983, -1.003]),
+    ],
+)
+def test_sliced_and_tiled_models_keep_their_hash_and_logits(tmp_path, sample, hash_start, logits):
+    store = Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
+    manifest = store.manifest("moe")
+    assert (manifest.hash[:16], manifest.shape.slices) == (hash_start, 2)
+    model = OpenModel(manifest, store, context_tokens=64)
+    model.hold_everything()
+    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
