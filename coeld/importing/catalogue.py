@@ -22,7 +22,7 @@ class Entry:
     description: str
     licence: str
     installed_bytes: int
-    """About what the store needs for it."""
+    """About what its weights take once installed."""
     source: str
     """A hub reference, as `coeld model add` takes it."""
     download_bytes: int

@@ -55,8 +55,8 @@ class Checkpoint(ABC):
 
     def __init__(self, files: Files = LOCAL) -> None:
         self._access = files
-        self._consumed: set[str] = set()
-        """Tensors read since the import began."""
+        self._consumed: dict[str, set[tuple[int, int]]] = {}
+        """Of each tensor, the (offset, length) of the reads since the import began."""
         self.tensors: dict[str, Tensor] = {}
         self.bytes = 0
         """Size of all files with tensors."""
@@ -78,8 +78,9 @@ class Checkpoint(ABC):
         return sha256(os.fsencode(contents)).hexdigest()
 
     def release(self) -> None:
-        """The tensors read so far are in the store; this import will not read them again."""
-        left = (tensor for name, tensor in self.tensors.items() if name not in self._consumed)
+        """The tensors read in full are in the store; this import will not read them again."""
+        read = {name: sum(size for _, size in reads) for name, reads in self._consumed.items()}
+        left = (tensor for name, tensor in self.tensors.items() if read.get(name, 0) < tensor.bytes)
         self._access.retain([(tensor.path, tensor.offset, tensor.bytes) for tensor in left])
 
     def verify(self) -> None:
@@ -115,7 +116,7 @@ class Checkpoint(ABC):
         rows = (count if stop is None else min(stop, count)) - start
         data = np.empty(rows * tensor.bytes // count, np.uint8)
         offset = tensor.offset + start * tensor.bytes // count
-        self._consumed.add(name)
+        self._consumed.setdefault(name, set()).add((offset, len(data)))
         try:
             got = self._access.read_into(tensor.path, offset, data.data)
         except OSError as exc:

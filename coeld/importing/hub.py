@@ -80,7 +80,8 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
 
 def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
     folder, title, files = download.folder, repository.title, repository.files
-    if repository.offline and not (CONFIG in files and files.keys() & {WHOLE, INDEX}):
+    complete = files.keys() >= {CONFIG, "tokenizer.json"} and files.keys() & {WHOLE, INDEX}
+    if repository.offline and not complete:
         raise repository.offline
     _save(repository, folder, CONFIG)
     config = read_config(folder, title)

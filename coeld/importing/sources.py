@@ -30,8 +30,10 @@ class ModelSource:
 def resolve(text: str) -> ModelSource:
     """Raises ModelError."""
     if os.path.lexists(text):
-        path = Path(text).absolute()
-        return _from_ollama(path) if ollama.is_manifest(path) else ModelSource(Path(text), text)
+        path = Path(os.path.normpath(Path(text).absolute()))
+        return (
+            _from_ollama(path) if ollama.is_manifest(path) else ModelSource(Path(text), path.name)
+        )
     text = text.strip()
     if entry := lookup(text):
         return ModelSource(parse_reference(entry.source), entry.name, entry)

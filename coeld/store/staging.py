@@ -64,6 +64,8 @@ def staged(store: Store, name: str) -> Iterator[Staging]:
         staging = Staging(store, name)
         resumed = staging.partial.exists()
         staging.partial.mkdir(exist_ok=True)
+        for path in staging.partial.glob("*.tmp"):
+            path.unlink()
         try:
             yield staging
         except BaseException:

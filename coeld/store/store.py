@@ -219,6 +219,10 @@ class Store:
         except FileNotFoundError:
             return ()
 
+    def installed_ns(self, name: str) -> int:
+        """When the newest version of an installed model was saved."""
+        return (self._models / f"{check_name(name)}.json").stat().st_mtime_ns
+
     def _unknown(self, name: str) -> UnknownModel:
         return UnknownModel(
             f"no model {name!r} is installed in {self.root} (installed: "
@@ -315,10 +319,7 @@ class Store:
                     f"another coeld process is adding or removing a model in {self.root}. "
                     "Wait for it to finish, then run the command again."
                 ) from None
-            for path in (
-                *self.partial.glob("*.tmp"),
-                *self.partial.glob(f"*{IMPORT_SUFFIX}/*.tmp"),
-            ):
+            for path in self.partial.glob("*.tmp"):
                 _discard(path)
             self._locked = True
             try:

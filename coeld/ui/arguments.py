@@ -1,11 +1,16 @@
 """What several commands take on the command line."""
 
 import argparse
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from coeld.config import load
+from coeld.errors import ConfigError
 from coeld.host.cgroups import usable_cores
+from coeld.host.places import places
+from coeld.store.store import Store, default_store
 
 COUNT_MAX: Final = 1 << 20
 """Of tokens, threads, repeats: more is a mistake."""
@@ -29,3 +34,18 @@ def add_measuring_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--threads", type=whole(), default=usable_cores(), metavar="N")
     parser.add_argument("--store", type=Path, metavar="DIR")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def store_of(args: argparse.Namespace) -> Store:
+    """`--store`, or the store that a daemon with this configuration uses. Raises ConfigError."""
+    if args.store:
+        return Store(args.store)
+    named = getattr(args, "config", None)
+    try:
+        config = load(named)
+    except ConfigError as exc:
+        if named:
+            raise
+        print(f"coeld: ignoring the configuration: {exc}", file=sys.stderr)
+        return Store(default_store())
+    return Store(places(config).store_dir if config.device.store_dir else default_store())

@@ -5,8 +5,7 @@ import json
 from dataclasses import asdict
 
 from coeld.shares import GROUP_MAX
-from coeld.store.store import Store, default_store
-from coeld.ui.arguments import add_measuring_options, whole
+from coeld.ui.arguments import add_measuring_options, store_of, whole
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -38,7 +37,7 @@ def run(arguments: argparse.Namespace) -> int:
     from coeld.engine import measure  # numpy and ONNX Runtime: only when measuring
 
     speed = measure.bench(
-        Store(arguments.store or default_store()),
+        store_of(arguments),
         arguments.model,
         arguments.prompt_tokens,
         arguments.gen_tokens,

@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from coeld.errors import BadRequest
-from coeld.store.store import Store, default_store
 from coeld.text_files import read_text
-from coeld.ui.arguments import add_measuring_options, whole
+from coeld.ui.arguments import add_measuring_options, store_of, whole
 
 TOKEN_BYTES: Final = 64
 """Read of a text for each token: long ones of a vocabulary, where a mean one has four."""
@@ -49,7 +48,7 @@ def run_perplexity(arguments: argparse.Namespace) -> int:
     from coeld.engine import measure  # numpy and ONNX Runtime: only when measuring
 
     text = _text(arguments)
-    store = Store(arguments.store or default_store())
+    store = store_of(arguments)
     manifest = store.manifest(arguments.model)
     if arguments.context > manifest.shape.context_max:
         raise BadRequest(f"--context: the model was trained for {manifest.shape.context_max}.")
@@ -77,7 +76,7 @@ def run_kl(arguments: argparse.Namespace) -> int:
     from coeld.engine import measure
 
     text = _text(arguments)
-    store = Store(arguments.store or default_store())
+    store = store_of(arguments)
     names = (arguments.model, arguments.reference)
     model, reference = measure.open_two(
         store, names, arguments.threads, arguments.context, arguments.narrow

@@ -4,37 +4,21 @@ import argparse
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coeld.config import load
-from coeld.errors import ConfigError, ModelError
-from coeld.host.places import places
+from coeld.errors import ModelError
 from coeld.importing.sources import ModelSource
 from coeld.store.manifest import Manifest
 from coeld.store.staging import Staging, staged, unfinished
-from coeld.store.store import Store, default_store, size_text
+from coeld.store.store import Store, size_text
 from coeld.ui import precision_command
 from coeld.ui.progress import Report, show_progress
 
 if TYPE_CHECKING:
     from coeld.importing.checkpoint import Checkpoint
     from coeld.importing.download import Download
-
-
-def store_of(args: argparse.Namespace) -> Store:
-    """`--store`, or the store that a daemon with this configuration uses. Raises ConfigError."""
-    if args.store:
-        return Store(args.store)
-    named = getattr(args, "config", None)
-    try:
-        config = load(named)
-    except ConfigError as exc:
-        if named:
-            raise
-        print(f"coeld: ignoring the configuration: {exc}", file=sys.stderr)
-        return Store(default_store())
-    return Store(places(config).store_dir if config.device.store_dir else default_store())
 
 
 def install(store: Store, source: ModelSource, name: str, args: argparse.Namespace) -> Manifest:
@@ -59,20 +43,19 @@ def _import(
 ) -> Manifest:
     # Half a second: numpy, onnx, tokenizers.
     from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
+    from coeld.importing.precision import Precision
 
     require_new(staging, name, args.update)
     with _opened(source, staging, progress) as (checkpoint, download):
         checkpoint.source = source.title or checkpoint.source
         checkpoint.licence = source.entry.licence if source.entry else checkpoint.licence
         # Choosing within a budget reads all weights: until then, 8 bits are the upper bound.
-        uniform = argparse.Namespace(**vars(args) | {"budget": None, "bits": 8})
-        fixed = precision_command.choose(
-            uniform if args.budget else args, checkpoint, name, progress
-        )
-        size = min(installed_bytes(checkpoint, fixed), args.budget or sys.maxsize)
+        choose = partial(precision_command.choose, args, checkpoint, name, progress)
+        precision = Precision(8, args.trunk_bits, slices=args.slices) if args.budget else choose()
+        size = min(installed_bytes(checkpoint, precision), args.budget or sys.maxsize)
         _announce(name, size, download.missing_bytes() if download else 0, staging)
         (download.start if download else staging.reserve)(size)
-        precision = precision_command.choose(args, checkpoint, name, progress)
+        precision = choose() if args.budget else precision
         options = {"precision": precision, "update": args.update}
         return import_checkpoint(staging, checkpoint, name, progress, **options)
 

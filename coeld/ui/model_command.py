@@ -10,7 +10,8 @@ from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import Store, name_after, size_text
 from coeld.ui import precision_command
-from coeld.ui.install import install, store_of
+from coeld.ui.arguments import store_of
+from coeld.ui.install import install
 
 SOURCES: Final = (
     "a name from `coeld model list`, [hf:]ORG/NAME[@REVISION][:QUANT], a Hugging Face URL, a GGUF "

@@ -8,12 +8,15 @@ import argparse
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coeld.errors import ConfigError
-from coeld.store.store import Store, default_store
-from coeld.ui.arguments import whole
+from coeld.ui.arguments import store_of, whole
 from coeld.ui.client import add_socket_options, get_json, socket_of
+
+if TYPE_CHECKING:
+    from coeld.facts import ModelDemand
+    from coeld.planning.shape import Shape
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -54,7 +57,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     from coeld.planning.fleet import read_fleet, swarm_machines  # the market: only when planning
     from coeld.planning.forecast import Usage, choose_width, forecast
-    from coeld.planning.shape import Shape, find_demand
+    from coeld.planning.shape import Shape
     from coeld.ui.plan_tables import as_json, show, show_known
 
     if arguments.list:
@@ -67,9 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.budget_mb:
         budget_bytes = arguments.budget_mb * 1_000_000
         machines = tuple(replace(machine, budget_bytes=budget_bytes) for machine in machines)
-    found = find_demand(
-        arguments.model or _running(status), Store(arguments.store or default_store())
-    )
+    found = _find(arguments.model or _running(status), arguments)
     context, trunk_bits, bits, shape = arguments.context_tokens, arguments.trunk_bits, None, None
     if isinstance(found, Shape):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
@@ -84,6 +85,20 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         show(plan, shape, bits, arguments)
     return 0 if plan.fits else 3
+
+
+def _find(model: str, arguments: argparse.Namespace) -> "ModelDemand | Shape":
+    """A catalogue model counts as it would be installed, unless a precision is asked for."""
+    from coeld.importing.catalogue import lookup
+    from coeld.planning.fit import catalogue_demand
+    from coeld.planning.shape import find_demand
+
+    store, entry = store_of(arguments), lookup(model)
+    if entry is None or model in store.names() or model.lower() == entry.shape.lower():
+        return find_demand(model, store)
+    if arguments.bits or arguments.slices or arguments.trunk_bits != 8:
+        return find_demand(entry.shape, store)
+    return catalogue_demand(entry)
 
 
 def _running(status: dict[str, Any] | None) -> str:

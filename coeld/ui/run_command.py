@@ -14,12 +14,13 @@ from msgspec.structs import replace
 from coeld.config import Config, load
 from coeld.errors import BadRequest, ModelError
 from coeld.host.memory import given_bytes, read_memory
-from coeld.importing.hub_reference import HubReference, is_hub_reference, parse_reference
+from coeld.importing.hub_reference import SUFFIX, HubReference, is_hub_reference, parse_reference
 from coeld.importing.sources import ModelSource, resolve
 from coeld.store.store import Store, name_after, size_text
 from coeld.ui import ask_command, chat_command, precision_command
+from coeld.ui.arguments import store_of
 from coeld.ui.client import POLL_S, daemon_status, socket_of
-from coeld.ui.install import install, store_of
+from coeld.ui.install import install
 from coeld.ui.model_command import SOURCES
 from coeld.ui.temporary_daemon import temporary_daemon
 
@@ -67,7 +68,7 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
         return name
     if name in store.names():
         if not (source.entry and source.entry.name == name):
-            _check_same_source(source, name, store.manifest(name).source)
+            _check_same_source(source, name, store)
         return name
     _warn_if_too_large(source, status)
     install(store, source, name, args)
@@ -76,18 +77,21 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
     return name
 
 
-def _check_same_source(source: ModelSource, name: str, installed_from: str) -> None:
+def _check_same_source(source: ModelSource, name: str, store: Store) -> None:
     """Two sources can have the same default name. Raises ModelError."""
+    installed_from = store.manifest(name).source
     wanted, from_hub = source.location, is_hub_reference(installed_from)
     if isinstance(wanted, HubReference):
         repository = parse_reference(installed_from).repository if from_hub else ""
         same = repository.lower() == wanted.repository.lower()
     else:
-        same = not from_hub
+        title = source.title or (wanted.resolve() if wanted.is_dir() else wanted).name
+        newer = wanted.is_file() and wanted.stat().st_mtime_ns > store.installed_ns(name)
+        same = SUFFIX.sub("", title) == SUFFIX.sub("", installed_from) and not newer
     if not same:
         raise ModelError(
-            f"a model {name!r} is installed already, from {installed_from}: use that with "
-            f"`coeld run {name}`, or give this one another --name."
+            f"{name!r} is installed already, from another or older source ({installed_from}): use "
+            f"that with `coeld run {name}`, or give this one another --name."
         )
     _say(f"using the installed {name}, from {installed_from}")
 

@@ -1,5 +1,6 @@
 """The catalogue is complete, installed with the package, and holds no weights."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from coeld.planning.fit import catalogue_demand
 from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
 from coeld.store.store import check_name
+from coeld.ui.cli import main
 
 ROOT = Path(coeld.__file__).parent.parent
 
@@ -47,3 +49,10 @@ def test_shape_and_size_of_an_entry_agree(entry) -> None:
 @pytest.mark.parametrize("name", ["Granite-3-1B-A400M", "Granite-3.1-1B-A400M:latest"])
 def test_an_entry_is_found_in_any_case_and_by_its_shape(name: str) -> None:
     assert lookup(name).name == "granite-3.1-1b-a400m"
+
+
+def test_an_entry_can_be_planned_before_it_is_installed(tmp_path: Path, capsys) -> None:
+    entry, where = lookup("llama-3.2-3b-instruct"), ["--devices", "n100", "--store", str(tmp_path)]
+    assert main(["plan", "--model", entry.name, "--json", *where]) == 0
+    planned = json.loads(capsys.readouterr().out)["weights_bytes"]
+    assert planned == pytest.approx(entry.installed_bytes, rel=1e-3)

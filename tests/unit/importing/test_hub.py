@@ -199,6 +199,13 @@ def interrupt_import(store: Store, *words: str) -> None:
         assert add(store, *words) is None
 
 
+def test_an_interrupted_import_downloads_nothing_twice(hub, store, gguf, expected) -> None:
+    interrupt_import(store, SOURCE)
+    assert add(store, SOURCE).blobs() == expected
+    assert hub.weight_bytes() == gguf.stat().st_size
+    assert_clean(store)
+
+
 def test_freed_and_damaged_chunks_are_fetched_again(hub, store, gguf, expected) -> None:
     interrupt_import(store, SOURCE, "--bits", "32")
     last = max(store.partial.rglob("*.chunk"), key=lambda path: int(path.stem))

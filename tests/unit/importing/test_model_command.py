@@ -177,7 +177,8 @@ def test_a_width_that_does_not_exist_is_answered_with_those_that_do(
 ) -> None:
     with pytest.raises(SystemExit):
         run("add", "smollm2-135m-instruct", option, bits)
-    assert "choose from 8, 4, " in capsys.readouterr().err
+    choices = "8, 4, 3, 2, 32" if option == "--bits" else "8, 6, 5, 4, 32"
+    assert f"choose from {choices}" in capsys.readouterr().err
     assert not place.exists()
 
 

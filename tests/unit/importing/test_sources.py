@@ -71,6 +71,7 @@ def test_an_unknown_source_gets_advice_for_its_kind(text: str, says: str) -> Non
 def test_an_existing_folder_is_not_taken_for_a_repository() -> None:
     Path("org/name").mkdir(parents=True)
     assert resolve("org/name").location == Path("org/name")
+    assert resolve("org/name/..").label == "org"
 
 
 @pytest.mark.parametrize(

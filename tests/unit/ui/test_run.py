@@ -1,8 +1,11 @@
 """`coeld run` with real daemons, on free ports and without discovery."""
 
 import json
+import os
+import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -89,3 +92,12 @@ def test_without_a_daemon_the_list_measures_this_device() -> None:
     smallest = json.loads(coeld("model", "list", "--json").stdout)["available"][0]
     assert smallest["device"]["tokens_per_s"] > 0
     assert smallest["swarm"] is None
+
+
+def test_a_file_that_changed_is_not_answered_by_its_older_import(
+    tiny_store, tiny_next_gguf
+) -> None:
+    later = time.time() + 1
+    os.utime(shutil.copy(tiny_next_gguf, "tiny.gguf"), (later, later))
+    done = coeld("run", "tiny.gguf", "Why?", "--store", tiny_store.root)
+    assert (done.returncode, "older source" in done.stderr) == (1, True)
