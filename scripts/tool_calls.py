@@ -129,8 +129,10 @@ def is_valid(call: dict[str, str]) -> bool:
 
 def score(expected: str | None, content: str, calls: list[dict[str, str]]) -> Counter[str]:
     leaked = bool(LEAK.search(content))
+    called = {call["name"] for call in calls}
     return Counter(
-        right=int({call["name"] for call in calls} == {expected}),
+        right=int(called == {expected}),
+        named=int(called | {name for name in FUNCTIONS if name in content} == {expected}),
         answered=int(expected is None and not calls and not leaked),
         leaked=int(leaked),
         calls=len(calls),
@@ -164,6 +166,7 @@ def main() -> int:
         sys.exit(f"{options.url}: {exc}. Check the URL, the model name and OPENAI_API_KEY.")
     requests, plain = sum(map(len, REQUESTS.values())), len(REQUESTS[None])
     print(f"\nright tool called:          {total['right']} of {requests - plain}")
+    print(f"  or named in leaked text:  {total['named']} of {requests - plain}")
     print(f"no call where none is due:  {total['answered']} of {plain}")
     print(f"calls leaked into content:  {total['leaked']} of {requests}")
     print(f"calls that break a schema:  {total['invalid']} of {total['calls']}")

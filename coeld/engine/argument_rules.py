@@ -22,7 +22,7 @@ JSON_OPTIONS: Final = {
     "lenient": True,
 }
 TERMINALS: Final = (
-    r"WS: /[ \t\n]{1,24}/",  # bounded, or a model could write whitespace for ever
+    r"GAP: /[ \t\n]{1,24}/",  # bounded, or a model could write whitespace for ever
     "COLON: /: ?/",
     r"RAW: /(?s:.*)/ & ~/(?s:.*)\n<\/parameter>(?s:.*)/",
     r'KEY: /[^"\\<>\x00-\x1f]+/',
@@ -42,8 +42,9 @@ def either(options: Iterable[str]) -> str:
 class Lark:
     """A grammar under construction. Identical definitions share one name."""
 
-    def __init__(self) -> None:
-        self.lines = ["%llguidance {}", *TERMINALS]
+    def __init__(self, one_line: bool) -> None:
+        """`one_line`: whitespace inside JSON (WS) is a single space."""
+        self.lines = ["%llguidance {}", *TERMINALS, 'WS: " "' if one_line else "WS: GAP"]
         self._names: dict[tuple[str, str, str], str] = {}
         self._count = 0
 
@@ -116,7 +117,8 @@ class ArgumentRules:
     def _is_possible(self, schema: Any) -> bool:
         if schema is False:
             return False
-        return not problem(standalone(resolved(schema, self._root), self._root))
+        found = resolved(schema, self._root)
+        return found.keys() <= {"type"} or not problem(standalone(found, self._root))
 
     def _members(self, schema: Schema, member: Callable[[str, Any], str], separator: str) -> str:
         """Each property at most once, and every required one."""

@@ -140,7 +140,7 @@ def _support(template: Template) -> Support:
         replace(result, content="."),
     )
     return Support(
-        system=prints(system, user),
+        system=prints(system, user, answer),
         later_system=prints(replace(system, content="."), user, answer, system, user),
         documents=prints(user, documents=[{"doc_id": 0, "title": ".", "text": PROBE}]),
         calls=prints(user, replace(calling, calls=(probe,)), done),

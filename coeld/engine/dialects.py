@@ -23,6 +23,8 @@ class Dialect(NamedTuple):
     openers: tuple[str, ...] = ()
     """The documented marker first, then others that the models really write."""
     closers: tuple[str, ...] = ()
+    listed: bool = False
+    """Whether calls are documented to be a JSON list."""
     parallel: bool = True
     """Whether one turn may hold several calls."""
 
@@ -33,9 +35,10 @@ GRANITE: Final = Dialect(
     "json",
     ("<|tool_call|>", "<tool_call>", "<function_call>"),
     ("</tool_call>", "</function_call>"),
+    listed=True,
 )
 QWEN_CODER: Final = Dialect("xml", ("<tool_call>", FUNCTION), ("</tool_call>",))
-MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",))
+MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",), listed=True)
 MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))
 LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
 """The marker is optional."""

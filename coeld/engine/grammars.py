@@ -40,7 +40,8 @@ class _Rules:
 
     def __init__(self, expected: Expected, marks: Mapping[str, int]) -> None:
         self._expected, self._dialect, self._marks = expected, expected.dialect, marks
-        self._lark = Lark()
+        self._lark = Lark(one_line=expected.required)
+        self._pad = "" if expected.required else "WS?"
         write = ArgumentRules.as_xml if self._dialect.syntax == "xml" else ArgumentRules.as_json
         self._arguments = {
             tool.name: write(ArgumentRules(self._lark, tool.parameters)) for tool in expected.tools
@@ -59,7 +60,7 @@ class _Rules:
             openers = self._dialect.openers[: 1 if expected.required else None]
             answers += [f"{self._mark(opener)} {self._calls(opener)}" for opener in openers]
             if self._dialect is LLAMA:
-                answers.append(self._name_first_call())
+                answers.append(self._json_call())
         line_break = r"/\n{1,2}/?"
         return f"{self._reasoning(line_break)} {either(answers)}"
 
@@ -99,31 +100,35 @@ class _Rules:
         return either([*calls, f"{head([ARGUMENTS_FIRST])} WS? {self._arguments_then_name()}"])
 
     def _calls(self, opener: str) -> str:
-        """Everything after the first marker."""
-        calls = [f"{self._call(opener)} {self._after_call()}"]
-        if self._dialect.syntax == "json":
-            calls.append(f'WS? "[" {self._json_call()} {self._rest_of_list()}')
-        return self._lark.rule(either(calls))
+        """Everything after the first marker. A model that is forced to call gets the documented
+        form only: left a choice, it may start one that it does not know how to finish."""
+        single = f"{self._call(opener)} {self._after_call()}"
+        if self._dialect.syntax != "json":
+            return single
+        listed = f'{self._pad} "[" {self._pad} {self._json_call()} {self._rest_of_list()}'
+        if self._expected.required:
+            return listed if self._dialect.listed else single
+        return either([single, listed])
 
     def _rest_of_list(self) -> str:
-        more = f'("," {self._json_call()})*' if self._expected.parallel else ""
+        more = f'("," WS? {self._json_call()})*' if self._expected.parallel else ""
         return f'{more} WS? "]"'
 
     def _after_call(self) -> str:
         closers = [*map(self._mark, self._dialect.closers), '"```"']
-        close = f"(WS? {either(closers)})?"
+        close = f"(GAP? {either(closers)})?"
         if not self._expected.parallel:
             return close if self._dialect.closers else ""
         another = either(f"{self._mark(one)} {self._call(one)}" for one in self._dialect.openers)
-        return f"{close} (WS? {another} {close})* WS?"
+        return f"{close} (GAP? {another} {close})* GAP?"
 
     def _call(self, opener: str) -> str:
         if self._dialect.syntax == "json":
-            return self._json_call()
+            return f"GAP? {self._json_call()}"
         if self._dialect.syntax == "named":
             call_id = f"({self._mark('[CALL_ID]')} /[a-zA-Z0-9]{{9}}/)?"
             return self._name_then_arguments(f"{call_id} {self._mark('[ARGS]')}")
-        tag = "" if opener == FUNCTION else f"WS? {literal(FUNCTION)}"
+        tag = "" if opener == FUNCTION else f"GAP? {literal(FUNCTION)}"
         function = self._name_then_arguments(r'">\n"')
         return f'{tag} {function} "</function>"'
 
@@ -133,18 +138,16 @@ class _Rules:
         return self._lark.rule(either(calls))
 
     def _json_call(self) -> str:
-        reverse = f'"{{" {_key("arguments")} {self._arguments_then_name()}'
-        return self._lark.rule(f"WS? {either([self._name_first_call(), reverse])}")
-
-    def _name_first_call(self) -> str:
-        keys = self._lark.rule(f'"," {either(map(_key, ("arguments", "parameters")))}')
+        """The name comes first. Granite would often start with the arguments, but then picks the
+        wrong tool more often, or names none."""
+        keys = self._lark.rule(f'"," WS? {either(map(_key, ("arguments", "parameters")))}')
         calls = (f"{_string(name)} {keys} {rule}" for name, rule in self._arguments.items())
-        typed = f'({_key("type")} {_string("function")} ",")?' if self._dialect is LLAMA else ""
-        return self._lark.rule(f'"{{" {typed} {_key("name")} {either(calls)} WS? "}}"')
+        typed = f'({_key("type")} {_string("function")} "," WS?)?' if self._dialect is LLAMA else ""
+        return self._lark.rule(f'"{{" {self._pad} {typed} {_key("name")} {either(calls)} WS? "}}"')
 
     def _arguments_then_name(self) -> str:
         """Only tools that accept the arguments can be named, and the name cannot be left out."""
-        key = self._lark.rule(f'"," {_key("name")}')
+        key = self._lark.rule(f'"," WS? {_key("name")}')
         calls = (f"{rule} {key} {_string(name)}" for name, rule in self._arguments.items())
         return self._lark.rule(f'{either(calls)} WS? "}}"')
 
@@ -179,4 +182,4 @@ def _string(text: str) -> str:
 
 
 def _key(name: str) -> str:
-    return f"WS? {_string(name)} COLON"
+    return f"{_string(name)} COLON"

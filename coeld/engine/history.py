@@ -2,12 +2,12 @@
 
 import json
 from collections.abc import Iterator, Sequence
-from itertools import groupby
+from itertools import groupby, takewhile
 
 from msgspec.structs import replace
 
 from coeld.asking import Call, Message
-from coeld.engine.dialects import GRANITE, MISTRAL, Dialect
+from coeld.engine.dialects import Dialect
 
 Messages = Sequence[Message]
 
@@ -20,9 +20,10 @@ def with_instructions(messages: Messages, text: str) -> Messages:
 
 
 def one_system_message(messages: Messages) -> Messages:
-    system = [one.content for one in messages if one.role == "system"]
-    others = [one for one in messages if one.role != "system"]
-    return with_instructions(others, _joined(*system)) if system else others
+    """Leading ones are joined. Later ones become user text in place, to keep the prompt cache."""
+    leading = [one.content for one in takewhile(lambda one: one.role == "system", messages)]
+    others = system_as_user(messages[len(leading) :])
+    return with_instructions(others, _joined(*leading)) if leading else others
 
 
 def system_as_user(messages: Messages) -> Messages:
@@ -97,7 +98,7 @@ def _written(calls: Sequence[Call], dialect: Dialect) -> str:
         json.dumps({"name": call.name, "arguments": call.arguments}, ensure_ascii=False)
         for call in calls
     ]
-    if dialect in (GRANITE, MISTRAL):
+    if dialect.listed:
         return f"{dialect.openers[0]}[{', '.join(objects)}]"
     return "\n".join(f"<tool_call>\n{one}\n</tool_call>" for one in objects)
 

@@ -23,8 +23,10 @@ WORD: Final = 32
 _BITS: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
 BIASES: Final = np.where(_BITS == 1, np.float32(0), np.float32(-np.inf))
 """For each byte of the mask what is added to eight logits: 0, or minus infinity."""
-LIMITS: Final = LLParserLimits(max_items_in_row=20_000, step_max_items=500_000)
-"""Ten times the default: arguments that precede the name are matched against all tools at once."""
+LIMITS: Final = LLParserLimits(
+    max_items_in_row=20_000, step_max_items=500_000, step_lexer_fuel=2_000_000
+)
+"""Ten times the default: the start of a call is matched against all tools at once."""
 
 
 def in_lark(form: Form) -> Form:

@@ -2,6 +2,8 @@
 
 import json
 from collections.abc import Callable, Iterator
+from functools import lru_cache
+from itertools import islice
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -21,6 +23,11 @@ ENFORCED: Final = frozenset((
     "multipleOf",
 ))  # fmt: skip
 """The keywords that constrain generation."""
+SEARCHED_MAX: Final = 500
+"""Subschemas that are compiled one by one to locate an error."""
+CACHED_CHARS_MAX: Final = 2048
+_validate_cached: Final = lru_cache(maxsize=1024)(LLMatcher.validate_grammar)
+"""Clients send the same tools with every request."""
 
 
 def mapped(schema: Any, change: Callable[[Schema, str], Schema], path: str = "#") -> Any:
@@ -65,7 +72,9 @@ def best_effort(schema: Schema) -> Schema:
 def problem(schema: Schema, strict: bool = False) -> str:
     """Why llguidance rejects a schema; empty if it does not."""
     grammar = {"json_schema": schema | {"x-guidance": {"lenient": not strict}}}
-    return cause_of(LLMatcher.validate_grammar(json.dumps({"grammars": [grammar]})))
+    source = json.dumps({"grammars": [grammar]})
+    validate = _validate_cached if len(source) <= CACHED_CHARS_MAX else LLMatcher.validate_grammar
+    return cause_of(validate(source))
 
 
 def cause_of(error: str) -> str:
@@ -130,7 +139,7 @@ def _subschemas(schema: Schema) -> dict[str, Schema]:
 
 
 def _problems(root: Schema, strict: bool) -> Iterator[tuple[str, str]]:
-    for path, part in _subschemas(root).items():
+    for path, part in islice(_subschemas(root).items(), SEARCHED_MAX):
         if cause := problem(standalone(part, root), strict):
             yield path, cause
 

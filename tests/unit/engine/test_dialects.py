@@ -38,7 +38,7 @@ ANALYSIS = f"<|channel|>analysis<|message|>Hm.{NEXT}"
 HARMONY = f"<|channel|>commentary to=functions.light <|constrain|>json<|message|>{ARGS}"
 DOCUMENTED = [
     ("granite", f"<|tool_call|>[{CALL}]"),
-    ("granite", f"<|tool_call|>[{REVERSED}, {CALL}]"),
+    ("granite", f"<|tool_call|>[{CALL}, {CALL}]"),
     ("smollm2", HERMES),
     ("qwen", f"{HERMES}\n{HERMES}"),
     ("qwen", f"<think>\nHm.\n</think>\n\n{HERMES}"),
@@ -61,9 +61,9 @@ DOCUMENTED = [
 ]
 WRITTEN = [
     *DOCUMENTED,
-    ("granite", f"<tool_call>[{REVERSED}]"),
+    ("granite", f"<tool_call>[{CALL}]"),
     ("granite", f"Sure. <function_call> {CALL}"),
-    ("granite", f"<tool_call>{REVERSED}</tool_call>\n"),
+    ("granite", f"<tool_call>{CALL}</tool_call>\n"),
     ("granite", f"[{REVERSED}, {CALL}]"),
     ("granite", f'```json\n{{\n  "name": "light",\n  "arguments": {ARGS}\n}}\n```'),
     ("qwen", f"<think>\nHm.\n</think>\n\nSure.\n{HERMES}"),
@@ -103,6 +103,15 @@ def test_no_spelling_of_a_call_escapes_its_schema(family, name: str, output: str
 def test_a_call_needs_a_fitting_name_and_each_required_argument_once(family, call: str) -> None:
     with pytest.raises(Forbidden):
         scripted(family("granite"), ASK, f"<tool_call>[{call}]")
+    if "unknown" not in call:  # without a marker, that is ordinary JSON
+        with pytest.raises(Forbidden):
+            scripted(family("granite"), ASK, call)
+
+
+def test_hundreds_of_tools_can_be_offered(family) -> None:
+    ask = replace(ASK, tools=(*TOOLS, *(Tool(name=f"tool_{n}") for n in range(600))))
+    heard = scripted(family("granite"), ask, f"<tool_call>[{CALL}]", Context(1 << 17, "", ""))
+    assert heard.calls == [LIGHT]
 
 
 @pytest.mark.parametrize(("name", "output"), dict(WRITTEN).items())

@@ -54,6 +54,7 @@ def test_every_system_message_and_a_result_without_its_call_are_kept(family, nam
     messages = system("s-1"), system("s-2"), result(5), assistant("a-1"), system("s-3"), user("u-1")
     prompt = prompt_of(family(name), Ask(messages=messages, tools=(ADD,)))
     assert [prompt.count(one.content) for one in messages] == [1] * len(messages)
+    assert prompt.index("a-1") < prompt.index("s-3")
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -2,6 +2,7 @@
 
 import json
 from itertools import permutations
+from random import Random
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from jsonschema import Draft202012Validator
 from msgspec.structs import replace
 
 from coeld.asking import Ask, Form, Message, Tool
+from coeld.engine.schemas import ENFORCED
 from coeld.engine.text import Text
 from coeld.errors import BadRequest
 from tests.harness.chat_models import Forbidden, scripted
@@ -136,3 +138,20 @@ def test_xml_parameters_get_the_type_of_their_schema(family, schema, written: st
             scripted(family("qwen-coder"), ask, output)
     else:
         assert scripted(family("qwen-coder"), ask, output).calls == [("f", {"v": value})]
+
+
+def mangled(random: Random, depth: int = 0) -> dict[str, Any]:
+    """A schema with keywords of the wrong type or in the wrong place."""
+    inner = mangled(random, depth + 1) if depth < 2 else STRING
+    shapes = object_of("a", a=inner), object_of(a=inner), {"type": "array", "items": inner}
+    schema = random.choice([*shapes, STRING, {"anyOf": [inner]}, {}] if depth else shapes)
+    junk = random.choice([*VALUES, "#", "#/properties/a", "null", ["a"], 2.0, inner, [inner]])
+    return schema | ({random.choice(sorted(ENFORCED)): junk} if random.random() < 0.6 else {})
+
+
+@pytest.mark.parametrize("name", ["qwen", "qwen-coder"])
+@pytest.mark.parametrize("count", [30, pytest.param(600, marks=pytest.mark.slow)])
+def test_a_malformed_schema_never_prevents_a_text_answer(family, name: str, count: int) -> None:
+    for seed in range(count):
+        ask = replace(ASK, tools=(Tool(name="f", parameters=mangled(Random(seed))),))
+        assert scripted(family(name), ask, "a").text == "a", f"seed={seed}"

@@ -1,0 +1,69 @@
+"""Tool calls of a trained model. Granite does not use the marker that its template documents."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coeld.asking import Ask, Call, Message, Tool
+from coeld.engine.answer import request_for
+from coeld.engine.chat import way_of
+from coeld.engine.open_model import OpenModel
+from tests.conftest import GRANITE
+from tests.harness.chat_models import CONTEXT, Heard
+
+CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
+TOOLS = (Tool(name="get_time", description="Get the local time in a city", parameters=CITY),)
+
+
+@pytest.fixture(scope="module")
+def ask(granite_store) -> Callable[..., Heard]:
+    model = OpenModel(granite_store.manifest(GRANITE), granite_store)
+    model.hold_everything()
+
+    def answer(question: str, *earlier: Message, max_tokens: int = 60, **fields: Any) -> Heard:
+        heard, messages = Heard(), (*earlier, Message(role="user", content=question))
+        today = {"strftime_now": lambda _: "March 03, 2025"}  # the template prints the date
+        asked = Ask(
+            messages=messages, temperature=0, max_tokens=max_tokens, template=today, **fields
+        )
+        way = way_of(model.text, asked, CONTEXT, heard)
+        model.scheduler.submit(request_for("x", asked, model.text, way, CONTEXT, heard, 0))
+        while model.scheduler.active:
+            model.scheduler.turn()
+        return heard
+
+    return answer
+
+
+@pytest.mark.parametrize("choice", ["auto", "required"])
+def test_two_cities_give_two_calls(ask, choice: str) -> None:
+    heard = ask("What time is it in Lima and in Cairo?", tools=TOOLS, tool_choice=choice)
+    assert heard.calls == [("get_time", {"city": "Lima"}), ("get_time", {"city": "Cairo"})]
+    assert (heard.text, heard.reason) == ("", "tool_calls")
+
+
+def test_a_call_that_just_fits_is_whole_and_one_token_less_gives_none(ask) -> None:
+    question, fields = (
+        "What time is it in Rio de Janeiro?",
+        {"tools": TOOLS, "tool_choice": "required"},
+    )
+    needed = ask(question, **fields).done["completion_tokens"]
+    fits, cut = (ask(question, max_tokens=needed - less, **fields) for less in (0, 1))
+    assert fits.calls == [("get_time", {"city": "Rio de Janeiro"})]
+    assert (cut.text, cut.calls, cut.reason) == ("", [], "length")
+
+
+def test_the_model_knows_what_it_called(ask) -> None:
+    call = Call(id="1", name="get_time", arguments={"city": "Hobart"})
+    earlier = (
+        Message(role="user", content="Look up the time in any city."),
+        Message(role="assistant", content="", calls=(call,)),
+        Message(role="tool", content="09:15", call_id="1"),
+    )
+    assert "Hobart" in ask("Which city did you pick?", *earlier, max_tokens=20).text
+
+
+def test_the_model_answers_from_documents(ask) -> None:
+    documents = ({"text": "The spare key is in locker 731."},)
+    assert "731" in ask("Where is the spare key?", documents=documents, max_tokens=20).text
