@@ -81,9 +81,10 @@ def rendered(text: Text, ask: Ask) -> str:
     variables = _thinking(ask.effort) | ask.template | text.special_tokens
     variables["documents"] = documents or None
     try:
-        return _render(text.template, _adapted(messages, support, text), tools, variables)
+        prompt = _render(text.template, _adapted(messages, support, text), tools, variables)
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
+    return prompt + (text.dialect.forced_opening if tools and ask.tool_choice == "required" else "")
 
 
 def _adapted(messages: Messages, support: Support, text: Text) -> Messages:

@@ -27,6 +27,8 @@ class Dialect(NamedTuple):
     """Whether calls are documented to be a JSON list."""
     parallel: bool = True
     """Whether one turn may hold several calls."""
+    forced_opening: str = ""
+    """Ends the prompt when a call is required; the model continues inside the list."""
 
 
 HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",))
@@ -36,7 +38,9 @@ GRANITE: Final = Dialect(
     ("<|tool_call|>", "<tool_call>", "<function_call>"),
     ("</tool_call>", "</function_call>"),
     listed=True,
+    forced_opening="<tool_call>[",
 )
+"""Granite 3.1 does not write its documented marker, and omits calls when forced to."""
 QWEN_CODER: Final = Dialect("xml", ("<tool_call>", FUNCTION), ("</tool_call>",))
 MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",), listed=True)
 MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))

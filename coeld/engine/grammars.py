@@ -55,6 +55,8 @@ class _Rules:
         expected = self._expected
         if not expected.required and not expected.form:
             return f"{self._reasoning('')} {either(self._text_or_calls())}"
+        if expected.required and self._dialect.forced_opening:
+            return f"{self._json_call()} {self._rest_of_list()}"
         answers = [] if expected.required else ["@form"]
         if expected.tools:
             openers = self._dialect.openers[: 1 if expected.required else None]

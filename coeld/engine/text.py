@@ -46,13 +46,17 @@ class Context(NamedTuple):
         left = self.tokens - len(prompt)
         if left < 1:
             many = f"more than {self.counted}" if len(prompt) > self.counted else len(prompt)
-            subject = param if param.startswith("input") else "prompt"
             raise ContextTooLong(
-                f"The {subject} has {many} tokens and exceeds the available context size of "
+                f"{_subject(param)} has {many} tokens and exceeds the available context size of "
                 f"{self.tokens} tokens, {self.limit}: {self.advice} (context_length_exceeded)",
                 param,
             )
         return min(tokens_max or left, left)
+
+
+def _subject(param: str) -> str:
+    """For an error message; one text of a batch is named with its index."""
+    return param if "[" in param else f"The {param.replace('messages', 'prompt')}"
 
 
 class Text:
@@ -117,7 +121,7 @@ class Text:
             tokens = list(prompt or ())
             self.check(tokens, param)
         if not tokens:
-            raise BadRequest(f"The {param} is empty: there is nothing to read.", param)
+            raise BadRequest(f"{_subject(param)} is empty: there is nothing to read.", param)
         context.room(tokens, None, param)
         return tokens
 

@@ -115,7 +115,7 @@ def generated(text: Text, ask: Ask, step: Callable[..., int], context: Context =
 
 def scripted(text: Text, ask: Ask, output: str, context: Context = CONTEXT) -> Heard:
     """The answer of a model that wants to write `output` and stop. Raises Forbidden."""
-    tokens = [*text.tokens(output), text.manifest.eos_tokens[0]]
+    tokens = [*text.tokens(output), text.manifest.eos_tokens[-1]]
     wanted = enumerate(tokens)
 
     def step(chooser: Any) -> int:

@@ -77,7 +77,8 @@ WRITTEN = [
 def test_calls_are_allowed_and_parsed_as_models_write_them(family, name: str, output: str) -> None:
     others = (REQUIRED, replace(ASK, form=ANY_JSON)) if (name, output) in DOCUMENTED else ()
     for ask in ASK, *others:
-        heard = scripted(family(name), ask, output)
+        rest = output.removeprefix("<|tool_call|>[") if ask is REQUIRED else output  # in the prompt
+        heard = scripted(family(name), ask, rest)
         assert (heard.calls, heard.reason) == ([LIGHT] * output.count("Küche"), "tool_calls")
         assert heard.text == ("Sure." if "Sure." in output else "")
         assert heard.reasoning == ("Hm." if "Hm." in output else "")
@@ -133,7 +134,7 @@ def test_the_context_and_the_repetition_guard_cut_like_max_tokens(family) -> Non
     total = done["prompt_tokens"] + done["completion_tokens"]
     assert scripted(text, ASK, output, Context(total, "", "")).calls == [LIGHT]
     cut = scripted(text, ASK, output, Context(total - 1, "", ""))
-    looping = scripted(text, REQUIRED, output.replace("Küche", "a b " * 200))
+    looping = scripted(text, REQUIRED, CALL.replace("Küche", "a b " * 200))
     for heard in cut, looping:
         assert (heard.text, heard.calls, heard.reason) == ("", [], "length")
         assert heard.done["incomplete_call"]
