@@ -63,6 +63,9 @@ def machine(sensors: dict[str, Any]) -> Iterator[Check]:
     speed = f", reads {disk['read_mb_per_s']:,} MB/s" if disk["read_mb_per_s"] else ""
     full = disk["free_bytes"] < DISK_FREE_MIN
     advice = "The store's disk is nearly full: no weights can be fetched." if full else ""
+    if disk.get("blocked"):
+        advice = "The service cannot write to its store or fetch weights. Run: "
+        advice += "sudo coeld service install"
     yield Check("disk", f"{disk['free_bytes'] / 1e9:,.1f} GB free{speed}", advice)
     for gpu in sensors["gpus"]:
         yield Check("gpu", f"{gpu['name']}: not used, coeld computes on the CPU")

@@ -33,3 +33,9 @@ def read_mb_per_s(store_dir: Path) -> int:
             return max(1, int(count / (time.perf_counter() - began) / 1e6))
     except (OSError, ValueError):
         return 0  # no store yet, an empty one, or a disk that fails: who needs it will say so
+
+
+def blocked_for_service(store_dir: Path) -> bool:
+    """Whether this is the systemd service, and it can neither write nor create its store."""
+    nearest = next(path for path in (store_dir, *store_dir.parents) if os.access(path, os.F_OK))
+    return "STATE_DIRECTORY" in os.environ and not os.access(nearest, os.W_OK)

@@ -17,6 +17,7 @@ import psutil
 from coeld.facts import Resources
 from coeld.host.battery import read_battery, spares
 from coeld.host.clock import Heat, HeatSensor, strained
+from coeld.host.disk import blocked_for_service
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import anonymous_bytes, given_bytes, read_memory
 from coeld.host.small_files import ROOT
@@ -102,6 +103,7 @@ class Sensors:
         if not self._shown:
             self.sample()
         disk = {"free_bytes": free_bytes(self._store_dir), "read_mb_per_s": self.disk_mb_per_s}
+        disk["blocked"] = blocked_for_service(self._store_dir)
         return self._shown | {"disk": disk, "gpus": [asdict(gpu) for gpu in self._gpus.read()]}
 
     def _eases(self, heat: Heat) -> bool:

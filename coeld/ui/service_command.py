@@ -1,9 +1,10 @@
 """`coeld service`: a device that starts with this machine, and again whenever it ends.
 
-The Debian package brings the same units and has no need of this command.
+The Debian package brings the same units and needs this command only to apply `device.store_dir`.
 """
 
 import argparse
+import contextlib
 import os
 import shutil
 import subprocess
@@ -13,9 +14,11 @@ from pathlib import Path
 from typing import Final
 
 import coeld
+from coeld.config import load
 from coeld.errors import StartError
+from coeld.host import sandbox
 from coeld.host.places import SERVICE_SOCKET
-from coeld.store.store import SERVICE_STATE
+from coeld.store.store import SERVICE_STATE, free_bytes
 
 UNITS: Final = Path("/etc/systemd/system")
 PACKAGED: Final = Path("/usr/lib/systemd/system/coeld.service")
@@ -23,13 +26,15 @@ NAMES: Final = ("coeld.socket", "coeld.service")
 GROUP: Final = UNITS / "coeld.socket.d/group.conf"
 PROGRAM: Final = Path("/usr/local/bin/coeld")
 COMPLETION: Final = Path("/usr/local/share/bash-completion/completions/coeld")
-HOMES: Final = ("/home/", "/root/", "/run/user/")
-"""What the service does not see."""
+STORE: Final = UNITS / "coeld.service.d/coeld-store.conf"
+CONFIG: Final = Path("/etc/coeld/agent.toml")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
-    install = commands.add_parser("install", help="set it up and start it; again after an upgrade")
+    install = commands.add_parser(
+        "install", help="set it up and start it; again after an upgrade or a new store_dir"
+    )
     install.set_defaults(run=_install)
     remove = commands.add_parser("remove", help="stop it and take it away")
     remove.add_argument(
@@ -40,8 +45,39 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _install(_: argparse.Namespace) -> int:
     _check("install")
+    _run("systemd-sysusers", str(resources.files("coeld") / "systemd/coeld.conf"))
+    _install_store()
+    if not PACKAGED.exists():
+        _install_files()
+    _run("systemctl", "daemon-reload")
+    _run("systemctl", "enable", "--quiet", *NAMES)
+    subprocess.run(["systemctl", "reset-failed", *NAMES], capture_output=True, check=False)
+    _run("systemctl", "restart", *NAMES)
+    print("coeld runs, and starts with this machine. Install a model, if it has none:")
+    print("sudo coeld model add granite-3.1-1b-a400m")
+    return 0
+
+
+def _install_store() -> None:
+    store = sandbox.external_store(load(CONFIG).device.store_dir if CONFIG.exists() else "")
+    if store is None:
+        _remove_store_drop_in()
+        return
+    drop_in = sandbox.store_drop_in(store)
+    sandbox.prepare_store(store)
+    STORE.parent.mkdir(exist_ok=True)
+    STORE.write_text(drop_in, "utf-8")
+    print(f"Models are stored in {store} ({free_bytes(store) / 1e9:,.1f} GB free).")
+
+
+def _remove_store_drop_in() -> None:
+    STORE.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # missing, or it holds the administrator's own drop-ins
+        STORE.parent.rmdir()
+
+
+def _install_files() -> None:
     files = resources.files("coeld")
-    _run("systemd-sysusers", str(files / "systemd/coeld.conf"))
     for name in NAMES:
         (UNITS / name).write_text(_fitted((files / "systemd" / name).read_text()))
     for source, target in (("systemd/group.conf", GROUP), ("ui/completion.bash", COMPLETION)):
@@ -53,13 +89,6 @@ def _install(_: argparse.Namespace) -> int:
     if user := os.environ.get("SUDO_USER"):
         _run("usermod", "-aG", "coeld", user)
         print(f"{user} may ask it from the next login on, until then: sudo coeld ask …")
-    _run("systemctl", "daemon-reload")
-    _run("systemctl", "enable", "--quiet", *NAMES)
-    subprocess.run(["systemctl", "reset-failed", *NAMES], capture_output=True, check=False)
-    _run("systemctl", "restart", *NAMES)
-    print("coeld runs, and starts with this machine. Install a model, if it has none:")
-    print("sudo coeld model add smollm2-135m-instruct")
-    return 0
 
 
 def _remove(arguments: argparse.Namespace) -> int:
@@ -68,6 +97,8 @@ def _remove(arguments: argparse.Namespace) -> int:
         _run("systemctl", "disable", "--quiet", "--now", *installed)
     for path in (*(UNITS / name for name in NAMES), COMPLETION):
         path.unlink(missing_ok=True)
+    external = STORE.exists()
+    _remove_store_drop_in()
     for folder in (GROUP.parent, SERVICE_SOCKET.parent):
         shutil.rmtree(folder, ignore_errors=True)
     if PROGRAM.is_symlink() and PROGRAM.readlink() == Path(sys.prefix, "bin/coeld"):
@@ -75,7 +106,8 @@ def _remove(arguments: argparse.Namespace) -> int:
     _run("systemctl", "daemon-reload")
     if arguments.purge:
         _purge()
-        print("The service is gone, with all it had.")
+        kept = " but the models in device.store_dir" if external else ""
+        print(f"The service is gone, with all it had{kept}.")
     else:
         print("The service is gone. Its models, identity and settings stay; --purge deletes them.")
     return 0
@@ -92,7 +124,7 @@ def _purge() -> None:
 
 def _check(verb: str) -> None:
     """Raises StartError where this cannot work."""
-    if PACKAGED.exists():
+    if PACKAGED.exists() and verb == "remove":
         raise StartError(
             "this machine has coeld's Debian package, which brings the service: use systemctl and "
             "apt instead."
@@ -109,9 +141,12 @@ def _check(verb: str) -> None:
 def _fitted(unit: str) -> str:
     """A unit for where coeld is installed: of people's homes the service sees that alone."""
     needed = {sys.prefix, sys.base_prefix, str(Path(coeld.__file__).parents[1])}
-    seen = " ".join(sorted(path for path in needed if path.startswith(HOMES)))
+    seen = " ".join(sorted(path for path in needed if path.startswith(sandbox.HOMES)))
     if seen:
         unit = unit.replace("ProtectHome=yes", f"ProtectHome=tmpfs\nBindReadOnlyPaths={seen}")
+    if "MemoryDenyWriteExecute=yes" in unit and sandbox.needs_executable_stack():
+        unit = unit.replace("MemoryDenyWriteExecute=yes", "MemoryDenyWriteExecute=no")
+        print("MemoryDenyWriteExecute is off: this Python build cannot start threads with it.")
     return unit.replace("/usr/bin/env coeld up", f"{sys.executable} -P -m coeld up")
 
 

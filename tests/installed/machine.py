@@ -14,9 +14,10 @@ import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
 NEEDED = ("mmdebstrap", "systemd-nspawn", "nsenter", "dpkg-deb", "hardlink")
-PACKAGES = "systemd-sysv,dbus,python3-venv,ca-certificates,procps"
+PACKAGES = "systemd-sysv,dbus,ca-certificates,procps"
+TOOLS = {"venv": "python3-venv", "gcc": "gcc,libc6-dev"}
 BOOT_S = 120.0
-COMMAND_S = 300.0
+COMMAND_S = 600.0
 
 
 def impossible() -> str:
@@ -27,13 +28,13 @@ def impossible() -> str:
     return f"not installed: {', '.join(missing)}" if missing else ""
 
 
-def debian(suite: str, folder: Path) -> Path:
+def debian(suite: str, folder: Path, tools: str = "venv") -> Path:
     """A new root with that version of Debian; the first takes minutes, its archive is kept."""
-    archive = ROOT / f".demo/debian-{suite}-venv.tar"
+    archive = ROOT / f".demo/debian-{suite}-{tools}.tar"
     if not archive.exists():
         archive.parent.mkdir(exist_ok=True)
         made = archive.with_suffix(".new.tar")
-        options = ["--variant=minbase", f"--include={PACKAGES}"]
+        options = ["--variant=minbase", f"--include={PACKAGES},{TOOLS[tools]}"]
         subprocess.run(["mmdebstrap", *options, suite, made], check=True, capture_output=True)
         made.rename(archive)
     root = folder / suite

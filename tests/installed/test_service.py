@@ -170,6 +170,51 @@ def test_after_an_upgrade_the_same_device_answers_within_seconds(
     assert shown(machine, "MainPID") != process
 
 
+def test_a_store_on_another_disk_is_mounted_first_and_filled_from_another_device(
+    machine: Machine, answer: str
+) -> None:
+    store = "/mnt/ssd/my 100% store"
+    (machine.root / "etc/coeld").mkdir(exist_ok=True)
+    (machine.root / "etc/fstab").write_text("/disk /mnt/ssd none bind,noauto 0 0\n")
+    machine.run("sh", "-c", "mkdir -p /disk/photos /mnt/ssd && mount /mnt/ssd")
+
+    def configure(folder: str) -> None:
+        (machine.root / "etc/coeld/agent.toml").write_text(f"device.store_dir = '{folder}'")
+
+    for wrong, says in {"/mnt/ssd": "such as 'photos'", "/mnt/sdd/x": "is mounted"}.items():
+        configure(wrong)
+        assert says in machine.run("coeld", "service", "install")
+    configure(store)
+    machine.run("systemctl", "restart", "coeld.service")
+    assert "sudo coeld service install" in machine.run("coeld", "doctor")
+    assert f"stored in {store}" in machine.run("coeld", "service", "install")
+    assert f"in {store}" in machine.run("coeld", "model", "add", "/tiny.gguf")
+    assert machine.run("find", store, "-not", "-user", "coeld") == ""
+    machine.stop()
+    shutil.copytree(machine.root / "disk" / Path(store).name, machine.root / "peer/store")
+    for blob in machine.root.glob("disk/*/blobs/*"):
+        blob.unlink()
+    machine.boot()
+    start_peer(machine)
+    assert ask(machine) == answer
+    assert [*machine.root.glob("disk/*/blobs/*")]
+    machine.run("systemctl", "stop", "peer")
+    configure("/home/anna/models")
+    machine.run("chmod", "700", "/home/anna")
+    assert "coeld runs" in machine.run("coeld", "service", "install")
+    assert '"blocked": false' in machine.run("coeld", "status", "--json")
+
+
+def start_peer(machine: Machine) -> None:
+    """A second device in the service's swarm, with the models of /peer/store."""
+    (machine.root / "peer/agent.toml").write_text("""
+        device = { state_dir = "/peer", store_dir = "/peer/store" }
+        network.mqtt_port = 0
+        swarm.neighbours = ["127.0.0.1:1884"]""")
+    machine.run("cp", f"{STATE}/swarm.json", "/peer")
+    machine.run("systemd-run", "--unit=peer", "coeld", "up", "--config=/peer/agent.toml")
+
+
 def traces(machine: Machine) -> str:
     """Files, users, groups and processes."""
     files = machine.run("find", "/etc", "/usr", "/var", "/run/coeld", "-name", "*coeld*")
