@@ -1,0 +1,76 @@
+"""What a device and its page stored in an earlier version still opens.
+
+`tests/samples/state-1` was written by commit afa80b9 and is never regenerated. Its keys were made
+for this test and protect nothing. In identity.json, INODE stands for the directory's number. Older
+state and configuration samples are in tests/promises.
+"""
+
+import json
+import shutil
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from demo import free_ports
+
+from coeld.api.keys import Keys
+from coeld.config import load
+from coeld.trust import swarm_key
+from tests.fakes.agents import Device, running, serving
+from tests.fakes.fake_model import install
+from tests.harness.browser import FOUND, Browser
+
+SAMPLE = Path(__file__).parents[1] / "samples/state-1"
+API_KEY = "coeld-jOAbXu-7EXX9qTTwSD2Zw0jAb3_FTi9ICW1VXDDDewM"
+pytestmark = pytest.mark.swarm
+
+
+@pytest.fixture(scope="module")
+def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
+    folder = tmp_path_factory.mktemp("saved")
+    install(folder / "store")
+    sections = {"api": {"tcp_port": free_ports(1)[0]}, "network": {"host": "localhost"}}
+    one = Device(folder / "one", folder / "store", **sections)
+    state = shutil.copytree(SAMPLE, one.folder / "state")
+    identity = state / "identity.json"
+    identity.write_text(identity.read_text().replace("INODE", str(state.stat().st_ino)))
+    with running(one):
+        one.wait(serving)
+        yield one
+
+
+def test_the_device_keeps_its_identity_swarm_and_pause(device: Device) -> None:
+    status = device.wait(serving)
+    assert (status["node"]["me"], status["node"]["incarnation"]) == ("519bb0cbb0ed0491", 3)
+    assert (status["network"]["swarm"], status["network"]["encrypted"]) == ("sample", True)
+    assert status["pause"] == {"paused": True, "left_s": None}
+
+
+def test_the_swarm_key_derives_the_same_label() -> None:
+    assert swarm_key.read(SAMPLE).label == "sample-44fe6c93"
+
+
+def test_the_api_key_is_still_accepted() -> None:
+    keys = Keys(SAMPLE / "keys.json")
+    assert (keys.names, keys.opens(API_KEY), keys.opens(API_KEY[:-1])) == (["phone"], True, False)
+
+
+def test_every_setting_keeps_its_value() -> None:
+    loaded = json.loads(msgspec.json.encode(load(SAMPLE / "agent.toml")))
+    for section, values in tomllib.loads((SAMPLE / "agent.toml").read_text()).items():
+        assert values.items() <= loaded[section].items()
+
+
+@pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
+def test_the_page_shows_a_saved_chat(device: Device, tmp_path: Path) -> None:
+    restore = f"Object.assign(localStorage, {(SAMPLE / 'local-storage.json').read_text()})"
+    with Browser(tmp_path) as browser:
+        browser.tell("Page.addScriptToEvaluateOnNewDocument", source=restore)
+        browser.open(f"http://127.0.0.1:{load(device.config).api.tcp_port}/")
+        browser.until("document.querySelector('#chat-list button')")
+        browser.run("document.querySelector('#chat-list button').click()")
+        browser.until("document.querySelectorAll('#log article').length === 2")
+        assert "you said: Grüße, world" in browser.run("document.querySelector('.reply').innerText")
+        assert browser.complaints == []
