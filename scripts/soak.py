@@ -57,6 +57,8 @@ class Soak:
     def __init__(self, devices: list[HomeDevice], rng: Random) -> None:
         self._devices, self._rng = devices, rng
         self._texts = {prompt: listen(devices[0], prompt, TOKENS).text for prompt in PROMPTS}
+        for device in devices[1:]:  # a device's first answer loads code and the tokenizer for good
+            listen(device, PROMPTS[0], TOKENS)
         self.questions: Counter[str] = Counter()
         self.held: defaultdict[tuple[str, int], list[Held]] = defaultdict(list)
         """After each round, by name and pid."""

@@ -66,7 +66,7 @@ class Membership:
         swarm: Swarm,
         begin_anew: Callable[[], None],
         others: Callable[[], list[Device]],
-        retire: Callable[[str], Awaitable[None]] | None = None,
+        retire: Callable[[str], Awaitable[None]],
     ) -> None:
         """`name`: of this device; `begin_anew`: what it says and listens to has changed; `retire`:
         deletes a device ("": this one) from Home Assistant. Raises StartError."""
@@ -142,7 +142,7 @@ class Membership:
         name, self.key = self.key.name, None
         self._withdraw()
         swarm_key.forget(self._state_dir)
-        if self._retire and not self._swarm.brokers:  # with brokers of its own it stays visible
+        if not self._swarm.brokers:  # with brokers of its own it stays visible
             await self._retire("")
         self._begin_anew()
         return {"swarm": name}
@@ -164,7 +164,7 @@ class Membership:
             )
         staying = [d for d in others if d not in removed]
         new, before = structs.replace(self.key, key=swarm_key.new_key()), self.credentials.http
-        if self._retire and wanted:
+        if wanted:
             await self._retire(removed[0].node if removed else wanted)
         async with asyncio.TaskGroup() as group:
             took = {d: group.create_task(_hand(d, new, before), name="new-key") for d in staying}

@@ -10,6 +10,8 @@ import aiomqtt
 import pytest
 
 from coeld.settings.network import broker_at
+from coeld.trust import swarm_key
+from coeld.ui.cli import main
 from tests.fakes.agents import Device, running, serving
 from tests.fakes.bus import Station, eventually
 from tests.fakes.fake_model import install
@@ -70,5 +72,36 @@ def test_states_are_not_retained_and_an_old_retained_one_is_deleted(tmp_path: Pa
     broker.start()
     try:
         assert asyncio.run(scenario()) == [config]
+    finally:
+        broker.stop()
+
+
+@pytest.mark.slow
+def test_sensors_are_deleted_when_a_device_is_removed_or_leaves(tmp_path: Path) -> None:
+    install(tmp_path / "store")
+    broker = Mosquitto(tmp_path)
+    key = swarm_key.SwarmKey("test", swarm_key.new_key(), brokers=(broker.url,))
+    one, two = (
+        Device(tmp_path / name, tmp_path / "store", network={"host": "localhost"})
+        for name in ("one", "two")
+    )
+    for device in one, two:
+        (device.folder / "state").mkdir()
+        swarm_key.write(device.folder / "state", key)
+
+    def announced() -> set[str]:
+        return {topic.split("_")[1] for topic in asyncio.run(retained(broker.port))}
+
+    broker.start()
+    try:
+        with running(one, two):
+            me = one.wait(lambda now: len(announced()) == len(now["node"]["members"]) == 2)
+            asyncio.run(kept(broker.port, f"coeld/home/{me['node']['me']}"))
+            two.stop()
+            assert main(["remove", "two", "--gone", "--config", str(one.config)]) == 0
+            one.wait(lambda now: announced() == {now["node"]["me"]})
+            asyncio.run(kept(broker.port, "coeld/home/+"))
+            assert main(["leave", "--config", str(one.config)]) == 0
+            one.wait(lambda now: not now["network"]["encrypted"] and not announced())
     finally:
         broker.stop()
