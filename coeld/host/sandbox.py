@@ -14,6 +14,7 @@ from coeld.store.store import SERVICE_STATE
 USER: Final = "coeld"
 HOMES: Final = ("/home/", "/root/", "/run/user/")
 """What the service does not see."""
+HIDDEN: Final = (*HOMES, "/tmp/", "/var/tmp/")
 STORE_ENTRIES: Final = {"blobs", "models", "partial", "lock"}
 NO_THREADS: Final = 42
 THREAD_PROBE: Final = f"""
@@ -52,7 +53,7 @@ def store_drop_in(store: Path) -> str:
     path = '"' + str(store).replace("%", "%%") + '"'
     lines = ["# Written by `coeld service install` from device.store_dir."]
     lines += ["[Unit]", f"RequiresMountsFor={path}", "[Service]", f"ReadWritePaths={path}"]
-    if str(store).startswith(HOMES):
+    if str(store).startswith(HIDDEN):
         lines += ["ProtectHome=tmpfs", f"BindPaths={path}"]
     return "\n".join(lines) + "\n"
 
@@ -61,6 +62,8 @@ def prepare_store(store: Path) -> None:
     """Create the folder and give it, with its models, to the service's user. Raises StartError."""
     try:
         store.mkdir(exist_ok=True)
+        if os.statvfs(store).f_flag & os.ST_RDONLY and (store / "models").is_dir():
+            return  # its models can still be served
         if not _writable(store):
             _take_over(store)
     except OSError as exc:
@@ -68,7 +71,7 @@ def prepare_store(store: Path) -> None:
             f"the store {store} cannot be set up: {exc.strerror}. Check that its disk is mounted "
             "read-write and has a Linux file system such as ext4."
         ) from exc
-    if not str(store).startswith(HOMES) and not _writable(store):
+    if not str(store).startswith(HIDDEN) and not _writable(store):
         raise StartError(
             f"the user {USER} cannot write to {store}. Let it enter the folders above (chmod o+x), "
             "or mount the disk under /mnt."

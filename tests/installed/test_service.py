@@ -170,6 +170,17 @@ def test_after_an_upgrade_the_same_device_answers_within_seconds(
     assert shown(machine, "MainPID") != process
 
 
+def test_installed_models_move_to_another_disk_and_back(machine: Machine, answer: str) -> None:
+    usual, moved = "/var/lib/coeld/store", "/mnt/moved"
+    for source, target, setting in (usual, moved, moved), (moved, usual, ""):
+        (machine.root / "etc/coeld/agent.toml").write_text(f"device.store_dir = '{setting}'")
+        machine.run("systemctl", "stop", "coeld.socket", "coeld")
+        assert machine.run("mv", "-T", source, target) == ""
+        assert "coeld runs" in machine.run("coeld", "service", "install")
+        assert shown(machine, "ReadWritePaths") == setting
+        assert ask(machine) == answer
+
+
 def test_a_store_on_another_disk_is_mounted_first_and_filled_from_another_device(
     machine: Machine, answer: str
 ) -> None:
@@ -196,13 +207,15 @@ def test_a_store_on_another_disk_is_mounted_first_and_filled_from_another_device
         blob.unlink()
     machine.boot()
     start_peer(machine)
+    until(lambda: "has tiny" in machine.run("coeld", "doctor"), SERVED_S)
     assert ask(machine) == answer
     assert [*machine.root.glob("disk/*/blobs/*")]
     machine.run("systemctl", "stop", "peer")
-    configure("/home/anna/models")
     machine.run("chmod", "700", "/home/anna")
-    assert "coeld runs" in machine.run("coeld", "service", "install")
-    assert '"blocked": false' in machine.run("coeld", "status", "--json")
+    for hidden in "/home/anna/models", "/var/tmp/models":
+        configure(hidden)
+        assert "coeld runs" in machine.run("coeld", "service", "install")
+        assert '"blocked": false' in machine.run("coeld", "status", "--json")
 
 
 def start_peer(machine: Machine) -> None:
