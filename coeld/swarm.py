@@ -219,9 +219,13 @@ class Bidder:
 def _matters(swarm: Swarm, before: Facts) -> bool:
     """Are the facts others than `before`? What is measured anew waits while lots are on their way,
     for those that are half read are read in vain if another gets them; devices and memory that come
-    and go do not."""
+    and go do not. Nor does the first measurement of the links while the model is incomplete: it
+    decides between pipeline and tensor parallelism, and a later change moves most weights again."""
     if swarm.facts == before:
         return False
+    incomplete = len(swarm.served) < before.demand.layers * before.demand.experts
+    if incomplete and swarm.facts.measured and not before.measured:
+        return True
     underway = swarm.owners.items() - swarm.served.items()
     return not (underway and swarm.facts.measured_anew(before))
 

@@ -91,14 +91,14 @@ class Engine:
         """Serve the agent until it goes away or says quit."""
         use_threads(self._options.threads)
         calibration = Calibration(self._options.calibration, self._options.threads, self._link.say)
-        watch = Watch(self._watched, self._link.say, lambda: self._tidy(calibration))
+        self._watch = Watch(self._watched, self._link.say, lambda: self._tidy(calibration))
         self._loader.verify = calibration.verify
         threads = [
             threading.Thread(target=_fatal(loop), name=name, daemon=True)
             for name, loop in (
                 ("decoder", self._decode),
                 ("loader", self._loader.run),
-                ("watch", watch.run),
+                ("watch", self._watch.run),
             )
         ]
         for thread in threads:
@@ -115,7 +115,7 @@ class Engine:
             self._obey(message)
         self._decoder_jobs.put(None)
         self._loader.jobs.put(None)
-        watch.stop()
+        self._watch.stop()
         self._server.close()
         until_s = time.monotonic() + END_S
         for thread in threads:
@@ -353,15 +353,17 @@ class Engine:
 
     def _watched(self) -> Watched | None:
         model, pool = self._model, self._pool
-        if model is None or pool is None or self._loading:
+        if model is None or pool is None:
             return None
         return Watched(model.me, model.board, pool)
 
     def _loads(self, working: bool) -> None:
-        """The loader's: links tell nothing of themselves meanwhile."""
-        self._loading = self._server.busy = working
+        """The loader's. Link probes pause meanwhile, unless the model is still being placed."""
+        table = model.board.table if (model := self._model) else None
+        served = table is not None and len(table.owners) == self.experts
+        self._loading, self._server.busy = working, working and served
         if (pool := self._pool) is not None:
-            pool.meter.paused = working
+            pool.meter.paused = working and served
 
     def _call_failed(self, node: NodeId, error: PeerError) -> None:
         self._link.say("call_failed", node=node, why=str(error))
@@ -373,6 +375,7 @@ class Engine:
         if model is not None and table.model == model.manifest.hash:
             self.narrow = narrow_experts(model.manifest, table.narrow)
             model.follow(table)
+            self._watch.notice(table.addresses)
             self._decoder_jobs.put(model.scheduler.reroute)
 
     def _cancel(self, ident: str) -> None:

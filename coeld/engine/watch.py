@@ -1,18 +1,19 @@
 """What the engine learns of its links while it works, told the agent.
 
 One thread. Every LOOK_S it probes the links of which too little is known (coeld.datapath.pace), and
-says what is known if that has changed since it was last said. While lots are loaded, here or at
-the other end, they may come through the very link, and nothing is learned. It also has the kernels
-measured again, now and then.
+says what is known if that has changed since it was last said. A new peer is measured at once, so
+that the first placement already fits the link. While lots of a fully served model are loaded, here
+or at the other end, nothing is learned. It also has the kernels measured again, now and then.
 """
 
 import contextlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from coeld.datapath.board import RouteBoard
+from coeld.datapath.pace import SURE
 from coeld.errors import PeerError
 from coeld.ids import NodeId
 from coeld.peers.client import PeerPool
@@ -45,17 +46,33 @@ class Watch:
         self._watched = watched
         self._say = say
         self._ended = threading.Event()
+        self._woken = threading.Event()
+        self._peers: frozenset[NodeId] = frozenset()
         self._said: tuple[MeasuredLink, ...] = ()
 
     def run(self) -> None:
-        while not self._ended.wait(LOOK_S):
-            watched = self._watched()
-            if watched is not None:
-                self.look(watched)
-            self._again()
+        while not self._ended.is_set():
+            if self._woken.wait(LOOK_S):
+                self._woken.clear()
+                self._look_times(SURE)
+            else:
+                self._look_times(1)
+                self._again()
 
     def stop(self) -> None:
         self._ended.set()
+        self._woken.set()
+
+    def notice(self, peers: Collection[NodeId]) -> None:
+        """These devices are in the route table now: measure the links to new ones."""
+        before, self._peers = self._peers, frozenset(peers)
+        if self._peers - before:
+            self._woken.set()
+
+    def _look_times(self, times: int) -> None:
+        for _ in range(times):
+            if (watched := self._watched()) is not None:
+                self.look(watched)
 
     def look(self, watched: Watched) -> None:
         """Probe what is due, and say what has changed."""

@@ -1,5 +1,6 @@
 """What probes on loopback tell of a link, and answers that nobody looked for in time."""
 
+import queue
 import threading
 import time
 
@@ -118,3 +119,18 @@ def test_a_watch_that_is_stopped_ends() -> None:
     watch.stop()
     thread.join(5)
     assert not thread.is_alive()
+
+
+def test_a_new_peer_is_measured_at_once(server, pool, monkeypatch) -> None:
+    monkeypatch.setattr("coeld.engine.watch.LOOK_S", 3600)
+    board, said = RouteBoard(), queue.Queue()
+    board.pin(RouteTable(ModelHash("5e" * 32), 1, {}, {SERVER: (server.host, server.port)}))
+    watch = Watch(lambda: Watched(CALLER, board, pool), lambda _event, links: said.put(links))
+    thread = threading.Thread(target=watch.run)
+    thread.start()
+    try:
+        watch.notice([SERVER])
+        assert [link[0] for link in said.get(timeout=30)] == [SERVER]
+    finally:
+        watch.stop()
+        thread.join()
