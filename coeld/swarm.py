@@ -171,7 +171,7 @@ class Bidder:
         self._facts_at = float("-inf")
         """Since when they are so: devices come and go together, and thinking takes long."""
         self._owners: Mapping[Lot, NodeId] = {}
-        """Who should own every lot; empty: nobody can say."""
+        """Who should own every lot; without a placement, only those that are served."""
         self._bids: Mapping[Lot, Bid] = {}
         self._before: Mapping[Lot, NodeId] = {}
         """What was served when that became the aim."""
@@ -219,24 +219,27 @@ class Bidder:
 def _matters(swarm: Swarm, before: Facts) -> bool:
     """Are the facts others than `before`? What is measured anew waits while lots are on their way,
     for those that are half read are read in vain if another gets them; devices and memory that come
-    and go do not. Nor does the first measurement of the links while the model is incomplete: it
-    decides between pipeline and tensor parallelism, and a later change moves most weights again."""
+    and go do not. Nor does the first measurement of the links while the model is incomplete, if it
+    calls for tensor parallelism: a later change would move most weights again."""
     if swarm.facts == before:
         return False
     incomplete = len(swarm.served) < before.demand.layers * before.demand.experts
     if incomplete and swarm.facts.measured and not before.measured:
-        return True
+        best = fresh(swarm.facts)
+        if best is not None and not is_whole(best.owners):
+            return True
     underway = swarm.owners.items() - swarm.served.items()
     return not (underway and swarm.facts.measured_anew(before))
 
 
 def _wanted(facts: Facts, served: Mapping[Lot, NodeId]) -> Mapping[Lot, NodeId]:
     """The best placement, or the present one if moving there does not pay. Devices read at the same
-    time: a move lasts as long as the one that reads most."""
+    time: a move lasts as long as the one that reads most. While the model does not fit, lots stay
+    where they are: the missing device is often only restarting."""
     best = fresh(facts)
     present = kept(facts, served, best) if best else None
     if best is None or present is None:
-        return best.owners if best else {}
+        return best.owners if best else served
     read = Counter(node for lot, node in best.owners.items() if present.owners[lot] != node)
     moved_bytes = max(read.values(), default=0) * facts.demand.lot_bytes
     return (best if worth_moving(present.price_ns, best.price_ns, moved_bytes) else present).owners

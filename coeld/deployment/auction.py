@@ -34,7 +34,7 @@ Offer = tuple[Bid, NodeId]
 def bids(
     model: CostModel, me: NodeId, owners: Mapping[Lot, NodeId], copies: int = 1
 ) -> dict[Lot, Bid]:
-    """This device's bid for every lot; `owners` is the proposal, empty if there is none, `model`
+    """This device's bid for every lot; `owners` is the proposal, which may be partial, `model`
     what it was made of, `copies` how many there should be in all.
 
     Of proposals that contradict each other the one that knows more devices is right: who has just

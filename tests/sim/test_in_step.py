@@ -168,3 +168,36 @@ def test_whatever_changes_in_the_middle_of_a_move_all_come_to_serve_what_they_wo
     world.run(20)
     rest(world)
     assert all(device.node.swarm.won.keys() == device.serving for device in world.up())
+
+
+@pytest.mark.parametrize("rtt_us", [300, 4000], ids=["tensor parallel", "pipeline"])
+def test_the_others_keep_their_lots_while_an_indispensable_device_restarts(rtt_us: int) -> None:
+    demand = replace(ROUTED, layers=8)
+    spec = Spec(demand.trunk_bytes + 68 * demand.lot_bytes, SLOW)
+    world = World(1, [spec] * 4, demand)
+
+    def measure_and_rest() -> None:
+        world.run(2)
+        measure_links(world, None, 0, others_us=rtt_us)
+        world.run(60)
+        assert checkers.covered(world)
+
+    world.start_all()
+    measure_and_rest()
+    world.crash(world.device(3))
+    before = [(device, device.lots_loaded) for device in world.up()]
+    world.run(20)
+    world.start(world.device(3))
+    measure_and_rest()
+    assert max(device.lots_loaded - loaded for device, loaded in before) <= 8  # spare room, twice
+
+
+def test_links_measured_during_the_first_load_change_the_placement_at_once() -> None:
+    demand = replace(ROUTED, layers=16, lot_bytes=8_000_000)
+    world = World(1, [Spec(demand.trunk_bytes + 132 * demand.lot_bytes, SLOW, 50)] * 4, demand)
+    world.start_all()
+    world.run(3)
+    measure_links(world, None, 0, others_us=300)
+    world.run(60)
+    assert group_sizes(world) == [4] * 4
+    assert max(device.lots_loaded for device in world.up()) < 1.5 * 132
