@@ -43,6 +43,7 @@ def test_two_cities_give_two_calls(ask, choice: str) -> None:
     assert (heard.text, heard.reason) == ("", "tool_calls")
 
 
+@pytest.mark.slow
 def test_a_call_that_just_fits_is_whole_and_one_token_less_gives_none(ask) -> None:
     question, fields = (
         "What time is it in Rio de Janeiro?",
@@ -54,6 +55,7 @@ def test_a_call_that_just_fits_is_whole_and_one_token_less_gives_none(ask) -> No
     assert (cut.text, cut.calls, cut.reason) == ("", [], "length")
 
 
+@pytest.mark.slow
 def test_the_model_knows_what_it_called(ask) -> None:
     call = Call(id="1", name="get_time", arguments={"city": "Hobart"})
     earlier = (
@@ -64,6 +66,7 @@ def test_the_model_knows_what_it_called(ask) -> None:
     assert "Hobart" in ask("Which city did you pick?", *earlier, max_tokens=20).text
 
 
+@pytest.mark.slow
 def test_the_model_answers_from_documents(ask) -> None:
     documents = ({"text": "The spare key is in locker 731."},)
     assert "731" in ask("Where is the spare key?", documents=documents, max_tokens=20).text
