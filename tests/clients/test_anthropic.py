@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.model, pytest.mark.swarm]
 MODEL = "smollm2-135m-instruct"
 QUESTION = {"role": "user", "content": "Count from 1 to 9."}
 PROMPT = {"model": MODEL, "system": "Be exact.", "messages": [QUESTION]}
-REQUEST = PROMPT | {"max_tokens": 6, "extra_body": {"temperature": 0}}
+REQUEST = PROMPT | {"max_tokens": 2, "extra_body": {"temperature": 0}}
 
 
 @pytest.fixture(scope="module")
@@ -26,14 +26,16 @@ def test_whole_and_streamed_messages_agree_with_count_tokens(client: Any) -> Non
         streamed = stream.get_final_message()
     counted = client.messages.count_tokens(**PROMPT).input_tokens
     for message in (whole, streamed):
-        assert (message.stop_reason, message.usage.output_tokens) == ("max_tokens", 6)
+        assert (message.stop_reason, message.usage.output_tokens) == ("max_tokens", 2)
         assert message.usage.input_tokens + message.usage.cache_read_input_tokens == counted
     assert streamed.usage.cache_read_input_tokens > 0
 
 
 def test_a_prefill_is_continued_up_to_a_stop_sequence(client: Any) -> None:
     messages = [QUESTION, {"role": "assistant", "content": "1, 2, 3,"}]
-    reply = client.messages.create(**REQUEST | {"messages": messages}, stop_sequences=["x", "5"])
+    reply = client.messages.create(
+        **REQUEST | {"messages": messages, "max_tokens": 8}, stop_sequences=["x", "5"]
+    )
     assert reply.content[0].text == " 4, "
     assert (reply.stop_reason, reply.stop_sequence) == ("stop_sequence", "5")
 

@@ -25,7 +25,7 @@ chat = ChatOpenAI(**place, max_tokens=2)
 assert chat.invoke("Say hello.").content
 assert "".join(chunk.text for chunk in chat.stream("Say hello."))
 assert len(chat.batch([f"Say {number}." for number in range(8)])) == 8
-chat = ChatOpenAI(**place, max_tokens=24)
+chat = ChatOpenAI(**place, max_tokens=60, temperature=0)
 assert isinstance(chat.with_structured_output(Sky).invoke("What colour is the sky?"), Sky)
 (call,) = chat.bind_tools([weather], tool_choice="required").invoke("Weather in Rome?").tool_calls
 assert call["name"] == "weather"

@@ -1,0 +1,22 @@
+"""What /api/show tells clients about the served model."""
+
+import asyncio
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from starlette.applications import Starlette
+
+from coeld.api.ollama_models import Models
+
+
+@pytest.mark.parametrize("can_think", [True, False])
+def test_thinking_is_a_capability_only_of_models_that_reason(can_think: bool) -> None:
+    models = Models(SimpleNamespace(can_think=can_think), lambda _: ("tiny", 2048))
+    transport = httpx.ASGITransport(Starlette(routes=models.routes))
+
+    async def show() -> httpx.Response:
+        async with httpx.AsyncClient(transport=transport) as client:
+            return await client.post("http://localhost/api/show", json={"model": "tiny"})
+
+    assert ("thinking" in asyncio.run(show()).json()["capabilities"]) == can_think
