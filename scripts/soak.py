@@ -109,8 +109,17 @@ class Soak:
             moving = sum(stats[f"{what}_bytes"] for what in ("weights", "kv", "guest_kv"))
             for part, apart_bytes in (("agent", 0), ("engine", moving - stats["mapped_bytes"])):
                 pid = status[part]["pid"]
-                held = Held((anonymous_bytes(pid) - apart_bytes) / 1e6, Size.of(pid).files)
+                held = Held((anonymous_bytes(pid) - apart_bytes) / 1e6, handles(pid))
                 self.held[f"{device.name} {part}", pid].append(held)
+
+
+def handles(pid: int) -> int:
+    """The minimum of a few counts: the connection that just read the status may still be open."""
+    counts = []
+    for _ in range(5):
+        time.sleep(0.05)
+        counts.append(Size.of(pid).files)
+    return min(counts)
 
 
 def happenings(rng: Random) -> Iterator[str]:
