@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
@@ -171,7 +172,8 @@ def complete(device: Device, prompt: list[int], tokens: int = ANSWER_TOKENS) -> 
 
 def first_answer(devices: list[Device], prompt: list[int]) -> str:
     """The answer as soon as every expert is served, whatever is still being moved."""
-    wait(devices, "all experts", lambda: demo.settled([*devices], DEVICES))
+    for asked in devices[:1], devices:  # polling all of them all the time would slow them down
+        wait(devices, "all experts", partial(demo.settled, [*asked], DEVICES))
     return complete(devices[0], prompt, 8)["choices"][0]["text"]
 
 

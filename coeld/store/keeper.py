@@ -265,13 +265,17 @@ class Keeper:
         return [self._manifest.experts[lot.layer][lot.expert] for lot in lots]
 
     async def _copy(self, model: ModelDemand) -> bool:
-        """Fetch more of the open model; what only one other device serves comes first."""
+        """Fetch more of the open model: first what this device has claimed, so that fetching
+        overlaps with loading, then what only one other device serves."""
         self._experts(model)
         assert self._manifest is not None
         blobs = self._manifest.blobs()
         if not (rest := self._missing(blobs)):
             return False
         wanted = self._wanted()
+        own = {sha256 for sha256, lots in self._lots.items() if any(x in wanted.kept for x in lots)}
+        if claimed := [ref for ref in rest if ref.sha256 in own]:
+            return await self._bring_rest(self._manifest, claimed)
         copies = {sha256: wanted.copies(lots) for sha256, lots in self._lots.items()}
         if 0 < self._disk_bytes < sum(ref.bytes for ref in blobs):
             # A copy that nobody serves may not be deleted, and would block this device's own share.

@@ -312,3 +312,18 @@ def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_stor
 
     asyncio.run(main())
     assert sum(map(device.store.has, tiny.expert_blobs())) == len(LOTS)
+
+
+def test_claimed_lots_are_prefetched_before_any_copy(tmp_path, tiny_store, tiny) -> None:
+    device = Device(tmp_path, spare_bytes=0)
+    with_trunk(device, tiny_store, tiny)
+    device.swarm = Wanted(frozenset(LOTS), {Lot(1, 0): 1})
+
+    async def main() -> None:
+        async with holding(tiny_store) as (holder, _server):
+            device.holders = [(tiny.hash, holder.host, holder.port)]
+            await device.weights._copy(tiny.demand())
+
+    asyncio.run(main())
+    here = [*filter(device.store.has, tiny.expert_blobs())]
+    assert here == [tiny.experts[layer][expert] for layer, expert in LOTS]
