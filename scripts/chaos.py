@@ -30,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import demo
 from demo import Failed
 
+from coeld.trust.swarm_key import SwarmKey
 from tests.harness.disasters import Disaster, Havoc, schedule
 from tests.harness.lab_swarm import Heard, LabDevice, Size, Stalls, listen, swarm_in_lab
 
@@ -271,6 +272,7 @@ def torment(
     count: int,
     tokens: int,
     pace: float = 1.0,
+    key: SwarmKey | None = None,
     **sections: str,
 ) -> list[tuple[int, Outcome]]:
     """Live through the schedules of these seeds; what each came to, printed as it happens.
@@ -279,7 +281,7 @@ def torment(
     """
     outcomes = []
     budgets = [demo.budget_mb(count, model)] * count
-    with swarm_in_lab(folder, budgets, model=model, **sections) as devices:
+    with swarm_in_lab(folder, budgets, model=model, key=key, **sections) as devices:
         chaos = Chaos(devices, tokens)
         for seed in seeds:
             disasters = schedule(Random(seed), chaos.names, pace)
@@ -308,7 +310,9 @@ def report(folder: Path, seeds: range, minutes: float = 0, model: str = demo.GRA
     some: Iterable[int] = seeds
     if minutes:
         some = takewhile(lambda _seed: time.monotonic() < end_s, count(seeds.start))
-    outcomes = torment(folder, some, model, count=5 if minutes else 3, tokens=30)
+    outcomes = torment(
+        folder, some, model, count=5 if minutes else 3, tokens=30, key=demo.new_key()
+    )
     broken = [seed for seed, outcome in outcomes if outcome.broken]
     answers = sum(outcome.answers for _seed, outcome in outcomes)
     lost = sum(outcome.lost for _seed, outcome in outcomes)
