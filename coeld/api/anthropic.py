@@ -6,8 +6,8 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct
 
 from coeld.api import openai
-from coeld.api.bodies import json_object, typed
 from coeld.api.forms import Schema, ToolName
+from coeld.api.openai import json_object, typed
 from coeld.asking import Effort
 from coeld.errors import BadRequest
 

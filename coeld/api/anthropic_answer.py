@@ -5,8 +5,9 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from coeld.api.anthropic import parse
-from coeld.api.exchange import Exchange, named_event, omissions
+from coeld.api.exchange import Exchange, named_event
 from coeld.api.failures import as_anthropic, failure
+from coeld.api.openai_answer import omissions
 from coeld.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Said, Text
 from coeld.errors import CoeldError
 

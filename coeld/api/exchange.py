@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 
 from coeld.api.failures import failure
 from coeld.api.openai import Asked
-from coeld.asking import Done, Said
+from coeld.asking import Said
 from coeld.errors import CoeldError
 
 
@@ -47,11 +47,3 @@ def named_event(event: dict[str, Any]) -> bytes:
     """A server-sent event named after its `type`."""
     data = json.dumps(event, separators=(",", ":"))
     return f"event: {event['type']}\ndata: {data}\n\n".encode()
-
-
-def omissions(*answers: Done) -> dict[str, Any]:
-    """What was left out of the prompt or the output; every protocol reports it in `x_coeld`."""
-    return {
-        "dropped_messages": max(done.dropped_messages for done in answers),
-        "incomplete_call": any(done.incomplete_call for done in answers),
-    }

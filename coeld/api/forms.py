@@ -7,9 +7,9 @@ send theirs.
 import json
 from typing import Annotated, Any, Final, Literal
 
+import msgspec
 from msgspec import Meta, Struct
 
-from coeld.api.bodies import loads
 from coeld.asking import Effort, Form, Tool
 from coeld.errors import BadRequest
 
@@ -131,8 +131,8 @@ def form_of(said: Formed) -> Form | None:
 def _json(schema: Schema | str, strict: bool = False) -> Form:
     if isinstance(schema, str):
         try:
-            schema = loads(schema)
-        except (ValueError, RecursionError) as exc:
+            schema = msgspec.json.decode(schema)
+        except (msgspec.DecodeError, RecursionError) as exc:
             raise BadRequest(f"guided_json is no JSON: {exc}.", "guided_json") from exc
     return Form(kind="json_schema", value=schema, strict=strict)
 

@@ -11,10 +11,10 @@ from typing import Any, ClassVar, Final, Literal
 
 from msgspec import Struct, structs
 
-from coeld.api.bodies import read
-from coeld.api.exchange import Exchange, omissions
+from coeld.api.exchange import Exchange
 from coeld.api.failures import as_ollama, failure
-from coeld.api.openai import Asked, parse
+from coeld.api.openai import Asked, parse, read
+from coeld.api.openai_answer import omissions
 from coeld.asking import Arguments, CallBegun, Done, Reasoning, Said, Text
 from coeld.errors import BadRequest, CoeldError
 

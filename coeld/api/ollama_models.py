@@ -11,8 +11,8 @@ from starlette.routing import Route
 
 from coeld import __version__
 from coeld.api.answering import LATEST, body_of, model_name
-from coeld.api.bodies import read
 from coeld.api.gate import ANONYMOUS
+from coeld.api.openai import read
 from coeld.engine_client import EngineClient
 from coeld.errors import UnknownModel
 

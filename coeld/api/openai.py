@@ -1,20 +1,25 @@
-"""OpenAI's requests, responses and errors, to and from the words of the engine. Pure.
+"""Parses request bodies: from JSON to what the engine is asked, with errors that name the field.
+
+OpenAI's request is the common form: the other protocols translate theirs into it. Pure.
 
 What would change the answer is checked or refused: types, ranges, roles, and fields of OpenAI's
 that are not supported. Fields that coeld does not know are ignored, as by OpenAI. `x_coeld` in a
 request is ours (`kl_budget`), and in `usage`: how long it took, and what travelled.
 """
 
-from typing import Annotated, Any, Final, Literal, NamedTuple
+import json
+import re
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
+import msgspec
 from msgspec import Meta, Struct, field
 
-from coeld.api.bodies import json_object, loads, typed
 from coeld.api.forms import Formed, Tooled, ToolName, form_of, tools_of
 from coeld.asking import Ask, Call, Message
 from coeld.errors import BadRequest
 
 Kind = Literal["chat", "text"]
+T = TypeVar("T")
 
 KL_BUDGET_MAX: Final = 1.0
 """Nats per token: beyond, the answer would be another model's."""
@@ -24,6 +29,7 @@ STOPS_MAX: Final = 1024
 MESSAGES_MAX: Final = 4096
 ATTACHMENT_OMITTED: Final = "[Attachment omitted: this model reads text only.]"
 """Replaces an image or file in a tool result. A refusal would fail every later turn as well."""
+SURROGATE: Final = re.compile("[\ud800-\udfff]")
 UNSET: Final = ("max_tokens", "max_completion_tokens", "top_k", "seed")
 """Where -1 says nothing, as for llama.cpp and vLLM."""
 FORMED: Final = frozenset(Formed.__struct_fields__)
@@ -155,8 +161,8 @@ class Asked(NamedTuple):
 def parse(kind: Kind, body: bytes | dict[str, Any]) -> Asked:
     """A request body, or what another protocol says in OpenAI's words. Raises BadRequest, naming
     the field."""
-    read = json_object(body) if isinstance(body, bytes) else body
-    value = {name: found for name, found in read.items() if found is not None}
+    given = json_object(body) if isinstance(body, bytes) else body
+    value = {name: found for name, found in given.items() if found is not None}
     for name in UNSET:
         if value.get(name) == -1:
             del value[name]
@@ -303,12 +309,58 @@ def _result(turn: Turn, open_calls: list[Call]) -> Message:
     return Message(role="tool", content=_text(turn), call_id=ident, name=name)
 
 
-def model_card(name: str, created_s: int, context_tokens: int) -> dict[str, Any]:
-    """An entry of /v1/models."""
-    return {
-        "id": name,
-        "object": "model",
-        "created": created_s,
-        "owned_by": "coeld",
-        "context_window": context_tokens,
-    }
+def read(body: bytes, kind: type[T]) -> T:
+    """Decode a body as `kind`. Raises BadRequest."""
+    return typed(json_object(body), kind)
+
+
+def json_object(body: bytes) -> dict[str, Any]:
+    """Raises BadRequest."""
+    try:
+        value = loads(body)
+    except UnicodeDecodeError as exc:
+        text = f"The body is not valid JSON: byte {exc.start} is not valid {exc.encoding.upper()}."
+        raise BadRequest(f"{text} Encode it as UTF-8.") from exc
+    except (ValueError, RecursionError) as exc:
+        raise BadRequest(f"The body is not valid JSON: {exc}.") from exc
+    if not isinstance(value, dict):
+        raise BadRequest("The body must be a JSON object.")
+    return value
+
+
+def loads(text: str | bytes) -> Any:
+    """Parse JSON. Lone surrogates, which a client leaves when it cuts a string inside an emoji and
+    which no tokenizer accepts, become U+FFFD. Raises ValueError, RecursionError."""
+    return _without_surrogates(json.loads(text, parse_constant=_reject_constant))
+
+
+def _reject_constant(text: str) -> None:
+    raise ValueError(f"{text} is not a JSON number")
+
+
+def _without_surrogates(value: Any) -> Any:
+    if isinstance(value, str):
+        return value if value.isascii() else SURROGATE.sub("\ufffd", value)
+    if isinstance(value, list):
+        return [*map(_without_surrogates, value)]
+    if isinstance(value, dict):
+        return {_without_surrogates(key): _without_surrogates(one) for key, one in value.items()}
+    return value
+
+
+def typed(value: dict[str, Any], kind: type[T], path: str = "") -> T:
+    """Validate an object found at `path` in the body. Null fields count as absent, and 5.0 as 5.
+    Raises BadRequest."""
+    try:
+        fields = {name: _int_if_whole(one) for name, one in value.items() if one is not None}
+        return msgspec.convert(fields, kind, str_keys=True)
+    except msgspec.ValidationError as exc:
+        what, _, where = str(exc).partition(" - at ")
+        param = (path + where.rpartition("`$")[2]).strip("`.").removesuffix("[...]")
+        if missing := re.search("field `(.+)`", what):
+            param = f"{param}.{missing[1]}".lstrip(".")
+        raise BadRequest(f"{param}: {what[0].lower()}{what[1:]}.", param or None) from None
+
+
+def _int_if_whole(value: Any) -> Any:
+    return int(value) if isinstance(value, float) and value.is_integer() else value

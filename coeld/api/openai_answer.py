@@ -6,7 +6,7 @@
 import json
 from typing import Any, Final
 
-from coeld.api.exchange import Exchange, omissions
+from coeld.api.exchange import Exchange
 from coeld.api.openai import Asked, Kind, parse
 from coeld.asking import (
     Arguments,
@@ -202,6 +202,14 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
     }
 
 
+def omissions(*answers: Done) -> dict[str, Any]:
+    """What was left out of the prompt or the output; every protocol reports it in `x_coeld`."""
+    return {
+        "dropped_messages": max(done.dropped_messages for done in answers),
+        "incomplete_call": any(done.incomplete_call for done in answers),
+    }
+
+
 def timings(done: Done) -> dict[str, Any]:
     """As llama.cpp's server gives them."""
     read, decoded = done.prompt_tokens - done.cached_tokens, done.completion_tokens
@@ -220,6 +228,17 @@ def timings(done: Done) -> dict[str, Any]:
 
 def _speed(tokens: int, took_s: float) -> float | None:
     return round(tokens / took_s, 2) if tokens > 0 and took_s > 0 else None
+
+
+def model_card(name: str, created_s: int, context_tokens: int) -> dict[str, Any]:
+    """An entry of /v1/models."""
+    return {
+        "id": name,
+        "object": "model",
+        "created": created_s,
+        "owned_by": "coeld",
+        "context_window": context_tokens,
+    }
 
 
 def event(value: dict[str, Any]) -> bytes:

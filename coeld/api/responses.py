@@ -7,9 +7,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from coeld.api.bodies import read, typed
 from coeld.api.exchange import Exchange, named_event
-from coeld.api.openai import ATTACHMENT_OMITTED, parse
+from coeld.api.openai import ATTACHMENT_OMITTED, parse, read, typed
 from coeld.api.responses_answer import Answer, response_id
 from coeld.api.responses_tools import Tools, qualified
 from coeld.asking import Done, Said

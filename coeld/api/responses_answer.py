@@ -2,7 +2,7 @@
 
 from typing import Any, Final, NamedTuple
 
-from coeld.api.exchange import omissions
+from coeld.api.openai_answer import omissions
 from coeld.api.responses_tools import Tools
 from coeld.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Said, Text
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from coeld.api.bodies import typed
 from coeld.api.forms import Function, ToolName
+from coeld.api.openai import typed
 
 
 class AnyTool(Struct):

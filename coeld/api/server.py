@@ -19,8 +19,7 @@ from coeld.api.anthropic_answer import Messages, model_info
 from coeld.api.failures import failure, for_path, plain
 from coeld.api.gate import Gate
 from coeld.api.keys import Keys
-from coeld.api.openai import model_card
-from coeld.api.openai_answer import Completions
+from coeld.api.openai_answer import Completions, model_card
 from coeld.api.responses import Conversations, Responses
 from coeld.api.serve import entrance
 from coeld.checks import checks

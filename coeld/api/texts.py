@@ -16,8 +16,7 @@ from starlette.responses import JSONResponse, Response
 
 from coeld.api import anthropic
 from coeld.api.answering import Answering
-from coeld.api.bodies import json_object, read, typed
-from coeld.api.openai import parse
+from coeld.api.openai import json_object, parse, read, typed
 from coeld.asking import Ask, Embedded
 from coeld.engine_client import EngineClient
 from coeld.errors import BadRequest
