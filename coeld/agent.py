@@ -424,7 +424,7 @@ class Agent:
             port=port,
             credentials=str(credentials.path) if credentials else "",
             calibration=self._where.state_dir / "calibration.json",
-            **structs.asdict(self._config.engine) | {"threads": self._threads},
+            **structs.asdict(structs.replace(self._config.engine, threads=self._threads)),
         )
 
 

@@ -114,8 +114,8 @@ def _wanted(kind: Any) -> str:
     plain = {bool: "true or false", int: "a whole number", float: "a number"}
     if kind in plain:
         return plain[kind]
-    if choices := [one for one in get_args(kind) if isinstance(one, str)]:
-        return " or ".join(f'"{choice}"' for choice in choices)
+    if choices := [one for one in get_args(kind) if isinstance(one, str | int)]:
+        return " or ".join(msgspec.json.encode(choice).decode() for choice in choices)
     rules = next((one for one in getattr(kind, "__metadata__", ()) if isinstance(one, Meta)), None)
     if rules is None:
         return "a list of texts"

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from coeld.engine import protocol
-from coeld.engine.kernels import Kernels
+from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.engine.protocol import ENGINE_COMMAND, LINE_BYTES_MAX, EngineOptions
 from coeld.engine_requests import Answers as Answers
 from coeld.engine_requests import EngineRequests

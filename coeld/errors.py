@@ -7,6 +7,8 @@ The text of every error says what happened, what it means and what to do. Progra
 are assertions, not part of this tree.
 """
 
+from coeld.ids import NodeId
+
 
 class CoeldError(Exception):
     """Base of everything coeld raises on purpose."""
@@ -115,6 +117,11 @@ class EngineGone(Unavailable):
 class PeerError(CoeldError):
     """Between devices. Callers retry elsewhere; users see it only when nothing is left to try."""
 
+    def __init__(self, message: str, node: NodeId | None = None) -> None:
+        """`node`: the device that it is due to, where that is known."""
+        super().__init__(message)
+        self.node = node
+
 
 class PeerGone(PeerError):
     """Connection refused or lost."""
@@ -128,9 +135,16 @@ class PeerRefused(PeerError):
     """The peer answered with an error."""
 
 
-class CacheLost(PeerRefused):
-    """The peer has no keys and values of this request at this position: they are rebuilt from the
-    request's tokens."""
+class CacheFull(PeerRefused):
+    """A device has no memory for more KV pages."""
+
+
+class Interrupted(PeerRefused):
+    """A stage has lost a rank. Another attempt on the same route forms a new group."""
+
+
+class Regroup(Interrupted):
+    """Nothing has failed, but a stage wants other ranks or shares."""
 
 
 class FrameError(PeerError):

@@ -11,6 +11,12 @@ from typing import Final, NamedTuple
 from coeld.ids import Lot, ModelHash
 
 
+def buffer_bytes(hidden: int) -> int:
+    """What an engine needs beside weights and KV cache: activations and all-reduce buffers of the
+    largest batch (80 bytes a value), tokenizing, and growth between two readings of memory."""
+    return 64_000_000 + 80 * 512 * hidden
+
+
 @dataclass(frozen=True, slots=True)
 class Resources:
     """One measurement of this device."""

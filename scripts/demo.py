@@ -37,8 +37,8 @@ COELD = Path(sys.executable).with_name("coeld")
 MEASURE = """
 import sys
 from pathlib import Path
-from coeld.engine.calibrate import conditions, measure
-from coeld.engine.graphs import use_threads
+from coeld.engine.bench.calibrate import conditions, measure
+from coeld.engine.model.graphs import use_threads
 from coeld.host.small_files import remember
 threads = int(sys.argv[2])
 use_threads(threads)

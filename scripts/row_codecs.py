@@ -16,12 +16,11 @@ from unittest.mock import patch
 import numpy as np
 
 from coeld.compression.rows import LinkSpeed
-from coeld.datapath.request import PREFILL_CHUNK_TOKENS, Request
-from coeld.datapath.spent import Quality
-from coeld.engine.graphs import use_threads
-from coeld.engine.measure import Silent
+from coeld.engine.bench.measure import Silent, finish
+from coeld.engine.distributed.connection import Connection
+from coeld.engine.model.graphs import use_threads
 from coeld.engine.open_model import OpenModel
-from coeld.peers.connection import Connection
+from coeld.engine.request import Request, Scoring
 from coeld.routes import Span
 from coeld.store.store import Store, default_store
 from tests.harness.span_devices import DEADLINE_S, A, B, C, Device, table
@@ -55,45 +54,41 @@ def shared_out(store: Store, way: str) -> Iterator[OpenModel]:
     with ExitStack() as stack, patch.object(Connection, "link", lambda _self: SLOW):
         devices = []
         for node, held in zip((A, B, C), shares, strict=False):
-            made = Device(manifest, store, node, held, context=WINDOW, call_deadline_s=DEADLINE_S)
+            made = Device(manifest, store, node, held, call_deadline_s=DEADLINE_S)
             devices.append(stack.enter_context(closing(made)))
         for each in devices:
             each.follow(table(devices, route))
-            devices[0].pool.links[each.node] = SLOW
+            devices[0].peers.links[each.node] = SLOW
         yield devices[0].model
 
 
-def predictions(model: OpenModel, tokens: Sequence[int], quality: Quality, every: bool = True):
-    """Logarithms of probabilities after `every` token, or after the last one of each chunk."""
-    request, session = Request("r", tokens, 0, Silent(), quality=quality), model.decoder.depart()
+def predictions(model: OpenModel, tokens: Sequence[int], budget: float = 0.0):
+    """Logarithms of probabilities after every token, and the request that has computed them."""
     found = []
-    for at in range(0, len(tokens), PREFILL_CHUNK_TOKENS):
-        chunk = tokens[at : at + PREFILL_CHUNK_TOKENS]
-        found.append(model.decoder.forward(session, chunk, len(chunk) if every else 1, request))
-    session.free()
+    finish(model, request := Scoring("r", tokens, 0, Silent(), kl_budget=budget, take=found.append))
     logits = np.concatenate(found)
     logits -= logits.max(-1, keepdims=True)
-    return logits - np.log(np.exp(logits).sum(-1, keepdims=True))
+    return logits - np.log(np.exp(logits).sum(-1, keepdims=True)), request
 
 
 def measured(model: OpenModel, tokens: Sequence[int], exact: np.ndarray, budget: float) -> Figures:
     """The window is read twice: the logits of all tokens are no part of what a prompt weighs."""
-    weighed, judged = Quality(budget), Quality(budget)
-    predictions(model, tokens, weighed, every=False)
-    found = predictions(model, tokens, judged)
+    finish(model, prompt := Request("r", tokens, 1, Silent(), kl_budget=budget))
+    found, scoring = predictions(model, tokens, budget)
+    weighed, judged = prompt.prefill_usage, scoring.prefill_usage
     kl = (np.exp(exact) * (exact - found)).sum(-1, dtype=np.float64).mean()
     top1 = (found.argmax(-1) == exact.argmax(-1)).mean()
-    bits = 32 * weighed.rows_bytes / weighed.float32_bytes
-    return Figures(bits, judged.fused_rows, judged.kl_estimate, float(kl), float(top1))
+    bits = 8 * (weighed.sent_bytes + weighed.received_bytes) / weighed.values
+    return Figures(bits, judged.fused_rows, judged.kl_sum / len(tokens), float(kl), float(top1))
 
 
 def undisturbed(store: Store, text: Path, count: int) -> list[tuple[list[int], np.ndarray]]:
     """The first windows of a text, each with the predictions of one device."""
-    alone = OpenModel(store.manifest(MODEL), store, context_tokens=WINDOW)
+    alone = OpenModel(store.manifest(MODEL), store)
     alone.hold_everything()
     tokens = alone.text.encode(text.read_text("utf-8"))[: count * WINDOW]
     windows = (tokens[at : at + WINDOW] for at in range(0, len(tokens), WINDOW))
-    return [(window, predictions(alone, window, Quality())) for window in windows]
+    return [(window, predictions(alone, window)[0]) for window in windows]
 
 
 def main() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.graphs import use_threads
+from coeld.engine.model.graphs import use_threads
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from tests.harness.importing import import_file, linked

@@ -167,16 +167,16 @@ def test_the_vocabulary_imports_nothing_but_itself() -> None:
     complaints(found)
 
 
-def test_the_data_path_knows_no_stage_but_compression() -> None:
+def test_the_engine_knows_no_stage_but_compression() -> None:
     found = []
     banned = {"node", "node_status", "sim", "messages", *STAGES} - {"compression"}
     for path in sources():
-        if part(path) != "datapath":
+        if part(path) != "engine":
             continue
         for module, line in imports(path):
             names = module.split(".")
             if names[0] == "coeld" and len(names) > 1 and names[1] in banned:
-                found.append(f"{path}:{line}: datapath imports {module}")
+                found.append(f"{path}:{line}: the engine imports {module}")
     complaints(found)
 
 

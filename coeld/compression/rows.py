@@ -1,6 +1,6 @@
 """How rows of activations become bytes and rows again, within an error that may be made. Pure.
 
-Three things make rows smaller, and share one budget (coeld.datapath.spent):
+Three things make rows smaller, and share one budget (`kl_budget`):
 
 - **steps**: each row is rounded to multiples of a step of its own, and the steps are coded;
 - **pruning**: an expert is not asked about rows in whose sum it hardly counts;
@@ -124,6 +124,21 @@ def losses_in_step(error: float, devices: int) -> tuple[float, float, float]:
     return step, min(0.25, thinning / SENSITIVITY_PRUNED), min(0.25, thinning / SENSITIVITY_FUSED)
 
 
+def kl_of_hop(sent: float, received: float) -> float:
+    """Estimated nats that one token loses at a remote stage, by its errors both ways."""
+    return SENSITIVITY_HOP * (sent * sent + received * received)
+
+
+def kl_of_all_reduces(error: float, count: int) -> float:
+    """The same of so many tokens' sums, rounded to the steps that `error` allows."""
+    return count * SENSITIVITY_HOP * (1 - THINNING_SHARE) * error**2
+
+
+def kl_of_thinning(pruned: float, fused: float) -> float:
+    """The same of these sums of squared errors."""
+    return SENSITIVITY_PRUNED * pruned + SENSITIVITY_FUSED * fused
+
+
 def encode_for(link: LinkSpeed | None, x: Rows, error: float) -> Coded | None:
     """Rows (n, H) as they should cross the link when they may err by `error`; None: as they are,
     also while the link is unknown: nothing is lost before it has proved slow."""
@@ -139,7 +154,7 @@ def encode_for(link: LinkSpeed | None, x: Rows, error: float) -> Coded | None:
 
 def pays(link: LinkSpeed | None, x: Rows) -> bool:
     """Whether fewer bytes gain time: one row of a decoding step is carried by the round trip."""
-    if link is None:
+    if link is None or not len(x):
         return False
     sent_s = x.nbytes / link.bytes_per_s
     gained_s = STEPS_SAVE * sent_s - x.size * STEPS_NS * 1e-9

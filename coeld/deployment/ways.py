@@ -219,8 +219,9 @@ class Ways:
         return [device for device in last if len(last) > 1 and device in self.holders]
 
     def prompt_ns(self, way: Way, rows: int) -> int:
-        """Devices along a route are busy with different chunks (coeld.datapath.passes): the first
-        takes the whole route, each further one as long as the device that has most to do."""
+        """Devices along a route are busy with different chunks (coeld.engine.distributed.pipeline):
+        the first takes the whole route, each further one as long as the device that has most to
+        do."""
 
         def busy_ns(rows: int) -> list[int]:
             found = [0] * len(self.model.devices)

@@ -1,1 +1,1 @@
-"""The engine process: ONNX Runtime sessions, KV caches, the data path. Started by the agent."""
+"""The engine process: scheduler, model, KV cache and connections to peers. Started by the agent."""

@@ -5,7 +5,7 @@ import signal
 import socket
 import sys
 
-from coeld.engine.kvcache import use_one_heap
+from coeld.engine.memory.heap import use_one_heap
 from coeld.engine.process import Engine
 from coeld.engine.protocol import EngineOptions, Link
 
@@ -13,7 +13,7 @@ from coeld.engine.protocol import EngineOptions, Link
 def main() -> int:
     fd, options = EngineOptions.parse()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which says quit
-    sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the decoder's Python
+    sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the scheduler's Python
     use_one_heap()
     link = Link(socket.socket(fileno=fd))
     try:

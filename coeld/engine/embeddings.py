@@ -1,41 +1,61 @@
-"""Vectors of texts: the mean over a text's tokens of what the last layer makes of them.
+"""Embeddings: the mean over a text's tokens of their normalized last hidden states.
 
-A text is read here, in the chunks of a prompt, in step with the owners of what is elsewhere;
-answers go on between two chunks.
+Each text is a request of its own, so it takes the same route as a prompt, between other answers.
 """
 
-from collections.abc import Generator, Sequence
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import numpy as np
 
-from coeld.datapath.frames import SpanCall
-from coeld.datapath.request import PREFILL_CHUNK_TOKENS
+from coeld.compression.rows import Rows
 from coeld.engine.open_model import OpenModel
+from coeld.engine.request import Request, Scoring
+from coeld.errors import CoeldError
 
 DIGITS: Final = 7
 """Of a float32."""
 
 
-Vectors = Generator[list[float] | None, None, None]
+class Embedder:
+    """Submits texts one after the other, and listens to their requests."""
 
+    def __init__(
+        self,
+        model: OpenModel,
+        texts: Iterable[Sequence[int]],
+        cancelled: threading.Event,
+        tell: Callable[[list[float] | CoeldError | None], None],
+    ) -> None:
+        """`tell` gets each vector, of length 1, and then None; or an error."""
+        self._model, self._texts, self._cancelled, self._tell = model, deque(texts), cancelled, tell
+        self._total = np.zeros(model.manifest.shape.hidden)
 
-def embeddings(model: OpenModel, texts: Sequence[Sequence[int]]) -> Vectors:
-    """For each text its vector, of length 1; None: a chunk is read. Raises PeerRefused when experts
-    cannot be reached."""
-    shape, guest = model.manifest.shape, model.welcome()
-    weight = np.asarray(model.trunk.last.tensors["norm"], np.float32)
-    try:
-        for number, tokens in enumerate(texts, 1):
-            total = np.zeros(shape.hidden)
-            for at in range(0, len(tokens), PREFILL_CHUNK_TOKENS):
-                x = model.trunk.embed(tokens[at : at + PREFILL_CHUNK_TOKENS])
-                rows = guest.span(SpanCall(number, at, 0, shape.layers, len(x)), x)
-                size = np.sqrt(np.square(rows).mean(1, keepdims=True) + shape.norm_epsilon)
-                total += (rows / size * weight).sum(0)
-                yield None
-            guest.free(number)
-            total /= np.linalg.norm(total) or 1
-            yield [round(one, DIGITS) for one in total.tolist()]
-    finally:
-        guest.close()
+    def submit_next(self) -> None:
+        if not self._texts:
+            self._tell(None)
+            return
+        self._total[:], tokens = 0, list(self._texts.popleft())
+        request = Scoring("embed", tokens, 0, self, take=self._add, logits=False)
+        request.cancelled = self._cancelled
+        self._model.scheduler.submit(request)
+
+    def _add(self, rows: Rows) -> None:
+        epsilon = self._model.manifest.shape.norm_epsilon
+        self._total += (rows / np.sqrt(np.square(rows).mean(1, keepdims=True) + epsilon)).sum(
+            0, float
+        )
+
+    def token(self, token: int) -> bool:
+        raise AssertionError("nothing is generated")
+
+    def done(self, request: Request, reason: str) -> None:
+        vector = self._total * self._model.runner.last.tensors["norm"]
+        vector /= np.linalg.norm(vector) or 1
+        self._tell([round(one, DIGITS) for one in vector.tolist()])
+        self.submit_next()
+
+    def failed(self, request: Request, error: CoeldError) -> None:
+        self._tell(error)

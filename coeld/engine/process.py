@@ -1,10 +1,9 @@
 """The engine process: it does what the agent says, and tells what came of it.
 
-Four kinds of threads: the main one reads the agent's orders; the *decoder* owns the trunk and
-every request; the *loader* reads experts from disk while answers stream; one per peer connection
-computes for that peer. The decoder starts others for a while, for calls of a prompt that is at
-several devices at once. A bug in one of the first three ends the process: the agent restarts it,
-and a half-working engine is worse than none.
+The main thread reads the agent's orders; the *scheduler* thread owns every request; the *loader*
+reads experts from disk while answers stream; the *monitor* measures links and memory. Each stage of
+a pipeline has a thread, and so has each connection from a peer. A bug in one of the first four
+ends the process: the agent restarts it, and a half-working engine is worse than none.
 """
 
 import gc
@@ -16,34 +15,36 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import msgspec
 
 from coeld.asking import Ask
-from coeld.datapath.board import not_covered
-from coeld.datapath.scheduler import WAITING_MAX
-from coeld.engine.answer import request_for
-from coeld.engine.calibrate import Calibration
-from coeld.engine.chat import way_of
-from coeld.engine.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_of
-from coeld.engine.dialects import can_think
-from coeld.engine.graphs import use_threads
-from coeld.engine.kvcache import give_memory_back
-from coeld.engine.loader import FAILURES, Loader
-from coeld.engine.measure import resident_bytes
+from coeld.engine.answer import request_for, way_of
+from coeld.engine.bench.calibrate import Calibration
+from coeld.engine.distributed.board import not_covered
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.connection import Introduction
+from coeld.engine.distributed.frames import NUMERICS
+from coeld.engine.distributed.link_monitor import Watch
+from coeld.engine.distributed.server import PeerServer
+from coeld.engine.distributed.tls import Trust
+from coeld.engine.embeddings import Embedder
+from coeld.engine.jobs import Job, detokenize, embedding_inputs, tokenize
+from coeld.engine.memory.budget import context_of
+from coeld.engine.memory.disk_cache import DiskCache
+from coeld.engine.memory.heap import give_memory_back, resident_bytes
+from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.loader import FAILURES, Loader
 from coeld.engine.open_model import OpenModel
 from coeld.engine.protocol import EngineOptions, Link, error_to_json
-from coeld.engine.secure import Trust
-from coeld.engine.text import Context
-from coeld.engine.text_jobs import Job, detokenize, embed, tokenize
-from coeld.engine.watch import Watch, Watched
+from coeld.engine.scheduler import WAITING_MAX
+from coeld.engine.text.dialects import can_think
+from coeld.engine.text.tokenizer import Context
 from coeld.errors import CoeldError, NoModel, Overloaded, PeerError
 from coeld.host.memory import read_memory
 from coeld.ids import Lot, ModelHash, NodeId
-from coeld.peers.client import PeerPool
-from coeld.peers.server import Introduction, PeerServer
 from coeld.routes import RouteTable
 from coeld.store.manifest import narrow_experts
 from coeld.store.store import Store
@@ -76,29 +77,32 @@ class Engine:
         """Whether the loader works; it alone says so."""
         self._loader = Loader(link.say, self._loads)
         self.usage = Counter[str]()
-        """What this device was asked for since the agent was told; the decoder's."""
+        """What this device was asked for since the agent was told; the scheduler's."""
         self._asked = Counter(requests=0, prompt_tokens=0, tokens=0)
         """The same since the start."""
         self._tell_use_s: float | None = None
         """When that is to be told; None: there is nothing."""
-        self._pool: PeerPool | None = None
+        self._disk: DiskCache | None = None
+        self._kernels = ""
+        """Their name: saved layer inputs are in a layout of theirs."""
         self._tidied_bytes = 0
         self._requests: dict[str, threading.Event] = {}
         """Of those that are not over: what is set when they are cancelled."""
-        self._decoder_jobs: queue.Queue[Callable[[], None] | None] = queue.Queue()
+        self._jobs: queue.Queue[Callable[[], None] | None] = queue.Queue()
 
     def run(self) -> None:
         """Serve the agent until it goes away or says quit."""
         use_threads(self._options.threads)
         calibration = Calibration(self._options.calibration, self._options.threads, self._link.say)
-        self._watch = Watch(self._watched, self._link.say, lambda: self._tidy(calibration))
+        self._calibration, self._kernels = calibration, calibration.kernels.name
+        self._watch = Watch(self._peers, self._link.say, self._tidy)
         self._loader.verify = calibration.verify
         threads = [
             threading.Thread(target=_fatal(loop), name=name, daemon=True)
             for name, loop in (
-                ("decoder", self._decode),
+                ("scheduler", self._schedule),
                 ("loader", self._loader.run),
-                ("watch", self._watch.run),
+                ("monitor", self._watch.run),
             )
         ]
         for thread in threads:
@@ -113,7 +117,7 @@ class Engine:
             if message.get("op") == "quit":
                 break
             self._obey(message)
-        self._decoder_jobs.put(None)
+        self._jobs.put(None)
         self._loader.jobs.put(None)
         self._watch.stop()
         self._server.close()
@@ -125,7 +129,7 @@ class Engine:
     def _obey(self, message: dict[str, Any]) -> None:
         match message:
             case {"op": "open", "model": str(name), "hash": str(model)}:
-                self._decoder_jobs.put(lambda: self._open(name, ModelHash(model)))
+                self._jobs.put(lambda: self._open(name, ModelHash(model)))
             case {"op": "routes", "table": dict(table)}:
                 self._route(RouteTable.from_json(table))
             case {"op": "load", "lots": list(lots), "narrow": bool(narrow)}:
@@ -134,10 +138,10 @@ class Engine:
                 self._loader.jobs.put(lambda: self._loader.drop(_lots(lots)))
             case {"op": "generate", "id": str(ident)}:
                 self._requests[ident] = cancelled = threading.Event()
-                self._decoder_jobs.put(lambda: self._generate(ident, message, cancelled))
+                self._jobs.put(lambda: self._generate(ident, message, cancelled))
             case {"op": "embed" | "tokenize" | "detokenize", "id": str(ident)}:
                 self._requests[ident] = threading.Event()
-                self._decoder_jobs.put(lambda: self._start_job(ident, message))
+                self._jobs.put(lambda: self._start_job(ident, message))
             case {"op": "cancel", "id": str(ident)}:
                 self._cancel(ident)
             case {"op": "stats"}:
@@ -147,35 +151,27 @@ class Engine:
             case _:
                 raise AssertionError(f"the agent said {message}")
 
-    # The decoder's thread
+    # The scheduler's thread
 
-    def _decode(self) -> None:
+    def _schedule(self) -> None:
+        """All jobs that have come, then a turn of the scheduler, and so on."""
         while True:
-            busy = self._model is not None and bool(self._model.scheduler.active)
-            try:
-                job = self._decoder_jobs.get(block=not busy, timeout=self._pause_of_decoder_s())
-            except queue.Empty:
-                assert self._model is not None
-                self._model.scheduler.resting.expire()
-                if self._tell_use_s is not None and time.monotonic() >= self._tell_use_s:
-                    self._tell_use()
-                if not busy:
-                    continue
+            for _ in range(self._jobs.qsize() or not self._answering()):
+                with suppress(queue.Empty):
+                    if (job := self._jobs.get(timeout=self._until_telling_s())) is None:
+                        return
+                    job()
+            if self._until_telling_s() == 0:
+                self._tell_use()
+            if self._model is not None and self._answering():
                 self._model.scheduler.turn()
-                if not self._model.scheduler.active:
-                    give_memory_back()
-                continue
-            if job is None:
-                return
-            job()
 
-    def _pause_of_decoder_s(self) -> float | None:
-        """When there is something to do without being asked; None: never."""
-        resting_s = self._model.scheduler.resting.wait_s() if self._model else None
-        if self._tell_use_s is None:
-            return resting_s
-        use_s = max(0.0, self._tell_use_s - time.monotonic())
-        return use_s if resting_s is None else min(use_s, resting_s)
+    def _answering(self) -> bool:
+        """Any thread."""
+        return bool((model := self._model) and model.scheduler.active)
+
+    def _until_telling_s(self) -> float | None:
+        return None if self._tell_use_s is None else max(0.0, self._tell_use_s - time.monotonic())
 
     def count(self, **asked: int) -> None:
         """What is asked of this device: `requests`, `prompt_tokens`, generated `tokens`."""
@@ -212,38 +208,39 @@ class Engine:
                 self._store.verify(needed)  # else there would be none
                 self._let_go()
             introduction = Introduction(options.swarm, manifest.hash, options.node, self._trust)
-            deadline_s = options.call_deadline_ms / 1000
-            pool = PeerPool(introduction, deadline_s)
             with self.pausing():  # a vocabulary is read
                 model = OpenModel(
                     manifest,
                     self._store,
-                    me=options.node,
-                    peers=pool,
-                    context_tokens=options.context_tokens or SHARED_TOKENS_MAX,
+                    peers=Peers(introduction, options.call_deadline_ms / 1000),
                     patience_s=options.patience_s,
-                    guests_max=options.requests_max,
+                    kv_bits=options.kv_cache_bits,
                     on_failure=self._call_failed,
                 )
         except FAILURES as exc:
             self._link.say("failed", model=name, **error_to_json(exc))
             return
-        self._model, self._pool, self._loader.model = model, pool, model
-        self._limit(model)
+        self._configure(model)
+        self._model = self._loader.model = model
         gc.collect()
         gc.freeze()  # else a look through all of this takes 35 ms, between two tokens
         self._server.serve(introduction, manifest.shape.hidden, model.welcome)
         self._say_opened(model)
 
-    def _limit(self, model: OpenModel) -> None:
-        """How long requests may be, and how much all of them together, guests' included."""
-        memory_bytes, options = read_memory().total_bytes, self._options
-        self._context = context_of(model.manifest, options.context_tokens, memory_bytes)
-        cache_bytes = int(memory_bytes * CACHE_SHARE)
-        token_bytes = model.manifest.cached_token_bytes
+    def _configure(self, model: OpenModel) -> None:
+        options, manifest, total_bytes = self._options, model.manifest, read_memory().total_bytes
+        self._context = context_of(
+            manifest, options.context_tokens, total_bytes, options.kv_cache_bits
+        )
         model.scheduler.active_max = options.requests_max
-        model.scheduler.tokens_max = max(self._context.tokens, cache_bytes // token_bytes)
-        model.guests.bytes_max = min(model.guests.bytes_max, 2 * cache_bytes)
+        model.scheduler.speculate = options.speculation == "ngram"
+        model.kv_setting_bytes = options.kv_cache_mb * 1_000_000
+        model.measure_memory()
+        identity = f"{manifest.hash} {NUMERICS} {self._kernels}"
+        folder = options.calibration.with_name("prefix-cache")
+        disk = DiskCache(folder, options.prefix_cache_disk_mb * 1_000_000, identity)
+        model.kv.disk = self._disk = disk if options.prefix_cache_disk_mb else None
+        disk.trim()
 
     def _say_opened(self, model: OpenModel) -> None:
         self._link.say(
@@ -258,11 +255,10 @@ class Engine:
     def _let_go(self) -> None:
         """Nothing of the open model stays in memory: the next one may need all of it."""
         assert self._model is not None
-        assert self._pool is not None
         self._model.scheduler.fail_all(NoModel("Another model is being opened: ask again."))
         self._tell_use()
-        self._pool.close()
-        self._model = self._pool = self._loader.model = None
+        self._model.peers.close()
+        self._model = self._disk = self._loader.model = None
         self._server.rest()
         rested = threading.Event()
         self._loader.jobs.put(rested.set)  # after what it may still do with the model
@@ -289,7 +285,7 @@ class Engine:
         with self._telling_errors(ident):
             model = self._ready_for_request()
             if order["op"] == "embed":
-                job = embed(model, order, self._context, self.count)
+                job = embedding_inputs(model.text, order, self._context)
             elif order["op"] == "tokenize":
                 job = tokenize(model.text, order["text"], order["special"])
             else:
@@ -297,7 +293,7 @@ class Engine:
             self._go_on(ident, model, job)
 
     def _go_on(self, ident: str, model: OpenModel, job: Job) -> None:
-        """With the next step of a job, then with a turn of the answers."""
+        """With the next step of a job."""
         with self._telling_errors(ident):
             if model is not self._model:
                 raise NoModel("Another model is being opened: ask again.")
@@ -307,12 +303,27 @@ class Engine:
             try:
                 fields = next(job)
             except StopIteration as end:
-                self.ended(ident, "done", **end.value)
+                if "inputs" in end.value:
+                    self._embed(ident, model, **end.value)
+                else:
+                    self.ended(ident, "done", **end.value)
                 return
             if fields:
                 self.said(ident, **fields)
-            self._decoder_jobs.put(lambda: self._go_on(ident, model, job))
-            model.scheduler.turn()
+            self._jobs.put(lambda: self._go_on(ident, model, job))
+
+    def _embed(self, ident: str, model: OpenModel, inputs: list[Any], **done: Any) -> None:
+        def tell(news: list[float] | CoeldError | None) -> None:
+            if news is None:
+                self.ended(ident, "done", **done)
+            elif isinstance(news, CoeldError):
+                self.ended(ident, "error", **error_to_json(news))
+            else:
+                self.said(ident, "vector", vector=news)
+
+        self.count(requests=1, prompt_tokens=done["prompt_tokens"])
+        if (cancelled := self._requests.get(ident)) is not None:
+            Embedder(model, inputs, cancelled, tell).submit_next()
 
     @contextmanager
     def _telling_errors(self, ident: str) -> Iterator[None]:
@@ -332,12 +343,15 @@ class Engine:
             raise not_covered(table.missing_bytes)
         return self._model
 
-    def _tidy(self, calibration: Calibration) -> None:
-        """The watch's, every few seconds."""
+    def _tidy(self) -> None:
+        """The monitor's, every few seconds."""
         if (model := self._model) is not None:
-            model.conversations.expire()
+            model.kv.expire()
+            model.measure_memory()
+        if (disk := self._disk) is not None:
+            disk.write()
         passes = self._passes()
-        calibration.look(lambda: self._busy() or self._passes() != passes)
+        self._calibration.look(lambda: self._busy() or self._passes() != passes)
         if not self._busy() and resident_bytes() != self._tidied_bytes:
             give_memory_back()
             self._tidied_bytes = resident_bytes()
@@ -345,25 +359,22 @@ class Engine:
     def _passes(self) -> int:
         """That have begun here, also for other devices."""
         model = self._model
-        return model.trunk.passes if model else 0
+        return model.runner.passes if model else 0
 
     def _busy(self) -> bool:
         """Any thread."""
-        return self._loading or bool(self._model and self._model.scheduler.active)
+        return self._loading or self._answering()
 
-    def _watched(self) -> Watched | None:
-        model, pool = self._model, self._pool
-        if model is None or pool is None:
-            return None
-        return Watched(model.me, model.board, pool)
+    def _peers(self) -> Peers | None:
+        return model.peers if (model := self._model) else None
 
     def _loads(self, working: bool) -> None:
         """The loader's. Link probes pause meanwhile, unless the model is still being placed."""
         table = model.board.table if (model := self._model) else None
         served = table is not None and len(table.owners) == self.experts
         self._loading, self._server.busy = working, working and served
-        if (pool := self._pool) is not None:
-            pool.meter.paused = working and served
+        if model is not None:
+            model.peers.meter.paused = working and served
 
     def _call_failed(self, node: NodeId, error: PeerError) -> None:
         self._link.say("call_failed", node=node, why=str(error))
@@ -374,9 +385,8 @@ class Engine:
         model = self._model
         if model is not None and table.model == model.manifest.hash:
             self.narrow = narrow_experts(model.manifest, table.narrow)
-            model.follow(table)
+            model.board.pin(table)
             self._watch.notice(table.addresses)
-            self._decoder_jobs.put(model.scheduler.reroute)
 
     def _cancel(self, ident: str) -> None:
         cancelled = self._requests.pop(ident, None)
@@ -400,9 +410,8 @@ class Engine:
         return shape.layers * shape.experts if shape else 0
 
     def _stats(self) -> dict[str, Any]:
-        model, pool = self._model, self._pool
-        peers = {}
-        for node, stats in pool.stats().items() if pool else ():
+        model, peers = self._model, {}
+        for node, stats in dict(model.peers.stats).items() if model else ():
             times = sorted(stats.rtt_us)
             peers[node] = {
                 "calls": stats.calls,
@@ -410,27 +419,24 @@ class Engine:
                 "late": stats.late,
                 "rtt_us_p50": times[len(times) // 2] if times else None,
             }
-        active = list(model.scheduler.active) if model else []
-        sessions = [request.session for request in active]
-        sessions += model.scheduler.resting.sessions if model else []
-        used_bytes = model.conversations.used_bytes if model else 0
-        resting_bytes = max(0, model.conversations.bytes - used_bytes) if model else 0
+        guest_bytes = model.kv.pinned_bytes(guests_only=True) if model else 0
         return {
             "rss_bytes": resident_bytes(),
             "weights_bytes": model.weights_bytes if model else 0,
             "mapped_bytes": model.mapped_bytes if model else 0,
-            "kv_bytes": sum(session.bytes for session in sessions if session is not None)
-            + resting_bytes,
-            "guest_kv_bytes": model.guests.bytes + used_bytes if model else 0,
+            "kv_bytes": model.kv.bytes - guest_bytes if model else 0,
+            "guest_kv_bytes": guest_bytes,
+            "kv_limit_bytes": model.kv.limit_bytes if model else 0,
+            "preemptions": model.scheduler.preemptions if model else 0,
             "lots": len(model.experts.lots) if model else 0,
-            "requests": len(active),
+            "requests": len(model.scheduler.active) if model else 0,
             "waiting": len(model.scheduler.waiting) if model else 0,
             "asked": dict(self._asked),
             "peers": peers,
             "refused": self._server.refused,
             "steps": model.plan if model else "",
             "token_us": round(model.scheduler.token_s * 1e6) if model else 0,
-            "idle_s": model.trunk.idle_s if model else None,
+            "idle_s": model.runner.idle_s if model else None,
             "costs": [],
         }
 

@@ -29,8 +29,8 @@ Engine to agent (`ev`):
     admitted, progress, token, done    {id, …}                the fields of what coeld.asking.Said
                                                               has by that name. done:
                                                               stalls: [seconds] waited for owners;
-                                                              splits: see coeld.datapath.spent;
-                wire: of rows to and from peers, see coeld.datapath.spent
+                                                              splits: see coeld.engine.answer;
+                wire: of rows to and from peers, see coeld.engine.answer
                 narrow: {experts, of, bits}   the most experts held in fewer bits meanwhile
     vector      {id, vector}    of the next text; then done {id, prompt_tokens, truncated}
     part, done  {id, tokens} or {id, text}                    of tokenize, detokenize, in chunks
@@ -38,10 +38,12 @@ Engine to agent (`ev`):
     call_failed {node, why}
     use         {requests, prompt_tokens, tokens, experts: {}}   asked of this device since the
                                                               last time
-    measured    {links: [[node, rtt_us, rtt_p99_us, mb_per_s], …]}   see coeld.datapath.pace;  when
+    measured    {links: [[node, rtt_us, rtt_p99_us, mb_per_s], …]}   see
+    coeld.engine.distributed.links;  when
                                                               it has changed, at most every 2 s
-    stats       {rss_bytes, weights_bytes, mapped_bytes, kv_bytes, guest_kv_bytes, lots, requests,
-                 waiting, asked: {requests, prompt_tokens, tokens} since the start, peers:
+    stats       {rss_bytes, weights_bytes, mapped_bytes, kv_bytes, guest_kv_bytes, kv_limit_bytes,
+                 preemptions, lots, requests, waiting,
+                 asked: {requests, prompt_tokens, tokens} since the start, peers:
                  {node: {calls, failures, late, rtt_us_p50}}, steps: "…plan in one line…", token_us,
                  costs: []}   token_us: what a token of a lone answer takes
     pong        {}
@@ -90,8 +92,12 @@ class EngineOptions:
     call_deadline_ms: int
     patience_s: float
     kl_budget: float
+    kv_cache_bits: int = 16
+    kv_cache_mb: int = 0
+    prefix_cache_disk_mb: int = 0
+    speculation: str = "ngram"
     calibration: Path
-    """The file where speeds that were measured are remembered."""
+    """The file where speeds that were measured are remembered; the prefix cache lies beside it."""
     credentials: str = ""
     """File with this device's certificate and key; empty: nothing is encrypted."""
 

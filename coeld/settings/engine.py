@@ -1,10 +1,10 @@
 """[engine] and [model]: what is computed, and how."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from coeld.settings.kinds import Text
+from coeld.settings.kinds import Megabytes, Text
 
 CONTEXT_TOKENS_MAX: Final = 1_048_576
 
@@ -19,11 +19,24 @@ class Engine(Struct, frozen=True):
     quarter of the memory. The key-value cache of a request grows with its tokens; a lower limit
     keeps memory free."""
     requests_max: Annotated[int, Meta(ge=1, le=64)] = 4
-    """Requests answered at once; up to 64 more wait, in order. Each costs a key-value cache and
-    slows the others."""
+    """Requests in one batch; up to 64 more wait, in order. Raise it for many users: a batch is
+    faster than its requests one by one. Fewer run while memory is short."""
+    kv_cache_bits: Literal[8, 16] = 16
+    """Precision of the KV cache of requests to this device, on all devices that compute them. 8
+    halves its memory and changes predictions slightly."""
+    kv_cache_mb: Megabytes = 0
+    """Megabytes (10^6 bytes) that the KV cache may take, cached prefixes included. 0 = the memory
+    that the weights leave free; prefixes that no request uses get a quarter of all memory at
+    most."""
+    prefix_cache_disk_mb: Megabytes = 0
+    """Megabytes (10^6 bytes) in the state directory for prompt prefixes that were used twice, so
+    that they survive a restart. At most as many are written per day and start. 0 = none."""
+    speculation: Literal["ngram", "off"] = "ngram"
+    """With "ngram", verify several tokens in one pass where an answer repeats its prompt or itself,
+    while that is faster. The text is the same."""
     call_deadline_ms: Annotated[int, Meta(ge=50, le=60_000)] = 1000
-    """Milliseconds another device may be silent before an answer goes on without it. Shorter
-    notices a dead device sooner, longer forgives a slow one."""
+    """Milliseconds another device may be silent before an answer goes on without it. A device that
+    computes for longer answers pings meanwhile. Shorter notices a dead device sooner."""
     kl_budget: Annotated[float, Meta(ge=0.0, le=1.0)] = 0.0
     """How much an answer may lose where prompts cross links: mean divergence of its predictions,
     in nats per token. 0 = nothing: rows travel whole and answers are those of one device. 0.02

@@ -53,7 +53,7 @@ class Layout:
     unit: float = 1.0
     """A power of two by which all weights are multiplied."""
 
-    @property
+    @cached_property
     def block(self) -> int:
         """Columns of a record. A matrix can be split only between records."""
         return SUPER_BLOCK if self.scales in (Scales.INT8, Scales.UINT4) else RUN
@@ -62,14 +62,14 @@ class Layout:
     def table_bits(self) -> int:
         return (5 if self.zero else 8) if self.codebook else 0
 
-    @property
+    @cached_property
     def values(self) -> tuple[int, ...]:
         """Indexed by code."""
         if self.bits == 8:
             return (*range(128), *range(-128, 0))
         return self.codebook or tuple(range(-self.zero, (1 << self.bits) - self.zero))
 
-    @property
+    @cached_property
     def planes(self) -> tuple[tuple[int, int], ...]:
         """(first bit, width) of each bit plane. The first bit is also its first line."""
         low = 1 << self.bits.bit_length() - 1

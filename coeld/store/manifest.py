@@ -34,6 +34,7 @@ from coeld.store.shape import (
     Shape,
     Size,
     TensorRef,
+    activation_form,
     attention_bytes,
     cache_dtype,
     expert_matrices,
@@ -176,10 +177,22 @@ class Manifest(Record, frozen=True, dict=True):
         return self.trunk_bytes + sum(map(tensor_bytes, self.expert_blobs()))
 
     @property
+    def kv_bits(self) -> int:
+        """Of cached keys and values, unless 8 are asked for; a float32 model always has 32."""
+        return 32 if cache_dtype(self.trunk[0]) == "float32" else 16
+
+    @cached_property
+    def saved_input_bytes(self) -> int:
+        """Of the input of one layer's attention for one token, as `rows_at` in tiles.c has it."""
+        shape, size = self.shape, self.shape.hidden
+        forms = (activation_form(ref, *trunk_matrices(shape, ref.tiled)[0]) for ref in self.trunk)
+        return max(size + 64 * -(-size // (8 * f.block)) if f.block else 4 * size for f in forms)
+
+    @property
     def cached_token_bytes(self) -> int:
         """Of keys and values of all layers."""
         numbers = 2 * self.shape.layers * self.shape.kv_heads * self.shape.head_dim
-        return numbers * (4 if cache_dtype(self.trunk[0]) == "float32" else 2)
+        return numbers * self.kv_bits // 8
 
     @cached_property
     def shards(self) -> int:

@@ -6,7 +6,7 @@ show one that this authority has signed: no other is trusted, nothing older is s
 is a new authority. Certificates are good for ever, since small computers start in 1970.
 
 `swarm.pem` holds it all for those who want a file: Python's `ssl`, and the engine
-(coeld.engine.secure). What a connection is for is agreed on within the handshake (ALPN).
+(coeld.engine.distributed.tls). What a connection is for is agreed on within the handshake (ALPN).
 """
 
 import datetime

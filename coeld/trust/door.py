@@ -2,9 +2,9 @@
 
 The first byte tells what a connection is for: TLS begins with 22, and what is meant is agreed on
 within the handshake (control messages or weights); DATA is for the engine, which gets the socket
-and does its own handshake (coeld.engine.secure); JOIN is for who has the code of an invitation.
-Nobody else gets further: strangers have GREET_S for their part, and no address may keep more than
-STRANGERS_MAX of them waiting, so a flood from one machine does not keep others out.
+and does its own handshake (coeld.engine.distributed.tls); JOIN is for who has the code of an
+invitation. Nobody else gets further: strangers have GREET_S for their part, and no address may keep
+more than STRANGERS_MAX of them waiting, so a flood from one machine does not keep others out.
 """
 
 import asyncio

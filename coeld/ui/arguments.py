@@ -32,6 +32,7 @@ def whole(first: int = 1, last: int = COUNT_MAX) -> Callable[[str], int]:
 def add_measuring_options(parser: argparse.ArgumentParser) -> None:
     """What every measurement in this process can be told."""
     parser.add_argument("--threads", type=whole(), default=usable_cores(), metavar="N")
+    parser.add_argument("--kv-bits", type=int, choices=(8, 16), default=16, help="of the KV cache")
     parser.add_argument("--store", type=Path, metavar="DIR")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
 

@@ -21,6 +21,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="1/N",
         help="only what one of N devices computes that run every layer together",
     )
+    parser.add_argument(
+        "--streams", type=whole(1, 64), default=1, metavar="N", help="requests at once"
+    )
     add_measuring_options(parser)
     parser.set_defaults(run=run)
 
@@ -34,7 +37,7 @@ def _share(text: str) -> int:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from coeld.engine import measure  # numpy and ONNX Runtime: only when measuring
+    from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     speed = measure.bench(
         store_of(arguments),
@@ -44,6 +47,8 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.threads,
         arguments.repeats,
         arguments.share,
+        arguments.streams,
+        arguments.kv_bits,
     )
     if arguments.json:
         print(json.dumps({"model": arguments.model, **asdict(speed)}))
@@ -54,6 +59,8 @@ def run(arguments: argparse.Namespace) -> int:
             f"  one of {speed.devices} devices, without their {speed.exchanges} exchanges a token: "
             "add what each takes on your network"
         )
+    if speed.streams > 1:
+        print(f"  {speed.streams} requests at once; speeds are those of all together")
     print(f"  prefill {speed.prompt_tokens:5} tokens  {speed.prefill_tokens_per_s:8.1f} tok/s")
     print(f"  decode  {speed.gen_tokens:5} tokens  {speed.decode_tokens_per_s:8.1f} tok/s")
     print(

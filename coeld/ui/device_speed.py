@@ -14,7 +14,7 @@ import msgspec
 
 from coeld.config import Config
 from coeld.deployment.cost import CUT_US
-from coeld.engine.kernels import Kernels
+from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.errors import StartError
 from coeld.host.cgroups import usable_cores
 from coeld.host.child import environment
@@ -54,8 +54,8 @@ def _kernels(config: Config) -> Kernels | None:
 
 
 def _main(state_dir: Path, threads: int) -> None:
-    from coeld.engine.calibrate import Calibration
-    from coeld.engine.graphs import use_threads
+    from coeld.engine.bench.calibrate import Calibration
+    from coeld.engine.model.graphs import use_threads
 
     with suppress(OSError):
         state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -45,14 +45,14 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
 
 
 def run_perplexity(arguments: argparse.Namespace) -> int:
-    from coeld.engine import measure  # numpy and ONNX Runtime: only when measuring
+    from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     text = _text(arguments)
     store = store_of(arguments)
     manifest = store.manifest(arguments.model)
     if arguments.context > manifest.shape.context_max:
         raise BadRequest(f"--context: the model was trained for {manifest.shape.context_max}.")
-    model = measure.open_local(store, manifest, arguments.threads, arguments.context)
+    model = measure.open_local(store, manifest, arguments.threads, arguments.kv_bits)
     started = time.monotonic()
     tokens = model.text.encode(text)
     value, error, scored = measure.perplexity(model, tokens, *_windows(arguments))
@@ -73,13 +73,13 @@ def run_perplexity(arguments: argparse.Namespace) -> int:
 
 
 def run_kl(arguments: argparse.Namespace) -> int:
-    from coeld.engine import measure
+    from coeld.engine.bench import measure
 
     text = _text(arguments)
     store = store_of(arguments)
     names = (arguments.model, arguments.reference)
     model, reference = measure.open_two(
-        store, names, arguments.threads, arguments.context, arguments.narrow
+        store, names, arguments.threads, arguments.context, arguments.narrow, arguments.kv_bits
     )
     tokens = model.text.encode(text)
     found = measure.compare(model, reference, tokens, *_windows(arguments))

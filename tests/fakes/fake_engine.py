@@ -13,7 +13,7 @@ import socket
 import sys
 import time
 
-from coeld.engine.kernels import KINDS, Kernels, Timing
+from coeld.engine.bench.kernel_speeds import KINDS, Kernels, Timing
 from coeld.engine.protocol import EngineOptions, decode, encode, error_to_json
 from coeld.errors import CoeldError
 from coeld.store.store import Store

@@ -15,15 +15,14 @@ from random import Random
 from typing import Any
 
 import demo
-import msgspec
 import numpy as np
 import psutil
 import pytest
 from demo import Device
 
-from coeld.datapath import frames
-from coeld.datapath.frames import HEADER, PAYLOAD_BYTES_MAX, VERSION, Kind, SpanCall, Step
-from coeld.peers.groups import Attach, Enquiry
+from coeld.engine.batch import Batch, Opening, Segment
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.frames import HEADER, NUMERICS, VERSION, Kind
 from coeld.store.store import Store
 from tests.faults.test_swarm import answer, poll, swarm
 
@@ -56,39 +55,40 @@ def broken_frames(rng: Random, node: dict[str, Any], hidden: int) -> Iterator[by
             case 0:
                 yield rng.randbytes(rng.choice((1, 24, 28, 1000)))
             case 1:  # a call that announces more than is allowed
-                size = PAYLOAD_BYTES_MAX + 1
-                yield HEADER.pack(
-                    b"CoEL", VERSION, Kind.SPAN, 1, 0, 7, 3, 8, 1 << 20, hidden, size, 0.0
-                )
+                yield HEADER.pack(b"CoEL", VERSION, Kind.MESSAGE, 1 << 30)
             case 2:  # a right call for a random part of the model, some bytes of it flipped
                 layer = rng.randrange(node["model"]["layers"] + 2)
                 x = np.ones((rng.choice((1, 2, 30)), hidden), np.float32)
-                order = rng.choice((Enquiry(""), Attach(0, 1, layer, layer + 1, 0, len(x))))
-                calls = (
-                    frames.pack_span(1, SpanCall(1, 0, layer, layer + 1, 1), x),
-                    frames.pack_step(Step(1, 0, 1, 0.5, 0.0), (), x),
-                    frames.pack_group(msgspec.json.encode(order)),
+                requests = (
+                    frames.Lead(layer, layer + 1, False),
+                    frames.Open(Opening([(1, [])])),
+                    frames.Forward(Batch([Segment(1, 0, [1] * len(x), 1)]), frames.pack_rows(x)),
                 )
-                call = bytearray(b"".join(rng.choice(calls)))
+                call = bytearray(b"".join(p for r in requests for p in frames.pack_message(r)))
                 for _flip in range(rng.randrange(3)):
                     call[rng.randrange(len(call))] = rng.randrange(256)
                 yield bytes(call)
             case _:
                 kind = rng.choice(list(Kind))
-                yield b"".join(frames.pack_text(kind, 1, {"message": "x" * rng.randrange(5000)}))
+                yield b"".join(frames.pack_text(kind, {"message": "x" * rng.randrange(5000)}))
 
 
 def flood_data_port(device: Device, hidden: int, rng: Random) -> None:
     node = device.status()["node"]
     me = next(member for member in node["members"] if member["node"] == node["me"])
-    hello = {"swarm": "demo", "model": node["model"]["hash"], "node": "f" * 16}
+    hello = {
+        "swarm": "demo",
+        "model": node["model"]["hash"],
+        "node": "f" * 16,
+        "numerics": NUMERICS,
+    }
     for number in range(MESSAGES // PER_CONNECTION):
         with (
             contextlib.suppress(OSError),  # it may cut us off at any moment
             socket.create_connection((me["host"], me["data_port"]), timeout=5) as sock,
         ):
             if number % 4:
-                sock.sendall(b"".join(frames.pack_text(Kind.HELLO, 0, hello)))
+                sock.sendall(b"".join(frames.pack_text(Kind.HELLO, hello)))
             for message in broken_frames(rng, node, hidden):
                 sock.sendall(message)
 

@@ -23,7 +23,7 @@ def test_a_chat_request_on_one_device_crosses_few_files_of_the_engine(
         engine.stats_when(lambda stats: stats["steps"] == "1 graph, 0 cuts")
         engine.answer("first", prompt="it makes what all go on with")
         ask = partial(engine.answer, "second", cache_prompt=True)
-        files = crossed(tmp_path, engine.process.pid, ask, ("MainThread", "decoder"))
+        files = crossed(tmp_path, engine.process.pid, ask, ("MainThread", "scheduler"))
     finally:
         engine.close()
     print("\n".join(files))

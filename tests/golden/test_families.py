@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.measure import logits_of
+from coeld.engine.bench.measure import logits_of
 from coeld.engine.open_model import OpenModel
 from coeld.importing.importer import Precision
 from coeld.store.store import Store
@@ -35,7 +35,7 @@ def folders(tmp_path_factory) -> Path:
 def imported_logits(store: Store, source: Path, tokens: np.ndarray, precision: Precision):
     """(sequences, length, V)"""
     manifest = import_file(store, source, "tiny", precision=precision)
-    model = OpenModel(manifest, store, context_tokens=64)
+    model = OpenModel(manifest, store)
     model.hold_everything()
     return np.stack([logits_of(model, row.tolist(), range(len(row))) for row in tokens])
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.measure import logits_of
+from coeld.engine.bench.measure import logits_of
 from coeld.engine.open_model import OpenModel
 from coeld.store.store import Store
 from tests.conftest import GRANITE
@@ -23,7 +23,7 @@ def test_tokens_and_logits_agree_with_transformers(granite_store: Store) -> None
     with np.load(HERE / "granite.npz") as golden:
         tokens, top = golden["tokens"].tolist(), golden["top_tokens"]
         expected = with_remainder(np.exp(golden["top_logprobs"].astype(np.float64)))
-    model = OpenModel(granite_store.manifest(GRANITE), granite_store, context_tokens=len(tokens))
+    model = OpenModel(granite_store.manifest(GRANITE), granite_store)
     assert model.text.encode((HERE / "text.txt").read_text())[: len(tokens)] == tokens
 
     model.hold_everything()

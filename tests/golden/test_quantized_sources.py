@@ -5,8 +5,8 @@ import json
 import numpy as np
 import pytest
 
-from coeld.engine.graphs import open_model, some_experts
-from coeld.engine.measure import logits_of
+from coeld.engine.bench.measure import logits_of
+from coeld.engine.model.graphs import open_model, some_experts
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadModelFile
 from coeld.ids import Lot
@@ -38,7 +38,7 @@ def store(tmp_path) -> Store:
 
 def opened(store, path, precision=None, narrow=()) -> OpenModel:
     manifest = import_file(store, path, f"m{len(store.names())}", precision=precision)
-    model = OpenModel(store.manifest(manifest.name), store, context_tokens=64)
+    model = OpenModel(store.manifest(manifest.name), store)
     model.hold_everything(narrow)
     return model
 
@@ -91,7 +91,7 @@ def test_two_devices_give_the_logits_of_one(store, mixed) -> None:
     manifest, lots = alone.manifest, alone.manifest.demand().lots()
     assert (manifest.shards, manifest.shared_slices, manifest.shape.slices) == (2, 2, 2)
     halves = [[lot for lot in lots if lot.expert // 3 == half] for half in (0, 1)]
-    devices = [Device(manifest, store, n, lots=halves[n == B], context=64) for n in (A, B)]
+    devices = [Device(manifest, store, n, lots=halves[n == B]) for n in (A, B)]
     try:
         gathered(devices, (2, 1))
         both = (logits_of(each, TOKENS, range(40)) for each in (devices[0].model, alone))

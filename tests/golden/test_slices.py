@@ -7,7 +7,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from coeld.engine.measure import logits_of
+from coeld.engine.bench.measure import logits_of
 from coeld.errors import BadModelFile
 from coeld.importing.families import blueprint
 from coeld.importing.importance import measure
@@ -53,7 +53,7 @@ def test_two_devices_with_a_half_each_say_what_one_says(sliced) -> None:
     assert manifest.shape.slices == 2
     halves = ([lot for lot in lots if lot.expert // manifest.shape.routed == n] for n in (0, 1))
     held = zip((A, B, B), (*halves, lots), strict=True)
-    *two, alone = (Device(*sliced, node, lots=own, context=64) for node, own in held)
+    *two, alone = (Device(*sliced, node, lots=own) for node, own in held)
     try:
         gathered(two, (1, 1))
         both = (logits_of(each.model, range(3, 43), range(40)) for each in (two[0], alone))

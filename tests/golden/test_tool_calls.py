@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 
 from coeld.asking import Ask, Call, Message, Tool
-from coeld.engine.answer import request_for
-from coeld.engine.chat import way_of
+from coeld.engine.answer import request_for, way_of
 from coeld.engine.open_model import OpenModel
 from tests.conftest import GRANITE
 from tests.harness.chat_models import CONTEXT, Heard

@@ -10,15 +10,15 @@ import numpy as np
 import pytest
 from huggingface_hub import snapshot_download
 
-from coeld.datapath.request import PREFILL_CHUNK_TOKENS
-from coeld.engine.measure import logits_of, perplexity
+from coeld.engine.bench.measure import logits_of, perplexity
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.connection import Introduction
 from coeld.engine.open_model import ALONE as ME
 from coeld.engine.open_model import OpenModel
+from coeld.engine.scheduler import CHUNK_TOKENS
 from coeld.errors import BadRequest
 from coeld.ids import Lot, NodeId
 from coeld.importing.catalogue import lookup
-from coeld.peers.client import PeerPool
-from coeld.peers.server import Introduction
 from coeld.routes import Span
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
@@ -44,7 +44,7 @@ PROMPTS = [
 @pytest.fixture(scope="module")
 def model(real_store) -> OpenModel:
     manifest = real_store.manifest(REAL_MODEL)
-    opened = OpenModel(manifest, real_store, context_tokens=512)
+    opened = OpenModel(manifest, real_store)
     opened.hold_everything()
     return opened
 
@@ -170,7 +170,7 @@ def test_a_chain_of_three_devices_says_what_one_device_says(real_store) -> None:
                 if index == 1 and len(words) == 12:
                     three[NODES[1]].process.kill()
             assert (message["ev"], "".join(words)) == ("done", one), prompt
-            assert (message["prompt_tokens"] > PREFILL_CHUNK_TOKENS) == (prompt is long)
+            assert (message["prompt_tokens"] > CHUNK_TOKENS) == (prompt is long)
             if index == 0:
                 first.say("stats")
                 calls = {n: peer["calls"] for n, peer in first.hear("stats")["peers"].items()}
@@ -188,12 +188,11 @@ def decoder_of(real_store):
     def opened(shares: dict[NodeId, list[Lot]]) -> OpenModel:
         others = {node: lots for node, lots in shares.items() if node != ME}
         table, started = swarm_with_table(real_store.root, manifest, others)
-        pool = PeerPool(Introduction("s", manifest.hash, ME), 5.0)
+        pool = Peers(Introduction("s", manifest.hash, ME), 5.0)
         opened_here.extend([pool, *started.values()])
-        model = OpenModel(manifest, real_store, me=ME, peers=pool, context_tokens=512)
+        model = OpenModel(manifest, real_store, peers=pool)
         model.experts.load(shares[ME])
         model.board.pin(table)
-        opened_here.append(model.decoder.lane)
         return model
 
     yield opened
@@ -208,7 +207,7 @@ def test_logits_of_three_devices_are_those_of_one_bit_for_bit(model, decoder_of)
     alone = logits_of(model, tokens, range(64))
     whole = shared(lots)
     together = decoder_of(dict(zip([ME, *NODES[1:]], whole.values(), strict=True)))
-    assert together.plan == "4 graphs, 20 cuts, 3 devices in step"
+    assert together.plan == "4 graphs, 20 cuts, 3 devices tensor-parallel"
     assert np.array_equal(logits_of(together, tokens, range(64)), alone)
 
 

@@ -10,10 +10,8 @@ from msgspec.structs import replace
 from tokenizers import AddedToken, Tokenizer
 
 from coeld.asking import Ask
-from coeld.datapath.scheduler import Scheduler
-from coeld.engine.answer import request_for
-from coeld.engine.chat import way_of
-from coeld.engine.text import Context, Text
+from coeld.engine.answer import request_for, way_of
+from coeld.engine.text.tokenizer import Context, Text
 from coeld.store.store import Store
 
 CONTEXT = Context(8192, "", "")
@@ -102,12 +100,10 @@ class Heard:
 
 
 def generated(text: Text, ask: Ask, step: Callable[..., int], context: Context = CONTEXT) -> Heard:
-    """Runs all of a request but the layers: `step(chooser)` gives the next token."""
+    """Runs all of a request but the layers: `step(sampler)` gives the next token."""
     heard, ask = Heard(), replace(ask, temperature=0, repetition_penalty=1)
     request = request_for("x", ask, text, way_of(text, ask, context, heard), context, heard, 0)
-    scheduler = Scheduler(None)
-    scheduler.submit(request)
-    while not (reason := scheduler._emit(request, step(request.chooser))):
+    while not (reason := request._emit(step(request.sampler))):
         pass
     request.listener.done(request, reason)
     return heard
@@ -118,10 +114,10 @@ def scripted(text: Text, ask: Ask, output: str, context: Context = CONTEXT) -> H
     tokens = [*text.tokens(output), text.manifest.eos_tokens[-1]]
     wanted = enumerate(tokens)
 
-    def step(chooser: Any) -> int:
+    def step(sampler: Any) -> int:
         (at, token), logits = next(wanted), np.zeros(text.manifest.shape.vocab, np.float32)
         logits[token] = 1
-        if chooser.choose(logits) != token:
+        if sampler.choose(logits) != token:
             raise Forbidden(text.decode(tokens[: at + 1]))
         return token
 

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from coeld.engine.experts import ExpertSet
-from coeld.engine.graphs import some_experts
+from coeld.engine.model.experts import ExpertSet
+from coeld.engine.model.graphs import some_experts
 from coeld.ids import Lot
 
 

@@ -1,93 +1,75 @@
-"""Engines' data paths without their processes, on a tiny model and real sockets, in one thread."""
+"""Engines without their processes, on a tiny model and real sockets, driven from one thread."""
 
 import threading
 import time
 from dataclasses import replace
+from random import Random
 
-from coeld.datapath.frames import SpanCall
-from coeld.datapath.request import Request
-from coeld.engine.measure import Silent
+from coeld.engine.bench.measure import Silent
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.connection import Introduction
+from coeld.engine.distributed.server import PeerServer
 from coeld.engine.open_model import OpenModel
+from coeld.engine.request import Request
 from coeld.ids import Lot, NodeId
-from coeld.peers.client import PeerPool
-from coeld.peers.server import Introduction, PeerServer
-from coeld.routes import Group, RouteTable
+from coeld.routes import Group, RouteTable, Span
 
-A, B, C = (NodeId(letter * 16) for letter in "abc")
+A, B, C, D = (NodeId(letter * 16) for letter in "abcd")
 LAYERS, EXPERTS = 3, 8
 LOTS = [Lot(layer, expert) for layer in range(LAYERS) for expert in range(EXPERTS)]
+LOW, HIGH = ([lot for lot in LOTS if lot.expert // 4 == half] for half in (0, 1))
 PROMPT, TOKENS = list(range(5, 14)), 20
+CHAIN = Span(A, 0, 1), Span(B, 1, 2), Span(C, 2, 3)
 DEADLINE_S = 60
 
 
 class Device:
-    """An engine's data path without its process."""
+    """An engine without its process."""
 
     def __init__(
-        self, manifest, store, node: NodeId, lots=LOTS, guests_max: int = 4, context: int = 256,
-        call_deadline_s: float = 1.0,
-    ) -> None:  # fmt: skip
-        self.node = node
-        self.pool = PeerPool(Introduction("s", manifest.hash, node), call_deadline_s)
-        self.failed: list[NodeId] = []
+        self, manifest, store, node: NodeId, lots=LOTS, call_deadline_s: float = 5.0, **options
+    ) -> None:
+        self.node, self.failed = node, []
+        introduction = Introduction("s", manifest.hash, node)
+        self.peers = Peers(introduction, call_deadline_s)
         self.model = OpenModel(
-            manifest, store, me=node, peers=self.pool, context_tokens=context, patience_s=2.0,
-            guests_max=guests_max, on_failure=lambda node, _error: self.failed.append(node),
+            manifest, store, peers=self.peers, patience_s=2.0,
+            on_failure=lambda node, _error: self.failed.append(node), **options
         )  # fmt: skip
         self.model.experts.load(lots)
+        self.scheduler, self.follow = self.model.scheduler, self.model.board.pin
         self.server = PeerServer("127.0.0.1", 0)
-        self.server.serve(
-            Introduction("s", manifest.hash, node), manifest.shape.hidden, self.model.welcome
-        )
+        self.server.serve(introduction, manifest.shape.hidden, self.model.welcome)
 
-    def follow(self, table: RouteTable) -> None:
-        self.model.follow(table)
+    def submit(self, tokens: int = TOKENS, prompt=PROMPT, **fields) -> Request:
+        request = Request("r", list(prompt), tokens, Silent(), **fields)
+        self.scheduler.submit(request)
+        return request
 
-    def submit(self, tokens: int = TOKENS, prompt=PROMPT) -> Silent:
-        listener = Silent()
-        self.model.scheduler.submit(Request("r", prompt, tokens, listener))
-        return listener
+    def ask(self, tokens: int = TOKENS, prompt=PROMPT, **fields) -> Request:
+        request = self.submit(tokens, prompt, **fields)
+        self.finish()
+        return request
 
     def answer(self, tokens: int = TOKENS, prompt=PROMPT) -> list[int]:
-        listener = self.submit(tokens, prompt)
-        self.finish()
-        return listener.tokens
+        return self.ask(tokens, prompt).listener.tokens
+
+    def until(self, request: Request, generated: int) -> Request:
+        while request.generated < generated:
+            self.scheduler.turn()
+        return request
 
     def finish(self) -> None:
-        while self.model.scheduler.active:
-            self.model.scheduler.turn()
+        while self.scheduler.active:
+            self.scheduler.turn()
+
+    def calls(self) -> dict[NodeId, int]:
+        return {node: stats.calls for node, stats in self.peers.stats.items() if stats.calls}
 
     def close(self) -> None:
-        self.model.decoder.lane.close()
+        self.scheduler._rest()
         self.server.close()
-        self.pool.close()
-
-
-class Gate:
-    """Holds a device's spans back, or lets so many through."""
-
-    def __init__(self, device: Device, monkeypatch) -> None:
-        self.asked: list[SpanCall] = []
-        self.came, self.open = threading.Semaphore(0), threading.Semaphore(0)
-        welcome = device.model.welcome
-
-        def gated():
-            host = welcome()
-            span = host.span
-
-            def held(asked: SpanCall, x):
-                self.asked.append(asked)
-                self.came.release()
-                assert self.open.acquire(timeout=DEADLINE_S)
-                return span(asked, x)
-
-            host.span = held
-            return host
-
-        monkeypatch.setattr(device.server, "_welcome", gated)
-
-    def let(self, count: int = 1 << 20) -> None:
-        self.open.release(count)
+        self.peers.close()
 
 
 def table(devices, route=(), spans=(), epoch=1) -> RouteTable:
@@ -98,26 +80,39 @@ def table(devices, route=(), spans=(), epoch=1) -> RouteTable:
     return RouteTable(model, epoch, owners, addresses, route=tuple(route), spans=tuple(spans))
 
 
-def gathered(devices, works=None) -> None:
+def routed(devices, route=(), spans=()) -> list[Device]:
+    """Have all follow one table."""
+    for each in devices:
+        each.follow(table(devices, route, spans))
+    return devices
+
+
+def gathered(devices, works=None) -> list[Device]:
     """Have each device lead a group of all."""
-    routes, seats = table(devices), [*zip(devices, works or [1] * len(devices), strict=True)]
+    routes, ranks = table(devices), [*zip(devices, works or [1] * len(devices), strict=True)]
     for at, each in enumerate(devices):
-        ordered = [(one.node, work) for one, work in seats[at:] + seats[:at]]
+        ordered = [(one.node, work) for one, work in ranks[at:] + ranks[:at]]
         each.follow(replace(routes, group=Group(*zip(*ordered, strict=True))))
+    return devices
 
 
-def forget(device: Device, request: Request, node: NodeId) -> None:
-    """Have a peer lose a request's caches."""
-    for cache in request.session.caches:
-        if cache.span.device == node:
-            device.pool.free(node, cache.number, request.session.line)
+def random_route(rng: Random) -> list[Span]:
+    stops = sorted({rng.randint(1, LAYERS) for _ in range(2)} | {LAYERS})
+    return [Span(rng.choice((A, B, C)), *ends) for ends in zip([0, *stops], stops, strict=False)]
 
 
-def guest_bytes_become(device: Device, wanted: int) -> bool:
-    def held() -> int:
-        return device.model.guests.bytes + device.model.conversations.bytes
+def random_tokens(rng: Random, count: int) -> list[int]:
+    return [rng.randrange(3, 200) for _ in range(count)]
 
+
+def becomes(condition) -> bool:
+    """Other devices' threads act on a closed connection a moment later."""
     deadline = time.monotonic() + DEADLINE_S
-    while held() != wanted and time.monotonic() < deadline:
-        threading.Event().wait(0.005)
-    return held() == wanted
+    while not condition() and time.monotonic() < deadline:
+        threading.Event().wait(0.002)
+    return condition()
+
+
+def released(*devices: Device) -> bool:
+    """Whether no page is pinned any more."""
+    return becomes(lambda: not any(each.model.kv.pinned_bytes() for each in devices))

@@ -9,9 +9,10 @@ from pathlib import Path
 
 from starlette.applications import Starlette
 
-from coeld.engine.secure import Trust
+from coeld.engine.distributed.connection import Introduction
+from coeld.engine.distributed.server import PeerServer
+from coeld.engine.distributed.tls import Trust
 from coeld.host.state_dir import Identity, next_identity
-from coeld.peers.server import Introduction, PeerServer
 from coeld.trust.credentials import Credentials
 from coeld.trust.door import Door
 from coeld.trust.swarm_key import SwarmKey, new_key

@@ -9,7 +9,7 @@
 
 #include "rows.h"
 
-enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, K_MAX = 128 * 11, DIM = 48, TOKENS = 70 };
+enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, K_MAX = 128 * 11, DIM_MAX = 144, TOKENS = 70 };
 
 /* A copy behind which nothing may be read, as behind the last lot that a device holds. */
 static void *at_an_end(int which, const void *from, int64_t bytes)
@@ -68,22 +68,37 @@ static int tiled_differs(const Processor *with, Geometry g, int64_t rows, int ex
 #define LISTED(bits, group, scales, minimums, table_bits) {bits, group, SCALE_##scales, minimums, table_bits},
 static const Geometry geometries[] = {GEOMETRIES(LISTED)};
 
-static int attention_differs(const Processor *with, int64_t rows, int64_t step, int half)
+/* Two partitions from storing keys and values to the merged result, with windows and unequal lengths. */
+static void attention(const Processor *with, int64_t count, int64_t bits, int64_t dim, unsigned seed, float *out)
 {
-    static Half cache[2][TOKENS * DIM];
-    static float wide[2][TOKENS * DIM];
-    float q[ROWS_MAX * DIM], scores[ROWS_MAX * TOKENS], out[2][ROWS_MAX * DIM];
-    for (int i = 0; i < 2 * TOKENS * DIM; i++) /* any number below 4 */
-        cache[i % 2][i / 2] = (Half)((rand() >> 7 & 0x8000) | rand() % 0x4400);
-    for (int i = 0; i < 2 * TOKENS * DIM; i++)
-        wide[i % 2][i / 2] = (float)(rand() % 2001 - 1000) / 300;
-    for (int i = 0; i < ROWS_MAX * DIM; i++)
-        q[i] = (float)(rand() % 2001 - 1000) / 300;
-    for (int i = 0; i < 2; i++)
-        (i ? with : &coeld_plain)->attend(
-            q, rows, DIM, half ? (void *)cache[0] : wide[0], half ? (void *)cache[1] : wide[1], half,
-            TOKENS - 1 - (rows - 1) * step, step, DIM, 0, 0.1f, NULL, scores, out[i]);
-    return memcmp(out[0], out[1], (size_t)(rows * DIM) * sizeof(float)) != 0;
+    static float blocks[PARTITION_PAGES][2 * PAGE_TOKENS * DIM_MAX], next[QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA)];
+    float x[DIM_MAX], q[QUERIES_MAX * DIM_MAX];
+    srand(seed);
+    for (int64_t i = 0; i < count + 2 * PARTITION; i++) {
+        for (int j = 0; j < dim; j++)
+            x[j] = (float)(rand() % 2001 - 1000) / (j % 7 ? 300 : 3e8f);
+        const int64_t token = (i - count) / 2;
+        if (i < count)
+            with->scale_query(x, dim, 0.3f, bits, q + i * dim);
+        else
+            with->store_cached((char *)blocks[token / PAGE_TOKENS], bits, dim, (i - count) % 2, token % PAGE_TOKENS, x);
+    }
+    Partition part = {bits, dim, count, q, {(char *)blocks[0], (char *)blocks[1], (char *)blocks[2], (char *)blocks[3]}};
+    for (int second = 0, first = rand() % 100; second < 2; second++) {
+        for (int i = 0; i < count; i++)
+            part.first[i] = second ? 0 : first + i, part.stop[i] = second ? first + i + (i == count - 1) : PARTITION;
+        with->attend(&part, second ? next : out);
+    }
+    with->merge(out, next, count, dim);
+}
+
+static int attention_differs(const Processor *with, int64_t count, int64_t bits, int64_t dim)
+{
+    static float out[2][QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA)];
+    const unsigned seed = (unsigned)rand();
+    attention(&coeld_plain, count, bits, dim, seed, out[0]);
+    attention(with, count, bits, dim, seed, out[1]);
+    return memcmp(out[0], out[1], sizeof *out) != 0;
 }
 
 /* Against the C library too: halves go to the even number, and nothing behind `n` is touched. */
@@ -130,7 +145,7 @@ int main(void)
         for (size_t i = 0; i < 6 * sizeof geometries / sizeof *geometries; i++, tried++)
             differ += tiled_differs(*all, geometries[i / 6], 1 + i % 3 * 4, i % 2);
         for (int i = 0; i < 32; i++, tried++)
-            differ += attention_differs(*all, 1 + i / 4, i / 2 % 2, i % 2);
+            differ += attention_differs(*all, 1 + i * i % QUERIES_MAX, 8 << i % 3, (int[]){16, 48, 64, DIM_MAX}[i % 4]);
         for (int i = 0; i < 40; i++, tried++)
             differ += whole_sums_differ(*all, 1 + i * 13 % TOKENS, (float[]){1, 0.003f, 2047.3f, 1e11f}[i % 4]);
         printf("%s: %d of %d forms differ\n", (*all)->name, differ, tried);

@@ -2,10 +2,8 @@
 
 import pytest
 
-from coeld.datapath.ports import OWN_LINE
-from coeld.datapath.request import Request
 from coeld.deployment.cost import LAN, SUM_VALUE_BITS, CostModel, Device
-from coeld.engine.measure import Apart, Silent
+from coeld.engine.bench.measure import run_share
 from coeld.engine.open_model import OpenModel
 from tests.conftest import REAL_MODEL
 from tests.netlab import PROFILES, Lab, missing
@@ -21,10 +19,7 @@ TOKENS, ROUNDS = 32, 5
 
 
 def token_s(model: OpenModel) -> float:
-    model.scheduler.submit(request := Request("share", [1, 2, 3], TOKENS + 1, Silent()))
-    while model.scheduler.active:
-        model.scheduler.turn()
-    return request.decode_s / TOKENS
+    return run_share(model, [[1, 2, 3]], TOKENS, 2)[1] / TOKENS
 
 
 def test_two_devices_exchange_what_a_token_is_composed_of(real_store) -> None:
@@ -32,7 +27,6 @@ def test_two_devices_exchange_what_a_token_is_composed_of(real_store) -> None:
     manifest = real_store.manifest(REAL_MODEL)
     demand, apart = manifest.demand(), OpenModel(manifest, real_store)
     apart.hold_everything()
-    apart.decoder.lanes[OWN_LINE] = Apart(apart.here, 2)
     halves = {
         n: [lot for lot in demand.lots() if lot.expert // 4 == at] for at, n in enumerate("ab")
     }

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from coeld.datapath.frames import SpanCall
-from coeld.datapath.pace import SURE
 from coeld.deployment.ways import QUICK_US
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.link_monitor import probe
+from coeld.engine.distributed.links import SURE
 from coeld.errors import PeerSlow
-from coeld.peers.client import PeerPool
 from coeld.routes import Span
 from coeld.store.store import Store
 from tests.harness.importing import import_file
-from tests.harness.peer_ends import CALLER, SERVER, X, introduction
+from tests.harness.peer_ends import CALLER, SERVER, connect, introduction
 from tests.netlab import PROFILES, Lab, missing
 from tests.netlab.engines import engines_in, node_of
 from tests.reference.tiny_gguf import write_tiny_llama
@@ -22,38 +22,40 @@ REASON = missing()
 pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
 
 
-def test_another_device_that_reaches_the_owner_completes_the_answer(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("grouped", "ends"), [(False, "ab"), (True, "ab"), (True, "bc")])
+def test_a_cut_link_costs_a_pause_and_not_the_answer(tmp_path: Path, grouped, ends) -> None:
     manifest = import_file(Store(tmp_path), write_tiny_llama(tmp_path / "t.gguf", layers=3), "tiny")
     lots = manifest.demand().lots()
-    shares = {name: [lot for lot in lots if lot.layer == n] for n, name in enumerate("abc")}
-    route = [Span(node_of(name), n, n + 1) for n, name in enumerate("abc")]
+    part = (lambda lot: lot.expert % 3) if grouped else (lambda lot: lot.layer)
+    shares = {name: [lot for lot in lots if part(lot) == n] for n, name in enumerate("abc")}
+    route = [] if grouped else [Span(node_of(name), n, n + 1) for n, name in enumerate("abc")]
     with (
         Lab(list("abc"), PROFILES["lan"]) as lab,
         engines_in(lab, tmp_path, manifest, shares, route, patience_s=10.0) as engines,
     ):
         asked = engines["a"]
-        expected, done = asked.answer("before", max_tokens=20)
+        expected, done = asked.answer("before", max_tokens=100)
         assert done["ev"] == "done", done
-        asked.generate("cut", max_tokens=20)
+        asked.generate("cut", max_tokens=100)
         words = [asked.hear("token")["text"]]
-        lab.cut("a", "b")
-        lab.cut("b", "a")
+        lab.cut(*ends)
+        lab.cut(*ends[::-1])
         while (message := asked.hear("token", "done", "error"))["ev"] == "token":
             words.append(message["text"])
         assert message["ev"] == "done", message
         assert "".join(words) == expected
-        assert asked.answer("after", max_tokens=20)[0] == expected
+        assert asked.answer("after", max_tokens=100)[0] == expected
 
 
 def test_a_link_that_is_down_counts_as_too_slow_for_a_group() -> None:
-    pool = PeerPool(introduction(CALLER), 0.2)
+    pool = Peers(introduction(CALLER), 0.2)
     with Lab(list("ab"), PROFILES["lan"]) as lab, ExitStack() as stack:
         there = lab.addresses["b"], 1884
         lab.cut("a", "b")
         stack.enter_context(lab.inside("a"))
         for _ in range(SURE):
             with pytest.raises(PeerSlow):
-                pool.probe(SERVER, there)
-        with pytest.raises(PeerSlow, match="no connection"):  # however long its rows might take
-            pool.result(pool.span(SERVER, there, SpanCall(1, 0, 0, 1000, 1), X))
+                probe(pool, SERVER, there)
+        with pytest.raises(PeerSlow, match="no connection"):
+            connect(pool, there)
     assert pool.meter.look([SERVER])[0].rtt_us > QUICK_US

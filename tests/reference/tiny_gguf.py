@@ -44,7 +44,7 @@ def write_tiny_llama(
     tied: bool = True,
     architecture: str = "llama",
     pre: str = "smollm",
-    context: int = 256,
+    context: int = 1024,
     extra_tensors: dict[str, np.ndarray] | None = None,
     extra_keys: dict[str, object] | None = None,
 ) -> Path:

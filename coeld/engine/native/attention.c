@@ -1,34 +1,71 @@
-/* The attention of a layer, shard by shard: queries, keys and values, the cache, and what is attended to. */
+/* The attention of a layer for a batch: projections, writing the KV cache, and dividing the work among threads. */
 #include "step.h"
 #include "tiles.h"
 
-enum {
-    ALONE = 1 << 17, /* less work than this is not worth waking others */
-    REBUILT = 128    /* tokens at a time */
-};
+#define LOG2_E 1.44269504f
 
-/* Some shards at some rows. */
+enum { SERIAL_WORK = 1 << 17 }; /* multiplications that are not worth waking other threads for */
+
+/* Some shards of one layer, for some segments. */
 typedef struct {
     const Team *team;
     const AttentionShape *shape;
     const Pass *pass;
     const Part *shards;
-    Cache *cache;
     int64_t count, which[SHARDS_MAX];
+    const Segment *segments;
+    int64_t segment_count, rows;
     Rows x;
-    int64_t rows, position;
     int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with keys and values */
-    float *qkv, *q, *y;     /* (count, rows, width); normed and rotated, and attended: (count, rows, q_width) */
-    int failed;
+    float *qkv, *y;         /* (count, rows, width) and (count, rows, q_width) */
+    struct Task *tasks;
 } Attention;
 
-/* Where the keys (0) or values (1) of a shard's head begin. */
-static char *cached(const Attention *job, int values, int64_t shard, int64_t head)
+/* ---- pages ------------------------------------------------------------------------------- */
+
+/* `slot`: a shard, or the number of shards for the saved inputs. */
+static int32_t *filled(const Attention *job, char *page, int64_t slot)
+{
+    return (int32_t *)page + job->shape->layer * (job->shape->shards + 1) + slot;
+}
+
+static char *block_of(const Attention *job, char *page, int64_t shard, int64_t head)
 {
     const AttentionShape *shape = job->shape;
-    const int64_t place = (job->which[shard] * shape->kv_heads + head) * 2 + values;
-    return job->cache->heads + place * job->pass->capacity * shape->dim * (shape->half ? 2 : 4);
+    const int64_t index = (shape->layer * shape->shards + job->which[shard]) * shape->kv_heads + head;
+    return page + job->pass->page.blocks + index * block_bytes(job->pass->page.bits, shape->dim);
 }
+
+static Rows saved_rows(const Attention *job, char *page)
+{
+    char *at = page + job->pass->page.saved + job->shape->layer * job->pass->page.saved_bytes;
+    return rows_at(at, &job->shape->form, job->x.k, PAGE_TOKENS);
+}
+
+/* Count a segment's tokens as present, unless that leaves a gap. Other threads may be writing the same. */
+static void mark_filled(const Attention *job, const Segment *segment, int64_t slot)
+{
+    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n) {
+        const int32_t first = (int32_t)(at % PAGE_TOKENS);
+        n = fewer(stop - at, PAGE_TOKENS - first);
+        int32_t *count = filled(job, segment->pages[at / PAGE_TOKENS], slot), old = first;
+        while (old >= first && old < first + n &&
+               !__atomic_compare_exchange_n(count, &old, first + n, 0, __ATOMIC_RELEASE, __ATOMIC_RELAXED))
+            ;
+    }
+}
+
+static void save_inputs(const Attention *job, const Segment *segment, int64_t row)
+{
+    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n, row += n) {
+        const Rows page = saved_rows(job, segment->pages[at / PAGE_TOKENS]);
+        n = fewer(stop - at, PAGE_TOKENS - at % PAGE_TOKENS);
+        rows_copy(rows_from(&page, at % PAGE_TOKENS), rows_from(&job->x, row), n);
+    }
+    mark_filled(job, segment, job->shape->shards);
+}
+
+/* ---- queries, keys and values ------------------------------------------------------------ */
 
 typedef struct {
     const Matrix *matrix;
@@ -61,8 +98,8 @@ static void project_tile(void *data, size_t task)
     }
 }
 
-/* Norm and rotation of the heads in `n` values of one row. */
-static void turn(const Attention *job, float *x, int64_t n, const float *norm, int64_t position)
+/* Norm and RoPE of the heads in `n` values of one row. */
+static void apply_rope(const Attention *job, float *x, int64_t n, const float *norm, int64_t position)
 {
     const Processor *with = job->team->with;
     const int64_t dim = job->shape->dim, half = dim / 2, width = job->shape->normed_together ? n : dim;
@@ -72,156 +109,246 @@ static void turn(const Attention *job, float *x, int64_t n, const float *norm, i
         with->rotate(x + i, job->pass->cosine + position * half, job->pass->sine + position * half, half);
 }
 
-/* The nearest number of 16 bits; of two the even one, and beyond the largest that. */
-static Half half(float x)
-{
-    uint32_t bits, sign;
-    memcpy(&bits, &x, sizeof bits);
-    sign = bits >> 16 & 0x8000;
-    bits &= 0x7fffffff;
-    if (bits >= 0x477fe000) /* 65504 */
-        return (Half)(sign | 0x7bff);
-    if (bits < 113u << 23) { /* in steps of 2^-24: those of float32 from 0.5 on */
-        const float step = fabsf(x) + 0.5f;
-        memcpy(&bits, &step, sizeof bits);
-        return (Half)(sign | (bits - (126u << 23)));
-    }
-    return (Half)(sign | (bits - (112u << 23) + 0xfff + (bits >> 13 & 1)) >> 13);
-}
-
-static void keep(void *cache, int64_t at, const float *x, int64_t n, int in_half)
-{
-    if (!in_half)
-        memcpy((float *)cache + at, x, (size_t)n * sizeof(float));
-    else
-        for (int64_t i = 0; i < n; i++)
-            ((Half *)cache)[at + i] = half(x[i]);
-}
-
-/* Queries as they are compared, keys and values into the cache. */
-static void prepare_some(void *data, size_t task)
+static void store_some(void *data, size_t task)
 {
     const Attention *job = data;
     const AttentionShape *shape = job->shape;
     const int64_t dim = shape->dim, kv_width = shape->kv_heads * dim, first = (int64_t)task * SOME_ROWS;
     for (int64_t i = first; i < fewer(first + SOME_ROWS, job->count * job->rows); i++) {
-        const int64_t shard = i / job->rows, position = job->position + i % job->rows;
-        float *row = job->qkv + i * job->width, *k = row + job->q_width;
-        turn(job, row, job->q_width, shape->q_norm, position);
-        turn(job, k, kv_width, shape->k_norm, position);
-        memcpy(job->q + i * job->q_width, row, (size_t)job->q_width * sizeof *row);
-        for (int64_t head = 0; head < shape->kv_heads; head++) {
-            keep(cached(job, 0, shard, head), position * dim, k + head * dim, dim, (int)shape->half);
-            keep(cached(job, 1, shard, head), position * dim, k + kv_width + head * dim, dim, (int)shape->half);
-        }
+        const Segment *segment = job->segments;
+        int64_t at = i % job->rows;
+        for (; at >= segment->count; segment++)
+            at -= segment->count;
+        at += segment->position;
+        float *q = job->qkv + i * job->width, *k = q + job->q_width;
+        apply_rope(job, q, job->q_width, shape->q_norm, at);
+        apply_rope(job, k, kv_width, shape->k_norm, at);
+        for (int64_t head = 0; head < shape->kv_heads; head++)
+            for (int values = 0; values < 2; values++)
+                job->team->with->store_cached(block_of(job, segment->pages[at / PAGE_TOKENS], i / job->rows, head),
+                                              job->pass->page.bits, dim, values, at % PAGE_TOKENS,
+                                              k + values * kv_width + head * dim);
     }
 }
 
 /* Bring the job's rows into the cache. Its `qkv` is to be freed; 0: there is no memory. */
-static int advance(Attention *job)
+static int project(Attention *job)
 {
     const int64_t all = job->count * job->rows;
     job->width = job->q_width + 2 * job->shape->kv_heads * job->shape->dim;
-    job->qkv = aligned_alloc(ALIGNED, aligned((size_t)(all * (job->width + 2 * job->q_width)) * sizeof(float)));
+    job->qkv = aligned_alloc(ALIGNED, aligned((size_t)(all * (job->width + job->q_width)) * sizeof(float)));
     if (job->qkv == NULL)
         return 0;
-    job->q = job->qkv + all * job->width;
-    job->y = job->q + all * job->q_width;
+    job->y = job->qkv + all * job->width;
     job->team->share(job->team, project_tile, tiles(job->count * job->width), job);
-    job->team->share(job->team, prepare_some, row_groups(all), job);
-    for (int64_t i = 0; i < job->count; i++)
-        job->cache->filled[job->which[i]] = job->position + job->rows;
+    job->team->share(job->team, store_some, row_groups(all), job);
+    for (int64_t i = 0; i < job->count * job->segment_count; i++)
+        mark_filled(job, &job->segments[i / job->count], job->which[i % job->count]);
     return 1;
 }
 
-/* Keys and values of the tokens for which another device had this shard. */
-static int rebuild(Attention job, int64_t shard, const Rows *kept)
+/* Recompute from saved inputs the keys and values before a segment that another rank had. */
+static int rebuild(const Attention *of, const Segment *segment)
 {
-    job.count = 1, job.which[0] = shard, job.q_width = 0;
-    while ((job.position = job.cache->filled[shard]) < job.pass->position) {
-        job.rows = fewer(job.pass->position - job.position, REBUILT);
-        job.x = rows_from(kept, job.position);
-        if (!advance(&job))
+    for (int64_t at = 0; at < segment->position; at += PAGE_TOKENS) {
+        char *page = segment->pages[at / PAGE_TOKENS];
+        const int64_t count = fewer(segment->position - at, PAGE_TOKENS);
+        Attention job = {of->team, of->shape, of->pass, of->shards, .segment_count = 1, .rows = count};
+        job.segments = &(Segment){segment->pages, at, count}, job.x = saved_rows(of, page);
+        for (int64_t i = 0; i < of->count; i++)
+            if (*filled(of, page, of->which[i]) < count)
+                job.which[job.count++] = of->which[i];
+        if (job.count > 0 && !project(&job))
             return 0;
         free(job.qkv);
     }
     return 1;
 }
 
-/* One row: the heads that share keys and values. Several: some rows of one head. */
-static void attend_some(void *data, size_t task)
+/* ---- attending --------------------------------------------------------------------------- */
+
+/* Queries of one segment and KV head, numbered token by token, over some partitions. Few queries get a task for
+ * each partition, so that decode uses all threads even with one KV head; the last to finish merges them. */
+typedef struct Task {
+    const Segment *segment;
+    int64_t row, shard, head; /* `row`: the segment's first in the batch */
+    int64_t query, count;
+    int64_t first, stop, part; /* partitions: all, and the only one of this task, or -1 */
+    int64_t unfinished;        /* in the task of the first partition */
+    float *partials;           /* (stop - first, count, dim + PARTIAL_EXTRA) */
+} Task;
+
+static int64_t group_size(const Attention *job) { return job->shape->heads / job->shape->kv_heads; }
+
+static int64_t position_of(const Attention *job, const Task *task, int64_t i)
 {
-    Attention *job = data;
+    return task->segment->position + (task->query + i) / group_size(job);
+}
+
+static int64_t head_of(const Attention *job, const Task *task, int64_t i)
+{
+    return task->head * group_size(job) + (task->query + i) % group_size(job);
+}
+
+/* Query `i` of a task in an array (shards, rows, width). */
+static float *query_in(const Attention *job, const Task *task, int64_t i, float *array, int64_t width)
+{
+    const int64_t row = task->shard * job->rows + task->row + (task->query + i) / group_size(job);
+    return array + row * width + head_of(job, task, i) * job->shape->dim;
+}
+
+static int64_t window_start(const Attention *job, int64_t position)
+{
+    return job->shape->window > 0 && position >= job->shape->window ? position - job->shape->window + 1 : 0;
+}
+
+static int32_t within_partition(int64_t token) { return (int32_t)(token < 0 ? 0 : fewer(token, PARTITION)); }
+
+static void attend_partition(const Attention *job, const Task *task, const float *q, int64_t index, float *partial)
+{
+    Partition part = {job->pass->page.bits, job->shape->dim, task->count, q};
+    for (int64_t i = 0; i < task->count; i++) {
+        const int64_t position = position_of(job, task, i);
+        part.first[i] = within_partition(window_start(job, position) - index * PARTITION);
+        part.stop[i] = within_partition(position + 1 - index * PARTITION);
+    }
+    for (int64_t i = 0; i * PAGE_TOKENS < part.stop[task->count - 1]; i++)
+        part.blocks[i] = block_of(job, task->segment->pages[index * PARTITION_PAGES + i], task->shard, task->head);
+    job->team->with->attend(&part, partial);
+}
+
+/* Normalize the merged results. A sink is a key without a value. */
+static void finish(const Attention *job, const Task *task, float *merged)
+{
     const AttentionShape *shape = job->shape;
-    const int64_t one = job->rows == 1, sharing = shape->heads / shape->kv_heads;
-    const int64_t heads = one ? shape->kv_heads : shape->heads, shard = (int64_t)task / heads % job->count;
-    const int64_t first = (int64_t)task / heads / job->count * SOME_ROWS, position = job->position + first;
-    const int64_t head = (int64_t)task % heads * (one ? sharing : 1);
-    const int64_t rows = one ? sharing : fewer(job->rows - first, SOME_ROWS);
-    const int64_t at = (shard * job->rows + first) * job->q_width + head * shape->dim;
-    const float *sinks = shape->sinks ? shape->sinks + job->which[shard] * shape->heads + head : NULL;
-    float *scores = malloc((size_t)(rows * (position + rows)) * sizeof *scores);
-    if (scores == NULL) {
-        job->failed = 1;
+    const int64_t dim = shape->dim;
+    for (int64_t i = 0; i < task->count; i++, merged += dim + PARTIAL_EXTRA) {
+        if (shape->sinks != NULL) {
+            float sink[dim + PARTIAL_EXTRA];
+            memset(sink, 0, sizeof sink);
+            sink[dim + TOP_SCORE] = LOG2_E * shape->sinks[job->which[task->shard] * shape->heads + head_of(job, task, i)];
+            sink[dim + WEIGHT] = 1;
+            job->team->with->merge(merged, sink, 1, dim);
+        }
+        float *y = query_in(job, task, i, job->y, job->q_width), factor = 1 / merged[dim + WEIGHT];
+        for (int64_t j = 0; j < dim; j++)
+            y[j] = merged[j] * factor;
+    }
+}
+
+static void attend_task(void *data, size_t index)
+{
+    const Attention *job = data;
+    const Processor *with = job->team->with;
+    Task *task = &job->tasks[index];
+    const int64_t dim = job->shape->dim, size = task->count * (dim + PARTIAL_EXTRA), parts = task->stop - task->first;
+    _Alignas(ALIGNED) float q[task->count * dim], own[2 * size];
+    for (int64_t i = 0; i < task->count; i++)
+        with->scale_query(query_in(job, task, i, job->qkv, job->width), dim, job->shape->scale * LOG2_E,
+                          job->pass->page.bits, q + i * dim);
+    if (task->part < 0) {
+        attend_partition(job, task, q, task->first, own);
+        for (int64_t part = task->first + 1; part < task->stop; part++) {
+            attend_partition(job, task, q, part, own + size);
+            with->merge(own, own + size, task->count, dim);
+        }
+        finish(job, task, own);
         return;
     }
-    job->team->with->attend(job->q + at, rows, one ? shape->dim : job->q_width, cached(job, 0, shard, head / sharing),
-                            cached(job, 1, shard, head / sharing), (int)shape->half, position, !one, shape->dim,
-                            shape->window, shape->scale, sinks, scores, job->y + at);
-    free(scores);
+    attend_partition(job, task, q, task->part, task->partials + (task->part - task->first) * size);
+    if (__atomic_sub_fetch(&task[task->first - task->part].unfinished, 1, __ATOMIC_ACQ_REL) > 0)
+        return;
+    for (int64_t part = 1; part < parts; part++)
+        with->merge(task->partials, task->partials + part * size, task->count, dim);
+    finish(job, task, task->partials);
+}
+
+typedef struct {
+    int64_t tasks, floats, work;
+} Totals;
+
+/* Count the tasks, and write them if the job has room for them. */
+static Totals list_tasks(const Attention *job, float *partials)
+{
+    Totals sum = {0};
+    Task task = {job->segments};
+    for (; task.segment < job->segments + job->segment_count; task.row += task.segment++->count) {
+        const int64_t queries = task.segment->count * group_size(job), split = queries <= QUERIES_MAX;
+        sum.work += task.segment->count * (task.segment->position + task.segment->count) * job->count * job->q_width;
+        for (int64_t head = 0; head < job->count * job->shape->kv_heads; head++)
+            for (task.query = 0; task.query < queries; task.query += QUERIES_MAX) {
+                task.shard = head / job->shape->kv_heads, task.head = head % job->shape->kv_heads;
+                task.count = fewer(queries - task.query, QUERIES_MAX);
+                task.first = window_start(job, position_of(job, &task, 0)) / PARTITION;
+                task.stop = position_of(job, &task, task.count - 1) / PARTITION + 1;
+                const int64_t parts = task.unfinished = split ? task.stop - task.first : 1;
+                for (int64_t i = 0; job->tasks != NULL && i < parts; i++) {
+                    task.part = parts > 1 ? task.first + i : -1, task.partials = partials + sum.floats;
+                    job->tasks[sum.tasks + i] = task;
+                }
+                sum.tasks += parts;
+                sum.floats += parts > 1 ? parts * task.count * (job->shape->dim + PARTIAL_EXTRA) : 0;
+            }
+    }
+    return sum;
+}
+
+static int run_tasks(Attention *job)
+{
+    const Totals sum = list_tasks(job, NULL);
+    float *partials = aligned_alloc(ALIGNED, aligned((size_t)sum.floats * 4 + (size_t)sum.tasks * sizeof(Task)));
+    if (partials == NULL)
+        return 0;
+    job->tasks = (Task *)(partials + sum.floats);
+    list_tasks(job, partials);
+    if (sum.work >= SERIAL_WORK)
+        job->team->share(job->team, attend_task, (size_t)sum.tasks, job);
+    else
+        for (int64_t i = 0; i < sum.tasks; i++)
+            attend_task(job, (size_t)i);
+    free(partials);
+    return 1;
 }
 
 /* What all of the job's shards attend to, one after the other, as their last matrices want it. */
 static int attend(Attention *job, Rows *attended)
 {
-    if (!advance(job))
-        return 0;
-    const int64_t all = job->count * job->rows, heads = job->rows == 1 ? job->shape->kv_heads : job->shape->heads;
-    const size_t tasks = row_groups(job->rows) * (size_t)(job->count * heads);
-    if (all * (job->position + job->rows) * job->q_width < ALONE)
-        for (size_t i = 0; i < tasks; i++)
-            attend_some(job, i);
-    else
-        job->team->share(job->team, attend_some, tasks, job);
+    for (const Segment *segment = job->segments; segment < job->segments + job->segment_count; segment++)
+        if (segment->rebuild && !rebuild(job, segment))
+            return 0;
     const Matrix *last = &job->shards[job->which[0]].last;
-    const int done = !job->failed && rows_of(job->team, attended, last, job->q_width, job->y, all);
+    const int done = project(job) && run_tasks(job) &&
+                     rows_of(job->team, attended, last, job->q_width, job->y, job->count * job->rows);
     free(job->qkv);
     return done;
 }
 
-/* Give the job the shards that are computed here, each with all earlier tokens in its cache. */
-static int take_shards(Attention *job, const int32_t *asking, const Rows *kept)
-{
-    for (int64_t shard = 0; shard < job->shape->shards; shard++) {
-        job->cache->filled[shard] = fewer(job->cache->filled[shard], job->position);
-        if (asking[shard] && !rebuild(*job, job->which[job->count++] = shard, kept))
-            return 0;
-    }
-    return 1;
-}
-
-int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, Cache *cache,
-                    const Stream *stream)
+int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream)
 {
     const Pass *pass = stream->pass;
     const int64_t rows = stream->rows, weights = 2 * (shape->heads + shape->kv_heads) * shape->dim * stream->hidden;
-    const Rows kept = rows_at(cache->kept, &shape->form, stream->hidden, pass->capacity);
-    Rows passing = {0}, attended = {0};
-    if (pass->group == NULL && !rows_new(&passing, &shape->form, stream->hidden, rows))
+    Attention job = {team, shape, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
+                     .rows = rows, .q_width = shape->heads * shape->dim};
+    if (!rows_of(team, &job.x, &shape->form, stream->hidden, stream->x, rows))
         return 0;
-    Attention job = {team, shape, pass, shards, cache, .x = pass->group ? rows_from(&kept, pass->position) : passing,
-                     .rows = rows, .position = pass->position, .q_width = shape->heads * shape->dim};
-    rows_fill(team, &job.x, &shape->form, stream->x, rows);
+    const int failed = pass->group != NULL && pass->group->fault; /* then the rows are garbage */
+    for (int64_t i = 0, row = 0; !failed && i < job.segment_count; row += job.segments[i++].count)
+        if (job.segments[i].save)
+            save_inputs(&job, &job.segments[i], row);
     int32_t asking[SHARDS_MAX];
     for (int64_t shard = 0; shard < shape->shards; shard++)
         asking[shard] = (int32_t)rows;
     const uint64_t working = coeld_deal(pass->group, shards, shape->shards, weights, asking);
-    int done = take_shards(&job, asking, &kept) && (job.count == 0 || attend(&job, &attended));
+    for (int64_t shard = 0; shard < shape->shards; shard++)
+        if (asking[shard])
+            job.which[job.count++] = shard;
+    Rows attended = {0};
+    int done = job.count == 0 || attend(&job, &attended);
     Term terms[SHARDS_MAX];
     for (int64_t i = 0; done && i < job.count; i++)
         terms[i] = (Term){&shards[job.which[i]].last, rows_from(&attended, i * rows), rows, NULL, NULL};
     done = done && coeld_add_terms(team, stream, terms, job.count, working, NULL);
     rows_free(&attended);
-    rows_free(&passing);
+    rows_free(&job.x);
     return done;
 }

@@ -2,10 +2,11 @@
  * and for tiled weights. */
 #include "rows.h"
 #if defined(__x86_64__)
-#pragma GCC target("avx2,f16c,avx512f,avx512bw,avx512vl")
+#pragma GCC target("avx2,f16c,fma,avx512f,avx512bw,avx512vl")
 #include "floats.inc"
 #include "pairs.inc"
 #include "tiled.inc"
+#include "flash.inc"
 
 static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
                      const int32_t *which, float *out, int64_t stride)
@@ -24,5 +25,5 @@ static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, in
 
 static int usable(void) { return __builtin_cpu_supports("avx512vl"); } /* and, where it does, avx512bw */
 
-const Processor coeld_avx512 = {"avx512", usable, round_row, multiply, multiply_tiled, FLOATS};
+const Processor coeld_avx512 = {"avx512", usable, round_row, multiply, multiply_tiled, FLOATS, FLASH};
 #endif

@@ -2,7 +2,7 @@
  * such as the N100. */
 #include "rows.h"
 #if defined(__x86_64__)
-#pragma GCC target("avx2,f16c,avxvnni")
+#pragma GCC target("avx2,f16c,fma,avxvnni")
 #define DOT(sum, levels, q) _mm256_dpbusd_avx_epi32(sum, levels, q)
 #define WIDE(sum) (sum)
 #define DOT8 DOT
@@ -10,8 +10,9 @@
 #define DPBUSD _mm256_dpbusd_avx_epi32
 #include "x86.inc"
 #include "tiled.inc"
+#include "flash.inc"
 
 static int usable(void) { return __builtin_cpu_supports("avxvnni"); }
 
-const Processor coeld_avxvnni = {"avxvnni", usable, round_row, multiply, multiply_tiled, FLOATS};
+const Processor coeld_avxvnni = {"avxvnni", usable, round_row, multiply, multiply_tiled, FLOATS, FLASH};
 #endif

@@ -7,10 +7,11 @@
 #define FOUR vdotq_laneq_s32
 #include "arm.inc"
 #include "tiled.inc"
+#include "flash.inc"
 
 #include <sys/auxv.h>
 
 static int usable(void) { return (getauxval(AT_HWCAP) & 1 << 20) != 0; } /* HWCAP_ASIMDDP */
 
-const Processor coeld_dotprod = {"dotprod", usable, round_row, multiply, multiply_tiled, FLOATS};
+const Processor coeld_dotprod = {"dotprod", usable, round_row, multiply, multiply_tiled, FLOATS, FLASH};
 #endif

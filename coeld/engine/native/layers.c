@@ -1,10 +1,7 @@
 /* Single matrices, the head, norms and routers.
  *
  * Each value is computed by one thread in one order, so results do not depend on their number. */
-#include "step.h"
 #include "tiles.h"
-
-enum { LOGITS_AT_ONCE = 4096 }; /* in a group: so many travel while the next are computed */
 
 /* ---- a matrix ---------------------------------------------------------------------------- */
 
@@ -84,10 +81,10 @@ static void add_lost(const Matrix *m, int64_t k, const float *x, int64_t rows, f
     }
 }
 
-static int some_logits(const Team *team, const Matrix *matrix, int64_t first, int64_t count, int64_t k,
-                       const float *x, int64_t rows, float *y, int64_t stride)
+int coeld_head(const Team *team, const Matrix *matrix, int64_t first, int64_t n, int64_t k, const float *x,
+               int64_t rows, float *y)
 {
-    Linear job = {team, matrix, first, count, rows, stride, y, matrix->bits != 32 && matrix->layout == NULL};
+    Linear job = {team, matrix, first, n, rows, n, y, matrix->bits != 32 && matrix->layout == NULL};
     if (!job.fine)
         return run_linear(&job, k, x);
     float *both = malloc((size_t)(2 * rows * k) * sizeof *both);
@@ -97,28 +94,6 @@ static int some_logits(const Team *team, const Matrix *matrix, int64_t first, in
     const int done = run_linear(&job, k, both);
     free(both);
     return done;
-}
-
-int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, const float *x, int64_t rows,
-               Group *group, float *y)
-{
-    if (group == NULL)
-        return some_logits(team, matrix, 0, n, k, x, rows, y, n);
-    const Member *me = &group->members[group->me];
-    if (group->me == 0) /* those of a device that is not there */
-        memset(y, 0, (size_t)(rows * n) * sizeof *y);
-    for (Member *each = group->members; each < group->members + group->count; each++)
-        each->weights += (each->stop - each->first) * k;
-    for (int64_t row = 0; row < rows; row++, x += k, y += n) {
-        for (int64_t first = me->first; first < me->stop && !group->fault; first += LOGITS_AT_ONCE) {
-            const int64_t count = fewer(me->stop - first, LOGITS_AT_ONCE);
-            if (!some_logits(team, matrix, first, count, k, x, 1, y + first, n))
-                return 0;
-            coeld_send_logits(group, y, first, count);
-        }
-        coeld_take_logits(group, y);
-    }
-    return 1;
 }
 
 /* ---- between matrices -------------------------------------------------------------------- */

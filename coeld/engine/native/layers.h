@@ -23,13 +23,21 @@ typedef struct {
 
 enum { SHARDS_MAX = 8 }; /* as in coeld/shares.py */
 
-/* Of one request and layer. In a group every device keeps the rows that enter attention, rounded: whoever gets
- * a shard of another makes its keys and values of these, which costs a hundredth of reading the tokens again. */
+/* Byte offsets in a page of the KV cache (coeld/engine/memory/kv_cache.py). A page begins with int32 (layers,
+ * shards + 1): how many tokens it has of each shard, and of the saved inputs. */
 typedef struct {
-    char *heads; /* (kv_heads, keys and values, capacity, dim) */
-    char *kept;
-    int64_t filled[SHARDS_MAX]; /* tokens that each shard has here */
-} Cache;
+    int64_t bits;               /* of keys and values */
+    int64_t blocks;             /* (layers, KV heads) blocks, see flash.h */
+    int64_t saved, saved_bytes; /* for each layer the quantized inputs of attention, and their size */
+} PageLayout;
+
+/* Consecutive tokens of one sequence in a batch. */
+typedef struct {
+    char *const *pages;
+    int64_t position, count;
+    int64_t rebuild; /* earlier pages may have saved inputs in place of keys and values */
+    int64_t save;    /* keep the inputs, so that this rank can take over the shards of another */
+} Segment;
 
 /* Squared relative errors: of an average row at most, and the sum of those that were made, by so many. */
 typedef struct {
@@ -37,14 +45,16 @@ typedef struct {
     int64_t count;
 } Loss;
 
-/* Rows on their way through layers. coeld/engine/native/structs.py has the same struct. */
+/* A batch on its way through layers. coeld/engine/native/structs.py has the same struct. */
 typedef struct {
     const Part *experts, *shards; /* layer by layer */
-    Cache *caches;                /* the same */
     struct Group *group;          /* NULL: this device computes all */
     const float *cosine, *sine;   /* (positions, dim / 2) */
-    int64_t position, capacity;   /* tokens: before these rows; that caches have room for */
-    Loss pruning, fusion;
+    const Segment *segments;
+    int64_t segment_count;
+    int64_t first_logit, logits; /* this rank's part of the vocabulary */
+    PageLayout page;
+    Loss pruning, fusion; /* only a batch of one segment may lose anything */
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
 } Pass;
@@ -87,12 +97,12 @@ typedef struct {
 /* Fill in those of a stream. 0: no memory. */
 int coeld_route(const Team *team, const Router *router, const Stream *stream, const Gates *gates);
 
-/* Logits y (rows, n) = x (rows, k) @ W.T; of a group its leader alone gets all. Of each row also what rounding
- * it to int8 loses is multiplied and added: activations of about 15 bits for the price of a second row, which is
- * nothing while memory is the limit. It halves the error of the logits. A tiled head does without: its
- * activations have a scale per 32 values. */
-int coeld_head(const Team *team, const Matrix *matrix, int64_t n, int64_t k, const float *x, int64_t rows,
-               struct Group *group, float *y);
+/* Logits y (rows, n) = x (rows, k) @ W[first:first + n].T. Of each row also what rounding it to int8 loses is
+ * multiplied and added: activations of about 15 bits for the price of a second row, which is nothing while memory
+ * is the limit. It halves the error of the logits. A tiled head does without: its activations have a scale per 32
+ * values. */
+int coeld_head(const Team *team, const Matrix *matrix, int64_t first, int64_t n, int64_t k, const float *x,
+               int64_t rows, float *y);
 
 typedef struct {
     int64_t count, width;
@@ -108,7 +118,7 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
 typedef struct {
     int64_t shards, heads, kv_heads; /* heads of each shard */
     int64_t dim, window;             /* 0: no window */
-    int64_t half;                    /* whether keys and values have 16 bits, not 32 */
+    int64_t layer;
     Matrix form;                     /* bits and block of the first matrices */
     float scale, epsilon;
     const float *q_norm, *k_norm; /* NULL: none */
@@ -116,8 +126,7 @@ typedef struct {
     const float *sinks;           /* for all heads: logits of a key without a value; NULL: none */
 } AttentionShape;
 
-/* Adds what each shard attends to. The cache is given these rows, in place of any from their position on. */
-int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, Cache *cache,
-                    const Stream *stream);
+/* Writes the segments' keys and values to their pages, and adds what each shard attends to. */
+int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream);
 
 #endif

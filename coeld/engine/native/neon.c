@@ -30,8 +30,9 @@ static inline int8x16_t repeated(int8x16_t q, int j)
 #define FOUR(sum, w, q, j) add_products(sum, w, repeated(q, j))
 #include "arm.inc"
 #include "tiled.inc"
+#include "flash.inc"
 
 static int usable(void) { return 1; }
 
-const Processor coeld_neon = {"neon", usable, round_row, multiply, multiply_tiled, FLOATS};
+const Processor coeld_neon = {"neon", usable, round_row, multiply, multiply_tiled, FLOATS, FLASH};
 #endif

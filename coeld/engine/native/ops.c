@@ -2,7 +2,7 @@
  *
  *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?) -> (n, H)
  *   FeedForward(x (n, H), norm (H)?, pass (1), router (6)?, correction (E)?, score (H)?) -> (n, H)
- *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (6)) -> (n, N)         with a pass it is the head
+ *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (6)) -> (n, N)         with a pass: that rank's logits
  *   Experts(x (n, H), norm (H)?, pass (1), residual (n, H), gates (n, E)) -> (n, H)
  *
  * Each begins by normalising x, if it is given a `norm`; the first two add their result to x. A layer is only two
@@ -98,17 +98,17 @@ static Status *give(const Kernel *self, KernelContext *context, int64_t rows, in
 
 static int linear(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
-    if (stream->pass == NULL)
+    const Pass *pass = stream->pass;
+    if (pass == NULL)
         return coeld_linear(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->y);
-    return coeld_head(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->pass->group, stream->y);
+    return coeld_head(team, own[0], pass->first_logit, pass->logits, stream->hidden, stream->x, stream->rows, stream->y);
 }
 
 static int attention(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
     AttentionShape shape = self->attention;
     shape.epsilon = self->epsilon, shape.q_norm = own[0], shape.k_norm = own[1], shape.sinks = own[2];
-    return coeld_attention(team, &shape, stream->pass->shards + self->layer * shape.shards,
-                           stream->pass->caches + self->layer, stream);
+    return coeld_attention(team, &shape, stream->pass->shards + shape.layer * shape.shards, stream);
 }
 
 static int feed_forward(const Kernel *self, const Team *team, Stream *stream, void *const *own)
@@ -146,16 +146,18 @@ static int run_normed(const Kernel *self, const Team *team, Stream *stream, void
     return done;
 }
 
-/* Any of them. The output is like the first input, but for its N columns if it has that attribute. */
+/* Any of them. The output is like the first input, but for the columns of a Linear. */
 static Status *compute(void *kernel, KernelContext *context)
 {
     const Kernel *self = kernel;
     void *in[INPUTS_MAX] = {0}, *y = NULL;
     int64_t shape[2] = {0};
     Status *status = take(self, context, in, shape);
-    if (status != NULL || (status = give(self, context, shape[0], self->n ? self->n : shape[1], &y)) != NULL)
+    Pass *pass = in[PASS] ? *(Pass **)in[PASS] : NULL;
+    const int64_t columns = self->n == 0 ? shape[1] : pass ? pass->logits : self->n;
+    if (status != NULL || (status = give(self, context, shape[0], columns, &y)) != NULL)
         return status;
-    Stream stream = {in[PASS] ? *(Pass **)in[PASS] : NULL, in[X], in[X], y, shape[0], shape[1]};
+    Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
     const int done = run_normed(self, &(Team){chosen, share, self->api, context}, &stream, in);
     return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
 }
@@ -234,9 +236,9 @@ static int newest(const CustomOp *op) { return (void)op, INT32_MAX; }
 
 static const Operator operators[] = {
     {ASKED, "Attention", attention, "fFlFFF",
-     {COUNT("layer", layer), COUNT("shards", attention.shards), COUNT("heads", attention.heads),
+     {COUNT("layer", attention.layer), COUNT("shards", attention.shards), COUNT("heads", attention.heads),
       COUNT("kv_heads", attention.kv_heads), COUNT("dim", attention.dim), COUNT("window", attention.window),
-      COUNT("half", attention.half), COUNT("bits", attention.form.bits), COUNT("block", attention.form.block),
+      COUNT("bits", attention.form.bits), COUNT("block", attention.form.block),
       COUNT("normed_together", attention.normed_together), REAL("scale", attention.scale), REAL("epsilon", epsilon)}},
     {ASKED, "FeedForward", feed_forward, "fFlLFF",
      {OF_EXPERTS, COUNT("layer", layer), COUNT("shared", experts.shared), COUNT("shared_width", experts.shared_width),

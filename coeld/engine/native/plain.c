@@ -3,6 +3,22 @@
 #include "floats.inc"
 #include "tiled_plain.inc"
 
+typedef int32_t Ints __attribute__((vector_size(16)));
+typedef float Floats __attribute__((vector_size(16)));
+
+ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return a * b + c; }
+ALWAYS Floats larger(Floats a, Floats b) { return (Floats)(((a > b) & (Ints)a) | (~(a > b) & (Ints)b)); }
+ALWAYS Ints load_int8(const uint8_t *at) { return (Ints){(int8_t)at[0], (int8_t)at[1], (int8_t)at[2], (int8_t)at[3]}; }
+
+/* Finite ones: move exponent and fraction to their places, and correct the exponent's bias. */
+ALWAYS Floats load_halves(const uint8_t *at)
+{
+    typedef int16_t Halves __attribute__((vector_size(8), aligned(2)));
+    return (Floats)(__builtin_convertvector(*(const Halves *)at, Ints) * (1 << 13) & (int32_t)0x8fffe000) * 0x1p112f;
+}
+
+#include "flash.inc"
+
 static int level(const uint8_t *row, int64_t i, int64_t bits)
 {
     const int64_t at = i * bits;
@@ -61,7 +77,7 @@ static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, in
 
 static int usable(void) { return 1; }
 
-const Processor coeld_plain = {"plain", usable, round_row, multiply, multiply_tiled, FLOATS};
+const Processor coeld_plain = {"plain", usable, round_row, multiply, multiply_tiled, FLOATS, FLASH};
 
 const Processor *const coeld_processors[] = {
 #if defined(__x86_64__)

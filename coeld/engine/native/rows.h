@@ -17,6 +17,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "flash.h"
 #include "tiled.h"
 
 /* What is added to this float64 loses its fraction; and its bits. */
@@ -64,9 +65,11 @@ typedef struct {
     void (*norm)(float *x, int64_t n, const float *weight, float epsilon);
     void (*exponentials)(float *x, int64_t n);
     void (*rotate)(float *x, const float *cosine, const float *sine, int64_t half);
-    void (*attend)(const float *q, int64_t rows, int64_t stride, const void *keys, const void *values,
-                   int half, int64_t position, int64_t step, int64_t dim, int64_t window, float scale,
-                   const float *sinks, float *scores, float *out);
+    /* See flash.inc. */
+    void (*attend)(const Partition *part, float *partial);
+    void (*merge)(float *so_far, const float *next, int64_t count, int64_t dim);
+    void (*scale_query)(const float *q, int64_t dim, float scale, int64_t bits, float *to);
+    void (*store_cached)(char *block, int64_t bits, int64_t dim, int values, int64_t token, const float *x);
 } Processor;
 
 extern const Processor coeld_plain, coeld_avx2, coeld_avxvnni, coeld_avx512, coeld_vnni, coeld_neon,

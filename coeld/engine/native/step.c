@@ -1,15 +1,11 @@
 #include "step.h"
 #include "wire.h"
 
-#include <math.h>
 #include <poll.h>
 #include <string.h>
 #include <time.h>
 
-enum {
-    READING_ROWS = 4, /* computing so many takes as long as reading an expert, or a shard */
-    PATIENCES_MAX = 8 /* for an exchange whose bytes keep dripping in */
-};
+enum { READING_ROWS = 4 }; /* computing so many takes as long as reading an expert, or a shard */
 
 /* ---- who computes what ------------------------------------------------------------------- */
 
@@ -49,12 +45,11 @@ typedef struct {
     int64_t busy_us;
 } Tag;
 
-/* A bit for each place that sends, and that is sent to; where it goes. */
+/* A bit for each place that sends, and where it is added. */
 typedef struct {
-    uint64_t from, to;
+    uint64_t from;
     double *sums;
     int64_t count;
-    float *logits;
 } Exchange;
 
 static int64_t clock_us(void)
@@ -107,16 +102,6 @@ static int hand_out(Group *group, Member *other)
     return other->sent < me->have;
 }
 
-static int copy_logits(const char *from, int64_t bytes, float *logits, int64_t count)
-{
-    int sound = bytes == count * (int64_t)sizeof *logits;
-    if (sound)
-        memcpy(logits, from, (size_t)bytes);
-    for (int64_t i = 0; i < count; i++)
-        sound &= isfinite(logits[i]) != 0;
-    return sound;
-}
-
 /* Use the piece that a device's buffer begins with, of `due` values that are still to come; 0: not yet. */
 static int use_piece(Group *group, Member *other, const Exchange *what, int64_t due)
 {
@@ -132,8 +117,7 @@ static int use_piece(Group *group, Member *other, const Exchange *what, int64_t 
         fail(group, other, WRONG);
     if (group->fault || other->have < size)
         return 0;
-    if (!(what->sums ? coeld_unpack(bytes, tag.bytes, what->sums + tag.first, tag.count)
-                     : copy_logits(bytes, tag.bytes, what->logits + other->first + tag.first, tag.count)))
+    if (!coeld_unpack(bytes, tag.bytes, what->sums + tag.first, tag.count))
         fail(group, other, WRONG);
     other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
     memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
@@ -143,7 +127,7 @@ static int use_piece(Group *group, Member *other, const Exchange *what, int64_t 
 /* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. */
 static int take_in(Group *group, Member *other, const Exchange *what)
 {
-    const int64_t count = what->sums ? what->count : other->stop - other->first;
+    const int64_t count = what->count;
     while (other->wire >= 0 && other->taken < count && !group->fault) {
         if (use_piece(group, other, what, count - other->taken))
             continue;
@@ -166,7 +150,7 @@ static Member *trade(Group *group, const Exchange *what, struct pollfd *polled)
     for (int64_t i = 0; i < group->count; i++) {
         Member *other = &group->members[i];
         if (polled[i].revents) {
-            const int out = what->to >> i & 1 && hand_out(group, other);
+            const int out = hand_out(group, other);
             const int in = what->from >> i & 1 && take_in(group, other, what);
             const short wanted = (short)(out * POLLOUT | in * POLLIN);
             polled[i] = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
@@ -181,11 +165,14 @@ static void exchange(Group *group, const Exchange *what)
     struct pollfd polled[GROUP_MAX];
     for (int64_t i = 0; i < group->count; i++)
         polled[i] = (struct pollfd){-1, 0, !group->fault};
-    const int64_t began_us = clock_us(), until_us = began_us + PATIENCES_MAX * group->patience_us;
-    group->members[group->me].busy_us += began_us - group->since_us;
-    for (Member *awaited; (awaited = trade(group, what, polled)) != NULL;)
-        if (poll(polled, (nfds_t)group->count, (int)(group->patience_us / 1000)) == 0 || clock_us() > until_us)
-            fail(group, awaited, LATE);
+    group->members[group->me].busy_us += clock_us() - group->since_us;
+    int64_t polls = 0;
+    for (Member *awaited; (awaited = trade(group, what, polled)) != NULL;) {
+        polls = poll(polled, (nfds_t)group->count, POLL_MS) == 0 ? polls + 1 : 0;
+        const int64_t failed = polls > 0 ? group->silent(polls, awaited - group->members) : -1;
+        if (failed >= 0)
+            fail(group, &group->members[failed], LATE);
+    }
     for (int64_t i = 0; i < group->count; i++)
         group->members[i].sent = group->members[i].taken = 0;
     group->members[group->me].have = 0;
@@ -203,19 +190,5 @@ void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t co
 
 void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count)
 {
-    exchange(group, &(Exchange){.from = working, .to = UINT64_MAX, .sums = sums, .count = count});
-}
-
-void coeld_send_logits(Group *group, const float *logits, int64_t first, int64_t count)
-{
-    if (group->me == 0)
-        return;
-    memcpy(next_piece(group), logits + first, (size_t)count * sizeof *logits);
-    queue_piece(group, first - group->members[group->me].first, count, count * (int64_t)sizeof *logits);
-    hand_out(group, &group->members[0]);
-}
-
-void coeld_take_logits(Group *group, float *logits)
-{
-    exchange(group, &(Exchange){.from = group->me == 0 ? UINT64_MAX : 0, .to = 1, .logits = logits});
+    exchange(group, &(Exchange){working, sums, count});
 }

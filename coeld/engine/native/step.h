@@ -6,7 +6,7 @@
 
 #include "layers.h"
 
-enum { GROUP_MAX = 32 };
+enum { GROUP_MAX = 32, POLL_MS = 20 };
 
 /* Why a group is over. A device that has sent something WRONG is told so, and has then been REJECTED. */
 enum { SOUND, GONE, LATE, WRONG, REJECTED };
@@ -15,7 +15,6 @@ enum { SOUND, GONE, LATE, WRONG, REJECTED };
 typedef struct {
     int64_t wire;              /* -1: nobody is there, and nothing is waited for */
     int64_t work;              /* how much it does in the same time as the others */
-    int64_t first, stop;       /* its logits */
     int64_t weights, busy_us;  /* so far: what it was dealt, and how long it has computed by its own word */
     char *buffer;              /* of what comes from it; this device's own: of what goes out */
     int64_t have, sent, taken; /* bytes in that; of this exchange: bytes sent to it, values taken from it */
@@ -24,11 +23,13 @@ typedef struct {
 typedef struct Group {
     int64_t me, count;   /* places; the first leads */
     int64_t room;        /* bytes of each buffer */
-    int64_t patience_us; /* for more to come */
     int64_t exchange;    /* its number, the same everywhere; each group begins at another */
     int64_t fault, culprit;
     int64_t since_us; /* when this device last went on computing */
     int64_t sent_bytes, received_bytes, values; /* so far */
+    /* Called after every POLL_MS without data, with the number of such calls in a row and a rank that is waited
+     * for. Returns a rank that has failed, or -1 to wait on. */
+    int64_t (*silent)(int64_t polls, int64_t awaited);
     Member members[GROUP_MAX];
 } Group;
 
@@ -42,10 +43,6 @@ void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t co
 
 /* End an exchange: add what the others that are `working` have sent. After a fault sums are of no use. */
 void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count);
-
-/* The same of one row's logits, which go to the leader alone. */
-void coeld_send_logits(Group *group, const float *logits, int64_t first, int64_t count);
-void coeld_take_logits(Group *group, float *logits);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2
  * for each 128 that are begun. `tightly`: a bit or two fewer for each, in more time. */

@@ -1,18 +1,17 @@
 """What the kernels are told, as layers.h and step.h declare and explain it."""
 
-from ctypes import Structure, addressof, c_float, c_int32, c_int64, c_uint8
+from ctypes import CFUNCTYPE, Structure, addressof, c_float, c_int32, c_int64, c_uint8
 from enum import IntEnum
 from typing import Any, Final
 
-from coeld.shares import GROUP_MAX, SHARDS_MAX
+from coeld.shares import GROUP_MAX
 from coeld.store.layouts import LAYOUTS
 
 MATRIX_FIELDS: Final = 6
 """Of a Matrix, all int64 (Weights.matrix)."""
 PART_FIELDS: Final = 4 * MATRIX_FIELDS + 1
 """Of a Part: its matrices and its holders."""
-CACHE_FIELDS: Final = 2 + SHARDS_MAX
-"""Of a Cache, all int64."""
+SILENT: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
 
 
 def _numbers(names: str) -> list[tuple[str, Any]]:
@@ -52,7 +51,8 @@ class Loss(Structure):
 
 class Pass(Structure):
     _fields_ = (
-        *_numbers("experts shards caches group cosine sine position capacity"),
+        *_numbers("experts shards group cosine sine segments segment_count first_logit logits"),
+        ("page", c_int64 * 4),
         ("pruning", Loss),
         ("fusion", Loss),
         ("step", c_float),
@@ -61,13 +61,14 @@ class Pass(Structure):
 
 
 class Member(Structure):
-    _fields_ = _numbers("wire work first stop weights busy_us buffer have sent taken")
+    _fields_ = _numbers("wire work weights busy_us buffer have sent taken")
 
 
 class Group(Structure):
     _fields_ = (
-        *_numbers("me count room patience_us exchange fault culprit since_us"),
+        *_numbers("me count room exchange fault culprit since_us"),
         *_numbers("sent_bytes received_bytes values"),
+        ("silent", SILENT),
         ("members", Member * GROUP_MAX),
     )
 

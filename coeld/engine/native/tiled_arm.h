@@ -1,4 +1,4 @@
-/* Vector primitives of tiled.inc for NEON, with or without the dot product extension. See tiled_x86.h. */
+/* Vector primitives of tiled.inc and flash.inc for NEON, with or without the dot product extension. See tiled_x86.h. */
 typedef uint8x16_t Bytes;
 typedef int32x4_t Ints;
 typedef float32x4_t Floats;
@@ -8,9 +8,11 @@ enum { IN_REGISTERS = 2, SIGNED_ZERO = 0 };
 ALWAYS Bytes load_table(const uint8_t *table) { return vld1q_u8(table); }
 ALWAYS Bytes look_up(Bytes table, Bytes codes) { return vqtbl1q_u8(table, codes); }
 ALWAYS Floats load_halves(const uint8_t *at) { return vcvt_f32_f16(vreinterpret_f16_u8(vld1_u8(at))); }
+ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return vfmaq_f32(c, a, b); }
+ALWAYS Floats larger(Floats a, Floats b) { return vmaxq_f32(a, b); }
 ALWAYS int32_t sum_16(const int8_t *q) { return vaddlvq_s8(vld1q_s8(q)); }
 
-/* Reads four bytes too many; in a record, codes always follow. */
+/* Reads four bytes too many; something always follows, in records and in KV blocks. */
 ALWAYS Ints load_int8(const uint8_t *at) { return vmovl_s16(vget_low_s16(vmovl_s8(vld1_s8((const int8_t *)at)))); }
 
 ALWAYS Bytes bit_field(Bytes x, int from, int width, int to)

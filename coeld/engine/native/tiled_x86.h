@@ -1,4 +1,4 @@
-/* Vector primitives of tiled.inc for AVX2 and AVX-512, each with or without VNNI. */
+/* Vector primitives of tiled.inc and flash.inc for AVX2 and AVX-512, each with or without VNNI. */
 #ifdef __AVX512BW__
 typedef __m512i Bytes;
 #define MM(name) _mm512_##name
@@ -24,6 +24,8 @@ enum { IN_REGISTERS = 1 };
 
 ALWAYS Floats load_halves(const uint8_t *at) { return (Floats)MM(cvtph_ps)(half_vector(at)); }
 ALWAYS Ints load_int8(const uint8_t *at) { return (Ints)MM(cvtepi8_epi32)(quarter_vector(at)); }
+ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return MM(fmadd_ps)(a, b, c); }
+ALWAYS Floats larger(Floats a, Floats b) { return MM(max_ps)(a, b); }
 ALWAYS Bytes look_up(Bytes table, Bytes codes) { return MM(shuffle_epi8)(table, codes); }
 
 /* In each byte, move `width` bits from bit `from` to bit `to` and clear the others. */

@@ -37,6 +37,17 @@ Rows rows_from(const Rows *rows, int64_t first)
     return rest;
 }
 
+void rows_copy(Rows to, Rows from, int64_t count)
+{
+    if (from.x != NULL) {
+        memcpy((float *)to.x, from.x, (size_t)(count * from.k) * sizeof *from.x);
+        return;
+    }
+    memcpy((int8_t *)to.q, from.q, (size_t)(count * from.k));
+    memcpy((float *)to.scale, from.scale, (size_t)(count * from.padded) * sizeof *from.scale);
+    memcpy((int32_t *)to.zero, from.zero, (size_t)(count * from.padded) * sizeof *from.zero);
+}
+
 void rows_put(const Processor *with, const Rows *rows, const Matrix *m, int64_t row, int64_t first, const float *x,
               int64_t values)
 {
@@ -64,16 +75,11 @@ static void fill_some(void *data, size_t task)
         rows_put(job->with, job->rows, job->matrix, i, 0, job->x + i * k, k);
 }
 
-void rows_fill(const Team *team, const Rows *rows, const Matrix *m, const float *x, int64_t count)
-{
-    team->share(team, fill_some, row_groups(count), &(Filling){team->with, rows, m, x, count});
-}
-
 int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const float *x, int64_t count)
 {
     if (!rows_new(rows, m, k, count))
         return 0;
-    rows_fill(team, rows, m, x, count);
+    team->share(team, fill_some, row_groups(count), &(Filling){team->with, rows, m, x, count});
     return 1;
 }
 

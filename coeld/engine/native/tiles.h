@@ -13,7 +13,7 @@ enum {
     ALIGNED = 64,
     TILE_MAX = 256, /* outputs of a task */
     AT_ONCE = 64,   /* rows of activations that a task has on its stack */
-    SOME_ROWS = 8   /* of a task: those of a head attend together to what they read */
+    SOME_ROWS = 8   /* of a task */
 };
 
 static inline int64_t fewer(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -41,12 +41,13 @@ void rows_free(Rows *rows);
 /* The same rows from `first` on. */
 Rows rows_from(const Rows *rows, int64_t first);
 
+void rows_copy(Rows to, Rows from, int64_t count);
+
 /* Give a row `values` activations, from `first` on: whole blocks. */
 void rows_put(const Processor *with, const Rows *rows, const Matrix *m, int64_t row, int64_t first, const float *x,
               int64_t values);
 
-/* Give them all of x (count, k); `rows_of` in new room. */
-void rows_fill(const Team *team, const Rows *rows, const Matrix *m, const float *x, int64_t count);
+/* All of x (count, k), in new room. */
 int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const float *x, int64_t count);
 
 /* out[i * stride + j] = row i times weight row first + j, and its bias. */

@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from coeld.engine.text import Text
+from coeld.engine.text.tokenizer import Text
 from coeld.ids import NodeId
 from coeld.store.store import Store
 from tests.conftest import GRANITE, REAL_MODEL

@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coeld.engine import calibrate, native, timing, verification
-from coeld.engine.calibrate import Calibration
-from coeld.engine.experts import ExpertSet
-from coeld.engine.kernels import KINDS, Kernels, Timing
+from coeld.engine import native
+from coeld.engine.bench import calibrate, timing
+from coeld.engine.bench.calibrate import Calibration
+from coeld.engine.bench.kernel_speeds import KINDS, Kernels, Timing
+from coeld.engine.model import verification
+from coeld.engine.model.experts import ExpertSet
 from coeld.errors import FrameError
 from coeld.ids import Lot
 from coeld.importing.precision import Precision

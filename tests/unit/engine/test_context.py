@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coeld.engine.context import SHARED_TOKENS_MAX, context_of
+from coeld.engine.memory.budget import SHARED_TOKENS_MAX, context_of
 from coeld.errors import ContextTooLong
 
 

@@ -6,8 +6,8 @@ from jsonschema import validate
 from msgspec.structs import replace
 
 from coeld.asking import Ask, Form, Message, Tool
-from coeld.engine.dialects import can_think
-from coeld.engine.text import Context
+from coeld.engine.text.dialects import can_think
+from coeld.engine.text.tokenizer import Context
 from tests.harness.chat_models import NAMES, Forbidden, closing_bias, generated, scripted
 
 SCHEMAS = {

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from coeld.engine.text import Text
+from coeld.engine.text.tokenizer import Text
 from tests.harness.engine import Engine
 from tests.reference import gguf_numpy
 

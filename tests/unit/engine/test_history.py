@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.asking import Ask, Call, Form, Message, Tool
-from coeld.engine.prompts import prompt_for, prompt_of
-from coeld.engine.text import Context, Text
+from coeld.engine.text.prompts import prompt_for, prompt_of
+from coeld.engine.text.tokenizer import Context, Text
 from coeld.errors import BadRequest, ContextTooLong
 from coeld.store.chat_template import compile_template
 from tests.harness.chat_models import CONTEXT, NAMES, scripted, turns

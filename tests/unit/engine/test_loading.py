@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coeld.datapath.request import Request
-from coeld.engine.measure import Silent, logits_of
+from coeld.engine.bench.measure import Silent, logits_of
+from coeld.engine.model.weights import NICENESS, side_by_side
 from coeld.engine.open_model import FLOWING_S, OpenModel
-from coeld.engine.weights import NICENESS, side_by_side
+from coeld.engine.request import Request
 from coeld.ids import Lot
 
 PROMPT, TOKENS = list(range(5, 14)), 30
@@ -31,7 +31,7 @@ class Gate:
 
 @pytest.fixture
 def model(tiny, tiny_store) -> OpenModel:
-    model = OpenModel(tiny, tiny_store, context_tokens=256)
+    model = OpenModel(tiny, tiny_store)
     model.hold_everything()
     return model
 
@@ -70,14 +70,14 @@ def test_what_is_still_in_memory_is_not_read_again(model, expected, monkeypatch)
 def test_what_was_dropped_is_in_memory_until_no_pass_runs_on_it(
     model, expected, monkeypatch
 ) -> None:
-    held, run = weakref.ref(model.experts.held.weights[Lot(1, 0)][0]), model.trunk.run
+    held, run = weakref.ref(model.experts.held.weights[Lot(1, 0)][0]), model.runner.forward
 
     def dropping(*asked):
         model.experts.drop([Lot(1, 0)])
         assert held() is not None
         return run(*asked)
 
-    monkeypatch.setattr(model.trunk, "run", dropping)
+    monkeypatch.setattr(model.runner, "forward", dropping)
     assert int(logits_of(model, PROMPT, [8]).argmax()) == expected[0]
     assert held() is None
     assert model.plan == "1 graph, 1 cut"

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.compression.weights import dequantize, requantize
-from coeld.engine.experts import ExpertSet, LotsDamaged
-from coeld.engine.measure import logits_of
+from coeld.engine.bench.measure import logits_of
+from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadChecksum
 from coeld.ids import Lot
@@ -40,7 +40,7 @@ def models(request, tmp_path_factory, tiny_gguf) -> tuple[Store, Manifest, Manif
 
 
 def opened(store: Store, manifest: Manifest, narrow=()) -> OpenModel:
-    model = OpenModel(manifest, store, context_tokens=64)
+    model = OpenModel(manifest, store)
     model.hold_everything(narrow)
     return model
 

@@ -1,7 +1,7 @@
 """The kernels against plain numpy, in every form of weights, and against each other to the bit."""
 
 import ctypes
-from itertools import product
+from itertools import pairwise, product
 
 import numpy as np
 import pytest
@@ -9,11 +9,19 @@ from msgspec.structs import replace
 
 from coeld.compression.weights import dequantize
 from coeld.engine import native
-from coeld.engine.graphs import F32, I64, STEP, Graph, make_session, part_row, some_experts
-from coeld.engine.kvcache import KVCache, Layout
+from coeld.engine.bench.timing import SHAPE
+from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.engine.model.graphs import (
+    F32,
+    I64,
+    STEP_FLOAT32,
+    Graph,
+    make_session,
+    part_row,
+    some_experts,
+)
+from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
-from coeld.engine.timing import SHAPE
-from coeld.engine.weights import Weights
 from coeld.importing.quantizer import quantize
 from coeld.store.shape import Activation, expert_matrices
 
@@ -129,15 +137,59 @@ def test_cached_values_are_the_nearest_numbers_of_16_bits() -> None:
 
 def attended(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Of one head whose values are the rows (n, 16) themselves: its cache, and what it gives."""
-    graph, eye = Graph(), np.eye(48, 16, -32, np.float32)
-    inputs = [graph.take("x", F32, ["n", 16]), "", graph.take("pass", I64, [1]), "", "", ""]
-    heads = {"shards": 1, "heads": 1, "kv_heads": 1, "dim": 16, "window": 0, "normed_together": 0}
-    form = {"half": 1, "bits": 32, "block": 0, "scale": 1.0, "epsilon": 0.0}
-    graph.give(graph.add("Attention", inputs, ["y"], layer=0, **heads, **form), F32, ["n", 16])
-    shard = Weights.made({"qkv.w": eye, "o.w": eye[32:]})
-    table = np.array(part_row(shard, [("qkv", 48, 16), ("o", 16, 16)]))
-    cache, turns = KVCache(Layout(1, 1, 32, 64), len(x), range(1)), np.ones((len(x), 8), np.float32)
-    told = structs.Pass(shards=table.ctypes.data, caches=cache.address, capacity=len(x), step=STEP)
-    told.cosine = told.sine = turns.ctypes.data
-    (y,) = make_session(graph).ort.run(None, {"x": x, "pass": np.array([ctypes.addressof(told)])})
-    return cache._memory[0].view(np.float16)[x.size : 2 * x.size].reshape(x.shape), y
+    y, pages = attend(np.eye(48, 16, -32, np.float32), x, 16)
+    return pages[:, 64:].view(np.float16).reshape(-1, 2, PAGE_TOKENS, 16)[:, 1].reshape(-1, 16)[
+        : len(x)
+    ], y
+
+
+def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
+    """One KV head as wide as `x`, whose query heads are summed. The outputs, and the pages."""
+    graph, dim = Graph(), x.shape[1]
+    heads = len(qkv) // dim - 2
+    sunk = "" if sinks is None else graph.constant("sinks", sinks)
+    inputs = [graph.take("x", F32, ["n", dim]), "", graph.take("pass", I64, [1]), "", "", sunk]
+    shape = {"shards": 1, "heads": heads, "kv_heads": 1, "dim": dim, "window": window}
+    form = {"normed_together": 0, "bits": 32, "block": 0, "scale": dim**-0.5, "epsilon": 0.0}
+    graph.give(graph.add("Attention", inputs, ["y"], layer=0, **shape, **form), F32, ["n", dim])
+    shard = Weights.made({"qkv.w": qkv, "o.w": np.tile(np.eye(dim, dtype=np.float32), heads)})
+    table = np.array(part_row(shard, [("qkv", *qkv.shape), ("o", dim, heads * dim)]))
+    size = 64 + 2 * PAGE_TOKENS * (dim * bits // 8 + 4 * (bits == 8))
+    pages = np.zeros((len(x) // PAGE_TOKENS + 1, size), np.uint8)
+    addresses, turns = (
+        pages.ctypes.data + size * np.arange(len(pages)),
+        np.ones((2, len(x), dim // 2), np.float32),
+    )
+    turns[1], session, outputs = 0, make_session(graph), []
+    for first, stop in pairwise((0, *chunks, len(x))):
+        segment = np.array([addresses.ctypes.data, first, stop - first, 0, 0])
+        told = structs.Pass(shards=table.ctypes.data, page=(bits, 64), step=STEP_FLOAT32)
+        told.segments, told.segment_count = segment.ctypes.data, 1
+        told.cosine, told.sine = turns[0].ctypes.data, turns[1].ctypes.data
+        feeds = {"x": x[first:stop], "pass": np.array([ctypes.addressof(told)])}
+        outputs += session.ort.run(None, feeds)
+    return np.concatenate(outputs) - x, pages
+
+
+@pytest.mark.parametrize("seed", range(18))
+def test_tiled_attention_is_plain_attention_however_it_is_chunked(seed: int) -> None:
+    rng, bits = np.random.default_rng(seed), (32, 16, 8)[seed % 3]
+    dim, heads, window = (
+        int(rng.choice(some)) for some in ((16, 80, 128), (1, 3, 8), (0, 0, 5, 300))
+    )
+    x = rng.standard_normal((700, dim), np.float32)
+    qkv = rng.standard_normal(((heads + 2) * dim, dim), np.float32) * np.float32(1.5 / dim**0.5)
+    sinks = rng.standard_normal(heads, np.float32) * 5 if seed % 2 else None
+    *queries, keys, values = np.split(x.astype(np.float64) @ qkv.T, heads + 2, 1)
+    distance, expected = np.subtract.outer(range(len(x)), range(len(x))), 0
+    for head, q in enumerate(queries):
+        weights = np.exp(q @ keys.T / dim**0.5) * (
+            (distance >= 0) & (distance < (window or len(x)))
+        )
+        total = weights.sum(1, keepdims=True) + (0 if sinks is None else np.exp(sinks[head]))
+        expected = expected + weights @ values / total
+    whole, _pages = attend(qkv, x, bits, (), window, sinks)
+    error = np.linalg.norm(whole - expected) / np.linalg.norm(expected)
+    assert error < {32: 2e-6, 16: 1e-3, 8: 2e-2}[bits], f"{seed=}"
+    chunks = sorted({*rng.integers(1, 700, 9).tolist(), *range(250, 260), *range(690, 700)})
+    assert np.array_equal(attend(qkv, x, bits, chunks, window, sinks)[0], whole), f"{seed=}"

@@ -1,20 +1,17 @@
 """The engine on a tiny model: however a pass is divided, the logits have the same bits."""
 
-import ctypes
-import gc
 import weakref
 
 import numpy as np
 import pytest
 
-from coeld.datapath.guests import Patient
-from coeld.datapath.ports import Pass
-from coeld.datapath.request import Request
-from coeld.engine import trunk
-from coeld.engine.experts import ExpertSet
-from coeld.engine.kvcache import KVCache, Layout
-from coeld.engine.measure import Silent, logits_of, resident_bytes
+from coeld.engine.batch import Batch, Opening, Segment, Usage
+from coeld.engine.bench.measure import Silent, logits_of
+from coeld.engine.distributed.rank import Rank
+from coeld.engine.model import runner
+from coeld.engine.model.experts import ExpertSet
 from coeld.engine.open_model import OpenModel
+from coeld.engine.request import Request
 from coeld.ids import Lot
 from tests.harness.experts import summed
 from tests.reference import gguf_numpy
@@ -22,8 +19,8 @@ from tests.reference import gguf_numpy
 TOKENS = [int(t) for t in np.random.default_rng(1).integers(3, 260, 40)]
 
 
-def opened(tiny, tiny_store, context_tokens=256) -> OpenModel:
-    return OpenModel(tiny, tiny_store, context_tokens=context_tokens)
+def opened(tiny, tiny_store) -> OpenModel:
+    return OpenModel(tiny, tiny_store)
 
 
 @pytest.fixture
@@ -47,47 +44,25 @@ def test_one_graph_agrees_with_plain_numpy(whole, tiny_gguf) -> None:
 @pytest.mark.parametrize("sizes", [(1,) * 40, (7, 1, 1, 20, 11), (39, 1), (16, 24)])
 def test_any_chunks_of_a_prompt_end_in_the_same_logits(whole, sizes) -> None:
     expected = logits_of(whole, TOKENS, [39])
-    cache, at = whole.decoder.depart(), 0
-    request = Request("r", TOKENS, 0, Silent())
+    rank, at = Rank(whole.local, range(3), None, False), 0
+    rank.open(Opening([(1, [])]))
     for size in sizes:
-        logits = whole.decoder.forward(cache, TOKENS[at : at + size], 1, request)
+        logits = rank.forward(Batch([Segment(1, at, TOKENS[at : at + size], 1)]), None, Usage())
         at += size
     assert np.array_equal(logits, expected)
-
-
-def test_room_in_a_cache_becomes_memory_only_when_it_is_written() -> None:
-    cache = KVCache(Layout(kv_heads=8, shards=8, head_bytes=128, kept_bytes=1024), 2048, range(32))
-    room = 32 * 2 * 8 * 2048 * 64 * 2
-    before = resident_bytes()
-    cache.reserve(100)
-    for heads in cache._table[:, 0].tolist():
-        for head in range(2 * 8):
-            ctypes.memset(heads + head * 2048 * 128, 1, 100 * 128)
-    grown = resident_bytes() - before
-    assert cache.bytes_for(100) == 32 * 2 * 8 * 4 * 4096  # 32 tokens a page
-    assert grown < room / 4, f"{grown} of {room} bytes"
-    assert cache.bytes_for(2048) == room
-
-
-def test_a_cache_counts_the_tokens_that_it_holds_until_it_is_freed(whole, tiny) -> None:
-    cache = whole.trunk.new_cache()
-    whole.decoder.lane.run(Pass(cache, whole.trunk.embed(TOKENS), range(3)), Patient())
-    assert cache.bytes == len(TOKENS) * tiny.cached_token_bytes
-    cache.free()
-    assert cache.bytes == 0
 
 
 def test_more_graphs_give_the_bits_of_one_and_do_not_pile_up(
     whole, tiny, tiny_store, monkeypatch
 ) -> None:
     expected = logits_of(whole, TOKENS, range(40))
-    monkeypatch.setattr(trunk, "GRAPH_LAYERS_MAX", 1)
-    monkeypatch.setattr(trunk, "SPARE_SESSIONS", -1)
+    monkeypatch.setattr(runner, "GRAPH_LAYERS_MAX", 1)
+    monkeypatch.setattr(runner, "SPARE_SESSIONS", -1)
     model = opened(tiny, tiny_store)
     model.hold_everything()
     assert (whole.plan, model.plan) == ("1 graph, 0 cuts", "3 graphs, 0 cuts")
     assert np.array_equal(logits_of(model, TOKENS, range(40)), expected)
-    assert model.trunk._session.cache_info().currsize == 2
+    assert model.runner._session.cache_info().currsize == 2
 
 
 def test_two_requests_in_turn_do_not_disturb_each_other(whole) -> None:
@@ -110,10 +85,9 @@ def test_an_answer_that_ended_leaves_no_kv_cache_behind(whole) -> None:
     request = Request("r", TOKENS[:9], 3, Silent())
     whole.scheduler.submit(request)
     whole.scheduler.turn()
-    keys = weakref.ref(request.session.caches[0].kv._memory[0])
+    keys = weakref.ref(next(iter(whole.kv._tables)).last.mapping)
     while whole.scheduler.active:
         whole.scheduler.turn()
-    gc.collect()
     assert keys() is None
 
 

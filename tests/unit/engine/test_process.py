@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from coeld.datapath.scheduler import WAITING_MAX
-from coeld.engine.kernels import Kernels
+from coeld.engine.bench.kernel_speeds import Kernels
+from coeld.engine.scheduler import WAITING_MAX
 from coeld.store.store import Store
 from tests.harness.engine import NODE, Engine, swarm_of
 

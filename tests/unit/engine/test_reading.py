@@ -3,7 +3,7 @@
 import pytest
 
 from coeld.asking import Tool
-from coeld.engine.dialects import (
+from coeld.engine.text.dialects import (
     GRANITE,
     HARMONY,
     HERMES,
@@ -14,7 +14,7 @@ from coeld.engine.dialects import (
     Expected,
     Thoughts,
 )
-from coeld.engine.reading import Reader
+from coeld.engine.text.output_parser import Reader
 
 TOOLS = Tool(name="add"), Tool(name="ad")
 ARGS = '{"a": 1.10, "in": {"name": [3]}, "text": "a } \\" ] { </tool_call>"}'

@@ -10,8 +10,8 @@ from jsonschema import Draft202012Validator
 from msgspec.structs import replace
 
 from coeld.asking import Ask, Form, Message, Tool
-from coeld.engine.schemas import ENFORCED
-from coeld.engine.text import Text
+from coeld.engine.text.schemas import ENFORCED
+from coeld.engine.text.tokenizer import Text
 from coeld.errors import BadRequest
 from tests.harness.chat_models import Forbidden, scripted
 

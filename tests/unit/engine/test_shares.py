@@ -9,12 +9,12 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.experts import ExpertSet, LotsDamaged
-from coeld.engine.member import _holders
+from coeld.engine.distributed.frames import Plan, RankInfo
+from coeld.engine.distributed.mesh import _holders
+from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.native import library, structs
 from coeld.ids import Lot
 from coeld.importing.importer import Precision
-from coeld.peers.groups import Plan, Seat
 from coeld.shares import GROUP_MAX, borders, carriers, dealt, shard_count
 from coeld.store.shape import SHARDED, attention_bytes, tensor_bytes
 from coeld.store.store import Store
@@ -71,8 +71,11 @@ def test_for_one_row_the_kernels_of_every_place_deal_as_python_does(seed: int) -
 
 
 def test_a_device_that_names_no_lots_is_dealt_none(tiny) -> None:
-    seats = (Seat("a" * 16, 1, ("", 0), b"\xff" * 3), *[Seat("b" * 16, 1, ("", 0), b"")] * 3)
-    assert all((table == 1).all() for table in _holders(Plan(1, 1, seats), tiny))
+    seats = (
+        RankInfo("a" * 16, 1, ("", 0), b"\xff" * 3),
+        *[RankInfo("b" * 16, 1, ("", 0), b"")] * 3,
+    )
+    assert all((table == 1).all() for table in _holders(Plan(1, 1, seats, 0, 3), tiny))
 
 
 def carrying(manifest, layer: int) -> list[Lot]:

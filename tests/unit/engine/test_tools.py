@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from coeld.api.openai import parse
-from coeld.engine.text import Text
+from coeld.engine.text.tokenizer import Text
 from coeld.store.store import Store
 from tests.harness.chat_models import closing_bias
 from tests.harness.engine import Engine

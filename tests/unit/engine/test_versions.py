@@ -147,7 +147,7 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
     )  # fmt: skip
     link = Link()
     engine = EngineHere(options, link)  # type: ignore[arg-type]
-    loops: list[Callable[[], None]] = [engine._decode, engine._loader.run]
+    loops: list[Callable[[], None]] = [engine._schedule, engine._loader.run]
     threads = [threading.Thread(target=loop, name="engine-part", daemon=True) for loop in loops]
     for thread in threads:
         thread.start()
@@ -163,7 +163,7 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
         link.wait("token", len([said for said in link.said if said[0] == "token"]) + 1)
     assert alive == [0, 0, 0]
     engine._obey({"op": "cancel", "id": "3"})
-    engine._decoder_jobs.put(None)
+    engine._jobs.put(None)
     engine._loader.jobs.put(None)
     for thread in threads:
         thread.join(5)

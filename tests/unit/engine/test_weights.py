@@ -7,8 +7,8 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.measure import resident_bytes
-from coeld.engine.weights import Memory
+from coeld.engine.bench.measure import resident_bytes
+from coeld.engine.model.weights import Memory
 from coeld.store.onnx_blobs import append_weights
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store

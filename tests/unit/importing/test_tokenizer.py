@@ -10,7 +10,7 @@ import pytest
 from tokenizers import Tokenizer
 
 from coeld.asking import Ask
-from coeld.engine.text import sampling_of
+from coeld.engine.answer import sampling_of
 from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.gguf import GgufFile
 from coeld.importing.gguf_vocabulary import PRE_TOKENIZERS, read_vocabulary

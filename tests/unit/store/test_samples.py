@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.measure import logits_of
+from coeld.engine.bench.measure import logits_of
 from coeld.engine.open_model import OpenModel
 from coeld.importing.importer import Precision, import_checkpoint
 from coeld.store.store import Store
@@ -73,7 +73,7 @@ def test_they_are_listed(store: Store, capsys: pytest.CaptureFixture[str]) -> No
 def test_they_decode_the_same_tokens(store: Store) -> None:
     answers = {}
     for manifest in store.models():
-        model = OpenModel(manifest, store, context_tokens=64)
+        model = OpenModel(manifest, store)
         model.hold_everything()
         tokens = list(PROMPT)
         for _ in ANSWERS[manifest.hash]:
@@ -96,13 +96,13 @@ def test_the_same_source_still_becomes_the_same_model(
     ("sample", "hash_start", "logits"),
     [
         ("format-2-sliced", "432b823061680595", [-0.051, 0.495, 3.013, -0.871]),
-        ("format-3", "93ba9cb46549fb08", [-0.002, 0.436, 2.983, -1.003]),
+        ("format-3", "93ba9cb46549fb08", [0.018, 0.401, 2.987, -1.011]),
     ],
 )
 def test_sliced_and_tiled_models_keep_their_hash_and_logits(tmp_path, sample, hash_start, logits):
     store = Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
     manifest = store.manifest("moe")
     assert (manifest.hash[:16], manifest.shape.slices) == (hash_start, 2)
-    model = OpenModel(manifest, store, context_tokens=64)
+    model = OpenModel(manifest, store)
     model.hold_everything()
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)

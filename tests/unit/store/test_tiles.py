@@ -5,8 +5,8 @@ import onnx
 import pytest
 
 from coeld.engine import native
-from coeld.engine.graphs import F32, Graph, make_session, open_model
-from coeld.engine.weights import Weights
+from coeld.engine.model.graphs import F32, Graph, make_session, open_model
+from coeld.engine.model.weights import Weights
 from coeld.importing.ggml_blocks import parse
 from coeld.importing.quantizer import quantize_tiled
 from coeld.store.layouts import LAYOUTS

@@ -1,0 +1,105 @@
+"""What the scheduler gives to a pipeline stage, and what it gets back.
+
+A *key* is a token id with a tag in its upper bits. KV pages are found by their keys, so tokens
+share pages only if their tags agree too: see `Request.keys`.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Final, NamedTuple, Protocol
+
+from msgspec import Meta
+
+from coeld.compression.rows import Rows
+
+BATCH_TOKENS_MAX: Final = 512
+POSITION_MAX: Final = 1 << 24
+"""More than any context."""
+TOKEN_BITS: Final = 32
+TOKEN_MASK: Final = (1 << TOKEN_BITS) - 1
+PRIVATE: Final = 1 << 62
+"""Set in the tag of a request that shares nothing."""
+
+Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+
+
+class Segment(NamedTuple):
+    """Consecutive tokens of one sequence: a chunk of a prompt, or one token and its draft."""
+
+    sequence: Natural
+    position: Natural
+    keys: Annotated[list[Natural], Meta(min_length=1)]
+    outputs: Natural
+    """How many of its last tokens have their output returned by the last stage."""
+
+
+class Batch(NamedTuple):
+    """The tokens of one forward pass."""
+
+    segments: Annotated[list[Segment], Meta(min_length=1)]
+    logits: bool = True
+    """False: the outputs are hidden states."""
+    top: Natural = 0
+    """Only so many of the largest logits are needed, the others may be -inf. 0: all."""
+    error: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    """Relative error allowed in each transfer. Such a batch has one segment."""
+
+
+class Opening(NamedTuple):
+    """Sequences that begin or resume."""
+
+    sequences: list[tuple[Natural, list[Natural]]]
+    """A new number for each, and the keys to look up in the prefix cache."""
+    kv_bits: int = 16
+    lean: bool = False
+    """Memory is short: drop the saved layer inputs, and save no more."""
+
+
+@dataclass(slots=True)
+class Usage:
+    """Where the time and the bytes of a batch went, or of one phase of a request."""
+
+    trunk_s: float = 0.0
+    """Computed on this device."""
+    wire_s: float = 0.0
+    """Spent waiting for peers beyond their compute time: packing, network, wake-ups."""
+    wait_s: float = 0.0
+    """While only peers computed, or experts had no owner."""
+    sent_bytes: float = 0
+    received_bytes: float = 0
+    values: float = 0
+    """How many numbers those bytes encoded."""
+    cuts: int = 0
+    """Layers that were computed tensor-parallel."""
+    kl_sum: float = 0.0
+    """Estimated loss in nats, summed over tokens."""
+    pruned_pairs: int = 0
+    fused_rows: int = 0
+
+
+class Stage(Protocol):
+    """Consecutive layers on one device or on a tensor-parallel group, here or elsewhere.
+
+    One thread at a time, except for `abort`. After a PeerError the stage is only closed.
+    """
+
+    def open(self, opening: Opening) -> list[int]:
+        """How many tokens of each sequence are cached. A segment may begin at any of those."""
+        ...
+
+    def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
+        """The hidden states of all tokens; after the model's last layer, the segments' outputs.
+        `hidden`: from the stage before, None in the first."""
+        ...
+
+    def free(self, sequences: Sequence[int]) -> None:
+        """These have ended: their shared pages stay in the prefix cache, private ones go."""
+        ...
+
+    def abort(self) -> None:
+        """End any wait for a peer."""
+        ...
+
+    def close(self) -> None:
+        """Unpin all pages. Opening the same keys again finds them, unless they were evicted."""
+        ...

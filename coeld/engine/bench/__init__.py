@@ -1,0 +1,1 @@
+"""Measurements of this device: `coeld bench`, `coeld eval`, and the calibration of its kernels."""

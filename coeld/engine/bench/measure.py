@@ -1,0 +1,348 @@
+"""What `coeld bench` and `coeld eval` measure: one device, in process, everything local.
+
+Both go through the same OpenModel as the daemon's engine.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from statistics import median
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.compression.rows import Rows
+from coeld.engine.batch import Batch, Opening, Segment, Usage
+from coeld.engine.distributed.frames import Plan, RankInfo
+from coeld.engine.distributed.mesh import Mesh, as_bytes
+from coeld.engine.distributed.rank import Rank
+from coeld.engine.memory.heap import give_memory_back, resident_bytes
+from coeld.engine.model.graphs import use_threads
+from coeld.engine.native import read_memory
+from coeld.engine.open_model import ALONE, OpenModel
+from coeld.engine.request import Request, Scoring
+from coeld.engine.scheduler import CHUNK_TOKENS
+from coeld.errors import BadRequest
+from coeld.store.footprint import Part, footprint, token_bytes
+from coeld.store.manifest import Manifest, narrow_first
+from coeld.store.store import Store
+
+SWEEPS: Final = 5
+SWEEP_BYTES: Final = 128 << 20
+"""Per thread, to measure memory: more than last level caches hold."""
+
+
+class Silent:
+    """Listens to a request and keeps its tokens."""
+
+    def __init__(self) -> None:
+        self.tokens: list[int] = []
+
+    def token(self, token: int) -> bool:
+        self.tokens.append(token)
+        return False
+
+    def done(self, request: Request, reason: str) -> None: ...
+
+    def failed(self, request: Request, error: Exception) -> None:
+        raise error
+
+
+def finish(model: OpenModel, *requests: Request) -> int:
+    """Run requests to their end. Returns the most bytes of KV cache between two batches."""
+    for request in requests:
+        model.scheduler.submit(request)
+    cache_bytes = 0
+    while model.scheduler.active:
+        cache_bytes = max(cache_bytes, model.kv.bytes)
+        model.scheduler.turn()
+    return cache_bytes
+
+
+def open_local(store: Store, manifest: Manifest, threads: int, kv_bits: int = 16) -> OpenModel:
+    """The model on this device alone. Call once per process."""
+    use_threads(threads)
+    return _open(store, manifest, kv_bits)
+
+
+def open_two(
+    store: Store,
+    names: tuple[str, str],
+    threads: int,
+    context_tokens: int,
+    narrow_percent: int = 0,
+    kv_bits: int = 16,
+) -> tuple[OpenModel, OpenModel]:
+    """Two models to compare, the first with some of its layers held in fewer bits, and a KV cache
+    of `kv_bits`. Call once per process.
+
+    Raises UnknownModel, BadRequest when they do not have the same tokens or no tokenizer.
+    """
+    one, two = (store.manifest(name) for name in names)
+    if one.tokenizer is None or one.tokenizer != two.tokenizer:
+        raise BadRequest(
+            f"{names[0]} and {names[1]} cannot be compared: they need the same tokenizer, and one. "
+            "Import both from the same source, with different --bits."
+        )
+    for manifest in (one, two):
+        if context_tokens > manifest.shape.context_max:
+            raise BadRequest(f"--context: {manifest.name} goes to {manifest.shape.context_max}.")
+    use_threads(threads)
+    narrow = narrow_first(one)[: one.shape.layers * narrow_percent // 100]
+    return _open(store, one, kv_bits, narrow), _open(store, two, 16)
+
+
+def _open(
+    store: Store, manifest: Manifest, kv_bits: int, narrow: Collection[int] = ()
+) -> OpenModel:
+    model = OpenModel(manifest, store, kv_bits=kv_bits)
+    model.hold_everything(narrow)
+    return model
+
+
+@dataclass(frozen=True, slots=True)
+class Speed:
+    """One bench run; medians over its repeats."""
+
+    prompt_tokens: int
+    gen_tokens: int
+    threads: int
+    load_s: float
+    """From nothing to ready, blobs verified; warm if the files are in the page cache."""
+    prefill_tokens_per_s: float
+    decode_tokens_per_s: float
+    token_bytes: int
+    """Read per token of decode."""
+    memory_mb_per_s: int
+    """What as many threads read from memory in plain sums, measured right after."""
+    bandwidth_share: float
+    """token_bytes x decode speed / memory bandwidth."""
+    weights_bytes: int
+    kv_bytes: int
+    resident_bytes: int
+    parts: list[Part]
+    """What the weights consist of."""
+    devices: int = 1
+    """That would share the work; this one has done its part alone."""
+    exchanges: int = 0
+    """Between them for each token, which are left out."""
+    streams: int = 1
+    """Requests at once; the speeds are those of all together."""
+
+
+def bench(
+    store: Store,
+    name: str,
+    prompt_tokens: int,
+    gen_tokens: int,
+    threads: int,
+    repeats: int,
+    devices: int = 1,
+    streams: int = 1,
+    kv_bits: int = 16,
+) -> Speed:
+    """Prefill of random tokens, then greedy decode that ignores end-of-turn, `repeats` times; of
+    `devices` that compute every layer together one's part.
+
+    Raises UnknownModel, BadRequest when the tokens do not fit the model's context.
+    """
+    manifest = store.manifest(name)
+    need = prompt_tokens + gen_tokens
+    if need > manifest.shape.context_max:
+        raise BadRequest(
+            f"{prompt_tokens} + {gen_tokens} tokens do not fit the context of "
+            f"{manifest.shape.context_max}: ask for fewer."
+        )
+    started = time.perf_counter()
+    model = open_local(store, manifest, threads, kv_bits)
+    load_s = time.perf_counter() - started
+    prompts = np.random.default_rng(0).integers(0, manifest.shape.vocab, (streams, prompt_tokens))
+    run = partial(run_share, devices=devices, kv_bits=kv_bits) if devices > 1 else _run
+    runs = [run(model, prompts.tolist(), gen_tokens) for _ in range(repeats + 1)][1:]  # warmed up
+    cache_bytes = max(cache for *_times, cache in runs)
+    decode = streams * gen_tokens / median(run[1] for run in runs)
+    read = token_bytes(manifest, prompt_tokens + gen_tokens // 2) // devices
+    give_memory_back()  # as after each answer
+    resident = resident_bytes()
+    memory = memory_mb_per_s(threads)
+    return Speed(
+        prompt_tokens=prompt_tokens,
+        gen_tokens=gen_tokens,
+        threads=threads,
+        load_s=round(load_s, 3),
+        prefill_tokens_per_s=round(prompts.size / median(run[0] for run in runs), 1),
+        decode_tokens_per_s=round(decode, 1),
+        token_bytes=read,
+        memory_mb_per_s=memory,
+        bandwidth_share=round(read * decode / streams / memory / 1e6, 3),
+        weights_bytes=manifest.weights_bytes,
+        kv_bytes=cache_bytes,
+        resident_bytes=resident,
+        parts=footprint(manifest),
+        devices=devices,
+        exchanges=2 * manifest.shape.layers + 1 if devices > 1 else 0,
+        streams=streams,
+    )
+
+
+def memory_mb_per_s(threads: int) -> int:
+    """Bytes per second that `threads` threads read at once in plain sums, in MB/s: the best of a
+    few runs. What decode can reach at most, where nothing is reused from a cache."""
+    arrays = [np.ones(SWEEP_BYTES // 4, np.float32) for _ in range(threads)]
+    best_s = float("inf")
+    with ThreadPoolExecutor(threads, "measure.memory") as pool:
+        for _ in range(SWEEPS):
+            started = time.perf_counter()
+            list(pool.map(read_memory, arrays))
+            best_s = min(best_s, time.perf_counter() - started)
+    return int(threads * SWEEP_BYTES / best_s / 1e6)
+
+
+def _run(model: OpenModel, prompts: list[list[int]], gen_tokens: int) -> tuple[float, float, int]:
+    """Seconds of prefill and of decode, and bytes of the KV cache. Several prompts are prefilled
+    first, and then decoded together from the prefix cache."""
+    if len(prompts) == 1:
+        cache_bytes = finish(
+            model, request := Request("bench", prompts[0], gen_tokens + 1, Silent())
+        )
+        return request.prefill_s, request.decode_s, cache_bytes
+    model.kv.flush()
+    times = [time.perf_counter()]
+    for tokens in 1, gen_tokens:
+        requests = (Request("bench", each, tokens, Silent(), cache_prompt=True) for each in prompts)
+        cache_bytes = finish(model, *requests)
+        times.append(time.perf_counter())
+    return times[1] - times[0], times[2] - times[1], cache_bytes
+
+
+def run_share(
+    model: OpenModel, prompts: list[list[int]], gen_tokens: int, devices: int, kv_bits: int = 16
+) -> tuple[float, float, int]:
+    """The same for one rank of so many equal ones, with nobody at the other end of its
+    all-reduces."""
+    layers, length = range(model.manifest.shape.layers), len(prompts[0])
+    ranks = (RankInfo(ALONE, 1, ("", 0), as_bytes(model.experts.held.bits)),) * devices
+    rank = Rank(model.local, layers, Mesh(model.runner, Plan(0, 0, ranks, 0, len(layers))), False)
+    rank.open(Opening([(number, []) for number in range(len(prompts))], kv_bits))
+    started, last = time.perf_counter(), [prompt[-1] for prompt in prompts]
+    for number, prompt in enumerate(prompts):
+        for at in range(0, length, CHUNK_TOKENS):
+            chunk = Segment(number, at, prompt[at : at + CHUNK_TOKENS], at + CHUNK_TOKENS >= length)
+            rank.forward(Batch([chunk]), None, Usage())
+    prefilled = time.perf_counter()
+    for at in range(length, length + gen_tokens):
+        batch = Batch([Segment(number, at, [token], 1) for number, token in enumerate(last)])
+        last = rank.forward(batch, None, Usage()).argmax(1).tolist()
+    found = prefilled - started, time.perf_counter() - prefilled, model.kv.bytes
+    rank.close()
+    model.kv.flush()
+    return found
+
+
+def logits_of(model: OpenModel, tokens: Sequence[int], rows: Sequence[int]) -> NDArray[np.float32]:
+    """Logits (len(rows), V) of a fresh pass over `tokens`."""
+    found = dict(_scored(model, tokens, min(rows)))
+    return np.array([found[row] for row in rows])
+
+
+def perplexity(
+    model: OpenModel,
+    tokens: Sequence[int],
+    context: int,
+    chunks: int,
+    progress: Callable[[int, float], None],
+) -> tuple[float, float, int]:
+    """Perplexity as llama.cpp's llama-perplexity computes it: (perplexity, standard error, scored).
+
+    Windows of `context` tokens one after the other; in each, the tokens of the second half but
+    the first are scored, given everything before them in the window. `progress(chunk, so_far)`.
+    Raises BadRequest when the text is shorter than the chunks asked for.
+    """
+    losses: list[float] = []
+    for chunk, window in enumerate(_windows(tokens, context, chunks)):
+        for row, logits in _scored(model, window[:-1], context // 2):
+            losses.append(-float(_log_softmax(logits)[window[row + 1]]))
+        progress(chunk + 1, float(np.exp(np.mean(losses))))
+    mean, deviation = np.mean(losses), np.std(losses, ddof=1) / np.sqrt(len(losses))
+    return float(np.exp(mean)), float(np.exp(mean) * deviation), len(losses)
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """How far a model's predictions are from a reference's."""
+
+    kl: float
+    """Mean Kullback-Leibler divergence from the reference, nats per token."""
+    kl_error: float
+    """Its standard error."""
+    top1_agreement: float
+    """Share of tokens for which both think the same one most likely."""
+    perplexity: float
+    reference_perplexity: float
+    tokens_scored: int
+
+
+def compare(
+    model: OpenModel,
+    reference: OpenModel,
+    tokens: Sequence[int],
+    context: int,
+    chunks: int,
+    progress: Callable[[int, float], None],
+) -> Comparison:
+    """Run both over the same windows and tokens that `perplexity` scores.
+
+    Raises BadRequest when the text is shorter than the chunks asked for.
+    """
+    found: list[tuple[float, bool, float, float]] = []
+    for chunk, window in enumerate(_windows(tokens, context, chunks)):
+        first = context // 2
+        both = zip(*(_scored(each, window[:-1], first) for each in (model, reference)), strict=True)
+        for (row, logits), (_, wanted) in both:
+            ours, exact, token = _log_softmax(logits), _log_softmax(wanted), window[row + 1]
+            kl = float(np.sum(np.exp(exact) * (exact - ours)))
+            same = bool(ours.argmax() == exact.argmax())
+            found.append((kl, same, -float(ours[token]), -float(exact[token])))
+        progress(chunk + 1, float(np.mean([kl for kl, *_ in found])))
+    columns = np.array(found, np.float64)
+    means = columns.mean(axis=0)
+    return Comparison(
+        kl=float(means[0]),
+        kl_error=float(columns[:, 0].std(ddof=1) / np.sqrt(len(found))),
+        top1_agreement=float(means[1]),
+        perplexity=float(np.exp(means[2])),
+        reference_perplexity=float(np.exp(means[3])),
+        tokens_scored=len(found),
+    )
+
+
+def _windows(tokens: Sequence[int], context: int, chunks: int) -> list[Sequence[int]]:
+    if len(tokens) < context * chunks or chunks < 1 or context < 4:
+        raise BadRequest(
+            f"The text has {len(tokens)} tokens, {chunks} chunks of {context} were asked for: "
+            "ask for fewer, or give a longer text."
+        )
+    return [tokens[chunk * context : (chunk + 1) * context] for chunk in range(chunks)]
+
+
+def _scored(
+    model: OpenModel, tokens: Sequence[int], first: int
+) -> Iterator[tuple[int, NDArray[np.float32]]]:
+    """(row, its logits (V,)) from row `first` on, a chunk in memory at a time."""
+    chunks: list[Rows] = []
+    model.scheduler.submit(Scoring("eval", [*tokens], 0, Silent(), take=chunks.append, first=first))
+    while model.scheduler.active:
+        model.scheduler.turn()
+        while chunks:
+            yield from enumerate(rows := chunks.pop(), first)
+            first += len(rows)
+
+
+def _log_softmax(logits: NDArray[np.float32]) -> NDArray[np.float64]:
+    wide = logits.astype(np.float64)
+    wide -= wide.max()
+    wide -= np.log(np.exp(wide).sum())
+    return wide

@@ -1,0 +1,280 @@
+"""How fast the kernels of this device run, on weights of no model.
+
+Those that decode and prompts run are measured on weights larger than most second level caches,
+each a few times and the best run counts, until `LIMIT_S` are over: what matters most comes first.
+
+Talking (a *cut*) costs a device more than the network takes: a row is sent by a processor
+whose caches are full of weights. So a row is sent over loopback, after weights were read.
+"""
+
+import ctypes
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.engine.bench.kernel_speeds import KINDS, ROWS, Kernels, Kind, Timing
+from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.engine.model.graphs import (
+    F32,
+    I64,
+    STEP,
+    Graph,
+    attention,
+    make_session,
+    part_row,
+    some_experts,
+)
+from coeld.engine.model.weights import Weights
+from coeld.engine.native import read_memory, structs
+from coeld.host.cgroups import cpu_cores
+from coeld.store.shape import Form, Rope, Shape, expert_matrices, tensor_bytes, trunk_matrices
+
+LIMIT_S: Final = 1.2
+"""For all kernels; nothing is begun after that, so all of it takes less than 2 s."""
+REPEATS: Final = 5
+RUN_S: Final = 0.08
+"""Longest that one kernel with one number of rows is repeated."""
+
+FORM: Final = Form(8, 64)
+WIDTH: Final = 1024
+SHAPE: Final = Shape(
+    family="none",
+    layers=4,
+    hidden=WIDTH,
+    heads=16,
+    kv_heads=8,
+    head_dim=64,
+    experts=16,
+    top_k=8,
+    expert_width=512,
+    vocab=32768,
+    context_max=512,
+    norm_epsilon=1e-6,
+    rope=Rope(()),
+    attention_scale=1 / 8,
+)
+
+CUTS: Final = 24
+COLD_BYTES: Final = 32 << 20
+"""Read before each cut: more than most caches hold."""
+GRAPHS: Final = 1.4
+"""What a graph takes to send a row and to go on with the answer, by what plain sockets take."""
+WITHIN_S: Final = 5.0
+REST_S: Final = 0.01
+"""Before each cut where a quota allows less than a core: then it has something left to grant."""
+
+
+def measure(
+    clock_mhz: int = 0, limit_s: float = LIMIT_S, stop: Callable[[], bool] = lambda: False
+) -> Kernels | None:
+    """One row of what bids are made of, then many; the rest while there is time. None: `stop`,
+    which is asked before each kernel, said so."""
+    until = time.monotonic() + limit_s
+    made: dict[Kind, Callable[[int], Timing]] = {}
+    found: dict[Kind, list[Timing]] = {kind: [] for kind in KINDS}
+    one, *_, many = ROWS
+    basic: tuple[Kind, ...] = ("experts", "dense")
+    order: list[tuple[Kind, int]] = [(kind, rows) for rows in (one, many) for kind in basic]
+    order += [("attention", rows) for rows in (one, many)]
+    order += [(kind, rows) for rows in ROWS[1:-1] for kind in KINDS]
+    for kind, rows in order:
+        if found["experts"] and found["dense"] and time.monotonic() >= until:
+            break
+        if stop():
+            return None
+        if kind not in made:
+            made[kind] = MAKERS[kind]()
+        found[kind].append(made[kind](rows))
+    timings = {kind: tuple(sorted(ran, key=lambda t: t.rows)) for kind, ran in found.items()}
+    return Kernels(timings, clock_mhz, cut_us())
+
+
+# ---- the kernels ----------------------------------------------------------------------------
+
+
+def _matrix(name: str, n: int, k: int) -> dict[str, NDArray[Any]]:
+    """The tensors of a matrix (n, k)."""
+    w = np.full((n, k), 129, np.uint8)
+    return {f"{name}.w": w, f"{name}.s": np.full((n, k // FORM.block), 1e-3, np.float32)}
+
+
+def _layer() -> list[Weights]:
+    """The experts of one layer of SHAPE: together more than caches hold."""
+    return [
+        Weights.made(
+            {
+                name: value[None]
+                for each in expert_matrices(SHAPE)
+                for name, value in _matrix(*each).items()
+            }
+        )
+        for _ in range(SHAPE.experts)
+    ]
+
+
+def _boxed(*matrices: tuple[str, int, int]) -> dict[str, NDArray[Any]]:
+    """The tensors of matrices that are no experts'."""
+    return {
+        name: value.reshape(len(value), -1, FORM.block) if name.endswith(".w") else value
+        for each in matrices
+        for name, value in _matrix(*each).items()
+    }
+
+
+def _dense() -> Callable[[int], Timing]:
+    graph = Graph()
+    weights = Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
+    size = tensor_bytes(weights.ref)
+    graph.matmul("x", "y", weights, "m", SHAPE.vocab, WIDTH)
+    graph.take("x", F32, ["n", WIDTH])
+    graph.give("y", F32, ["n", SHAPE.vocab])
+    session = make_session(graph)
+
+    def run(rows: int) -> Timing:
+        feeds = {"x": np.ones((rows, WIDTH), np.float32)}
+        return Timing(rows, _best_us(lambda turn: session.ort.run(None, feeds)), size, size * rows)
+
+    return run
+
+
+def _experts() -> Callable[[int], Timing]:
+    """A layer of experts as coeld.engine.model.experts runs it. Rows choose in turn, so that one
+    row does not find the experts of the run before in a cache."""
+    made = _layer()
+    size = sum(value.nbytes for value in made[0].tensors.values())
+    compute = some_experts(SHAPE, made)
+
+    def run(rows: int) -> Timing:
+        x, feeds = np.ones((rows, WIDTH), np.float32), []
+        for turn in range(SHAPE.experts // SHAPE.top_k):
+            first = (np.arange(rows)[:, None] + turn) * SHAPE.top_k
+            chosen = (first + np.arange(SHAPE.top_k)) % SHAPE.experts
+            gates = np.zeros((rows, SHAPE.experts), np.float32)
+            np.put_along_axis(gates, chosen, 1 / SHAPE.top_k, axis=1)
+            feeds.append(gates)
+        read = min(SHAPE.experts, rows * SHAPE.top_k) * size
+        us = _best_us(lambda turn: compute(x, feeds[turn % len(feeds)]))
+        return Timing(rows, us, read, rows * SHAPE.top_k * size)
+
+    return run
+
+
+def _attention() -> Callable[[int], Timing]:
+    """Projections, rotary embedding and attention of a few layers, one after the other."""
+    matrices, norm = trunk_matrices(SHAPE), {"attention_norm": np.ones(WIDTH, np.float32)}
+    graph = Graph(weights=[Weights.made(_boxed(*matrices) | norm) for _ in range(SHAPE.layers)])
+    x, cached, room = (
+        graph.take("x", F32, ["n", WIDTH]),
+        SHAPE.context_max,
+        SHAPE.context_max + ROWS[-1],
+    )
+    graph.take("pass", I64, [1])
+    for layer, weights in enumerate(graph.weights):
+        x = attention(graph, SHAPE, 1, layer, weights, x)
+    graph.give(x, F32, ["n", WIDTH])
+    session, turns = make_session(graph), np.ones((room, SHAPE.head_dim // 2), np.float32)
+    table = np.array([part_row(weights, matrices) for weights in graph.weights], np.int64)
+    blocks = np.ones((SHAPE.layers, SHAPE.kv_heads, 2, PAGE_TOKENS, SHAPE.head_dim), np.float16)
+    pages = np.tile(np.append(np.zeros(32, np.float16), blocks), (-(-room // PAGE_TOKENS), 1))
+    addresses = pages.ctypes.data + pages.strides[0] * np.arange(len(pages))
+    read = sum(tensor_bytes(w.ref) for w in graph.weights) + blocks.nbytes * cached // PAGE_TOKENS
+
+    def run(rows: int) -> Timing:
+        segment = np.array([addresses.ctypes.data, cached, rows, 0, 0], np.int64)
+        told = structs.Pass(
+            0, table.ctypes.data, page=(16, pages.strides[0] - blocks.nbytes), step=STEP
+        )
+        told.cosine = told.sine = turns.ctypes.data
+        told.segments, told.segment_count = segment.ctypes.data, 1
+        feeds = {
+            "x": np.ones((rows, WIDTH), np.float32),
+            "pass": np.array([ctypes.addressof(told)]),
+        }
+        us = _best_us(lambda turn: session.ort.run(None, feeds))
+        return Timing(rows, us, read, rows * read)
+
+    return run
+
+
+MAKERS: Final[dict[Kind, Callable[[], Callable[[int], Timing]]]] = {
+    "dense": _dense,
+    "experts": _experts,
+    "attention": _attention,
+}
+
+
+def _best_us(run: Callable[[int], object]) -> int:
+    """Microseconds of the quickest of a few runs, which are told their number.
+
+    Where a quota allows fewer cores than that uses, it is one of many in a row that counts: what
+    fits into a quota's grant says nothing of these, which pause, and begin again with cold caches.
+    """
+    until, allowed, found = time.perf_counter() + RUN_S, cpu_cores(), []
+    for turn in range(REPEATS):
+        found.append(_timed(run, range(turn, turn + 1)))
+        if time.perf_counter() > until:
+            break
+    best_s, used_s = min(found)
+    if allowed and used_s > allowed * best_s:
+        turns = range(max(2, round(RUN_S * allowed / used_s)))
+        all_s, used_s = _timed(run, turns)
+        best_s = max(all_s, used_s / allowed) / len(turns)
+    return max(1, round(best_s * 1e6))
+
+
+def _timed(run: Callable[[int], object], turns: range) -> tuple[float, float]:
+    """Seconds that these take, and those of processors."""
+    started, started_cpu = time.perf_counter(), time.process_time()
+    for turn in turns:
+        run(turn)
+    return time.perf_counter() - started, time.process_time() - started_cpu
+
+
+# ---- a cut ----------------------------------------------------------------------------------
+
+
+def cut_us() -> int:
+    """Microseconds that a cut costs a device for one row; 0: it could not be measured."""
+    try:
+        with (
+            socket.create_server(("127.0.0.1", 0)) as door,
+            socket.create_connection(door.getsockname(), WITHIN_S) as near,
+            door.accept()[0] as far,
+        ):
+            row_us = _there_and_back_us(near, far)
+    except OSError:  # no loopback, or nothing comes through it in time
+        return 0
+    return max(1, round(GRAPHS * row_us / min(1.0, cpu_cores() or 1.0)))
+
+
+def _there_and_back_us(near: socket.socket, far: socket.socket) -> float:
+    """For a row, to another thread at the other end of the connection: the least of a few."""
+    row, weights, found = bytes(4 * WIDTH), np.ones(COLD_BYTES // 4, np.float32), []
+    for end in near, far:
+        end.settimeout(WITHIN_S)
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def owner() -> None:
+        while rows := far.recv(len(row), socket.MSG_WAITALL):
+            far.sendall(rows)
+
+    thread = threading.Thread(target=owner, name="timing.owner")
+    thread.start()
+    try:
+        for _ in range(CUTS):
+            read_memory(weights)
+            if 0 < cpu_cores() < 1:
+                time.sleep(REST_S)
+            began_s = time.perf_counter()
+            near.sendall(row)
+            near.recv(len(row), socket.MSG_WAITALL)
+            found.append(time.perf_counter() - began_s)
+    finally:
+        near.shutdown(socket.SHUT_RDWR)
+        thread.join()
+    return min(found) * 1e6

@@ -1,0 +1,1 @@
+"""Pipeline and tensor parallelism: stages, ranks, and the connections between engines."""

@@ -1,0 +1,301 @@
+"""Connections that this device opens to its peers, and waiting for their replies.
+
+Timeouts measure silence, not work. A peer may compute for as long as it needs, provided that it
+answers pings on a second connection meanwhile. A peer that cannot be reached directly is reached
+through a third device.
+"""
+
+import contextlib
+import random
+import select
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coeld.compression.rows import LinkSpeed
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.board import RouteBoard
+from coeld.engine.distributed.connection import Connection, Introduction
+from coeld.engine.distributed.frames import Kind, Reply
+from coeld.engine.distributed.links import LinkMeter
+from coeld.engine.distributed.sockets import DIAL_S, arrives, dial, peer_error
+from coeld.errors import FrameError, Interrupted, PeerError, PeerGone, PeerRefused, PeerSlow
+from coeld.ids import NodeId
+
+POLL_S: Final = 0.02
+"""POLL_MS of step.h."""
+PING_S: Final = 0.1
+"""Silence after which pings begin, and the time between two."""
+PING_IDLE_S: Final = 3.0
+"""Pings end when nobody has waited for so long."""
+WAIT_S_MAX: Final = 300.0
+"""For one reply of a peer that answers pings: beyond this it is stuck, not slow."""
+RTT_SAMPLES: Final = 256
+Address = tuple[str, int]
+Path = tuple[NodeId, NodeId | None]
+"""A peer, and the device that relays to it."""
+
+
+@dataclass(slots=True)
+class PeerStats:
+    """Of forward passes with one peer, for `coeld status`."""
+
+    calls: int = 0
+    failures: int = 0
+    late: int = 0
+    """Failures by silence."""
+    rtt_us: deque[int] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLES))
+    """Including the peer's compute time."""
+
+
+class Peer(Connection):
+    """An outgoing connection. Nothing here blocks; errors name the peer."""
+
+    def __init__(self, node: NodeId, address: Address, introduction: Introduction) -> None:
+        self.node, self.address, self._introduction = node, address, introduction
+        self.via: NodeId | None = None
+        super().__init__(self._dial())
+        self._redial_s, self._redial_at_s = DIAL_S, time.monotonic() + DIAL_S
+        self.connected = False
+        self.replies = deque[Reply | PeerRefused]()
+        self._unanswered = 0
+        self._greet()
+
+    @property
+    def path(self) -> Path:
+        return self.node, self.via
+
+    def relay_to(self, node: NodeId) -> None:
+        """Turn this connection into one to another device."""
+        self.tell(frames.Relay(node))
+        self.node, self.via = node, self.node
+        self._greet()
+
+    def tell(self, request: frames.Request) -> None:
+        """Queue a request that is not answered."""
+        self.queue(frames.pack_message(request))
+
+    def ask(self, request: frames.Request, output_bytes: int = 0) -> None:
+        """Queue a request whose reply has at most so many bytes of activations."""
+        self.message_bytes_max = frames.BALLAST_BYTES + output_bytes
+        self._unanswered += 1
+        self.tell(request)
+
+    def pump(self) -> None:
+        """Send and receive what can be without waiting. Raises PeerError."""
+        try:
+            self._connect()
+            self.flush()
+            more = True
+            while more:
+                more = self.read()
+                while (frame := self.frame()) is not None:
+                    self._deliver(frame[0].kind, frame[1])
+        except PeerError as exc:
+            exc.node = self.node
+            raise
+
+    def _greet(self) -> None:
+        self.hello: dict[str, Any] | None = None
+        self.queue(frames.pack_text(Kind.HELLO, self._introduction.to_json()))
+
+    def _dial(self) -> Any:
+        try:
+            return dial(self.address, self._introduction.trust)
+        except OSError as exc:
+            raise PeerGone(str(peer_error(exc)), self.node) from exc
+
+    def _connect(self) -> None:
+        """The kernel would repeat a lost SYN only after a second."""
+        self.connected = self.connected or arrives(self.sock, 0.0, select.POLLOUT)
+        if not self.connected and time.monotonic() >= self._redial_at_s:
+            self.sock.close()
+            self.use(self._dial())
+            self._redial_s *= 2
+            self._redial_at_s = time.monotonic() + self._redial_s
+
+    def _deliver(self, kind: Kind, payload: memoryview) -> None:
+        if self.hello is None and kind is Kind.ERROR:
+            raise PeerGone(str(frames.unpack_refusal(payload)))
+        if self.hello is None and kind is Kind.HELLO:
+            self.hello = frames.unpack_text(payload)
+            if self.hello.get("node") != self.node:
+                raise PeerGone("another device answers at {}:{}".format(*self.address))
+        elif self.hello is None or not self._unanswered or kind not in (Kind.MESSAGE, Kind.ERROR):
+            raise FrameError(f"unexpected {kind.name}")
+        else:
+            self._unanswered -= 1
+            unpack = frames.unpack_refusal if kind is Kind.ERROR else frames.unpack_reply
+            self.replies.append(unpack(payload))
+
+
+def poll(peers: Collection[Peer], within_s: float = POLL_S) -> bool:
+    """Pump them all, once any is ready. False: none was."""
+    poller = select.poll()
+    for peer in peers:
+        poller.register(peer.sock, peer.awaited if peer.connected else select.POLLOUT)
+    ready = bool(poller.poll(within_s * 1000))
+    for peer in peers:
+        peer.pump()
+    return ready
+
+
+class Peers:
+    """See the module. Any thread; a connection belongs to one."""
+
+    def __init__(self, introduction: Introduction, deadline_s: float) -> None:
+        self.introduction, self.deadline_s, self.board = introduction, deadline_s, RouteBoard()
+        self.stats = defaultdict[NodeId, PeerStats](PeerStats)
+        self.links: dict[NodeId, LinkSpeed] = {}
+        self.meter = LinkMeter()
+        self._pongs = defaultdict[Path, int](int)
+        self._pinged_until_s: dict[Path, float] = {}
+        self._lock, self._closed = threading.Lock(), threading.Event()
+
+    def address(self, node: NodeId) -> Address:
+        table = self.board.table
+        if table is None or node not in table.addresses:
+            raise PeerRefused(f"{node} is not in the route table", node)
+        return table.addresses[node]
+
+    def connect(self, nodes: Sequence[NodeId], addresses: Sequence[Address] = ()) -> list[Peer]:
+        """To all at once. Raises PeerError."""
+        with contextlib.ExitStack() as opened:
+            peers = [
+                opened.enter_context(Peer(node, address, self.introduction))
+                for node, address in zip(nodes, addresses or map(self.address, nodes), strict=True)
+            ]
+            self._await_hellos(peers, self.deadline_s / 2)
+            for at, peer in enumerate(peers):
+                if not peer.connected and (via := self._relay_for(peer.node, peers)):
+                    peers[at] = opened.enter_context(self._connect_by((peer.node, via)))
+                    peer.close()
+            if silent := self._await_hellos(peers, self.deadline_s / 2):
+                raise PeerSlow("no connection before the deadline", silent[0].node)
+            opened.pop_all()
+        return peers
+
+    def flush(self, peers: Sequence[Peer]) -> None:
+        """Wait until all that is queued is on its way. Raises PeerError."""
+        for peer in peers:
+            peer.pump()
+        self._wait(peers, lambda peer: peer.sending)
+
+    def replies(self, peers: Sequence[Peer]) -> list[Reply]:
+        """The next of each. Raises PeerError; Interrupted only if no peer has another error."""
+        self._wait(peers, lambda peer: not peer.replies)
+        found = [(peer.node, peer.replies.popleft()) for peer in peers]
+        for node, reply in sorted(found, key=lambda each: isinstance(each[1], Interrupted)):
+            if isinstance(reply, PeerRefused):
+                raise type(reply)(str(reply), node)
+        return [reply for _node, reply in found if isinstance(reply, Reply)]
+
+    def pongs(self, path: Path) -> int:
+        """How many pings a peer has answered. Asking keeps the pings going."""
+        with self._lock:
+            if path not in self._pinged_until_s:
+                threading.Thread(target=self._ping, args=(path,), name="ping", daemon=True).start()
+            self._pinged_until_s[path] = time.monotonic() + PING_IDLE_S
+            return self._pongs[path]
+
+    def count_pass(self, peer: Peer, took_s: float, large: bool) -> None:
+        """A `large` one tells how fast the link is."""
+        self.stats[peer.node].calls += 1
+        self.stats[peer.node].rtt_us.append(int(took_s * 1e6))
+        if large and peer.via is None:
+            self.meter.carried(peer.node)
+            if link := peer.link():
+                self.links[peer.node] = link
+
+    def count_failure(self, node: NodeId, error: PeerError) -> None:
+        self.stats[node].failures += 1
+        self.stats[node].late += isinstance(error, PeerSlow)
+        self.meter.doubt(node)
+
+    def close(self) -> None:
+        """End the pings."""
+        self._closed.set()
+
+    def _wait(self, peers: Sequence[Peer], pending: Callable[[Peer], bool]) -> None:
+        silence, polls = Silence(self, [peer.path for peer in peers]), 0
+        while waiting := [*filter(pending, peers)]:
+            polls = 0 if poll(waiting) else polls + 1
+            silence.check(polls, waiting[0].node)
+
+    def _await_hellos(self, peers: Sequence[Peer], within_s: float) -> list[Peer]:
+        """Those that are still silent afterwards."""
+        polls = 0.0
+        while (silent := [p for p in peers if p.hello is None]) and polls * POLL_S < within_s:
+            polls += 0.05 if poll(silent) else 1  # bytes that drip in buy little time
+        return silent
+
+    def _relay_for(self, node: NodeId, peers: Sequence[Peer]) -> NodeId | None:
+        table, reached = self.board.table, [peer.node for peer in peers if peer.hello]
+        others = sorted(table.addresses.keys() - {node, self.introduction.node}) if table else []
+        return random.choice(reached or others) if others else None
+
+    def _connect_by(self, path: Path) -> Peer:
+        """Errors name the peer, not its relay."""
+        node, via = path
+        try:
+            with contextlib.ExitStack() as opened:
+                first = via or node
+                peer = opened.enter_context(Peer(first, self.address(first), self.introduction))
+                if via and not self._await_hellos([peer], self.deadline_s):
+                    peer.relay_to(node)
+                if peer.node != node:
+                    raise PeerSlow("no connection before the deadline")
+                opened.pop_all()
+                return peer
+        except PeerError as exc:
+            raise PeerSlow(f"it is not reachable: {exc}", node) from exc
+
+    def _ping(self, path: Path) -> None:
+        while self._wants_pings(path):
+            with contextlib.suppress(PeerError), self._connect_by(path) as peer:
+                while time.monotonic() < self._pinged_until_s[path] and self._pong(peer):
+                    self._pongs[path] += 1
+                    self._closed.wait(PING_S)
+            self._closed.wait(PING_S)
+
+    def _pong(self, peer: Peer) -> bool:
+        peer.ask(frames.Ping())
+        until_s = time.monotonic() + self.deadline_s
+        while not peer.replies and time.monotonic() < until_s and not self._closed.is_set():
+            poll([peer], PING_S)
+        return bool(peer.replies) and isinstance(peer.replies.popleft(), Reply)
+
+    def _wants_pings(self, path: Path) -> bool:
+        with self._lock:
+            if self._closed.is_set() or time.monotonic() >= self._pinged_until_s[path]:
+                del self._pinged_until_s[path]
+            return path in self._pinged_until_s
+
+
+class Silence:
+    """Judges peers while one thread waits for them.
+
+    Time is counted in polls, so a device that was itself frozen or throttled blames nobody.
+    """
+
+    def __init__(self, peers: Peers, paths: Sequence[Path], deadlines: float = 1.0) -> None:
+        self._peers, self._paths, self._limit_s = peers, paths, deadlines * peers.deadline_s
+        self._heard: dict[Path, tuple[int, int]] = {}
+        """How many pongs each had sent, and at which poll the last was seen."""
+
+    def check(self, polls: int, awaited: NodeId) -> None:
+        """After so many polls in a row without data. Raises PeerSlow."""
+        if polls * POLL_S < min(PING_S, self._limit_s / 4):
+            self._heard.clear()
+            return
+        for path in self._paths:
+            pongs = self._peers.pongs(path)
+            if self._heard.setdefault(path, (pongs, 0))[0] != pongs:
+                self._heard[path] = pongs, polls
+            if (polls - self._heard[path][1]) * POLL_S >= self._limit_s:
+                raise PeerSlow(f"it has been silent for {self._limit_s:g} s", path[0])
+        if polls * POLL_S >= WAIT_S_MAX:
+            raise PeerSlow(f"it has not answered in {WAIT_S_MAX:g} s", awaited)

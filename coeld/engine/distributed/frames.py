@@ -1,0 +1,236 @@
+"""The protocol between engines: frames, and the messages in them. Pure, bounded, versioned.
+
+A frame has a header of 32 bytes: "CoEL", the version, the kind, and at offset 24 the size of the
+payload as a little-endian uint32. HELLO and ERROR carry JSON and look the same in all versions, so
+a device can tell any other why it is refused. MESSAGE carries MessagePack. BALLAST is dropped: it
+measures a link.
+
+A connection begins with HELLO both ways. The caller then makes the other end a pipeline stage
+(`Lead`) or a rank of its own group (`Enquiry`, `Plan`), and sends `Open`, `Forward` and `Free`.
+Each request is answered in order, or refused by ERROR, except where it says otherwise.
+"""
+
+import json
+import struct
+from enum import IntEnum
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+from msgspec import Meta, Struct
+
+from coeld.compression.rows import Codec, Coded, Rows, decode, encode
+from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
+from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.records import Host, Node, Port
+from coeld.shares import GROUP_MAX, WORK_MAX
+
+MAGIC: Final = b"CoEL"
+VERSION: Final = 8
+NUMERICS: Final = 2
+"""Raised whenever logits change in any bit. Devices work together only if it is the same."""
+HEADER: Final = struct.Struct("<4sBB18xI4x")
+TEXT_BYTES_MAX: Final = 4096
+"""Of a HELLO or ERROR: what a stranger can make us read."""
+BALLAST_BYTES: Final = 1 << 18
+CONTROL_BYTES_MAX: Final = 16 << 20
+"""Of a message without its activations: the keys of the longest context."""
+REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Interrupted, Regroup)}
+Pieces = list[bytes | memoryview]
+"""Of one frame, for scatter/gather sending."""
+
+
+class Kind(IntEnum):
+    """A number is never used anew."""
+
+    HELLO = 1
+    ERROR = 4
+    BALLAST = 13
+    MESSAGE = 14
+
+
+class Header(NamedTuple):
+    kind: Kind
+    payload_bytes: int
+
+
+class Message(Struct, array_like=True, tag=True):
+    """Base of all requests and replies."""
+
+
+class Activations(NamedTuple):
+    """Hidden states or logits, encoded by coeld.compression.rows."""
+
+    rows: Annotated[int, Meta(ge=0, le=BATCH_TOKENS_MAX)]
+    codec: Codec
+    data: bytes
+    error: Annotated[float, Meta(ge=0, le=1)]
+
+
+class RankInfo(NamedTuple):
+    node: Node
+    work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
+    address: tuple[Host, Port]
+    held: bytes
+    """Its lots: coeld.shares.lot_bits, little-endian."""
+
+
+class Ping(Message): ...
+
+
+class Relay(Message):
+    """Pass all further bytes of this connection to and from that device. Not answered."""
+
+    node: Node
+
+
+class Lead(Message):
+    """Be the stage of these layers, with whichever other ranks that takes."""
+
+    first: Natural
+    stop: Natural
+    resume: bool
+    """Sequences are under way: prefer the ranks that have their KV cache."""
+
+
+class Enquiry(Message):
+    """Which lots do you hold?"""
+
+
+class Plan(Message):
+    """Be this rank of a group, and connect to the other ranks."""
+
+    group: Natural
+    rank: Natural
+    ranks: Annotated[tuple[RankInfo, ...], Meta(max_length=GROUP_MAX)]
+    first: Natural
+    stop: Natural
+
+
+class Meet(Message):
+    """From here on this connection carries the all-reduces of a group, from one of its ranks."""
+
+    group: Natural
+    rank: Natural
+    via: Node | None = None
+    """The device that relays it."""
+
+
+class Open(Message):
+    opening: Opening
+
+
+class Forward(Message):
+    batch: Batch
+    hidden: Activations | None
+
+
+class Free(Message):
+    """Not answered."""
+
+    sequences: list[Natural]
+
+
+class Flush(Message):
+    """Ranks have diverged: forget the prefix cache. Not answered."""
+
+
+class Reply(Message):
+    """Has the fields that its request asks for."""
+
+    held: bytes = b""
+    cached: tuple[Natural, ...] = ()
+    output: Activations | None = None
+    indices: bytes | None = None
+    """If `output` is one row of only some logits: their flat int32 indices."""
+    checksum: int = 0
+    """Of a rank's hidden states after its last layer."""
+    computed_us: Natural = 0
+
+
+Request = Ping | Relay | Lead | Enquiry | Plan | Meet | Open | Forward | Free | Flush
+_REQUESTS: Final = msgspec.msgpack.Decoder(Request)
+_REPLIES: Final = msgspec.msgpack.Decoder(Reply)
+
+
+def parse_header(data: bytes | memoryview, message_bytes_max: int) -> Header:
+    """Raises FrameError."""
+    magic, version, kind, size = HEADER.unpack(data)
+    if magic != MAGIC:
+        raise FrameError("not a coeld data connection: the magic bytes are wrong")
+    if version != VERSION:
+        raise FrameError(f"the peer speaks version {version} of the data path, this one {VERSION}")
+    if kind not in Kind.__members__.values():
+        raise FrameError(f"unknown kind of frame {kind}")
+    if size > (TEXT_BYTES_MAX if kind in (Kind.HELLO, Kind.ERROR) else message_bytes_max):
+        raise FrameError(f"frame out of limits: {Kind(kind).name} of {size} bytes")
+    return Header(Kind(kind), size)
+
+
+def pack(kind: Kind, payload: bytes, version: int = VERSION) -> Pieces:
+    return [HEADER.pack(MAGIC, version, kind, len(payload)), payload]
+
+
+def pack_message(message: Message) -> Pieces:
+    return pack(Kind.MESSAGE, msgspec.msgpack.encode(message))
+
+
+def pack_text(kind: Kind, value: dict[str, Any], version: int = VERSION) -> Pieces:
+    """A HELLO or ERROR frame, for a reader of that version. Long texts are cut to fit."""
+    payload = json.dumps(value).encode()
+    if len(payload) > TEXT_BYTES_MAX:
+        payload = json.dumps({key: str(value[key])[:256] for key in list(value)[:8]}).encode()
+    return pack(kind, payload, version)
+
+
+def pack_refusal(error: PeerError) -> Pieces:
+    return pack_text(Kind.ERROR, {"type": type(error).__name__, "message": str(error)})
+
+
+def pack_rows(x: Rows, coded: Coded | None = None) -> Activations:
+    """`coded` is `x` encoded; None: as float32."""
+    codec, encoded = coded or (Codec.FLOAT32, encode(Codec.FLOAT32, x))
+    return Activations(len(x), codec, b"".join(encoded.pieces), min(encoded.error, 1.0))
+
+
+def unpack_request(payload: memoryview) -> Request:
+    request: Request = _unpack(_REQUESTS, payload)
+    return request
+
+
+def unpack_reply(payload: memoryview) -> Reply:
+    reply: Reply = _unpack(_REPLIES, payload)
+    return reply
+
+
+def unpack_text(payload: memoryview) -> dict[str, Any]:
+    """The JSON of a HELLO or ERROR. Raises FrameError."""
+    try:
+        value = json.loads(bytes(payload))
+    except (ValueError, RecursionError) as exc:
+        raise FrameError("a text frame is not JSON") from exc
+    if not isinstance(value, dict):
+        raise FrameError("a text frame is not an object")
+    return value
+
+
+def unpack_refusal(payload: memoryview) -> PeerRefused:
+    value = unpack_text(payload)
+    kind = REFUSALS.get(str(value.get("type")), PeerRefused)
+    return kind(str(value.get("message", "no reason given")))
+
+
+def unpack_rows(packed: Activations | None, rows: int, width: int) -> Rows:
+    """Raises FrameError unless it has this shape and is finite."""
+    if packed is None or packed.rows != rows:
+        raise FrameError(f"expected activations of {rows} tokens")
+    out = np.empty((rows, width), np.float32)
+    decode(packed.codec, packed.data, out)
+    return out
+
+
+def _unpack(decoder: "msgspec.msgpack.Decoder[Any]", payload: memoryview) -> Any:
+    try:
+        return decoder.decode(payload)
+    except (ValueError, RecursionError) as exc:
+        raise FrameError(f"malformed message: {exc}") from exc

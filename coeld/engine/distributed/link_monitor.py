@@ -1,0 +1,106 @@
+"""What the engine learns of its links while it works, told the agent.
+
+One thread. Every LOOK_S it probes the links of which too little is known
+(coeld.engine.distributed.links), and says what is known if that has changed since it was last said.
+A new peer is measured at once, so that the first placement already fits the link. While lots of a
+fully served model are loaded, here or at the other end, nothing is learned. It also has the kernels
+measured again, now and then.
+"""
+
+import contextlib
+import select
+import threading
+import time
+from collections.abc import Callable, Collection
+from typing import Final
+
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.client import Peer, Peers, poll
+from coeld.engine.distributed.links import SURE
+from coeld.engine.distributed.sockets import arrives, greeting_s, highest_rate
+from coeld.errors import PeerError, PeerSlow
+from coeld.ids import NodeId
+from coeld.records import MeasuredLink
+
+LOOK_S: Final = 2.0
+"""Links are probed as often until enough is known of them."""
+CONNECT_S: Final = 0.5
+"""For a probe. A link that is down counts as that slow: so no group is placed over it, while both
+its ends live."""
+
+
+def probe(peers: Peers, node: NodeId, address: tuple[str, int]) -> None:
+    """Measure a link with a connection of its own. PeerError says only that this was impossible."""
+    with Peer(node, address, peers.introduction) as peer:
+        if not arrives(peer.sock, CONNECT_S, select.POLLOUT):
+            peers.meter.connected(node, CONNECT_S, time.monotonic())
+            raise PeerSlow("no connection in time")
+        rtt_s, until_s = greeting_s(peer.sock), time.monotonic() + peers.deadline_s
+        while peer.hello is None:
+            if time.monotonic() >= until_s:
+                raise PeerSlow("no answer before the deadline")
+            poll([peer])
+        if rtt_s and not peer.hello.get("busy"):
+            peers.meter.connected(node, rtt_s, time.monotonic())
+            if peers.meter.wants_rate(node):
+                peer.send(frames.pack(frames.Kind.BALLAST, bytes(frames.BALLAST_BYTES)), CONNECT_S)
+                peers.meter.delivered(node, highest_rate(peer.sock, CONNECT_S))
+
+
+class Watch:
+    """`run` it in a thread; it ends soon after `stop`."""
+
+    def __init__(
+        self,
+        watched: Callable[[], Peers | None],
+        say: Callable[..., None],
+        again: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`watched` is asked at every look; `say` is the engine's link to its agent; `again`
+        measures the kernels if it is time."""
+        self._again = again
+        self._watched = watched
+        self._say = say
+        self._ended = threading.Event()
+        self._woken = threading.Event()
+        self._peers: frozenset[NodeId] = frozenset()
+        self._said: tuple[MeasuredLink, ...] = ()
+
+    def run(self) -> None:
+        while not self._ended.is_set():
+            if self._woken.wait(LOOK_S):
+                self._woken.clear()
+                self._look_times(SURE)
+            else:
+                self._look_times(1)
+                self._again()
+
+    def stop(self) -> None:
+        self._ended.set()
+        self._woken.set()
+
+    def notice(self, peers: Collection[NodeId]) -> None:
+        """These devices are in the route table now: measure the links to new ones."""
+        before, self._peers = self._peers, frozenset(peers)
+        if self._peers - before:
+            self._woken.set()
+
+    def _look_times(self, times: int) -> None:
+        for _ in range(times):
+            if (watched := self._watched()) is not None:
+                self.look(watched)
+
+    def look(self, peers: Peers) -> None:
+        """Probe what is due, and say what has changed."""
+        table = peers.board.table
+        addresses = table.addresses if table is not None else {}
+        nodes = addresses.keys() - {peers.introduction.node}
+        for node in peers.meter.due(nodes, time.monotonic()):
+            if self._ended.is_set():
+                return
+            with contextlib.suppress(PeerError):  # who cannot be reached is others' business
+                probe(peers, node, addresses[node])
+        found = peers.meter.look(nodes)
+        if found != self._said:
+            self._said = found
+            self._say("measured", links=[list(link) for link in found])

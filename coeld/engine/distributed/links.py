@@ -1,0 +1,127 @@
+"""What the links to peers are like. Pure; time is handed in.
+
+The round trip of a link is what the kernels at both ends need to connect: neither a busy processor
+nor Python is in it. What these add to a call is work, and each device measures its own (`cut_us`).
+Links are probed now and then with a connection (`due`). Whatever is in the way makes a round trip
+longer, never shorter, so what counts is the lower quartile of the last RECENT: on a device whose
+processors are all busy every other one may take ten times as long. The 99th percentile is that of
+the last KEPT.
+
+Bandwidth is the kernel's delivery rate while a probe sends ballast: the highest of the last RATES,
+for whatever else may have been in the way only lowers it (Cardwell et al., BBR, CACM 2017). The
+first probes do, and those after a link has carried prompts: a swarm at rest sends none.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from coeld.ids import NodeId
+from coeld.records import LINKS_MAX, MeasuredLink
+
+KEPT: Final = 100
+"""Round trips."""
+RECENT: Final = 9
+SURE: Final = 3
+"""Nothing is said of a link before it has been probed so often."""
+RATES: Final = 32
+PROBED_AGAIN_S: Final = 60.0
+UNSURE: Final = 1.5
+"""A round trip that differs by this factor from what is known is looked at again soon."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    rtts_us: deque[int] = field(default_factory=lambda: deque(maxlen=KEPT))
+    rates: deque[float] = field(default_factory=lambda: deque(maxlen=RATES))
+    probed_s: float = float("-inf")
+    rates_due: int = SURE
+
+    @property
+    def rtt_us(self) -> int:
+        recent = sorted(list(self.rtts_us)[-RECENT:])
+        return recent[len(recent) // 4]
+
+    @property
+    def rtt_p99_us(self) -> int:
+        """By nearest rank, so never less than the quartile of the last."""
+        return sorted(self.rtts_us)[-(-99 * len(self.rtts_us) // 100) - 1]
+
+    @property
+    def mb_per_s(self) -> int:
+        return max(1, round(max(self.rates) / 1e6)) if self.rates else 0
+
+
+class LinkMeter:
+    """All links of one engine. Any thread; time is handed in."""
+
+    def __init__(self) -> None:
+        self._peers: dict[NodeId, _Peer] = {}
+        self._lock = threading.Lock()
+        self.paused = False
+        """No round trips are learned, because lots are loaded, perhaps through these links."""
+
+    def connected(self, node: NodeId, rtt_s: float, now_s: float) -> None:
+        """A probe: the kernels took so long to connect."""
+        if self.paused:
+            return
+        with self._lock:
+            peer = self._peer(node)
+            if peer is not None:
+                peer.rtts_us.append(max(1, round(rtt_s * 1e6)))
+                peer.probed_s = now_s
+
+    def delivered(self, node: NodeId, bytes_per_s: float) -> None:
+        """A large transfer went at this rate."""
+        with self._lock:
+            peer = self._peer(node)
+            if peer is not None:
+                peer.rates_due -= 1
+                peer.rates += [bytes_per_s] if bytes_per_s > 0 else []
+
+    def doubt(self, node: NodeId) -> None:
+        """Its link is to be probed at once."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.probed_s = float("-inf")
+
+    def carried(self, node: NodeId) -> None:
+        """Its link is used for large transfers."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.rates_due = max(1, peer.rates_due)
+
+    def wants_rate(self, node: NodeId) -> bool:
+        peer = self._peers.get(node)
+        return peer is not None and peer.rates_due > 0
+
+    def look(self, nodes: Collection[NodeId]) -> tuple[MeasuredLink, ...]:
+        """What is known of the links to `nodes`, by id; the rest is forgotten."""
+        with self._lock:
+            self._peers = {node: p for node, p in self._peers.items() if node in nodes}
+            return tuple(
+                MeasuredLink(node, peer.rtt_us, peer.rtt_p99_us, peer.mb_per_s)
+                for node, peer in sorted(self._peers.items())
+                if len(peer.rtts_us) >= SURE
+            )
+
+    def due(self, nodes: Collection[NodeId], now_s: float) -> list[NodeId]:
+        """Whose links should be probed: those of which little is known or that seem to change, and
+        those that were not for PROBED_AGAIN_S."""
+        with self._lock:
+            if self.paused:
+                return []
+            return [node for node in sorted(nodes)[:LINKS_MAX] if self._due(node, now_s)]
+
+    def _due(self, node: NodeId, now_s: float) -> bool:
+        peer = self._peers.get(node)
+        if peer is None or now_s - peer.probed_s >= PROBED_AGAIN_S:
+            return True
+        sure = peer.rtt_us / UNSURE <= peer.rtts_us[-1] <= peer.rtt_us * UNSURE
+        return not sure or len(peer.rtts_us) < RECENT
+
+    def _peer(self, node: NodeId) -> _Peer | None:
+        """Of a peer that is new, if there is room."""
+        if node not in self._peers and len(self._peers) < LINKS_MAX:
+            self._peers[node] = _Peer()
+        return self._peers.get(node)

@@ -1,0 +1,208 @@
+"""The connections among the ranks of a tensor-parallel group, and who computes what.
+
+Each rank connects to the ranks after it and says Meet. From then on the kernels own those
+connections and all-reduce over them (coeld/engine/native/step.h).
+"""
+
+import contextlib
+import ctypes
+import threading
+import time
+import weakref
+from collections.abc import Iterator, Mapping
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+
+from coeld.compression.rows import losses_in_step
+from coeld.engine.batch import BATCH_TOKENS_MAX
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.client import Peers, Silence
+from coeld.engine.distributed.connection import Connection
+from coeld.engine.distributed.frames import Meet, Plan, Reply
+from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.model.experts import Held
+from coeld.engine.model.graphs import Table
+from coeld.engine.model.runner import Runner
+from coeld.engine.native import structs
+from coeld.engine.native.structs import Fault
+from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
+from coeld.host.cgroups import cpu_cores
+from coeld.ids import NodeId
+from coeld.shares import GROUP_MAX, borders, carriers, dealt, layer_bits
+from coeld.store.manifest import Manifest
+
+MEET_S: Final = 2.0
+"""For ranks that have just answered their leader to find each other, beyond the call deadline."""
+WAITING_MAX: Final = 2 * GROUP_MAX
+"""Connections that no group has taken yet."""
+TILE_MAX: Final = 256
+"""As in tiles.h: the padding of a token's sums."""
+FAULTS: Final = {
+    Fault.GONE: (Interrupted, "has left the group"),
+    Fault.LATE: (PeerSlow, "is silent"),
+    Fault.WRONG: (FrameError, "has sent sums of another all-reduce or shape, or NaN"),
+}
+
+
+class Meetings:
+    """Hands incoming connections to their groups. Any thread."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[tuple[int, int], tuple[Meet, Connection]] = {}
+        self._used: set[Connection] = set()
+        self._changed = threading.Condition()
+
+    def attend(self, met: Meet, connection: Connection, within_s: float) -> None:
+        """Keep a connection for a group. Raises PeerError when that is over."""
+        connection.send(frames.pack_message(Reply()), MEET_S)
+        key = met.group, met.rank
+        with self._changed:
+            if len(self._waiting) >= WAITING_MAX or key in self._waiting:
+                raise FrameError("too many groups are being formed here")
+            self._waiting[key] = met, connection
+            self._changed.notify_all()
+            if not self._changed.wait_for(lambda: key not in self._waiting, within_s):
+                del self._waiting[key]
+            self._changed.wait_for(lambda: connection not in self._used)
+        raise PeerGone("the group is over")
+
+    @contextlib.contextmanager
+    def taken(self, group: int, rank: int, within_s: float) -> Iterator[tuple[Meet, Connection]]:
+        """Raises Interrupted."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: (group, rank) in self._waiting, within_s):
+                raise Interrupted(f"rank {rank} has not connected")
+            met, connection = self._waiting.pop((group, rank))
+            self._used.add(connection)
+            self._changed.notify_all()
+        try:
+            yield met, connection
+        finally:
+            connection.hang_up()
+            with self._changed:
+                self._used.remove(connection)
+                self._changed.notify_all()
+
+
+class Mesh:
+    """One rank's view of its group. One thread, except for `abort`."""
+
+    def __init__(self, runner: Runner, plan: Plan) -> None:
+        """Until `connect`, nobody is waited for: that measures one rank's share alone."""
+        self._runner, self._plan, self.rank = runner, plan, plan.rank
+        shape, layers, count = runner.shape, range(plan.first, plan.stop), len(plan.ranks)
+        self.held = [int.from_bytes(each.held, "little") for each in plan.ranks]
+        self.promised = self.held[plan.rank] & layer_bits(layers, shape.experts)
+        self._holders = self._tables = _holders(plan, runner.manifest)
+        self.complete = bool(self._holders[0][plan.first : plan.stop].all())
+        """Whether the ranks together hold all lots of the layers."""
+        self.shards = self._holders[1] == 1 << plan.rank
+        works = [each.work * bool(bits) for each, bits in zip(plan.ranks, self.held, strict=True)]
+        self.vocabulary = [range(*ends) for ends in pairwise(borders(shape.vocab, works))]
+        room = 9 * BATCH_TOKENS_MAX * (shape.hidden + TILE_MAX)
+        self._buffers = sparse_array((count, room), np.uint8)
+        self.group = structs.Group(plan.rank, count, room, exchange=plan.group)
+        self.members = self.group.members[:count]
+        for member, info, buffer in zip(self.members, plan.ranks, self._buffers, strict=True):
+            member.wire, member.work, member.buffer = -1, info.work, buffer.ctypes.data
+        self.told = structs.Pass()
+        """Of the last pass."""
+        self._tabled: weakref.ref[Held] | None = None
+        self._links: list[Connection] = []
+        self._opened, self._quota = contextlib.ExitStack(), cpu_cores()
+
+    def connect(self, peers: Peers, meetings: Meetings) -> None:
+        """Raises PeerError."""
+        plan, me = self._plan, self.rank
+        later = plan.ranks[me + 1 :]
+        dialled = peers.connect([each.node for each in later], [each.address for each in later])
+        for peer in dialled:
+            self._opened.enter_context(peer).ask(Meet(plan.group, me, peer.via))
+        peers.replies(dialled)
+        links: dict[int, tuple[Connection, NodeId | None]] = {
+            rank: (peer, peer.via) for rank, peer in enumerate(dialled, me + 1)
+        }
+        for rank in range(me):
+            arrived = meetings.taken(plan.group, rank, MEET_S + peers.deadline_s)
+            met, connection = self._opened.enter_context(arrived)
+            links[rank] = connection, met.via
+        self._links = [connection for connection, _via in links.values()]
+        paths = [(plan.ranks[rank].node, via) for rank, (_connection, via) in links.items()]
+        silence = Silence(peers, paths, 2 if me else 1)  # the leader is the first to give up
+        self.use({rank: link.wire for rank, (link, _via) in links.items()}, silence)
+
+    def use(self, wires: Mapping[int, int], silence: Silence) -> None:
+        nodes = [each.node for each in self._plan.ranks]
+
+        def silent(polls: int, awaited: int) -> int:
+            try:
+                silence.check(polls, nodes[awaited])
+            except PeerSlow as exc:
+                return nodes.index(exc.node or nodes[awaited])
+            return -1
+
+        self.group.silent = structs.SILENT(silent)
+        for rank, wire in wires.items():
+            self.members[rank].wire = wire
+
+    def begin(self, held: Held, error: float) -> structs.Pass:
+        """Describe a pass to the kernels. Its sums may have that relative `error`."""
+        if self._tabled is None or self._tabled() is not held:
+            self._tables, self._tabled = (
+                (held.experts.copy(), held.shards.copy()),
+                weakref.ref(held),
+            )
+            for table, holders in zip(self._tables, self._holders, strict=True):
+                table[..., -1] = holders
+        told = self.told = self._runner.told(*self._tables)
+        told.group = ctypes.addressof(self.group)
+        losses = losses_in_step(error, len(self.members))
+        told.coarse, told.pruning.allowed, told.fusion.allowed = losses
+        self.group.since_us = time.monotonic_ns() // 1000
+        self._began = self.members[self.rank].busy_us, time.process_time()
+        return told
+
+    def end(self) -> None:
+        """After the pass. Raises PeerError if its result is of no use."""
+        group, me, (busy_us, cpu_s) = self.group, self.members[self.rank], self._began
+        if self._quota:  # its pauses fall between all-reduces, and look like waiting for others
+            granted_us = int((time.process_time() - cpu_s) * 1e6 / self._quota)
+            me.busy_us = max(me.busy_us, busy_us + granted_us)
+        node = self._plan.ranks[group.culprit].node
+        if group.fault == Fault.REJECTED:
+            raise PeerRefused(f"{node} has rejected this device's sums")
+        if group.fault:
+            kind, what = FAULTS[group.fault]
+            raise kind(f"{node} {what}", node)
+
+    def abort(self) -> None:
+        for link in self._links:
+            link.hang_up()
+
+    def close(self) -> None:
+        self._links = []
+        self._opened.close()
+
+
+def _holders(plan: Plan, manifest: Manifest) -> tuple[Table, Table]:
+    """A bit for each rank: of those that hold an expert, and of the one that computes a shard."""
+    shape, shards = manifest.shape, manifest.shards
+    of_experts = np.zeros((shape.layers, shape.experts), np.int64)
+    for rank, info in enumerate(plan.ranks):
+        packed = np.frombuffer(info.held or b"\0", np.uint8)
+        held = np.unpackbits(packed, None, of_experts.size, "little")
+        of_experts |= held.reshape(of_experts.shape).astype(np.int64) << rank
+    of_shards, works = np.zeros((shape.layers, shards), np.int64), [r.work for r in plan.ranks]
+    for layer in np.flatnonzero(of_experts.all(axis=1)).tolist():
+        holders = of_experts[layer, carriers(layer, shape.experts, shards)].tolist()
+        of_shards[layer] = [1 << rank for rank in dealt(holders, works)]
+    rows = enumerate(of_experts)
+    of_shared = [row[carriers(at, shape.experts, manifest.shared_slices)] for at, row in rows]
+    return np.hstack([of_experts, of_shared]), of_shards
+
+
+def as_bytes(lots: int) -> bytes:
+    """Of coeld.shares.lot_bits."""
+    return lots.to_bytes(lots.bit_length() // 8 + 1, "little")

@@ -1,0 +1,124 @@
+"""This device's part of a stage: its sequences' KV pages, and forward passes over them.
+
+Alone, a rank is the whole stage. In a group, its kernels all-reduce with the other ranks twice per
+layer (coeld.engine.distributed.mesh).
+"""
+
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from coeld.compression.rows import Rows
+from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.mesh import Mesh
+from coeld.engine.distributed.partners import Partners
+from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
+from coeld.engine.model.experts import ExpertSet, Held
+from coeld.engine.model.runner import Runner
+from coeld.errors import PeerRefused
+
+
+class Local(NamedTuple):
+    """What all stages on this device share."""
+
+    runner: Runner
+    experts: ExpertSet
+    kv: KVCache
+    partners: Partners
+    peers: Peers
+
+
+class Rank:
+    """A coeld.engine.batch.Stage. `guest`: it works for another device's requests."""
+
+    def __init__(self, local: Local, layers: range, mesh: Mesh | None, guest: bool) -> None:
+        self._local, self.layers, self._mesh, self._guest = local, layers, mesh, guest
+        self.tables: dict[int, BlockTable] = {}
+        self._last = layers.stop == local.runner.shape.layers
+
+    def open(self, opening: Opening) -> list[int]:
+        kv, share = self._local.kv, self._share(opening)
+        for number, keys in opening.sequences:
+            table = kv.open(number, share, keys, self._guest)
+            if opening.lean:
+                kv.drop_saved(table)
+                table, found = kv.open(number, share, keys, self._guest), table
+                kv.release(found)
+            self.tables[number] = table
+        return [self.tables[number].length for number, _keys in opening.sequences]
+
+    def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
+        started_s = time.monotonic()
+        out = self.outputs(batch, self.hidden_states(batch, hidden))
+        usage.trunk_s += time.monotonic() - started_s
+        return out
+
+    def hidden_states(self, batch: Batch, hidden: Rows | None) -> Rows:
+        """Run the layers. At least one row comes out. Raises PeerError."""
+        runner, held, segments = self._local.runner, self._local.experts.held, batch.segments
+        self._require(held)
+        described = np.array([self._extend(segment) for segment in segments], np.int64)
+        told = self._mesh.begin(held, batch.error) if self._mesh else None
+        told = told or runner.told(held.experts, held.shards)
+        told.segments, told.segment_count = described.ctypes.data, len(segments)
+        told.page = self.tables[segments[0].sequence].share.layout.for_kernels
+        if hidden is None:
+            hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
+        longest = max(each.position + len(each.keys) for each in segments)
+        out = runner.forward(self.layers, hidden, told, longest, _output_rows(segments) or [0])
+        if self._mesh:
+            self._mesh.end()
+        return out
+
+    def outputs(self, batch: Batch, hidden: Rows) -> Rows:
+        """What the stage returns; of logits only this rank's part of the vocabulary."""
+        if not self._last:
+            return hidden
+        hidden = hidden[: sum(segment.outputs for segment in batch.segments)]
+        vocabulary = self._mesh.vocabulary[self._mesh.rank] if self._mesh else None
+        return self._local.runner.logits(hidden, vocabulary) if batch.logits else hidden
+
+    def free(self, sequences: Sequence[int]) -> None:
+        for number in self.tables.keys() & sequences:
+            self._local.kv.release(self.tables.pop(number), ended=True)
+
+    def abort(self) -> None:
+        if self._mesh:
+            self._mesh.abort()
+
+    def close(self) -> None:
+        if self._mesh:
+            self._mesh.close()
+        while self.tables:
+            self._local.kv.release(self.tables.popitem()[1])
+
+    def _share(self, opening: Opening) -> Share:
+        layout, layers = self._local.kv.layouts[opening.kv_bits], self.layers
+        shards = np.zeros((layout.slots[0], layout.slots[1] - 1), np.bool_)
+        own = self._mesh.shards[layers.start : layers.stop] if self._mesh else True
+        shards[layers.start : layers.stop] = own
+        return layout.share(shards, layers if self._mesh and not opening.lean else range(0))
+
+    def _require(self, held: Held) -> None:
+        if self._mesh.promised & ~held.bits if self._mesh else not held.whole >= {*self.layers}:
+            raise PeerRefused("experts of these layers have been given away")
+
+    def _extend(self, segment: Segment) -> tuple[int, ...]:
+        """A Segment of layers.h."""
+        table = self.tables[segment.sequence]
+        self._local.kv.extend(table, segment.position, segment.keys)
+        rebuild, table.rebuild = table.rebuild, False
+        pages = table.addresses.ctypes.data
+        return pages, segment.position, len(segment.keys), rebuild, bool(table.share.saved)
+
+
+def _output_rows(segments: Sequence[Segment]) -> list[int]:
+    rows: list[int] = []
+    end = 0
+    for segment in segments:
+        end += len(segment.keys)
+        rows += range(end - segment.outputs, end)
+    return rows

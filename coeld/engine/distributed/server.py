@@ -1,0 +1,248 @@
+"""Accepts connections from other engines, and serves each in a thread of its own.
+
+The thread that was blocked in `recv` computes and replies itself: one wake-up per request. What a
+connection has pinned is released when it closes, and TCP keepalive closes it when the caller's
+machine is gone.
+"""
+
+import contextlib
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from coeld.engine.batch import BATCH_TOKENS_MAX
+from coeld.engine.distributed import frames, handover
+from coeld.engine.distributed.connection import Connection, Introduction
+from coeld.engine.distributed.frames import Kind
+from coeld.engine.distributed.sockets import Trust, peer_of
+from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
+from coeld.trust import RENEW
+
+CONNECTIONS_MAX: Final = 256
+"""Threads a server starts: for each group, up to as many as it has ranks, and one for each pinging
+peer."""
+STRANGERS_MAX: Final = 16
+"""Of them for callers at one address that have not said yet who they are."""
+ACCEPT_AGAIN_S: Final = 0.05
+"""After a caller could not be accepted: file descriptors may be free again by then."""
+FRAME_TIMEOUT_S: Final = 5.0
+"""A frame that has begun must be complete by then; between frames a peer may be silent."""
+END_S: Final = 0.5
+"""For callers' threads to end: the agent is harsh after twice that."""
+NAMED_MAX: Final = 64
+"""Devices with another version that the log names, each once."""
+log = logging.getLogger(__name__)
+
+
+class Handler(Protocol):
+    """Serves one connection. See coeld.engine.distributed.worker."""
+
+    def handle(self, request: frames.Request) -> frames.Reply | None: ...
+    def close(self) -> None: ...
+
+
+class Caller(Connection):
+    """A connection from a peer."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__(sock)
+        self.host, self.known = peer_of(sock), False
+
+
+class PeerServer:
+    """Serves peers on one listening socket. `close` ends every thread."""
+
+    def __init__(self, host: str, port: int, trust: Trust | None = None) -> None:
+        """`host`: with "@" the name (abstract) at which the agent hands connections over, which are
+        then encrypted. Raises OSError when the address is taken."""
+        self._trust = trust
+        self._key_outdated = False
+        if host.startswith("@"):
+            assert trust is not None, "only encrypted connections are handed over"
+            self._listener = handover.listen(host[1:])
+            self.host, self.port = host, port
+        else:
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            self._listener = socket.create_server((host, port), family=family, backlog=32)
+            self.host, self.port = self._listener.getsockname()[:2]
+        self.refused = 0
+        """Connections and frames turned away."""
+        self.busy = False
+        """Lots are loaded, perhaps through the links that others would measure."""
+        self._introduction: Introduction | None = None
+        self._welcome: Callable[[Connection], Handler] | None = None
+        self._hidden = 0
+        self._named: set[str] = set()
+        self._connections: set[Caller] = set()
+        self._left = threading.Condition()
+        """Guards them, and tells when one has ended."""
+        self._acceptor = threading.Thread(target=self._accept, name="peers.accept", daemon=True)
+        self._acceptor.start()
+
+    def serve(
+        self, introduction: Introduction, hidden: int, welcome: Callable[[Connection], Handler]
+    ) -> None:
+        """From now on answer calls with rows of `hidden` values, through what `welcome` makes for
+        each connection. Present ones, which may be about another model, are closed."""
+        self._introduction, self._hidden, self._welcome = introduction, hidden, welcome
+        self._hang_up(0)
+
+    def rest(self) -> None:
+        """From now on answer nobody, until `serve`. Returns when no caller's thread holds anything
+        of the model any more, or after FRAME_TIMEOUT_S."""
+        self._introduction = self._welcome = None
+        self._hang_up(FRAME_TIMEOUT_S)
+
+    def close(self) -> None:
+        """Returns when no caller's thread runs any more, or after END_S."""
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+        self._acceptor.join(END_S)
+        self._hang_up(END_S)
+
+    def _hang_up(self, within_s: float) -> None:
+        with self._left:
+            for connection in self._connections:
+                connection.hang_up()
+            self._left.wait_for(lambda: not self._connections, within_s)
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                connection = self._next()
+            except (OSError, MemoryError):
+                if self._listener.fileno() < 0:
+                    return
+                time.sleep(ACCEPT_AGAIN_S)  # no file descriptor is free, or it is closed just now
+                continue
+            if connection is None:
+                continue
+            with self._left:
+                strangers = [c.host for c in self._connections if not c.known]
+                full = len(self._connections) >= CONNECTIONS_MAX
+                full |= strangers.count(connection.host) >= STRANGERS_MAX
+                if not full:
+                    self._connections.add(connection)
+            if full:
+                self.refused += 1
+                connection.close()
+                continue
+            thread = threading.Thread(
+                target=self._converse, args=(connection,), name="peers.serve", daemon=True
+            )
+            try:
+                thread.start()
+            except RuntimeError:  # the system lets no further thread begin
+                self._let_go(connection)
+
+    def _next(self) -> Caller | None:
+        """The next caller; None: it was something else. Raises OSError, MemoryError."""
+        with contextlib.ExitStack() as unless_accepted:
+            if self._trust is None:
+                sock = self._listener.accept()[0]
+            else:
+                what, plain = handover.receive(self._listener)
+                if plain:
+                    unless_accepted.enter_context(plain)
+                if what == RENEW or (plain and self._key_outdated):
+                    self._renew(self._trust)
+                if plain is None or self._key_outdated:
+                    return None
+                sock = self._trust.secure(plain, True)
+            caller = Caller(unless_accepted.enter_context(sock))
+            unless_accepted.pop_all()
+            return caller
+
+    def _renew(self, trust: Trust) -> None:
+        """Load the swarm's new key. Until that succeeds, no caller is accepted with the old one."""
+        try:
+            trust.renew()
+            self._key_outdated = False
+        except StartError as exc:
+            if not self._key_outdated:
+                log.error("refusing peers until the swarm's new key can be loaded: %s", exc)
+            self._key_outdated = True
+        self._hang_up(0)
+
+    def _converse(self, connection: Caller) -> None:
+        """One caller, until it leaves or breaks the protocol."""
+        with contextlib.ExitStack() as hosts:
+            hosts.callback(self._let_go, connection)
+            try:
+                self._greet(connection)
+                self._attend_to(connection, hosts)
+            except FrameError as exc:
+                self._turn_away(connection, str(exc), FRAME_TIMEOUT_S)
+            except PeerSlow as exc:
+                why = f"a frame did not go through in {FRAME_TIMEOUT_S:g} s: {exc}"
+                self._turn_away(connection, why, 0)
+            except PeerError:
+                pass  # it left
+
+    def _attend_to(self, connection: Caller, opened: contextlib.ExitStack) -> None:
+        """Answer request after request. Raises PeerError."""
+        if (welcome := self._welcome) is None:
+            raise FrameError("no model is open here any more")
+        handler = opened.enter_context(contextlib.closing(welcome(connection)))
+        while True:
+            header, payload = connection.receive(None, FRAME_TIMEOUT_S)
+            if header.kind is Kind.BALLAST:
+                continue
+            if header.kind is not Kind.MESSAGE:
+                raise FrameError(f"unexpected {header.kind.name}")
+            try:
+                if (reply := handler.handle(frames.unpack_request(payload))) is not None:
+                    connection.send(frames.pack_message(reply), FRAME_TIMEOUT_S)
+            except PeerRefused as exc:
+                connection.send(frames.pack_refusal(exc), FRAME_TIMEOUT_S)
+
+    def _turn_away(self, connection: Caller, why: str, within_s: float) -> None:
+        """Say why; to a stranger in a frame that it can read though it speaks another version."""
+        self.refused += 1
+        theirs = frames.VERSION if connection.known else connection.version
+        with contextlib.suppress(PeerError, OSError):
+            if theirs != frames.VERSION:
+                why = (
+                    f"this device speaks version {frames.VERSION} of the data path, its caller "
+                    f"{theirs}: install the same coeld on both"
+                )
+                self._name(connection.host, why)
+            connection.send(frames.pack_text(Kind.ERROR, {"message": why}, theirs), within_s)
+
+    def _name(self, host: str, why: str) -> None:
+        """Once in the log."""
+        if host not in self._named and len(self._named) < NAMED_MAX:
+            self._named.add(host)
+            log.warning("%s was turned away: %s", host, why)
+
+    def _let_go(self, connection: Caller) -> None:
+        connection.close()
+        with self._left:
+            self._connections.discard(connection)
+            self._left.notify_all()
+
+    def _greet(self, connection: Caller) -> None:
+        """Check who calls. Raises PeerError."""
+        header, payload = connection.receive(FRAME_TIMEOUT_S, FRAME_TIMEOUT_S)
+        if header.kind is not Kind.HELLO:
+            raise FrameError("the first frame must be HELLO")
+        theirs, ours = frames.unpack_text(payload), self._introduction
+        if ours is None:
+            raise FrameError("no model is open here yet")
+        for key, value in (("swarm", ours.swarm), ("model", ours.model)):
+            if theirs.get(key) != value:
+                raise FrameError(f"this device has another {key}")
+        if theirs.get("numerics") != ours.numerics:
+            why = "the two devices compute different logits: install the same coeld on both"
+            self._name(connection.host, why)
+            raise FrameError(why)
+        said = {**ours.to_json(), "busy": self.busy}
+        connection.send(frames.pack_text(Kind.HELLO, said), FRAME_TIMEOUT_S)
+        connection.known = True
+        connection.message_bytes_max = (
+            frames.CONTROL_BYTES_MAX + 8 * BATCH_TOKENS_MAX * self._hidden
+        )

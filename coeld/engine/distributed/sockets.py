@@ -1,0 +1,177 @@
+"""Sockets of the data path: how they are set up, and how one is connected though packets get lost.
+
+The kernel waits 200 ms at least before it sends again what was not acknowledged, twice as long each
+further time, and a second before it repeats the first packet of a connection. Between devices that
+answer within a millisecond, one lost packet would cost a token a hundred times what it takes
+otherwise. So it waits RESEND_S only, where it can be told (Linux 6.16 and later; else a route's
+`rto_min` says the same), and not longer each time while little is under way; and a connection that
+is not made is begun anew after DIAL_S, then after twice as long each time.
+
+That is so only under a congestion control that slows down when packets get lost. `bbr` does not,
+and with it the kernel waits longer each time after all. So small frames are sent under `reno`;
+large ones, which need the whole of a lossy link, under what the system has (`Congestion`).
+"""
+
+import contextlib
+import select
+import socket
+import struct
+import sys
+import time
+from typing import Final, Protocol
+
+from coeld.compression.rows import LinkSpeed
+from coeld.errors import PeerError, PeerGone, PeerSlow
+
+RESEND_S: Final = 0.02
+"""Beyond the round trip, until a packet is sent again."""
+ACKNOWLEDGE_S: Final = 0.01
+"""Until the other end says that it has something, if it computes longer: else it would come again
+for nothing."""
+DIAL_S: Final = 0.1
+"""For the first attempt to connect."""
+OPTIONS: Final = (
+    (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+)
+"""Nothing waits for more bytes. Seconds of silence, between probes, probes: a machine that vanished
+is noticed in 25 s."""
+TCP_THIN_LINEAR_TIMEOUTS: Final = 16
+TCP_RTO_MIN_US: Final = 45
+TCP_DELACK_MAX_US: Final = 46
+LOSSES: Final = (
+    (TCP_THIN_LINEAR_TIMEOUTS, 1),
+    (TCP_RTO_MIN_US, int(RESEND_S * 1e6)),
+    (TCP_DELACK_MAX_US, int(ACKNOWLEDGE_S * 1e6)),
+)
+"""Of Linux; the `socket` module knows no names for them."""
+SMALL_BYTES: Final = 1 << 14
+"""Of frames: few enough packets that all are under way at once."""
+CONGESTION_NAME_BYTES: Final = 16
+TCP_INFO_BYTES: Final = 192
+SAMPLE_S: Final = 0.0002
+UNACKED, RTT, TOTAL_RETRANS, NOT_SENT, DELIVERY_RATE = 24, 68, 100, 144, 160
+"""Where they are in Linux's struct tcp_info."""
+
+
+class Trust(Protocol):
+    """What encrypts connections. See coeld.engine.distributed.tls."""
+
+    def secure(self, sock: socket.socket, server: bool) -> socket.socket: ...
+    def renew(self) -> None: ...
+
+
+class Congestion:
+    """The congestion control of a socket, by the size of what is sent next."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        name = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_NAME_BYTES)
+        self._usual = name.rstrip(b"\0")
+        self._small = False
+
+    def suit(self, size: int) -> None:
+        """Before a frame of `size` bytes."""
+        if (size <= SMALL_BYTES) is not self._small:
+            self._small = not self._small
+            name = b"reno" if self._small else self._usual
+            with contextlib.suppress(OSError):  # the system lets programs choose no other
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+
+
+def prepare(sock: socket.socket) -> None:
+    """Set up a socket that is to carry frames."""
+    for level, option, value in OPTIONS:
+        sock.setsockopt(level, option, value)
+    for option, value in LOSSES:
+        with contextlib.suppress(OSError):  # a kernel that does not know it
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def dial(address: tuple[str, int], trust: Trust | None = None) -> socket.socket:
+    """One that begins to connect and blocks nowhere, encrypted if there is `trust`. Raises
+    OSError."""
+    sock = socket.socket(_family(address[0]), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        sock.connect(address)
+    except BlockingIOError:
+        pass
+    except OSError:
+        sock.close()
+        raise
+    return sock if trust is None else trust.secure(sock, server=False)
+
+
+def arrives(sock: socket.socket, within_s: float | None, event: int = select.POLLIN) -> bool:
+    """Whether there is something to read (or room to write, for POLLOUT) by then, or it is gone."""
+    poller = select.poll()
+    poller.register(sock, event)
+    return bool(poller.poll(None if within_s is None else max(0.0, within_s) * 1000))
+
+
+def peer_error(exc: OSError | EOFError) -> PeerError:
+    """What a socket raised, as PeerSlow or PeerGone."""
+    if isinstance(exc, TimeoutError):  # before OSError: it is a subclass of it
+        return PeerSlow("no answer before the deadline")
+    return PeerGone(f"connection lost: {exc!r}")
+
+
+def peer_of(sock: socket.socket) -> str:
+    """The address of the other end; empty: it has left already."""
+    with contextlib.suppress(OSError):
+        return str(sock.getpeername()[0])
+    return ""
+
+
+def greeting_s(sock: socket.socket) -> float:
+    """What the kernels at both ends took to connect, of a socket that has sent nothing yet: the
+    network alone, however busy processes are. 0: unknown, or a packet was lost."""
+    info = _tcp_info(sock)
+    return 0.0 if _number(info, TOTAL_RETRANS) else _number(info, RTT) * 1e-6
+
+
+def link_of(sock: socket.socket) -> LinkSpeed | None:
+    """The link of a connection as the kernel has seen it; None: no idea yet.
+
+    A rate that was limited by what we had to send (the flag at 7) is a lower bound and not taken.
+    """
+    info = _tcp_info(sock)
+    if len(info) < DELIVERY_RATE + 8 or info[7] & 1:
+        return None
+    (bytes_per_s,) = struct.unpack_from("=Q", info, DELIVERY_RATE)
+    return LinkSpeed(_number(info, RTT) * 1e-6, float(bytes_per_s)) if bytes_per_s else None
+
+
+def highest_rate(sock: socket.socket, within_s: float) -> float:
+    """Bytes a second, while what was just sent is on its way; 0: no idea. The last rate alone says
+    little: the acknowledgement that ends a transfer is often held back."""
+    until_s, found = time.monotonic() + within_s, 0
+    while True:
+        info = _tcp_info(sock)
+        found = max(found, int.from_bytes(info[DELIVERY_RATE : DELIVERY_RATE + 8], sys.byteorder))
+        if not _number(info, UNACKED) + _number(info, NOT_SENT) or time.monotonic() >= until_s:
+            return float(found)
+        time.sleep(SAMPLE_S)
+
+
+def _tcp_info(sock: socket.socket) -> bytes:
+    """struct tcp_info of Linux, as much of it as there is."""
+    try:
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
+    except OSError:
+        return b""
+
+
+def _number(info: bytes, at: int) -> int:
+    """0: the kernel does not tell it."""
+    return int(struct.unpack_from("=I", info, at)[0]) if len(info) >= at + 4 else 0
+
+
+def _family(host: str) -> socket.AddressFamily:
+    """Raises OSError for what is no address: a name would block on its resolution."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    socket.inet_pton(family, host)
+    return family

@@ -1,0 +1,153 @@
+"""Encrypted sockets between engines: `native/wire.c` as Python uses it.
+
+The kernels read and write connections by themselves, so their encryption is in C as well, by
+OpenSSL's libssl, which nearly every Linux has. A connection begins with one byte for the other
+device's agent, which hands it to its engine (coeld.trust.door); then comes TLS 1.3, in which both
+ends show a certificate of the swarm (coeld.trust.credentials).
+"""
+
+import ctypes
+import socket
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+from coeld.engine.distributed.sockets import arrives
+from coeld.engine.native import library
+from coeld.errors import StartError
+from coeld.ids import NodeId
+from coeld.trust import DATA
+
+NODE_BYTES: Final = 17
+"""WIRE_NODE_BYTES in wire.h."""
+CPU: Final = Path("/proc/cpuinfo")
+
+_INT64, _SIZE, _TEXT, _POINTER = (
+    ctypes.c_int64,
+    ctypes.c_size_t,
+    ctypes.c_char_p,
+    ctypes.c_void_p,
+)
+
+
+class _Piece(ctypes.Structure):
+    """struct iovec."""
+
+    _fields_ = (("base", _TEXT), ("size", _SIZE))
+
+
+FUNCTIONS: Final[dict[str, tuple[Any, ...]]] = {
+    "trust": (_POINTER, _TEXT, ctypes.c_int, ctypes.POINTER(_TEXT)),
+    "secure": (_INT64, _POINTER, ctypes.c_int, ctypes.c_int),
+    "free": (None, _INT64),
+    "send": (_INT64, _INT64, ctypes.POINTER(_Piece), _SIZE),
+    "receive": (_INT64, _INT64, _POINTER, _SIZE),
+    "peer": (ctypes.c_int, _INT64, _TEXT),
+    "why": (_TEXT, _INT64),
+}
+"""Of wire.h: what they return, and what they take."""
+
+
+@cache
+def _wire() -> Any:
+    """These functions, by name."""
+    kernels, found = ctypes.CDLL(library()), SimpleNamespace()
+    for name, (result, *arguments) in FUNCTIONS.items():
+        function = kernels[f"wire_{name}"]
+        function.restype, function.argtypes = result, arguments
+        setattr(found, name, function)
+    return found
+
+
+def has_aes() -> bool:
+    """Whether this processor has instructions for it; the Raspberry Pi 4 has none."""
+    lines = CPU.read_text(errors="replace").splitlines() if CPU.exists() else []
+    return any("aes" in line.split() for line in lines if line.startswith(("flags", "Features")))
+
+
+class Trust:
+    """What `swarm.pem` says. Any thread."""
+
+    def __init__(self, path: str) -> None:
+        """Raises StartError."""
+        self._path = path
+        self._context = self._read()
+
+    def _read(self) -> int:
+        why = ctypes.c_char_p()
+        context = _wire().trust(self._path.encode(), not has_aes(), ctypes.byref(why))
+        if not context:
+            raise StartError(
+                f"connections cannot be encrypted: {(why.value or b'').decode()} ({self._path}). "
+                "Install OpenSSL 3 (apt install libssl3), or leave the swarm: coeld leave."
+            )
+        return int(context)
+
+    def renew(self) -> None:
+        """The file has changed: from now on trust what it says. What it said before stays in memory
+        (some kilobytes), for other threads may look at it."""
+        self._context = self._read()
+
+    def secure(self, sock: socket.socket, server: bool) -> "Secure":
+        """The same connection, encrypted; `sock` is used no more."""
+        return Secure(self._context, sock, server)
+
+
+class Secure(socket.socket):
+    """A socket of which `sendmsg` and `recv_into` encrypt. What is left over after a `recv_into`
+    that filled its buffer has to be read before poll is of use."""
+
+    def __init__(self, context: int, sock: socket.socket, server: bool) -> None:
+        super().__init__(fileno=sock.detach())
+        self.setblocking(False)
+        self.wire: int = _wire().secure(context, self.fileno(), server)
+        """See coeld/engine/native/wire.h; 0 once it is closed."""
+        self._first = b"" if server else DATA
+        self._node: NodeId | None = None
+        if not self.wire:
+            super().close()
+            raise MemoryError
+
+    @property
+    def node(self) -> NodeId | None:
+        """Who is at the other end, as its certificate proves; None: it has not shown it yet."""
+        if self._node is None:
+            text = ctypes.create_string_buffer(NODE_BYTES)
+            if _wire().peer(self.wire, text):
+                self._node = NodeId(text.value.decode())
+        return self._node
+
+    def sendmsg(self, buffers: Iterable[Any], *_: Any) -> int:
+        """How many bytes were taken. Raises BlockingIOError, ConnectionError."""
+        if self._first:
+            self.send(self._first)
+            self._first = b""
+        data = b"".join(buffers)
+        piece = _Piece(data, len(data))
+        return self._moved(_wire().send(self.wire, ctypes.byref(piece), 1))
+
+    def recv_into(self, buffer: Any, _size: int = 0, flags: int = 0) -> int:
+        """Waits without MSG_DONTWAIT. Raises BlockingIOError, ConnectionError, also at the end."""
+        if self._first:
+            raise BlockingIOError
+        room = ctypes.byref(ctypes.c_char.from_buffer(buffer))
+        while True:
+            count = _wire().receive(self.wire, room, len(buffer))
+            if count or flags & socket.MSG_DONTWAIT:
+                return self._moved(count)
+            arrives(self, None)
+
+    def _moved(self, count: int) -> int:
+        if count > 0:
+            return count
+        if count == 0:
+            raise BlockingIOError
+        raise ConnectionError((_wire().why(self.wire) or b"").decode())
+
+    def close(self) -> None:
+        wire, self.wire = self.wire, 0
+        if wire:
+            _wire().free(wire)
+        super().close()

@@ -1,0 +1,147 @@
+"""What this device does for one incoming connection: be a stage, a rank, or a relay."""
+
+import contextlib
+import time
+import zlib
+from typing import Final
+
+from coeld.compression.rows import Rows, encode_for
+from coeld.engine.batch import BATCH_TOKENS_MAX, TOKEN_MASK, Batch, Opening, Stage, Usage
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.connection import Connection, relay
+from coeld.engine.distributed.frames import Reply
+from coeld.engine.distributed.group import pack_logits
+from coeld.engine.distributed.mesh import MEET_S, Meetings, Mesh, as_bytes
+from coeld.engine.distributed.pipeline import local_stage
+from coeld.engine.distributed.rank import Local, Rank
+from coeld.engine.distributed.sockets import dial, peer_error
+from coeld.errors import CacheFull, FrameError, Interrupted, PeerError
+
+SEQUENCES_MAX: Final = 64
+"""Open at once: the largest engine.requests_max."""
+
+
+class Worker:
+    """Runs in the connection's thread. Everything that arrives is checked before kernels see it."""
+
+    def __init__(self, local: Local, meetings: Meetings, connection: Connection) -> None:
+        self._local, self._meetings, self._connection = local, meetings, connection
+        self._stage: Stage | None = None
+        self._rank: Rank | None = None
+        """The same, if another device leads the stage."""
+        self._layers = range(0)
+        self._lengths: dict[int, int] = {}
+        self._kv_bits = 0
+
+    def handle(self, request: frames.Request) -> Reply | None:
+        """Raises PeerRefused, which ends the stage; any other PeerError ends the connection."""
+        match request:
+            case frames.Ping():
+                return Reply()
+            case frames.Enquiry():
+                return Reply(held=as_bytes(self._local.experts.held.bits))
+            case frames.Meet():
+                within_s = MEET_S + self._local.peers.deadline_s
+                self._meetings.attend(request, self._connection, within_s)
+            case frames.Relay(node):
+                self._relay(self._local.peers.address(node))
+            case frames.Flush():
+                self._local.kv.flush()
+            case frames.Free(sequences) if self._stage is not None:
+                self._stage.free(sequences)
+                self._lengths = {n: at for n, at in self._lengths.items() if n not in sequences}
+            case frames.Lead() | frames.Plan() | frames.Open() | frames.Forward():
+                return self._compute(request)
+        return None
+
+    def close(self) -> None:
+        if self._stage is not None:
+            self._stage.close()
+        self._stage = self._rank = None
+
+    def _compute(self, request: frames.Lead | frames.Plan | frames.Open | frames.Forward) -> Reply:
+        try:
+            if isinstance(request, frames.Lead | frames.Plan):
+                return self._begin(request)
+            if self._stage is None:
+                raise Interrupted("this connection has no stage")
+            if isinstance(request, frames.Open):
+                return self._open(self._stage, request.opening)
+            return self._forward(self._stage, request)
+        except PeerError as exc:
+            self.close()
+            if exc.node is not None and not isinstance(exc, CacheFull):
+                raise Interrupted(str(exc)) from exc  # the leader finds out whose fault it is
+            raise
+
+    def _begin(self, request: frames.Lead | frames.Plan) -> Reply:
+        local, layers = self._local, range(request.first, request.stop)
+        if self._layers or not request.first < request.stop <= local.runner.shape.layers:
+            raise FrameError(f"a stage that cannot be: layers {layers.start} to {layers.stop}")
+        self._layers = layers
+        if isinstance(request, frames.Lead):
+            self._stage = local_stage(local, layers, request.resume, guest=True)
+            return Reply()
+        if not 0 < request.rank < len(request.ranks) or not any(any(r.held) for r in request.ranks):
+            raise FrameError("a group that cannot be")
+        if not (mesh := Mesh(local.runner, request)).complete:
+            raise FrameError("a group that lacks experts")
+        self._stage = self._rank = Rank(local, layers, mesh, guest=True)
+        mesh.connect(local.peers, self._meetings)
+        return Reply()
+
+    def _open(self, stage: Stage, opening: Opening) -> Reply:
+        numbers = [*self._lengths, *(number for number, _keys in opening.sequences)]
+        self._kv_bits = self._kv_bits or opening.kv_bits
+        if not len(numbers) == len({*numbers}) <= SEQUENCES_MAX:
+            raise FrameError("too many sequences, or one twice")
+        if opening.kv_bits != self._kv_bits or opening.kv_bits not in self._local.kv.layouts:
+            raise FrameError(f"a KV cache of {opening.kv_bits} bits")
+        cached = stage.open(opening)
+        self._lengths.update(zip(numbers[len(self._lengths) :], cached, strict=True))
+        return Reply(cached=tuple(cached))
+
+    def _forward(self, stage: Stage, request: frames.Forward) -> Reply:
+        batch, started_s = request.batch, time.monotonic()
+        hidden = self._checked(batch, request.hidden)
+        if self._rank is not None:
+            return self._rank_forward(self._rank, batch, hidden)
+        out = stage.forward(batch._replace(logits=False, error=0.0), hidden, Usage())
+        computed_us = int((time.monotonic() - started_s) * 1e6)
+        coded = encode_for(self._connection.link(), out, batch.error) if batch.error else None
+        return Reply(output=frames.pack_rows(out, coded), computed_us=computed_us)
+
+    def _rank_forward(self, rank: Rank, batch: Batch, hidden: Rows | None) -> Reply:
+        hidden = rank.hidden_states(batch, hidden)
+        if not batch.logits or self._layers.stop < self._local.runner.shape.layers:
+            return Reply(checksum=zlib.crc32(hidden.data))
+        logits, indices = pack_logits(rank.outputs(batch, hidden), batch.top)
+        return Reply(output=logits, indices=indices, checksum=zlib.crc32(hidden.data))
+
+    def _checked(self, batch: Batch, packed: frames.Activations | None) -> Rows | None:
+        """The batch's hidden states. Raises FrameError."""
+        runner, tokens = self._local.runner, sum(len(each.keys) for each in batch.segments)
+        distinct = len({segment.sequence for segment in batch.segments})
+        if (
+            tokens > BATCH_TOKENS_MAX
+            or distinct < len(batch.segments)
+            or (batch.error and distinct > 1)
+        ):
+            raise FrameError(f"a batch that cannot be: {tokens} tokens of {distinct} sequences")
+        for number, position, keys, outputs in batch.segments:
+            fits = position <= self._lengths.get(number, -1) and outputs <= len(keys)
+            known = max(key & TOKEN_MASK for key in keys) < runner.shape.vocab
+            if not fits or not known or position + len(keys) > runner.positions:
+                raise FrameError(f"a segment that cannot be, at position {position}")
+            self._lengths[number] = position + len(keys)
+        if packed is None and self._layers.start == 0:
+            return None
+        return frames.unpack_rows(packed, tokens, runner.shape.hidden)
+
+    def _relay(self, address: tuple[str, int]) -> None:
+        try:
+            onward = Connection(dial(address, self._local.peers.introduction.trust))
+        except OSError as exc:
+            raise peer_error(exc) from exc
+        with contextlib.closing(onward):
+            relay(self._connection, onward)

@@ -1,0 +1,55 @@
+"""How much memory the KV cache may take, and how long a request may therefore be.
+
+Weights come first. The KV cache gets what is still available to this process, in its control
+group if it has one, less the buffers of a batch and the mapped head.
+"""
+
+from typing import Final
+
+from coeld.engine.memory.kv_cache import KVCache
+from coeld.engine.text.tokenizer import Context
+from coeld.facts import buffer_bytes
+from coeld.host.memory import read_memory
+from coeld.store.manifest import Manifest
+
+SHARED_TOKENS_MAX: Final = 1 << 17
+"""Where the setting leaves the context to the model: RoPE tables take 0.5 KB a token."""
+CACHE_SHARE: Final = 0.25
+"""Of this device's memory: for the longest request, and for prefixes that no request uses."""
+TOKENS_MIN: Final = 2048
+"""Of the context, however little memory there is."""
+PAGES_MIN: Final = 4
+"""Of the KV cache, however little memory is available."""
+
+
+def limit_kv_cache(kv: KVCache, manifest: Manifest, mapped_bytes: int, setting_bytes: int) -> None:
+    """Measure anew, and evict what is too much. `setting_bytes`: memory.kv_cache_mb, or 0."""
+    memory = read_memory()
+    spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape.hidden)
+    limit = max(kv.bytes + spare, PAGES_MIN * kv.layouts[16].saved)
+    kv.limit_bytes = min(limit, setting_bytes or limit)
+    kv.cached_bytes_max = setting_bytes or int(memory.total_bytes * CACHE_SHARE)
+    kv.trim()
+
+
+def context_of(manifest: Manifest, setting: int, memory_bytes: int, kv_bits: int = 16) -> Context:
+    """`setting`: engine.context_tokens, 0 for as many as can be; `memory_bytes`: of this device."""
+    most = (
+        manifest.shape.context_max
+        if setting
+        else min(manifest.shape.context_max, SHARED_TOKENS_MAX)
+    )
+    fitting = int(memory_bytes * CACHE_SHARE) * 16 // kv_bits // manifest.cached_token_bytes
+    if setting and setting < most:
+        return Context(
+            setting,
+            "which engine.context_tokens sets",
+            f"shorten the prompt, or raise the setting (the model's own limit is {most}).",
+        )
+    if not setting and max(fitting, TOKENS_MIN) < most:
+        return Context(
+            max(fitting, TOKENS_MIN),
+            "for which this device has memory",
+            f"shorten the prompt, or set engine.context_tokens (the model's own limit is {most}).",
+        )
+    return Context(most, "the model's own limit", "shorten the prompt.")

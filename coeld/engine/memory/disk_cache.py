@@ -1,0 +1,127 @@
+"""Keeps KV pages that are used again in files, so that common prefixes survive a restart.
+
+A file is named by a hash of all keys up to its page, and of everything that its bytes depend on.
+It holds that hash, the page's resident OS pages and a CRC-32. Any other file is deleted unread.
+"""
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+import zlib
+from array import array
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.engine.memory.kv_cache import OS_PAGE, Page, PageLayout, os_pages
+
+DAY_S: Final = 86_400
+CRC_BYTES: Final = 4
+
+
+class DiskCache:
+    """At most `bytes_max` are kept, least recently used first out, and as many written per day."""
+
+    def __init__(self, folder: Path, bytes_max: int, identity: str) -> None:
+        """`identity`: model hash, numerics version and kernels."""
+        self._folder, self._bytes_max, self._identity = folder, bytes_max, identity
+        self._allowance, self._allowed_s = float(bytes_max), time.monotonic()
+        self._reused = weakref.WeakKeyDictionary[Page, None]()
+        self._digests = weakref.WeakKeyDictionary[Page, bytes]()
+        self._lock = threading.Lock()
+
+    def reused(self, page: Page) -> None:
+        """Any thread."""
+        with self._lock:
+            self._reused[page] = None
+
+    def read(self, parent: Page, keys: list[int]) -> tuple[int, NDArray[np.uint8]] | None:
+        """The mask of a page's resident OS pages, and their contents. Any thread."""
+        digest = self._child_digest(parent, keys)
+        path, head = self._folder / digest.hex(), len(digest) + _mask_bytes(parent.layout)
+        try:
+            with path.open("rb") as file:
+                data = memoryview(file.read(head + parent.layout.bytes + CRC_BYTES))
+            mask, body = int.from_bytes(data[len(digest) : head], "little"), data[head:-CRC_BYTES]
+            whole = len(body) == mask.bit_count() * OS_PAGE > 0
+            fits = mask.bit_length() * OS_PAGE <= parent.layout.bytes
+            if whole and fits and data[: len(digest)] == digest and _crc(data[:-4]) == data[-4:]:
+                path.touch()
+                return mask, np.frombuffer(body, np.uint8).reshape(-1, OS_PAGE)
+            path.unlink()
+        except OSError:
+            pass
+        return None
+
+    def write(self) -> None:
+        """Store the pages that were reused since the last call. A full disk only costs hits."""
+        with self._lock:
+            pages, self._reused = list(self._reused), weakref.WeakKeyDictionary()
+        if not pages:
+            return
+        now_s = time.monotonic()
+        earned = self._bytes_max * (now_s - self._allowed_s) / DAY_S
+        self._allowance, self._allowed_s = min(self._bytes_max, self._allowance + earned), now_s
+        with contextlib.suppress(OSError):
+            self._folder.mkdir(0o700, exist_ok=True)
+            paths = [self._store(page) for page in pages]
+            for path in filter(None, reversed(paths)):  # a prefix outlives what follows it
+                os.utime(path, ns=(time.time_ns(),) * 2)
+        self.trim()
+
+    def trim(self) -> None:
+        """Delete what is beyond the limit."""
+        with contextlib.suppress(OSError):
+            files = sorted((path.stat().st_mtime_ns, path) for path in self._folder.iterdir())
+            total = 0
+            for _used, path in reversed(files):
+                if (total := total + path.stat().st_size) > self._bytes_max:
+                    path.unlink()
+
+    def _store(self, page: Page) -> Path | None:
+        digest, mask = self._digest(page), page.resident
+        path, head = self._folder / digest.hex(), mask.to_bytes(_mask_bytes(page.layout), "little")
+        size = len(digest) + len(head) + mask.bit_count() * OS_PAGE + CRC_BYTES
+        if path.exists() and path.stat().st_size == size:
+            return path
+        if size > self._allowance:
+            return None
+        filled = page.filled.copy()  # before the data: others may be adding layers
+        data = digest + head + page.memory[os_pages(mask)].tobytes()
+        if mask != page.resident or (filled != page.filled).any():
+            return None
+        self._allowance -= size
+        with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.writelines((data, _crc(data)))
+        return path
+
+    def _digest(self, page: Page) -> bytes:
+        unknown: list[Page] = []
+        while page.parent is not None and page not in self._digests:
+            unknown.append(page)
+            page = page.parent
+        root = f"{self._identity} {page.layout.for_kernels} {OS_PAGE}".encode()
+        digest = self._digests.get(page, root)
+        for each in reversed(unknown):
+            digest = self._digests[each] = _chained(digest, each.keys)
+        return digest
+
+    def _child_digest(self, parent: Page, keys: list[int]) -> bytes:
+        return _chained(self._digest(parent), keys)
+
+
+def _chained(digest: bytes, keys: list[int]) -> bytes:
+    return sha256(digest + array("Q", keys).tobytes()).digest()
+
+
+def _mask_bytes(layout: PageLayout) -> int:
+    return layout.bytes // OS_PAGE // 8 + 1
+
+
+def _crc(data: bytes | memoryview) -> bytes:
+    return zlib.crc32(data).to_bytes(CRC_BYTES, "little")

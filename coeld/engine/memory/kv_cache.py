@@ -1,0 +1,347 @@
+"""The paged KV cache of a device, which is also its prefix cache.
+
+A page holds 64 tokens of all layers. It is a sparse mapping: only the layers and shards that this
+device computes become memory. Pages form a tree by their keys, and a sequence pins one path in it.
+Unpinned pages stay until their memory is needed, least recently used first.
+
+Keys and values do not depend on who computed them, so a page serves any request, route or group.
+Pages only grow: a sequence that differs from a page in the middle continues on a copy.
+"""
+
+import contextlib
+import mmap
+import threading
+import time
+from collections.abc import Sequence
+from math import prod
+from typing import Any, Final, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.engine.batch import PRIVATE
+from coeld.errors import CacheFull
+from coeld.store.manifest import Manifest
+
+PAGE_TOKENS: Final = 64
+"""As in flash.h."""
+OS_PAGE: Final = mmap.PAGESIZE
+NO_RESERVE: Final = 0x4000
+"""MAP_NORESERVE of Linux."""
+ORPHAN_S: Final = 120.0
+"""How long unpinned private pages wait for their request to resume."""
+
+
+class PageLayout:
+    """Byte offsets in a page: PageLayout in layers.h. Sets of OS pages are bit masks."""
+
+    def __init__(self, manifest: Manifest, bits: int) -> None:
+        shape, shards = manifest.shape, manifest.shards
+        self.bits, self.slots = bits, (shape.layers, shards + 1)
+        block_bytes = 2 * PAGE_TOKENS * (shape.head_dim * bits // 8 + 4 * (bits == 8))
+        self._shard_bytes = shape.kv_heads // shards * block_bytes
+        self._saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
+        self._blocks = _whole_pages(4 * prod(self.slots))
+        self.saved = self._blocks + _whole_pages(shape.layers * shards * self._shard_bytes)
+        self.bytes = self.saved + _whole_pages(shape.layers * self._saved_bytes)
+        self.for_kernels = bits, self._blocks, self.saved, self._saved_bytes
+
+    def share(self, shards: NDArray[np.bool_], saved: range) -> "Share":
+        """Of a rank that computes `shards` (layers, shards) and saves the inputs of some layers."""
+        kv = _mask(0, self._blocks)
+        for index in np.flatnonzero(shards).tolist():
+            kv |= _mask(self._blocks + index * self._shard_bytes, self._shard_bytes)
+        first = self.saved + saved.start * self._saved_bytes
+        return Share(self, shards, kv, _mask(first, len(saved) * self._saved_bytes))
+
+
+class Share(NamedTuple):
+    """The part of each page that one rank writes."""
+
+    layout: PageLayout
+    shards: NDArray[np.bool_]
+    kv: int
+    saved: int
+
+
+class Page:
+    """See the module."""
+
+    def __init__(self, layout: PageLayout, parent: "Page | None", keys: list[int]) -> None:
+        self.layout, self.parent, self.keys = layout, parent, keys
+        self.children: list[Page] = []
+        self.users: list[int] = []
+        """The sequences that pin it."""
+        self.creator = -1
+        """The sequence that may shorten it: the one that made it, until another looks it up."""
+        self.mapping = sparse(layout.bytes)
+        self.memory = np.frombuffer(self.mapping, np.uint8).reshape(-1, OS_PAGE)
+        self.filled = np.frombuffer(self.mapping, np.int32, prod(layout.slots)).reshape(
+            layout.slots
+        )
+        """Tokens of each shard, then of the saved inputs, by layer. The kernels count them."""
+        self.address = self.memory.ctypes.data
+        self.resident = 0
+
+    @property
+    def bytes(self) -> int:
+        return self.resident.bit_count() * OS_PAGE
+
+    def usable(self, share: Share, keys: Sequence[int]) -> int:
+        """How many of these keys it has for a rank, or can rebuild from saved inputs."""
+        if not (matching := common_prefix(self.keys, keys)):
+            return 0
+        present = np.maximum(self.filled[:, :-1], self.filled[:, -1:])
+        return int(present.min(initial=matching, where=share.shards))
+
+
+class BlockTable:
+    """The pages of one sequence on one rank."""
+
+    def __init__(self, number: int, share: Share, root: Page, guest: bool) -> None:
+        self.number, self.share, self.root, self.guest = number, share, root, guest
+        self.pages: list[Page] = []
+        self.addresses: NDArray[np.int64] = np.zeros(0, np.int64)
+        self.length = 0
+        self.rebuild = True
+        """No pass has yet rebuilt the keys and values that exist only as saved inputs."""
+
+    @property
+    def last(self) -> Page:
+        return self.pages[-1] if self.pages else self.root
+
+
+class Disk(Protocol):
+    """See coeld.engine.memory.disk_cache."""
+
+    def reused(self, page: Page) -> None: ...
+    def read(self, parent: Page, keys: list[int]) -> tuple[int, NDArray[np.uint8]] | None: ...
+
+
+class KVCache:
+    """See the module. Any thread; a block table belongs to one."""
+
+    def __init__(self, manifest: Manifest) -> None:
+        exact = manifest.kv_bits == 32
+        self.layouts = {bits: PageLayout(manifest, 32 if exact else bits) for bits in (8, 16)}
+        self.bytes = 0
+        self.limit_bytes = self.cached_bytes_max = 1 << 62
+        """For all pages; and the size above which unpinned ones are evicted."""
+        self.disk: Disk | None = None
+        self._roots: dict[PageLayout, Page] = {}
+        self._tables: set[BlockTable] = set()
+        self._unpinned: dict[Page, float] = {}
+        """Since when, oldest first. Children come before their parent, so the first is a leaf."""
+        self._lock = threading.RLock()
+
+    def open(self, number: int, share: Share, keys: list[int], guest: bool) -> BlockTable:
+        """Pin the longest cached prefix of `keys`."""
+        with self._lock:
+            if share.layout not in self._roots:
+                self._roots[share.layout] = Page(share.layout, None, [])
+            table = BlockTable(number, share, self._roots[share.layout], guest)
+            self._tables.add(table)
+        while table.length == len(table.pages) * PAGE_TOKENS < len(keys):
+            wanted = keys[table.length : table.length + PAGE_TOKENS]
+            stored = self._take_stored(table, wanted)
+            if not stored and not self._take_cached(table, wanted):
+                break
+        return table
+
+    def extend(self, table: BlockTable, position: int, keys: list[int]) -> None:
+        """Make room for tokens from `position` on, in place of any there. Raises CacheFull."""
+        assert position <= table.length
+        with self._lock:
+            self._shorten(table, -(-position // PAGE_TOKENS))
+            for page in table.pages if table.rebuild else ():
+                self._populate(page, table.share.kv)
+            table.length = position
+            while table.length < position + len(keys):
+                done, offset = table.length - position, table.length % PAGE_TOKENS
+                some = keys[done : done + PAGE_TOKENS - offset]
+                page = self._page_for(table, offset, some)
+                self._populate(page, table.share.kv | table.share.saved)
+                table.length += len(some)
+            table.addresses = np.array([page.address for page in table.pages], np.int64)
+
+    def drop_saved(self, table: BlockTable) -> None:
+        """Free the saved inputs that no other sequence may need."""
+        with self._lock:
+            for page in (page for page in table.pages if {*page.users} == {table.number}):
+                page.filled[:, -1] = 0
+                page.mapping.madvise(mmap.MADV_DONTNEED, page.layout.saved)
+                self.bytes -= page.bytes
+                page.resident &= _mask(0, page.layout.saved)
+                self.bytes += page.bytes
+
+    def release(self, table: BlockTable, ended: bool = False) -> None:
+        """Unpin its pages. Private ones go if the sequence has `ended`."""
+        with self._lock:
+            self._tables.discard(table)
+            while table.pages:
+                page = self._unpin(table)
+                if ended and page.keys[0] & PRIVATE:
+                    self._remove_unused(page)
+
+    def trim(self, spare_bytes: int = 0) -> None:
+        """Evict until so many bytes are free within the limits, or all pages are pinned."""
+        with self._lock:
+            most = min(self.limit_bytes, self.cached_bytes_max) - spare_bytes
+            while self.bytes > most and self._unpinned:
+                self._remove(next(iter(self._unpinned)))
+
+    def expire(self) -> None:
+        """Drop the private pages of requests that have not come back."""
+        with self._lock:
+            for page, since_s in list(self._unpinned.items()):
+                if page.keys[0] & PRIVATE and time.monotonic() - since_s >= ORPHAN_S:
+                    self._remove_unused(page)
+
+    def flush(self) -> None:
+        """Nothing that is cached now will be found again."""
+        with self._lock:
+            self._roots.clear()
+            self.trim(self.limit_bytes)
+
+    def pinned_bytes(self, guests_only: bool = False) -> int:
+        with self._lock:
+            tables = (table for table in self._tables if table.guest or not guests_only)
+            return sum(page.bytes for page in {page for table in tables for page in table.pages})
+
+    def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
+        with self._lock:
+            found = [(page.usable(table.share, keys), page) for page in table.last.children]
+            tokens, page = max(found, key=lambda each: each[0], default=(0, None))
+            if page is None or not tokens:
+                return False
+            self._pin(table, page)
+            table.length, page.creator = table.length + tokens, -1
+        if self.disk is not None and tokens == PAGE_TOKENS and not keys[-1] & PRIVATE:
+            self.disk.reused(page)
+        return True
+
+    def _take_stored(self, table: BlockTable, keys: list[int]) -> bool:
+        """Load a full page that is on disk but not in memory."""
+        if self.disk is None or len(keys) < PAGE_TOKENS or keys[-1] & PRIVATE:
+            return False
+        with self._lock:
+            if any(page.keys == keys for page in table.last.children):
+                return False
+        if (stored := self.disk.read(table.last, keys)) is None:
+            return False
+        with self._lock, contextlib.suppress(CacheFull):
+            self._reserve(stored[1].nbytes)
+            self._pin(table, page := self._new_page(table, table.last, keys))
+            self._populate(page, stored[0])
+            page.memory[os_pages(stored[0])], page.creator = stored[1], -1
+            table.length += page.usable(table.share, keys)
+            return True
+        return False
+
+    def _page_for(self, table: BlockTable, offset: int, keys: list[int]) -> Page:
+        """The table's last page, once that has these keys from `offset` on."""
+        if offset == 0:
+            found = (page for page in table.last.children if _agree(page.keys, keys))
+            self._pin(table, next(found, None) or self._new_page(table, table.last, keys[:1]))
+        elif not _agree(table.last.keys[offset:], keys):
+            self._fork(table, offset)
+        page = table.last
+        page.keys += keys[len(page.keys) - offset :]
+        return page
+
+    def _fork(self, table: BlockTable, offset: int) -> None:
+        """Make the table's last page end at `offset`: in place if only this sequence knows it."""
+        page = old = table.last
+        if old.creator != table.number or {*old.users} != {table.number} or old.children:
+            assert old.parent is not None
+            self._reserve(old.bytes)
+            page = self._new_page(table, old.parent, old.keys[:offset])
+            self._populate(page, old.resident)
+            for index in os_pages(old.resident):
+                page.memory[index] = old.memory[index]
+            self._unpin(table)
+            self._pin(table, page)
+        del page.keys[offset:]
+        np.minimum(page.filled, offset, out=page.filled)
+
+    def _shorten(self, table: BlockTable, pages: int) -> None:
+        """Pages that the sequence itself has created hold nothing but rejected draft tokens."""
+        while len(table.pages) > pages:
+            if (page := self._unpin(table)).creator == table.number:
+                self._remove_unused(page)
+
+    def _new_page(self, table: BlockTable, parent: Page, keys: list[int]) -> Page:
+        page = Page(table.share.layout, parent, keys)
+        page.creator = table.number
+        parent.children.append(page)
+        return page
+
+    def _reserve(self, size: int) -> None:
+        self.trim(size)
+        if self.bytes + size > self.limit_bytes:
+            raise CacheFull(f"the KV cache is full at {self.bytes / 1e6:.0f} MB")
+
+    def _populate(self, page: Page, wanted: int) -> None:
+        """Touch the memory now, so that `bytes` is what the system sees. Raises CacheFull."""
+        if new := wanted & ~page.resident:
+            self._reserve(new.bit_count() * OS_PAGE)
+            page.memory[os_pages(new), 0] = 0
+            page.resident |= new
+            self.bytes += new.bit_count() * OS_PAGE
+
+    def _pin(self, table: BlockTable, page: Page) -> None:
+        self._unpinned.pop(page, None)
+        page.users.append(table.number)
+        table.pages.append(page)
+
+    def _unpin(self, table: BlockTable) -> Page:
+        page = table.pages.pop()
+        page.users.remove(table.number)
+        if not page.users:
+            self._unpinned[page] = time.monotonic()
+        return page
+
+    def _remove_unused(self, page: Page) -> None:
+        if not page.users and not page.children:
+            self._remove(page)
+
+    def _remove(self, page: Page) -> None:
+        assert page.parent is not None
+        del self._unpinned[page]
+        page.parent.children.remove(page)
+        self.bytes -= page.bytes
+
+
+def common_prefix(one: Sequence[int], other: Sequence[int]) -> int:
+    differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return len(one) if one == other else next(differing, min(len(one), len(other)))
+
+
+def _agree(one: list[int], other: list[int]) -> bool:
+    return one[: len(other)] == other[: len(one)]
+
+
+def _whole_pages(size: int) -> int:
+    return -(-size // OS_PAGE) * OS_PAGE
+
+
+def _mask(first: int, size: int) -> int:
+    """The OS pages that these bytes touch."""
+    return size and (1 << _whole_pages(first + size) // OS_PAGE) - (1 << first // OS_PAGE)
+
+
+def os_pages(mask: int) -> NDArray[np.int64]:
+    packed = np.frombuffer(mask.to_bytes(mask.bit_length() // 8 + 1, "little"), np.uint8)
+    return np.flatnonzero(np.unpackbits(packed, bitorder="little"))
+
+
+def sparse(size: int) -> mmap.mmap:
+    """Zeros that become memory only where they are written. Huge pages would defeat that."""
+    pages = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | NO_RESERVE)
+    with contextlib.suppress(OSError):  # a kernel without huge pages
+        pages.madvise(mmap.MADV_NOHUGEPAGE)
+    return pages
+
+
+def sparse_array(shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
+    return np.frombuffer(sparse(np.dtype(dtype).itemsize * prod(shape)), dtype).reshape(shape)

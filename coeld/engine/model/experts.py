@@ -1,0 +1,144 @@
+"""The lots this device holds in memory: experts, and what they carry (coeld.shares).
+
+What is held is a value with tables of addresses; when a lot comes or goes, there is another. A pass
+keeps the one that it began with, and with it the weights. Threads: the loader changes the set, the
+decoder and the peers' connections run it.
+"""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import numpy as np
+
+from coeld.engine.model.graphs import Table, expert_row, part_row
+from coeld.engine.model.narrowing import narrowed
+from coeld.engine.model.shards import carried_by
+from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
+from coeld.engine.model.weights import Cut, Memory, Weights, never
+from coeld.engine.native.structs import PART_FIELDS
+from coeld.errors import BadChecksum
+from coeld.ids import Lot
+from coeld.shares import lot_bits
+from coeld.store.manifest import Manifest
+from coeld.store.shape import BlobRef, tensor_bytes
+from coeld.store.store import Store
+
+
+class LotsDamaged(BadChecksum):
+    """Blobs of these lots are missing or damaged. The others that were asked for are loaded."""
+
+    def __init__(self, message: str, lots: frozenset[Lot]) -> None:
+        super().__init__(message)
+        self.lots = lots
+
+
+class Held:
+    """What is in memory at one time. Never changed: there is another instead."""
+
+    def __init__(
+        self, weights: Mapping[Lot, Sequence[Weights]], lots: int, experts: Table, shards: Table
+    ) -> None:
+        """A layer has so many `lots`."""
+        self.weights = weights
+        """Of each lot its expert, then what it carries."""
+        self.experts, self.shards = experts, shards
+        """(layers, count, PART_FIELDS); rows of what is not here are of no use. The slices of a
+        shared expert follow the other experts."""
+        self.bits = lot_bits(weights, lots)
+        counts = Counter(lot.layer for lot in weights)
+        self.whole = frozenset(layer for layer in counts if counts[layer] == lots)
+        """Layers."""
+
+
+class ExpertSet:
+    """Lots in memory."""
+
+    def __init__(
+        self, manifest: Manifest, store: Store, gently: Callable[[], bool] = never
+    ) -> None:
+        shape = manifest.shape
+        self._manifest, self._store, self._gently = manifest, store, gently
+        self._carried = carried_by(manifest)
+        lots = (Lot(*at) for at in np.ndindex(shape.layers, shape.experts))
+        self._memory = Memory(store, (part for lot in lots for part in self._parts(lot)))
+        counts = shape.experts + manifest.shared_slices, manifest.shards
+        tables = (np.zeros((shape.layers, count, PART_FIELDS), np.int64) for count in counts)
+        self.held = Held({}, shape.experts, *tables)
+        self._narrow: frozenset[Lot] = frozenset()
+        """What is here in fewer bits than it is stored in."""
+        self._change = threading.Lock()
+        """Held while the set changes; running takes no lock."""
+
+    @property
+    def lots(self) -> frozenset[Lot]:
+        return frozenset(self.held.weights)
+
+    @property
+    def bytes(self) -> int:
+        return sum(tensor_bytes(part.ref) for parts in self.held.weights.values() for part in parts)
+
+    def bytes_to_load(self, lots: Iterable[Lot]) -> int:
+        """Of those that are not here yet, as they are stored."""
+        parts = (part for lot in lots if lot not in self.held.weights for part in self._parts(lot))
+        return sum(tensor_bytes(part.ref if isinstance(part, Cut) else part) for part in parts)
+
+    def load(self, lots: Iterable[Lot], narrow: bool = False) -> None:
+        """Read these lots from the store, to hold them as they are stored, or `narrow`.
+
+        One that is here in the other form changes it, and answers meanwhile. Raises LotsDamaged
+        once all that are sound are here, if others are not; OSError.
+        """
+        with self._change:
+            there = self._narrow if narrow else self.lots - self._narrow
+            wanted = sorted(frozenset(lots) - there)
+            found = self._read(wanted, narrow)
+            self._put(found)
+            self._narrow = self._narrow.union(found) if narrow else self._narrow.difference(found)
+        if bad := [lot for lot in wanted if lot not in found]:
+            parts = (part for lot in bad for part in self._parts(lot))
+            refs = [part.source if isinstance(part, Cut) else part for part in parts]
+            damaged = {ref.sha256: ref for ref in refs if not self._store.read(ref)}
+            raise LotsDamaged(self._store.complaint([*damaged.values()] or refs), frozenset(bad))
+
+    def drop(self, lots: Iterable[Lot]) -> None:
+        """Let go of these lots; a pass that has begun finishes."""
+        with self._change:
+            gone, held = frozenset(lots), self.held
+            self._narrow -= gone
+            left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
+            self.held = Held(left, self._manifest.shape.experts, held.experts, held.shards)
+
+    def probes(self) -> dict[str, Probe]:
+        """One comparison with ONNX Runtime for each layout in the trunk and the loaded experts."""
+        found = dict(trunk_probes(self._manifest, self._store))
+        experts = (parts[0] for lot, parts in self.held.weights.items() if lot not in self._narrow)
+        for expert in {id(each.ref.tensors): each for each in experts}.values():
+            found = dict(expert_probes(self._manifest.shape, self._store, expert)) | found
+        return found
+
+    def _parts(self, lot: Lot) -> list[BlobRef | Cut]:
+        return [self._expert(lot), *(each.cut for each in self._carried.get(lot, ()))]
+
+    def _expert(self, lot: Lot) -> BlobRef:
+        return self._manifest.experts[lot.layer][lot.expert]
+
+    def _read(self, lots: Sequence[Lot], narrow: bool) -> dict[Lot, list[Weights]]:
+        """Those that are sound. Experts become narrow one by one, so that few are here twice."""
+        wanted = {lot: self._parts(lot)[1 if narrow else 0 :] for lot in lots}
+        read = iter(self._memory.load([p for some in wanted.values() for p in some], self._gently))
+        found = {lot: [next(read) for _ in parts] for lot, parts in wanted.items()}
+        for lot in lots if narrow else ():
+            (stored,) = self._memory.load([self._expert(lot)])
+            found[lot].insert(0, stored and narrowed(self._manifest.shape, stored))
+        return {lot: [*filter(None, parts)] for lot, parts in found.items() if all(parts)}
+
+    def _put(self, new: Mapping[Lot, Sequence[Weights]]) -> None:
+        shape, held = self._manifest.shape, self.held
+        experts, shards = held.experts.copy(), held.shards.copy()
+        for lot, (expert, *carried) in new.items():
+            experts[lot] = expert_row(shape, expert)
+            for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
+                table = shards if each.attends else experts
+                table[lot.layer, each.place] = part_row(weights, each.matrices)
+        self.held = Held({**held.weights, **new}, shape.experts, experts, shards)

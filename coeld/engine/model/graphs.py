@@ -1,0 +1,252 @@
+"""Graphs for ONNX Runtime: consecutive layers, some experts; and the sessions that run them.
+
+Matrices are not in a graph. The operators that multiply with them (coeld.engine.native) are told
+where they are by a small table, and a graph remembers whose memory its tables name. All sessions
+share one pool of threads and one arena.
+"""
+
+import ctypes
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+import onnxruntime as ort
+from msgspec.structs import asdict
+from numpy.typing import NDArray
+
+from coeld.compression.rows import Rows
+from coeld.engine.model.weights import Weights
+from coeld.engine.native import library, structs
+from coeld.store import onnx_messages
+from coeld.store.layer_specs import layer_spec
+from coeld.store.manifest import Manifest
+from coeld.store.onnx_messages import FLOAT, INT64, Node, Value
+from coeld.store.shape import (
+    Routing,
+    Shape,
+    activation_form,
+    expert_matrices,
+    trunk_matrices,
+)
+
+F32, I64 = FLOAT, INT64
+Table = NDArray[np.int64]
+STEP: Final = 2.0**-11
+"""Of sums (coeld/engine/native/layers.h): it errs a tenth as much as activations in int8 do."""
+STEP_FLOAT32: Final = 2.0**-26
+"""Of a model in float32: below its last bit."""
+DOMAINS: Final = dict.fromkeys(("Attention", "Experts", "FeedForward", "Linear"), "coeld")
+"""Of operators that are not ONNX's own."""
+OPSETS: Final = {"": 21, "coeld": 1}
+ARENA: Final = {
+    "max_mem": 0,  # no limit of its own
+    "arena_extend_strategy": 1,  # as much as is asked for, not the next power of two
+    "initial_chunk_size_bytes": -1,  # default
+    "max_dead_bytes_per_chunk": -1,  # default
+}
+
+
+@dataclass(slots=True)
+class Graph:
+    """Under construction: nodes, inputs, outputs and constants."""
+
+    nodes: list[Node] = field(default_factory=list)
+    inputs: list[Value] = field(default_factory=list)
+    outputs: list[Value] = field(default_factory=list)
+    constants: dict[str, NDArray[Any]] = field(default_factory=dict)
+    weights: list[Weights] = field(default_factory=list)
+    """What has to stay in memory for as long as the graph may run."""
+
+    def add(self, op: str, inputs: Sequence[str], outputs: Sequence[str], **attributes: Any) -> str:
+        """One node; the name of its first output."""
+        self.nodes.append(Node(op, list(inputs), list(outputs), DOMAINS.get(op, ""), attributes))
+        return outputs[0]
+
+    def constant(self, name: str, value: NDArray[Any]) -> str:
+        self.constants[name] = value
+        return name
+
+    def take(self, name: str, dtype: int, shape: Sequence[str | int]) -> str:
+        self.inputs.append(Value(name, dtype, shape))
+        return name
+
+    def give(self, name: str, dtype: int, shape: Sequence[str | int]) -> None:
+        self.outputs.append(Value(name, dtype, shape))
+
+    def matrix(self, prefix: str, weights: Weights, name: str, n: int, k: int) -> str:
+        """A constant that says where matrix `name` (n, k) of a blob is, and its bias if any."""
+        self.weights.append(weights)
+        return self.constant(prefix + name, np.array(weights.matrix(name, n, k), np.int64))
+
+    def optional(self, prefix: str, weights: Weights, *names: str) -> list[str]:
+        """Constants of these tensors; "" for each that the blob lacks."""
+        tensors = weights.tensors
+        return [self.constant(prefix + n, tensors[n]) if n in tensors else "" for n in names]
+
+    def matmul(self, x: str, out: str, weights: Weights, name: str, n: int, k: int) -> str:
+        """out = x @ W.T + b, of such a matrix."""
+        inputs = [x, "", "", self.matrix(f"{out}.", weights, name, n, k)]
+        return self.add("Linear", inputs, [out], N=n, epsilon=0.0)
+
+
+# ---- graphs ---------------------------------------------------------------------------------
+
+
+def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) -> Graph:
+    """From hidden states `x` (n, H) and the address of a `pass` to hidden states `y`.
+
+    In the model's last layer only some `rows`, int64 (m,), go further than attention.
+    """
+    graph, shape = Graph(), manifest.shape
+    x = graph.take("x", F32, ["n", shape.hidden])
+    graph.take("pass", I64, [1])
+    for layer in layers:
+        x = attention(graph, shape, manifest.shards, layer, trunk[layer], x)
+        x = _picked(graph, x) if layer == shape.layers - 1 else x
+        out = "y" if layer == layers[-1] else f"l{layer}.y"
+        x = _feed_forward(graph, shape, manifest.shared_slices, layer, trunk[layer], x, out)
+    graph.give("y", F32, ["m", shape.hidden])
+    return graph
+
+
+def head_graph(shape: Shape, last: Weights) -> Graph:
+    """From hidden states `x` to the logits `y` that the `pass` names."""
+    graph = Graph()
+    x, told = graph.take("x", F32, ["n", shape.hidden]), graph.take("pass", I64, [1])
+    matrix = graph.matrix("", last, "head", shape.vocab, shape.hidden)
+    inputs = [x, *graph.optional("", last, "norm"), told, matrix]
+    graph.add("Linear", inputs, ["y"], N=shape.vocab, epsilon=float(shape.norm_epsilon))
+    graph.give("y", F32, ["n", "v"])
+    return graph
+
+
+def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Rows], Rows]:
+    """What makes their sum (n, H) of rows (n, H) and gate weights (n, experts)."""
+    graph, rows = Graph(weights=[*experts]), ("n", shape.hidden)
+    inputs = [graph.take("x", F32, rows), "", graph.take("pass", I64, [1])]
+    inputs += graph.take("residual", F32, rows), graph.take("gates", F32, ["n", len(experts)])
+    graph.add("Experts", inputs, ["y"], count=len(experts), **_of_experts(shape))
+    graph.give("y", F32, rows)
+    session = make_session(graph)
+    table = np.array([expert_row(shape, expert) for expert in experts], np.int64)
+
+    def run(x: Rows, gates: Rows) -> Rows:
+        told = structs.Pass(table.ctypes.data, step=STEP)
+        feeds = {"x": x, "residual": np.zeros_like(x), "gates": gates}
+        y: Rows = session.ort.run(None, feeds | {"pass": np.array([ctypes.addressof(told)])})[0]
+        return y
+
+    return run
+
+
+def part_row(weights: Weights, matrices: Sequence[tuple[str, int, int]]) -> list[int]:
+    """Of an expert or a shard in a table; valid as long as the weights live."""
+    *first, last = (weights.matrix(*matrix) for matrix in matrices)
+    unused = [0] * (structs.PART_FIELDS - 1 - len(matrices) * structs.MATRIX_FIELDS)
+    return [*(field for matrix in first for field in matrix), *unused, *last, 0]
+
+
+def expert_row(shape: Shape, expert: Weights) -> list[int]:
+    return part_row(expert, expert_matrices(shape, expert.ref.tiled))
+
+
+# ---- parts of a layer -----------------------------------------------------------------------
+
+
+def attention(graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str) -> str:
+    """The residual stream after it."""
+    p, mixer = f"l{layer}.", layer_spec(shape, layer).mixer
+    norm, *others = graph.optional(p, trunk, "attention_norm", "q_norm", "k_norm", "sinks")
+    return graph.add(
+        "Attention",
+        [x, norm, "pass", *others],
+        [p + "attended"],
+        layer=layer,
+        shards=shards,
+        heads=mixer.heads // shards,
+        kv_heads=mixer.kv_heads // shards,
+        dim=mixer.head_dim,
+        window=mixer.window,
+        normed_together=shape.qk_norm == "all",
+        scale=float(shape.attention_scale),
+        epsilon=float(shape.norm_epsilon),
+        **activation_form(trunk.ref, *trunk_matrices(shape, trunk.ref.tiled)[0])._asdict(),
+    )
+
+
+def _picked(graph: Graph, x: str) -> str:
+    return graph.add("Gather", [x, graph.take("rows", I64, ["m"])], ["picked"], axis=0)
+
+
+def _feed_forward(
+    graph: Graph, shape: Shape, shared: int, layer: int, trunk: Weights, x: str, out: str
+) -> str:
+    """Router and experts, whatever their widths, and the `shared` slices of a shared expert. Slices
+    have the same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
+    p, routing = f"l{layer}.", shape.routing or Routing("softmax", False)
+    norm, *others = graph.optional(p, trunk, "ffn_norm", "router.correction", "shared_score")
+    router = graph.matrix(p, trunk, "router", shape.routed, shape.hidden) if shape.routing else ""
+    return graph.add(
+        "FeedForward",
+        [x, norm, "pass", router, *others],
+        [out],
+        layer=layer,
+        count=shape.experts,
+        shared=shared,
+        shared_width=shared and shape.shared_width // shared,
+        routed=shape.routed,
+        chosen=shape.top_k // shape.slices,
+        sigmoid=routing.score == "sigmoid",
+        renormalise=routing.renormalise,
+        scale=float(routing.scale),
+        epsilon=float(shape.norm_epsilon),
+        **_of_experts(shape),
+    )
+
+
+def _of_experts(shape: Shape) -> dict[str, float]:
+    swiglu = {name: float(value) for name, value in asdict(shape.activation).items()}
+    return {"width": shape.expert_width, **swiglu}
+
+
+# ---- sessions -------------------------------------------------------------------------------
+
+
+class Session:
+    """A compiled graph, and the weights in memory that its kernels read."""
+
+    def __init__(self, ort_session: ort.InferenceSession, weights: Sequence[Weights]) -> None:
+        self.ort = ort_session
+        self._weights = weights
+
+
+def use_threads(count: int) -> None:
+    """Give all sessions one pool of `count` threads and one arena. Once, before the first session.
+
+    With an arena each, every session would keep the activations of the longest prompt.
+    """
+    ort.set_default_logger_severity(3)
+    ort.set_global_thread_pool_sizes(count, 1)
+    memory = ort.OrtMemoryInfo(
+        "Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT
+    )
+    ort.create_and_register_allocator(memory, ort.OrtArenaCfg(ARENA))
+
+
+def make_session(graph: Graph) -> Session:
+    """Compile a graph."""
+    model = onnx_messages.model(
+        "coeld", graph.nodes, graph.inputs, graph.outputs, OPSETS, graph.constants
+    )
+    return Session(open_model(model), graph.weights)
+
+
+def open_model(model: bytes | str) -> ort.InferenceSession:
+    """A serialised model, or the path of one."""
+    options = ort.SessionOptions()
+    options.use_per_session_threads = False
+    options.log_severity_level = 3
+    options.add_session_config_entry("session.use_env_allocators", "1")
+    options.register_custom_ops_library(library())
+    return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])

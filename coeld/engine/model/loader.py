@@ -1,0 +1,59 @@
+"""The loader: reads experts from disk while answers stream."""
+
+import queue
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from coeld.engine.model.experts import ExpertSet, LotsDamaged
+from coeld.engine.open_model import OpenModel
+from coeld.errors import CoeldError
+from coeld.ids import Lot
+
+FAILURES: Final = (CoeldError, OSError, MemoryError)
+"""Of opening and loading, on a device that is sound: disks and memories are full, or rot."""
+
+
+class Loader:
+    """`run` it in a thread; others hand it work through `jobs`."""
+
+    def __init__(self, say: Callable[..., None], working: Callable[[bool], None]) -> None:
+        """`say` tells the agent; `working` is told when work begins and ends: what tokens and round
+        trips take meanwhile is not what they take."""
+        self.jobs: queue.Queue[Callable[[], None] | None] = queue.Queue()
+        self.model: OpenModel | None = None
+        """The open one; whoever opens it says so, and it may be let go at any time."""
+        self.verify: Callable[[ExpertSet], None] = lambda _experts: None
+        """Compares the kernels with ONNX Runtime's, once there are experts."""
+        self._say, self._working = say, working
+
+    def run(self) -> None:
+        """Until it is handed None."""
+        while (job := self.jobs.get()) is not None:
+            self._working(True)
+            job()
+            self._working(False)
+
+    def load(self, lots: Sequence[Lot], narrow: bool) -> None:
+        model, bad, why = self.model, frozenset(lots), "no model is open"
+        try:
+            if model is not None:
+                model.kv.trim(model.experts.bytes_to_load(lots))  # weights come first
+                model.experts.load(lots, narrow)
+                bad = frozenset()
+                self.verify(model.experts)
+        except LotsDamaged as exc:
+            bad, why = exc.lots, str(exc)
+        except FAILURES as exc:
+            why = str(exc) or type(exc).__name__
+        if bad:
+            self._say("load_failed", lots=[lot for lot in lots if lot in bad], why=why)
+        good = [lot for lot in lots if lot not in bad]
+        if model is not None and (good or not bad):
+            model.measure_memory()
+            model.board.nudge()
+            self._say("loaded", lots=good)
+
+    def drop(self, lots: Sequence[Lot]) -> None:
+        if self.model is not None:
+            self.model.experts.drop(lots)
+        self._say("dropped", lots=lots)

@@ -1,0 +1,240 @@
+/* The kernels of flash.h, for any vector width. The including file supplies the types Floats and Ints, with
+ * load_halves, load_int8, multiply_add and larger.
+ *
+ * A vector lane is a token (keys) or a channel (values), so the width cannot change a result. */
+#include "flash.h"
+
+enum {
+    WIDTH = sizeof(Floats) / sizeof(float),
+    PER_16 = 16 / WIDTH,
+    WIDEN_FROM = 16 /* queries, from which it pays to convert a block to float32 once */
+};
+
+typedef Floats Unaligned __attribute__((aligned(4)));
+#define LANES_AT(address) (*(Unaligned *)(address))
+
+ALWAYS Floats splat(float x) { return x - (Floats){0}; }
+
+ALWAYS Floats in_13_bits(Floats x) { return (Floats)(((Ints)x + 0x400) & ~0x7ff); }
+
+ALWAYS Floats load_cached(const char *at, int64_t i, int bits)
+{
+    return bits == 32   ? LANES_AT((const float *)at + i)
+           : bits == 16 ? load_halves((const uint8_t *)at + 2 * i)
+                        : __builtin_convertvector(load_int8((const uint8_t *)at + i), Floats);
+}
+
+/* 2^x for x <= 0, within 2e-7; 0 below 2^-40. */
+ALWAYS Floats power_of_two(Floats x)
+{
+    const float magic = 12582912; /* 1.5 * 2^23: its low bits receive the rounded x */
+    const Floats shifted = x + magic, r = x - (shifted - magic), tail = 0.00967151305f + r * 0.00132647273f;
+    const Floats p = 1 + r * (0.693146978f + r * (0.240222421f + r * (0.0555073375f + r * tail)));
+    typedef uint32_t Bits __attribute__((vector_size(sizeof(Floats))));
+    return (Floats)((Ints)((Bits)p + ((Bits)shifted << 23)) & (x > -40));
+}
+
+/* c (rows, n) = a (rows, depth) @ b (depth, n), added to c if `add`. */
+typedef struct {
+    const float *a;
+    const char *b;
+    float *c;
+    int64_t rows, n, depth, a_stride, c_stride;
+    int add;
+} Product;
+
+ALWAYS void product_tile(const Product *p, int64_t row, int64_t column, int rows, int vectors, int bits, int exact)
+{
+    const float *a = p->a + row * p->a_stride;
+    float *c = p->c + row * p->c_stride + column;
+    Floats sums[6][8], b[8];
+#pragma GCC unroll 6
+    for (int r = 0; r < rows; r++)
+#pragma GCC unroll 8
+        for (int v = 0; v < vectors; v++)
+            sums[r][v] = p->add ? LANES_AT(c + r * p->c_stride + v * WIDTH) : (Floats){0};
+    for (int64_t k = 0; k < p->depth; k++) {
+#pragma GCC unroll 8
+        for (int v = 0; v < vectors; v++)
+            b[v] = load_cached(p->b, k * p->n + column + v * WIDTH, bits);
+#pragma GCC unroll 6
+        for (int r = 0; r < rows; r++) {
+            const Floats x = splat(a[r * p->a_stride + k]);
+#pragma GCC unroll 8
+            for (int v = 0; v < vectors; v++)
+                sums[r][v] = exact ? multiply_add(x, b[v], sums[r][v]) : x * b[v] + sums[r][v];
+        }
+    }
+#pragma GCC unroll 6
+    for (int r = 0; r < rows; r++)
+#pragma GCC unroll 8
+        for (int v = 0; v < vectors; v++)
+            LANES_AT(c + r * p->c_stride + v * WIDTH) = sums[r][v];
+}
+
+/* As many columns at a time as the registers hold. */
+ALWAYS void product_rows(const Product *p, int64_t row, int rows, int bits, int exact)
+{
+    const int vectors = WIDTH == 16 ? 4 : rows <= 2 ? 2 * PER_16 : PER_16;
+    int64_t column = 0;
+    for (; column + vectors * WIDTH <= p->n; column += vectors * WIDTH)
+        product_tile(p, row, column, rows, vectors, bits, exact);
+    for (; vectors > PER_16 && column < p->n; column += 16)
+        product_tile(p, row, column, rows, PER_16, bits, exact);
+}
+
+/* `exact`: no product is rounded, so it may be fused with its addition. */
+#define PRODUCT(name, bits, exact)                                                              \
+    static __attribute__((noinline)) void name(const Product p)                                 \
+    {                                                                                           \
+        int64_t row = 0;                                                                        \
+        for (; p.rows - row >= 6 && p.rows - row != 8; row += 6)                                \
+            product_rows(&p, row, 6, bits, exact);                                              \
+        for (; p.rows - row >= 4; row += 4)                                                     \
+            product_rows(&p, row, 4, bits, exact);                                              \
+        for (; p.rows - row >= 2; row += 2)                                                     \
+            product_rows(&p, row, 2, bits, exact);                                              \
+        if (row < p.rows)                                                                       \
+            product_rows(&p, row, 1, bits, exact);                                              \
+    }
+PRODUCT(product_8, 8, 1) PRODUCT(product_16, 16, 1) PRODUCT(product_widened, 32, 1) PRODUCT(product_32, 32, 0)
+
+/* `next` is the block that is read after this one. */
+static void cached_product(Product p, int64_t bits, const char *next)
+{
+    const int64_t size = p.depth * p.n;
+    if (bits == 32 || p.rows < WIDEN_FROM) {
+        for (int64_t i = 0; i < size * bits / 8; i += 64)
+            __builtin_prefetch(next + i, 0, 2);
+        (bits == 32 ? product_32 : bits == 16 ? product_16 : product_8)(p);
+        return;
+    }
+    Floats widened[size / WIDTH];
+    for (int64_t i = 0; i < size; i += WIDTH) {
+        __builtin_prefetch(next + i * bits / 8, 0, 2);
+        widened[i / WIDTH] = bits == 16 ? load_cached(p.b, i, 16) : load_cached(p.b, i, 8);
+    }
+    p.b = (const char *)widened;
+    product_widened(p);
+}
+
+ALWAYS Floats int8_scales(const Partition *part, int values, int64_t token)
+{
+    const char *scales = part->blocks[token / PAGE_TOKENS] + 2 * keys_bytes(8, part->dim);
+    return LANES_AT((const float *)scales + values * PAGE_TOKENS + token % PAGE_TOKENS);
+}
+
+/* Turn the scores begin..end-1 (multiples of 16) of one query into unnormalized probabilities. */
+ALWAYS void softmax(const Partition *part, int bits, int64_t query, int64_t begin, int64_t end, float *scores,
+                    float *totals)
+{
+    for (int64_t t = begin; bits == 8 && t < end; t += WIDTH)
+        LANES_AT(scores + t) *= int8_scales(part, 0, t);
+    for (int64_t t = begin; t < part->first[query]; t++)
+        scores[t] = 2 * NO_SCORE;
+    for (int64_t t = part->stop[query]; t < end; t++)
+        scores[t] = 2 * NO_SCORE;
+    Floats tops = splat(NO_SCORE), sums[PER_16] = {0};
+    for (int64_t t = begin; t < end; t += WIDTH)
+        tops = larger(tops, LANES_AT(scores + t));
+    Ints lanes;
+    memcpy(&lanes, (const int32_t[]){0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}, sizeof lanes);
+#pragma GCC unroll 4
+    for (int apart = WIDTH / 2; apart > 0; apart /= 2)
+        tops = larger(tops, __builtin_shuffle(tops, lanes ^ apart));
+    for (int64_t t = begin; t < end; t += 16)
+#pragma GCC unroll 4
+        for (int v = 0; v < PER_16; v++) {
+            const int64_t at = t + v * WIDTH;
+            const Floats p = power_of_two(LANES_AT(scores + at) - tops);
+            sums[v] += p;
+            LANES_AT(scores + at) = bits == 32 ? p : in_13_bits(bits == 8 ? p * int8_scales(part, 1, at) : p);
+        }
+    Eight halves[2];
+    memcpy(halves, sums, sizeof halves);
+    totals[TOP_SCORE] = tops[0], totals[WEIGHT] = total(halves[0], halves[1]);
+}
+
+/* partial (count, dim + PARTIAL_EXTRA) */
+static void attend(const Partition *part, float *partial)
+{
+    const int64_t count = part->count, dim = part->dim, bits = part->bits, stride = dim + PARTIAL_EXTRA;
+    const int64_t first = part->first[0] / PAGE_TOKENS, stop = part->stop[count - 1];
+    const int64_t last = (stop - 1) / PAGE_TOKENS, values = keys_bytes(bits, dim);
+    _Alignas(64) float scores[QUERIES_MAX][PARTITION + 16];
+    for (int64_t i = first; i <= last; i++) {
+        float *to = *scores + i * PAGE_TOKENS;
+        const Product p = {part->q, part->blocks[i], to, count, PAGE_TOKENS, dim, dim, PARTITION + 16, 0};
+        cached_product(p, bits, i < last ? part->blocks[i + 1] : part->blocks[first] + values);
+    }
+    for (int64_t r = 0; r < count; r++) {
+#define SOFTMAX(bits) softmax(part, bits, r, first * PAGE_TOKENS, (stop + 15) & ~15, scores[r], partial + r * stride + dim)
+        bits == 16 ? SOFTMAX(16) : bits == 8 ? SOFTMAX(8) : SOFTMAX(32);
+#undef SOFTMAX
+    }
+    for (int64_t i = first; i <= last; i++) {
+        const int64_t tokens = i < last ? PAGE_TOKENS : stop - i * PAGE_TOKENS;
+        const float *from = *scores + i * PAGE_TOKENS;
+        const Product p = {from, part->blocks[i] + values, partial, count, dim, tokens, PARTITION + 16, stride, i > first};
+        cached_product(p, bits, part->blocks[i + (i < last)] + values);
+    }
+}
+
+/* Add the partial results of the next partition to those so far. */
+static void merge(float *so_far, const float *next, int64_t count, int64_t dim)
+{
+    for (; count > 0; count--, so_far += dim + PARTIAL_EXTRA, next += dim + PARTIAL_EXTRA) {
+        const float old = so_far[dim + TOP_SCORE], new = next[dim + TOP_SCORE];
+        const float smaller = power_of_two(splat(-fabsf(old - new)))[0];
+        const float a = old < new ? smaller : 1, b = old < new ? 1 : smaller;
+        for (int64_t i = 0; i < dim; i += WIDTH)
+            LANES_AT(so_far + i) = LANES_AT(so_far + i) * a + LANES_AT(next + i) * b;
+        so_far[dim + TOP_SCORE] = most(old, new);
+        so_far[dim + WEIGHT] = so_far[dim + WEIGHT] * a + next[dim + WEIGHT] * b;
+    }
+}
+
+static void scale_query(const float *q, int64_t dim, float scale, int64_t bits, float *to)
+{
+    for (int64_t i = 0; i < dim; i += WIDTH) {
+        const Floats x = LANES_AT(q + i) * scale;
+        const Ints large = (x > 0x1p-60f) | (x < -0x1p-60f); /* products of smaller ones could underflow */
+        LANES_AT(to + i) = bits == 32 ? x : (Floats)((Ints)in_13_bits(x) & large);
+    }
+}
+
+/* The nearest float16, ties to even, saturating. */
+ALWAYS Half to_half(float x)
+{
+    const float size = least(fabsf(x), 65504), subnormal = size + 0.5f; /* has steps of 2^-24 */
+    uint32_t sign, bits, steps;
+    memcpy(&sign, &x, 4), memcpy(&bits, &size, 4), memcpy(&steps, &subnormal, 4);
+    const uint32_t normal = (bits - (112u << 23) + 0xfff + (bits >> 13 & 1)) >> 13;
+    return (Half)((sign >> 16 & 0x8000) | (bits < 113u << 23 ? steps - (126u << 23) : normal));
+}
+
+/* Write one token's key (`values` 0) or value (1) into a block. */
+static void store_cached(char *block, int64_t bits, int64_t dim, int values, int64_t token, const float *x)
+{
+    char *to = block + values * keys_bytes(bits, dim);
+    const int64_t at = values ? token * dim : token, stride = values ? 1 : PAGE_TOKENS;
+    if (bits == 32) {
+        for (int64_t i = 0; i < dim; i++)
+            ((float *)to)[at + i * stride] = x[i];
+    } else if (bits == 16) {
+        Half halves[dim];
+        for (int64_t i = 0; i < dim; i++)
+            halves[i] = to_half(x[i]);
+        for (int64_t i = 0; i < dim; i++)
+            ((Half *)to)[at + i * stride] = halves[i];
+    } else {
+        float top = 1e-20f;
+        for (int64_t i = 0; i < dim; i++)
+            top = most(least(fabsf(x[i]), 65504), top);
+        for (int64_t i = 0; i < dim; i++)
+            ((int8_t *)to)[at + i * stride] = (int8_t)rintf(most(least(x[i] * (127 / top), 127), -127));
+        ((float *)(block + 2 * keys_bytes(8, dim)))[values * PAGE_TOKENS + token] = top / 127;
+    }
+}
+
+#define FLASH attend, merge, scale_query, store_cached

@@ -1,0 +1,237 @@
+"""One request: its tokens, how far they are computed, and what that has cost."""
+
+import random
+import threading
+from array import array
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields
+from typing import Final, Literal, Protocol
+
+from coeld.compression.rows import Rows
+from coeld.engine.batch import PRIVATE, TOKEN_BITS, Segment, Usage
+from coeld.engine.sampler import Sampler
+from coeld.errors import CoeldError
+
+NGRAMS: Final = (24, 12, 6, 3)
+"""Lengths of the suffix that is looked up for a draft, longest first."""
+DRAFT_TOKENS_MAX: Final = 7
+DRAFT_GAIN_MIN: Final = 1.1
+REPLAY_TOKENS_MIN: Final = 8
+"""Are computed in the time of one: reading the weights is what takes it."""
+FinishReason = Literal["stop", "length"]
+
+
+class Listener(Protocol):
+    """Told about one request, in the scheduler's thread; must not block."""
+
+    def token(self, token: int) -> bool:
+        """A generated token (never end-of-turn). True: a stop string was completed, end here."""
+        ...
+
+    def done(self, request: "Request", reason: FinishReason) -> None: ...
+
+    def failed(self, request: "Request", error: CoeldError) -> None: ...
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """Owned by the scheduler once submitted; other threads may only set `cancelled`."""
+
+    id: str
+    prompt: list[int]
+    """At least one token."""
+    tokens_max: int
+    """To generate; prompt and answer together fit the context."""
+    listener: Listener
+    progress: Callable[[int], None] = lambda _tokens: None
+    """Told how many tokens of the prompt are computed, while there are more."""
+    sampler: Sampler = field(default_factory=Sampler)
+    cache_prompt: bool = False
+    """Whether it uses the prefix cache and adds to it."""
+    eos_tokens: frozenset[int] = frozenset()
+    kl_budget: float = 0.0
+    """Nats per token that its prompt may lose in transfers."""
+    cancelled: threading.Event = field(default_factory=threading.Event)
+
+    tokens: list[int] = field(default_factory=list)
+    """The prompt and what was generated: all that is needed to resume anywhere."""
+    keys: list[int] = field(default_factory=list)
+    """Each token with the tag under which it was last computed, or is looked up. Requests share a
+    tag while the same layers are requantized; lossy tokens get a private one."""
+    tag: int = 0
+    sequence: int | None = None
+    """Its number in the pipeline, while it is open there."""
+    cached: list[int] = field(default_factory=list)
+    """Tokens that each stage had when it was opened, until it is given a segment."""
+    scheduled: int = 0
+    """Tokens that are computed or in flight."""
+    computed: int = 0
+    reached: int = 0
+    """The most that were ever computed; those below are replayed after a failure."""
+    turn: int = 0
+    """Of the last batch that considered it."""
+
+    reused: int | None = None
+    """Tokens of the prompt that the prefix cache had."""
+    computed_tokens: int = 0
+    """Including replayed and rejected ones."""
+    drafted_tokens: int = 0
+    accepted_tokens: int = 0
+    prefill_s: float = 0.0
+    """Of the batches with its prompt."""
+    decode_s: float = 0.0
+    """From its first token to its last."""
+    first_token_s: float = 0.0
+    committed_s: float = 0.0
+    prefill_usage: Usage = field(default_factory=Usage)
+    decode_usage: Usage = field(default_factory=Usage)
+
+    stalled_s: float | None = None
+    """Since when a failure has kept it from getting further."""
+    failing_s: float | None = None
+    """Since when not even a replay has succeeded."""
+    setbacks: int = 0
+    """Replays that a failure has interrupted since it last got further."""
+    stalls_s: list[float] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.tokens = list(self.prompt)
+
+    @property
+    def generated(self) -> int:
+        return len(self.tokens) - len(self.prompt)
+
+    @property
+    def first_output(self) -> int:
+        """The first token whose output is still needed."""
+        return len(self.tokens) - 1
+
+    @property
+    def wants_logits(self) -> bool:
+        return True
+
+    @property
+    def top(self) -> int:
+        """See Batch.top."""
+        return self.sampler.top
+
+    @property
+    def replay_s(self) -> float:
+        """What it takes to compute all its tokens again, at the pace of its prompt."""
+        prefilled = min(self.reached, len(self.prompt)) - (self.reused or 0)
+        return self.prefill_s * self.reached / max(REPLAY_TOKENS_MIN, prefilled)
+
+    def begin(self, shared_tag: int) -> None:
+        """When it is first admitted."""
+        self.tag = shared_tag
+        if not self.cache_prompt:
+            self.make_private()
+        self.keys = [self.tag | token for token in self.tokens]
+
+    def make_private(self) -> None:
+        """What it computes from now on serves no other request."""
+        if not self.tag & PRIVATE:
+            self.tag = PRIVATE | random.getrandbits(30) << TOKEN_BITS
+
+    def segment(self, count: int, draft: list[int]) -> Segment:
+        """Its next tokens, which count as in flight from now on."""
+        assert self.sequence is not None
+        first, stop = self.scheduled, self.scheduled + count
+        keys = [self.tag | token for token in self.tokens[first:stop] + draft]
+        self.keys[first:stop], self.scheduled = keys[:count], stop
+        outputs = max(0, stop - max(first, self.first_output)) + len(draft)
+        return Segment(self.sequence, first, keys, outputs)
+
+    def draft(self, token_cost: float) -> list[int]:
+        """What followed the last tokens where they occurred before (prompt lookup decoding), as far
+        as verifying that pays. `token_cost`: of a further token in a pass, relative to the
+        first."""
+        history, width = array("I", self.tokens).tobytes(), 4
+        for length in NGRAMS:
+            at = history.rfind(history[-length * width :], 0, len(history) - width)
+            if at >= 0 and at % width == 0:
+                count = min(
+                    _worth_drafting(length, token_cost), self.tokens_max - self.generated - 1
+                )
+                return self.tokens[at // width + length :][:count]
+        return []
+
+    def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:
+        """Sample from the logits of a segment, for as long as that confirms its draft."""
+        self.drafted_tokens += len(draft)
+        for logits, drafted in zip(rows, [*draft, None], strict=False):
+            token = self.sampler.choose(logits)
+            if reason := self._emit(token):
+                return reason
+            if token != drafted:
+                break
+            self.accepted_tokens += 1
+            self.scheduled = self.computed = self.reached = self.computed + 1
+        return None
+
+    def account(self, usage: Usage, share: float, started_s: float, now_s: float) -> None:
+        """Add a batch of which it had a `share` of the tokens. Pipelined batches overlap, so only
+        the time since its last one counts."""
+        took_s, self.committed_s = now_s - max(started_s, self.committed_s), now_s
+        part = min(1.0, took_s / max(1e-9, usage.trunk_s + usage.wire_s + usage.wait_s))
+        total = self.decode_usage if self.generated else self.prefill_usage
+        for name in USAGE_FIELDS:
+            factor = part if name.endswith("_s") else share if name in SHARED_FIELDS else 1
+            setattr(total, name, getattr(total, name) + factor * getattr(usage, name))
+        if self.generated:
+            self.decode_s = now_s - self.first_token_s
+        else:
+            self.prefill_s, self.first_token_s = self.prefill_s + took_s, now_s
+
+    def _emit(self, token: int) -> FinishReason | None:
+        if token in self.eos_tokens:
+            return "stop"
+        self.tokens.append(token)
+        self.keys.append(self.tag | token)
+        if self.listener.token(token) or self.sampler.complete:
+            return "stop"
+        return "length" if self.generated >= self.tokens_max or self.sampler.repeats else None
+
+
+USAGE_FIELDS: Final = tuple(each.name for each in fields(Usage))
+SHARED_FIELDS: Final = ("sent_bytes", "received_bytes", "values")
+
+
+@dataclass(slots=True, eq=False)
+class Scoring(Request):
+    """Generates nothing, but hands over the outputs of its prompt's tokens from `first` on."""
+
+    take: Callable[[Rows], None] = lambda _rows: None
+    logits: bool = True
+    """False: hidden states."""
+    first: int = 0
+
+    @property
+    def first_output(self) -> int:
+        return self.first
+
+    @property
+    def wants_logits(self) -> bool:
+        return self.logits
+
+    @property
+    def top(self) -> int:
+        return 0
+
+    def draft(self, token_cost: float) -> list[int]:
+        return []
+
+    def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:
+        self.first += len(rows)
+        if len(rows):
+            self.take(rows)
+        return "stop" if self.first == len(self.tokens) else None
+
+
+def _worth_drafting(matched: int, token_cost: float) -> int:
+    """The draft length with the most tokens per unit of time, after a match of so many tokens."""
+    chance, expected, best = matched / (matched + 4), 1.0, (DRAFT_GAIN_MIN, 0)
+    for count in range(1, DRAFT_TOKENS_MAX + 1):
+        expected += chance**count
+        best = max(best, (expected / (1 + token_cost * count), count))
+    return best[1]

@@ -1,0 +1,251 @@
+"""From logits to a token: greedy, or temperature, top-k, top-p, min-p. Pure given its generator.
+
+Order as in vLLM and transformers: penalties, biases, what a given form forbids; temperature, then
+top-k, then top-p on what is left. Min-p compares with the likeliest token, so its place does not
+matter. The repetition penalty counts prompt and answer, the others the answer alone.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+SEED_MASK: Final = (1 << 64) - 1
+COLD: Final = 1e-6
+"""Temperatures below are greedy: the next smaller logit would hardly ever be drawn."""
+LOOK: Final = 1024
+"""Likeliest tokens that are looked at first, where nothing else says how many."""
+BLOCK: Final = 32
+"""Logits of which the largest is found first."""
+TINY: Final = 5e-324
+"""The smallest share: rounding must not lead to a token without weight."""
+SOME: Final = 256
+"""Tokens that are looked at together: to sort all takes longer than a small model's layers."""
+PERIOD_MAX: Final = 512
+"""Tokens of the longest passage whose repetition is noticed."""
+REPEATED_TOKENS: Final = 160
+"""So many that only repeat what is before them end an answer, and"""
+REPEATED_TIMES: Final = 3
+"""so many times at least: what people ask for, such as a table of zeros, is rarely longer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """How a token is chosen."""
+
+    temperature: float = 0.0
+    """0 is greedy: the likeliest token, the lowest id among equals."""
+    top_p: float = 1.0
+    """Smallest set of likeliest tokens whose probability reaches this; 1 keeps all."""
+    top_k: int = 0
+    """Only this many likeliest tokens; 0 keeps all."""
+    seed: int | None = None
+    """Same seed, same draws, of any integer its lowest 64 bits; None draws a new one."""
+
+    min_p: float = 0.0
+    """Only tokens at least so likely as this share of the likeliest one."""
+    repetition_penalty: float = 1.0
+    """What logits of tokens that were there before are divided by, or multiplied if negative."""
+    frequency_penalty: float = 0.0
+    """Taken off for each time that a token is in the answer."""
+    presence_penalty: float = 0.0
+    """Taken off if it is there at all."""
+    logit_bias: Mapping[int, float] = field(default_factory=dict)
+
+    @property
+    def adjusts(self) -> bool:
+        """Whether logits are changed before a token is drawn."""
+        penalties = self.frequency_penalty or self.presence_penalty
+        return bool(penalties or self.logit_bias) or self.repetition_penalty != 1
+
+    def generator(self) -> np.random.Generator:
+        # numpy takes no negative ones
+        return np.random.default_rng(None if self.seed is None else self.seed & SEED_MASK)
+
+
+def choose(logits: NDArray[np.float32], sampling: Sampling, generator: np.random.Generator) -> int:
+    """The next token for logits (V,)."""
+    if sampling.temperature < COLD:
+        return int(logits.argmax())
+    if sampling.top_k == 0 and sampling.top_p >= 1:
+        tokens, weights = None, _weights(logits, sampling)
+    else:
+        tokens = _likely(logits, sampling)
+        weights = _weights(logits[tokens], sampling)
+    if sampling.min_p:
+        weights[weights < sampling.min_p] = 0
+    place = _place(weights, 1 - generator.random())
+    return place if tokens is None else int(tokens[place])
+
+
+def _likely(logits: NDArray[np.float32], sampling: Sampling) -> NDArray[np.int64]:
+    """What top-k and top-p leave."""
+    ordered, share = _largest(logits, sampling.top_k or LOOK), sampling.top_p
+    if sampling.top_k == 0:
+        share *= _sum(_weights(logits, sampling)) / _sum(_weights(ordered, sampling))
+        if share > 1:
+            ordered, share = _largest(logits, len(logits)), sampling.top_p
+    count = _place(_weights(ordered, sampling), share) + 1
+    least = ordered[count - 1]
+    tokens = np.flatnonzero(logits >= least)
+    if len(tokens) > count:  # of equals those with the lowest ids
+        equal = np.flatnonzero(logits[tokens] == least)
+        tokens = np.delete(tokens, equal[count - len(tokens) :])
+    return tokens
+
+
+def _weights(logits: NDArray[np.float32], sampling: Sampling) -> NDArray[np.float32]:
+    """Their probabilities, but for a common factor: 1 for the largest."""
+    with np.errstate(over="ignore"):  # to minus infinity: never drawn
+        found: NDArray[np.float32] = logits - logits.max()
+        found /= sampling.temperature
+    np.exp(found, out=found)
+    return found
+
+
+def _largest(logits: NDArray[np.float32], count: int) -> NDArray[np.float32]:
+    """So many of them, the largest first. Blocks whose largest are as many leave few to sort."""
+    blocks = len(logits) // BLOCK
+    if count < blocks:
+        highest = logits[: blocks * BLOCK].reshape(BLOCK, blocks).max(0)
+        logits = logits[logits >= np.partition(highest, -count)[-count]]
+    return np.sort(logits)[::-1][:count]
+
+
+def _sum(weights: NDArray[np.float32]) -> float:
+    return float(weights.sum(dtype=np.float64))
+
+
+def _place(weights: NDArray[np.floating], share: float) -> int:
+    """The first place up to which they reach this share (above 0) of their sum; never one without
+    weight. Of many first some are found, then one."""
+    if len(weights) <= SOME:
+        reached = weights.cumsum(dtype=np.float64)
+        return int(np.searchsorted(reached, share * reached[-1]))
+    sums = np.add.reduceat(weights, np.arange(0, len(weights), SOME), dtype=np.float64)
+    reached = sums.cumsum()
+    at = int(np.searchsorted(reached, share * reached[-1]))
+    left = share * reached[-1] - (reached[at] - sums[at])
+    first = SOME * at
+    return first + _place(weights[first : first + SOME], min(max(left / sums[at], TINY), 1.0))
+
+
+class Rules(Protocol):
+    """What may come next in an answer of a given form."""
+
+    def forbid(self, logits: NDArray[np.float32]) -> None:
+        """Make what may not come next minus infinity."""
+        ...
+
+    def add(self, token: int) -> bool:
+        """It was chosen. True: the answer is complete."""
+        ...
+
+
+class Likely(NamedTuple):
+    """A token and how likely it was, as a natural logarithm."""
+
+    token: int
+    logprob: float
+
+
+@dataclass(slots=True)
+class Repeats:
+    """Notices when an answer only repeats itself: greedy models do, for ever."""
+
+    _last: NDArray[np.int64] = field(default_factory=lambda: np.full(PERIOD_MAX, -1, np.int64))
+    """The latest first."""
+    _runs: NDArray[np.int64] = field(default_factory=lambda: np.zeros(PERIOD_MAX, np.int64))
+    """For each period how many tokens in a row are those one period before them."""
+
+    def add(self, token: int) -> bool:
+        """Whether it is time to end."""
+        self._runs += 1
+        self._runs *= self._last == token
+        self._last[1:] = self._last[:-1]
+        self._last[0] = token
+        return bool((self._runs >= _ENOUGH).any())
+
+
+_ENOUGH: Final = np.maximum(REPEATED_TOKENS, REPEATED_TIMES * np.arange(1, PERIOD_MAX + 1))
+
+
+class Sampler:
+    """Of one answer. The decoder's thread."""
+
+    def __init__(
+        self,
+        sampling: Sampling | None = None,
+        prompt: Sequence[int] = (),
+        *,
+        rules: Rules | None = None,
+        top: int | None = None,
+        endless: bool = True,
+    ) -> None:
+        """`top`: so many of the likeliest tokens are told with the chosen one; `endless`: an
+        answer that repeats itself goes on."""
+        self._sampling = sampling or Sampling()
+        self._generator = self._sampling.generator()
+        self._seen = np.unique(np.asarray(prompt, np.int64))
+        """Tokens of prompt and answer, each once."""
+        self._counts: dict[int, int] = {}
+        self._rules, self._top = rules, top
+        self._repeats = None if endless else Repeats()
+        self.complete = False
+        """Nothing may follow."""
+        self.repeats = False
+        """The answer only repeats itself."""
+        self.likely: tuple[Likely, ...] = ()
+        """The last token, then the likeliest in its place, by the model's own logits."""
+
+    @property
+    def top(self) -> int:
+        """How many of the largest logits decide the next token; 0: all may."""
+        sampling = self._sampling
+        if self._rules is not None or self._top is not None or sampling.adjusts:
+            return 0
+        return 1 if sampling.temperature < COLD else sampling.top_k
+
+    def choose(self, logits: NDArray[np.float32]) -> int:
+        """The next token for logits (V,)."""
+        adjusted = self._adjusted(logits)
+        token = choose(adjusted, self._sampling, self._generator)
+        if self._top is not None:
+            self.likely = likeliest(logits, token, self._top)
+        if token not in self._counts and not (self._seen == token).any():
+            self._seen = np.append(self._seen, token)
+        self._counts[token] = self._counts.get(token, 0) + 1
+        self.repeats = self._repeats is not None and self._repeats.add(token)
+        if self._rules is not None:
+            self.complete = self._rules.add(token)
+        return token
+
+    def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
+        sampling = self._sampling
+        if self._rules is None and not sampling.adjusts:
+            return logits
+        logits = logits.copy()
+        if sampling.repetition_penalty != 1:
+            factor = np.float32(sampling.repetition_penalty)
+            found = logits[self._seen]
+            logits[self._seen] = np.where(found > 0, found / factor, found * factor)
+        if self._counts and (sampling.frequency_penalty or sampling.presence_penalty):
+            counts = np.fromiter(self._counts.values(), np.float32)
+            fine = counts * sampling.frequency_penalty + sampling.presence_penalty
+            logits[np.fromiter(self._counts, np.int64)] -= fine.astype(np.float32)
+        for token, bias in sampling.logit_bias.items():
+            logits[token] += np.float32(bias)
+        if self._rules is not None:
+            self._rules.forbid(logits)
+        return logits
+
+
+def likeliest(logits: NDArray[np.float32], token: int, count: int) -> tuple[Likely, ...]:
+    """A token, then the `count` likeliest ones."""
+    highest = float(logits.max())
+    total = highest + float(np.log(np.exp(logits - highest, dtype=np.float64).sum()))
+    first = np.argpartition(-logits, min(count, len(logits) - 1))[:count] if count else ()
+    ordered = sorted((int(one) for one in first), key=lambda one: (-logits[one], one))
+    return tuple(Likely(one, float(logits[one]) - total) for one in (token, *ordered))

@@ -1,0 +1,1 @@
+"""Between text and tokens: chat templates, tokenizer, grammars and output parsing."""

@@ -1,0 +1,141 @@
+"""Parses the text of finished tool calls into names and JSON arguments. Pure.
+
+The grammar has already enforced the syntax and the schemas (coeld.engine.text.grammars). What both
+sides must agree on is defined here.
+"""
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from coeld.asking import Tool
+from coeld.engine.text.dialects import Expected
+from coeld.engine.text.schemas import Schema, alternatives, resolved
+
+SPACE: Final = r"[ \t\r\n]*"
+FENCE: Final = rf"{SPACE}(```(json)?{SPACE})?"
+"""What may precede a call that has no marker."""
+ARGUMENTS_FIRST: Final = ("{", '"arguments"', ":")
+PYTHON_LITERALS: Final = {"True": "true", "False": "false", "None": "null"}
+"""Qwen3-Coder's template prints values with Python's str(), so the model writes these too."""
+
+_NAMED: Final = re.compile(r"\[TOOL_CALLS\]([^\[]+)(?:\[CALL_ID\]\w*)?\[ARGS\]")
+_FUNCTION: Final = re.compile(r"<function=([^>]+)>\n")
+_PARAMETER: Final = re.compile(r"<parameter=([^\n]*)>\n(.*?)\n</parameter>\n", re.DOTALL)
+_KEY: Final = re.compile(r'\s*[{,]\s*"(\w+)"\s*:\s*')
+_RECIPIENT: Final = re.compile(r"to=functions\.([^\s<]+).*?<\|message\|>")
+_DECODER: Final = json.JSONDecoder(parse_int=str)
+
+
+class Parsed(NamedTuple):
+    """One call."""
+
+    name: str
+    arguments: str
+    """A JSON object, as the model wrote it."""
+
+
+def name_first(tool: Tool) -> list[tuple[str, ...]]:
+    """The JSON tokens with which a call of this tool can begin, up to its arguments."""
+    name = json.dumps(tool.name, ensure_ascii=False)
+    return [
+        ("{", *typed, '"name"', ":", name, ",", key, ":")
+        for typed in ((), ('"type"', ":", '"function"', ","))
+        for key in ('"arguments"', '"parameters"')
+    ]
+
+
+def pattern_of(heads: Sequence[Sequence[str]]) -> str:
+    """A regex, valid in Python and llguidance, for any of these sequences of JSON tokens."""
+    return f"({'|'.join(SPACE.join(map(re.escape, head)) for head in heads)})"
+
+
+def is_unquoted(branches: Sequence[Schema]) -> bool:
+    """Whether an XML parameter with these alternatives is written as raw text, not as JSON."""
+    return all(one == {"type": "null"} or _is_plain_string(one) for one in branches)
+
+
+def _is_plain_string(schema: Schema) -> bool:
+    if "enum" in schema:
+        strings = all(isinstance(one, str) for one in schema["enum"])
+        return strings and schema.keys() <= {"type", "enum"}
+    return schema.get("type") == "string" and schema.keys() <= {"type", "minLength", "maxLength"}
+
+
+def parse_calls(text: str, expected: Expected) -> list[Parsed]:
+    """All calls in `text`, which begins with the first. Empty if any is malformed."""
+    schemas = {tool.name: tool.parameters for tool in expected.tools}
+    calls = {
+        "json": _json_calls(text),
+        "named": _headed_calls(text, _NAMED),
+        "harmony": _headed_calls(text, _RECIPIENT),
+        "xml": _xml_calls(text, schemas),
+    }[expected.dialect.syntax]
+    try:
+        found = list(calls)
+    except (ValueError, KeyError, RecursionError):
+        return []
+    return found if all(one.name in schemas and one.arguments[0] == "{" for one in found) else []
+
+
+def _json_at(text: str, start: int) -> tuple[str, int]:
+    """The source of the JSON value at `start`, and its end. Numbers keep all their digits."""
+    end = _DECODER.raw_decode(text, start)[1]
+    return text[start:end], end
+
+
+def _json_calls(text: str) -> Iterator[Parsed]:
+    at = 0
+    while (at := text.find("{", at)) >= 0:
+        call, at = _json_at(text, at)
+        fields, inside = {}, 0
+        while key := _KEY.match(call, inside):
+            fields[key[1]], inside = _json_at(call, key.end())
+        arguments = fields.get("arguments") or fields["parameters"]
+        yield Parsed(str(json.loads(fields["name"])), arguments)
+
+
+def _headed_calls(text: str, header: re.Pattern[str]) -> Iterator[Parsed]:
+    at = 0
+    while head := header.search(text, at):
+        arguments, at = _json_at(text, head.end())
+        yield Parsed(head[1], arguments)
+
+
+def _xml_calls(text: str, schemas: dict[str, Schema]) -> Iterator[Parsed]:
+    at = 0
+    while head := _FUNCTION.search(text, at):
+        if text.startswith("{", head.end()):
+            arguments, at = _json_at(text, head.end())
+        else:
+            arguments, at = _xml_arguments(text, head.end(), schemas[head[1]])
+        at = text.index("</function>", at)
+        yield Parsed(head[1], arguments)
+
+
+def _xml_arguments(text: str, at: int, root: Schema) -> tuple[str, int]:
+    schema, members = resolved(root, root), []
+    while parameter := _PARAMETER.match(text, at):
+        (name, value), at = parameter.groups(), parameter.end()
+        declared = schema.get("properties", {}).get(name, schema.get("additionalProperties", True))
+        members.append(f"{_dumps(name)}: {_xml_value(value, alternatives(declared, root))}")
+    return f"{{{', '.join(members)}}}", at
+
+
+def _xml_value(text: str, branches: Sequence[Schema]) -> str:
+    """The JSON for a parameter's text. Its schema decides whether 42 is a number or a string."""
+    literal = PYTHON_LITERALS.get(text, text)
+    if is_unquoted(branches):
+        listed = any(text in one.get("enum", ()) for one in branches)
+        null = literal == "null" and {"type": "null"} in branches and not listed
+        return literal if null else _dumps(text)
+    try:
+        json.loads(literal, parse_int=str, parse_constant=int)  # int() rejects NaN and Infinity
+    except ValueError:
+        return _dumps(text)
+    return literal
+
+
+def _dumps(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)

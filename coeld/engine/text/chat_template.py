@@ -1,0 +1,224 @@
+"""A conversation as a chat template takes it: messages, tools, calls and their results.
+
+Templates are written by models' authors for transformers, which hands arguments over as objects;
+some want them as text. Each is probed once for what it prints; what it would drop or reject is
+rewritten first (coeld.engine.text.history).
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from itertools import product
+from typing import Any, Final, NamedTuple
+
+from jinja2 import Template, TemplateError
+from msgspec.structs import replace
+
+from coeld.asking import Ask, Call, Effort, Message, Tool
+from coeld.engine.text import history
+from coeld.engine.text.history import Messages
+from coeld.engine.text.schemas import Schema, mapped
+from coeld.engine.text.tokenizer import Text
+from coeld.errors import BadRequest
+
+TEMPLATE_ERRORS: Final = (
+    *(TemplateError, TypeError, ValueError, LookupError, AttributeError),
+    *(ArithmeticError, RecursionError),
+)
+"""What a template's code raises about messages that it was not written for."""
+ID: Final = re.compile(r"[a-zA-Z0-9]{9}")
+"""Of a call, as Mistral's templates demand."""
+EFFORTS: Final[dict[Effort, str]] = {
+    "none": "low",
+    "minimal": "low",
+    "low": "low",
+    "medium": "medium",
+    "high": "high",
+    "xhigh": "high",
+    "max": "high",
+}
+"""In the words of gpt-oss."""
+TOOLS: Final = """You can call these tools:
+%s
+To call one, write nothing but this, with its name and its arguments as JSON:
+<tool_call>
+{"name": "…", "arguments": {…}}
+</tool_call>
+The answer comes in <tool_response>. Call a tool only if it helps."""
+DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
+PROBE: Final = "coeld_probe"
+
+
+class Support(NamedTuple):
+    """What a template prints."""
+
+    system: bool
+    later_system: bool
+    documents: bool
+    calls: bool
+    parallel_calls: bool
+    reasoning_with_preamble: bool
+    results: bool
+    orphan_results: bool
+
+
+def rendered(text: Text, ask: Ask) -> str:
+    """The prompt. Raises BadRequest."""
+    if text.template is None:
+        name = text.manifest.name
+        raise BadRequest(f"{name} has no chat template: use /v1/completions.", "messages")
+    support, messages = _support(text.template), ask.messages or ()
+    tools, documents, instructions = offered(ask), _documents(ask), []
+    if tools and not text.knows_tools:
+        listed = (json.dumps(_tool(one), ensure_ascii=False) for one in tools)
+        instructions.append(TOOLS % "\n".join(listed))
+    if documents and not support.documents:
+        instructions.append(DOCUMENTS % "\n\n".join(map(_document_text, documents)))
+    if instructions:
+        messages = tuple(history.with_instructions(messages, "\n\n".join(instructions)))
+    variables = _thinking(ask.effort) | ask.template | text.special_tokens
+    variables["documents"] = documents or None
+    try:
+        prompt = _render(text.template, _adapted(messages, support, text), tools, variables)
+    except TEMPLATE_ERRORS as exc:
+        raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
+    return prompt + (text.dialect.forced_opening if tools and ask.tool_choice == "required" else "")
+
+
+def _adapted(messages: Messages, support: Support, text: Text) -> Messages:
+    if not support.later_system:
+        messages = history.one_system_message(messages)
+    if not support.system:
+        messages = history.system_as_user(messages)
+    results = text.knows_tools and support.results
+    if not (results and support.orphan_results):
+        messages = history.results_as_user(messages, only_orphans=results)
+    if not (text.knows_tools and support.calls):
+        return history.calls_as_content(messages, text.dialect)
+    if not support.reasoning_with_preamble:
+        messages = history.preambles_as_reasoning(messages)
+    return messages if support.parallel_calls else history.one_call_per_turn(messages)
+
+
+def _render(
+    template: Template, messages: Messages, tools: Sequence[Tool], variables: Mapping[str, Any]
+) -> str:
+    """Some templates concatenate arguments or schema defaults, and need them as JSON text."""
+    errors = []
+    for text_arguments, text_defaults in product((False, True), repeat=2):
+        try:
+            return template.render(
+                variables,
+                messages=[_message(one, text_arguments) for one in messages],
+                tools=[_tool(one, text_defaults) for one in tools] or None,
+                add_generation_prompt=True,
+            )
+        except TEMPLATE_ERRORS as exc:
+            errors.append(exc)
+    raise errors[0]
+
+
+@lru_cache(maxsize=1)
+def _support(template: Template) -> Support:
+    def prints(*messages: Message, **variables: Any) -> bool:
+        variables |= {"bos_token": "", "eos_token": ""}
+        try:
+            return PROBE in _render(template, messages, [Tool(name="f")], variables)
+        except TEMPLATE_ERRORS:
+            return False
+
+    user, answer = Message(role="user", content="."), Message(role="assistant", content=".")
+    system = Message(role="system", content=PROBE)
+    result = Message(role="tool", content=PROBE, call_id="1", name="f")
+    call, probe = (
+        Call(id="1", name="f", arguments={"n": 1}),
+        Call(id="1", name=PROBE, arguments={"n": 1}),
+    )
+    calling, done = (
+        Message(role="assistant", content="", calls=(call,)),
+        replace(result, content="."),
+    )
+    return Support(
+        system=prints(system, user, answer),
+        later_system=prints(replace(system, content="."), user, answer, system, user),
+        documents=prints(user, documents=[{"doc_id": 0, "title": ".", "text": PROBE}]),
+        calls=prints(user, replace(calling, calls=(probe,)), done),
+        parallel_calls=prints(user, replace(calling, calls=(call, probe)), done, done),
+        reasoning_with_preamble=prints(user, replace(calling, content=".", reasoning="."), result),
+        results=prints(user, calling, result),
+        orphan_results=prints(result, answer, user),
+    )
+
+
+def _documents(ask: Ask) -> list[dict[str, Any]]:
+    """Each with the `text` and `doc_id` that templates print. Raises BadRequest."""
+    given = ask.documents or ask.template.get("documents") or ()
+    if not isinstance(given, list | tuple) or not all(isinstance(d, str | dict) for d in given):
+        raise BadRequest(
+            "documents must be a list of strings or of objects with text.", "documents"
+        )
+    objects = ({"text": one} if isinstance(one, str) else one for one in given)
+    return [
+        {
+            "doc_id": index,
+            **one,
+            "text": str(one.get("text") or json.dumps(one, ensure_ascii=False)),
+        }
+        for index, one in enumerate(objects)
+    ]
+
+
+def _document_text(document: Mapping[str, Any]) -> str:
+    return f"Document {document.get('title') or document['doc_id']}:\n{document['text']}"
+
+
+def offered(ask: Ask) -> tuple[Tool, ...]:
+    """The tools that may be called."""
+    return () if ask.tool_choice == "none" else ask.tools
+
+
+def _thinking(effort: Effort | None) -> dict[str, Any]:
+    """Variables by which templates of several families are told how much to think."""
+    if effort is None:
+        return {}
+    thinks = effort != "none"
+    return {"enable_thinking": thinks, "thinking": thinks, "reasoning_effort": EFFORTS[effort]}
+
+
+def _tool(tool: Tool, text_defaults: bool = False) -> dict[str, Any]:
+    parameters = tool.parameters or {"type": "object", "properties": {}}
+    if text_defaults:
+        parameters = mapped(parameters, _text_default)
+    function = {"name": tool.name, "description": tool.description, "parameters": parameters}
+    return {"type": "function", "function": function}
+
+
+def _text_default(schema: Schema, _path: str) -> Schema:
+    if schema.keys() & {"enum", "oneOf"} and not isinstance(schema.get("default", ""), str):
+        return schema | {"default": json.dumps(schema["default"])}
+    return schema
+
+
+def _message(message: Message, as_text: bool) -> dict[str, Any]:
+    """`as_text`: arguments of calls are JSON, not objects."""
+    found: dict[str, Any] = {"role": message.role, "content": message.content}
+    if message.reasoning:
+        found["reasoning_content"] = found["thinking"] = message.reasoning
+    if message.calls:
+        found["tool_calls"] = [_call(one, as_text) for one in message.calls]
+    if message.role == "tool":
+        found |= {"tool_call_id": _short(message.call_id), "name": message.name}
+    return found
+
+
+def _call(call: Call, as_text: bool) -> dict[str, Any]:
+    text = as_text and not isinstance(call.arguments, str)
+    arguments = json.dumps(call.arguments, ensure_ascii=False) if text else call.arguments
+    function = {"name": call.name, "arguments": arguments}
+    return {"id": _short(call.id), "type": "function", "function": function}
+
+
+def _short(ident: str) -> str:
+    return ident if ID.fullmatch(ident) else hashlib.sha256(ident.encode()).hexdigest()[:9]

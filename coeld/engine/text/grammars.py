@@ -1,0 +1,188 @@
+"""The grammar of an answer: a given form, calls of tools whose arguments fit their schemas, or both
+beside free text. Pure.
+
+In the language of llguidance: Lark, where <[5]> is the token 5 and @name another grammar. Whatever
+coeld.engine.text.output_parser takes for the start of a call must lead into the rules for calls
+here.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from coeld.asking import Form
+from coeld.engine.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark, either, literal
+from coeld.engine.text.calls import ARGUMENTS_FIRST, FENCE, SPACE, name_first, pattern_of
+from coeld.engine.text.dialects import CHANNEL, FUNCTION, HARMONY, LLAMA, MESSAGE, Expected
+
+TEXT: Final = "/(?s:.*)/"
+SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
+"""How most models were trained to write JSON; gpt-oss omits the spaces."""
+
+
+def grammar_of(expected: Expected, marks: Mapping[str, int]) -> str:
+    """`marks`: the markers that text in a grammar does not match, and their token ids."""
+    grammars = [{"name": "answer", "lark_grammar": _Rules(expected, marks).source()}]
+    if expected.form:
+        grammars.append(
+            _form(expected.form, JSON_OPTIONS if expected.dialect is HARMONY else SPACED)
+        )
+    return json.dumps({"grammars": grammars})
+
+
+def _form(form: Form, options: Mapping[str, Any]) -> dict[str, Any]:
+    if form.kind == "json_schema":
+        return {"name": "form", "json_schema": form.value | {"x-guidance": options}}
+    return {"name": "form", "lark_grammar": form.value}
+
+
+class _Rules:
+    """Writes the grammar."""
+
+    def __init__(self, expected: Expected, marks: Mapping[str, int]) -> None:
+        self._expected, self._dialect, self._marks = expected, expected.dialect, marks
+        self._lark = Lark(one_line=expected.required)
+        self._pad = "" if expected.required else "WS?"
+        write = ArgumentRules.as_xml if self._dialect.syntax == "xml" else ArgumentRules.as_json
+        self._arguments = {
+            tool.name: write(ArgumentRules(self._lark, tool.parameters)) for tool in expected.tools
+        }
+
+    def source(self) -> str:
+        start = self._harmony() if self._dialect is HARMONY else self._plain()
+        return "\n".join([*self._lark.lines, f"start: {start}"])
+
+    def _plain(self) -> str:
+        expected = self._expected
+        if not expected.required and not expected.form:
+            return f"{self._reasoning('')} {either(self._text_or_calls())}"
+        if expected.required and self._dialect.forced_opening:
+            return f"{self._json_call()} {self._rest_of_list()}"
+        answers = [] if expected.required else ["@form"]
+        if expected.tools:
+            openers = self._dialect.openers[: 1 if expected.required else None]
+            answers += [f"{self._mark(opener)} {self._calls(opener)}" for opener in openers]
+            if self._dialect is LLAMA:
+                answers.append(self._json_call())
+        line_break = r"/\n{1,2}/?"
+        return f"{self._reasoning(line_break)} {either(answers)}"
+
+    def _reasoning(self, after: str) -> str:
+        if self._expected.thoughts is None:
+            return ""
+        begin, end = self._expected.thoughts
+        markers = self._dialect.openers + self._dialect.closers
+        mentions = [self._mark(mark) for mark in markers if mark in self._marks]
+        body = f"({TEXT} {either(mentions)})*" if mentions else ""
+        body += f" {self._text_until(end)} {after}"
+        if not begin:
+            return body
+        openers = [self._mark(begin)]
+        if not after:  # free text follows, in which the marker could be spelled out
+            openers.append(self._lark.lazy(f"/{SPACE}/ {literal(begin)}"))
+        return f"({either(openers)} {body})?"
+
+    def _text_or_calls(self) -> Iterator[str]:
+        yield TEXT
+        for opener in self._dialect.openers:
+            yield f"{self._text_until(opener)} {self._calls(opener)}"
+        if self._dialect.syntax == "json":
+            yield f"{self._unmarked_call(FENCE)} {self._after_call()}"
+            in_list = rf"{FENCE}\[{SPACE}"
+            yield f"{self._unmarked_call(in_list)} {self._rest_of_list()}"
+
+    def _unmarked_call(self, before: str) -> str:
+        def head(heads: Sequence[Sequence[str]]) -> str:
+            pattern = (before + pattern_of(heads)).replace("/", r"\/")
+            return self._lark.lazy(f"/{pattern}/")
+
+        calls = [
+            f'{head(name_first(tool))} WS? {self._arguments[tool.name]} WS? "}}"'
+            for tool in self._expected.tools
+        ]
+        return either([*calls, f"{head([ARGUMENTS_FIRST])} WS? {self._arguments_then_name()}"])
+
+    def _calls(self, opener: str) -> str:
+        """Everything after the first marker. A model that is forced to call gets the documented
+        form only: left a choice, it may start one that it does not know how to finish."""
+        single = f"{self._call(opener)} {self._after_call()}"
+        if self._dialect.syntax != "json":
+            return single
+        listed = f'{self._pad} "[" {self._pad} {self._json_call()} {self._rest_of_list()}'
+        if self._expected.required:
+            return listed if self._dialect.listed else single
+        return either([single, listed])
+
+    def _rest_of_list(self) -> str:
+        more = f'("," WS? {self._json_call()})*' if self._expected.parallel else ""
+        return f'{more} WS? "]"'
+
+    def _after_call(self) -> str:
+        closers = [*map(self._mark, self._dialect.closers), '"```"']
+        close = f"(GAP? {either(closers)})?"
+        if not self._expected.parallel:
+            return close if self._dialect.closers else ""
+        another = either(f"{self._mark(one)} {self._call(one)}" for one in self._dialect.openers)
+        return f"{close} (GAP? {another} {close})* GAP?"
+
+    def _call(self, opener: str) -> str:
+        if self._dialect.syntax == "json":
+            return f"GAP? {self._json_call()}"
+        if self._dialect.syntax == "named":
+            call_id = f"({self._mark('[CALL_ID]')} /[a-zA-Z0-9]{{9}}/)?"
+            return self._name_then_arguments(f"{call_id} {self._mark('[ARGS]')}")
+        tag = "" if opener == FUNCTION else f"GAP? {literal(FUNCTION)}"
+        function = self._name_then_arguments(r'">\n"')
+        return f'{tag} {function} "</function>"'
+
+    def _name_then_arguments(self, between: str) -> str:
+        between = self._lark.rule(between)
+        calls = (f"{literal(name)} {between} {rule}" for name, rule in self._arguments.items())
+        return self._lark.rule(either(calls))
+
+    def _json_call(self) -> str:
+        """The name comes first. Granite would often start with the arguments, but then picks the
+        wrong tool more often, or names none."""
+        keys = self._lark.rule(f'"," WS? {either(map(_key, ("arguments", "parameters")))}')
+        calls = (f"{_string(name)} {keys} {rule}" for name, rule in self._arguments.items())
+        typed = f'({_key("type")} {_string("function")} "," WS?)?' if self._dialect is LLAMA else ""
+        return self._lark.rule(f'"{{" {self._pad} {typed} {_key("name")} {either(calls)} WS? "}}"')
+
+    def _arguments_then_name(self) -> str:
+        """Only tools that accept the arguments can be named, and the name cannot be left out."""
+        key = self._lark.rule(f'"," WS? {_key("name")}')
+        calls = (f"{rule} {key} {_string(name)}" for name, rule in self._arguments.items())
+        return self._lark.rule(f'{either(calls)} WS? "}}"')
+
+    def _harmony(self) -> str:
+        """Reasoning, perhaps a preamble for the user, then the answer or a call."""
+        expected, channel, message = self._expected, self._mark(CHANNEL), self._mark(MESSAGE)
+        text = self._lark.terminal(f"{TEXT} & ~({TEXT} {literal(MESSAGE)} {TEXT})")
+        aside = f'{message} {text} {self._mark("<|end|>")} {self._mark("<|start|>")} "assistant"'
+        body = f'((" " | " "? {self._mark("<|constrain|>")} " "?) "json")? {message}'
+        answers = []
+        if not expected.required:
+            answers.append(f'{channel} "final" {body} {"@form" if expected.form else text}')
+        if expected.tools:
+            to, where = '" to=functions."', f'{channel} ("commentary" | "analysis")'
+            answers.append(f"{where} {to} {self._name_then_arguments(body)}")
+            answers.append(f"{to} {self._name_then_arguments(f'{where} {body}')}")
+        preamble = "" if expected.form else f'({channel} "commentary" {aside})?'
+        return f'({channel} "analysis" {aside})? {preamble} {either(answers)}'
+
+    def _mark(self, mark: str) -> str:
+        return f"<[{self._marks[mark]}]>" if mark in self._marks else literal(mark)
+
+    def _text_until(self, mark: str) -> str:
+        """Free text, then a marker: as its own token or spelled out."""
+        spelled = self._lark.lazy(f"{TEXT} {literal(mark)}")
+        return either([spelled, f"{TEXT} {self._mark(mark)}"]) if mark in self._marks else spelled
+
+
+def _string(text: str) -> str:
+    """Matches `text` as a JSON string."""
+    return literal(literal(text))
+
+
+def _key(name: str) -> str:
+    return f"{_string(name)} COLON"

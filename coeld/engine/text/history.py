@@ -1,0 +1,107 @@
+"""Rewrites a conversation for chat templates that would drop or reject parts of it. Pure."""
+
+import json
+from collections.abc import Iterator, Sequence
+from itertools import groupby, takewhile
+
+from msgspec.structs import replace
+
+from coeld.asking import Call, Message
+from coeld.engine.text.dialects import Dialect
+
+Messages = Sequence[Message]
+
+
+def with_instructions(messages: Messages, text: str) -> Messages:
+    """Append text to the leading system message, or add one."""
+    if messages and messages[0].role == "system":
+        return [replace(messages[0], content=_joined(messages[0].content, text)), *messages[1:]]
+    return [Message(role="system", content=text), *messages]
+
+
+def one_system_message(messages: Messages) -> Messages:
+    """Leading ones are joined. Later ones become user text in place, to keep the prompt cache."""
+    leading = [one.content for one in takewhile(lambda one: one.role == "system", messages)]
+    others = system_as_user(messages[len(leading) :])
+    return with_instructions(others, _joined(*leading)) if leading else others
+
+
+def system_as_user(messages: Messages) -> Messages:
+    return _merge_users([replace(m, role="user") if m.role == "system" else m for m in messages])
+
+
+def calls_as_content(messages: Messages, dialect: Dialect) -> Messages:
+    return [
+        replace(one, content=f"{one.content}\n{_written(one.calls, dialect)}".lstrip(), calls=())
+        if one.calls
+        else one
+        for one in messages
+    ]
+
+
+def results_as_user(messages: Messages, only_orphans: bool = False) -> Messages:
+    """An orphan is a tool result whose call the client has trimmed from the history."""
+    found: list[Message] = []
+    for role, group in groupby(messages, lambda one: one.role):
+        if role != "tool" or (only_orphans and found and found[-1].calls):
+            found += group
+        else:
+            results = (f"<tool_response>\n{one.content}\n</tool_response>" for one in group)
+            found.append(Message(role="user", content="\n".join(results)))
+    return found if found == list(messages) else _merge_users(found)
+
+
+def preambles_as_reasoning(messages: Messages) -> Messages:
+    return [
+        replace(one, content="", reasoning=_joined(one.reasoning, one.content))
+        if one.calls and one.reasoning
+        else one
+        for one in messages
+    ]
+
+
+def one_call_per_turn(messages: Messages) -> Messages:
+    """Each call becomes a turn of its own, followed by its result."""
+    rounds: list[list[Message]] = []
+    for message in messages:
+        if message.role != "tool" or not rounds:
+            rounds.append([])
+        rounds[-1].append(message)
+    return [one for turn, *results in rounds for one in _split(turn, results)]
+
+
+def _split(turn: Message, results: list[Message]) -> Iterator[Message]:
+    if not turn.calls:
+        yield turn
+    for call in turn.calls:
+        yield replace(turn, calls=(call,))
+        turn = Message(role="assistant", content="")
+        if result := next((one for one in results if one.call_id == call.id), None):
+            results.remove(result)
+            yield result
+    yield from results
+
+
+def _merge_users(messages: Messages) -> Messages:
+    """Many templates insist that roles alternate."""
+    found: list[Message] = []
+    for role, group in groupby(messages, lambda one: one.role):
+        if role == "user":
+            found.append(Message(role=role, content=_joined(*(one.content for one in group))))
+        else:
+            found += group
+    return found
+
+
+def _written(calls: Sequence[Call], dialect: Dialect) -> str:
+    objects = [
+        json.dumps({"name": call.name, "arguments": call.arguments}, ensure_ascii=False)
+        for call in calls
+    ]
+    if dialect.listed:
+        return f"{dialect.openers[0]}[{', '.join(objects)}]"
+    return "\n".join(f"<tool_call>\n{one}\n</tool_call>" for one in objects)
+
+
+def _joined(*texts: str) -> str:
+    return "\n\n".join(filter(None, texts))

@@ -1,0 +1,91 @@
+"""Keeps an answer within its grammar: forbids every token that leads out of it.
+
+llguidance computes the mask in some ten microseconds a token. Its own table of a vocabulary takes
+seconds to make and 40 MB or more, so it is made when the first answer needs it.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
+from llguidance.gbnf_to_lark import any_to_lark
+from numpy.typing import NDArray
+from tokenizers import Tokenizer
+
+from coeld.asking import Form
+from coeld.engine.text.dialects import MARKS
+from coeld.engine.text.schemas import cause_of
+from coeld.errors import BadRequest
+
+WORD: Final = 32
+"""Tokens in a number of the mask."""
+_BITS: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
+BIASES: Final = np.where(_BITS == 1, np.float32(0), np.float32(-np.inf))
+"""For each byte of the mask what is added to eight logits: 0, or minus infinity."""
+LIMITS: Final = LLParserLimits(
+    max_items_in_row=20_000, step_max_items=500_000, step_lexer_fuel=2_000_000
+)
+"""Ten times the default: the start of a call is matched against all tools at once."""
+
+
+def in_lark(form: Form) -> Form:
+    """With an expression or a grammar of llama.cpp in Lark's language. Raises BadRequest."""
+    try:
+        text = (
+            f"start: /{regex_to_lark(form.value)}/"
+            if form.kind == "regex"
+            else any_to_lark(form.value)
+        )
+    except Exception as exc:  # the converter raises nothing narrower
+        raise BadRequest(f"{form.kind}: cannot be read: {exc}.", form.kind) from exc
+    return Form(kind="grammar", value=text)
+
+
+class Masking:
+    """The vocabulary of one model, as masks need it."""
+
+    def __init__(self, tokenizer: Tokenizer, vocab: int, ends: Sequence[int]) -> None:
+        """Raises BadRequest for a tokenizer that llguidance does not support."""
+        try:
+            self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends))
+        except ValueError as exc:
+            raise BadRequest(
+                "This model's tokenizer supports neither tools nor structured output "
+                f"({cause_of(str(exc))}). Ask without them."
+            ) from exc
+        self.marks = {
+            token.content: index
+            for index, token in tokenizer.get_added_tokens_decoder().items()
+            if token.content in MARKS and self.table.is_special_token(index)
+        }
+        """Markers that a grammar must name by id. llguidance treats every added <…> token as
+        special, including Qwen's, which the tokenizer does not."""
+
+
+class Mask:
+    """Of one answer. The decoder's thread."""
+
+    def __init__(self, masking: Masking, grammar: str, param: str) -> None:
+        """`param`: the field that the grammar is from. Raises BadRequest."""
+        self._param = param
+        self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=LIMITS)
+        self._check()
+        self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
+
+    def forbid(self, logits: NDArray[np.float32]) -> None:
+        """Raises BadRequest when the grammar is too complex to go on."""
+        self._matcher.unsafe_compute_mask_ptr(self._bits.ctypes.data, self._bits.nbytes)
+        self._check()
+        logits += BIASES.take(self._bits.view(np.uint8), axis=0).reshape(-1)[: len(logits)]
+
+    def add(self, token: int) -> bool:
+        """Whether the answer is complete. Raises BadRequest, as `forbid` does."""
+        self._matcher.consume_token(token)
+        self._check()
+        return bool(self._matcher.is_stopped())
+
+    def _check(self) -> None:
+        if self._matcher.is_error():
+            why = cause_of(self._matcher.get_error())
+            raise BadRequest(f"{self._param}: no answer can be kept to it: {why}.", self._param)

@@ -1,0 +1,225 @@
+"""Takes apart what a model writes: its answer, what it thinks before, and calls of tools. Pure.
+
+Text comes in pieces that end anywhere. A way of writing is a generator that pauses until there is
+more, so it is told in the order in which it is written. Tool calls come last in an answer. They are
+held until it ends, so that a client never receives one from output that was cut short.
+"""
+
+import re
+from collections.abc import Collection, Generator, Sequence
+from typing import Final, Literal, NamedTuple
+
+from coeld.engine.text.calls import (
+    ARGUMENTS_FIRST,
+    FENCE,
+    SPACE,
+    Parsed,
+    name_first,
+    parse_calls,
+    pattern_of,
+)
+from coeld.engine.text.dialects import (
+    CHANNEL,
+    CHANNEL_ENDS,
+    HARMONY,
+    LLAMA,
+    MESSAGE,
+    THINKING,
+    Expected,
+)
+
+Kind = Literal["text", "reasoning"]
+Steps = Generator[None, None, None]
+
+RECIPIENT: Final = "to=functions."
+BLANK: Final = " \t\r\n"
+_BEFORE_UNMARKED: Final = re.compile(rf"{FENCE}(\[{SPACE})?")
+
+
+class Said(NamedTuple):
+    """A piece of what was written."""
+
+    kind: Kind
+    text: str
+
+
+class Ending(NamedTuple):
+    """What is only known at the end of an answer."""
+
+    pieces: list[Said]
+    calls: Sequence[Parsed] = ()
+    incomplete_call: bool = False
+
+
+class Reader:
+    """Of one answer."""
+
+    def __init__(self, expected: Expected) -> None:
+        self._expected, self._source = expected, _Source()
+        self._steps = (_harmony if expected.dialect is HARMONY else _plain)(self._source, expected)
+
+    def push(self, text: str) -> list[Said]:
+        """What is certain now."""
+        self._source.text += text
+        next(self._steps, None)
+        found, self._source.said = self._source.said, []
+        return found
+
+    def finish(self, cut: bool = False) -> Ending:
+        """The rest, at the end of an answer. `cut`: the model had not finished."""
+        source = self._source
+        source.over, source.cut = True, cut
+        pieces = self.push("")
+        if not source.text or cut:
+            return Ending(pieces, incomplete_call=bool(source.text))
+        calls = parse_calls(source.text, self._expected)
+        return Ending(pieces if calls else [*pieces, Said("text", source.text)], calls)
+
+
+class _Source:
+    """What has been written and not read yet. What the steps leave unread is tool calls."""
+
+    def __init__(self) -> None:
+        self.text = ""
+        self.over = False
+        """Nothing more comes."""
+        self.cut = False
+        """The answer ended before the model had finished."""
+        self.said: list[Said] = []
+        self._spaces = ""
+        """Held back: at the end of a part, before another, they say nothing."""
+        self._fresh = False
+        """A part has just begun after another, and loses the spaces at its beginning."""
+
+    def say(self, kind: Kind, text: str) -> None:
+        if self._fresh:
+            text = text.lstrip()
+            self._fresh = not text
+        text = self._spaces + text
+        shown = text if self.over else text.rstrip()
+        self._spaces = text[len(shown) :]
+        if shown:
+            self.said.append(Said(kind, shown))
+
+    def turn(self) -> None:
+        """Another part begins."""
+        self._spaces, self._fresh = "", True
+
+    def take(self, length: int) -> str:
+        taken, self.text = self.text[:length], self.text[length:]
+        return taken
+
+
+def overlap(text: str, marks: Sequence[str]) -> int:
+    """Length of the longest end of `text` with which some mark begins."""
+    longest = 0
+    for mark in marks:
+        for size in range(min(len(mark) - 1, len(text)), longest, -1):
+            if text.endswith(mark[:size]):
+                longest = size
+                break
+    return longest
+
+
+def _until(source: _Source, kind: Kind, marks: Sequence[str]) -> Generator[None, None, str]:
+    """Pass on what comes before the first of these marks, and take it. Which it was, or as much of
+    it as came before the answer was cut; "" at the end."""
+    while True:
+        found = [(at, mark) for mark in marks if (at := source.text.find(mark)) >= 0]
+        at, mark = min(found, default=(len(source.text), ""))
+        begun = 0 if mark else overlap(source.text, marks)
+        if not source.over or (source.cut and begun > 1):
+            at -= begun
+        source.say(kind, source.take(at))
+        if mark or source.over:
+            return source.take(len(mark) or begun)
+        yield
+
+
+def _peek(source: _Source, marks: Collection[str]) -> Generator[None, None, str]:
+    """Which of these comes next, after spaces, or was cut off. "": none."""
+    while True:
+        text = source.text.lstrip(BLANK)
+        if mark := next((mark for mark in marks if text.startswith(mark)), ""):
+            return mark
+        begun = next((mark for mark in marks if mark.startswith(text)), "")
+        if source.over or not begun:
+            return begun if source.cut and len(text) > 1 else ""
+        yield
+
+
+def _plain(source: _Source, expected: Expected) -> Steps:
+    """Reasoning, if any, then text, up to the first call."""
+    thought = yield from _reasoning(source, expected)
+    openers = expected.dialect.openers if expected.tools else ()
+    if expected.required:
+        return
+    if expected.form:  # markers inside structured output are data
+        if (yield from _peek(source, openers)):
+            return
+        openers = ()
+    at_start = expected.thoughts or not thought  # as the grammar sees it
+    if at_start and (yield from _begins_unmarked_call(source, _unmarked_heads(expected))):
+        return
+    opener = yield from _until(source, "text", openers)
+    source.text = opener + source.text
+
+
+def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, bool]:
+    """Whether there was any."""
+    if expected.thoughts and not expected.thoughts.begin:
+        end = expected.thoughts.end
+    elif begin := (yield from _peek(source, THINKING)):
+        source.text, end = source.text.partition(begin)[2], THINKING[begin]
+    else:
+        return False
+    source.turn()
+    yield from _until(source, "reasoning", [end])
+    source.turn()
+    return True
+
+
+def _unmarked_heads(expected: Expected) -> dict[str, Sequence[str]]:
+    """The JSON tokens that begin a call without a marker, by their concatenation."""
+    if expected.dialect.syntax != "json" or (expected.form and expected.dialect is not LLAMA):
+        return {}
+    heads = [head for tool in expected.tools for head in name_first(tool)]
+    if heads and not expected.form:
+        heads.append(ARGUMENTS_FIRST)
+    return {"".join(head): head for head in heads}
+
+
+def _begins_unmarked_call(
+    source: _Source, heads: dict[str, Sequence[str]]
+) -> Generator[None, None, bool]:
+    while heads:
+        text = _BEFORE_UNMARKED.sub("", source.text, count=1)
+        dense = "".join(text.split())
+        if matching := [head for key, head in heads.items() if dense.startswith(key)]:
+            return bool(re.match(pattern_of(matching), text))
+        possible = any(key.startswith(dense) for key in heads)
+        if source.over or not (possible or "```json".startswith(source.text.lstrip())):
+            return possible and source.cut and bool(dense)
+        yield
+    return False
+
+
+def _harmony(source: _Source, expected: Expected) -> Steps:
+    """<|channel|>analysis<|message|>…<|end|><|start|>assistant<|channel|>final<|message|>…
+
+    A call is a message with a recipient, before or after the channel. Commentary without one is a
+    preamble for the user. What has no channel at all is a plain answer."""
+    kind: Kind = "text"
+    addressed = yield from _peek(source, [RECIPIENT] if expected.tools else [])
+    while addressed or (yield from _until(source, kind, CHANNEL_ENDS)):
+        while MESSAGE not in source.text and not source.over:
+            yield
+        head, _, body = source.text.partition(MESSAGE)
+        if addressed or (expected.tools and RECIPIENT in head):
+            return
+        source.text = body
+        source.turn()
+        visible = re.match(r"\s*(final|commentary)\b", head.rpartition(CHANNEL)[2])
+        kind = "text" if visible and "to=" not in head else "reasoning"
+        if kind == "text" and expected.form:  # markers inside structured output are data
+            yield from _until(source, kind, ())

@@ -1,0 +1,131 @@
+"""Builds the prompt of a request: prefill, an earlier `context`, and truncation of old turns."""
+
+import secrets
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from coeld.asking import Ask, Message
+from coeld.engine.text.chat_template import rendered
+from coeld.engine.text.history import system_as_user
+from coeld.engine.text.tokenizer import Context, Text
+from coeld.errors import BadRequest
+
+ANSWER_SHARE: Final = 8
+"""Truncation leaves one part in so many of the context free for the answer."""
+PLACEHOLDER: Final = secrets.token_hex(16)
+"""Marks a position in a rendered prompt."""
+
+
+class Prompt(NamedTuple):
+    """What the model reads."""
+
+    tokens: list[int]
+    source: str = ""
+    """The rendered conversation."""
+    dropped_messages: int = 0
+
+
+def prompt_for(text: Text, ask: Ask, context: Context) -> Prompt:
+    """Raises BadRequest, ContextTooLong."""
+    budget = context.tokens - min(ask.max_tokens or context.tokens, context.tokens // ANSWER_SHARE)
+    build = _continued if ask.context else _fresh
+    prompt = build(text, ask, context, budget)
+    context.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
+    return prompt
+
+
+def prefill_of(ask: Ask) -> str:
+    """The beginning of the answer, if the client has supplied one."""
+    last = ask.messages[-1] if ask.messages and ask.continue_final else None
+    return last.content if last and last.role == "assistant" and not last.calls else ""
+
+
+def prompt_of(text: Text, ask: Ask) -> str:
+    """The text of a conversation, ready for the assistant's turn. Raises BadRequest."""
+    messages = ask.messages or ()
+    if prefill := prefill_of(ask):
+        marked = (*messages[:-1], replace(messages[-1], content=prefill + PLACEHOLDER))
+        return _around_placeholder(text, replace(ask, messages=marked))[0]
+    if ask.continue_final and messages[-1:] == (Message(role="assistant", content=""),):
+        ask = replace(ask, messages=messages[:-1])
+    return rendered(text, ask)
+
+
+def _around_placeholder(text: Text, ask: Ask) -> tuple[str, str]:
+    before, found, after = rendered(text, ask).partition(PLACEHOLDER)
+    if not found:
+        raise BadRequest(
+            "The chat template omits assistant messages, so an earlier answer cannot be continued. "
+            "Use /v1/completions.",
+            "messages",
+        )
+    return before, after
+
+
+def _fresh(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
+    messages = ask.messages
+    if messages is None:
+        return Prompt(text.prompt_tokens(ask.prompt, context, "prompt"))
+    question = max((at for at, one in enumerate(messages) if one.role == "user"), default=0)
+
+    def starting_at(cut: int) -> Prompt:
+        kept = tuple(
+            one
+            for at, one in enumerate(messages)
+            if at >= cut or at == question or one.role == "system"
+        )
+        source = prompt_of(text, replace(ask, messages=kept))
+        return Prompt(text.tokens(source, context.counted), source, len(messages) - len(kept))
+
+    whole = starting_at(0)
+    if not ask.truncate or len(whole.tokens) <= budget:
+        return whole
+    cuts = list(_cuts(messages, question, max(1, context.tokens // 2)))
+    first = bisect_left(cuts[:-1], True, key=lambda cut: len(starting_at(cut).tokens) <= budget)
+    return starting_at(cuts[first])
+
+
+def _cuts(messages: Sequence[Message], question: int, step_bytes: int) -> Iterator[int]:
+    """Where the kept messages may begin: at a user turn, or at a tool round after the last one.
+
+    Cuts are about `step_bytes` apart, counted from the start. A growing conversation thus keeps the
+    same cut, and its prompt cache, for several turns.
+    """
+    size = step = last = 0
+    for at, message in enumerate(messages):
+        if message.role == "user" or (at > question and message.calls):
+            last = at
+            if size // step_bytes > step or at == question:
+                step = size // step_bytes
+                yield at
+        size += len(msgspec.json.encode(message))
+    yield last
+
+
+def _continued(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
+    """Ollama's `context`: the tokens of earlier turns, followed by the new one."""
+    earlier = ask.context or ()
+    text.check(earlier, "context")
+    source = _next_turn(text, ask, text.decode(earlier[: context.tokens]))
+    new = text.tokens(source, context.counted)
+    excess = len(earlier) + len(new) - budget
+    if not ask.truncate or excess <= 0:
+        return Prompt([*earlier, *new], source)
+    ends = [at for at, token in enumerate(earlier) if token in text.manifest.eos_tokens]
+    for dropped in range(2, len(ends), 2):  # in pairs, after the first (system) message
+        if ends[dropped] - ends[0] >= excess:
+            return Prompt([*earlier[: ends[0]], *earlier[ends[dropped] :], *new], source, dropped)
+    return _fresh(text, ask, context, budget)._replace(dropped_messages=max(1, len(ends)))
+
+
+def _next_turn(text: Text, ask: Ask, earlier: str) -> str:
+    """What follows the last token of the previous answer."""
+    if ask.messages is None:
+        return ask.prompt if isinstance(ask.prompt, str) else text.decode(ask.prompt or ())
+    new = [one for one in ask.messages if one.role != "system" or one.content not in earlier]
+    before = Message(role="user", content="."), Message(role="assistant", content=PLACEHOLDER)
+    return _around_placeholder(text, replace(ask, messages=(*before, *system_as_user(new))))[1]

@@ -1,0 +1,283 @@
+"""The tokenizer: text becomes tokens, and generated tokens become a stream of text.
+
+The tokenizers library needs over 100 bytes per character and cannot be interrupted. A text is
+therefore cut where no token spans the cut, and each chunk is processed behind the end of the one
+before, so that it is not treated as the start of a text (sentencepiece would add a space).
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
+
+from tokenizers import Tokenizer
+from tokenizers.decoders import DecodeStream
+
+from coeld.engine.sampler import Likely
+from coeld.engine.text.dialects import CHANNEL, HARMONY, MARKS, MESSAGE, dialect_of
+from coeld.engine.text.output_parser import Ending, Reader, Said, overlap
+from coeld.errors import BadModelFile, BadRequest, ContextTooLong
+from coeld.store.chat_template import compile_template
+from coeld.store.manifest import Manifest
+from coeld.store.store import Store
+
+EXCESS_COUNTED: Final = 8192
+"""Tokens beyond the context after which an overlong prompt is refused without counting on."""
+NO_TOKENIZER: Final = '{"model": {"type": "WordLevel", "vocab": {}, "unk_token": ""}}'
+"""Stands in for a model whose source had none."""
+CHUNK_CHARS: Final = 1 << 15
+CHUNK_TOKENS: Final = 1 << 13
+OVERLAP_CHARS: Final = 256
+OVERLAP_TOKENS: Final = 8
+CUTS_TRIED: Final = 16
+WORD_END: Final = re.compile(r"(?<=\w)\W")
+HALF: Final = "\ufffd"
+"""What half a character is decoded to."""
+
+
+class Context(NamedTuple):
+    """The longest request, prompt and answer together."""
+
+    tokens: int
+    limit: str
+    """Whose, for people."""
+    advice: str
+
+    @property
+    def counted(self) -> int:
+        """Up to this length the tokens of a prompt are counted exactly."""
+        return self.tokens + min(self.tokens, EXCESS_COUNTED)
+
+    def room(self, prompt: Sequence[int], tokens_max: int | None, param: str) -> int:
+        """How many tokens may follow a prompt, at most `tokens_max`. Raises ContextTooLong, naming
+        `param`, the field that the prompt came in."""
+        left = self.tokens - len(prompt)
+        if left < 1:
+            many = f"more than {self.counted}" if len(prompt) > self.counted else len(prompt)
+            raise ContextTooLong(
+                f"{_subject(param)} has {many} tokens and exceeds the available context size of "
+                f"{self.tokens} tokens, {self.limit}: {self.advice} (context_length_exceeded)",
+                param,
+            )
+        return min(tokens_max or left, left)
+
+
+def _subject(param: str) -> str:
+    """For an error message; one text of a batch is named with its index."""
+    return param if "[" in param else f"The {param.replace('messages', 'prompt')}"
+
+
+class Text:
+    """The tokenizer and chat template of one model."""
+
+    def __init__(self, manifest: Manifest, store: Store) -> None:
+        """Raises BadModelFile when the tokenizer or the template cannot be read."""
+        self.manifest = manifest
+        ref = manifest.tokenizer
+        try:
+            source = store.blob_path(ref).read_text("utf-8") if ref else NO_TOKENIZER
+            self.tokenizer = Tokenizer.from_str(source)
+            template = manifest.chat_template
+            self.written = store.blob_path(template).read_text("utf-8") if template else ""
+            self.template = compile_template(self.written) if self.written else None
+        except (OSError, ValueError) as exc:
+            raise BadModelFile(
+                f"tokenizer or chat template of {manifest.name} cannot be read ({exc}). "
+                "Remove the model and add it again."
+            ) from exc
+        self.masking: Any = None
+        """What coeld.engine.answer keeps answers to their form with; made when it is needed."""
+        added = self.tokenizer.get_added_tokens_decoder().items()
+        self.control = {token.content: index for index, token in added if token.special}
+        channels = {CHANNEL, MESSAGE} <= self.control.keys()
+        self.dialect = HARMONY if channels else dialect_of(self.written)
+        self.knows_tools = "tools" in self.written
+        self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
+
+    def encode(self, text: str, limit: int | None = None) -> list[int]:
+        """Token ids of a plain prompt, with the beginning-of-text token if the model wants one.
+        Encoding may stop as soon as there are more than `limit`.
+
+        Raises BadRequest when the model has no tokenizer.
+        """
+        if self.manifest.tokenizer is None:
+            raise BadRequest(
+                f"{self.manifest.name} came without a tokenizer: it can only be measured, with "
+                "coeld bench.",
+                "prompt",
+            )
+        ids = self.tokens(text, limit)
+        bos = self.manifest.bos_token
+        return [bos, *ids] if self.manifest.add_bos and bos is not None else ids
+
+    def tokens(self, text: str, limit: int | None = None) -> list[int]:
+        """Token ids of a text as it is; see `encode`."""
+        ids: list[int] = []
+        for chunk in encoded(self.tokenizer, text):
+            ids += chunk
+            if limit is not None and len(ids) > limit:
+                break
+        return ids
+
+    def prompt_tokens(
+        self, prompt: str | Sequence[int] | None, context: Context, param: str
+    ) -> list[int]:
+        """Of a plain text, or as they were given. Raises BadRequest, ContextTooLong."""
+        if isinstance(prompt, str):
+            tokens = self.encode(prompt, context.counted)
+        else:
+            tokens = list(prompt or ())
+            self.check(tokens, param)
+        if not tokens:
+            raise BadRequest(f"{_subject(param)} is empty: there is nothing to read.", param)
+        context.room(tokens, None, param)
+        return tokens
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Raises BadRequest."""
+        self.check(tokens, "tokens")
+        return str(self.tokenizer.decode(tokens, skip_special_tokens=False))
+
+    def check(self, tokens: Iterable[int], param: str) -> None:
+        """Raises BadRequest, naming `param`, if this model has no such tokens."""
+        vocab = self.manifest.shape.vocab
+        if any(not 0 <= token < vocab for token in tokens):
+            raise BadRequest(f"{param}: tokens of this model are below {vocab}.", param)
+
+    def stream(
+        self, stop: Sequence[str] = (), reader: Reader | None = None, before: Sequence[int] = ()
+    ) -> "Stream":
+        """`before`: the plain prompt that is to be continued."""
+        tail = whole_tail(self.tokenizer, before, len(before))
+        return Stream(self.tokenizer, stop, reader, self._marks if reader else {}, tail)
+
+    def logprob(self, likely: Sequence[Likely]) -> dict[str, Any]:
+        """Fields of coeld.asking.Logprob, of the first and of those in its place."""
+        first, *top = (self._logprob(one) for one in likely)
+        return first | {"top": top}
+
+    def _logprob(self, likely: Likely) -> dict[str, Any]:
+        text = self.tokenizer.decode([likely.token], skip_special_tokens=False)
+        return {"token": text, "logprob": likely.logprob, "bytes": [*text.encode()]}
+
+    @property
+    def special_tokens(self) -> dict[str, str]:
+        """As the variables of a chat template."""
+        eos = next(iter(self.manifest.eos_tokens), None)
+        return {"bos_token": self._token(self.manifest.bos_token), "eos_token": self._token(eos)}
+
+    def _token(self, token: int | None) -> str:
+        return "" if token is None else self.tokenizer.id_to_token(token) or ""
+
+
+class Stream:
+    """Of one answer."""
+
+    def __init__(
+        self,
+        tokenizer: Tokenizer,
+        stop: Sequence[str],
+        reader: Reader | None,
+        marks: Mapping[int, str],
+        before: Sequence[int] = (),
+    ) -> None:
+        """`reader`: None shows all as text; `marks`: control tokens that it reads; `before`: what
+        the text goes on after. Sentencepiece drops the first space of a text, and of one that
+        continues another there is none to drop."""
+        self._tokenizer, self._reader, self._marks = tokenizer, reader, marks
+        self._decode = DecodeStream(skip_special_tokens=True)
+        for token in before:
+            self._decode.step(tokenizer, token)
+        self._stop = [text for text in stop if text]
+        self._held = ""
+        self.stopped_by: str | None = None
+        """The stop string that ended the answer."""
+
+    def push(self, token: int) -> tuple[list[Said], bool]:
+        """What is now certain, and whether a stop text was completed (it is cut off)."""
+        text = self._marks.get(token) or self._decode.step(self._tokenizer, token) or ""
+        if self._reader is None:
+            return self._before_stop([Said("text", text)])
+        return self._before_stop(self._reader.push(text))
+
+    def finish(self, cut: bool = False) -> Ending:
+        """What was held back, and the tool calls. `cut`: the model had not finished."""
+        if self.stopped_by is not None:
+            return Ending([])
+        ending = self._reader.finish(cut) if self._reader else Ending([])
+        found, stopped = self._before_stop(ending.pieces)
+        if stopped:
+            return Ending(found)
+        return ending._replace(pieces=[*found, Said("text", self._held)] if self._held else found)
+
+    def _before_stop(self, pieces: Sequence[Said]) -> tuple[list[Said], bool]:
+        """Stop texts count in the answer alone."""
+        found: list[Said] = []
+        for said in pieces:
+            if said.kind != "text":
+                found.append(said)
+                continue
+            self._held += said.text
+            ends = {at: stop for stop in self._stop if (at := self._held.find(stop)) >= 0}
+            keep = overlap(self._held, self._stop) if self._stop and not ends else 0
+            shown = self._held[: min(ends, default=len(self._held) - keep)]
+            self._held = self._held[len(self._held) - keep :] if keep else ""
+            if shown:
+                found.append(Said("text", shown))
+            if ends:
+                self.stopped_by = ends[min(ends)]
+                return found, True
+        return found, False
+
+
+def encoded(tokenizer: Tokenizer, text: str) -> Iterator[list[int]]:
+    """The tokens of the whole text. Only inside a run of CHUNK_CHARS without a word end may they
+    be split differently than in a single pass."""
+    start = 0
+    while start < len(text):
+        end = _next_cut(tokenizer, text, start + CHUNK_CHARS)
+        yield _continuation(tokenizer, text, start, end) or _encode(tokenizer, text[start:end])
+        start = end
+
+
+def decoded(tokenizer: Tokenizer, tokens: Sequence[int]) -> Iterator[str]:
+    """The text of the tokens, special ones included."""
+    start = 0
+    while start < len(tokens):
+        ends = range(start + CHUNK_TOKENS, start + CHUNK_TOKENS + CUTS_TRIED)
+        end = next((at for at in ends if whole_tail(tokenizer, tokens, at)), ends[0])
+        before = whole_tail(tokenizer, tokens, start)
+        text = tokenizer.decode([*before, *tokens[start:end]], skip_special_tokens=False)
+        yield text[len(tokenizer.decode(before, skip_special_tokens=False)) :]
+        start = end
+
+
+def whole_tail(tokenizer: Tokenizer, tokens: Sequence[int], end: int) -> Sequence[int]:
+    """The fewest tokens before `end` that decode to whole characters; empty if none are near."""
+    for start in reversed(range(max(0, end - OVERLAP_TOKENS), end)):
+        text = tokenizer.decode(tokens[start:end])
+        if text and HALF not in text:
+            return tokens[start:end]
+    return ()
+
+
+def _next_cut(tokenizer: Tokenizer, text: str, earliest: int) -> int:
+    if earliest + CHUNK_CHARS >= len(text):
+        return len(text)
+    word_ends = (end.start() for end in WORD_END.finditer(text, earliest, earliest + CHUNK_CHARS))
+    cuts = chain(islice(word_ends, CUTS_TRIED), range(earliest, earliest + CUTS_TRIED))
+    return next(
+        (at for at in cuts if _continuation(tokenizer, text, at, at + OVERLAP_CHARS)), earliest
+    )
+
+
+def _continuation(tokenizer: Tokenizer, text: str, start: int, end: int) -> list[int]:
+    """The tokens of text[start:end] in context; empty if a token spans `start`."""
+    left = max(0, start - OVERLAP_CHARS)
+    before, both = _encode(tokenizer, text[left:start]), _encode(tokenizer, text[left:end])
+    return both[len(before) :] if both[: len(before)] == before else []
+
+
+def _encode(tokenizer: Tokenizer, text: str) -> list[int]:
+    # Only the batch call releases the GIL.
+    return list(tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids)

@@ -1,1 +1,0 @@
-"""How engines call each other: connections, one client for all calls, one server."""

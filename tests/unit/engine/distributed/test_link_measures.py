@@ -1,0 +1,100 @@
+"""What probes on loopback tell of a link."""
+
+import queue
+import threading
+
+import pytest
+
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.link_monitor import Watch, probe
+from coeld.engine.distributed.links import SURE
+from coeld.errors import PeerError
+from coeld.ids import ModelHash, NodeId
+from coeld.routes import RouteTable
+from tests.harness.peer_ends import CALLER, SERVER
+
+
+def samples(pool: Peers) -> list[int]:
+    """Round trips that were measured, µs."""
+    peer = pool.meter._peers.get(SERVER)
+    return list(peer.rtts_us) if peer else []
+
+
+def test_a_probe_measures_without_a_call_and_a_stranger_is_not_measured(server, pool) -> None:
+    where = (server.host, server.port)
+    probe(pool, SERVER, where)
+    assert len(samples(pool)) == 1
+    assert pool.stats == {}
+    with pytest.raises(PeerError, match="another device"):
+        probe(pool, NodeId("d" * 16), where)
+    server.close()
+    with pytest.raises(PeerError):
+        probe(pool, SERVER, where)
+    assert pool.stats == {}, "it is no failed call"
+
+
+def test_the_first_probes_tell_the_bandwidth_and_later_ones_only_after_prompts(
+    server, pool
+) -> None:
+    for _ in range(SURE + 2):
+        probe(pool, SERVER, (server.host, server.port))
+    assert pool.meter.look([SERVER])[0].mb_per_s > 0
+    assert (len(pool.meter._peers[SERVER].rates), server.refused) == (SURE, 0)
+    pool.meter.carried(SERVER)
+    assert pool.meter.wants_rate(SERVER)
+
+
+def test_while_lots_are_loaded_at_either_end_nothing_is_measured(server, pool) -> None:
+    where = (server.host, server.port)
+    server.busy = True
+    probe(pool, SERVER, where)
+    assert samples(pool) == []
+    server.busy, pool.meter.paused = False, True
+    probe(pool, SERVER, where)
+    assert samples(pool) == []
+    pool.meter.paused = False
+    probe(pool, SERVER, where)
+    assert len(samples(pool)) == 1
+
+
+def test_the_watch_probes_silent_peers_and_tells_changes_once(server, pool) -> None:
+    said: list[list[list[object]]] = []
+    watch = Watch(lambda: pool, lambda event, links: said.append(links))
+    watch.look(pool)
+    gone = NodeId("9" * 16)
+    addresses = {
+        SERVER: (server.host, server.port),
+        CALLER: ("127.0.0.1", 1),
+        gone: ("127.0.0.1", 1),
+    }
+    pool.board.pin(RouteTable(ModelHash("5e" * 32), 1, {}, addresses))
+    assert said == []
+    for _ in range(SURE):
+        watch.look(pool)
+    assert [[link[0] for link in links] for links in said] == [[SERVER]]
+    watch.stop()
+    watch.run()
+
+
+def test_a_watch_that_is_stopped_ends() -> None:
+    watch = Watch(lambda: None, lambda *_: None)
+    thread = threading.Thread(target=watch.run)
+    thread.start()
+    watch.stop()
+    thread.join(5)
+    assert not thread.is_alive()
+
+
+def test_a_new_peer_is_measured_at_once(server, pool, monkeypatch) -> None:
+    monkeypatch.setattr("coeld.engine.distributed.link_monitor.LOOK_S", 3600)
+    said = queue.Queue()
+    pool.board.pin(RouteTable(ModelHash("5e" * 32), 1, {}, {SERVER: (server.host, server.port)}))
+    watch = Watch(lambda: pool, lambda _event, links: said.put(links))
+    thread = threading.Thread(target=watch.run)
+    thread.start()
+    try:
+        watch.notice([SERVER])
+        assert [link[0] for link in said.get(timeout=30)] == [SERVER]
+    finally:
+        watch.stop()
+        thread.join()

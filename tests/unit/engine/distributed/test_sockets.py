@@ -1,0 +1,80 @@
+"""Connections whose first packet gets lost: a listener whose queue is full drops it, as bad links
+do. The kernel alone would try again after a second."""
+
+import select
+import socket
+import time
+
+import pytest
+
+from coeld.engine.distributed import sockets
+from coeld.engine.distributed.client import Peer
+from coeld.engine.distributed.connection import Connection
+from coeld.engine.distributed.frames import MAGIC
+from tests.harness.peer_ends import CALLER, SERVER, Crowd, introduction
+
+KERNEL_S = 1.0
+
+
+@pytest.fixture
+def crowd():
+    made = Crowd()
+    yield made
+    made.listener.close()
+
+
+def test_a_call_does_not_wait_for_the_kernel_to_connect_again(crowd) -> None:
+    began_s = time.monotonic()
+    connection = Peer(SERVER, crowd.address, introduction(CALLER))
+    crowd.free()
+    arrived: list[socket.socket] = []
+    while not arrived and time.monotonic() < began_s + 2 * KERNEL_S:
+        left_s = min(max(0.0, connection._redial_at_s - time.monotonic()), KERNEL_S)
+        arrived = select.select([crowd.listener], [], [], left_s)[0]
+        connection.pump()
+    with crowd.listener.accept()[0] as accepted:
+        assert time.monotonic() - began_s < KERNEL_S
+        connection.pump()
+        assert accepted.recv(len(MAGIC)) == MAGIC
+        sock, connection._redial_at_s = connection.sock, 0.0
+        connection.pump()
+        assert (connection.sock, connection.connected) == (sock, True)
+    connection.close()
+
+
+def test_a_kernel_that_cannot_be_told_to_send_again_sooner_will_do() -> None:
+    unknown = {(socket.IPPROTO_TCP, option) for option, _value in sockets.LOSSES}
+    told: set[tuple[int, int]] = set()
+
+    class OldKernel:
+        def setsockopt(self, level: int, option: int, _value: int) -> None:
+            if (level, option) in unknown:
+                raise OSError(92, "Protocol not available")
+            told.add((level, option))
+
+    sockets.prepare(OldKernel())
+    assert told == {(level, option) for level, option, _value in sockets.OPTIONS}
+
+
+def test_small_frames_are_sent_under_reno_and_large_ones_as_the_system_has_it() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connection = Connection(socket.create_connection(listener.getsockname()))
+        other = listener.accept()[0]
+        usual, found = control(other), []
+        for size in (1, sockets.SMALL_BYTES, sockets.SMALL_BYTES + 1, 1):
+            connection.send([bytes(size)], 1.0)
+            found.append(control(connection.sock))
+        assert found == [b"reno", b"reno", usual, b"reno"]
+        connection.close()
+        other.close()
+
+
+def control(sock: socket.socket) -> bytes:
+    """The congestion control's name."""
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
+
+
+@pytest.mark.parametrize("host", ["a..b", "x" * 64, "localhost", "", "1.2.3", "fe80::1::2"])
+def test_what_is_no_address_is_not_asked_of_a_name_service(host: str) -> None:
+    with pytest.raises(OSError, match="illegal IP address"):
+        sockets.dial((host, 9))

@@ -1,0 +1,231 @@
+"""The prefix cache and the memory budget, through the scheduler: alone, pipelined and in a
+group."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from coeld.engine.memory.disk_cache import DiskCache
+from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.errors import Overloaded
+from tests.harness.span_devices import (
+    CHAIN,
+    PROMPT,
+    A,
+    B,
+    C,
+    D,
+    becomes,
+    gathered,
+    random_route,
+    random_tokens,
+    released,
+    routed,
+    table,
+)
+
+SYSTEM = random_tokens(Random(0), 2 * PAGE_TOKENS + 9)
+
+
+@pytest.fixture(params=["alone", "pipeline", "group"])
+def swarm(request, device):
+    devices = [device(node) for node in (A, B, C)[: 1 if request.param == "alone" else 3]]
+    return gathered(devices) if request.param == "group" else routed(devices, CHAIN[: len(devices)])
+
+
+def turn(asked, prompt, tokens: int = 6):
+    return asked.ask(tokens, prompt, cache_prompt=True)
+
+
+def limit(devices, pages: float) -> None:
+    """To so many pages as these devices fill them, saved inputs included."""
+    devices[0].ask(1, [3], cache_prompt=True)
+    assert released(*devices)
+    for kv in (each.model.kv for each in devices):
+        kv.limit_bytes = int(pages * kv.bytes)
+
+
+def test_each_turn_computes_only_what_is_new_whichever_device_is_asked(swarm, device) -> None:
+    alone, history = device(D), turn(swarm[0], SYSTEM).tokens
+    for asked in (*swarm, swarm[0]):
+        request = turn(asked, [*history, 40, 41])
+        assert (request.reused, request.computed_tokens) == (len(history) - 1, 3 + 5)
+        assert request.listener.tokens == alone.answer(6, request.prompt)
+        history = request.tokens
+
+
+def test_interleaved_conversations_all_stay_and_share_their_beginning(swarm) -> None:
+    talks = [turn(swarm[0], [*SYSTEM, 10 + n]).tokens for n in range(10)]
+    assert released(*swarm)
+    for _ in range(2):
+        for at, talk in enumerate(talks):
+            turn(swarm[0], [99 - at] * 40)  # a client asks for a title
+            request = turn(swarm[0], [*talk, 5])
+            assert request.reused == len(talk) - 1
+            talks[at] = request.tokens
+    (root,) = swarm[0].model.kv._roots.values()
+    assert [page.keys for page in root.children].count(SYSTEM[:PAGE_TOKENS]) == 1
+
+
+def test_requests_that_arrive_together_compute_their_common_prefix_once(swarm, device) -> None:
+    requests = [swarm[0].submit(4, [*SYSTEM, 10 + n], cache_prompt=True) for n in range(5)]
+    swarm[0].finish()
+    assert all(request.reused >= 2 * PAGE_TOKENS for request in requests[1:])
+    alone = device(D)
+    assert all(each.listener.tokens == alone.answer(4, each.prompt) for each in requests)
+
+
+def test_a_request_that_forbids_it_neither_uses_the_cache_nor_leaves_anything(swarm) -> None:
+    swarm[0].ask(6, SYSTEM)
+    assert becomes(lambda: not any(each.model.kv.bytes for each in swarm))
+    assert (turn(swarm[0], SYSTEM).reused, swarm[0].ask(6, SYSTEM).reused) == (0, 0)
+
+
+@pytest.mark.parametrize("seed", range(15))
+def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(device, seed) -> None:
+    rng, devices, alone = Random(seed), [device(node) for node in (A, B, C)], device(D)
+    said = [[*SYSTEM[: rng.randrange(140)], *random_tokens(rng, 9)] for _ in range(3)]
+    for step in range(8):
+        if rng.random() < 0.5:
+            gathered(devices[: rng.randint(2, 3)], None)
+        else:
+            routed(devices, random_route(rng))
+        if rng.random() < 0.2:
+            rng.choice(devices).model.kv.trim(1 << 62)
+        prompts = [talk[: rng.choice((200, rng.randint(1, len(talk))))] for talk in said]
+        asked = rng.choice(devices[:2])
+        asked.scheduler.speculate = rng.random() < 0.5
+        prompts = [[*prompt, *random_tokens(rng, rng.randint(1, 5))] for prompt in prompts]
+        requests = [asked.submit(rng.randint(1, 30), each, cache_prompt=True) for each in prompts]
+        asked.finish()
+        for request in requests:
+            expected = alone.answer(request.tokens_max, request.prompt)
+            assert request.listener.tokens == expected, f"{seed=} {step=}"
+        said = [request.tokens for request in requests]
+
+
+def test_a_conversation_outlives_the_asked_device_in_mid_answer(device, expected) -> None:
+    devices = gathered([device(node) for node in (A, B, C)], (3, 1, 1))
+    devices[0].until(devices[0].submit(cache_prompt=True), 3)
+    devices[0].close()
+    again = turn(devices[1], PROMPT)
+    assert (again.reused, again.listener.tokens) == (len(PROMPT) - 1, expected[:6])
+
+
+def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(device) -> None:
+    asked = device(A)
+    exact, narrow = table([asked]), replace(table([asked]), narrow=(1,))
+    asked.follow(narrow)
+    begun_narrow = asked.until(asked.submit(cache_prompt=True), 5)
+    asked.follow(exact)
+    asked.finish()
+    assert turn(asked, begun_narrow.tokens).reused == 0
+    begun_exact = asked.until(asked.submit(prompt=SYSTEM, cache_prompt=True), 5)
+    asked.follow(narrow)
+    asked.finish()
+    asked.follow(exact)
+    assert turn(asked, begun_exact.tokens).reused == len(SYSTEM) + 4
+
+
+def test_the_least_recently_used_prefix_gives_way(swarm) -> None:
+    limit(swarm, 3)
+    for token in (10, 11, 12, 10, 13):
+        turn(swarm[0], [token] * 9)
+        assert released(*swarm)
+    assert [turn(swarm[0], [token] * 9).reused for token in (10, 13, 11)] == [8, 8, 0]
+
+
+def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm, device) -> None:
+    limit(swarm, 5)
+    requests = [swarm[0].submit(150, [10 + n] * 9, cache_prompt=n % 2 == 0) for n in range(8)]
+    while swarm[0].scheduler.active:
+        swarm[0].scheduler.turn()
+        assert all(each.model.kv.bytes <= each.model.kv.limit_bytes for each in swarm)
+    alone = device(D)
+    assert all(each.listener.tokens == alone.answer(150, each.prompt) for each in requests)
+    assert swarm[0].scheduler.preemptions > 0
+
+
+def test_saved_inputs_are_dropped_before_a_request_is_refused(device) -> None:
+    devices = gathered([device(A), device(B)])
+    limit(devices, 2.9)
+    assert devices[0].answer(6, SYSTEM) == device(D).answer(6, SYSTEM)
+
+
+def test_a_lone_request_beyond_the_limit_ends_by_length_or_says_what_to_do(device) -> None:
+    asked = device(A)
+    asked.scheduler.patience_s = 0
+    limit([asked], 2)
+    assert len(asked.ask(200).tokens) == 2 * PAGE_TOKENS + 1
+    with pytest.raises(Overloaded, match="kv_cache_bits = 8"):
+        asked.ask(6, SYSTEM)
+
+
+def test_an_8_bit_cache_gives_the_same_tokens_on_any_placement(device) -> None:
+    expected = device(D, kv_bits=8).answer(prompt=SYSTEM)
+    devices = gathered([device(A, kv_bits=8), device(B), device(C)])
+    request = devices[0].until(devices[0].submit(prompt=SYSTEM, cache_prompt=True), 5)
+    assert turn(devices[1], SYSTEM).reused == 0, "it has 16 bits"
+    devices[1].server.close()
+    devices[0].finish()
+    assert request.listener.tokens == expected
+
+
+@pytest.fixture
+def restarted(device, tmp_path):
+    def start(identity: str = "model", bytes_max: int = 10**9):
+        made = device(A)
+        made.model.kv.disk = DiskCache(tmp_path / "cache", bytes_max, identity)
+        return made
+
+    return start
+
+
+def used(asked, times: int, prompt=SYSTEM):
+    for _ in range(times):
+        request = turn(asked, prompt)
+        asked.model.kv.disk.write()
+    return request
+
+
+def test_only_prefixes_that_are_used_again_survive_a_restart(restarted, tmp_path) -> None:
+    used(restarted(), 1)
+    assert not (tmp_path / "cache").exists()
+    expected = used(restarted(), 2).tokens
+    request = turn(restarted(), SYSTEM)
+    assert (request.reused, request.tokens) == (2 * PAGE_TOKENS, expected)
+    modes = [path.stat().st_mode & 0o777 for path in sorted(tmp_path.rglob("*"))]
+    assert modes == [0o700, 0o600, 0o600]
+    assert turn(restarted("another model"), SYSTEM).reused == 0
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda data, _other: data[:-9],
+        lambda data, _other: data[:5000] + bytes([data[5000] ^ 1]) + data[5001:],
+        lambda _data, _other: b"",
+        lambda _data, other: other,
+    ],
+    ids=["cut", "one bit", "empty", "of another page"],
+)
+def test_a_damaged_file_is_dropped_and_never_used(restarted, tmp_path, damage) -> None:
+    expected, paths = used(restarted(), 2).tokens, sorted((tmp_path / "cache").iterdir())
+    contents = [path.read_bytes() for path in paths]
+    for path, data, other in zip(paths, contents, contents[::-1], strict=True):
+        path.write_bytes(damage(data, other))
+    request = turn(restarted(), SYSTEM)
+    assert (request.reused, request.tokens) == (0, expected)
+    assert sum(path.exists() for path in paths) == 1
+
+
+def test_size_and_writes_of_the_disk_cache_are_bounded(restarted, tmp_path) -> None:
+    used(restarted(), 2)
+    size = max(path.stat().st_size for path in (tmp_path / "cache").iterdir())
+    asked = restarted(bytes_max=3 * size)
+    for token in (10, 11, 12):
+        used(asked, 2, [token] * len(SYSTEM))
+    assert len([*(tmp_path / "cache").iterdir()]) == 3
+    found = [turn(restarted(), [token] * len(SYSTEM)).reused for token in (10, 11, 12)]
+    assert found == [2 * PAGE_TOKENS, PAGE_TOKENS, 0]

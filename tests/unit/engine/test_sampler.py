@@ -1,0 +1,75 @@
+"""What a sampler knows of its answer: penalties against slow definitions, and repetitions."""
+
+import math
+from random import Random
+
+import numpy as np
+import pytest
+
+from coeld.engine.sampler import (
+    REPEATED_TIMES,
+    REPEATED_TOKENS,
+    Repeats,
+    Sampler,
+    Sampling,
+    likeliest,
+)
+
+
+def slowly(logits: list[float], sampling: Sampling, prompt: list[int], said: list[int]) -> int:
+    """The likeliest token after all penalties, by the definitions of vLLM."""
+    found = list(logits)
+    for token in range(len(found)):
+        if token in prompt or token in said:
+            factor = sampling.repetition_penalty
+            found[token] = found[token] / factor if found[token] > 0 else found[token] * factor
+        if token in said:
+            found[token] -= said.count(token) * sampling.frequency_penalty
+            found[token] -= sampling.presence_penalty
+        found[token] += sampling.logit_bias.get(token, 0)
+    return max(range(len(found)), key=lambda token: (found[token], -token))
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_penalties_and_biases_change_what_is_likeliest(seed: int) -> None:
+    random = Random(seed)
+    sampling = Sampling(
+        repetition_penalty=random.choice([1, 1.3, 0.8]),
+        frequency_penalty=random.choice([0, 0.5, -0.5]),
+        presence_penalty=random.choice([0, 1.5]),
+        logit_bias=random.choice([{}, {3: 2.0, 5: -100.0}]),
+    )
+    prompt = random.choices(range(12), k=4)
+    sampler, said = Sampler(sampling, prompt), []
+    for _ in range(20):
+        logits = [random.uniform(-2, 2) for _ in range(12)]
+        before = np.array(logits, np.float32)
+        expected = slowly(logits, sampling, prompt, said)
+        said.append(sampler.choose(before))
+        assert said[-1] == expected, f"seed={seed}"
+        assert before.tolist() == np.array(logits, np.float32).tolist(), "they are the engine's"
+
+
+def test_an_answer_that_repeats_itself_is_noticed_and_others_are_not() -> None:
+    random = Random(1)
+    for period in (1, 7, 60, 200):
+        passage = random.choices(range(5000), k=period)
+        repeats, count = Repeats(), 0
+        for token in random.choices(range(5000), k=50):
+            assert not repeats.add(token)
+        while not repeats.add(passage[count % period]):
+            count += 1
+        assert count + 1 == period + max(REPEATED_TOKENS, REPEATED_TIMES * period)
+    repeats = Repeats()
+    table = [token for row in range(100) for token in (1, 2, 100 + row, 3, 4)]
+    assert not any(map(repeats.add, table)), "rows that differ in one word are no repetition"
+
+
+def test_logprobs_are_those_of_the_model_whatever_is_penalised() -> None:
+    logits = np.array([0.0, 1.0, 2.0, 2.0], np.float32)
+    sampler = Sampler(Sampling(logit_bias={0: 100.0}), top=2)
+    assert sampler.choose(logits) == 0
+    total = math.log(sum(math.exp(one) for one in logits.tolist()))
+    assert [one.token for one in sampler.likely] == [0, 2, 3]
+    assert [one.logprob for one in sampler.likely] == pytest.approx([-total, 2 - total, 2 - total])
+    assert len(likeliest(logits, 1, 0)) == 1

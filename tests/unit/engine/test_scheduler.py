@@ -1,0 +1,161 @@
+"""Continuous batching and speculation on one device, with a tiny model."""
+
+from itertools import groupby
+from random import Random
+
+import numpy as np
+import pytest
+
+from coeld.engine import scheduler
+from coeld.engine.bench.measure import Silent, finish, logits_of
+from coeld.engine.distributed.pipeline import Pipeline
+from coeld.engine.request import Request
+from coeld.engine.sampler import Sampler, Sampling
+from coeld.engine.scheduler import CHUNK_TOKENS, MIXED_CHUNK_TOKENS
+from tests.harness.span_devices import CHAIN, PROMPT, A, B, C, D, gathered, random_tokens, routed
+
+
+@pytest.fixture
+def batches(monkeypatch) -> list:
+    """All that are submitted."""
+    seen, submit = [], Pipeline.submit
+    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
+    monkeypatch.setattr(
+        Pipeline, "submit", lambda p, b, *more: seen.append(b) or submit(p, b, *more)
+    )
+    return seen
+
+
+def sizes(batches) -> list[list[int]]:
+    return [[len(segment.keys) for segment in batch.segments] for batch in batches]
+
+
+class Notes(Silent):
+    end, stop_at = None, -1
+
+    def token(self, token: int) -> bool:
+        return super().token(token) or len(self.tokens) == self.stop_at
+
+    def done(self, request, reason) -> None:
+        self.end = reason
+
+
+def test_an_answer_ends_at_its_length_at_end_of_turn_or_at_a_stop_string(device, expected) -> None:
+    long, ended, stopped = notes = Notes(), Notes(), Notes()
+    stopped.stop_at, eos = 2, frozenset({expected[5]})
+    requests = [Request("r", PROMPT, 9, each) for each in notes]
+    requests[1].eos_tokens = eos
+    finish(device(A).model, *requests)
+    assert (long.tokens, long.end) == (expected[:9], "length")
+    assert (ended.tokens, ended.end) == (expected[: expected.index(expected[5])], "stop")
+    assert (stopped.tokens, stopped.end) == (expected[:2], "stop")
+
+
+def test_decoding_requests_share_a_pass(device, batches) -> None:
+    finish(device(A).model, *(Request("r", [5 + n] * 3, 4, Silent()) for n in range(8)))
+    assert sizes(batches) == [[3] * 8, [1] * 8, [1] * 8, [1] * 8]
+
+
+def test_a_short_prompt_overtakes_a_long_one_which_then_runs_in_small_chunks(
+    device, batches
+) -> None:
+    asked, read = device(A), []
+    asked.submit(1, [7] * 500, progress=read.append)
+    asked.scheduler.turn()
+    asked.ask(2)
+    mixed, rest = MIXED_CHUNK_TOKENS, 500 - 2 * CHUNK_TOKENS - 2 * MIXED_CHUNK_TOKENS
+    assert sizes(batches) == [
+        [CHUNK_TOKENS],
+        [len(PROMPT), mixed],
+        [1, mixed],
+        [CHUNK_TOKENS],
+        [rest],
+    ]
+    assert read == [128, 192, 256, 384]
+
+
+class Recording(Sampler):
+    def __init__(self) -> None:
+        super().__init__(top=0)
+        self.logits = []
+
+    def choose(self, logits):
+        self.logits.append(logits.copy())
+        return super().choose(logits)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, seed: int) -> None:
+    rng, devices, requests = Random(seed), [device(node) for node in (A, B, C)], []
+    asked = (gathered(devices) if seed % 3 == 2 else routed(devices, CHAIN * (seed % 3)))[0]
+    asked.scheduler.speculate = True
+    for _ in range(6):
+        prompt = random_tokens(rng, rng.choice((1, 5, 63, 64, 300)))
+        requests.append(asked.submit(rng.randint(1, 40), prompt, sampler=Recording()))
+        for _ in range(rng.randrange(5)):
+            asked.scheduler.turn()
+    asked.finish()
+    alone = device(D).model
+    for request in requests:
+        rows = range(len(request.prompt) - 1, len(request.tokens) - 1)
+        expected = logits_of(alone, request.tokens[:-1], rows)
+        assert np.array_equal(request.sampler.logits, expected), f"{seed=}"
+
+
+def test_a_lossy_prompt_has_batches_of_its_own_and_serves_nobody(device, expected, batches) -> None:
+    asked, _ = gathered([device(A), device(B)])
+    exact = asked.submit()
+    lossy = [asked.submit(3, [7] * 300, kl_budget=0.05, cache_prompt=True) for _ in range(2)]
+    asked.finish()
+    assert exact.listener.tokens == expected
+    assert {len(batch.segments) for batch in batches if batch.error} == {1}
+    assert [request.reused for request in lossy] == [0, 0]
+    assert all(0 < each.prefill_usage.kl_sum / 300 <= 0.05 for each in lossy)
+    assert asked.ask(1, [7] * 300, cache_prompt=True).reused == 0
+
+
+def test_others_wait_in_order_and_a_cancelled_one_never_runs(device) -> None:
+    asked, seen = device(A), []
+    asked.scheduler.active_max = 1
+    requests = [asked.submit(3) for _ in range(4)]
+    requests[2].cancelled.set()
+    while asked.scheduler.active:
+        seen.append(requests.index(asked.scheduler.active[0]))
+        asked.scheduler.turn()
+    assert [at for at, _ in groupby(seen)] == [0, 1, 3]
+    assert (requests[2].computed_tokens, len(asked.scheduler.waiting)) == (0, 0)
+
+
+def test_what_a_token_takes_is_that_of_a_lone_answer(device) -> None:
+    asked = device(A)
+    one, other = asked.submit(), asked.submit()
+    asked.until(one, 5)
+    assert asked.scheduler.token_s == 0
+    other.cancelled.set()
+    asked.finish()
+    assert asked.scheduler.token_s > 0
+
+
+@pytest.mark.parametrize("sampling", [Sampling(), Sampling(0.3, top_k=3, seed=1)])
+def test_speculation_gives_the_same_tokens_in_fewer_passes(device, batches, sampling) -> None:
+    plain, drafting = device(A), device(B)
+    prompt = plain.ask(150, sampler=Sampler(sampling)).tokens
+    expected = plain.ask(100, prompt, sampler=Sampler(sampling)).listener.tokens
+    batches.clear()
+    drafting.scheduler.speculate = True
+    drafting.scheduler._learn = lambda *_measured: None
+    request = drafting.ask(100, prompt, sampler=Sampler(sampling), cache_prompt=True)
+    assert request.listener.tokens == expected
+    assert 0 < request.accepted_tokens <= request.drafted_tokens
+    assert len(batches) == 2 + 99 - request.accepted_tokens
+    assert drafting.ask(1, request.tokens, cache_prompt=True).reused == len(request.tokens) - 1
+
+
+def test_a_draft_continues_the_longest_match_as_far_as_that_pays() -> None:
+    request = Request("r", [*range(100, 140), 9, 121, 122, 123, 7, *range(100, 124)], 50, Silent())
+    assert request.draft(0.05) == [*range(124, 131)]
+    assert request.draft(0.6) == [124, 125]
+    assert request.draft(0.9) == []
+    request.tokens_max = 3
+    assert request.draft(0.05) == [124, 125]
+    assert Request("r", [1, 2, 3, 4, 2, 3], 50, Silent()).draft(0.0) == []
