@@ -1,6 +1,7 @@
 """What several commands take on the command line."""
 
 import argparse
+import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -50,3 +51,8 @@ def store_of(args: argparse.Namespace) -> Store:
         print(f"coeld: ignoring the configuration: {exc}", file=sys.stderr)
         return Store(default_store())
     return Store(places(config).store_dir if config.device.store_dir else default_store())
+
+
+def store_option(args: argparse.Namespace, store: Store) -> str:
+    """What a suggested command must end with to reach the store that this command used."""
+    return f" --store {shlex.quote(str(store.root))}" if args.store or args.config else ""

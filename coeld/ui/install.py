@@ -14,6 +14,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.staging import Staging, staged, unfinished
 from coeld.store.store import Store, size_text
 from coeld.ui import precision_command
+from coeld.ui.arguments import store_option
 from coeld.ui.progress import Report, show_progress
 
 if TYPE_CHECKING:
@@ -33,7 +34,8 @@ def install(store: Store, source: ModelSource, name: str, args: argparse.Namespa
         ) from exc
     except KeyboardInterrupt:
         kept = unfinished(store).get(name)
-        free = f", or free {size_text(kept)}: coeld model rm {name} --unfinished" if kept else ""
+        remove = f"coeld model rm {name} --unfinished{store_option(args, store)}"
+        free = f", or free {size_text(kept)}: {remove}" if kept else ""
         print(f"\ninterrupted; run the same command again to continue{free}", file=sys.stderr)
         raise
 

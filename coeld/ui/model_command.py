@@ -10,7 +10,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import Store, name_after, size_text
 from coeld.ui import precision_command
-from coeld.ui.arguments import store_of
+from coeld.ui.arguments import store_of, store_option
 from coeld.ui.install import install
 
 SOURCES: Final = (
@@ -60,6 +60,8 @@ def _add(args: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     _report(store, manifest, time.monotonic() - start)
+    where = store_option(args, store)
+    print(f"try: coeld bench {name}{where}, or coeld run {name}{where}")
     return 0
 
 
@@ -70,8 +72,7 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
         print(f"version {manifest.version}: running devices go over to it, see coeld status")
     print(
         f"{manifest.name}: {size_text(size)} in {store.root}, "
-        f"{shape.layers} layers of {shape.routed} experts{cut}, {seconds:.1f} s\n"
-        f"try: coeld bench {manifest.name}, or coeld run {manifest.name}"
+        f"{shape.layers} layers of {shape.routed} experts{cut}, {seconds:.1f} s"
     )
 
 

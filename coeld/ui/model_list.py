@@ -15,6 +15,7 @@ from coeld.planning.fit import catalogue_demand, fit
 from coeld.planning.fleet import Machine, swarm_machines
 from coeld.store.staging import unfinished
 from coeld.store.store import Store, size_text
+from coeld.ui.arguments import store_option
 from coeld.ui.client import get_json, socket_of
 from coeld.ui.device_speed import this_machine
 
@@ -36,7 +37,7 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
         print(json.dumps(listing, indent=1))
         return
     _print_installed(store, listing["installed"])
-    _print_unfinished(listing["unfinished"])
+    _print_unfinished(listing["unfinished"], store_option(args, store))
     _print_available(listing["available"])
 
 
@@ -96,9 +97,10 @@ def _print_installed(store: Store, models: list[Row]) -> None:
         )
 
 
-def _print_unfinished(imports: list[Row]) -> None:
+def _print_unfinished(imports: list[Row], where: str) -> None:
     if imports:
-        print("\nunfinished (repeat the command to resume, or: coeld model rm NAME --unfinished):")
+        remove = f"coeld model rm NAME --unfinished{where}"
+        print(f"\nunfinished (repeat the command to resume, or: {remove}):")
     for each in imports:
         print(f"  {each['name']}  {size_text(each['bytes'])}")
 

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import shlex
 import os
 from pathlib import Path
 
@@ -211,6 +212,18 @@ def test_remains_are_listed_and_removed_without_touching_installed_models(
     assert json.loads(capsys.readouterr().out)["unfinished"] == [{"name": name, "bytes": size}]
     main(command.split())
     assert set(place.rglob("*")) == before
+
+
+def test_suggested_commands_reach_the_store_that_was_named(
+    place: Path, tiny_gguf: Path, capsys: Captured
+) -> None:
+    other = place.with_name("my models")
+    run("add", str(tiny_gguf), "--store", str(other))
+    assert f"coeld run tiny --store '{other}'" in capsys.readouterr().out
+    before = set(other.rglob("*"))
+    add_interrupted(str(tiny_gguf), "--bits", "32", "--name", "wide", "--store", str(other))
+    assert main(shlex.split(capsys.readouterr().err.rpartition(": coeld ")[2])) == 0
+    assert set(other.rglob("*")) == before
 
 
 def test_removing_a_model_to_make_room_keeps_an_unfinished_import(
