@@ -77,7 +77,7 @@ def is_given(args: argparse.Namespace) -> bool:
 
 
 def check(args: argparse.Namespace) -> None:
-    """What can be refused before anything is fetched. Raises BadRequest."""
+    """What can be refused, or warned of, before anything is fetched. Raises BadRequest."""
     if args.budget is None and (args.calibrate or args.report):
         raise BadRequest("--calibrate and --report go with --budget: how large may it be?")
     if args.budget is not None and args.calibrate is None:
@@ -88,6 +88,16 @@ def check(args: argparse.Namespace) -> None:
         )
     if args.calibrate is not None:
         _read(args.calibrate)
+    if args.bits == 2:
+        print(
+            "warning: --bits 2 can make a model unusable; --bits 3 or --budget lose far less.",
+            file=sys.stderr,
+        )
+    if args.trunk_bits == 4:
+        print(
+            "warning: --trunk-bits 4 costs much accuracy; 5 and 6 save nearly as much memory.",
+            file=sys.stderr,
+        )
 
 
 def choose(

@@ -162,3 +162,14 @@ def test_predictions_are_compared_with_those_of_the_exact_model(
     assert same["perplexity"] == same["reference_perplexity"]
     assert same["tokens_scored"] == 2 * 31
     assert 0 < eight["kl"] < three["kl"] < 0.5
+
+
+@pytest.mark.parametrize(
+    ("option", "warned"),
+    [("--bits 2", True), ("--trunk-bits 4", True), ("--bits 4", False), ("--trunk-bits 32", False)],
+)
+def test_settings_that_cost_much_accuracy_warn_and_install(
+    store: Store, tiny_gguf: Path, capsys: pytest.CaptureFixture[str], option: str, warned: bool
+) -> None:
+    assert run("add", str(tiny_gguf), *option.split()) == 0
+    assert (f"warning: {option} " in capsys.readouterr().err) == warned
