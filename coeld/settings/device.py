@@ -43,7 +43,7 @@ class Memory(Struct, frozen=True):
     limit, if it is lower) but for 1000, or a quarter on small devices, which is for key-value
     caches, buffers and everything else that runs here."""
     narrow: bool = True
-    """While the swarm lacks memory for all experts as they are stored, in 8 bits, it holds as many
-    layers as it must in 4: answers get worse instead of being refused, and their usage and `coeld
-    status` say how many experts are narrow. false = rather refuse; one device with the model that
-    says so speaks for all."""
+    """While the swarm lacks memory for all 8-bit experts, it requantizes as many layers as it must
+    to 4 bits: answers get worse instead of being refused, and their usage and `coeld status` say
+    how many experts are affected. false = refuse instead; one device with the model that sets this
+    decides for all."""

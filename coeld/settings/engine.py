@@ -39,9 +39,9 @@ class Engine(Struct, frozen=True):
     computes for longer answers pings meanwhile. Shorter notices a dead device sooner."""
     kl_budget: Annotated[float, Meta(ge=0.0, le=1.0)] = 0.0
     """How much an answer may lose where prompts cross links: mean divergence of its predictions,
-    in nats per token. 0 = nothing: rows travel whole and answers are those of one device. 0.02
-    makes long prompts travel at an eighth of the size and changes the next token in about one of 12
-    places. A request may say otherwise (x_coeld.kl_budget)."""
+    in nats per token. 0 = nothing: activations are not rounded and answers are those of one
+    device. 0.02 makes long prompts travel at an eighth of the size and changes the next token in
+    about one of 12 places. A request may say otherwise (x_coeld.kl_budget)."""
     patience_s: Annotated[float, Meta(ge=0.0, le=600.0)] = 10.0
     """Seconds an answer waits for experts that have lost their only owner while the swarm gets no
     further with loading them, before it fails; and for the next version of the model before it

@@ -19,7 +19,7 @@ class Network(Struct, frozen=True):
     invite`, `coeld join`) the one that the network gives this device, also when that changes; else
     none, this machine only. localhost = this machine only, with a key, too."""
     data_port: Port = 0
-    """Without a key: TCP port of the data path (expert calls). 0 = any free one."""
+    """Without a key: TCP port for activations between engines. 0 = any free one."""
     blob_port: Port = 0
     """Without a key: TCP port where other devices fetch weights that are on this one's disk. 0 =
     any free one."""
@@ -41,7 +41,7 @@ class Swarm(Struct, frozen=True):
     """Which devices belong together, and how they find each other."""
 
     name: Name = "home"
-    """Devices with the same name form one swarm: a-z, 0-9, - and _."""
+    """Without a key, devices with the same name form one swarm: a-z, 0-9, - and _."""
     neighbours: tuple[Text, ...] = ()
     """Devices to start from, as "host:mqtt_port". One that is up is enough."""
     discovery: Literal["mdns", "off"] = "mdns"
@@ -66,9 +66,9 @@ class Swarm(Struct, frozen=True):
     """Milliseconds a suspected device has to object before it counts as dead and its experts are
     given away; at least the heartbeat. Longer forgives stalls, shorter recovers sooner."""
     spans: bool = True
-    """true: devices run consecutive whole layers for each other in one call where the market finds
-    that cheaper, and share layers where that is clearly faster still. false: the asked device
-    computes every layer in step with the owners of its experts. The same on all devices."""
+    """true = pipeline parallelism, or tensor parallelism where that is clearly faster. false =
+    always tensor and expert parallelism: the asked device computes every layer together with the
+    owners of its experts. Set the same on all devices."""
 
     @property
     def embedded(self) -> bool:
