@@ -2,8 +2,8 @@
 
 import argparse
 import json
-import shlex
 import os
+import shlex
 from pathlib import Path
 
 import pytest
