@@ -11,6 +11,8 @@
 enum {
     VECTORS = LINE / sizeof(Bytes), /* per line */
     VECTOR_ROWS = TILE_ROWS / VECTORS,
+    PAIRED = VECTORS == 1, /* two tiles fit in the registers, and share the loads of activations */
+    TOTALS = VECTORS << PAIRED,
     BATCH_MAX = 32,
     PREFETCH_BYTES = 2048
 };
@@ -93,42 +95,45 @@ ALWAYS Floats group_product(Geometry g, const Decoded *w, const Activations *x, 
     return (g.minimums ? scaled + w->minimum * x->group[part].sum : scaled) * x->scale;
 }
 
-/* One group of as many vectors as fit in registers, from `vector` on, times all tokens. */
-ALWAYS void add_group(Geometry g, const uint8_t *record, int run, int part, int vector, Bytes table,
-                      const Activations *x, int64_t tokens, Floats (*totals)[VECTORS])
+/* One group of as many vectors as fit in registers, from `vector` on, times all tokens. A `paired` tile is
+ * `apart` bytes behind the first. */
+ALWAYS void add_group(Geometry g, const uint8_t *record, int paired, int64_t apart, int run, int part, int vector,
+                      Bytes table, const Activations *x, int64_t tokens, Floats (*totals)[TOTALS])
 {
-    Decoded w[IN_REGISTERS];
+    Decoded w[2];
 #pragma GCC unroll 2
-    for (int v = 0; v < IN_REGISTERS; v++)
-        decode_group(g, record, run, part, (vector + v) * VECTOR_ROWS, table, &w[v]);
+    for (int v = 0; v < IN_REGISTERS << paired; v++)
+        decode_group(g, record + paired * v * apart, run, part, paired ? 0 : (vector + v) * VECTOR_ROWS, table, &w[v]);
     for (int64_t t = 0; t < tokens; t++)
 #pragma GCC unroll 2
-        for (int v = 0; v < IN_REGISTERS; v++)
+        for (int v = 0; v < IN_REGISTERS << paired; v++)
             totals[t][vector + v] += group_product(g, &w[v], x + t, part);
 }
 
-/* totals[token] += one tile times x (runs, tokens). */
-ALWAYS void add_tile(Geometry g, const uint8_t *record, int64_t runs, Bytes table, const Activations *x,
-                     int64_t tokens, Floats (*totals)[VECTORS])
+/* totals[token] += one tile, or two that are `paired`, times x (runs, tokens). */
+ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs, Bytes table, const Activations *x,
+                     int64_t tokens, Floats (*totals)[TOTALS])
 {
     const Record size = record_of(g);
+    const int64_t apart = runs / size.runs * size.bytes, ahead = paired ? 2 * apart : PREFETCH_BYTES;
     for (; runs > 0; runs -= size.runs, record += size.bytes)
 #pragma GCC unroll 1
         for (int run = 0; run < size.runs; run++, x += tokens) {
 #pragma GCC unroll 9
             for (int i = 0; i < size.bytes / size.runs; i += LINE)
-                __builtin_prefetch(record + run * (size.bytes / size.runs) + i + PREFETCH_BYTES);
+                for (int tile = 0; tile <= paired; tile++)
+                    __builtin_prefetch(record + tile * apart + run * (size.bytes / size.runs) + i + ahead);
 #pragma GCC unroll 2
             for (int part = 0; part < RUN / g.group; part++)
 #pragma GCC unroll 2
                 for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS)
-                    add_group(g, record, run, part, vector, table, x, tokens, totals);
+                    add_group(g, record, paired, apart, run, part, vector, table, x, tokens, totals);
         }
 }
 
 #define TILE_ARGUMENTS                                                                          \
-    const uint8_t *restrict tile, int64_t runs, Bytes table, const Activations *restrict x,     \
-        int64_t tokens, Floats(*restrict totals)[VECTORS]
+    const uint8_t *restrict tile, int paired, int64_t runs, Bytes table,                        \
+        const Activations *restrict x, int64_t tokens, Floats(*restrict totals)[TOTALS]
 typedef void TileKernel(TILE_ARGUMENTS);
 
 #define SPECIALIZE(bits, group, scales, minimums, table_bits)                                   \
@@ -136,9 +141,11 @@ typedef void TileKernel(TILE_ARGUMENTS);
     {                                                                                           \
         const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                 \
         if (tokens == 1) /* its totals stay in registers */                                     \
-            add_tile(g, tile, runs, table, x, 1, totals);                                       \
+            add_tile(g, tile, 0, runs, table, x, 1, totals);                                    \
+        else if (PAIRED && paired)                                                              \
+            add_tile(g, tile, 1, runs, table, x, tokens, totals);                               \
         else                                                                                    \
-            add_tile(g, tile, runs, table, x, tokens, totals);                                  \
+            add_tile(g, tile, 0, runs, table, x, tokens, totals);                               \
     }
 GEOMETRIES(SPECIALIZE)
 
@@ -195,14 +202,16 @@ static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const 
     for (int64_t done = 0; done < n; done += batch) {
         const int64_t tokens = n - done < batch ? n - done : batch;
         Activations x[runs * tokens];
-        Floats totals[tokens][VECTORS];
+        Floats totals[tokens][TOTALS];
         memset(totals, 0, sizeof totals);
         for (int64_t t = 0; t < tokens; t++)
             gather_token(layout, rows, which ? which[done + t] : done + t, x + t, tokens);
-        for (int64_t tile = first / TILE_ROWS; tile * TILE_ROWS < first + count; tile++) {
-            kernel(m->w + tile * tile_bytes, runs, load_table(layout->table), x, tokens, totals);
-            for (int64_t t = 0; t < tokens; t++)
-                store_tile(totals[t], layout->multiplier, tile * TILE_ROWS - first, count, out + (done + t) * stride);
+        for (int64_t row = first / TILE_ROWS * TILE_ROWS; row < first + count;) {
+            const int paired = PAIRED && tokens > 1 && row + TILE_ROWS < first + count;
+            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, load_table(layout->table), x, tokens, totals);
+            for (int tile = 0; tile <= paired; tile++, row += TILE_ROWS)
+                for (int64_t t = 0; t < tokens; t++)
+                    store_tile(totals[t] + tile, layout->multiplier, row - first, count, out + (done + t) * stride);
         }
     }
 }

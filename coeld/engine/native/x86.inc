@@ -258,6 +258,9 @@ ALWAYS void eight(const Tile *tile, const Rows *rows, const int64_t *x, int n, i
 #else
 #define TILE_8 8
 #endif
+#ifdef __AVX512VNNI__
+#include "vnni_gemm.inc"
+#endif
 
 /* Rows first..first+count-1 of the weights times many rows; of weights at least `TILE(bits)`. */
 #define TILE(bits) (bits == 8 ? TILE_8 : 8)
@@ -267,6 +270,12 @@ ALWAYS void many(const Matrix *m, int64_t first, int64_t count, const Rows *rows
 #ifdef PAIRS
     if (bits == 8) {
         many_8(m, first, count, rows, n, which, out, stride, block);
+        return;
+    }
+#endif
+#ifdef __AVX512VNNI__
+    if (count >= PANEL_ROWS) {
+        many_wide(m, first, count, rows, n, which, out, stride, bits, block);
         return;
     }
 #endif
