@@ -14,6 +14,7 @@ enum {
     PEM = 1, /* all of libssl from here on */
     TLS_1_3 = 0x304,
     SET_MODE = 33,
+    SET_READ_AHEAD = 41,
     SET_VERSION_MIN = 123,
     PARTIAL_WRITES_FROM_MOVING_MEMORY = 1 | 2,
     OWN_ORDER_OF_CIPHERS = 1 << 22,
@@ -92,6 +93,7 @@ void *wire_trust(const char *pem, int chacha, const char **why)
         SSL_CTX_use_PrivateKey_file(trust, pem, PEM) == 1 &&
         SSL_CTX_load_verify_locations(trust, pem, NULL) == 1 && SSL_CTX_set_num_tickets(trust, 0) == 1) {
         SSL_CTX_ctrl(trust, SET_MODE, PARTIAL_WRITES_FROM_MOVING_MEMORY, NULL);
+        SSL_CTX_ctrl(trust, SET_READ_AHEAD, 1, NULL); /* one system call for a record, not two */
         SSL_CTX_set_verify(trust, BOTH_SHOW_CERTIFICATES, NULL);
         if (chacha) /* also for those who call and could do either */
             SSL_CTX_set_options(trust, OWN_ORDER_OF_CIPHERS);
