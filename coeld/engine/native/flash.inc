@@ -83,12 +83,12 @@ ALWAYS void product_rows(const Product *p, int64_t row, int rows, int bits, int 
         product_tile(p, row, column, rows, PER_16, bits, exact);
 }
 
-/* `exact`: no product is rounded, so it may be fused with its addition. */
+/* `exact`: no product is rounded, so it may be fused with its addition. Six rows would spill NEON's registers. */
 #define PRODUCT(name, bits, exact)                                                              \
     static __attribute__((noinline)) void name(const Product p)                                 \
     {                                                                                           \
         int64_t row = 0;                                                                        \
-        for (; p.rows - row >= 6 && p.rows - row != 8; row += 6)                                \
+        for (; WIDTH > 4 && p.rows - row >= 6 && p.rows - row != 8; row += 6)                   \
             product_rows(&p, row, 6, bits, exact);                                              \
         for (; p.rows - row >= 4; row += 4)                                                     \
             product_rows(&p, row, 4, bits, exact);                                              \
