@@ -13,8 +13,7 @@ enum {
     VECTOR_ROWS = TILE_ROWS / VECTORS,
     PAIRED = VECTORS == 1, /* two tiles fit in the registers, and share the loads of activations */
     TOTALS = VECTORS << PAIRED,
-    BATCH_MAX = 32,
-    PREFETCH_BYTES = 2048
+    BATCH_MAX = 32
 };
 
 /* One run of one token. */
@@ -122,7 +121,7 @@ ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs
 #pragma GCC unroll 9
             for (int i = 0; i < size.bytes / size.runs; i += LINE)
                 for (int tile = 0; tile <= paired; tile++)
-                    __builtin_prefetch(record + tile * apart + run * (size.bytes / size.runs) + i + ahead);
+                    __builtin_prefetch(record + tile * apart + run * (size.bytes / size.runs) + i + ahead, 0, LOCALITY);
 #pragma GCC unroll 2
             for (int part = 0; part < RUN / g.group; part++)
 #pragma GCC unroll 2
@@ -198,7 +197,7 @@ static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const 
     const int64_t batch = runs * BATCH_MAX <= RUNS_MAX ? BATCH_MAX : RUNS_MAX / runs;
     TileKernel *kernel = tile_kernel(layout->geometry);
     for (int i = 0; i < PREFETCH_BYTES; i += LINE)
-        __builtin_prefetch(m->w + first / TILE_ROWS * tile_bytes + i);
+        __builtin_prefetch(m->w + first / TILE_ROWS * tile_bytes + i, 0, LOCALITY);
     for (int64_t done = 0; done < n; done += batch) {
         const int64_t tokens = n - done < batch ? n - done : batch;
         Activations x[runs * tokens];
