@@ -125,20 +125,13 @@ def main() -> int:
     parser.add_argument("--text", type=Path, help="a text of 12288 tokens or more, for perplexity")
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--threads", type=int, default=2, help="of the single device")
-    parser.add_argument(
-        "--gguf",
-        type=Path,
-        action="append",
-        help="only compare engines on this file; may be repeated",
-    )
-    parser.add_argument(
-        "--bits", action="append", help="for --gguf: bits of experts, or EXPERTS/TRUNK"
-    )
+    parser.add_argument("--gguf", type=Path, help="only compare engines on this file")
+    parser.add_argument("--model", help="for --gguf: an installed model that coeld runs instead")
+    parser.add_argument("--plot", type=Path, metavar="SVG", help="for --gguf; needs matplotlib")
     arguments = parser.parse_args()
     if arguments.gguf:
-        bench_engines.table(
-            arguments.gguf, arguments.bits or ["8", "4/4"], arguments.threads, arguments.repeats
-        )
+        options = arguments.model, arguments.threads, arguments.repeats, arguments.plot
+        bench_engines.compare(arguments.gguf, *options)
         return 0
     demo.install(GRANITE)
     load = os.getloadavg()[0]

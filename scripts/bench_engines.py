@@ -1,139 +1,125 @@
-"""One device, engine beside engine: coeld at several widths, and llama.cpp where it is built.
+"""One device: coeld beside llama.cpp and ik_llama.cpp on the same GGUF file.
 
-Every round runs each engine once, one after the other, so that a machine that slows down slows
-down all of them; figures are medians over the rounds.
+LLAMA_BENCH and IK_LLAMA_BENCH name their llama-bench programs, built for this CPU. Every round runs
+each engine once, so a machine that slows down slows down all of them. Figures are medians.
 """
 
 import json
 import os
 import subprocess
 import tempfile
-from dataclasses import dataclass
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from demo import COELD
 
-PROMPT_TOKENS, GEN_TOKENS = 128, 64
+LENGTHS, GEN_TOKENS = (256, 4096), 32
+STREAMS, STREAM_PROMPT_TOKENS, STREAM_GEN_TOKENS = (1, 2, 4, 8, 16), 32, 48
+Speeds = dict[str, float]
+"""Tokens per second, by what was measured."""
 
 
-@dataclass(frozen=True)
-class Run:
-    """One measurement. Memory is the process's peak for llama.cpp, which reports nothing itself."""
-
-    decode: float
-    prefill: float
-    memory_mb: float
-    load_s: float | None = None
-    share: float | None = None
+def output(*words: Any) -> str:
+    command = [*map(str, words)]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-def llama_bench() -> str | None:
-    """The program that LLAMA_BENCH names, if it does."""
-    return os.environ.get("LLAMA_BENCH") or None
-
-
-def run_llama(program: str, gguf: Path, threads: int) -> Run:
-    command = [program, "-m", gguf, "-t", threads, "-p", PROMPT_TOKENS, "-n", GEN_TOKENS]
-    words = [*map(str, command), "-r", "2", "-o", "json"]
-    with (
-        tempfile.TemporaryFile() as out,
-        subprocess.Popen(words, stdout=out, stderr=subprocess.DEVNULL) as process,
-    ):
-        _pid, status, usage = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
-        if process.returncode:
-            raise SystemExit(f"{program} ended with {process.returncode}")
-        out.seek(0)
-        found = json.load(out)
-    speed = {bool(row["n_gen"]): float(row["avg_ts"]) for row in found}
-    return Run(speed[True], speed[False], usage.ru_maxrss * 1024 / 1e6)
-
-
-def run_coeld(store: Path, model: str, threads: int) -> Run:
-    command = ["bench", model, "--store", store, "--threads", threads, "--repeats", 2, "--json"]
-    found = coeld(*command)
-    return Run(
-        found["decode_tokens_per_s"],
-        found["prefill_tokens_per_s"],
-        found["resident_bytes"] / 1e6,
-        found["load_s"],
-        found["bandwidth_share"],
-    )
-
-
-def coeld(*arguments: Any) -> dict[str, Any]:
-    out = subprocess.run([COELD, *map(str, arguments)], check=True, stdout=subprocess.PIPE)
-    value: dict[str, Any] = json.loads(out.stdout)
-    return value
-
-
-def side_by_side(store: Path, gguf: Path, widths: list[str], threads: int, rounds: int) -> None:
-    """Prints the rows of one model; a width is "8", or "4/8": experts and trunk."""
-    program, name = llama_bench(), gguf.stem.lower()
-    models = {}
-    for width in widths:
-        bits, _, trunk = width.partition("/")
-        model = f"bench-{bits}-{trunk or 8}"
-        models[f"coeld, experts {bits} bits, trunk {trunk or 8}"] = model
-        words = [
-            "model",
-            "add",
-            gguf,
-            "--name",
-            model,
-            "--bits",
-            bits,
-            "--trunk-bits",
-            trunk or "8",
-        ]
-        subprocess.run([COELD, *words, "--store", store], check=True, capture_output=True)
-    runs: dict[str, list[Run]] = {}
-    for _ in range(rounds):
-        if program:
-            runs.setdefault("llama.cpp", []).append(run_llama(program, gguf, threads))
-        for engine, model in models.items():
-            runs.setdefault(engine, []).append(run_coeld(store, model, threads))
-    base = runs.get("llama.cpp")
-    for engine, some in runs.items():
-        row(name, engine, some, base)
-    for model in models.values():
-        subprocess.run(
-            [COELD, "model", "rm", model, "--store", store], check=True, stdout=subprocess.DEVNULL
+def run_peer(program: str, gguf: Path, threads: int, ik: bool) -> Speeds:
+    common, found = [program, "-m", gguf, "-t", threads, "-r", 1, "-o", "json"], {}
+    common += ["-rtr", 1] if ik else []
+    for length in LENGTHS:
+        decode = (
+            ["-n", 0, "-gp", f"{length},{GEN_TOKENS}"] if ik else ["-n", GEN_TOKENS, "-d", length]
         )
+        for what, words in (
+            ("prefill of", ["-p", length, "-n", 0]),
+            ("decode after", ["-p", 0, *decode]),
+        ):
+            found[f"{what} {length:,}"] = json.loads(output(*common, *words))[0]["avg_ts"]
+    batched = Path(program).with_name("llama-batched-bench")
+    if batched.exists():
+        sizes = ["-npp", STREAM_PROMPT_TOKENS, "-ntg", STREAM_GEN_TOKENS, "-c", 4096]
+        sizes += ["-npl", ",".join(map(str, STREAMS)), "--output-format", "jsonl"]
+        lines = output(batched, "-m", gguf, "-t", threads, *sizes).splitlines()
+        rows = (json.loads(line) for line in lines if line.startswith("{"))
+        found |= {f"{row['pl']} streams": row["speed_tg"] for row in rows}
+    return found
 
 
-def row(name: str, engine: str, runs: list[Run], base: list[Run] | None) -> None:
-    """Medians, and the median of the ratios to llama.cpp's run of the same round."""
+def run_coeld(model: list[Any], threads: int) -> Speeds:
+    def bench(prompt: int, generated: int, streams: int) -> dict[str, Any]:
+        sizes = "--prompt-tokens", prompt, "--gen-tokens", generated, "--streams", streams
+        words = "bench", *model, "--threads", threads, "--repeats", 1, "--json", *sizes
+        return json.loads(output(COELD, *words))
 
-    def speed(what: str) -> str:
-        values = [getattr(run, what) for run in runs]
-        text = f"{median(values):.0f} ({min(values):.0f} to {max(values):.0f})"
-        if base is None or base is runs:
-            return text
-        ratios = [value / getattr(other, what) for value, other in zip(values, base, strict=True)]
-        return f"{text}, x {median(ratios):.2f}"
-
-    loads = [run.load_s for run in runs if run.load_s is not None]
-    shares = [run.share for run in runs if run.share is not None]
-    cells = [
-        name,
-        engine,
-        speed("decode"),
-        speed("prefill"),
-        f"{median(run.memory_mb for run in runs):.0f} MB",
-        f"{median(loads):.2f} s" if loads else "",
-        f"{median(shares):.0%}" if shares else "",
-    ]
-    print(f"| {' | '.join(cells)} |", flush=True)
+    found = {}
+    for length in LENGTHS:
+        speed = bench(length, GEN_TOKENS, 1)
+        found[f"prefill of {length:,}"] = speed["prefill_tokens_per_s"]
+        found[f"decode after {length:,}"] = speed["decode_tokens_per_s"]
+    for count in STREAMS:
+        speed = bench(STREAM_PROMPT_TOKENS, STREAM_GEN_TOKENS, count)
+        found[f"{count} streams"] = speed["decode_tokens_per_s"]
+    return found
 
 
-def table(gguf_files: list[Path], widths: list[str], threads: int, rounds: int) -> None:
-    print(
-        f"\n| model | engine | decode {GEN_TOKENS}, tok/s | prefill {PROMPT_TOKENS}, tok/s "
-        "| resident | load | of memory bandwidth |\n|---|---|---|---|---|---|---|"
-    )
+def measure(gguf: Path, model: list[Any], threads: int, rounds: int) -> dict[str, list[Speeds]]:
+    engines: dict[str, Callable[[], Speeds]] = {"coeld": partial(run_coeld, model, threads)}
+    for name, variable in ("ik_llama.cpp", "IK_LLAMA_BENCH"), ("llama.cpp", "LLAMA_BENCH"):
+        if program := os.environ.get(variable):
+            engines[name] = partial(run_peer, program, gguf, threads, name.startswith("ik"))
+    runs = [[run() for run in engines.values()] for _ in range(rounds)]
+    return dict(zip(engines, map(list, zip(*runs, strict=True)), strict=True))
+
+
+def print_table(title: str, runs: dict[str, list[Speeds]]) -> None:
+    """Beside each peer, the median of coeld's speed over the peer's in the same round."""
+    print(f"\n| {title}, tok/s | {' | '.join(runs)} |\n|---|{'---|' * len(runs)}")
+    for what in runs["coeld"][0]:
+        cells = []
+        for engine, rounds in runs.items():
+            speeds = [each[what] for each in rounds if what in each]
+            ratios = [ours[what] / its for ours, its in zip(runs["coeld"], speeds, strict=False)]
+            cell = (
+                f"{median(speeds):.0f} ({min(speeds):.0f} to {max(speeds):.0f})" if speeds else ""
+            )
+            cells.append(
+                f"{cell}, × {median(ratios):.2f}" if speeds and engine != "coeld" else cell
+            )
+        print(f"| {what} | {' | '.join(cells)} |", flush=True)
+
+
+def plot(title: str, runs: dict[str, list[Speeds]], path: Path) -> None:
+    import matplotlib.pyplot as plt  # pip install matplotlib
+
+    plt.rcParams |= {"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False}
+    figure, (prefill, decode, streams) = plt.subplots(1, 3, figsize=(10, 3), layout="constrained")
+    for at, (engine, rounds) in enumerate(runs.items()):
+        speeds = {what: median(each[what] for each in rounds) for what in rounds[0]}
+        places = [n + (at - (len(runs) - 1) / 2) * 0.27 for n in range(len(LENGTHS))]
+        for axes, what in (prefill, "prefill of"), (decode, "decode after"):
+            heights = [speeds[f"{what} {length:,}"] for length in LENGTHS]
+            axes.bar_label(axes.bar(places, heights, 0.25, label=engine), fmt="%.0f")
+            axes.set_xticks(range(len(LENGTHS)), [f"{what} {length:,}" for length in LENGTHS])
+        if "1 streams" in speeds:
+            streams.plot(STREAMS, [speeds[f"{n} streams"] for n in STREAMS], f"C{at}o-")
+    prefill.set(ylabel="tokens per second")
+    streams.set(xlabel="requests at once (decode, all together)", xticks=STREAMS, ylim=0)
+    figure.legend(*prefill.get_legend_handles_labels(), loc="outside upper right", ncols=3)
+    figure.suptitle(title, x=0.01, ha="left")
+    figure.savefig(path, metadata={"Date": None})
+
+
+def compare(gguf: Path, model: str | None, threads: int, rounds: int, svg: Path | None) -> None:
+    """`model`: an installed one to run in place of the file itself."""
     with tempfile.TemporaryDirectory(prefix="coeld-bench-store-") as store:
-        for gguf in gguf_files:
-            side_by_side(Path(store), gguf, widths, threads, rounds)
+        words = [model] if model else ["bench", "--store", store]
+        if not model:
+            output(COELD, "model", "add", gguf, "--name", *words)
+        runs = measure(gguf, words, threads, rounds)
+    print_table(gguf.stem, runs)
+    if svg:
+        plot(f"{gguf.stem}, {threads} threads", runs, svg)
