@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
 from random import Random
@@ -222,7 +222,8 @@ class Chaos:
         outcome.broken += found
         for device in self.devices:
             for part, pids in device.pids().items():
-                self.sizes.setdefault((device.name, part), []).extend(map(Size.of, pids))
+                sizes = [_size(device, part, pid) for pid in pids]
+                self.sizes.setdefault((device.name, part), []).extend(sizes)
 
     def _too_much(self) -> list[str]:
         found = []
@@ -230,7 +231,7 @@ class Chaos:
             (d, part, pid) for d in self.devices for part, ps in d.pids().items() for pid in ps
         ]
         for device, part, pid in parts:
-            now = Size.of(pid)
+            now = _size(device, part, pid)
             first = self.first_sizes.setdefault(pid, now)
             grown = (
                 now.files - first.files > FILES_MAX
@@ -240,6 +241,13 @@ class Chaos:
             if grown:
                 found.append(f"{device.name}'s {part} grew from {first} to {now}")
         return found
+
+
+def _size(device: LabDevice, part: str, pid: int) -> Size:
+    """Without the engine's weights: a device that took over experts has not leaked them."""
+    size, status = Size.of(pid), device.status() if part == "engine" else None
+    weights_bytes = status["engine"]["stats"].get("weights_bytes", 0) if status else 0
+    return replace(size, rss_bytes=size.rss_bytes - weights_bytes)
 
 
 def grown(sizes: Sequence[Size]) -> str:

@@ -81,6 +81,9 @@ def _here(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "token_seconds", "What a token of a lone answer takes.", one(_s(stats.get("token_us")))
     yield "engine_restarts_total", "Engines that ended by themselves.", one(engine["restarts"])
     yield "engine_resident_bytes", "Memory of the engine.", one(stats.get("rss_bytes"))
+    yield "kv_cache_bytes", "Memory of the KV cache.", one(_kv_bytes(stats))
+    yield "kv_cache_limit_bytes", "Memory the KV cache may use.", one(stats.get("kv_limit_bytes"))
+    yield "preemptions_total", "Requests paused for lack of memory.", one(stats.get("preemptions"))
     yield "agent_resident_bytes", "Memory of the agent.", one(status["agent"]["rss_bytes"])
     yield "memory_available_bytes", "Memory free on this device.", one(memory["available_bytes"])
     pressure = memory["pressure_percent"] / 100 if memory.get("pressure_known", True) else None
@@ -88,6 +91,11 @@ def _here(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "disk_free_bytes", "Room on the store's disk.", one(sensors["disk"]["free_bytes"])
     yield "weights_fetched_bytes_total", "From other devices.", one(weights["fetched_bytes"])
     yield "weights_sent_bytes_total", "To other devices.", one(weights["sent_bytes"])
+
+
+def _kv_bytes(stats: Status) -> int | None:
+    """For this device's requests and for those of other devices."""
+    return stats["kv_bytes"] + stats.get("guest_kv_bytes", 0) if "kv_bytes" in stats else None
 
 
 def _s(microseconds: int | None) -> float | None:

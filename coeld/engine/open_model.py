@@ -54,7 +54,7 @@ class OpenModel:
         give_memory_back()  # reading a vocabulary takes three times what it leaves
         self.runner, self.kv = Runner(manifest, store), KVCache(manifest)
         self.kv_setting_bytes = 0
-        """memory.kv_cache_mb."""
+        """engine.kv_cache_mb."""
         self.experts = ExpertSet(manifest, store, self.is_answering)
         me = self.peers.introduction.node
         self.partners = Partners(me, shape.layers, shape.experts, self.board, self._failed)
@@ -106,4 +106,4 @@ class OpenModel:
         group = self.partners.group_for(range(shape.layers), held.bits) if leads else None
         told = f"{graphs} graph{'s' * (graphs != 1)}, {cuts} cut{'s' * (cuts != 1)}"
         ranks = len(group.devices) if group else 1
-        return f"{told}, {ranks} devices tensor-parallel" if ranks > 1 else told
+        return f"{told}, {ranks} devices in step" if ranks > 1 else told

@@ -164,11 +164,11 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
     if speed:
         words.append(f"{speed:.1f} tok/s")
     if ours.get("stalls"):
-        words.append(f"waited {sum(ours['stalls']):.1f} s for lost experts")
+        words.append(f"waited {sum(ours['stalls']):.1f} s for a lost device or experts")
     wire = ours.get("wire", {})
     if wire.get("rows_bytes", 0) < wire.get("float32_bytes", 0):
         share = wire["rows_bytes"] / wire["float32_bytes"]
-        words.append(f"rows at {share:.0%} of their size for {wire['kl_estimate']:.3f} nats")
+        words.append(f"activations at {share:.0%} of their size for {wire['kl_estimate']:.3f} nats")
     narrow = ours.get("narrow", {})
     if narrow.get("experts"):
         words.append(f"{narrow['experts']} of {narrow['of']} experts in {narrow['bits']} bits")

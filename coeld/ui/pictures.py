@@ -76,7 +76,9 @@ def life_of_swarm(title: str, outcome: "Outcome") -> str:
             crashes,
         ),
         Panel("bytes sent per device and second", traffic, curve(x / decades for x in sent)),
-        Panel("lots loaded so far", ["0", f"{moved:,}"], curve(s.moves / moved for s in samples)),
+        Panel(
+            "experts loaded so far", ["0", f"{moved:,}"], curve(s.moves / moved for s in samples)
+        ),
     ]
     phases = [(at_s / end_s, name) for at_s, name in outcome.marks]
     return _drawn(title, panels, 0, end_s, "s", phases)

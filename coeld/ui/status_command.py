@@ -81,7 +81,7 @@ def token(status: dict[str, Any]) -> str:
         return ""
     text = f"a token should take {found['predicted_us'] / 1000:.1f} ms here"
     if group := status["node"]["routes"].get("group"):
-        text += f" with {len(group)} devices in step"
+        text += f" with {len(group)} tensor-parallel devices"
     if found["measured_us"]:
         text += f", and took {found['measured_us'] / 1000:.1f} ms"
         text += f" (the prediction is {found['error_percent']:+.0f} % off)"
@@ -135,7 +135,7 @@ def asked(status: dict[str, Any]) -> str:
 def _state(member: dict[str, Any]) -> str:
     if not member["engine"]:
         return f"{member['status']}, no engine"
-    return "resting" if member["sparing"] and member["status"] == "alive" else str(member["status"])
+    return "paused" if member["sparing"] and member["status"] == "alive" else str(member["status"])
 
 
 def _memory(member: dict[str, Any], model: dict[str, Any] | None) -> str:

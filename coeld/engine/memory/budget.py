@@ -23,7 +23,7 @@ PAGES_MIN: Final = 4
 
 
 def limit_kv_cache(kv: KVCache, manifest: Manifest, mapped_bytes: int, setting_bytes: int) -> None:
-    """Measure anew, and evict what is too much. `setting_bytes`: memory.kv_cache_mb, or 0."""
+    """Measure anew, and evict what is too much. `setting_bytes`: engine.kv_cache_mb, or 0."""
     memory = read_memory()
     spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape.hidden)
     limit = max(kv.bytes + spare, PAGES_MIN * kv.layouts[16].saved)
