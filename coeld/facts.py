@@ -90,6 +90,10 @@ class ModelDemand:
     """Of a layer's attention (coeld.shares)."""
     slices: int = 1
     """Lots that are one routed expert, and are chosen together (coeld.store.shape)."""
+    stripes: int = 1
+    """Parts of different experts that make up a lot (coeld.store.slices)."""
+    saved_input_bytes: int = 0
+    """That every rank of a tensor-parallel group keeps for each token and layer."""
     expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
         default=(), hash=False, repr=False
     )

@@ -1,7 +1,8 @@
 """Writes a GGUF file with the shape of Qwen3-30B-A3B and random weights, one tensor at a time.
 
-Types are those of a Q4_0 release: Q4_0 matrices, a Q6_K head, float32 norms and routers. Blocks are
-written directly, with scales that give weights a standard deviation of about 0.02.
+Types are those of a Q4_0 release: Q4_0 matrices, a Q6_K head, float32 norms and routers. The
+routers hold bfloat16 values, as after conversion of the released checkpoint. Blocks are written
+directly, with scales that give weights a standard deviation of about 0.02.
 """
 
 import itertools
@@ -64,7 +65,8 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape) -> np.ndar
     if len(shape) == 1:
         return np.ones(shape, np.float32)
     if kind == Type.F32:
-        return rng.standard_normal(shape, np.float32) * np.float32(DEVIATION)
+        router = rng.standard_normal(shape, np.float32) * np.float32(DEVIATION)
+        return (router.view(np.uint32) & 0xFFFF0000).view(np.float32)
     raw = rng.bit_generator.random_raw(tensor_bytes(kind, shape) // 8)
     column, deviation = SCALES[kind]
     scales = raw.view(np.uint16).reshape(-1, gguf.GGML_QUANT_SIZES[kind][1] // 2)[:, column]

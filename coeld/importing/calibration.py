@@ -94,7 +94,7 @@ class Calibration:
 
     def carried(self, own: int) -> tuple[Floats, Floats]:
         """Mean squares of what gate and up, and down, of the last expert read, or of its slice."""
-        width = self._shape.expert_width
+        width = self._shape.part_width
         return self.into_gate, self.into_down[own * width : (own + 1) * width]
 
     def fork(self, error: Doubles) -> "Calibration":

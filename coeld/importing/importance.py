@@ -13,7 +13,8 @@ a copy of their own, so that neither hides the other.
 
 The sum over experts thus predicts the divergence of the whole model, as far as errors are small and
 independent. Every expert also counts as if one average row more had reached it, so that one
-that the text never reaches is unimportant, and not free.
+that the text never reaches is unimportant, and not free. The stripes of a lot (coeld.store.slices)
+have one width, so their errors are added.
 
 Values are rounded to `DIGITS`: the noise of float sums between machines must not choose other
 widths, for devices work together only with the same weights.
@@ -83,9 +84,10 @@ def measure(
         progress(layer, shape.layers + 1, "measuring")
         run.layer(layer)
     progress(shape.layers, shape.layers + 1, "measuring")
-    errors = np.zeros((len(WIDTHS), shape.layers, shape.experts))
+    errors = np.zeros((len(WIDTHS), shape.layers, shape.parts))
     for probe, divergence in zip(run.probes, run.divergences(), strict=True):
         errors[:, probe.layer] += divergence * probe.shares.T
+    errors = errors.reshape(len(WIDTHS), shape.layers, shape.experts, shape.stripes).sum(axis=3)
     progress(shape.layers + 1, shape.layers + 1, "measuring")
     return Statistics(
         text=text,
@@ -120,7 +122,7 @@ class _Run:
         for states in (exact, *copies):
             states.trunk(trunk)
         gates = np.tile(exact.gates.T, (plan.slices, 1))
-        squared = np.zeros((shape.experts, len(WIDTHS), len(exact.rows)))
+        squared = np.zeros((shape.parts, len(WIDTHS), len(exact.rows)))
         probe = np.zeros((min(PROBE_TOKENS, len(exact.rows)), shape.hidden))
         for number in range(len(plan.expert_sources)):
             weights = plan.expert(index, number)
@@ -132,7 +134,7 @@ class _Run:
                 self._compare(part, exact.carried(own), gates[expert], squared[expert], probe)
         if not np.isfinite(squared).all():
             raise UnsupportedModel(f"layer {index} gives values that are no numbers on this text.")
-        self.popularity.append(_rounded((gates > 0).mean(axis=1)))
+        self.popularity.append(_rounded((gates > 0).reshape(shape.experts, -1).mean(axis=1)))
         for shares, rows in shared_out(squared, gates):
             followed = rows[: len(probe), None]
             if followed.any():

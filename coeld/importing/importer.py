@@ -20,8 +20,9 @@ from coeld.importing.journal import Journal
 from coeld.importing.precision import Precision as Precision
 from coeld.importing.precision import plan_import
 from coeld.importing.requantizer import Requantizer
+from coeld.importing.stripes import built_order
 from coeld.importing.vocabulary import Vocabulary
-from coeld.store.manifest import FORMATS, Manifest, parse_manifest
+from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.onnx_blobs import Blob
 from coeld.store.shape import (
     BlobRef,
@@ -122,7 +123,8 @@ class _Import:
     def _key(self) -> str:
         """Of everything that the blobs depend on."""
         options = self._precision.bits, self._precision.trunk_bits, self._blueprint.slices
-        parts = (FORMATS[-1], self._checkpoint.fingerprint(), *options)
+        store_format = 4 if self._shape.stripes > 1 else 3
+        parts = (store_format, self._checkpoint.fingerprint(), *options)
         return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
     def _write_parts(self, journal: Journal) -> None:
@@ -159,8 +161,8 @@ class _Import:
 
     def _in_place(self, built: list[BlobRef]) -> tuple[BlobRef, ...]:
         """A layer's experts, which were built source by source."""
-        slices = self._blueprint.slices
-        return tuple(ref for own in range(slices) for ref in built[own::slices])
+        refs = dict(zip(built_order(self._blueprint), built, strict=True))
+        return tuple(refs[lot] for lot in range(len(refs)))
 
     def _wanted_bytes(self, journal: dict[str, list[BlobRef]]) -> int:
         """About what is still to be written."""

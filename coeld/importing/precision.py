@@ -50,6 +50,7 @@ def plan_import(
     block = source_block(whole) if precision.bits is None else 0
     if block and whole.shape.expert_width % (block * (precision.slices or 1)) == 0:
         plan = blueprint(checkpoint, slice_count(whole.shape, block, precision.slices))
+        plan = plan if precision.slices else plan.striped(_down_block(whole))
         return plan, Transcoder(plan, precision.trunk_bits)
     plan = blueprint(checkpoint, precision.slices)
     bits, trunk_bits = precision.table(plan.shape), precision.trunk_bits or DEFAULT_BITS
@@ -60,13 +61,19 @@ def plan_import(
 def source_block(plan: Blueprint) -> int:
     """The step in which quantized experts can be sliced with their values unchanged, in neurons.
     0: the source's experts are not quantized, or the model is too narrow for tiles."""
-    expert, prefixes = plan.expert_sources[0], [*map(plan.prefix, range(plan.shape.layers))]
-    kinds = {
-        part: {expert[part].kind(plan.checkpoint, p) for p in prefixes} - {""} for part in PARTS
-    }
-    if plan.block < RUN or not any(kinds.values()):
+    if plan.block < RUN or not any(_kinds(plan, part) for part in PARTS):
         return 0
-    return max([plan.block, *(LAYOUTS[kind].block for kind in kinds["down"])])
+    return max(plan.block, _down_block(plan))
+
+
+def _down_block(plan: Blueprint) -> int:
+    return max((LAYOUTS[kind].block for kind in _kinds(plan, "down")), default=RUN)
+
+
+def _kinds(plan: Blueprint, part: str) -> set[str]:
+    """The quantization types of one matrix of the experts, in all layers."""
+    source, layers = plan.expert_sources[0][part], range(plan.shape.layers)
+    return {source.kind(plan.checkpoint, plan.prefix(layer)) for layer in layers} - {""}
 
 
 def _check_widths(plan: Blueprint, bits: Table, trunk_bits: int) -> None:

@@ -1,7 +1,7 @@
 """Builds blobs from float weights: reads, smooths and quantizes them.
 
 Experts are processed one by one, so the largest thing in memory is one layer without its routed
-experts, or one expert.
+experts, or one expert and the quantized stripes that wait for their lots.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,8 @@ from coeld.importing.calibration import Calibration, neurons
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.families.family import Floats, Source
 from coeld.importing.quantizer import quantize, quantize_tiled
-from coeld.store.onnx_blobs import FLOAT_BITS, Blob, expert_blob, linear_blob
+from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
+from coeld.store.onnx_blobs import FLOAT_BITS, Blob, linear_blob
 from coeld.store.shape import (
     PAGE,
     Form,
@@ -54,16 +55,22 @@ class Requantizer:
         return linear_blob(name, weights, form)
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
-        """The trunk, then the slices of one expert after the other."""
+        """The trunk, then the lots in `built_order`."""
         plan, several = self._plan, self._weights(layer)
         form = Form(self._trunk_bits, plan.block)
-        yield linear_blob("trunk", trunk_weights(next(several), plan.shape, form), form)
-        for index, expert in enumerate(several):
+        trunk = trunk_weights(next(several), plan.shape, form)
+        yield linear_blob("trunk", with_small_router(trunk, plan.shape), form)
+        del trunk
+        yield from lot_blobs(plan, self._parts(layer, several))
+
+    def _parts(self, layer: int, experts: Iterator[dict[str, Floats]]) -> Iterator[Weights]:
+        plan = self._plan
+        for index, expert in enumerate(experts):
             for own, place in enumerate(plan.places(index)):
-                form = Form(self._bits[layer][place], plan.block)
+                form = Form(self._bits[layer][place // plan.shape.stripes], plan.block)
                 carried = self.calibration.carried(own) if self.calibration else (None, None)
-                weights = expert_weights(neurons(expert, own, plan.slices), form, *carried)
-                yield expert_blob(weights, plan.shape)
+                part = with_whole_bias(neurons(expert, own, plan.slices), expert, plan.shape)
+                yield expert_weights(part, form, *carried)
 
     def weights_bytes(self) -> int:
         experts = sum(expert_bytes(self._plan, bits) for row in self._bits for bits in row)

@@ -19,9 +19,10 @@ from coeld.importing.families.drawing import Blueprint
 from coeld.importing.families.family import PARTS, Source
 from coeld.importing.quantizer import quantize_tiled
 from coeld.importing.requantizer import Requantizer
+from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
 from coeld.store import tiles
 from coeld.store.layouts import LAYOUTS, TILE_ROWS
-from coeld.store.onnx_blobs import FLOAT_BITS, Blob, Weights, expert_blob, linear_blob
+from coeld.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
 from coeld.store.shape import trunk_matrices
 from coeld.store.tiles import Tiled
 
@@ -50,14 +51,18 @@ class Transcoder:
         return linear_blob(name, {f"{name}.w": Tiled(data, layout), **norm})
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
-        """The trunk, then the slices of one expert after the other."""
+        """The trunk, then the lots in `built_order`."""
         plan, prefix = self._plan, self._plan.prefix(layer)
         yield next(self._float32.layer_blobs(layer)) if self._float32 else self._trunk(prefix)
+        yield from lot_blobs(plan, self._parts(prefix))
+
+    def _parts(self, prefix: str) -> Iterator[Weights]:
+        plan = self._plan
         for sources in plan.expert_sources:
             expert = self._read(sources, self._expert_matrices(), prefix)
             for index in range(plan.slices):
                 part = {name: _slice(name, w, index, plan.slices) for name, w in expert.items()}
-                yield expert_blob(part, plan.shape)
+                yield with_whole_bias(part, expert, plan.shape)
 
     def weights_bytes(self) -> int:
         plan = self._plan
@@ -74,7 +79,7 @@ class Transcoder:
 
     def _trunk(self, prefix: str) -> Blob:
         weights = self._read(self._trunk_sources(), self._matrices, prefix, self._trunk_bits)
-        return linear_blob("trunk", weights)
+        return linear_blob("trunk", with_small_router(weights, self._plan.shape))
 
     def _trunk_sources(self) -> dict[str, Source]:
         """With q, k and v apart."""
@@ -86,7 +91,7 @@ class Transcoder:
 
     def _expert_matrices(self) -> dict[str, tuple[int, int]]:
         """Of an expert before it is sliced."""
-        hidden, width = self._plan.shape.hidden, self._plan.shape.expert_width * self._plan.slices
+        hidden, width = self._plan.shape.hidden, self._plan.shape.part_width * self._plan.slices
         return dict(zip(PARTS, [(width, hidden), (width, hidden), (hidden, width)], strict=True))
 
     def _layout(self, source: Source, prefix: str, bits: int | None = None) -> str:

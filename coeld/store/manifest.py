@@ -25,7 +25,7 @@ from coeld.errors import BadModelFile
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash
 from coeld.records import VERSION_MAX, Release
-from coeld.shares import shard_count
+from coeld.shares import SHARDS_MAX, shard_count
 from coeld.store.layer_specs import LayerSpec, layer_spec
 from coeld.store.shape import (
     NARROW_BITS,
@@ -34,6 +34,7 @@ from coeld.store.shape import (
     Shape,
     Size,
     TensorRef,
+    activation_bytes,
     activation_form,
     attention_bytes,
     cache_dtype,
@@ -45,9 +46,10 @@ from coeld.store.shape import (
 )
 from coeld.store.statistics import Statistics
 
-FORMATS: Final = (2, 3)
-"""Format 3 adds tiled matrices and layer specs. A model is written in the lowest format that holds
-it, so that its hash stays the same and older releases open it."""
+FORMATS: Final = (2, 3, 4)
+"""Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers.
+A model is written in the lowest format that holds it, so that its hash stays the same and older
+releases open it."""
 
 
 class Manifest(Record, frozen=True, dict=True):
@@ -64,7 +66,8 @@ class Manifest(Record, frozen=True, dict=True):
       ordered for half-rotated rotary embedding, [`qkv.b` (Q+2*KV,)]; `o` (H, Q), [`o.b` (H,)];
       with qk_norm `q_norm`, `k_norm` float32, (head_dim,) each, or (Q,) and (KV,);
       [`sinks` float32 (heads,): logits of a key that is always there and has no value];
-      with routing `router.w` float32 (E, H), [`router.b` (E,)], [`router.correction` (E,)];
+      with routing `router.w` float32 or bfloat16 (E, H), [`router.b` (E,)],
+      [`router.correction` (E,)];
       with a shared expert `shared_gate`, `shared_up` (S, H), `shared_down` (H, S),
       [`shared_score` float32 (1, H): its output is times sigmoid(x @ shared_score)].
     - experts[l][e]: `fc1` (2*I, H), rows of gate and up alternating (gate 0, up 0, gate 1, ...),
@@ -114,14 +117,17 @@ class Manifest(Record, frozen=True, dict=True):
             del value["version"]
         if not self.sampling:
             del value["sampling"]
-        if self.shape.slices == 1:
-            del value["shape"]["slices"]
+        for key in "slices", "stripes":
+            if value["shape"][key] == 1:
+                del value["shape"][key]
         if self.format > 2:
             value["layers"] = to_builtins(self.layers)
         return value | {"format": self.format}
 
     @cached_property
     def format(self) -> int:
+        if self.shape.stripes > 1:
+            return 4
         return 3 if any(ref.tiled for ref in self.trunk_blobs() + self.kinds_of_experts()) else 2
 
     @cached_property
@@ -183,10 +189,10 @@ class Manifest(Record, frozen=True, dict=True):
 
     @cached_property
     def saved_input_bytes(self) -> int:
-        """Of the input of one layer's attention for one token, as `rows_at` in tiles.c has it."""
-        shape, size = self.shape, self.shape.hidden
+        """Of the input of one layer's attention for one token."""
+        shape = self.shape
         forms = (activation_form(ref, *trunk_matrices(shape, ref.tiled)[0]) for ref in self.trunk)
-        return max(size + 64 * -(-size // (8 * f.block)) if f.block else 4 * size for f in forms)
+        return max(activation_bytes(shape.hidden, form.block) for form in forms)
 
     @property
     def cached_token_bytes(self) -> int:
@@ -237,6 +243,8 @@ class Manifest(Record, frozen=True, dict=True):
             attention_bytes=max(attention),
             shards=self.shards,
             slices=self.shape.slices,
+            stripes=self.shape.stripes,
+            saved_input_bytes=self.saved_input_bytes,
             expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
         ).carrying()
 
@@ -313,6 +321,8 @@ def _check(manifest: Manifest) -> None:
     for what, good in {
         "top_k": shape.top_k <= shape.experts if routed else shape.top_k == shape.experts,
         "slices": shape.experts % shape.slices == shape.top_k % shape.slices == 0,
+        "stripes": shape.stripes == 1
+        or (routed and shape.slices == 1 and shape.stripes <= min(SHARDS_MAX, shape.experts)),
         "kv_heads": shape.heads % shape.kv_heads == 0,
         "rope": 2 * len(shape.rope.inverse_frequencies) == shape.head_dim,
         "windows": len(shape.windows) in (0, layers),
@@ -340,11 +350,14 @@ def _check_blobs(manifest: Manifest) -> None:
     for blob in manifest.trunk:
         matrices = trunk_matrices(shape, blob.tiled)
         biases: Floats = {f"{name}.b": (n,) for name, n, _k in matrices}
-        _check_blob(blob, matrices, needed, optional | biases)
+        halved = ("router.w",) if shape.stripes > 1 else ()
+        _check_blob(blob, matrices, needed, optional | biases, halved)
     for blob in manifest.kinds_of_experts():
         matrices = expert_matrices(shape, blob.tiled)
         biases = {f"{name}.b": (n,) if blob.tiled else (1, n) for name, n, _k in matrices}
         _check_blob(blob, matrices, {}, biases)
+        if shape.expert_width % (shape.stripes * (matrix_form(blob, *matrices[-1]).block or 1)):
+            raise ValueError("stripes: they cut the blocks of an expert")
 
 
 Floats = dict[str, tuple[int, ...]]
@@ -374,8 +387,10 @@ def _check_blob(
     matrices: Iterable[tuple[str, int, int]],
     needed: Floats,
     optional: Floats | None = None,
+    halved: Collection[str] = (),
 ) -> None:
-    """All matrices of a blob are there, tiled or in one width; other tensors have their shapes."""
+    """All matrices of a blob are there, tiled or in one width; other tensors have their shapes.
+    Those that are `halved` may be bfloat16."""
     _check_places(blob)
     widths = {f"{name}.w": matrix_form(blob, name, n, k).bits for name, n, k in matrices}
     tiled = {name for name, tensor in blob.tensors.items() if tensor.layout}
@@ -386,7 +401,8 @@ def _check_blob(
     present = {name: want for name, want in (optional or {}).items() if name in blob.tensors}
     for name, want in (needed | present).items():
         tensor = blob.tensors.get(name)
-        if tensor is None or (tensor.shape, tensor.dtype) != (want, "float32"):
+        dtypes = ("float32", "bfloat16") if name in halved else ("float32",)
+        if tensor is None or tensor.shape != want or tensor.dtype not in dtypes:
             raise ValueError(f"{name} has not the shape the model says")
 
 

@@ -27,8 +27,8 @@ from coeld.store.shape import ALIGN, PAGE, Activation, Form, Shape, TensorRef
 from coeld.store.tiles import Tiled
 
 Weights = Mapping[str, Any]
-"""By their name in the blob: `Tiled`, or arrays of uint8 or float32. A matrix `x` is `x.w` and
-perhaps `x.s`."""
+"""By their name in the blob: `Tiled`, or arrays of uint8, float32 or uint16 (bfloat16). A matrix
+`x` is `x.w` and perhaps `x.s`."""
 
 ACCURACY: Final = 4
 """Activations are quantised to int8 per block: several times faster than float32."""
@@ -151,9 +151,11 @@ def linear_blob(name: str, weights: Weights, form: Form = FLOAT_FORM) -> Blob:
 def _linear(name: str, n: int, k: int, form: Form | None, weights: Weights) -> list[Node]:
     x, product, out = f"{name}.in", f"{name}.product", f"{name}.out"
     biased = f"{name}.b" in weights
-    y = product if biased else out
+    y, w, casts = product if biased else out, f"{name}.w", []
+    if weights[w].dtype == np.uint16:
+        casts, w = [Node("Cast", [w], [f"{w}.float"], attributes={"to": FLOAT})], f"{w}.float"
     if form is None:
-        node = Node("Gemm", [x, f"{name}.w"], [y], attributes={"transB": 1})
+        node = Node("Gemm", [x, w], [y], attributes={"transB": 1})
     else:
         options = {
             "K": k,
@@ -162,8 +164,8 @@ def _linear(name: str, n: int, k: int, form: Form | None, weights: Weights) -> l
             "block_size": form.block,
             "accuracy_level": ACCURACY,
         }
-        node = Node("MatMulNBits", [x, f"{name}.w", f"{name}.s"], [y], MICROSOFT, options)
-    return [node, Node("Add", [y, f"{name}.b"], [out])] if biased else [node]
+        node = Node("MatMulNBits", [x, w, f"{name}.s"], [y], MICROSOFT, options)
+    return [*casts, node, Node("Add", [y, f"{name}.b"], [out])] if biased else [*casts, node]
 
 
 def _floats(name: str, *dims: int | str) -> Value:
@@ -175,6 +177,8 @@ def describe(weight: Tiled | NDArray[Any]) -> tuple[NDArray[Any], TensorRef]:
     if isinstance(weight, Tiled):
         data, layout, multiplier = weight
         return data, TensorRef("uint8", data.shape, 0, layout, multiplier)
+    if weight.dtype == np.uint16:
+        return weight, TensorRef("bfloat16", weight.shape, 0)
     return weight, TensorRef("uint8" if weight.dtype == np.uint8 else "float32", weight.shape, 0)
 
 

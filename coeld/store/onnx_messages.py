@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-FLOAT, UINT8, INT32, INT64, FLOAT16 = 1, 2, 6, 7, 10
+FLOAT, UINT8, INT32, INT64, FLOAT16, BFLOAT16 = 1, 2, 6, 7, 10, 16
 """Of TensorProto.DataType."""
 DTYPES: Final = {
     np.dtype(np.float32): FLOAT,
@@ -20,6 +20,7 @@ DTYPES: Final = {
     np.dtype(np.int32): INT32,
     np.dtype(np.int64): INT64,
     np.dtype(np.float16): FLOAT16,
+    np.dtype(np.uint16): BFLOAT16,  # see TensorRef.numpy_dtype
 }
 VARINT, LENGTH, FIXED32 = 0, 2, 5
 """Protobuf's wire types."""

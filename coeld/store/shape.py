@@ -9,7 +9,7 @@ A matrix (N, K) is stored in one of three ways, and its tensors say which:
   com.microsoft::MatMulNBits, (N, K/B, B*bits/8) and (N, K/B).
 - as it is: `x.w` float32, (1, N, K) for experts, (N, K) for all others, without `x.s`.
 
-A bias, where there is one, is `x.b` float32.
+A bias, where there is one, is `x.b` float32. A router may be bfloat16.
 
 Experts also have a *narrow* form: what is stored in 8 bits, as it is held in 4. Devices that cannot
 hold a model as it is stored hold some layers so. Nothing is stored or fetched for that: whoever
@@ -56,7 +56,7 @@ NARROW_BITS: Final = 4
 SHARDED: Final = ("qkv.", "q.", "k.", "v.", "o.", "shared_gate.", "shared_up.", "shared_down.")
 """How the names of those tensors of a trunk layer begin that lots carry (coeld.shares)."""
 
-BYTES_PER_DTYPE: Final = {"uint8": 1, "float32": 4}
+BYTES_PER_DTYPE: Final = {"uint8": 1, "bfloat16": 2, "float32": 4}
 
 NUMBER_MAX: Final = 1 << 40
 """No dimension comes close; keeps arithmetic on a damaged manifest small."""
@@ -74,7 +74,7 @@ class Record(Struct, frozen=True, forbid_unknown_fields=True):
 class TensorRef(Record, frozen=True, omit_defaults=True):
     """A weight inside its blob's file."""
 
-    dtype: Literal["uint8", "float32"]
+    dtype: Literal["uint8", "bfloat16", "float32"]
     shape: tuple[Count, ...]
     offset: Annotated[int, Meta(ge=0, lt=NUMBER_MAX, multiple_of=ALIGN)]
     """Bytes from the start of the blob."""
@@ -86,6 +86,11 @@ class TensorRef(Record, frozen=True, omit_defaults=True):
     @property
     def bytes(self) -> int:
         return prod(self.shape) * BYTES_PER_DTYPE[self.dtype]
+
+    @property
+    def numpy_dtype(self) -> str:
+        """NumPy has no bfloat16: such an array holds the bits."""
+        return "uint16" if self.dtype == "bfloat16" else self.dtype
 
 
 class BlobRef(Record, frozen=True):
@@ -169,11 +174,24 @@ class Shape(Record, frozen=True):
     slices: Count = 1
     """Of each routed expert's neurons. The first slices of all come first, then the second ones: so
     who holds a range of a layer's experts has a part of whichever are chosen."""
+    stripes: Count = 1
+    """Slices that are no lots of their own: each of `experts` then consists of so many stripes of
+    different experts (coeld.store.slices)."""
 
     @property
     def routed(self) -> int:
         """Whole experts, among which a router chooses."""
         return self.experts // self.slices
+
+    @property
+    def parts(self) -> int:
+        """Experts, slices or stripes of a layer: what the kernels compute one by one."""
+        return self.experts * self.stripes
+
+    @property
+    def part_width(self) -> int:
+        """Neurons of each of `parts`."""
+        return self.expert_width // self.stripes
 
 
 class Form(NamedTuple):
@@ -211,8 +229,15 @@ def _tiled_form(w: TensorRef, name: str, n: int, k: int) -> Form:
 
 def activation_form(blob: BlobRef, name: str, n: int, k: int) -> Form:
     """The form that tells the kernels how to round the activations for a matrix."""
+    if blob.tensors[f"{name}.w"].dtype == "bfloat16":
+        return Form(32, 16)  # see multiply_floats in floats.inc
     form = matrix_form(blob, name, n, k)
     return Form(8, RUN) if blob.tensors[f"{name}.w"].layout else form
+
+
+def activation_bytes(size: int, block: int) -> int:
+    """Of so many activations of a token, as `rows_at` in tiles.c has them; `block` 0: float32."""
+    return size + 64 * -(-size // (8 * block)) if block else 4 * size
 
 
 def form_name(blob: BlobRef, name: str, n: int, k: int) -> str:

@@ -294,7 +294,7 @@ class Store:
         data = np.memmap(self.blob_path(ref), np.uint8, "r")
         return {
             name: np.asarray(data[tensor.offset : tensor.offset + tensor.bytes])
-            .view(tensor.dtype)
+            .view(tensor.numpy_dtype)
             .reshape(tensor.shape)
             for name, tensor in ref.tensors.items()
         }

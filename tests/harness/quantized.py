@@ -24,9 +24,11 @@ def random_rows(rng, kind: str, n: int, k: int, largest=(1e-6, 1e4)) -> np.ndarr
     return rng.choice(pool, n * k // block).reshape(n, -1)
 
 
-def write_granite(path, kinds, layers=2, seed=0):
-    """A Granite MoE with a shared expert, whose matrices have these types in turn."""
-    rng, kinds, writer = np.random.default_rng(seed), cycle(kinds), _granite_writer(path, layers)
+def write_granite(path, kinds, layers=2, seed=0, experts=3, width=512, bfloat16=False):
+    """A Granite MoE with a shared expert, whose matrices have these types in turn. `bfloat16`: its
+    float32 tensors have such values."""
+    rng, kinds = np.random.default_rng(seed), cycle(kinds)
+    writer = _granite_writer(path, layers, experts, width)
 
     def matrix(name, *shape):
         if (kind := next(kinds)) == "F16":
@@ -36,7 +38,8 @@ def write_granite(path, kinds, layers=2, seed=0):
         return writer.add_tensor(f"{name}.weight", rows, raw_dtype=Type[kind])
 
     def floats(name, *shape):
-        writer.add_tensor(f"{name}.weight", rng.normal(0, 0.5, shape).astype("f4"))
+        bits = rng.normal(0, 0.5, shape).astype("f4").view("u4")
+        writer.add_tensor(f"{name}.weight", (bits & 0xFFFF0000 if bfloat16 else bits).view("f4"))
 
     matrix("token_embd", 275, 256)
     matrix("output", 275, 256)
@@ -44,12 +47,12 @@ def write_granite(path, kinds, layers=2, seed=0):
     for prefix in (f"blk.{layer}." for layer in range(layers)):
         floats(prefix + "attn_norm", 256)
         floats(prefix + "ffn_norm", 256)
-        floats(prefix + "ffn_gate_inp", 3, 256)
+        floats(prefix + "ffn_gate_inp", experts, 256)
         for name, rows in ("q", 512), ("k", 128), ("v", 128):
             matrix(f"{prefix}attn_{name}", rows, 256)
         matrix(prefix + "attn_output", 256, 512)
         for name, shape in ("gate", (512, 256)), ("up", (512, 256)), ("down", (256, 512)):
-            matrix(f"{prefix}ffn_{name}_exps", 3, *shape)
+            matrix(f"{prefix}ffn_{name}_exps", experts, *(width if n == 512 else n for n in shape))
             matrix(f"{prefix}ffn_{name}_shexp", *shape)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
@@ -58,15 +61,15 @@ def write_granite(path, kinds, layers=2, seed=0):
     return path
 
 
-def _granite_writer(path, layers):
+def _granite_writer(path, layers, experts, width):
     writer = gguf.GGUFWriter(path, "granitemoe")
     for key, value in {
         "block_count": layers,
         "context_length": 64,
         "embedding_length": 256,
-        "feed_forward_length": 512,
+        "feed_forward_length": width,
         "expert_shared_feed_forward_length": 512,
-        "expert_count": 3,
+        "expert_count": experts,
         "expert_used_count": 2,
         "attention.head_count": 8,
         "attention.head_count_kv": 2,

@@ -200,7 +200,7 @@ def _holders(plan: Plan, manifest: Manifest) -> tuple[Table, Table]:
         of_shards[layer] = [1 << rank for rank in dealt(holders, works)]
     rows = enumerate(of_experts)
     of_shared = [row[carriers(at, shape.experts, manifest.shared_slices)] for at, row in rows]
-    return np.hstack([of_experts, of_shared]), of_shards
+    return np.hstack([of_experts.repeat(shape.stripes, axis=1), of_shared]), of_shards
 
 
 def as_bytes(lots: int) -> bytes:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import numpy as np
 
-from coeld.engine.model.graphs import Table, expert_row, part_row
+from coeld.engine.model.graphs import Table, expert_rows, part_row
 from coeld.engine.model.narrowing import narrowed
 from coeld.engine.model.shards import carried_by
 from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
@@ -43,8 +43,8 @@ class Held:
         self.weights = weights
         """Of each lot its expert, then what it carries."""
         self.experts, self.shards = experts, shards
-        """(layers, count, PART_FIELDS); rows of what is not here are of no use. The slices of a
-        shared expert follow the other experts."""
+        """(layers, count, PART_FIELDS); rows of what is not here are of no use. A lot has a row
+        for each of its stripes. The slices of a shared expert follow the other experts."""
         self.bits = lot_bits(weights, lots)
         counts = Counter(lot.layer for lot in weights)
         self.whole = frozenset(layer for layer in counts if counts[layer] == lots)
@@ -61,8 +61,9 @@ class ExpertSet:
         self._manifest, self._store, self._gently = manifest, store, gently
         self._carried = carried_by(manifest)
         lots = (Lot(*at) for at in np.ndindex(shape.layers, shape.experts))
-        self._memory = Memory(store, (part for lot in lots for part in self._parts(lot)))
-        counts = shape.experts + manifest.shared_slices, manifest.shards
+        parts = (part for lot in lots for part in self._parts(lot))
+        self._memory = Memory(store, parts, shape.stripes)
+        counts = shape.parts + manifest.shared_slices, manifest.shards
         tables = (np.zeros((shape.layers, count, PART_FIELDS), np.int64) for count in counts)
         self.held = Held({}, shape.experts, *tables)
         self._narrow: frozenset[Lot] = frozenset()
@@ -137,7 +138,8 @@ class ExpertSet:
         shape, held = self._manifest.shape, self.held
         experts, shards = held.experts.copy(), held.shards.copy()
         for lot, (expert, *carried) in new.items():
-            experts[lot] = expert_row(shape, expert)
+            rows, first = expert_rows(shape, expert, lot.expert), lot.expert * shape.stripes
+            experts[lot.layer, first : first + shape.stripes] = rows
             for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
                 table = shards if each.attends else experts
                 table[lot.layer, each.place] = part_row(weights, each.matrices)

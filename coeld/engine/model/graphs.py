@@ -29,6 +29,7 @@ from coeld.store.shape import (
     expert_matrices,
     trunk_matrices,
 )
+from coeld.store.slices import biased_stripe
 
 F32, I64 = FLOAT, INT64
 Table = NDArray[np.int64]
@@ -122,17 +123,20 @@ def head_graph(shape: Shape, last: Weights) -> Graph:
 
 
 def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Rows], Rows]:
-    """What makes their sum (n, H) of rows (n, H) and gate weights (n, experts)."""
+    """What makes their sum (n, H) of rows (n, H) and gate weights (n, experts). All stripes of a
+    lot have its gate weight, as in its blob's own graph."""
     graph, rows = Graph(weights=[*experts]), ("n", shape.hidden)
     inputs = [graph.take("x", F32, rows), "", graph.take("pass", I64, [1])]
-    inputs += graph.take("residual", F32, rows), graph.take("gates", F32, ["n", len(experts)])
-    graph.add("Experts", inputs, ["y"], count=len(experts), **_of_experts(shape))
+    count = len(experts) * shape.stripes
+    inputs += graph.take("residual", F32, rows), graph.take("gates", F32, ["n", count])
+    graph.add("Experts", inputs, ["y"], count=count, **_of_experts(shape))
     graph.give("y", F32, rows)
     session = make_session(graph)
-    table = np.array([expert_row(shape, expert) for expert in experts], np.int64)
+    table = np.array([expert_rows(shape, expert, 0) for expert in experts], np.int64)
 
     def run(x: Rows, gates: Rows) -> Rows:
         told = structs.Pass(table.ctypes.data, step=STEP)
+        gates = gates.repeat(shape.stripes, axis=1) if shape.stripes > 1 else gates
         feeds = {"x": x, "residual": np.zeros_like(x), "gates": gates}
         y: Rows = session.ort.run(None, feeds | {"pass": np.array([ctypes.addressof(told)])})[0]
         return y
@@ -140,15 +144,23 @@ def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Ro
     return run
 
 
-def part_row(weights: Weights, matrices: Sequence[tuple[str, int, int]]) -> list[int]:
-    """Of an expert or a shard in a table; valid as long as the weights live."""
-    *first, last = (weights.matrix(*matrix) for matrix in matrices)
+def part_row(
+    weights: Weights, matrices: Sequence[tuple[str, int, int]], stripe: int = 0, stripes: int = 1
+) -> list[int]:
+    """Of an expert, a stripe or a shard in a table; valid as long as the weights live."""
+    *first, last = (weights.matrix(*matrix, stripe, stripes) for matrix in matrices)
     unused = [0] * (structs.PART_FIELDS - 1 - len(matrices) * structs.MATRIX_FIELDS)
     return [*(field for matrix in first for field in matrix), *unused, *last, 0]
 
 
-def expert_row(shape: Shape, expert: Weights) -> list[int]:
-    return part_row(expert, expert_matrices(shape, expert.ref.tiled))
+def expert_rows(shape: Shape, expert: Weights, lot: int) -> list[list[int]]:
+    """One for each stripe of that lot of a layer. Only one of them adds the down matrix's bias."""
+    matrices = expert_matrices(shape, expert.ref.tiled)
+    rows = [part_row(expert, matrices, stripe, shape.stripes) for stripe in range(shape.stripes)]
+    bias, biased = rows[0][structs.LAST_BIAS], biased_stripe(lot, shape.experts, shape.stripes)
+    for stripe, row in enumerate(rows):
+        row[structs.LAST_BIAS] = bias if stripe == biased else 0
+    return rows
 
 
 # ---- parts of a layer -----------------------------------------------------------------------
@@ -192,7 +204,7 @@ def _feed_forward(
         [x, norm, "pass", router, *others],
         [out],
         layer=layer,
-        count=shape.experts,
+        count=shape.parts,
         shared=shared,
         shared_width=shared and shape.shared_width // shared,
         routed=shape.routed,
@@ -207,7 +219,7 @@ def _feed_forward(
 
 def _of_experts(shape: Shape) -> dict[str, float]:
     swiglu = {name: float(value) for name, value in asdict(shape.activation).items()}
-    return {"width": shape.expert_width, **swiglu}
+    return {"width": shape.part_width, **swiglu}
 
 
 # ---- sessions -------------------------------------------------------------------------------

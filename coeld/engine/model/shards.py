@@ -56,7 +56,7 @@ def _shared_slice(shape: Shape, source: BlobRef, index: int, count: int) -> Carr
     """Its rows of gate and up, by turns as in every expert, under the name of the former."""
     if source.tiled:
         part = _tiled(source, trunk_matrices(shape)[2:], index, count)
-        return Carried(False, shape.experts + index, *part)
+        return Carried(False, shape.parts + index, *part)
 
     def first(name: str, whole: Tensors) -> Array:
         both = [np.split(whole[each], count)[index] for each in (name, name.replace("gate", "up"))]
@@ -65,7 +65,7 @@ def _shared_slice(shape: Shape, source: BlobRef, index: int, count: int) -> Carr
     width = shape.shared_width // count
     matrices = ("shared_gate", 2 * width, shape.hidden), ("shared_down", shape.hidden, width)
     cut = _cut(source, matrices, index, count, first)
-    return Carried(False, shape.experts + index, matrices, cut)
+    return Carried(False, shape.parts + index, matrices, cut)
 
 
 def _tiled(source: BlobRef, whole: Matrices, index: int, count: int) -> tuple[Matrices, Cut]:

@@ -1,9 +1,10 @@
 """Weights in memory: each blob at its own place in one range of addresses.
 
 The kernels (coeld.engine.native) read weights as the store has them, so a blob is read once, to
-where it is used, and checked on the way: there is no other copy, and nothing to convert. Whatever
-uses it refers to the same `Weights`; when nobody does any more,
-the pages go back to the system.
+where it is used, and checked on the way: there is no other copy. Only in a lot of stripes
+(coeld.store.slices) the blocks of the down matrix are reordered, so that each stripe is contiguous.
+Whatever uses a blob refers to the same `Weights`; when nobody does any more, the pages go back to
+the system.
 
 Addresses are reserved for the whole model at once, which costs nothing, experts of a layer next to
 each other. So the large pages that Linux gives for long runs of memory serve every layer that is
@@ -20,7 +21,6 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeVar
 
-import numpy as np
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
@@ -41,7 +41,8 @@ AT_ONCE: Final = 2
 While answers stream it is one, and its thread is nicer than the decoder."""
 NICENESS: Final = 10
 """Above the engine's own, of threads that give way: a tenth of a core that others want too."""
-DTYPES: Final[dict[str, np.dtype[Any]]] = {"uint8": np.dtype("u1"), "float32": np.dtype("<f4")}
+DOWN: Final = "down.w", "fc2.w", "fc2.s"
+"""Tensors of an expert whose columns are its neurons."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
@@ -75,12 +76,12 @@ class Weights:
         refs = {name: ref for name, (_array, ref) in described.items()}
         return Weights(BlobRef("", 0, refs), {name: each[0] for name, each in described.items()})
 
-    def matrix(self, name: str, n: int, k: int) -> list[int]:
-        """Where matrix `name` (n, k) is, as the kernels are told: bits, block,
-        and the addresses of levels, scales, bias and tiled layout (0: there is none)."""
+    def matrix(self, name: str, n: int, k: int, stripe: int = 0, stripes: int = 1) -> list[int]:
+        """Where matrix `name` (n, k), or one of its stripes, is, as the kernels are told: bits,
+        block, and the addresses of levels, scales, bias and tiled layout (0: there is none)."""
         form, w = activation_form(self.ref, name, n, k), self.ref.tensors[f"{name}.w"]
         found = (self.tensors.get(f"{name}.{part}") for part in "wsb")
-        at = [0 if a is None else a.ctypes.data for a in found]
+        at = [0 if a is None else a.ctypes.data + a.nbytes // stripes * stripe for a in found]
         return [*form, *at, layout_address(w.layout, w.multiplier) if w.layout else 0]
 
 
@@ -101,9 +102,10 @@ def _ref(part: BlobRef | Cut) -> BlobRef:
 class Memory:
     """Room for blobs of a store. Any thread."""
 
-    def __init__(self, store: Store, parts: Iterable[BlobRef | Cut]) -> None:
-        """`parts`: all that may be loaded, those of a layer one after the other."""
-        self._store = store
+    def __init__(self, store: Store, parts: Iterable[BlobRef | Cut], stripes: int = 1) -> None:
+        """`parts`: all that may be loaded, those of a layer one after the other. `stripes`: of the
+        experts among them."""
+        self._store, self._stripes = store, stripes
         sizes: dict[str, int] = {}
         for ref in map(_ref, parts):
             sizes[ref.sha256] = max(_pages(ref), sizes.get(ref.sha256, 0))
@@ -191,7 +193,12 @@ class Memory:
             pieces += [memoryview(bytearray(max(0, offset - end))), room.data]
             end = offset + len(room)
         pieces.append(memoryview(bytearray(ref.bytes - end)))
-        return [self._weights(ref)] if self._store.read(ref, pieces) else []
+        if not self._store.read(ref, pieces):
+            return []
+        weights = self._weights(ref)
+        for name in weights.tensors.keys() & DOWN if self._stripes > 1 else ():
+            _gather_stripes(weights.tensors[name], ref.tiled, self._stripes)
+        return [weights]
 
     def _cut(self, source: BlobRef, cuts: Sequence[Cut]) -> list[Weights]:
         if not self._store.read(source):
@@ -212,7 +219,7 @@ class Memory:
 
     def _weights(self, ref: BlobRef) -> Weights:
         tensors = {
-            name: room.view(DTYPES[ref.tensors[name].dtype]).reshape(ref.tensors[name].shape)
+            name: room.view(ref.tensors[name].numpy_dtype).reshape(ref.tensors[name].shape)
             for name, room in self._rooms(ref).items()
         }
         weights = Weights(ref, tensors)
@@ -229,6 +236,12 @@ class Memory:
     def _release(self, ref: BlobRef) -> None:
         at = self._base + self._places[ref.sha256]
         _map(at, _pages(ref), _PROT_NONE, _MAP_FIXED | _MAP_NORESERVE)
+
+
+def _gather_stripes(down: Array, tiled: bool, stripes: int) -> None:
+    """In place, from row after row to stripe after stripe. The array keeps its shape."""
+    by_stripe = down.reshape(down.shape[0 if tiled else 1], stripes, -1).swapaxes(0, 1)
+    down[...] = by_stripe.reshape(down.shape)
 
 
 def _pages(ref: BlobRef) -> int:

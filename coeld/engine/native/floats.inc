@@ -69,8 +69,20 @@ ALWAYS float total(Eight a, Eight b)
     return a[0] + a[1];
 }
 
+/* Values from `at` on of an array of float32, or of bfloat16: the upper halves of float32. */
+#define WIDENED(h) ((Eight)((Places){(h)[0], (h)[1], (h)[2], (h)[3], (h)[4], (h)[5], (h)[6], (h)[7]} << 16))
+#define EIGHT_OF(values, halved, at) \
+    ((halved) ? WIDENED((const uint16_t *)(values) + (at)) : AT((const float *)(values) + (at)))
+
+ALWAYS float one_of(const void *values, int halved, int64_t at)
+{
+    if (!halved)
+        return ((const float *)values)[at];
+    return (union { uint32_t bits; float value; }){(uint32_t)((const uint16_t *)values)[at] << 16}.value;
+}
+
 /* out[r] = the product of `b` and row r of `a`, rows `stride` apart. */
-ALWAYS void dots(int rows, const float *a, int64_t stride, const float *b, int64_t n, float *out)
+ALWAYS void dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
 {
     Eight even[4], odd[4];
     int64_t i = 0;
@@ -81,8 +93,8 @@ ALWAYS void dots(int rows, const float *a, int64_t stride, const float *b, int64
         const Eight first = AT(b + i), second = AT(b + i + 8);
 #pragma GCC unroll 4
         for (int r = 0; r < rows; r++) {
-            even[r] += AT(a + r * stride + i) * first;
-            odd[r] += AT(a + r * stride + i + 8) * second;
+            even[r] += EIGHT_OF(a, halved, r * stride + i) * first;
+            odd[r] += EIGHT_OF(a, halved, r * stride + i + 8) * second;
         }
     }
 #pragma GCC unroll 4
@@ -90,32 +102,42 @@ ALWAYS void dots(int rows, const float *a, int64_t stride, const float *b, int64
         out[r] = total(even[r], odd[r]);
     for (; i < n; i++)
         for (int r = 0; r < rows; r++)
-            out[r] += a[r * stride + i] * b[i];
+            out[r] += one_of(a, halved, r * stride + i) * b[i];
 }
 
 static float dot_floats(const float *a, const float *b, int64_t n)
 {
     float out;
-    dots(1, a, 0, b, n, &out);
+    dots(1, a, 0, 0, b, n, &out);
     return out;
 }
 
-/* The products of a matrix of float32, as `multiply` of a Processor. */
-static void multiply_floats(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                            const int32_t *which, float *out, int64_t stride)
+ALWAYS void float_products(const uint8_t *weights, int halved, int64_t count, const Rows *rows, int64_t n,
+                           const int32_t *which, float *out, int64_t stride)
 {
     const int64_t k = rows->k;
     for (int64_t j = 0, some; j < count; j += some) {
-        const float *w = (const float *)m->w + (first + j) * k;
+        const uint8_t *w = weights + j * k * (halved ? 2 : 4);
         some = j + 4 <= count ? 4 : 1;
         for (int64_t i = 0; i < n; i++) {
             const float *x = rows->x + (which ? which[i] : i) * k;
             if (some == 4)
-                dots(4, w, k, x, k, out + i * stride + j);
+                dots(4, w, halved, k, x, k, out + i * stride + j);
             else
-                out[i * stride + j] = dot_floats(w, x, k);
+                dots(1, w, halved, k, x, k, out + i * stride + j);
         }
     }
+}
+
+/* The products of a matrix of 32 bits, as `multiply` of a Processor. With a `block` of 16 its weights are stored
+ * as bfloat16; the results are those of the same values in float32. */
+static void multiply_floats(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
+                            const int32_t *which, float *out, int64_t stride)
+{
+    if (m->block == 16)
+        float_products(m->w + first * rows->k * 2, 1, count, rows, n, which, out, stride);
+    else
+        float_products(m->w + first * rows->k * 4, 0, count, rows, n, which, out, stride);
 }
 
 /* Root mean square normalisation (Zhang and Sennrich, 2019), times `weight`. */

@@ -33,10 +33,16 @@ static void fine_tile(const Linear *job, int64_t first, int64_t n, float *y)
     }
 }
 
+/* Outputs of a task. A router has few, and all threads are to read a part of it. */
+static int64_t task_outputs(const Linear *job)
+{
+    return job->matrix->bits == 32 && job->n <= TILE_MAX ? 16 : tile_of(job->n);
+}
+
 static void linear_tile(void *data, size_t task)
 {
     const Linear *job = data;
-    const int64_t size = tile_of(job->n), at = (int64_t)task / job->groups * size, first = job->first + at;
+    const int64_t size = task_outputs(job), at = (int64_t)task / job->groups * size, first = job->first + at;
     const int64_t row = (int64_t)task % job->groups * job->group;
     const int64_t n = fewer(job->n - at, size), count = fewer(job->count - row, job->group);
     float *y = job->y + row * job->stride + at;
@@ -55,7 +61,8 @@ static int run_linear(Linear *job, int64_t k, const float *x)
     job->groups = exact ? (int64_t)row_groups(job->count) : 1;
     if (!rows_of(job->team, &job->rows, job->matrix, k, x, job->count << job->fine))
         return 0;
-    job->team->share(job->team, linear_tile, tiles(job->n) * (size_t)job->groups, job);
+    const int64_t tasks = (job->n + task_outputs(job) - 1) / task_outputs(job) * job->groups;
+    job->team->share(job->team, linear_tile, (size_t)tasks, job);
     rows_free(&job->rows);
     return 1;
 }

@@ -110,8 +110,8 @@ typedef struct {
     float alpha, beta, limit;     /* of SwiGLU */
 } ExpertShape;
 
-/* Adds gate * expert(x) of each. Experts that are `gates->count` apart are slices of one. Where the pass may
- * lose something, gates are thinned out. */
+/* Adds gate * expert(x) of each. Experts that are `gates->count` apart are slices or stripes of one. Where
+ * the pass may lose something, gates are thinned out. */
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
                   const Gates *gates);
 

@@ -11,6 +11,8 @@ MATRIX_FIELDS: Final = 6
 """Of a Matrix, all int64 (Weights.matrix)."""
 PART_FIELDS: Final = 4 * MATRIX_FIELDS + 1
 """Of a Part: its matrices and its holders."""
+LAST_BIAS: Final = 3 * MATRIX_FIELDS + 4
+"""The field of a Part that is `last.bias`."""
 SILENT: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
 
 

@@ -33,7 +33,7 @@ from coeld.importing.families.family import (
 from coeld.importing.families.rope import FACTORS, read_rope
 from coeld.importing.families.settings import Settings
 from coeld.store.shape import HEAD_BLOCK, Shape
-from coeld.store.slices import slice_count
+from coeld.store.slices import slice_count, stripe_count
 
 BLOCKS_WANTED: Final = (128, 64, 32, 16)
 """Weights that share one scale in layers: the largest that divides all widths."""
@@ -66,12 +66,17 @@ class Blueprint:
 
     @property
     def slices(self) -> int:
-        """Of each of `expert_sources`."""
-        return self.shape.experts // len(self.expert_sources)
+        """Slices or stripes of each of `expert_sources`."""
+        return self.shape.parts // len(self.expert_sources)
 
     def places(self, index: int) -> range:
-        """Which of a layer's experts the slices of one of `expert_sources` become."""
-        return range(index, self.shape.experts, len(self.expert_sources))
+        """Which of a layer's `Shape.parts` the slices of one of `expert_sources` become."""
+        return range(index, self.shape.parts, len(self.expert_sources))
+
+    def striped(self, block: int) -> "Blueprint":
+        """With as many stripes as pay, if its experts are whole. Neurons go in blocks."""
+        stripes = stripe_count(self.shape, block) if self.slices == 1 else 1
+        return replace(self, shape=structs.replace(self.shape, stripes=stripes))
 
     def prefix(self, layer: int) -> str:
         """What the names of a layer's tensors begin with."""
@@ -132,7 +137,7 @@ def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprin
     )
     settings.refuse_what_nobody_asked_for()
     _check(blueprint)
-    return blueprint
+    return blueprint if slices else blueprint.striped(block)
 
 
 def _embedding(gguf: bool) -> str:

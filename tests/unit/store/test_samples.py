@@ -3,7 +3,8 @@
 `tests/samples/format-2` was written by `coeld model add` of commit dee04c6 and is never written
 anew: "dense" in two versions, and "routed", a gpt-oss whose experts have widths that a
 calibration text chose. `format-2-sliced` is from commit afa80b9, and `format-3` holds the same Q5_1
-file with its values unchanged.
+file with its values unchanged. `format-4` is a Q4_0 file with four experts in three stripes, and a
+bfloat16 router.
 """
 
 import json
@@ -105,4 +106,14 @@ def test_sliced_and_tiled_models_keep_their_hash_and_logits(tmp_path, sample, ha
     assert (manifest.hash[:16], manifest.shape.slices) == (hash_start, 2)
     model = OpenModel(manifest, store)
     model.hold_everything()
+    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+
+
+def test_a_striped_model_keeps_its_hash_and_logits(tmp_path: Path) -> None:
+    store = Store(shutil.copytree(SAMPLE.with_name("format-4"), tmp_path / "store"))
+    manifest = store.manifest("moe")
+    assert (manifest.hash[:16], manifest.shape.stripes) == ("00331eb6df65940d", 3)
+    model = OpenModel(manifest, store)
+    model.hold_everything()
+    logits = [-0.0665, -0.1783, -0.1859, -0.0101]
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
