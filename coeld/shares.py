@@ -7,7 +7,7 @@ beside the other, holds a third of its attention, and the auction shares out bot
 expert, which every token asks, is carried in the same way, in slices of its neurons.
 
 What several devices of a group hold is dealt to the one that is done first with it: shards once,
-experts for every pass anew (coeld/engine/native/step.h).
+experts for every pass anew (coeld/engine/native/experts.c).
 """
 
 from collections.abc import Iterable, Sequence
@@ -47,6 +47,24 @@ def dealt(holders: Sequence[int], works: Sequence[int]) -> list[int]:
         found[at] = min(able, key=lambda place: (loads[place] + 1) / works[place])
         loads[found[at]] += 1
     return found
+
+
+def balanced(holders: Sequence[int], works: Sequence[int]) -> list[int]:
+    """As `dealt`; then the busiest device hands things to other holders, as long as these are still
+    done before it. Dealing alone can be worse with replicas than without."""
+    found, places = dealt(holders, works), range(len(works))
+    loads = [found.count(place) for place in places]
+    while True:
+        busiest = max(places, key=lambda place: loads[place] / works[place])
+        own = {holders[at]: at for at in reversed(range(len(found))) if found[at] == busiest}
+        able = ((at, place) for bits, at in own.items() for place in places if bits >> place & 1)
+        move = min((((loads[to] + 1) / works[to], at, to) for at, to in able), default=None)
+        if move is None or move[0] >= loads[busiest] / works[busiest]:
+            return found
+        _end, at, taker = move
+        found[at] = taker
+        loads[taker] += 1
+        loads[busiest] -= 1
 
 
 def lot_bits(lots: Iterable[Lot], experts: int) -> int:

@@ -3,8 +3,9 @@
 #include "tiles.h"
 
 enum {
-    BLOCK_MAX = 128, /* neurons of a task: a multiple of every block of the last matrix */
-    FORMS_MAX = 17   /* widths and blocks among the experts of one layer: 4 x 4, and float32 */
+    BLOCK_MAX = 128,  /* neurons of a task: a multiple of every block of the last matrix */
+    READING_ROWS = 4, /* computing so many takes as long as reading an expert */
+    FORMS_MAX = 17    /* widths and blocks among the experts of one layer: 4 x 4, and float32 */
 };
 
 /* An expert that is computed here. */
@@ -98,14 +99,92 @@ static void list_terms(Experts *job, const Gates *gates, const int32_t *like, in
     }
 }
 
-/* Keep the terms that are this device's to compute; who has any, a bit for each place. */
+/* ---- who computes what: as `balanced` in coeld/shares.py --------------------------------- */
+
+/* The work of a rank, or what it would be. */
+typedef struct {
+    int64_t rank, load;
+} Load;
+
+static int ends_before(const Group *group, Load a, Load b)
+{
+    return a.load * group->members[b.rank].work < b.load * group->members[a.rank].work;
+}
+
+/* The holder that would be done first with so much `more`. */
+static Load best_holder(const Group *group, uint64_t holders, const int64_t *loads, int64_t more)
+{
+    Load best = {-1, 0};
+    for (; holders != 0; holders &= holders - 1) {
+        const Load one = {__builtin_ctzll(holders), loads[__builtin_ctzll(holders)] + more};
+        best = best.rank < 0 || ends_before(group, one, best) ? one : best;
+    }
+    return best;
+}
+
+/* Move one part from the busiest rank to a holder that is then still done before it. 0: there is none. */
+static int relieve(const Group *group, const Part *parts, int64_t count, const int32_t *asking, int64_t *loads,
+                   int32_t *ranks)
+{
+    Load busiest = {0, loads[0]};
+    for (int64_t i = 1; i < group->count; i++)
+        busiest = ends_before(group, busiest, (Load){i, loads[i]}) ? (Load){i, loads[i]} : busiest;
+    Load best = busiest;
+    int64_t moved = -1;
+    for (int64_t at = 0; at < count; at++) {
+        if (ranks[at] != busiest.rank)
+            continue;
+        const Load one = best_holder(group, parts[at].holders, loads, READING_ROWS + asking[at]);
+        if (ends_before(group, one, best))
+            best = one, moved = at;
+    }
+    if (moved < 0)
+        return 0;
+    loads[busiest.rank] -= READING_ROWS + asking[moved];
+    loads[ranks[moved] = (int32_t)best.rank] = best.load;
+    return 1;
+}
+
+/* The rank of each part that rows are `asking` (count); -1 of the others. */
+void coeld_balance(const Group *group, const Part *parts, int64_t count, const int32_t *asking, int32_t *ranks)
+{
+    int64_t loads[GROUP_MAX] = {0};
+    memset(ranks, -1, (size_t)count * sizeof *ranks);
+    for (int64_t holders = 1; holders <= group->count; holders++)
+        for (int64_t at = 0; at < count; at++)
+            if (asking[at] != 0 && __builtin_popcountll(parts[at].holders) == holders) {
+                const Load best = best_holder(group, parts[at].holders, loads, READING_ROWS + asking[at]);
+                loads[ranks[at] = (int32_t)best.rank] = best.load;
+            }
+    while (relieve(group, parts, count, asking, loads, ranks))
+        continue;
+}
+
+/* Like coeld_deal (step.h), by coeld_balance. */
+static uint64_t deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking, int32_t *ranks)
+{
+    uint64_t working = 0;
+    coeld_balance(group, parts, count, asking, ranks);
+    for (int64_t at = 0; at < count; at++) {
+        if (ranks[at] >= 0)
+            group->members[ranks[at]].weights += weights, working |= 1ull << ranks[at];
+        if (ranks[at] != group->me || group->fault)
+            asking[at] = 0;
+    }
+    return working;
+}
+
+/* Keep the terms that are this device's to compute; who has any, a bit for each place. `asking`: room for two
+ * numbers a part. */
 static uint64_t take_terms(Experts *job, const Part *experts, const Stream *stream, int32_t *asking)
 {
     const ExpertShape *shape = job->shape;
     const int64_t count = shape->count + shape->shared;
     for (int64_t e = 0; e < count; e++)
         asking[e] = (int32_t)job->terms[e].count;
-    const uint64_t working = coeld_deal(stream->pass->group, experts, count, 3 * shape->width * stream->hidden, asking);
+    Group *group = stream->pass->group;
+    const int64_t weights = 3 * shape->width * stream->hidden;
+    const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
     for (int64_t e = 0; e < count; e++) {
         if (asking[e] == 0)
             continue;
@@ -123,14 +202,14 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     const int64_t rows = stream->rows, count = shape->count + shape->shared;
     const int64_t all = rows * (gates->count + shape->shared);
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
-    Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(2 * all + count + rows) * 4);
+    Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(2 * all + 2 * count + rows) * 4);
     if (terms == NULL)
         return 0;
     Experts job = {team, shape, 0, (widest + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(terms + count), terms};
     float *chosen = (float *)(job.asked + count);
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
     if (stream->pass->pruning.allowed > 0)
-        coeld_thin_out(team->with, stream, gates->routed, gates->count, like = asking + count);
+        coeld_thin_out(team->with, stream, gates->routed, gates->count, like = asking + 2 * count);
     list_terms(&job, gates, like, rows, which, chosen);
     const uint64_t working = take_terms(&job, experts, stream, asking);
     Rows forms[FORMS_MAX] = {{0}};

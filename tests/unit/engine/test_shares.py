@@ -15,7 +15,7 @@ from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.native import library, structs
 from coeld.ids import Lot
 from coeld.importing.importer import Precision
-from coeld.shares import GROUP_MAX, borders, carriers, dealt, shard_count
+from coeld.shares import GROUP_MAX, balanced, borders, carriers, dealt, shard_count
 from coeld.store.shape import SHARDED, attention_bytes, tensor_bytes
 from coeld.store.store import Store
 from tests.harness.importing import import_file
@@ -68,6 +68,29 @@ def test_for_one_row_the_kernels_of_every_place_deal_as_python_does(seed: int) -
         assert np.array_equal(np.flatnonzero(asking), np.compress(np.equal(places, me), asked))
         assert working == sum(1 << place for place in set(places))
         assert [member.weights for member in members] == [7 * places.count(p) for p in range(count)]
+
+
+def test_the_busiest_hands_over_what_dealing_gave_it_too_much() -> None:
+    holders, works = [0b011, 0b011, 0b101, 0b101, 0b101, 0b101], (1, 1, 1)
+    assert max(Counter(dealt(holders, works)).values()) == 3
+    assert Counter(balanced(holders, works)) == {0: 2, 1: 2, 2: 2}
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_for_one_row_the_kernels_balance_experts_as_python_does(seed: int) -> None:
+    rng, balance = Random(seed), ctypes.CDLL(library()).coeld_balance
+    balance.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64] + [ctypes.c_void_p] * 2
+    count, most = rng.choice((2, 4, 5, GROUP_MAX)), rng.choice((1, 4, (1 << 32) - 1))
+    works, group = [rng.randint(1, most) for _ in range(count)], structs.Group(0, count)
+    for member, work in zip(group.members, works, strict=False):
+        member.work = work
+    parts = np.zeros((60, structs.PART_FIELDS), np.int64)
+    parts[:, -1] = sorted(1 << rng.randrange(count) | 1 << rng.randrange(count) for _ in parts)
+    asking, ranks = np.array(rng.choices((0, 1), k=60), np.int32), np.zeros(60, np.int32)
+    balance(ctypes.addressof(group), parts.ctypes.data, 60, asking.ctypes.data, ranks.ctypes.data)
+    holders = parts[asking > 0, -1].tolist()
+    assert ranks[asking > 0].tolist() == balanced(holders, works), f"seed {seed}"
+    assert (ranks[asking == 0] == -1).all()
 
 
 def test_a_device_that_names_no_lots_is_dealt_none(tiny) -> None:
