@@ -11,11 +11,15 @@ round trip, work at both ends, and the rows there and back.
 **In step** a layer waits twice for its busiest device, in attention and in the experts, and each
 time for an exchange: half a round trip, and for every peer some work and a row. Eight experts on
 four devices are two each, yet the busiest has three or four unless replicas even that out. So
-experts are drawn, the same ones on every device, and dealt as the kernels deal them.
+experts are drawn, the same ones on every device, and dealt as the kernels deal them: whole, or
+each of their slices or stripes by itself.
+
+**The head** is shared, too. Each rank answers with its largest logits only, as for greedy and top-k
+sampling.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import permutations
@@ -24,7 +28,7 @@ from typing import Final, NamedTuple
 
 from coeld.facts import CoreShare, ModelDemand
 from coeld.ids import NodeId
-from coeld.shares import carriers, dealt
+from coeld.shares import balanced, carriers, dealt
 
 CALL_NS: Final = 70_000
 """One more graph call in the engine (ONNX Runtime from Python, measured on x86-64)."""
@@ -36,9 +40,9 @@ PEER_PERCENT: Final = 25
 SUM_VALUE_BITS: Final = 13
 """Of a value of a sum that is exchanged in step."""
 ROW_VALUE_BYTES: Final = 4
-"""Rows between spans, and logits, travel as float32."""
-LOGITS_AT_ONCE: Final = 4096
-"""So many travel while the next are computed, as in layers.c."""
+"""Rows between spans travel as float32."""
+CANDIDATES_BYTES: Final = 40 * 8
+"""Of a rank's largest logits and their indices, with a top-k of 40."""
 HIDING_PERCENT: Final = 33
 """Of a prompt's computing in step: meanwhile its first rows travel."""
 ROW_SPEED: Final = 8
@@ -99,6 +103,8 @@ Links = Sequence[Sequence[Link]]
 """From each device (row) to each other."""
 Held = Sequence[Sequence[int]]
 """By layer and expert, a bit for each device that holds the lot."""
+Deal = Callable[[Sequence[int], Sequence[int]], list[int]]
+"""Of coeld.shares."""
 
 
 class Cost(NamedTuple):
@@ -112,7 +118,7 @@ class Cost(NamedTuple):
     calls: int = 0
     exchanges: int = 0
     logits: int = 0
-    """On their way to the leader."""
+    """The leader's request to the other ranks, and their largest logits in reply."""
 
 
 def added(costs: Iterable[Cost]) -> Cost:
@@ -176,17 +182,18 @@ class CostModel:
         """Attention and experts of some layers, which `members`, a bit for each, hold together."""
         demand, (chosen, rows_each) = self.demand, self._chosen(rows)
         shard_ns = self._beside_ns(self._attention_bytes // demand.shards, rows)
-        expert_ns = self._beside_ns(demand.expert_bytes, rows_each)
+        expert_ns = self._beside_ns(demand.expert_bytes // demand.stripes, rows_each)
 
-        def busiest_ns(layer: int, experts: Sequence[int], each_ns: Sequence[int]) -> int:
-            holders = tuple([held[layer][expert] & members for expert in experts])
-            return max([each_ns[device] * count for device, count in _loads(holders, self.works)])
+        def busiest_ns(layer: int, lots: Sequence[int], each_ns: Sequence[int], deal: Deal) -> int:
+            loads = _loads(tuple([held[layer][lot] & members for lot in lots]), self.works, deal)
+            return max([each_ns[device] * count for device, count in loads])
 
+        all_draws = _draws(demand.layers, demand.experts, chosen, demand.slices, demand.stripes)
         attention = experts = 0
         for layer in layers:
-            draws = _draws(demand.layers, demand.experts, chosen, demand.slices)[layer]
-            attention += busiest_ns(layer, carriers(layer, demand.experts, demand.shards), shard_ns)
-            experts += sum(busiest_ns(layer, draw, expert_ns) for draw in draws) // len(draws)
+            draws, shards = all_draws[layer], carriers(layer, demand.experts, demand.shards)
+            attention += busiest_ns(layer, shards, shard_ns, dealt)
+            experts += sum(busiest_ns(layer, d, expert_ns, balanced) for d in draws) // len(draws)
         return Cost(attention=attention, experts=experts)
 
     def in_step(self, group: Sequence[int], layers: int, shared: Cost, rows: int) -> Cost:
@@ -221,11 +228,11 @@ class CostModel:
         if not sharing:
             return Cost(head=self.devices[asker].read_ns(demand.head_bytes))
         work = sum(self.works[device] for device in sharing)
-        sent = {d: logits_bytes(demand) * self.works[d] // work for d in sharing if d != asker}
-        carried = [(self.links[asker][device].carry_ns, size) for device, size in sent.items()]
-        head, all_ns = demand.head_bytes * 1000 // work, sum(ns(size) for ns, size in carried)
-        last_ns = sum(ns(min(size, LOGITS_AT_ONCE * ROW_VALUE_BYTES)) for ns, size in carried)
-        return Cost(head=head, logits=max(last_ns, all_ns - head))
+        links = [self.links[asker][device] for device in sharing if device != asker]
+        waited_us = max((link.rtt_us for link in links), default=0)
+        waited_us += len(links) * self.devices[asker].cut_us
+        logits = waited_us * 1000 + sum(link.carry_ns(CANDIDATES_BYTES) for link in links)
+        return Cost(head=demand.head_bytes * 1000 // work, logits=logits)
 
     def _chosen(self, rows: int) -> tuple[int, float]:
         """How many experts of a layer so many rows use, and how many rows each then has."""
@@ -235,11 +242,6 @@ class CostModel:
     def _beside_ns(self, weight_bytes: int, rows: float) -> list[int]:
         """At each device, while the others compute, too."""
         return [d.read_ns(weight_bytes, rows) * d.crowd_percent // 100 for d in self.devices]
-
-
-def logits_bytes(demand: ModelDemand) -> int:
-    """In 8 bits the head has about as many bytes for a logit as a row has values."""
-    return ROW_VALUE_BYTES * demand.head_bytes // max(1, demand.hidden)
 
 
 def crowds_percent(cores: Sequence[CoreShare]) -> list[int]:
@@ -252,19 +254,25 @@ def crowds_percent(cores: Sequence[CoreShare]) -> list[int]:
 
 
 @lru_cache(maxsize=1024)
-def _loads(holders: tuple[int, ...], works: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
+def _loads(
+    holders: tuple[int, ...], works: tuple[int, ...], deal: Deal
+) -> tuple[tuple[int, int], ...]:
     """Devices, and how many of some things each is dealt."""
-    return tuple(Counter(dealt(holders, works)).items())
+    return tuple(Counter(deal(holders, works)).items())
 
 
 @lru_cache(maxsize=16)
-def _draws(layers: int, experts: int, chosen: int, slices: int) -> list[list[list[int]]]:
-    """By layer, some choices of experts. Only `random` is the same in all versions of Python."""
+def _draws(
+    layers: int, experts: int, chosen: int, slices: int, stripes: int
+) -> list[list[list[int]]]:
+    """By layer, some choices of experts, as the lot of each slice or stripe. Only `random` is the
+    same in all versions of Python."""
     rng, count = Random(0), -(-DRAWS // layers) if chosen < experts else 1
 
     def draw() -> list[int]:
         routed = experts // slices
         some = sorted(range(routed), key=lambda _: rng.random())[: chosen // slices]
-        return sorted(expert for first in some for expert in range(first, experts, routed))
+        parts = (part for first in some for part in range(first, experts * stripes, routed))
+        return sorted(part // stripes for part in parts)
 
     return [[draw() for _ in range(count)] for _ in range(layers)]

@@ -1,15 +1,15 @@
-"""Where a token's time goes: the price list's figures, each with its arithmetic and source."""
+"""Where a token's time goes: the cost model's figures, each with its arithmetic and source."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from coeld.deployment.cost import PEER_PERCENT, SUM_VALUE_BITS, logits_bytes
+from coeld.deployment.cost import CANDIDATES_BYTES, PEER_PERCENT, SUM_VALUE_BITS
 from coeld.deployment.ways import Way, Ways
 from coeld.planning.fleet import Machine
 
-NETWORK: Final = "calls to other devices", "exchanges between devices", "logits to the asker"
+NETWORK: Final = "calls to pipeline stages", "all-reduces", "top-k logits to the leader"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Account:
     def slowest(self) -> str:
         """Whom the token waits for longest."""
         if self.way.groups:
-            return "every layer waits for its busiest device"
+            return "every layer waits for its busiest rank"
         waits = Counter({self.way.asker: self.cost.head})
         for span, cost in zip(self.way.route, self.ways.stages(self.way, 1), strict=True):
             waits[span.device] += sum(cost) - cost.calls
@@ -74,9 +74,10 @@ class Account:
         way, cost = self.way, self.cost
         calls = sum(span.device != way.asker for span in way.route)
         told = (
-            f"{calls} × {cost.calls // max(1, calls) // 1000} µs: round trip, work, a row each way",
+            f"{calls} × {cost.calls // max(1, calls) // 1000} µs: round trip, work, activations",
             " + ".join(self._exchanges()),
-            f"the others' part of {_mb(logits_bytes(self.demand))}, less what left while computing",
+            f"a round trip, work and {CANDIDATES_BYTES} bytes for each other rank; sampling "
+            "without top-k sends all logits and takes longer",
         )
         machines = [self.machines[device] for device in (way.asker, *self.devices)]
         source = _each(map(_link_source, machines), "; ")

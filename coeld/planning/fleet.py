@@ -50,7 +50,7 @@ class Machine:
     name: str
     profile: str
     budget_bytes: int
-    """For weights and KV caches."""
+    """For weights."""
     kernel_mb_per_s: int
     row_mb_per_s: int
     cut_us: int
@@ -75,6 +75,14 @@ class Machine:
     share: tuple[int, float] | None = None
     """N, and the tokens per second of `coeld bench --share 1/N` with the plan's model."""
     ethernet: Ethernet | None = None
+    total_bytes: int = 0
+    available_bytes: int = 0
+    """Of its memory, what coeld can have; 0: not known."""
+
+    @property
+    def memory_known(self) -> bool:
+        """A budget above a profile's memory says that the device is a larger one."""
+        return self.available_bytes >= max(1, self.budget_bytes)
 
     @property
     def usual_link(self) -> Link:
@@ -174,11 +182,11 @@ def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
 
 def _machine(some: Devices, profile: Profile) -> Machine:
     memory_bytes = (some.memory_gb or profile.memory_gb) * 2**30
-    default_bytes = given_bytes(memory_bytes * profile.available_percent / 100)
+    available = memory_bytes * profile.available_percent / 100
     return Machine(
         name=some.name or some.profile,
         profile=some.profile,
-        budget_bytes=int(some.budget_mb * 1e6) if some.budget_mb else default_bytes,
+        budget_bytes=int(some.budget_mb * 1e6) if some.budget_mb else given_bytes(available),
         kernel_mb_per_s=round(some.kernel_mb_per_s or profile.kernel_mb_per_s),
         row_mb_per_s=round(some.row_mb_per_s or profile.row_mb_per_s),
         cut_us=round(some.cut_us or profile.cut_us),
@@ -190,6 +198,8 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,
         ethernet=profile.ethernet,
+        total_bytes=int(memory_bytes),
+        available_bytes=int(available),
         share=(some.share or 1, some.share_tokens_per_s) if some.share_tokens_per_s else None,
     )
 

@@ -15,11 +15,12 @@ from coeld.deployment.routing import cheapest_route
 from coeld.deployment.takeover import takeovers_s
 from coeld.deployment.ways import Way, Ways, held_by
 from coeld.deployment.widths import must_narrow, narrow_layers
-from coeld.facts import ModelDemand, NodeConfig
+from coeld.facts import ModelDemand, NodeConfig, buffer_bytes
 from coeld.ids import Lot, NodeId
 from coeld.lot_sets import ranges
 from coeld.planning.account import NETWORK, Account, Part
 from coeld.planning.fleet import Machine, as_benched, link_between
+from coeld.planning.memory import DeviceMemory, device_memories, token_bytes
 from coeld.planning.shape import WIDTHS, Shape
 from coeld.routes import Span
 
@@ -33,7 +34,7 @@ class Usage:
     prompt_tokens: int = 128
     """After which a token is timed."""
     context_tokens: int = 2048
-    """That memory is left for, in the KV cache of one answer."""
+    """That the KV caches must have room for, of all requests together."""
     split: bool = False
     """Layers in parts for any gain, however small."""
     spans: bool = True
@@ -48,7 +49,7 @@ class Forecast:
     machines: tuple[Machine, ...]
     usage: Usage
     missing_bytes: int = 0
-    """0: it fits."""
+    """0: it fits. If there are `owners`, the weights do, and the KV cache does not."""
     owners: Mapping[Lot, int] = field(default_factory=dict)
     """Index of the machine that owns each lot."""
     held: tuple[frozenset[Lot], ...] = ()
@@ -66,6 +67,8 @@ class Forecast:
     parts: tuple[Part, ...] = ()
     slowest: str = ""
     """The device that a token waits for longest, and how long."""
+    memories: tuple[DeviceMemory, ...] = ()
+    """Of each machine."""
 
     @property
     def fits(self) -> bool:
@@ -101,18 +104,24 @@ def choose_width(
     return WIDTHS[-1]
 
 
-def rooms_bytes(demand: ModelDemand, machines: Sequence[Machine], context_tokens: int) -> list[int]:
-    """For lots at each device, beside trunk and KV cache; a running one has told a budget that is
-    for weights alone."""
-    cache = demand.kv_bytes_per_token * context_tokens
-    budgets = (m.budget_bytes - cache * (m.asks and m.node is None) for m in machines)
-    return [max(0, budget - demand.trunk_bytes) for budget in budgets]
+def rooms_bytes(demand: ModelDemand, machines: Sequence[Machine]) -> list[int]:
+    """For lots at each device. The KV cache is not taken off: it lies beside the budget."""
+    return [max(0, machine.budget_bytes - demand.trunk_bytes) for machine in machines]
 
 
 def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: int) -> int:
-    """Bytes of memory that are missing for all lots."""
-    rooms = rooms_bytes(demand, machines, context_tokens)
-    short = demand.layers * demand.experts - sum(map(demand.lots_in, rooms))
+    """Bytes that are missing: in the budgets for all lots, or in memory with the KV cache."""
+    short = _lots_short_bytes(demand, machines)
+    if not all(machine.memory_known for machine in machines):
+        return short
+    each = demand.trunk_bytes + buffer_bytes(demand.hidden)
+    spare = sum(max(0, machine.available_bytes - each) for machine in machines)
+    cache = demand.kv_bytes_per_token * context_tokens
+    return max(short, demand.layers * demand.experts * demand.lot_bytes + cache - spare)
+
+
+def _lots_short_bytes(demand: ModelDemand, machines: Sequence[Machine]) -> int:
+    short = demand.layers * demand.experts - sum(map(demand.lots_in, rooms_bytes(demand, machines)))
     return max(0, short) * demand.lot_bytes
 
 
@@ -120,18 +129,19 @@ def enough_each(found: Forecast) -> int:
     """Bytes that every device would have to give, were they to share the lots equally."""
     demand = found.demand
     lots = -(-demand.layers * demand.experts // len(found.machines))
-    cache = demand.kv_bytes_per_token * found.usage.context_tokens
-    return demand.trunk_bytes + cache + lots * demand.lot_bytes + demand.reserve_bytes
+    return demand.trunk_bytes + lots * demand.lot_bytes + demand.reserve_bytes
 
 
 def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Forecast:
     """Place the model and say how it would run."""
     machines = [as_benched(machine, demand) for machine in machines]
-    rooms = rooms_bytes(demand, machines, usage.context_tokens)
+    rooms = rooms_bytes(demand, machines)
     narrow = must_narrow(demand, rooms)
     plan = Forecast(demand, tuple(machines), usage, held=(frozenset(),) * len(machines))
-    if not narrow and (missing := lacking(demand, machines, usage.context_tokens)):
-        return replace(plan, missing_bytes=missing)
+    if not narrow and _lots_short_bytes(demand, machines):
+        missing = lacking(demand, machines, usage.context_tokens)
+        memories = device_memories(demand, machines, [demand.trunk_bytes] * len(machines))
+        return replace(plan, missing_bytes=missing, memories=memories)
     devices = tuple(
         Device(
             NodeId(f"{index:016x}"), room, m.kernel_mb_per_s, m.row_mb_per_s, int(m.asks), m.cut_us,
@@ -154,7 +164,7 @@ def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> 
     plan = replace(plan, owners=owners, whole=is_whole(found.owners))
     if narrow:
         plan = replace(plan, narrow=_narrow(demand, owners, rooms))
-    return _timed(plan, model)
+    return _routed(plan, model)
 
 
 def _narrow(demand: ModelDemand, owners: Mapping[Lot, int], rooms: Sequence[int]) -> frozenset[int]:
@@ -164,13 +174,28 @@ def _narrow(demand: ModelDemand, owners: Mapping[Lot, int], rooms: Sequence[int]
     return frozenset[int]().union(*chosen)
 
 
-def _timed(plan: Forecast, model: CostModel) -> Forecast:
-    """With the times at the device that answers fastest."""
+def _routed(plan: Forecast, model: CostModel) -> Forecast:
+    """With the memory and the times of requests at the device that answers fastest."""
     ways = Ways(model, held_by(model, plan.held))
     owners = {*plan.owners.values()} if model.spans else set()
     groups = ways.groups(ways.holders, owners) if model.spans else []
     each = [ways.best(plain, groups, owners) for plain in _routes(plan, model)]
     way = min(each, key=lambda way: sum(ways.token(way)))
+    plan = _with_memories(plan, token_bytes(ways, way))
+    return _timed(plan, ways, way) if plan.fits else plan
+
+
+def _with_memories(plan: Forecast, per_token: Sequence[tuple[int, int]]) -> Forecast:
+    demand, tokens = plan.demand, plan.usage.context_tokens
+    sizes = ((demand.size(lot, lot.layer in plan.narrow) for lot in lots) for lots in plan.held)
+    weights = [demand.trunk_bytes + sum(each) for each in sizes]
+    memories = device_memories(demand, plan.machines, weights, per_token)
+    both = zip(plan.machines, memories, strict=True)
+    missing = sum(memory.missing(tokens) for machine, memory in both if machine.memory_known)
+    return replace(plan, memories=memories, missing_bytes=missing)
+
+
+def _timed(plan: Forecast, ways: Ways, way: Way) -> Forecast:
     account = Account(ways, way, plan.machines, plan.usage.prompt_tokens)
     return replace(
         plan,
@@ -219,5 +244,5 @@ def changes(found: Forecast) -> list[tuple[str, Forecast]]:
         tried.append(("gigabit Ethernet instead of the measured links", wired, usage))
     if not usage.split and found.whole:
         split = replace(usage, split=True)
-        tried.append(("splitting layers over devices (--split)", machines, split))
+        tried.append(("tensor parallelism (--split)", machines, split))
     return [(what, forecast(found.demand, others, asked)) for what, others, asked in tried]

@@ -3,22 +3,34 @@
 A shape file is TOML with the dimensions of a model; config.json is read by the families that import
 such models, so what the plan believes is what an import would do. From the sizes follows what the
 market needs to know (`demand`): bytes per expert and trunk at a width, stored as an import stores
-them (blocks with float32 scales; embedding and head in 8 bits; routers in float32).
+them (blocks with float32 scales; embedding and head in 8 bits; routers in float32), or
+in the quantization type of a GGUF file.
 """
 
+from math import prod
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
-from coeld.errors import ModelError
+from coeld.errors import ModelError, UnsupportedModel
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash
 from coeld.planning.toml_file import Text, mistake, parse, shipped
 from coeld.shares import shard_count
-from coeld.store.shape import BLOCKS, NARROW_BITS, STORED_BITS, Form, head_form, matrix_bytes
-from coeld.store.slices import slice_count
+from coeld.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
+from coeld.store.shape import (
+    BLOCKS,
+    NARROW_BITS,
+    STORED_BITS,
+    Form,
+    activation_bytes,
+    head_form,
+    matrix_bytes,
+    trunk_layout,
+)
+from coeld.store.slices import slice_count, stripe_count
 from coeld.store.store import Store
 from coeld.text_files import read_text
 
@@ -38,6 +50,23 @@ class Published(Struct, frozen=True, forbid_unknown_fields=True):
     what: Text
     tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)]
     source: Text
+
+
+class _Storage(NamedTuple):
+    """How an import stores a model. Sizes are bytes per weight."""
+
+    experts: float
+    narrow: float
+    """Of experts that are requantized at load; 0: they cannot be."""
+    trunk: float
+    head: float
+    embedding: float
+    block: int
+    """Columns of a matrix that cannot be split."""
+    activation_block: int
+    """0: float32."""
+    exact_router: bool
+    """Not smoothed, so it keeps the bfloat16 values that checkpoints have as a rule."""
 
 
 class Shape(Struct, frozen=True, forbid_unknown_fields=True):
@@ -62,48 +91,82 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
 
     def demand(self, bits: int, trunk_bits: int = 8, slices: int | None = None) -> ModelDemand:
         """What the market needs to know, with experts stored in `bits` per weight."""
-        q, kv = self.heads * self.head_dim, self.kv_heads * self.head_dim
-        matrix = _bytes_per_weight(trunk_bits, self._block)
-        attention = int((self.hidden * (q + 2 * kv) + q * self.hidden) * matrix)
-        shared = int(3 * self.hidden * self.shared_width * matrix)
-        router = 4 * self.hidden * self.experts if self.experts > 1 else 0
-        layer = router + 8 * self.hidden
-        head = int(
-            self.vocab * self.hidden * _bytes_per_weight(*head_form(self.hidden, trunk_bits))
+        block, head = self._block, _bytes_per_weight(*head_form(self.hidden, trunk_bits))
+        storage = _Storage(
+            experts=_bytes_per_weight(bits, block),
+            narrow=_bytes_per_weight(NARROW_BITS, block) if bits == STORED_BITS else 0,
+            trunk=_bytes_per_weight(trunk_bits, block),
+            head=head,
+            embedding=head,
+            block=block,
+            activation_block=0 if trunk_bits == 32 else RUN if trunk_layout(trunk_bits) else block,
+            exact_router=False,
         )
-        embedding = 0 if self.tied else head
-        slices = slice_count(self, self._block, slices)
-        width = self.expert_width // slices
+        return self._demand(storage, slices)
 
-        def lot_bytes(bits: int) -> int:
-            return int(3 * self.hidden * width * _bytes_per_weight(bits, self._block))
+    def quantized_demand(self, kind: str, slices: int | None = None) -> ModelDemand:
+        """The same for a GGUF file whose matrices have this type, and whose head is Q6_K or wider,
+        as llama.cpp writes them. Raises UnsupportedModel."""
+        block = LAYOUTS[kind].block
+        if not self.holds(kind):
+            raise UnsupportedModel(
+                f"--quant {kind}: the widths of {self.name} are not all multiples of {block}, the "
+                "block of that type. Take another type, or --bits."
+            )
+        narrow_head = LAYOUTS[kind].bits < 8 and self.hidden % SUPER_BLOCK == 0
+        size, head = _tiled_bytes(kind), _tiled_bytes("Q6_K" if narrow_head else "Q8_0")
+        narrow = _tiled_bytes("Q4_0") if kind == "Q8_0" else 0
+        return self._demand(_Storage(size, narrow, size, head, size, block, RUN, True), slices)
 
+    def holds(self, kind: str) -> bool:
+        """Whether all its matrices can have this GGUF type."""
+        return not any(size % LAYOUTS[kind].block for size in self._widths)
+
+    def _demand(self, storage: _Storage, asked: int | None) -> ModelDemand:
+        h, q, kv = self.hidden, self.heads * self.head_dim, self.kv_heads * self.head_dim
+        slices = slice_count(self, max(self._block, storage.block), asked)
+        stripes = 1 if asked else stripe_count(self, storage.block)
+        router_bytes = 2 if stripes > 1 and storage.exact_router else 4
+        router = router_bytes * h * self.experts if self.experts > 1 else 0
+        weights, block = 3 * h * (self.expert_width // slices), storage.activation_block
         return ModelDemand(
             model=ModelHash("0" * 64),
             name=self.name,
             layers=self.layers,
             experts=self.experts * slices,
-            lot_bytes=lot_bytes(bits),
-            trunk_bytes=layer * self.layers,
+            lot_bytes=int(weights * storage.experts),
+            trunk_bytes=(router + 8 * h) * self.layers,
             top_k=self.top_k * slices,
-            hidden=self.hidden,
-            embedding_bytes=embedding,
-            head_bytes=head,
-            kv_bytes_per_token=(8 if trunk_bits == 32 else 4) * self.layers * kv,
-            narrow_lot_bytes=lot_bytes(NARROW_BITS) if bits == STORED_BITS else 0,
-            attention_bytes=attention + shared,
-            shards=1 if self.heads_normed_together else shard_count(self.kv_heads, q, self._block),
+            hidden=h,
+            embedding_bytes=0 if self.tied else int(self.vocab * h * storage.embedding),
+            head_bytes=int(self.vocab * h * storage.head),
+            kv_bytes_per_token=(4 if block else 8) * self.layers * kv,
+            narrow_lot_bytes=int(weights * storage.narrow),
+            attention_bytes=int(h * (2 * q + 2 * kv + 3 * self.shared_width) * storage.trunk),
+            shards=1
+            if self.heads_normed_together
+            else shard_count(self.kv_heads, q, storage.block),
             slices=slices if self.experts > 1 else 1,
+            stripes=stripes,
+            saved_input_bytes=activation_bytes(h, block),
         ).carrying()
 
     @property
+    def _widths(self) -> tuple[int, ...]:
+        return self.hidden, self.heads * self.head_dim, self.expert_width, self.shared_width
+
+    @property
     def _block(self) -> int:
-        sizes = (self.hidden, self.heads * self.head_dim, self.expert_width, self.shared_width)
+        sizes = self._widths
         return next((b for b in sorted(BLOCKS, reverse=True) if not any(s % b for s in sizes)), 32)
 
 
 def _bytes_per_weight(bits: int, block: int) -> float:
     return matrix_bytes(256, 256, Form(bits, block)) / 256**2
+
+
+def _tiled_bytes(kind: str) -> float:
+    return prod(LAYOUTS[kind].shape(256, 256)) / 256**2
 
 
 def parse_shape(text: str, source: str) -> Shape:

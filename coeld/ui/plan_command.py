@@ -8,15 +8,18 @@ import argparse
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from coeld.errors import ConfigError
+from coeld.store.layouts import LAYOUTS
 from coeld.ui.arguments import store_of, whole
 from coeld.ui.client import add_socket_options, get_json, socket_of
 
 if TYPE_CHECKING:
     from coeld.facts import ModelDemand
     from coeld.planning.shape import Shape
+
+QUANTS: Final = "Q8_0", "Q6_K", "Q5_K", "Q5_0", "Q4_K", "Q4_0", "IQ4_XS", "Q3_K", "Q2_K"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -41,13 +44,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=8,
         help="per weight of attention (8)",
     )
+    parser.add_argument(
+        "--quant",
+        type=str.upper,
+        choices=QUANTS,
+        metavar="TYPE",
+        help=f"plan a GGUF file of this type instead of --bits: {', '.join(QUANTS)}",
+    )
     parser.add_argument("--slices", type=whole(), metavar="N", help="of each expert (by size)")
     parser.add_argument(
         "--budget-mb", type=whole(), metavar="N", help="memory.budget_mb of every device"
     )
     parser.add_argument("--split", action="store_true", help="spread layers where that is faster")
     parser.add_argument("--prompt-tokens", type=whole(), default=128, metavar="N")
-    parser.add_argument("--context-tokens", type=whole(), default=2048, metavar="N")
+    parser.add_argument(
+        "--context-tokens",
+        type=whole(),
+        default=2048,
+        metavar="N",
+        help="that the KV cache must hold",
+    )
     parser.add_argument("--list", action="store_true", help="show known shapes and profiles")
     parser.add_argument("--store", type=Path, metavar="DIR")
     parser.add_argument("--json", action="store_true", help="one JSON object")
@@ -63,6 +79,10 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.list:
         show_known()
         return 0
+    if arguments.quant and (arguments.bits or arguments.trunk_bits != 8):
+        raise ConfigError(
+            "--quant sets the type of all weights: leave --bits and --trunk-bits out."
+        )
     status = get_json(socket_of(arguments), "/status") if arguments.swarm else None
     if status is None and not arguments.devices:
         raise ConfigError("Say which devices: --devices FLEET, or --swarm for those that run now.")
@@ -72,7 +92,10 @@ def run(arguments: argparse.Namespace) -> int:
         machines = tuple(replace(machine, budget_bytes=budget_bytes) for machine in machines)
     found = _find(arguments.model or _running(status), arguments)
     context, trunk_bits, bits, shape = arguments.context_tokens, arguments.trunk_bits, None, None
-    if isinstance(found, Shape):
+    if isinstance(found, Shape) and arguments.quant:
+        shape, bits = found, LAYOUTS[arguments.quant].bits
+        found = found.quantized_demand(arguments.quant, arguments.slices)
+    elif isinstance(found, Shape):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
         found = found.demand(bits, trunk_bits, arguments.slices)
     if status and any(member.get("stays_wide") for member in status["node"]["members"]):
@@ -81,7 +104,7 @@ def run(arguments: argparse.Namespace) -> int:
     usage = Usage(arguments.prompt_tokens, context, arguments.split, spans)
     plan = forecast(found, machines, usage)
     if arguments.json:
-        print(json.dumps(as_json(plan, shape, bits), indent=1))
+        print(json.dumps(as_json(plan, shape, bits, arguments.quant), indent=1))
     else:
         show(plan, shape, bits, arguments)
     return 0 if plan.fits else 3
@@ -96,7 +119,7 @@ def _find(model: str, arguments: argparse.Namespace) -> "ModelDemand | Shape":
     store, entry = store_of(arguments), lookup(model)
     if entry is None or model in store.names() or model.lower() == entry.shape.lower():
         return find_demand(model, store)
-    if arguments.bits or arguments.slices or arguments.trunk_bits != 8:
+    if arguments.bits or arguments.quant or arguments.slices or arguments.trunk_bits != 8:
         return find_demand(entry.shape, store)
     return catalogue_demand(entry)
 

@@ -11,19 +11,24 @@ from rich.table import Table
 
 from coeld.planning.fleet import profiles
 from coeld.planning.forecast import Forecast, changes, enough_each, limit
+from coeld.planning.memory import DeviceMemory, cached_tokens, request_tokens
 from coeld.planning.shape import Shape
 from coeld.planning.toml_file import shipped
 from coeld.ui.status_command import layers_owned, table_of
 
 
-def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, Any]:
+def as_json(
+    plan: Forecast, shape: Shape | None, bits: int | None, quant: str | None = None
+) -> dict[str, Any]:
     """Everything."""
     demand, holds = plan.demand, Counter(plan.owners.values())
     takeovers_s = plan.takeovers_s
     return {
         "model": demand.name,
         "bits": bits,
+        "quant": quant if shape else None,
         "slices": demand.slices,
+        "stripes": demand.stripes,
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,
         "weights_bytes": _weights_bytes(plan),
@@ -38,9 +43,15 @@ def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, 
                 "replicas": len(plan.held[index]) - holds[index],
                 "disk_mb_per_s": machine.disk_mb_per_s,
                 "takeover_s": takeovers_s[index],
+                "memory_known": machine.memory_known,
+                **_memory_fields(plan.memories[index], plan.usage.context_tokens),
             }
             for index, machine in enumerate(plan.machines)
         ],
+        "context_tokens": plan.usage.context_tokens,
+        "kv_cache_tokens": cached_tokens(plan.memories),
+        "kv_cache_tokens_with_saved_inputs": cached_tokens(plan.memories, saving=True),
+        "request_tokens": _request_tokens(plan),
         "whole_layers": plan.whole,
         "narrow_experts": len(plan.narrow) * demand.routed,
         "asked": plan.machines[plan.asker].name,
@@ -59,22 +70,47 @@ def as_json(plan: Forecast, shape: Shape | None, bits: int | None) -> dict[str, 
     }
 
 
+def _memory_fields(memory: DeviceMemory, tokens: int) -> dict[str, int]:
+    return {
+        "available_bytes": memory.available,
+        "held_weights_bytes": memory.weights,
+        "buffer_bytes": memory.buffers,
+        "kv_cache_bytes": memory.kv(tokens),
+        "saved_input_bytes": memory.saved(tokens),
+    }
+
+
+def _request_tokens(plan: Forecast) -> int:
+    return min(cached_tokens(plan.memories), request_tokens(plan.demand, plan.machines[plan.asker]))
+
+
 def show(
     plan: Forecast, shape: Shape | None, bits: int | None, arguments: argparse.Namespace
 ) -> None:
     """Tables and a few sentences."""
     console, demand = Console(highlight=False), plan.demand
     width = f", experts in {bits} bits" if bits else ""
+    width = f", {arguments.quant}" if shape and arguments.quant else width
     cut = f", each in {demand.slices} slices" if demand.slices > 1 else ""
+    cut = f", each in {demand.stripes} stripes" if demand.stripes > 1 else cut
     console.print(
         f"{demand.name}{width}: {_weights_bytes(plan) / 1e9:.2f} GB, {demand.layers} layers of "
         f"{demand.routed} experts, {demand.used // demand.slices} used{cut}"
     )
     console.print(_devices(plan))
+    if plan.owners:
+        _show_memory(console, plan)
     if plan.fits:
         _show_speed(console, plan, arguments.prompt_tokens)
         if len(plan.machines) > 1:
             console.print(_losses(plan))
+    elif plan.owners:
+        console.print(
+            f"Does not fit: the weights do, but {plan.missing_bytes / 1e9:.2f} GB are missing for "
+            f"buffers and a KV cache of {plan.usage.context_tokens:,} tokens. Take a shorter "
+            "context, add a device, or lower memory.budget_mb (here --budget-mb) for fewer "
+            "replicas."
+        )
     else:
         console.print(
             f"Does not fit: {plan.missing_bytes / 1e9:.2f} GB of memory are missing. Add a device, "
@@ -93,6 +129,25 @@ def show(
         console.print("* an estimated speed, see the profile's source")
 
 
+def _show_memory(console: Console, plan: Forecast) -> None:
+    tokens, headings = plan.usage.context_tokens, ("buffers", "KV cache", "saved inputs", "free")
+    title = f"memory in MB with {tokens:,} tokens of context"
+    table = table_of(title, "device", "available", "weights", *headings)
+    for machine, memory in zip(plan.machines, plan.memories, strict=True):
+        available, *used = _memory_fields(memory, tokens).values()
+        sizes = (f"{size / 1e6:,.0f}" for size in (available, *used, available - sum(used)))
+        table.add_row(machine.name, *sizes)
+    console.print(table)
+    if not all(machine.memory_known for machine in plan.machines):
+        console.print("Available memory is estimated: the budget and the default reserve.")
+    most, saving = cached_tokens(plan.memories), cached_tokens(plan.memories, saving=True)
+    saved = f" ({saving:,} with saved inputs, which are dropped first)" if saving < most else ""
+    console.print(
+        f"The KV cache holds {most:,} tokens of all requests together{saved}. By default one "
+        f"request may have {_request_tokens(plan):,}, or the model's limit (engine.context_tokens)."
+    )
+
+
 def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
     demand = plan.demand
     if plan.narrow:
@@ -102,23 +157,23 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
         )
     console.print(
         f"Fits. Predicted at {plan.machines[plan.asker].name}: {plan.tokens_per_s:.1f} tok/s; first"
-        f" token of a prompt of {prompt_tokens} tokens after {plan.first_token_us / 1e6:.1f} s."
+        f" token after {plan.first_token_us / 1e6:.1f} s, with a prefill of {prompt_tokens} tokens."
     )
     groups = plan.groups or [(span.device,) for span in plan.route]
     names = (" + ".join(plan.machines[device].name for device in group) for group in groups)
-    way = "A token goes through " + ", ".join(
+    way = f"{len(plan.route)} pipeline stage{'s' * (len(plan.route) > 1)}: " + ", ".join(
         f"{who} (layers {span.first} to {span.stop - 1})"
         for who, span in zip(names, plan.route, strict=True)
     )
     if len(plan.groups) == 1:
-        way = f"{len(plan.group)} devices compute every layer together"
+        way = f"Tensor parallel over {len(plan.group)} devices"
     console.print(f"{way}. Limited by {limit(plan)}.")
     table = table_of("time per token", "part", "ms", "how")
     sources = [*dict.fromkeys(part.source for part in plan.parts)]
     for part in plan.parts:
         how = f"{part.arithmetic} ({sources.index(part.source) + 1})"
         table.add_row(part.what, f"{part.us / 1000:.1f}", how)
-    table.add_row("together", f"{plan.token_us / 1000:.1f}", f"{plan.tokens_per_s:.1f} tok/s")
+    table.add_row("total", f"{plan.token_us / 1000:.1f}", f"{plan.tokens_per_s:.1f} tok/s")
     console.print(table)
     for number, source in enumerate(sources, 1):
         console.print(f"({number}) {source}")
@@ -151,7 +206,7 @@ def _lots_bytes(plan: Forecast, index: int) -> int:
 
 
 def _devices(plan: Forecast) -> Table:
-    table = table_of("devices", "device", "memory", "owns", "holds", "speed", "link")
+    table = table_of("devices", "device", "budget", "owns", "holds", "speed", "link")
     for index, machine in enumerate(plan.machines):
         held = Counter(lot.layer for lot, owner in plan.owners.items() if owner == index)
         what = f"parts of {len(held)} layers"

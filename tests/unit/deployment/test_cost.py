@@ -12,7 +12,7 @@ from coeld.deployment.ways import Way, Ways
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash, NodeId
 from coeld.routes import Span
-from coeld.shares import dealt
+from coeld.shares import balanced
 
 LAYERS = 16
 HERE = Way(0, (Span(0, 0, LAYERS),))
@@ -36,7 +36,7 @@ def test_the_busiest_device_is_as_in_the_mean_of_all_choices(seed: int) -> None:
     speeds, used = rng.choices([2000, 3000, 4500], k=rng.randint(2, 5)), rng.choice([2, 4, 8, 12])
     places = range(len(speeds))
     layer = [sum(1 << d for d in rng.sample(places, rng.randint(1, 2))) for _ in range(12)]
-    deals = (dealt(chosen, speeds) for chosen in combinations(layer, used))
+    deals = (balanced(chosen, speeds) for chosen in combinations(layer, used))
     exact = mean(max(deal.count(d) * 1000 / speeds[d] for d in places) for deal in deals)
     assert experts_ms(ways(speeds, layer, used)) == pytest.approx(exact, rel=0.06)
 

@@ -5,7 +5,14 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as renewed
 
-from coeld.deployment.cost import CALL_NS, CUT_US, LAN, PEER_PERCENT, SUM_VALUE_BITS
+from coeld.deployment.cost import (
+    CALL_NS,
+    CANDIDATES_BYTES,
+    CUT_US,
+    LAN,
+    PEER_PERCENT,
+    SUM_VALUE_BITS,
+)
 from coeld.deployment.spans import predicted_token_us
 from coeld.facts import ModelDemand
 from coeld.ids import ModelHash, NodeId
@@ -52,7 +59,7 @@ def test_layers_elsewhere_cost_one_call_as_a_span_and_else_two_exchanges_each() 
 
 def test_a_group_shares_attention_experts_and_head() -> None:
     parts = replace(table(lambda lot: (B,) if lot.expert else (A,)), group=Group((A, B), (1, 1)))
-    logits_us = 4 * 2000 / LAN.mb_per_s
+    logits_us = LAN.rtt_us + CUT_US + CANDIDATES_BYTES / LAN.mb_per_s
     assert predicted(parts) == pytest.approx(6500 + 8 * EXCHANGE_US + logits_us, abs=1)
     assert predicted(parts, record(A)) is None
 

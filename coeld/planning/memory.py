@@ -1,0 +1,108 @@
+"""What each device of a plan has in memory, counted as the engine does. Pure.
+
+Weights come first, within their budget. The buffers of a batch and the KV cache take what is left
+of the device's memory: the reserve beside the budget, and what the weights leave of the budget. The
+ranks of a tensor-parallel group also save each layer's inputs, to recover without a prefill; these
+are dropped first when memory is short. See coeld.engine.memory.budget.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from coeld.deployment.ways import Way, Ways
+from coeld.facts import ModelDemand, buffer_bytes
+from coeld.host.memory import RESERVE_BYTES, RESERVE_PERCENT
+from coeld.planning.fleet import Machine
+from coeld.shares import carriers, dealt
+
+PAGE_TOKENS: Final = 64
+"""As in coeld.engine.memory.kv_cache."""
+REQUEST_SHARE: Final = 0.25
+REQUEST_TOKENS: Final = 2048, 1 << 17
+"""Of the default context of a request: its KV cache's share of the device's memory, and its least
+and most tokens. As in coeld.engine.memory.budget."""
+
+
+class DeviceMemory(NamedTuple):
+    """In bytes."""
+
+    available: int
+    """To coeld, for all of the following."""
+    weights: int
+    """With replicas."""
+    buffers: int
+    kv_per_token: int = 0
+    saved_per_token: int = 0
+
+    @property
+    def spare(self) -> int:
+        """For the KV cache and saved inputs; negative if the rest does not fit."""
+        return self.available - self.weights - self.buffers
+
+    def kv(self, tokens: int) -> int:
+        return self.kv_per_token * _paged(tokens)
+
+    def saved(self, tokens: int) -> int:
+        """0 if they do not fit beside the KV cache."""
+        size = self.saved_per_token * _paged(tokens)
+        return size if self.kv(tokens) + size <= self.spare else 0
+
+    def missing(self, tokens: int) -> int:
+        return max(0, self.kv(tokens) - self.spare) if self.kv_per_token else 0
+
+
+def available_bytes(machine: Machine) -> int:
+    """Where it is not known, what a default budget of this size implies."""
+    if machine.memory_known:
+        return machine.available_bytes
+    share = machine.budget_bytes * RESERVE_PERCENT // (100 - RESERVE_PERCENT)
+    return machine.budget_bytes + min(RESERVE_BYTES, share)
+
+
+def device_memories(
+    demand: ModelDemand,
+    machines: Sequence[Machine],
+    weights: Sequence[int],
+    per_token: Sequence[tuple[int, int]] = (),
+) -> tuple[DeviceMemory, ...]:
+    """`per_token`: of `token_bytes`; empty while nothing is placed."""
+    each = zip(machines, weights, per_token or [(0, 0)] * len(machines), strict=True)
+    buffers = buffer_bytes(demand.hidden)
+    return tuple(DeviceMemory(available_bytes(m), size, buffers, *kept) for m, size, kept in each)
+
+
+def token_bytes(ways: Ways, way: Way) -> list[tuple[int, int]]:
+    """KV cache and saved inputs that each device keeps for a token that takes this way."""
+    demand, works = ways.model.demand, ways.model.works
+    shards, saved = [0] * len(works), [0] * len(works)
+    for span, (group, torn) in zip(way.route, ways.stepping(way), strict=True):
+        if not torn:
+            shards[span.device] += len(span.layers) * demand.shards
+            continue
+        members = sum(1 << device for device in group)
+        for layer in span.layers:
+            lots = carriers(layer, demand.experts, demand.shards)
+            for device in dealt([ways.held[layer][lot] & members for lot in lots], works):
+                shards[device] += 1
+        for device in group:
+            saved[device] += len(span.layers) * demand.saved_input_bytes
+    shard_bytes = demand.kv_bytes_per_token // (demand.layers * demand.shards)
+    return [(count * shard_bytes, size) for count, size in zip(shards, saved, strict=True)]
+
+
+def cached_tokens(memories: Sequence[DeviceMemory], saving: bool = False) -> int:
+    """That the KV caches hold, of all requests together; `saving`: with their saved inputs."""
+    sizes = ((m.spare, m.kv_per_token + saving * m.saved_per_token) for m in memories)
+    tokens = min((max(0, spare) // size for spare, size in sizes if size), default=0)
+    return tokens // PAGE_TOKENS * PAGE_TOKENS
+
+
+def request_tokens(demand: ModelDemand, asker: Machine) -> int:
+    """The default of engine.context_tokens, unless the model's own limit is lower."""
+    memory_bytes = max(asker.total_bytes, available_bytes(asker))
+    fitting = int(memory_bytes * REQUEST_SHARE) // max(1, demand.kv_bytes_per_token)
+    return min(max(fitting, REQUEST_TOKENS[0]), REQUEST_TOKENS[1])
+
+
+def _paged(tokens: int) -> int:
+    return -(-tokens // PAGE_TOKENS) * PAGE_TOKENS

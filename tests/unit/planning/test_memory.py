@@ -1,0 +1,113 @@
+"""A plan counts KV cache, saved inputs and buffers as the engine does, and beside the budget."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from coeld.engine.memory import budget, kv_cache
+from coeld.facts import buffer_bytes
+from coeld.host.memory import RESERVE_BYTES
+from coeld.planning import memory
+from coeld.planning.fleet import parse_fleet, read_fleet
+from coeld.planning.forecast import Usage, choose_width, forecast, lacking
+from coeld.ui.cli import main
+from tests.harness.span_devices import HIGH, LOW, A, B, Device, gathered
+from tests.unit.planning.test_plan import PI5, shape
+
+QWEN = shape("Qwen3-30B-A3B")
+COMMAND = ["plan", "--model", QWEN.name, "--devices", f"4x{PI5}"]
+
+
+def test_the_constants_are_the_engines() -> None:
+    assert (memory.PAGE_TOKENS, memory.REQUEST_SHARE) == (kv_cache.PAGE_TOKENS, budget.CACHE_SHARE)
+    assert memory.REQUEST_TOKENS == (budget.TOKENS_MIN, budget.SHARED_TOKENS_MAX)
+
+
+def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None:
+    two = gathered([Device(tiny, tiny_store, A, LOW), Device(tiny, tiny_store, B, HIGH)])
+    try:
+        two[0].ask(1, range(3, 3 + 120), cache_prompt=True)
+        allocated = sum(each.model.kv.bytes for each in two)
+    finally:
+        for each in two:
+            each.close()
+    demand = tiny.demand()
+    per_token = demand.kv_bytes_per_token + 2 * demand.layers * demand.saved_input_bytes
+    slack = 2 * 2 * (demand.layers + 2) * kv_cache.OS_PAGE  # ranks, pages; header and rounding
+    assert 0 <= allocated - 128 * per_token <= slack
+
+
+def test_ranks_share_the_kv_cache_and_each_saves_all_inputs() -> None:
+    demand = QWEN.quantized_demand("Q4_0")
+    plan = forecast(demand, read_fleet(f"4x{PI5}"), Usage())
+    assert {(m.kv_per_token, m.saved_per_token) for m in plan.memories} == {(24_576, 48 * 2560)}
+    for machine, each in zip(plan.machines, plan.memories, strict=True):
+        assert each.weights <= machine.budget_bytes
+        assert each.spare >= RESERVE_BYTES - buffer_bytes(demand.hidden)
+
+
+def test_pipeline_stages_cache_their_layers_and_save_nothing() -> None:
+    demand = QWEN.demand(4, 4)
+    machines = [replace(machine, link="wifi") for machine in read_fleet(f"4x{PI5}")]
+    memories = forecast(demand, machines, Usage()).memories
+    assert sum(each.kv_per_token for each in memories) == demand.kv_bytes_per_token
+    assert not any(each.saved_per_token for each in memories)
+
+
+def test_a_context_within_the_reserve_takes_nothing_from_the_weights() -> None:
+    demand, (machine,) = shape("OLMoE-1B-7B").demand(4), read_fleet(PI5)
+    exact = [replace(machine, budget_bytes=demand.trunk_bytes + sum(demand.layer_bytes))]
+    assert lacking(demand, exact, 4096) == 0
+    assert forecast(demand, exact, Usage(context_tokens=4096)).fits
+
+
+def test_as_many_tokens_fit_as_the_plan_says_and_no_more() -> None:
+    demand, machines = QWEN.quantized_demand("Q4_0"), read_fleet(f"4x{PI5}")
+    most = memory.cached_tokens(forecast(demand, machines, Usage()).memories)
+    full, over = (forecast(demand, machines, Usage(context_tokens=n)) for n in (most, most + 1))
+    assert (full.fits, over.fits) == (True, False)
+    assert full.memories[0].saved(most) == 0, "saved inputs give way"
+
+
+def test_a_long_context_makes_the_plan_take_fewer_bits() -> None:
+    known, machines = shape("OLMoE-1B-7B"), read_fleet(f"2x{PI5}")
+    assert [choose_width(known, machines, tokens, 8) for tokens in (2048, 80_000)] == [8, 4]
+
+
+def test_a_device_whose_memory_is_not_known_is_judged_by_its_budget_alone() -> None:
+    larger = parse_fleet(f'[[device]]\nprofile = "{PI5}"\nbudget_mb = 30000', "t")
+    assert forecast(QWEN.demand(4), larger, Usage(context_tokens=10**6)).fits
+
+
+def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(capsys) -> None:
+    assert main([*COMMAND, "--quant", "q4_0", "--json"]) == 0
+    told = json.loads(capsys.readouterr().out)
+    assert (told["quant"], told["slices"], told["stripes"]) == ("Q4_0", 1, 4)
+    assert told["kv_cache_tokens"] >= told["request_tokens"] > told["context_tokens"]
+    assert told["devices"][0]["kv_cache_bytes"] == 2048 * 24_576
+    long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000"]
+    assert main(long) == 3
+    said = " ".join(capsys.readouterr().out.split())
+    assert "saved inputs" in said
+    assert "the weights do" in said
+    assert main([*long, "--budget-mb", "5000"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [(["--bits", "4"], "leave --bits"), (["--model", "SmolLM2-135M"], "multiples of 256")],
+)
+def test_a_type_that_cannot_be_is_refused(capsys, tmp_path, words, said) -> None:
+    assert main([*COMMAND, "--store", str(tmp_path), "--quant", "Q4_K", *words]) == 1
+    assert said in capsys.readouterr().err
+
+
+def test_with_stripes_the_busiest_of_four_reads_about_a_quarter_of_the_experts() -> None:
+    whole, striped = (QWEN.quantized_demand("Q4_0", slices) for slices in (1, None))
+    assert striped.lots() == whole.lots()
+    all_us = 48 * 8 * striped.expert_bytes / read_fleet(PI5)[0].kernel_mb_per_s
+    plans = (forecast(demand, read_fleet(f"4x{PI5}"), Usage()) for demand in (whole, striped))
+    before, after = (part.us / all_us for p in plans for part in p.parts if part.what == "experts")
+    assert before > 0.31
+    assert 0.25 <= after < 0.26
