@@ -117,8 +117,8 @@ class Cost(NamedTuple):
     head: int = 0
     calls: int = 0
     exchanges: int = 0
-    logits: int = 0
-    """The leader's request to the other ranks, and their largest logits in reply."""
+    replies: int = 0
+    """A leader's request to the other ranks, and their replies: after the head, with logits."""
 
 
 def added(costs: Iterable[Cost]) -> Cost:
@@ -197,12 +197,14 @@ class CostModel:
         return Cost(attention=attention, experts=experts)
 
     def in_step(self, group: Sequence[int], layers: int, shared: Cost, rows: int) -> Cost:
-        """So many layers in a group: what is `shared`, what all read, and the exchanges."""
+        """So many layers in a group: what is `shared`, what all read, the exchanges, and the
+        request of its leader, which comes first."""
         trunk_ns = self._beside_ns(self.demand.trunk_bytes // self.demand.layers, rows)
         one, count = self.exchange(group), 2 * layers
         unhidden = max(0, count * (rows - 1) * one.wire - sum(shared) * HIDING_PERCENT // 100)
         trunk = layers * max(trunk_ns[device] for device in group)
-        return shared._replace(trunk=trunk, exchanges=count * sum(one) + unhidden)
+        exchanges = count * sum(one) + unhidden
+        return shared._replace(trunk=trunk, exchanges=exchanges, replies=self._ask_ns(*group))
 
     def even_layer_ns(self, group: Sequence[int]) -> int:
         """A layer at one device, or in step at several if none waited for another."""
@@ -228,11 +230,16 @@ class CostModel:
         if not sharing:
             return Cost(head=self.devices[asker].read_ns(demand.head_bytes))
         work = sum(self.works[device] for device in sharing)
-        links = [self.links[asker][device] for device in sharing if device != asker]
-        waited_us = max((link.rtt_us for link in links), default=0)
-        waited_us += len(links) * self.devices[asker].cut_us
-        logits = waited_us * 1000 + sum(link.carry_ns(CANDIDATES_BYTES) for link in links)
-        return Cost(head=demand.head_bytes * 1000 // work, logits=logits)
+        replies = sum(
+            self.links[asker][d].carry_ns(CANDIDATES_BYTES) for d in sharing if d != asker
+        )
+        return Cost(head=demand.head_bytes * 1000 // work, replies=replies)
+
+    def _ask_ns(self, leader: int, *others: int) -> int:
+        """Calls side by side, except for the leader's two thirds of their work."""
+        links, devices = self.links[leader], self.devices
+        waits = (3 * links[device].rtt_us + devices[device].cut_us for device in others)
+        return (max(waits, default=0) + 2 * len(others) * devices[leader].cut_us) * 1000 // 3
 
     def _chosen(self, rows: int) -> tuple[int, float]:
         """How many experts of a layer so many rows use, and how many rows each then has."""

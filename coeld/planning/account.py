@@ -9,7 +9,7 @@ from coeld.deployment.cost import CANDIDATES_BYTES, PEER_PERCENT, SUM_VALUE_BITS
 from coeld.deployment.ways import Way, Ways
 from coeld.planning.fleet import Machine
 
-NETWORK: Final = "calls to pipeline stages", "all-reduces", "top-k logits to the leader"
+NETWORK: Final = "calls to pipeline stages", "all-reduces", "requests to ranks, logits"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class Account:
         )
         machines = [self.machines[device] for device in (way.asker, *self.devices)]
         source = _each(map(_link_source, machines), "; ")
-        found = zip(NETWORK, (cost.calls, cost.exchanges, cost.logits), told, strict=True)
+        found = zip(NETWORK, (cost.calls, cost.exchanges, cost.replies), told, strict=True)
         return [Part(what, ns // 1000, how, source) for what, ns, how in found]
 
     def _exchanges(self) -> Iterable[str]:

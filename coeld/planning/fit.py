@@ -15,8 +15,9 @@ from coeld.planning.toml_file import shipped
 def catalogue_demand(entry: Entry) -> ModelDemand:
     """From the entry's shape, scaled to its size: a GGUF file mixes several tensor types."""
     shape = parse_shape(shipped("shapes")[entry.shape], entry.shape)
-    kept = entry.source.endswith(":Q4_K_M") and shape.holds("Q4_K")
-    demand = shape.quantized_demand("Q4_K") if kept else shape.demand(entry.bits, entry.trunk_bits)
+    demand = shape.demand(entry.bits, entry.trunk_bits)
+    if demand.stripes > 1 and entry.source.endswith(":Q4_K_M"):  # stripes and routers follow it
+        demand = shape.quantized_demand("Q4_K")
     lots = demand.layers * demand.experts
     scale = (entry.installed_bytes - demand.trunk_bytes) / (lots * demand.lot_bytes)
     fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"

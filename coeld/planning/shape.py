@@ -108,7 +108,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         """The same for a GGUF file whose matrices have this type, and whose head is Q6_K or wider,
         as llama.cpp writes them. Raises UnsupportedModel."""
         block = LAYOUTS[kind].block
-        if not self.holds(kind):
+        if any(size % block for size in self._widths):
             raise UnsupportedModel(
                 f"--quant {kind}: the widths of {self.name} are not all multiples of {block}, the "
                 "block of that type. Take another type, or --bits."
@@ -117,10 +117,6 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         size, head = _tiled_bytes(kind), _tiled_bytes("Q6_K" if narrow_head else "Q8_0")
         narrow = _tiled_bytes("Q4_0") if kind == "Q8_0" else 0
         return self._demand(_Storage(size, narrow, size, head, size, block, RUN, True), slices)
-
-    def holds(self, kind: str) -> bool:
-        """Whether all its matrices can have this GGUF type."""
-        return not any(size % LAYOUTS[kind].block for size in self._widths)
 
     def _demand(self, storage: _Storage, asked: int | None) -> ModelDemand:
         h, q, kv = self.hidden, self.heads * self.head_dim, self.kv_heads * self.head_dim

@@ -20,7 +20,6 @@ DTYPES: Final = {
     np.dtype(np.int32): INT32,
     np.dtype(np.int64): INT64,
     np.dtype(np.float16): FLOAT16,
-    np.dtype(np.uint16): BFLOAT16,  # see TensorRef.numpy_dtype
 }
 VARINT, LENGTH, FIXED32 = 0, 2, 5
 """Protobuf's wire types."""
@@ -71,8 +70,9 @@ def members(number: int, values: Sequence[int | str | bytes]) -> bytes:
 
 
 def tensor(name: str, dtype: np.dtype[Any], shape: Sequence[int]) -> bytes:
-    """A TensorProto but for its data."""
-    return members(1, shape) + member(2, DTYPES[dtype]) + member(8, name)
+    """A TensorProto but for its data. NumPy has no bfloat16: uint16 stands for it."""
+    kind = BFLOAT16 if dtype == np.uint16 else DTYPES[dtype]
+    return members(1, shape) + member(2, kind) + member(8, name)
 
 
 def model(

@@ -27,6 +27,8 @@ DENSE = ModelDemand(
 A, B = NodeId("a" * 16), NodeId("b" * 16)
 PAYLOAD_US = 2 * 250 * 4 // LAN.mb_per_s
 REACH_US = LAN.rtt_us + PAYLOAD_US + CALL_NS // 1000 + CUT_US
+ASK_US = LAN.rtt_us + CUT_US
+"""A leader's request to one other rank, and the reply."""
 EXCHANGE_US = LAN.rtt_us / 2 + CUT_US * PEER_PERCENT / 100 + 250 * SUM_VALUE_BITS / 8 / LAN.mb_per_s
 
 
@@ -53,13 +55,13 @@ def test_without_a_group_nobody_helps_with_what_is_here() -> None:
 
 def test_layers_elsewhere_cost_one_call_as_a_span_and_else_two_exchanges_each() -> None:
     some = table(lambda lot: (B,) if lot.layer else (A,))
-    assert predicted(some) == pytest.approx(13_000 + 6 * EXCHANGE_US, abs=1)
+    assert predicted(some) == pytest.approx(13_000 + 6 * EXCHANGE_US + ASK_US, abs=1)
     assert predicted(replace(some, route=(Span(A, 0, 1), Span(B, 1, 4)))) == 13_000 + REACH_US
 
 
 def test_a_group_shares_attention_experts_and_head() -> None:
     parts = replace(table(lambda lot: (B,) if lot.expert else (A,)), group=Group((A, B), (1, 1)))
-    logits_us = LAN.rtt_us + CUT_US + CANDIDATES_BYTES / LAN.mb_per_s
+    logits_us = ASK_US + CANDIDATES_BYTES / LAN.mb_per_s
     assert predicted(parts) == pytest.approx(6500 + 8 * EXCHANGE_US + logits_us, abs=1)
     assert predicted(parts, record(A)) is None
 
@@ -68,7 +70,7 @@ def test_who_calls_a_group_computes_the_head_alone() -> None:
     c = NodeId("c" * 16)
     records = [renewed(record(node), joins_groups=True, probed=True) for node in (A, B, c)]
     found = predicted(table(lambda _: (B, c), route=(Span(B, 0, 4),)), *records)
-    assert found == pytest.approx(6000 + 8 * EXCHANGE_US + REACH_US + 1000, abs=1)
+    assert found == pytest.approx(6000 + 8 * EXCHANGE_US + ASK_US + REACH_US + 1000, abs=1)
 
 
 def test_without_an_owner_who_can_be_called_nothing_is_predicted() -> None:
