@@ -1,38 +1,39 @@
-"""How many files of the agent a chat request crosses: a reader has to follow it through them."""
+"""How many files a chat request crosses, from the HTTP socket to the kernels and back."""
 
-from pathlib import Path
+import sys
 
 import pytest
 
 from tests.fakes.agents import Device, running, serving
-from tests.fakes.fake_model import install
 from tests.harness.crossed import crossed, environment
 
 pytestmark = pytest.mark.swarm
 
-FILES_MAX = 7
-"""With the engine's 13 (tests/golden/test_depth.py) 20, which a reader can follow."""
-ON_THE_WAY = ("agent.py", "api/", "engine_client.py", "engine/protocol.py", "errors.py")
-"""Gossip, sensors and decisions, which go on meanwhile, are other ways."""
+FILES_MAX = 22
+DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
+REQUEST_PATH = ("api/", "engine_client.py", "engine_requests.py", "engine/", "errors.py")
+"""In the agent, whose event loop also runs gossip, sensors and placement meanwhile."""
 
 
-def test_a_chat_request_on_one_device_crosses_few_files_of_the_agent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_chat_request_on_one_device_crosses_few_files(tiny_store, tmp_path, monkeypatch) -> None:
     for name, value in environment(tmp_path).items():
         monkeypatch.setenv(name, value)
-    install(tmp_path / "store")
-    device = Device(tmp_path / "one", tmp_path / "store")
-    body = {"messages": [{"role": "user", "content": "hello"}]}
-    with running(device):
+    device = Device(tmp_path / "one", tiny_store.root, memory={"budget_mb": 100})
+    body = {"messages": [{"role": "user", "content": "hello"}], "max_tokens": 8}
+
+    def ask() -> None:
+        assert device.request("POST", "/v1/chat/completions", body)[0] == 200
+
+    def every_time(pid: int, *threads: str) -> set[str]:
+        """Leaves out periodic work that happens to coincide with one request."""
+        return set.intersection(*(set(crossed(tmp_path, pid, ask, threads)) for _ in range(4)))
+
+    with running(device, command=DAEMON):
         device.wait(serving)
-        assert device.process
-        pid = device.process.pid
-
-        def ask() -> None:
-            assert device.request("POST", "/v1/chat/completions", body)[0] == 200
-
         ask()
-        files = crossed(tmp_path, pid, ask, ("MainThread",))
-    way = [file for file in files if file.startswith(ON_THE_WAY)]
-    assert 0 < len(way) <= FILES_MAX, way
+        [engine] = device.children()
+        in_agent = every_time(device.process.pid, "MainThread")
+        in_engine = every_time(engine.pid, "MainThread", "scheduler")
+    files = in_engine | {file for file in in_agent if file.startswith(REQUEST_PATH)}
+    assert {"api/openai.py", "engine/sampler.py"} <= files
+    assert len(files) <= FILES_MAX, "\n".join(sorted(files))

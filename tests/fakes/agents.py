@@ -123,11 +123,11 @@ class Device:
 
 
 @contextlib.contextmanager
-def running(*devices: Device) -> Iterator[None]:
+def running(*devices: Device, command: tuple[str, ...] = FAKE) -> Iterator[None]:
     """Start them; kill whatever is left at the end."""
     try:
         for device in devices:
-            device.start()
+            device.start(command)
         yield
     finally:
         for device in devices:
