@@ -51,8 +51,8 @@ class GroupStage:
         return [min(lengths) for lengths in zip(*found, strict=True)]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
-        partners, held = self._local.partners, self._local.experts.held
-        chosen = partners.group_for(self._layers, held.bits, self._group.devices)
+        partners, held = self._local.partners, self._local.experts.held.bits
+        chosen = partners.group_for(self._layers, held, self._group.devices)
         if chosen != self._group or self._holdings() != self._formed_for:
             raise Regroup("the ranks or their shares have changed")
         batch = batch._replace(error=float(np.float32(batch.error)))

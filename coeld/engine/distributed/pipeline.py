@@ -75,12 +75,12 @@ def _joined(spans: Route, layers: int) -> bool:
 
 def local_stage(local: Local, layers: range, resume: bool, guest: bool = False) -> Stage:
     """The stage that this device computes or leads. Raises PeerError."""
-    partners, held, table = local.partners, local.experts.held, local.partners.board.table
-    if held.whole.issuperset(layers) and not (table and table.group):
+    partners, held, table = local.partners, local.experts.held.bits, local.partners.board.table
+    if local.experts.held.whole.issuperset(layers) and not (table and table.group):
         partners.recent[layers] = (partners.me,)
         return Rank(local, layers, None, guest)
     former = partners.recent.get(layers) if resume else None
-    group = partners.group_for(layers, held.bits, former) or partners.group_for(layers, held.bits)
+    group = partners.group_for(layers, held, former) or partners.group_for(layers, held)
     if group is None:
         raise PeerRefused("some have no owner that answers")
     partners.recent[layers] = group.devices

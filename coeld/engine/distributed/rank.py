@@ -5,6 +5,7 @@ layer (coeld.engine.distributed.mesh).
 """
 
 import time
+import traceback
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from coeld.engine.distributed.partners import Partners
 from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.runner import Runner
-from coeld.errors import PeerRefused
+from coeld.errors import PeerError, PeerRefused
 
 
 class Local(NamedTuple):
@@ -58,7 +59,14 @@ class Rank:
 
     def hidden_states(self, batch: Batch, hidden: Rows | None) -> Rows:
         """Run the layers. At least one row comes out. Raises PeerError."""
-        runner, held, segments = self._local.runner, self._local.experts.held, batch.segments
+        try:
+            return self._run(self._local.experts.held, batch, hidden)
+        except PeerError as error:
+            traceback.clear_frames(error.__traceback__)  # they would keep dropped experts in memory
+            raise
+
+    def _run(self, held: Held, batch: Batch, hidden: Rows | None) -> Rows:
+        runner, segments = self._local.runner, batch.segments
         self._require(held)
         described = np.array([self._extend(segment) for segment in segments], np.int64)
         told = self._mesh.begin(held, batch.error) if self._mesh else None

@@ -1,6 +1,9 @@
 """Requests whose experts have no owner that answers: they take replicas, wait, or say why not."""
 
+import gc
 import socket
+import weakref
+from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -134,3 +137,33 @@ def test_replays_may_take_any_time_but_not_fail_for_ever(device, monkeypatch, ti
             asked.answer(3, prompt)
     else:
         assert asked.answer(3, prompt) == expected
+
+
+@pytest.mark.parametrize("failure", ["in a pass", "between passes", "no owner"])
+def test_errors_do_not_keep_dropped_experts_in_memory(replicated, monkeypatch, failure) -> None:
+    asked, owner, replica = replicated
+    held = weakref.ref(asked.model.experts.held)
+    impatient(asked)
+    forward = Rank.hidden_states
+
+    def dying(rank, *arguments):
+        if rank._local is owner.model.local:
+            rank.abort()
+            raise PeerGone("it fails")
+        return forward(rank, *arguments)
+
+    gc.disable()  # a long-running engine rarely collects its oldest objects
+    try:
+        if failure == "in a pass":
+            monkeypatch.setattr(Rank, "hidden_states", dying)
+        else:
+            asked.answer()
+            owner.server.close()
+        if failure == "no owner":
+            replica.server.close()
+        with suppress(NotCovered):
+            asked.answer()
+        asked.model.experts.drop(LOTS)
+        assert held() is None
+    finally:
+        gc.enable()
