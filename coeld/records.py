@@ -9,12 +9,13 @@ matters.
 
 The first byte of a message is the version of this protocol. Structs travel as arrays of their
 fields: new fields go to the end and have a default, and whoever does not know them passes them on
-all the same, for records travel on as the bytes that arrived. So a version and the one before work
-in one swarm; tuples and enumerations are closed: what they lack becomes a field. `decode` checks
+all the same, for records travel on as the bytes that arrived. So a new field needs no new
+version; tuples and enumerations are closed: what they lack becomes a field. `decode` checks
 everything at this edge: types and bounds by the annotations, what these cannot say in `_check…`.
 Inside, every value is valid.
 """
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from functools import cached_property
@@ -31,9 +32,12 @@ from coeld.ids import Lot, ModelHash, NodeId
 from coeld.lot_sets import LOTS_PER_RECORD_MAX, Expert, Layer, Which, pack, unpack
 from coeld.routes import LAYERS_MAX
 
-VERSION: Final = 4
-OLDER_BEGIN: Final = b'{"v":'
-"""Of every message up to version 3: these were JSON."""
+VERSION: Final = 5
+"""Also raised with the engines' protocol: a device that cannot compute must not win experts."""
+SAME_FORMAT: Final = b"\x04"
+"""The first byte of an earlier version whose messages have today's format."""
+JSON_START: Final = b'{"v":'
+"""Of every message up to version 3."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
 """Brokers of the user's own may refuse more."""
@@ -371,6 +375,19 @@ def decode(data: bytes, read: Callable[[bytes], Record] = read_record) -> Messag
     except (ValueError, RecursionError) as exc:
         raise FrameError(f"malformed control message ({exc}): ignored") from exc
     return message
+
+
+def name_in_older(data: bytes, node: str) -> str | None:
+    """None unless the message is of an earlier version. Else the device's name, or "" if the
+    message lacks its record. Raises FrameError."""
+    if data.startswith(JSON_START):
+        pattern = rb'"node":"%s","inc":\d+,"seq":\d+,"name":"([ -!#-\[\]-~]{1,64})"'
+        return found[1].decode() if (found := re.search(pattern % node.encode(), data)) else ""
+    if not data.startswith(SAME_FORMAT):
+        return None
+    message = decode(bytes((VERSION,)) + data[1:])
+    records = message.records if isinstance(message, Delta) else ()
+    return next((record.name for record in records if record.origin == node), "")
 
 
 def _delta(said: _Parcel, read: Callable[[bytes], Record]) -> Delta:

@@ -20,7 +20,6 @@ younger gives way.
 import asyncio
 import itertools
 import logging
-import re
 import ssl
 import time
 from collections import Counter
@@ -40,7 +39,7 @@ from coeld.config import Config
 from coeld.errors import FrameError, StartError
 from coeld.events import BrokersReached, Event, MessageReceived, NeighbourLost
 from coeld.ids import NodeId
-from coeld.records import OLDER_BEGIN, Message, decode, encode
+from coeld.records import Message, decode, encode, name_in_older
 from coeld.settings.network import Broker, broker_at, split_address
 from coeld.trust import SEALED
 
@@ -56,9 +55,6 @@ COMPLAIN_S: Final = 60.0
 """Between two log lines about malformed messages."""
 PEERS_COUNTED_MAX: Final = 32
 """Senders of malformed or older messages that are told apart."""
-
-OLDER_NAME: Final = rb'"node":"%s","inc":\d+,"seq":\d+,"name":"([ -!#-\[\]-~]{1,64})"'
-"""Where a record of protocol version 3 has its device's name."""
 
 log = logging.getLogger(__name__)
 
@@ -309,8 +305,8 @@ class ControlBus:
             if said is None:
                 self._repeats.dropped += 1
                 return
-            if said.startswith(OLDER_BEGIN):
-                self._note_older(link, sender, said)
+            if (name := name_in_older(said, sender)) is not None:
+                self._note_older(link, sender, name)
                 return
             message = decode(said)
             if message.sender != sender or message.swarm != self._swarm.name:
@@ -318,6 +314,7 @@ class ControlBus:
         except FrameError as exc:
             self._count_malformed(sender, exc)
             return
+        self.older.pop(sender, None)
         if link.external is None and link.node != sender:
             self._learn(link, NodeId(sender))
         self._deliver(MessageReceived(NodeId(sender), message))
@@ -339,14 +336,13 @@ class ControlBus:
             self._complained_at = now
             log.warning("ignored a malformed message from %s: %s", sender, exc)
 
-    def _note_older(self, link: Link, node: str, payload: bytes) -> None:
+    def _note_older(self, link: Link, node: str, name: str) -> None:
         """Nothing of what it says is taken but its name, if that is in it."""
         if node not in self.older and len(self.older) >= PEERS_COUNTED_MAX:
             return
         fresh = node not in self.older
         known = self.older.setdefault(node, {"node": node, "name": "", "host": link.address[0]})
-        if found := re.search(OLDER_NAME % node.encode(), payload):
-            known["name"] = found[1].decode()
+        known["name"] = name or known["name"]
         if fresh:
             log.warning(
                 "%s at %s speaks an older version of coeld: update it",

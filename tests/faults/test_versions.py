@@ -1,6 +1,7 @@
-"""This version and the release before work in one swarm: they meet, share a model, and answer."""
+"""A device of the previous release is named with the remedy, and is given no experts."""
 
 import io
+import os
 import subprocess
 import sys
 import tarfile
@@ -13,10 +14,8 @@ import pytest
 
 from coeld.store.store import Store
 from tests.fakes.agents import ROOT, Device, serving
-from tests.harness.importing import import_file
-from tests.reference.tiny_gguf import write_tiny_llama
 
-BEFORE = "fe33693"
+BEFORE = "afa80b9"
 """The release before. Whoever begins the next one sets this to the last."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
@@ -39,17 +38,16 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def wide(tmp_path: Path) -> tuple[Store, int]:
-    """A store with a model, and megabytes with which two devices hold it, but not one."""
-    gguf = write_tiny_llama(tmp_path / "wide.gguf", layers=6, hidden=256, width=4096)
-    store = Store(tmp_path / "store")
-    manifest = import_file(store, gguf, "wide")
-    layer_bytes = sum(ref.bytes for ref in manifest.experts[0])
-    return store, (manifest.trunk_bytes + 4 * layer_bytes) // 10**6 + 1
+def store(before: Path, tiny_gguf: Path, tmp_path: Path) -> Store:
+    """As the previous release writes it."""
+    add = "model", "add", str(tiny_gguf), "--name", "tiny"
+    environment = os.environ | {"COELD_STORE": str(tmp_path / "store")}
+    subprocess.run([sys.executable, "-m", "coeld", *add], cwd=before, env=environment, check=True)
+    return Store(tmp_path / "store")
 
 
 @contextmanager
-def swarm(folder: Path, store: Store, budget_mb: int, folders: dict[str, Path]) -> Iterator[Any]:
+def swarm(folder: Path, store: Store, folders: dict[str, Path]) -> Iterator[Any]:
     """A device of the coeld in each of these folders; all know the first."""
     devices, neighbours = [], []
     try:
@@ -57,7 +55,7 @@ def swarm(folder: Path, store: Store, budget_mb: int, folders: dict[str, Path]) 
             device = Device(
                 folder / name,
                 store.root,
-                memory={"budget_mb": budget_mb, "narrow": False},
+                memory={"budget_mb": 100},
                 engine={"threads": 1},
                 swarm={"discovery": "off", "name": "test", "neighbours": neighbours},
             )
@@ -71,20 +69,19 @@ def swarm(folder: Path, store: Store, budget_mb: int, folders: dict[str, Path]) 
 
 
 @pytest.mark.parametrize("first", ["old", "new"])
-def test_devices_of_both_versions_share_a_model_and_answer_alike(
-    first: str, before: Path, wide: tuple[Store, int], tmp_path: Path
+def test_a_device_of_the_previous_release_is_named_and_not_used(
+    first: str, before: Path, store: Store, tmp_path: Path
 ) -> None:
     folders = {"old": before, "new": ROOT}
     order = {name: folders[name] for name in sorted(folders, key=lambda name: name != first)}
-    with swarm(tmp_path, *wide, order) as devices:
+    with swarm(tmp_path, store, order) as devices:
+        old, new = devices if first == "old" else reversed(devices)
+        node = old.wait(serving)["node"]["me"]
+        status = new.wait(lambda status: serving(status) and status["bus"]["older"])
+        assert [one["node"] for one in status["bus"]["older"]] == [node]
+        assert node not in status["node"]["owners"]
+        assert "speaks an older version of coeld: update it" in new.log
+        old.wait(lambda status: status["bus"]["malformed"])
+        assert "update the older device" in old.log
         for device in devices:
-            status = device.wait(lambda s: serving(s) and all(s["node"]["owners"].values()))
-            assert len(status["node"]["owners"]) == 2
-        answers = [device.request("POST", "/v1/completions", ASKED) for device in devices]
-        assert [code for code, _ in answers] == [200, 200], answers
-        texts = [answer["choices"][0]["text"] for _, answer in answers]
-        assert texts[0] == texts[1] != ""
-        for device in devices:
-            status = device.status()
-            assert status["engine"]["stats"]["peers"], "nobody was asked"
-            assert (status["bus"]["malformed"], status["bus"]["older"]) == ({}, [])
+            assert device.request("POST", "/v1/completions", ASKED)[0] == 200

@@ -35,6 +35,7 @@ from coeld.records import (
     Versions,
     decode,
     encode,
+    name_in_older,
     read_record,
 )
 
@@ -284,3 +285,12 @@ def test_ten_thousand_damaged_messages_raise_frame_errors_and_nothing_else() -> 
         except FrameError:
             continue
         assert decode(encode(message)) == message
+
+
+def test_a_message_of_the_previous_version_yields_only_its_senders_name() -> None:
+    delta, beat = encode(Delta("home", A, 3, (RECORD,))), encode(Beat("home", A, 3, 7, 1, "0" * 16))
+    assert name_in_older(delta, A) is None
+    assert name_in_older(b"\x04" + delta[1:], A) == "pi ünter"
+    assert name_in_older(b"\x04" + beat[1:], A) == ""
+    with pytest.raises(FrameError, match="update the older device"):
+        decode(b"\x04" + delta[1:])
