@@ -68,6 +68,7 @@ def _add(args: argparse.Namespace) -> int:
 def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     shape, size = manifest.shape, sum(ref.bytes for ref in manifest.blobs())
     cut = f" in {shape.slices} slices each" if shape.slices > 1 else ""
+    cut += f" in {shape.stripes} stripes each" if shape.stripes > 1 else ""
     if manifest.version > 1:
         print(f"version {manifest.version}: running devices go over to it, see coeld status")
     print(

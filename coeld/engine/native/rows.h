@@ -29,7 +29,7 @@ typedef uint16_t Half; /* a number of 16 bits, IEEE 754 binary16 */
 /* N rows of K weights, where they are mapped. */
 typedef struct {
     int64_t bits;  /* 2, 3, 4, 8; 32: float32 without scales */
-    int64_t block; /* levels with one scale: 16, 32, 64 or 128 */
+    int64_t block; /* levels with one scale: 16, 32, 64 or 128. With 32 bits, 16 means stored as bfloat16 */
     const uint8_t *w;
     const float *scale;
     const float *bias;    /* (N), or NULL */
