@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import demo
 from demo import Failed
 
-from coeld.trust.swarm_key import SwarmKey
+from coeld.common.trust.swarm_key import SwarmKey
 from tests.harness.disasters import Disaster, Havoc, schedule
 from tests.harness.lab_swarm import Heard, LabDevice, Size, Stalls, listen, swarm_in_lab
 

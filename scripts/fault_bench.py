@@ -11,8 +11,8 @@ from statistics import median
 
 import demo
 
-from coeld.deployment.placing import cache_bytes
-from coeld.store.store import Store, default_store
+from coeld.common.store.store import Store, default_store
+from coeld.swarm.deployment.placing import cache_bytes
 from tests.harness.disasters import Disaster, Havoc
 from tests.harness.lab_swarm import Heard, LabDevice, Stalls, listen
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import demo
 from fault_bench import PROMPT, Bench, Row, budget_mb, wait
 
-from coeld.store.store import Store
+from coeld.common.store.store import Store
 from tests.harness.lab_swarm import BROKER, Heard, LabDevice, listen, start_mosquitto, swarm_in_lab
 
 Ready = Callable[[Bench], None]

@@ -19,13 +19,13 @@ from random import Random
 from statistics import mean
 from typing import Any
 
-from coeld.deployment.auction import bids, bundle, leaders, owners
-from coeld.deployment.cost import Device, Link
-from coeld.deployment.parts import Placed
-from coeld.deployment.placing import Facts, fresh, placement_ns
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.records import Delta, Record, decode, encode
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Delta, Record, decode, encode
+from coeld.swarm.deployment.auction import bids, bundle, leaders, owners
+from coeld.swarm.deployment.cost import Device, Link
+from coeld.swarm.deployment.parts import Placed
+from coeld.swarm.deployment.placing import Facts, fresh, placement_ns
 
 ROUNDS_MAX = 200
 

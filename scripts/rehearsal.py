@@ -29,7 +29,7 @@ import psutil
 import random_gguf
 from demo import COELD, Failed
 
-from coeld.host.memory import anonymous_bytes
+from coeld.common.host.memory import anonymous_bytes
 from tests.netlab import cgroups
 
 MODEL, DEVICES, ANSWER_TOKENS = "rehearsal", 4, 32

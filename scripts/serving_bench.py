@@ -30,7 +30,7 @@ import demo
 from demo import GRANITE, Device
 from tokenizers import Tokenizer
 
-from coeld.store.store import Store
+from coeld.common.store.store import Store
 from tests.harness.lab_swarm import swarm_in_lab
 
 TEXT = (demo.ROOT / "tests/golden/text.txt").read_text()

@@ -46,11 +46,11 @@ import psutil
 from msgspec import structs
 from tokenizers import Tokenizer
 
-from coeld.ids import Lot, NodeId
-from coeld.routes import Group, RouteTable, Span
-from coeld.store.manifest import Manifest
-from coeld.store.store import Store
-from coeld.trust.swarm_key import SwarmKey
+from coeld.common.ids import Lot, NodeId
+from coeld.common.routes import Group, RouteTable, Span
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.store import Store
+from coeld.common.trust.swarm_key import SwarmKey
 from tests.harness.engine import Engine
 from tests.harness.lab_swarm import LabDevice, swarm_in_lab
 from tests.netlab import PROFILES, Lab

@@ -18,11 +18,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import psutil
 import uvloop
 
-from coeld.store.exchange import BlobServer, Holder, fetch
-from coeld.store.rate import Rate
-from coeld.store.shape import BlobRef
-from coeld.store.store import Store
-from coeld.trust.door import Door
+from coeld.agent.weights.exchange import BlobServer, Holder, fetch
+from coeld.agent.weights.rate import Rate
+from coeld.common.store.shape import BlobRef
+from coeld.common.store.store import Store
+from coeld.common.trust.door import Door
 from tests.harness.trusted import member, swarm
 
 

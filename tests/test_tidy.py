@@ -18,9 +18,10 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coeld"
 
+GROUPS = ("agent", "common", "swarm")
 STAGES = ("perception", "deployment", "compression", "update")
 VOCABULARY = ("ids", "errors", "routes", "events", "records", "facts", "lot_sets", "shares")
-CORE = (*VOCABULARY, "node", "node_status", "swarm")
+CORE = (*VOCABULARY, "node", "node_status", "snapshot")
 PURE = (*CORE, *STAGES, "sim")
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "datetime", "glob", "http", "io", "logging",
@@ -33,7 +34,13 @@ IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__", "breakpo
 HEAVY = ("numpy", "onnxruntime", "onnx", "gguf", "tokenizers", "huggingface_hub")
 ENGINE = "coeld.engine.process"
 FOR_IMPORTS = ("onnx", "ml_dtypes", "gguf", "huggingface_hub", "torch", "transformers", "pandas")
-AGENT_SIDE = ("coeld.agent", "coeld.__main__", "coeld.node", "coeld.config", "coeld.bus.mqtt")
+AGENT_SIDE = (
+    "coeld.agent.process",
+    "coeld.__main__",
+    "coeld.swarm.node",
+    "coeld.common.settings.config",
+    "coeld.agent.bus.mqtt",
+)
 
 FILE_LINES_MAX = 500
 FUNCTION_LINES_MAX = 70
@@ -46,8 +53,14 @@ def sources() -> list[Path]:
 
 
 def part(path: Path) -> str:
-    """The package or module directly below coeld that a file belongs to."""
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+    """The package or module that a file belongs to."""
+    return part_of(module_of(path))
+
+
+def part_of(module: str) -> str:
+    """The name directly below coeld, or below one of its GROUPS; empty for other modules."""
+    top, *names = [*module.split("."), "", ""]
+    return "" if top != "coeld" else names[names[0] in GROUPS]
 
 
 @cache
@@ -116,8 +129,7 @@ def test_pure_code_imports_only_pure_code_of_this_project() -> None:
         if part(path) not in PURE:
             continue
         for module, line in imports(path):
-            names = module.split(".")
-            if names[0] == "coeld" and len(names) > 1 and names[1] not in PURE:
+            if part_of(module) and part_of(module) not in PURE:
                 found.append(f"{path}:{line}: {part(path)} imports {module}")
     complaints(found)
 
@@ -137,8 +149,7 @@ def test_nothing_imports_in_a_circle() -> None:
     }
     packages: dict[str, set[str]] = {}
     for module, needed in files.items():
-        names = {name.split(".")[1] for name in needed if name != "coeld"}
-        packages.setdefault(module.partition(".")[2].partition(".")[0], set()).update(names)
+        packages.setdefault(part_of(module), set()).update(filter(None, map(part_of, needed)))
     for graph in files, packages:
         TopologicalSorter({one: needed - {one} for one, needed in graph.items()}).prepare()
 
@@ -150,8 +161,7 @@ def test_stages_do_not_know_each_other_nor_the_node() -> None:
             continue
         others = {"node", "node_status", "sim", *STAGES} - {part(path)}
         for module, line in imports(path):
-            names = module.split(".")
-            if names[0] == "coeld" and len(names) > 1 and names[1] in others:
+            if part_of(module) in others:
                 found.append(f"{path}:{line}: {part(path)} imports {module}; node.py hands values")
     complaints(found)
 
@@ -162,23 +172,23 @@ def test_the_vocabulary_imports_nothing_but_itself() -> None:
         if part(path) not in VOCABULARY:
             continue
         for module, line in imports(path):
-            names = module.split(".")
-            if names[0] == "coeld" and len(names) > 1 and names[1] not in VOCABULARY:
+            if part_of(module) and part_of(module) not in VOCABULARY:
                 found.append(f"{path}:{line}: {part(path)} imports {module}")
     complaints(found)
 
 
-def test_the_engine_knows_no_stage_but_compression() -> None:
-    found = []
-    banned = {"node", "node_status", "sim", "messages", *STAGES} - {"compression"}
-    for path in sources():
-        if part(path) != "engine":
-            continue
-        for module, line in imports(path):
-            names = module.split(".")
-            if names[0] == "coeld" and len(names) > 1 and names[1] in banned:
-                found.append(f"{path}:{line}: the engine imports {module}")
-    complaints(found)
+@pytest.mark.parametrize(
+    ("package", "allowed"),
+    [("common", ()), ("engine", ("common",)), ("swarm", ("common",))],
+)
+def test_the_two_processes_share_only_the_common_package(package, allowed) -> None:
+    known = tuple(f"coeld.{name}" for name in (package, *allowed))
+    complaints([
+        f"{path}:{line}: {package} imports {module}"
+        for path in (PACKAGE / package).rglob("*.py")
+        for module, line in imports(path)
+        if module.startswith("coeld.") and not module.startswith(known)
+    ])  # fmt: skip
 
 
 @pytest.mark.parametrize(("modules", "heavy"), [(AGENT_SIDE, HEAVY), ((ENGINE,), FOR_IMPORTS)])

@@ -8,7 +8,9 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from coeld.asking import Ask, Form, Tool
+from coeld.common.asking import Ask, Form, Tool
+from coeld.common.errors import BadRequest, CoeldError
+from coeld.common.store.shape import NARROW_BITS
 from coeld.engine.batch import Usage
 from coeld.engine.protocol import error_to_json
 from coeld.engine.request import FinishReason, Request
@@ -22,8 +24,6 @@ from coeld.engine.text.output_parser import Reader, Said
 from coeld.engine.text.prompts import prefill_of, prompt_for
 from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, Stream, Text
-from coeld.errors import BadRequest, CoeldError
-from coeld.store.shape import NARROW_BITS
 
 LETTERS: Final = string.ascii_letters + string.digits
 ID_LETTERS: Final = 9

@@ -10,7 +10,7 @@ from typing import Annotated, Final, NamedTuple, Protocol
 
 from msgspec import Meta
 
-from coeld.compression.rows import Rows
+from coeld.common.compression.rows import Rows
 
 BATCH_TOKENS_MAX: Final = 512
 POSITION_MAX: Final = 1 << 24

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from msgspec import convert
 
-from coeld.asking import Ask
+from coeld.common.asking import Ask
+from coeld.common.errors import BadRequest
 from coeld.engine.text.prompts import prompt_of
 from coeld.engine.text.tokenizer import CHUNK_TOKENS, Context, Text, decoded, encoded
-from coeld.errors import BadRequest
 
 DECODED_CHARS_MAX: Final = 16 << 20
 

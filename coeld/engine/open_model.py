@@ -8,6 +8,11 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
+from coeld.common.errors import PeerError
+from coeld.common.ids import NodeId
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.shape import attention_bytes, tensor_bytes
+from coeld.common.store.store import Store
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.mesh import Meetings
@@ -21,11 +26,6 @@ from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.runner import Runner
 from coeld.engine.scheduler import Scheduler
 from coeld.engine.text.tokenizer import Text
-from coeld.errors import PeerError
-from coeld.ids import NodeId
-from coeld.store.manifest import Manifest
-from coeld.store.shape import attention_bytes, tensor_bytes
-from coeld.store.store import Store
 
 ALONE: Final = NodeId("0" * 16)
 FLOWING_S: Final = 0.5

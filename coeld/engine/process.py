@@ -20,7 +20,13 @@ from typing import Any, Final
 
 import msgspec
 
-from coeld.asking import Ask
+from coeld.common.asking import Ask
+from coeld.common.errors import CoeldError, NoModel, Overloaded, PeerError
+from coeld.common.host.memory import read_memory
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.routes import RouteTable
+from coeld.common.store.manifest import narrow_experts
+from coeld.common.store.store import Store
 from coeld.engine.answer import request_for, way_of
 from coeld.engine.bench.calibrate import Calibration
 from coeld.engine.distributed.board import not_covered
@@ -42,12 +48,6 @@ from coeld.engine.protocol import EngineOptions, Link, error_to_json
 from coeld.engine.scheduler import WAITING_MAX
 from coeld.engine.text.dialects import can_think
 from coeld.engine.text.tokenizer import Context
-from coeld.errors import CoeldError, NoModel, Overloaded, PeerError
-from coeld.host.memory import read_memory
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.routes import RouteTable
-from coeld.store.manifest import narrow_experts
-from coeld.store.store import Store
 
 EXIT_BUG: Final = 70
 END_S: Final = 0.5

@@ -11,7 +11,7 @@ Agent to engine (`op`):
     load        {lots: [[layer, expert], …], narrow: bool}    narrow: to be held in fewer bits than
                                                               stored; what is here changes over
     drop        {lots}
-    generate    {id, …}         what is asked: the fields of coeld.asking.Ask
+    generate    {id, …}         what is asked: the fields of coeld.common.asking.Ask
     embed       {id, texts: [str | [token]], truncate: bool}
     tokenize    {id, text: str | Ask, special: bool}          special: with tokens that begin one
     detokenize  {id, tokens}
@@ -26,7 +26,8 @@ Engine to agent (`ev`):
     failed      {model, type, message}                        could not open it
     loaded      {lots}          dropped {lots}
     load_failed {lots, why}
-    admitted, progress, token, done    {id, …}                the fields of what coeld.asking.Said
+    admitted, progress, token, done    {id, …}                the fields of what
+    coeld.common.asking.Said
                                                               has by that name. done:
                                                               stalls: [seconds] waited for owners;
                                                               splits: see coeld.engine.answer;
@@ -49,7 +50,7 @@ Engine to agent (`ev`):
     pong        {}
     pausing     {longest_s}     for so long it may not answer pings; 0: it is over
 
-`type` is the class name from coeld.errors, so that the agent raises what the engine raised.
+`type` is the class name from coeld.common.errors, so that the agent raises what the engine raised.
 """
 
 import argparse
@@ -62,9 +63,9 @@ from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from coeld import errors
-from coeld.errors import CoeldError, FrameError
-from coeld.ids import NodeId
+from coeld.common import errors
+from coeld.common.errors import CoeldError, FrameError
+from coeld.common.ids import NodeId
 
 LINE_BYTES_MAX: Final = 16 << 20
 """A prompt may be long, up to 1.5 times the body of an API request (that in UTF-16, this in UTF-8);

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import Final, Literal, Protocol
 
-from coeld.compression.rows import Rows
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import CoeldError
 from coeld.engine.batch import PRIVATE, TOKEN_BITS, Segment, Usage
 from coeld.engine.sampler import Sampler
-from coeld.errors import CoeldError
 
 NGRAMS: Final = (24, 12, 6, 3)
 """Lengths of the suffix that is looked up for a draft, longest first."""

@@ -14,14 +14,8 @@ from collections import deque
 from concurrent.futures import Future
 from typing import Final, NamedTuple
 
-from coeld.compression.rows import Rows
-from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Opening, Segment, Usage
-from coeld.engine.distributed.board import not_covered
-from coeld.engine.distributed.pipeline import Pipeline, Router
-from coeld.engine.distributed.rank import Local
-from coeld.engine.memory.kv_cache import PAGE_TOKENS
-from coeld.engine.request import FinishReason, Request
-from coeld.errors import (
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import (
     CacheFull,
     CoeldError,
     Interrupted,
@@ -30,7 +24,13 @@ from coeld.errors import (
     PeerError,
     Regroup,
 )
-from coeld.routes import Route
+from coeld.common.routes import Route
+from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Opening, Segment, Usage
+from coeld.engine.distributed.board import not_covered
+from coeld.engine.distributed.pipeline import Pipeline, Router
+from coeld.engine.distributed.rank import Local
+from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.engine.request import FinishReason, Request
 
 WAITING_MAX: Final = 64
 """Requests: who comes later is refused, for it would wait for long."""

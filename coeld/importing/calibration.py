@@ -22,9 +22,9 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
-from coeld.compression.weights import carried, smoothing
+from coeld.common.compression.weights import carried, smoothing
+from coeld.common.store.shape import Activation, Routing
 from coeld.importing.families.drawing import Blueprint
-from coeld.store.shape import Activation, Routing
 
 TOKENS_MAX: Final = 256
 CHUNK_BYTES: Final = 32 << 20

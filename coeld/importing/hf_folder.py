@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.errors import UnsupportedModel
+from coeld.common.errors import UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, Kind, unusable
 from coeld.importing.files import LOCAL, Files
 from coeld.importing.folder import CONFIG, Folder, read_config

@@ -10,7 +10,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coeld.errors import BadModelFile, ModelError, UnknownModel, UnsupportedModel
+from coeld.common.errors import BadModelFile, ModelError, UnknownModel, UnsupportedModel
+from coeld.common.store.staging import Staging
 from coeld.importing.checkpoint import Checkpoint, unusable
 from coeld.importing.download import Download
 from coeld.importing.families import blueprint, check_family
@@ -27,7 +28,6 @@ from coeld.importing.hf_folder import (
 )
 from coeld.importing.hub_client import Repository, new_session
 from coeld.importing.hub_reference import SUFFIX, HubReference, parse_reference, select_gguf
-from coeld.store.staging import Staging
 
 
 @contextmanager

@@ -13,7 +13,13 @@ from typing import Final
 
 from msgspec import structs
 
-from coeld.errors import ModelError
+from coeld.common.errors import ModelError
+from coeld.common.store.manifest import Manifest, parse_manifest
+from coeld.common.store.onnx_blobs import Blob
+from coeld.common.store.shape import (
+    BlobRef,
+)
+from coeld.common.store.store import Store, check_name
 from coeld.importing.calibration import Calibration, calibration_tokens
 from coeld.importing.checkpoint import Checkpoint
 from coeld.importing.journal import Journal
@@ -22,12 +28,6 @@ from coeld.importing.precision import plan_import
 from coeld.importing.requantizer import Requantizer
 from coeld.importing.stripes import built_order
 from coeld.importing.vocabulary import Vocabulary
-from coeld.store.manifest import Manifest, parse_manifest
-from coeld.store.onnx_blobs import Blob
-from coeld.store.shape import (
-    BlobRef,
-)
-from coeld.store.store import Store, check_name
 
 Progress = Callable[[int, int, str], None]
 """(done bytes, total bytes, what): called often, with rising `done`."""

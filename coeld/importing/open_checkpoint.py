@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from coeld.errors import ModelError
+from coeld.common.errors import ModelError
 from coeld.importing.checkpoint import Checkpoint
 from coeld.importing.gguf import GgufFile
 from coeld.importing.hf_folder import HfFolder

@@ -11,14 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.importing.allocation import Table, expert_bytes, trunk_bytes
-from coeld.importing.calibration import Calibration, neurons
-from coeld.importing.families.drawing import Blueprint
-from coeld.importing.families.family import Floats, Source
-from coeld.importing.quantizer import quantize, quantize_tiled
-from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
-from coeld.store.onnx_blobs import FLOAT_BITS, Blob, linear_blob
-from coeld.store.shape import (
+from coeld.common.store.onnx_blobs import FLOAT_BITS, Blob, linear_blob
+from coeld.common.store.shape import (
     PAGE,
     Form,
     Shape,
@@ -27,6 +21,12 @@ from coeld.store.shape import (
     trunk_layout,
     trunk_matrices,
 )
+from coeld.importing.allocation import Table, expert_bytes, trunk_bytes
+from coeld.importing.calibration import Calibration, neurons
+from coeld.importing.families.drawing import Blueprint
+from coeld.importing.families.family import Floats, Source
+from coeld.importing.quantizer import quantize, quantize_tiled
+from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
 
 Weights = dict[str, Any]
 

@@ -1,7 +1,7 @@
 """Builds the blobs of a quantized checkpoint with its values unchanged.
 
-Blocks are only rearranged (coeld.store.layouts): nothing is smoothed, and a family's multipliers
-are stored beside the weights. Matrices that the source holds as floats become Q8_0.
+Blocks are only rearranged (coeld.common.store.layouts): nothing is smoothed, and a family's
+multipliers are stored beside the weights. Matrices that the source holds as floats become Q8_0.
 """
 
 from collections.abc import Callable, Iterator
@@ -12,7 +12,12 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.errors import BadModelFile
+from coeld.common.errors import BadModelFile
+from coeld.common.store import tiles
+from coeld.common.store.layouts import LAYOUTS, TILE_ROWS
+from coeld.common.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
+from coeld.common.store.shape import trunk_matrices
+from coeld.common.store.tiles import Tiled
 from coeld.importing import ggml_blocks
 from coeld.importing.allocation import trunk_bytes
 from coeld.importing.families.drawing import Blueprint
@@ -20,11 +25,6 @@ from coeld.importing.families.family import PARTS, Source
 from coeld.importing.quantizer import quantize_tiled
 from coeld.importing.requantizer import Requantizer
 from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
-from coeld.store import tiles
-from coeld.store.layouts import LAYOUTS, TILE_ROWS
-from coeld.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
-from coeld.store.shape import trunk_matrices
-from coeld.store.tiles import Tiled
 
 CHUNK: Final = 1 << 20
 """Weights converted at a time, so that they stay in the CPU's cache."""

@@ -5,9 +5,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from coeld.deployment.cost import CANDIDATES_BYTES, PEER_PERCENT, SUM_VALUE_BITS
-from coeld.deployment.ways import Way, Ways
 from coeld.planning.fleet import Machine
+from coeld.swarm.deployment.cost import CANDIDATES_BYTES, PEER_PERCENT, SUM_VALUE_BITS
+from coeld.swarm.deployment.ways import Way, Ways
 
 NETWORK: Final = "calls to pipeline stages", "all-reduces", "requests to ranks, logits"
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from coeld.facts import ModelDemand
+from coeld.common.facts import ModelDemand
 from coeld.importing.catalogue import Entry
 from coeld.planning.fleet import Machine
 from coeld.planning.forecast import Usage, forecast

@@ -13,16 +13,16 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
-from coeld.deployment.cost import CUT_US, Link
-from coeld.deployment.fleet import both_ways
-from coeld.errors import ConfigError
-from coeld.facts import UNSHARED, CoreShare, ModelDemand
-from coeld.host.memory import given_bytes
-from coeld.ids import NodeId
+from coeld.common.errors import ConfigError
+from coeld.common.facts import UNSHARED, CoreShare, ModelDemand
+from coeld.common.host.memory import given_bytes
+from coeld.common.ids import NodeId
+from coeld.common.records import CUT_US_MAX, MeasuredLink
+from coeld.common.shares import GROUP_MAX
+from coeld.common.toml_text import read_toml
 from coeld.planning.toml_file import Text, mistake, parse, shipped
-from coeld.records import CUT_US_MAX, MeasuredLink
-from coeld.shares import GROUP_MAX
-from coeld.toml_text import read_toml
+from coeld.swarm.deployment.cost import CUT_US, Link
+from coeld.swarm.deployment.fleet import both_ways
 
 DEVICES_MAX: Final = 64
 LINKS: Final = {"ethernet": Link(300, 110), "wifi": Link(4000, 30), "fast-ethernet": Link(400, 11)}

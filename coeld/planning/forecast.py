@@ -8,21 +8,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from coeld.deployment.auction import replicas
-from coeld.deployment.cost import CostModel, Device, crowds_percent
-from coeld.deployment.placing import Facts, fresh, is_whole, whole_layers
-from coeld.deployment.routing import cheapest_route
-from coeld.deployment.takeover import takeovers_s
-from coeld.deployment.ways import Way, Ways, held_by
-from coeld.deployment.widths import must_narrow, narrow_layers
-from coeld.facts import ModelDemand, NodeConfig, buffer_bytes
-from coeld.ids import Lot, NodeId
-from coeld.lot_sets import ranges
+from coeld.common.facts import ModelDemand, NodeConfig, buffer_bytes
+from coeld.common.ids import Lot, NodeId
+from coeld.common.lot_sets import ranges
+from coeld.common.routes import Span
 from coeld.planning.account import NETWORK, Account, Part
 from coeld.planning.fleet import Machine, as_benched, link_between
 from coeld.planning.memory import DeviceMemory, device_memories, token_bytes
 from coeld.planning.shape import WIDTHS, Shape
-from coeld.routes import Span
+from coeld.swarm.deployment.auction import replicas
+from coeld.swarm.deployment.cost import CostModel, Device, crowds_percent
+from coeld.swarm.deployment.placing import Facts, fresh, is_whole, whole_layers
+from coeld.swarm.deployment.routing import cheapest_route
+from coeld.swarm.deployment.takeover import takeovers_s
+from coeld.swarm.deployment.ways import Way, Ways, held_by
+from coeld.swarm.deployment.widths import must_narrow, narrow_layers
 
 COPIES: Final = NodeConfig().replicas_max
 

@@ -9,11 +9,11 @@ are dropped first when memory is short. See coeld.engine.memory.budget.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from coeld.deployment.ways import Way, Ways
-from coeld.facts import ModelDemand, buffer_bytes
-from coeld.host.memory import RESERVE_BYTES, RESERVE_PERCENT
+from coeld.common.facts import ModelDemand, buffer_bytes
+from coeld.common.host.memory import RESERVE_BYTES, RESERVE_PERCENT
+from coeld.common.shares import carriers, dealt
 from coeld.planning.fleet import Machine
-from coeld.shares import carriers, dealt
+from coeld.swarm.deployment.ways import Way, Ways
 
 PAGE_TOKENS: Final = 64
 """As in coeld.engine.memory.kv_cache."""

@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
-from coeld.errors import ModelError, UnsupportedModel
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash
-from coeld.planning.toml_file import Text, mistake, parse, shipped
-from coeld.shares import shard_count
-from coeld.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
-from coeld.store.shape import (
+from coeld.common.errors import ModelError, UnsupportedModel
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash
+from coeld.common.shares import shard_count
+from coeld.common.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
+from coeld.common.store.shape import (
     BLOCKS,
     NARROW_BITS,
     STORED_BITS,
@@ -30,9 +29,10 @@ from coeld.store.shape import (
     matrix_bytes,
     trunk_layout,
 )
-from coeld.store.slices import slice_count, stripe_count
-from coeld.store.store import Store
-from coeld.text_files import read_text
+from coeld.common.store.slices import slice_count, stripe_count
+from coeld.common.store.store import Store
+from coeld.common.text_files import read_text
+from coeld.planning.toml_file import Text, mistake, parse, shipped
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

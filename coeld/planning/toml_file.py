@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final, TypeVar
 import msgspec
 from msgspec import Meta
 
-from coeld.errors import ConfigError
-from coeld.text_files import line_of
-from coeld.toml_text import parse_toml
+from coeld.common.errors import ConfigError
+from coeld.common.text_files import line_of
+from coeld.common.toml_text import parse_toml
 
 WORDS: Final = {
     r" \| null": "", ", got .*": "", "`int`": "a whole number", "`float`": "a number",

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.errors import BadRequest, CoeldError
-from coeld.text_files import decoded
+from coeld.common.errors import BadRequest, CoeldError
+from coeld.common.text_files import decoded
 from coeld.ui.client import add_socket_options, get_json, patiently, socket_of, stream
 
 SEED: Final = 0

@@ -4,7 +4,7 @@ import argparse
 import json
 from dataclasses import asdict
 
-from coeld.shares import GROUP_MAX
+from coeld.common.shares import GROUP_MAX
 from coeld.ui.arguments import add_measuring_options, store_of, whole
 
 

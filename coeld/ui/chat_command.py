@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.errors import BadRequest, CoeldError
+from coeld.common.errors import BadRequest, CoeldError
 from coeld.ui.ask_command import add_asking_options, sampling, show
 from coeld.ui.client import patiently, socket_of, stream
 from coeld.ui.prompt import Prompt

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from coeld import __version__
-from coeld.errors import CoeldError
+from coeld.common.errors import CoeldError
 
 COMMANDS: Final = {
     "run": "install a model if needed, then answer a question or chat",

@@ -11,8 +11,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.config import load
-from coeld.errors import (
+from coeld.common.errors import (
     BadRequest,
     CoeldError,
     EngineGone,
@@ -22,7 +21,8 @@ from coeld.errors import (
     Starting,
     Unavailable,
 )
-from coeld.host.places import SERVICE_SOCKET, socket_to_ask
+from coeld.common.host.places import SERVICE_SOCKET, socket_to_ask
+from coeld.common.settings.config import load
 
 CONNECT_S: Final = 5.0
 ANSWER_S: Final = 600.0

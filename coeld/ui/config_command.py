@@ -2,7 +2,7 @@
 
 import argparse
 
-from coeld.config import example
+from coeld.common.settings.config import example
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -12,15 +12,15 @@ from typing import Final
 
 import msgspec
 
-from coeld.config import Config
-from coeld.deployment.cost import CUT_US
+from coeld.common.errors import StartError
+from coeld.common.host.cgroups import usable_cores
+from coeld.common.host.child import environment
+from coeld.common.host.memory import given_bytes, read_memory
+from coeld.common.host.places import places
+from coeld.common.settings.config import Config
 from coeld.engine.bench.kernel_speeds import Kernels
-from coeld.errors import StartError
-from coeld.host.cgroups import usable_cores
-from coeld.host.child import environment
-from coeld.host.memory import given_bytes, read_memory
-from coeld.host.places import places
 from coeld.planning.fleet import Machine
+from coeld.swarm.deployment.cost import CUT_US
 
 MEASURE_S: Final = 60.0
 

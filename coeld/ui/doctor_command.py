@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Final
 
 import coeld
-from coeld.checks import Check, checks, is_alone, machine
-from coeld.config import Config, load
-from coeld.errors import CoeldError
-from coeld.host.places import places
-from coeld.host.sensors import Sensors
-from coeld.host.small_files import text
-from coeld.settings.network import is_loopback
-from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import Store, size_text
+from coeld.agent.checks import Check, checks, is_alone, machine
+from coeld.common.errors import CoeldError
+from coeld.common.host.places import places
+from coeld.common.host.sensors import Sensors
+from coeld.common.host.small_files import text
+from coeld.common.settings.config import Config, load
+from coeld.common.settings.network import is_loopback
+from coeld.common.store.staging import remove_unfinished, unfinished
+from coeld.common.store.store import Store, size_text
 from coeld.ui.client import add_socket_options, get_json, socket_of
 
 __all__ = ["machine", "run"]

@@ -9,8 +9,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from coeld.errors import BadRequest
-from coeld.text_files import read_text
+from coeld.common.errors import BadRequest
+from coeld.common.text_files import read_text
 from coeld.ui.arguments import add_measuring_options, store_of, whole
 
 TOKEN_BYTES: Final = 64

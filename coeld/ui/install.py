@@ -8,11 +8,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coeld.errors import ModelError
+from coeld.common.errors import ModelError
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.staging import Staging, staged, unfinished
+from coeld.common.store.store import Store, size_text
 from coeld.importing.sources import ModelSource
-from coeld.store.manifest import Manifest
-from coeld.store.staging import Staging, staged, unfinished
-from coeld.store.store import Store, size_text
 from coeld.ui import precision_command
 from coeld.ui.arguments import store_option
 from coeld.ui.progress import Report, show_progress

@@ -8,9 +8,9 @@ import argparse
 import json
 import socket
 
-from coeld.config import Config, load
-from coeld.errors import BadRequest
-from coeld.host.places import places
+from coeld.common.errors import BadRequest
+from coeld.common.host.places import places
+from coeld.common.settings.config import Config, load
 from coeld.ui.client import add_socket_options, request, socket_of
 
 
@@ -53,9 +53,9 @@ def join_alone(config: Config, code: str, at: str) -> str:
     """The name of the swarm. Raises CoeldError."""
     import asyncio
 
-    from coeld.host.state_dir import locked
-    from coeld.joining.search import join
-    from coeld.trust import swarm_key
+    from coeld.agent.joining.search import join
+    from coeld.common.host.state_dir import locked
+    from coeld.common.trust import swarm_key
 
     folder = places(config).state_dir
     with locked(folder):

@@ -3,9 +3,9 @@
 import argparse
 import json
 
-from coeld.config import load
-from coeld.errors import BadRequest
-from coeld.host.places import places
+from coeld.common.errors import BadRequest
+from coeld.common.host.places import places
+from coeld.common.settings.config import load
 from coeld.ui.client import add_socket_options, request, socket_of
 from coeld.ui.join_command import answers
 
@@ -28,8 +28,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 def leave_alone(arguments: argparse.Namespace) -> str:
     """Without a daemon; the name of the swarm. Raises CoeldError."""
-    from coeld.host.state_dir import locked
-    from coeld.trust import swarm_key
+    from coeld.common.host.state_dir import locked
+    from coeld.common.trust import swarm_key
 
     folder = places(load(arguments.config)).state_dir
     with locked(folder):

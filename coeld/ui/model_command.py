@@ -5,10 +5,10 @@ import time
 from pathlib import Path
 from typing import Final
 
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.staging import remove_unfinished, unfinished
+from coeld.common.store.store import Store, name_after, size_text
 from coeld.importing.sources import resolve
-from coeld.store.manifest import Manifest
-from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import Store, name_after, size_text
 from coeld.ui import precision_command
 from coeld.ui.arguments import store_of, store_option
 from coeld.ui.install import install

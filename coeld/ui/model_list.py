@@ -7,14 +7,14 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from coeld.config import Config, load
-from coeld.errors import CoeldError, ModelError
-from coeld.facts import UNSHARED, ModelDemand
+from coeld.common.errors import CoeldError, ModelError
+from coeld.common.facts import UNSHARED, ModelDemand
+from coeld.common.settings.config import Config, load
+from coeld.common.store.staging import unfinished
+from coeld.common.store.store import Store, size_text
 from coeld.importing.catalogue import Entry, catalogue
 from coeld.planning.fit import catalogue_demand, fit
 from coeld.planning.fleet import Machine, swarm_machines
-from coeld.store.staging import unfinished
-from coeld.store.store import Store, size_text
 from coeld.ui.arguments import store_option
 from coeld.ui.client import get_json, socket_of
 from coeld.ui.device_speed import this_machine

@@ -10,7 +10,7 @@ from xml.sax.saxutils import escape
 
 if TYPE_CHECKING:
     from coeld.importing.allocation import Plan
-    from coeld.sim.scenario import Outcome
+    from coeld.swarm.sim.scenario import Outcome
 
 WIDTH: Final = 960
 HEIGHT: Final = 560

@@ -10,13 +10,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from coeld.errors import ConfigError
-from coeld.store.layouts import LAYOUTS
+from coeld.common.errors import ConfigError
+from coeld.common.store.layouts import LAYOUTS
 from coeld.ui.arguments import store_of, whole
 from coeld.ui.client import add_socket_options, get_json, socket_of
 
 if TYPE_CHECKING:
-    from coeld.facts import ModelDemand
+    from coeld.common.facts import ModelDemand
     from coeld.planning.shape import Shape
 
 QUANTS: Final = "Q8_0", "Q6_K", "Q5_K", "Q5_0", "Q4_K", "Q4_0", "IQ4_XS", "Q3_K", "Q2_K"

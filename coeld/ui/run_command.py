@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from coeld.config import Config, load
-from coeld.errors import BadRequest, ModelError
-from coeld.host.memory import given_bytes, read_memory
+from coeld.common.errors import BadRequest, ModelError
+from coeld.common.host.memory import given_bytes, read_memory
+from coeld.common.settings.config import Config, load
+from coeld.common.store.store import Store, name_after, size_text
 from coeld.importing.hub_reference import SUFFIX, HubReference, is_hub_reference, parse_reference
 from coeld.importing.sources import ModelSource, resolve
-from coeld.store.store import Store, name_after, size_text
 from coeld.ui import ask_command, chat_command, precision_command
 from coeld.ui.arguments import store_of
 from coeld.ui.client import POLL_S, daemon_status, socket_of

@@ -8,12 +8,12 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coeld.errors import CoeldError
+from coeld.common.errors import CoeldError
 from coeld.ui.arguments import whole
 from coeld.ui.status_command import table_of
 
 if TYPE_CHECKING:
-    from coeld.sim.scenario import Outcome
+    from coeld.swarm.sim.scenario import Outcome
 
 NODES_MAX = 2000
 COLD_NODES_MAX = 200
@@ -69,8 +69,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from coeld.sim.faults import Faults
-    from coeld.sim.scenario import Plan, simulate
+    from coeld.swarm.sim.faults import Faults
+    from coeld.swarm.sim.scenario import Plan, simulate
     from coeld.ui.pictures import life_of_swarm
 
     plan = Plan(

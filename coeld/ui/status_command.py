@@ -5,8 +5,8 @@ import json
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
-from coeld.api.members import held_bytes, name_of
-from coeld.checks import is_alone, machine, network, pause
+from coeld.agent.api.members import held_bytes, name_of
+from coeld.agent.checks import is_alone, machine, network, pause
 from coeld.ui.client import add_socket_options, get_json, socket_of
 from coeld.ui.swarm_words import headline
 

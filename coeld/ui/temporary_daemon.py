@@ -19,12 +19,12 @@ from typing import IO, Final
 import msgspec
 from msgspec.structs import replace
 
-from coeld.config import Config
-from coeld.errors import CoeldError, StartError
-from coeld.host.child import environment
-from coeld.host.places import places
-from coeld.settings.api import Api
-from coeld.settings.network import Network, Swarm
+from coeld.common.errors import CoeldError, StartError
+from coeld.common.host.child import environment
+from coeld.common.host.places import places
+from coeld.common.settings.api import Api
+from coeld.common.settings.config import Config
+from coeld.common.settings.network import Network, Swarm
 
 STOP_S: Final = 10.0
 """To hand its experts over to the swarm and stop; then it is killed."""
@@ -82,7 +82,7 @@ def _stop_with_parent() -> None:
 
 
 def _main() -> None:
-    from coeld.agent import up
+    from coeld.agent.process import up
 
     config, scratch = msgspec.json.decode(sys.stdin.buffer.readline(), type=tuple[Config, str])
     threading.Thread(target=_stop_with_parent, name="parent", daemon=True).start()

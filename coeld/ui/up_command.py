@@ -7,9 +7,9 @@ import signal
 import sys
 from pathlib import Path
 
-from coeld.api.serve import FIRST_INHERITED_FD
-from coeld.config import load
-from coeld.errors import ConfigError
+from coeld.agent.api.serve import FIRST_INHERITED_FD
+from coeld.common.errors import ConfigError
+from coeld.common.settings.config import load
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from coeld.agent import up
+    from coeld.agent.process import up
 
     config = load(arguments.config)
     if "NOTIFY_SOCKET" not in os.environ:  # a terminal that has gone: SIGHUP ends us

@@ -4,9 +4,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from coeld.api.members import celsius, held_bytes, name_of
-from coeld.checks import checks
-from coeld.errors import CoeldError
+from coeld.agent.api.members import celsius, held_bytes, name_of
+from coeld.agent.checks import checks
+from coeld.common.errors import CoeldError
 from coeld.ui.client import get_json
 from coeld.ui.swarm_words import served
 

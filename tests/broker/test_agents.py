@@ -15,10 +15,10 @@ import psutil
 import pytest
 from demo import free_ports
 
-from coeld.agent import Agent
-from coeld.config import load
-from coeld.engine_client import EngineClient
-from coeld.host.places import places
+from coeld.agent.engine_client import EngineClient
+from coeld.agent.process import Agent
+from coeld.common.host.places import places
+from coeld.common.settings.config import load
 from tests.fakes.agents import ROOT, Device, running, serving
 from tests.fakes.fake_model import install
 from tests.fakes.run_agent import FAKE_ENGINE
@@ -105,8 +105,8 @@ def test_an_agent_that_is_told_twice_to_stop_waits_for_nobody(
             return {"guest_kv_bytes": 1}
 
         monkeypatch.setattr(EngineClient, "stats", stats)
-        monkeypatch.setattr("coeld.agent.HAND_OVER_S", 60.0)
-        monkeypatch.setattr("coeld.agent.notify", lambda _: ready.set())
+        monkeypatch.setattr("coeld.agent.process.HAND_OVER_S", 60.0)
+        monkeypatch.setattr("coeld.agent.process.notify", lambda _: ready.set())
         agent = Agent(config, places(config), (sys.executable, str(FAKE_ENGINE)))
         async with asyncio.timeout(20), asyncio.TaskGroup() as group:
             group.create_task(agent.run())

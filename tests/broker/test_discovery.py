@@ -11,8 +11,8 @@ import sys
 
 import pytest
 
-from coeld.bus.discovery import discover
-from coeld.ids import NodeId
+from coeld.agent.bus.discovery import discover
+from coeld.common.ids import NodeId
 from tests.fakes.bus import eventually
 
 

@@ -10,8 +10,8 @@ import aiomqtt
 import pytest
 import uvloop
 
-from coeld.bus import garbage
-from coeld.bus.patches import close, write_while_open
+from coeld.agent.bus import garbage
+from coeld.agent.bus.patches import close, write_while_open
 from tests.fakes.bus import WAIT_S, Station, eventually, linked
 
 CONNACK, PUBLISH = b"\x20\x02\0\0", b"\x30\x04\0\x01tx"
@@ -47,7 +47,7 @@ def test_closed_clients_are_freed_without_automatic_collection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(garbage, "PAUSE_S", 0)
-    monkeypatch.setattr("coeld.bus.mqtt.LONELY_S", 0.05)
+    monkeypatch.setattr("coeld.agent.bus.mqtt.LONELY_S", 0.05)
 
     async def scenario() -> None:
         async with Station(1).on_air() as one:

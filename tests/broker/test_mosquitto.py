@@ -10,9 +10,9 @@ import aiomqtt
 import psutil
 import pytest
 
-from coeld.bus.topics import Card, Topics
-from coeld.events import NeighbourLost
-from coeld.ids import NodeId
+from coeld.agent.bus.topics import Card, Topics
+from coeld.common.ids import NodeId
+from coeld.swarm.events import NeighbourLost
 from tests.fakes.agents import Device, running
 from tests.fakes.bus import Station, eventually, linked
 from tests.fakes.fake_model import install

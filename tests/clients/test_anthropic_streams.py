@@ -7,8 +7,8 @@ from typing import Any
 import anthropic
 import pytest
 
-from coeld.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Text
-from coeld.errors import EngineGone
+from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Text
+from coeld.common.errors import EngineGone
 from tests.unit.api.test_anthropic import REQUEST, begun
 from tests.unit.api.test_responses import COUNTS
 

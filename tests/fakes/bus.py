@@ -5,12 +5,12 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from random import Random
 
-from coeld.bus.mqtt import ControlBus
-from coeld.config import Config
-from coeld.events import Event, MessageReceived, NeighbourLost
-from coeld.ids import NodeId
-from coeld.records import Beat
-from coeld.settings.network import Broker, Network, Swarm
+from coeld.agent.bus.mqtt import ControlBus
+from coeld.common.ids import NodeId
+from coeld.common.records import Beat
+from coeld.common.settings.config import Config
+from coeld.common.settings.network import Broker, Network, Swarm
+from coeld.swarm.events import Event, MessageReceived, NeighbourLost
 
 WAIT_S = 15.0
 

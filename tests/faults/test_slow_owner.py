@@ -18,7 +18,7 @@ from dataclasses import replace
 
 import pytest
 
-from coeld.routes import Group, RouteTable
+from coeld.common.routes import Group, RouteTable
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import Engine, swarm_with_table
 

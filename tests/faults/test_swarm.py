@@ -14,8 +14,8 @@ import demo
 import pytest
 from demo import Device, UnixConnection
 
-from coeld.deployment.widths import WIDEN_S
-from coeld.store.store import Store
+from coeld.common.store.store import Store
+from coeld.swarm.deployment.widths import WIDEN_S
 from tests.conftest import REAL_MODEL
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]

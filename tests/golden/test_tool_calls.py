@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from coeld.asking import Ask, Call, Message, Tool
+from coeld.common.asking import Ask, Call, Message, Tool
 from coeld.engine.answer import request_for, way_of
 from coeld.engine.open_model import OpenModel
 from tests.conftest import GRANITE

@@ -10,16 +10,16 @@ import numpy as np
 import pytest
 from huggingface_hub import snapshot_download
 
+from coeld.common.errors import BadRequest
+from coeld.common.ids import Lot, NodeId
+from coeld.common.routes import Span
 from coeld.engine.bench.measure import logits_of, perplexity
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
 from coeld.engine.open_model import ALONE as ME
 from coeld.engine.open_model import OpenModel
 from coeld.engine.scheduler import CHUNK_TOKENS
-from coeld.errors import BadRequest
-from coeld.ids import Lot, NodeId
 from coeld.importing.catalogue import lookup
-from coeld.routes import Span
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
 from tests.reference import gguf_numpy, hf_llama

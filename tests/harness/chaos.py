@@ -2,7 +2,7 @@
 
 from random import Random
 
-from coeld.sim.device import Network
+from coeld.swarm.sim.device import Network
 from tests.harness.simulated import World
 
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import demo
 
-from coeld.ids import Lot
-from coeld.routes import RouteTable
-from coeld.store.manifest import Manifest
+from coeld.common.ids import Lot
+from coeld.common.routes import RouteTable
+from coeld.common.store.manifest import Manifest
 
 NODE = "a" * 16
 

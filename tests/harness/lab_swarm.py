@@ -22,9 +22,9 @@ import demo
 import psutil
 from demo import COELD, Device, UnixConnection
 
-from coeld.store.store import default_store
-from coeld.trust import swarm_key
-from coeld.trust.swarm_key import SwarmKey
+from coeld.common.store.store import default_store
+from coeld.common.trust import swarm_key
+from coeld.common.trust.swarm_key import SwarmKey
 from tests.harness.mosquitto import MOSQUITTO
 from tests.netlab import PROFILES, Lab
 

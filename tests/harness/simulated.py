@@ -7,7 +7,10 @@ from functools import lru_cache
 from random import Random
 from typing import Any
 
-from coeld.events import (
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import MeasuredLink, Message, Progress, decode, encode, read_record
+from coeld.swarm.events import (
     Admit,
     Drained,
     DropLots,
@@ -21,13 +24,10 @@ from coeld.events import (
     ReleaseFound,
     Report,
 )
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.records import MeasuredLink, Message, Progress, decode, encode, read_record
-from coeld.sim.device import Device as PlainDevice
-from coeld.sim.device import Spec
-from coeld.sim.world import MODEL
-from coeld.sim.world import World as PlainWorld
+from coeld.swarm.sim.device import Device as PlainDevice
+from coeld.swarm.sim.device import Spec
+from coeld.swarm.sim.world import MODEL
+from coeld.swarm.sim.world import World as PlainWorld
 
 OPEN_S = 0.3
 """From letting one version go until the next is open."""

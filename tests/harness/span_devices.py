@@ -5,14 +5,14 @@ import time
 from dataclasses import replace
 from random import Random
 
+from coeld.common.ids import Lot, NodeId
+from coeld.common.routes import Group, RouteTable, Span
 from coeld.engine.bench.measure import Silent
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request
-from coeld.ids import Lot, NodeId
-from coeld.routes import Group, RouteTable, Span
 
 A, B, C, D = (NodeId(letter * 16) for letter in "abcd")
 LAYERS, EXPERTS = 3, 8

@@ -13,8 +13,8 @@ import struct
 import subprocess
 import threading
 
-from coeld.bus.discovery import discover
-from coeld.ids import NodeId
+from coeld.agent.bus.discovery import discover
+from coeld.common.ids import NodeId
 
 TUNSETIFF = 0x400454CA
 IFF_TUN_NO_PI = 0x1001

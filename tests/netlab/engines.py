@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from coeld.ids import Lot, NodeId
-from coeld.routes import RouteTable, Span
-from coeld.store.manifest import Manifest
+from coeld.common.ids import Lot, NodeId
+from coeld.common.routes import RouteTable, Span
+from coeld.common.store.manifest import Manifest
 from tests.harness.engine import Engine
 from tests.netlab.lab import Lab
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from coeld.deployment.cost import LAN, SUM_VALUE_BITS, CostModel, Device
 from coeld.engine.bench.measure import run_share
 from coeld.engine.open_model import OpenModel
+from coeld.swarm.deployment.cost import LAN, SUM_VALUE_BITS, CostModel, Device
 from tests.conftest import REAL_MODEL
 from tests.netlab import PROFILES, Lab, missing
 from tests.netlab.engines import engines_in, node_of

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from coeld.deployment.ways import QUICK_US
+from coeld.common.errors import PeerSlow
+from coeld.common.routes import Span
+from coeld.common.store.store import Store
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.link_monitor import probe
 from coeld.engine.distributed.links import SURE
-from coeld.errors import PeerSlow
-from coeld.routes import Span
-from coeld.store.store import Store
+from coeld.swarm.deployment.ways import QUICK_US
 from tests.harness.importing import import_file
 from tests.harness.peer_ends import CALLER, SERVER, connect, introduction
 from tests.netlab import PROFILES, Lab, missing

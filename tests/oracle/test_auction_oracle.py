@@ -4,14 +4,14 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.auction import bundle, leaders
-from coeld.deployment.placing import tie
-from coeld.ids import Lot, NodeId
-from coeld.records import Claim, Record
+from coeld.common.ids import Lot, NodeId
+from coeld.common.records import Claim, Record
+from coeld.swarm.deployment.auction import bundle, leaders
+from coeld.swarm.deployment.placing import tie
 
 
 def priced(node: NodeId, layer: int, mine: bool) -> tuple[int, int]:
-    """As coeld.deployment.auction.bids: what is proposed first, then a hash."""
+    """As coeld.swarm.deployment.auction.bids: what is proposed first, then a hash."""
     return int(mine), tie(node, layer)
 
 

@@ -5,11 +5,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from coeld.facts import NodeConfig
-from coeld.ids import NodeId
-from coeld.perception.gossiping import Perception
-from coeld.perception.members import Membership
-from coeld.records import Beat, Delta, Entry, Message, Record, Status
+from coeld.common.facts import NodeConfig
+from coeld.common.ids import NodeId
+from coeld.common.records import Beat, Delta, Entry, Message, Record, Status
+from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.perception.members import Membership
 
 ME = NodeId("ff" * 8)
 PEER = NodeId("ee" * 8)

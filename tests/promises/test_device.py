@@ -16,7 +16,7 @@ import demo
 import pytest
 from demo import Device, UnixConnection
 
-from coeld.store.store import Store
+from coeld.common.store.store import Store
 from coeld.ui.cli import main
 from tests.promises.keys import keys_of, missing
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from coeld.config import ConfigError, load, parse
-from coeld.store.store import Store
+from coeld.common.settings.config import ConfigError, load, parse
+from coeld.common.store.store import Store
 from coeld.ui.cli import main, parser_for
 from tests.promises.keys import keys_of, missing
 

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from coeld.events import LinksMeasured, ResourcesSampled
-from coeld.facts import ModelDemand, Resources
-from coeld.records import MeasuredLink
-from coeld.sim import checkers
-from coeld.sim.device import Device, Spec
-from coeld.sim.world import MODEL
+from coeld.common.facts import ModelDemand, Resources
+from coeld.common.records import MeasuredLink
+from coeld.swarm.events import LinksMeasured, ResourcesSampled
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Device, Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World, measure_links, unbroken
 

@@ -14,14 +14,14 @@ from xml.etree import ElementTree
 
 import pytest
 
-from coeld.errors import ConfigError
-from coeld.perception.gossiping import LAZY_PER_S
-from coeld.sim import checkers
-from coeld.sim.device import Spec
-from coeld.sim.faults import Faults
-from coeld.sim.observe import Observer, all_met, moves, same_view
-from coeld.sim.scenario import Plan, simulate
-from coeld.sim.world import MODEL, World
+from coeld.common.errors import ConfigError
+from coeld.swarm.perception.gossiping import LAZY_PER_S
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Spec
+from coeld.swarm.sim.faults import Faults
+from coeld.swarm.sim.observe import Observer, all_met, moves, same_view
+from coeld.swarm.sim.scenario import Plan, simulate
+from coeld.swarm.sim.world import MODEL, World
 from coeld.ui.pictures import life_of_swarm
 
 NODES = 100

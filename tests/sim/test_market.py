@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 
-from coeld.events import DropLots, Effect, LoadLots, ResourcesSampled
-from coeld.facts import Resources
-from coeld.ids import Lot
-from coeld.node import NodeConfig
-from coeld.sim import checkers
-from coeld.sim.device import Device, Spec
-from coeld.sim.world import MODEL
+from coeld.common.facts import Resources
+from coeld.common.ids import Lot
+from coeld.swarm.events import DropLots, Effect, LoadLots, ResourcesSampled
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Device, Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness.simulated import World, measure_links, unbroken
 
 SMALL = replace(MODEL, layers=12)

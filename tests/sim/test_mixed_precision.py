@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.cost import LAN, Device
-from coeld.deployment.placing import Facts, fresh, is_whole, kept
-from coeld.sim import checkers
-from coeld.sim.device import Spec
-from coeld.sim.world import MODEL
+from coeld.swarm.deployment.cost import LAN, Device
+from coeld.swarm.deployment.placing import Facts, fresh, is_whole, kept
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World
 

@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.widths import NARROW_S, WIDEN_S
-from coeld.events import Effect, LoadLots, ResourcesSampled, SwapRoutes
-from coeld.facts import Resources
-from coeld.node import NodeConfig
-from coeld.sim import checkers
-from coeld.sim.device import Device, Spec
-from coeld.sim.world import MODEL
+from coeld.common.facts import Resources
+from coeld.swarm.deployment.widths import NARROW_S, WIDEN_S
+from coeld.swarm.events import Effect, LoadLots, ResourcesSampled, SwapRoutes
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Device, Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World
 

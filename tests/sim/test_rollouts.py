@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
-from coeld.events import Effect, LoadLots, OpenModel, SwapRoutes
-from coeld.ids import ModelHash
-from coeld.node import NodeConfig
-from coeld.records import Progress
-from coeld.sim import checkers
-from coeld.sim.device import Spec
-from coeld.sim.world import MODEL
+from coeld.common.ids import ModelHash
+from coeld.common.records import Progress
+from coeld.swarm.events import Effect, LoadLots, OpenModel, SwapRoutes
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness.seeds import seeds
 from tests.harness.simulated import Device, Request, World
 

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from coeld.events import ResourcesSampled
-from coeld.facts import Resources
-from coeld.sim import checkers
-from coeld.sim.device import Device, Spec
-from coeld.sim.world import MODEL
+from coeld.common.facts import Resources
+from coeld.swarm.events import ResourcesSampled
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Device, Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World
 

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from coeld.events import BrokersReached, ResourcesSampled
-from coeld.facts import Resources
-from coeld.node import NodeConfig
-from coeld.sim import checkers
-from coeld.sim.device import Network, Spec
-from coeld.sim.world import MODEL
+from coeld.common.facts import Resources
+from coeld.swarm.events import BrokersReached, ResourcesSampled
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Network, Spec
+from coeld.swarm.sim.world import MODEL
 from tests.harness import chaos
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World

@@ -9,17 +9,17 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.fleet import facts_of
-from coeld.deployment.placing import placement_ns
-from coeld.events import Effect, LinksMeasured, LoadLots, ResourcesSampled, Used
-from coeld.facts import ModelDemand, Resources
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.node import NodeConfig
-from coeld.records import MeasuredLink
-from coeld.sim import checkers
-from coeld.sim.device import Device, Spec
-from coeld.sim.world import MODEL
-from coeld.update.lots import HORIZON_S, MOVE_MB_PER_S
+from coeld.common.facts import ModelDemand, Resources
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import MeasuredLink
+from coeld.swarm.deployment.fleet import facts_of
+from coeld.swarm.deployment.placing import placement_ns
+from coeld.swarm.events import Effect, LinksMeasured, LoadLots, ResourcesSampled, Used
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Device, Spec
+from coeld.swarm.sim.world import MODEL
+from coeld.swarm.update.lots import HORIZON_S, MOVE_MB_PER_S
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World, measure_links
 

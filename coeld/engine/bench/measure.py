@@ -14,7 +14,11 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.compression.rows import Rows
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import BadRequest
+from coeld.common.store.footprint import Part, footprint, token_bytes
+from coeld.common.store.manifest import Manifest, narrow_first
+from coeld.common.store.store import Store
 from coeld.engine.batch import Batch, Opening, Segment, Usage
 from coeld.engine.distributed.frames import Plan, RankInfo
 from coeld.engine.distributed.mesh import Mesh, as_bytes
@@ -25,10 +29,6 @@ from coeld.engine.native import read_memory
 from coeld.engine.open_model import ALONE, OpenModel
 from coeld.engine.request import Request, Scoring
 from coeld.engine.scheduler import CHUNK_TOKENS
-from coeld.errors import BadRequest
-from coeld.store.footprint import Part, footprint, token_bytes
-from coeld.store.manifest import Manifest, narrow_first
-from coeld.store.store import Store
 
 SWEEPS: Final = 5
 SWEEP_BYTES: Final = 128 << 20

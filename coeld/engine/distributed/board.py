@@ -3,8 +3,8 @@
 import threading
 import time
 
-from coeld.errors import NotCovered
-from coeld.routes import RouteTable
+from coeld.common.errors import NotCovered
+from coeld.common.routes import RouteTable
 
 
 class RouteBoard:

@@ -19,11 +19,11 @@ import msgspec
 import numpy as np
 from msgspec import Meta, Struct
 
-from coeld.compression.rows import Codec, Coded, Rows, decode, encode
+from coeld.common.compression.rows import Codec, Coded, Rows, decode, encode
+from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.common.records import Host, Node, Port
+from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
-from coeld.records import Host, Node, Port
-from coeld.shares import GROUP_MAX, WORK_MAX
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 8
@@ -59,7 +59,7 @@ class Message(Struct, array_like=True, tag=True):
 
 
 class Activations(NamedTuple):
-    """Hidden states or logits, encoded by coeld.compression.rows."""
+    """Hidden states or logits, encoded by coeld.common.compression.rows."""
 
     rows: Annotated[int, Meta(ge=0, le=BATCH_TOKENS_MAX)]
     codec: Codec
@@ -72,7 +72,7 @@ class RankInfo(NamedTuple):
     work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
     address: tuple[Host, Port]
     held: bytes
-    """Its lots: coeld.shares.lot_bits, little-endian."""
+    """Its lots: coeld.common.shares.lot_bits, little-endian."""
 
 
 class Ping(Message): ...

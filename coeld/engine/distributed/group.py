@@ -14,7 +14,9 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from coeld.compression.rows import Rows, kl_of_all_reduces, kl_of_thinning
+from coeld.common.compression.rows import Rows, kl_of_all_reduces, kl_of_thinning
+from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, Regroup
+from coeld.common.routes import Group
 from coeld.engine.batch import Batch, Opening, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peer
@@ -23,8 +25,6 @@ from coeld.engine.distributed.mesh import Meetings, Mesh, as_bytes
 from coeld.engine.distributed.partners import APART_S, BARRED_S, Seen
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.model.graphs import Table
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, Regroup
-from coeld.routes import Group
 
 
 class GroupStage:

@@ -15,7 +15,12 @@ from typing import Final
 
 import numpy as np
 
-from coeld.compression.rows import losses_in_step
+from coeld.common.compression.rows import losses_in_step
+from coeld.common.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
+from coeld.common.host.cgroups import cpu_cores
+from coeld.common.ids import NodeId
+from coeld.common.shares import GROUP_MAX, borders, carriers, dealt, layer_bits
+from coeld.common.store.manifest import Manifest
 from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
@@ -27,11 +32,6 @@ from coeld.engine.model.graphs import Table
 from coeld.engine.model.runner import Runner
 from coeld.engine.native import structs
 from coeld.engine.native.structs import Fault
-from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
-from coeld.host.cgroups import cpu_cores
-from coeld.ids import NodeId
-from coeld.shares import GROUP_MAX, borders, carriers, dealt, layer_bits
-from coeld.store.manifest import Manifest
 
 MEET_S: Final = 2.0
 """For ranks that have just answered their leader to find each other, beyond the call deadline."""
@@ -204,5 +204,5 @@ def _holders(plan: Plan, manifest: Manifest) -> tuple[Table, Table]:
 
 
 def as_bytes(lots: int) -> bytes:
-    """Of coeld.shares.lot_bits."""
+    """Of coeld.common.shares.lot_bits."""
     return lots.to_bytes(lots.bit_length() // 8 + 1, "little")

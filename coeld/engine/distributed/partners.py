@@ -13,11 +13,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import add
 from typing import Final, NamedTuple
 
+from coeld.common.errors import PeerError, PeerRefused
+from coeld.common.ids import Lot, NodeId
+from coeld.common.routes import Group, RouteTable
+from coeld.common.shares import GROUP_MAX, WORK_MAX, layer_bits, lot_bits
 from coeld.engine.distributed.board import RouteBoard
-from coeld.errors import PeerError, PeerRefused
-from coeld.ids import Lot, NodeId
-from coeld.routes import Group, RouteTable
-from coeld.shares import GROUP_MAX, WORK_MAX, layer_bits, lot_bits
 
 BARRED_S: Final = 0.5
 """After a device has failed it is not asked at all."""
@@ -42,7 +42,7 @@ class Seen(NamedTuple):
 
 
 class Partners:
-    """Any thread. Sets of lots are bits (coeld.shares)."""
+    """Any thread. Sets of lots are bits (coeld.common.shares)."""
 
     def __init__(
         self,

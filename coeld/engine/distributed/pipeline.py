@@ -11,15 +11,15 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from typing import Any, Final, TypeVar
 
-from coeld.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
+from coeld.common.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
+from coeld.common.errors import CacheFull, Interrupted, PeerError, PeerRefused
+from coeld.common.ids import NodeId
+from coeld.common.routes import Route, RouteTable, Span
 from coeld.engine.batch import Batch, Opening, Stage, Usage
 from coeld.engine.distributed.group import GroupStage
 from coeld.engine.distributed.partners import LOST_S, Partners
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.remote import RemoteStage
-from coeld.errors import CacheFull, Interrupted, PeerError, PeerRefused
-from coeld.ids import NodeId
-from coeld.routes import Route, RouteTable, Span
 
 REFUSED_S: Final = 0.3
 """As long as news of what a device serves takes."""

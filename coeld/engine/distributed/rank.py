@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from coeld.compression.rows import Rows
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import PeerError, PeerRefused
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.mesh import Mesh
@@ -19,7 +20,6 @@ from coeld.engine.distributed.partners import Partners
 from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.runner import Runner
-from coeld.errors import PeerError, PeerRefused
 
 
 class Local(NamedTuple):

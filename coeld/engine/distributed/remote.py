@@ -5,13 +5,13 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from coeld.compression.rows import Rows, encode_for, kl_of_hop
+from coeld.common.compression.rows import Rows, encode_for, kl_of_hop
+from coeld.common.errors import FrameError, PeerError
+from coeld.common.ids import NodeId
+from coeld.common.routes import Span
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.rank import Local
-from coeld.errors import FrameError, PeerError
-from coeld.ids import NodeId
-from coeld.routes import Span
 
 LARGE_BYTES: Final = 1 << 14
 """Smaller transfers say nothing about a link's speed."""

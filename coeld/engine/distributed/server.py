@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from coeld.common.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
+from coeld.common.trust import RENEW
 from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed import frames, handover
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.frames import Kind
 from coeld.engine.distributed.sockets import Trust, peer_of
-from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
-from coeld.trust import RENEW
 
 CONNECTIONS_MAX: Final = 256
 """Threads a server starts: for each group, up to as many as it has ranks, and one for each pinging

@@ -20,8 +20,8 @@ import sys
 import time
 from typing import Final, Protocol
 
-from coeld.compression.rows import LinkSpeed
-from coeld.errors import PeerError, PeerGone, PeerSlow
+from coeld.common.compression.rows import LinkSpeed
+from coeld.common.errors import PeerError, PeerGone, PeerSlow
 
 RESEND_S: Final = 0.02
 """Beyond the round trip, until a packet is sent again."""

@@ -2,8 +2,8 @@
 
 The kernels read and write connections by themselves, so their encryption is in C as well, by
 OpenSSL's libssl, which nearly every Linux has. A connection begins with one byte for the other
-device's agent, which hands it to its engine (coeld.trust.door); then comes TLS 1.3, in which both
-ends show a certificate of the swarm (coeld.trust.credentials).
+device's agent, which hands it to its engine (coeld.common.trust.door); then comes TLS 1.3, in which
+both ends show a certificate of the swarm (coeld.common.trust.credentials).
 """
 
 import ctypes
@@ -14,11 +14,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
+from coeld.common.errors import StartError
+from coeld.common.ids import NodeId
+from coeld.common.trust import DATA
 from coeld.engine.distributed.sockets import arrives
 from coeld.engine.native import library
-from coeld.errors import StartError
-from coeld.ids import NodeId
-from coeld.trust import DATA
 
 NODE_BYTES: Final = 17
 """WIRE_NODE_BYTES in wire.h."""

@@ -5,7 +5,8 @@ import time
 import zlib
 from typing import Final
 
-from coeld.compression.rows import Rows, encode_for
+from coeld.common.compression.rows import Rows, encode_for
+from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError
 from coeld.engine.batch import BATCH_TOKENS_MAX, TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.connection import Connection, relay
@@ -15,7 +16,6 @@ from coeld.engine.distributed.mesh import MEET_S, Meetings, Mesh, as_bytes
 from coeld.engine.distributed.pipeline import local_stage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.sockets import dial, peer_error
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError
 
 SEQUENCES_MAX: Final = 64
 """Open at once: the largest engine.requests_max."""

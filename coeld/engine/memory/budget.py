@@ -6,11 +6,11 @@ group if it has one, less the buffers of a batch and the mapped head.
 
 from typing import Final
 
+from coeld.common.facts import buffer_bytes
+from coeld.common.host.memory import read_memory
+from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.text.tokenizer import Context
-from coeld.facts import buffer_bytes
-from coeld.host.memory import read_memory
-from coeld.store.manifest import Manifest
 
 SHARED_TOKENS_MAX: Final = 1 << 17
 """Where the setting leaves the context to the model: RoPE tables take 0.5 KB a token."""

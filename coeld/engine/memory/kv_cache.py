@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.common.errors import CacheFull
+from coeld.common.store.manifest import Manifest
 from coeld.engine.batch import PRIVATE
-from coeld.errors import CacheFull
-from coeld.store.manifest import Manifest
 
 PAGE_TOKENS: Final = 64
 """As in flash.h."""

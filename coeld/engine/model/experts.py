@@ -1,4 +1,4 @@
-"""The lots this device holds in memory: experts, and what they carry (coeld.shares).
+"""The lots this device holds in memory: experts, and what they carry (coeld.common.shares).
 
 What is held is a value with tables of addresses; when a lot comes or goes, there is another. A pass
 keeps the one that it began with, and with it the weights. Threads: the loader changes the set, the
@@ -11,18 +11,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import numpy as np
 
+from coeld.common.errors import BadChecksum
+from coeld.common.ids import Lot
+from coeld.common.shares import lot_bits
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.shape import BlobRef, tensor_bytes
+from coeld.common.store.store import Store
 from coeld.engine.model.graphs import Table, expert_rows, part_row
 from coeld.engine.model.narrowing import narrowed
 from coeld.engine.model.shards import carried_by
 from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
 from coeld.engine.model.weights import Cut, Memory, Weights, never
 from coeld.engine.native.structs import PART_FIELDS
-from coeld.errors import BadChecksum
-from coeld.ids import Lot
-from coeld.shares import lot_bits
-from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef, tensor_bytes
-from coeld.store.store import Store
 
 
 class LotsDamaged(BadChecksum):

@@ -15,21 +15,21 @@ import onnxruntime as ort
 from msgspec.structs import asdict
 from numpy.typing import NDArray
 
-from coeld.compression.rows import Rows
-from coeld.engine.model.weights import Weights
-from coeld.engine.native import library, structs
-from coeld.store import onnx_messages
-from coeld.store.layer_specs import layer_spec
-from coeld.store.manifest import Manifest
-from coeld.store.onnx_messages import FLOAT, INT64, Node, Value
-from coeld.store.shape import (
+from coeld.common.compression.rows import Rows
+from coeld.common.store import onnx_messages
+from coeld.common.store.layer_specs import layer_spec
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.onnx_messages import FLOAT, INT64, Node, Value
+from coeld.common.store.shape import (
     Routing,
     Shape,
     activation_form,
     expert_matrices,
     trunk_matrices,
 )
-from coeld.store.slices import biased_stripe
+from coeld.common.store.slices import biased_stripe
+from coeld.engine.model.weights import Weights
+from coeld.engine.native import library, structs
 
 F32, I64 = FLOAT, INT64
 Table = NDArray[np.int64]

@@ -4,10 +4,10 @@ import queue
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from coeld.common.errors import CoeldError
+from coeld.common.ids import Lot
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.open_model import OpenModel
-from coeld.errors import CoeldError
-from coeld.ids import Lot
 
 FAILURES: Final = (CoeldError, OSError, MemoryError)
 """Of opening and loading, on a device that is sound: disks and memories are full, or rot."""

@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from coeld.compression.weights import requantize, unpack
+from coeld.common.compression.weights import requantize, unpack
+from coeld.common.store import tiles
+from coeld.common.store.layouts import LAYOUTS, TILE_ROWS
+from coeld.common.store.shape import Shape, expert_matrices, narrow_ref
 from coeld.engine.model.weights import Array, Weights
-from coeld.store import tiles
-from coeld.store.layouts import LAYOUTS, TILE_ROWS
-from coeld.store.shape import Shape, expert_matrices, narrow_ref
 
 
 def narrowed(shape: Shape, stored: Weights) -> Weights:

@@ -9,13 +9,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from coeld.compression.rows import Rows
-from coeld.engine.model.graphs import F32, Graph, make_session, open_model, some_experts
-from coeld.engine.model.weights import Weights
-from coeld.store.layouts import TILE_ROWS
-from coeld.store.manifest import Manifest
-from coeld.store.onnx_blobs import linear_blob
-from coeld.store.shape import (
+from coeld.common.compression.rows import Rows
+from coeld.common.store.layouts import TILE_ROWS
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.onnx_blobs import linear_blob
+from coeld.common.store.shape import (
     BlobRef,
     Shape,
     expert_matrices,
@@ -23,8 +21,10 @@ from coeld.store.shape import (
     matrix_form,
     trunk_matrices,
 )
-from coeld.store.store import Store
-from coeld.store.tiles import Tiled
+from coeld.common.store.store import Store
+from coeld.common.store.tiles import Tiled
+from coeld.engine.model.graphs import F32, Graph, make_session, open_model, some_experts
+from coeld.engine.model.weights import Weights
 
 Probe = Callable[[], float]
 

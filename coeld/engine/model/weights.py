@@ -2,9 +2,9 @@
 
 The kernels (coeld.engine.native) read weights as the store has them, so a blob is read once, to
 where it is used, and checked on the way: there is no other copy. Only in a lot of stripes
-(coeld.store.slices) the blocks of the down matrix are reordered, so that each stripe is contiguous.
-Whatever uses a blob refers to the same `Weights`; when nobody does any more, the pages go back to
-the system.
+(coeld.common.store.slices) the blocks of the down matrix are reordered, so that each stripe is
+contiguous. Whatever uses a blob refers to the same `Weights`; when nobody does any more, the pages
+go back to the system.
 
 Addresses are reserved for the whole model at once, which costs nothing, experts of a layer next to
 each other. So the large pages that Linux gives for long runs of memory serve every layer that is
@@ -24,11 +24,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
+from coeld.common.store.onnx_blobs import describe
+from coeld.common.store.shape import ALIGN, BlobRef, activation_form
+from coeld.common.store.store import Store
+from coeld.common.store.tiles import Tiled
 from coeld.engine.native.structs import layout_address
-from coeld.store.onnx_blobs import describe
-from coeld.store.shape import ALIGN, BlobRef, activation_form
-from coeld.store.store import Store
-from coeld.store.tiles import Tiled
 
 Array = NDArray[Any]
 Item = TypeVar("Item")

@@ -99,7 +99,7 @@ static void list_terms(Experts *job, const Gates *gates, const int32_t *like, in
     }
 }
 
-/* ---- who computes what: as `balanced` in coeld/shares.py --------------------------------- */
+/* ---- who computes what: as `balanced` in coeld/common/shares.py --------------------------------- */
 
 /* The work of a rank, or what it would be. */
 typedef struct {

@@ -21,7 +21,7 @@ typedef struct {
     uint64_t holders; /* in a group: a bit for the place of each device that has it */
 } Part;
 
-enum { SHARDS_MAX = 8 }; /* as in coeld/shares.py */
+enum { SHARDS_MAX = 8 }; /* as in coeld/common/shares.py */
 
 /* Byte offsets in a page of the KV cache (coeld/engine/memory/kv_cache.py). A page begins with int32 (layers,
  * shards + 1): how many tokens it has of each shard, and of the saved inputs. */
@@ -79,7 +79,7 @@ int coeld_linear(const Team *team, const Matrix *matrix, int64_t n, int64_t k, c
 void coeld_norm(const Team *team, const float *x, const float *weight, float epsilon, int64_t rows, int64_t n,
                 float *y);
 
-/* Which experts rows ask: see Routing in coeld/store/shape.py. */
+/* Which experts rows ask: see Routing in coeld/common/store/shape.py. */
 typedef struct {
     int64_t experts, chosen, sigmoid, renormalise;
     float scale;

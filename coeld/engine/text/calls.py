@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from coeld.asking import Tool
+from coeld.common.asking import Tool
 from coeld.engine.text.dialects import Expected
 from coeld.engine.text.schemas import Schema, alternatives, resolved
 

@@ -16,12 +16,12 @@ from typing import Any, Final, NamedTuple
 from jinja2 import Template, TemplateError
 from msgspec.structs import replace
 
-from coeld.asking import Ask, Call, Effort, Message, Tool
+from coeld.common.asking import Ask, Call, Effort, Message, Tool
+from coeld.common.errors import BadRequest
 from coeld.engine.text import history
 from coeld.engine.text.history import Messages
 from coeld.engine.text.schemas import Schema, mapped
 from coeld.engine.text.tokenizer import Text
-from coeld.errors import BadRequest
 
 TEMPLATE_ERRORS: Final = (
     *(TemplateError, TypeError, ValueError, LookupError, AttributeError),

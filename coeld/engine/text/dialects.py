@@ -6,7 +6,7 @@ support is instructed to use the Hermes format.
 
 from typing import Final, Literal, NamedTuple
 
-from coeld.asking import Form, Tool
+from coeld.common.asking import Form, Tool
 
 THINKING: Final = {"<think>": "</think>", "[THINK]": "[/THINK]"}
 """Opening and closing markers of reasoning."""

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from coeld.asking import Form
+from coeld.common.asking import Form
 from coeld.engine.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark, either, literal
 from coeld.engine.text.calls import ARGUMENTS_FIRST, FENCE, SPACE, name_first, pattern_of
 from coeld.engine.text.dialects import CHANNEL, FUNCTION, HARMONY, LLAMA, MESSAGE, Expected

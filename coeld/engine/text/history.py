@@ -6,7 +6,7 @@ from itertools import groupby, takewhile
 
 from msgspec.structs import replace
 
-from coeld.asking import Call, Message
+from coeld.common.asking import Call, Message
 from coeld.engine.text.dialects import Dialect
 
 Messages = Sequence[Message]

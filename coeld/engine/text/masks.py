@@ -13,10 +13,10 @@ from llguidance.gbnf_to_lark import any_to_lark
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
-from coeld.asking import Form
+from coeld.common.asking import Form
+from coeld.common.errors import BadRequest
 from coeld.engine.text.dialects import MARKS
 from coeld.engine.text.schemas import cause_of
-from coeld.errors import BadRequest
 
 WORD: Final = 32
 """Tokens in a number of the mask."""

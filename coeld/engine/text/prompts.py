@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from coeld.asking import Ask, Message
+from coeld.common.asking import Ask, Message
+from coeld.common.errors import BadRequest
 from coeld.engine.text.chat_template import rendered
 from coeld.engine.text.history import system_as_user
 from coeld.engine.text.tokenizer import Context, Text
-from coeld.errors import BadRequest
 
 ANSWER_SHARE: Final = 8
 """Truncation leaves one part in so many of the context free for the answer."""

@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 from tokenizers import Tokenizer
 from tokenizers.decoders import DecodeStream
 
+from coeld.common.errors import BadModelFile, BadRequest, ContextTooLong
+from coeld.common.store.chat_template import compile_template
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.store import Store
 from coeld.engine.sampler import Likely
 from coeld.engine.text.dialects import CHANNEL, HARMONY, MARKS, MESSAGE, dialect_of
 from coeld.engine.text.output_parser import Ending, Reader, Said, overlap
-from coeld.errors import BadModelFile, BadRequest, ContextTooLong
-from coeld.store.chat_template import compile_template
-from coeld.store.manifest import Manifest
-from coeld.store.store import Store
 
 EXCESS_COUNTED: Final = 8192
 """Tokens beyond the context after which an overlong prompt is refused without counting on."""
@@ -152,7 +152,7 @@ class Text:
         return Stream(self.tokenizer, stop, reader, self._marks if reader else {}, tail)
 
     def logprob(self, likely: Sequence[Likely]) -> dict[str, Any]:
-        """Fields of coeld.asking.Logprob, of the first and of those in its place."""
+        """Fields of coeld.common.asking.Logprob, of the first and of those in its place."""
         first, *top = (self._logprob(one) for one in likely)
         return first | {"top": top}
 

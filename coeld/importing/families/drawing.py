@@ -18,7 +18,9 @@ from typing import Final
 import numpy as np
 from msgspec import structs
 
-from coeld.errors import BadModelFile, UnsupportedModel
+from coeld.common.errors import BadModelFile, UnsupportedModel
+from coeld.common.store.shape import HEAD_BLOCK, Shape
+from coeld.common.store.slices import slice_count, stripe_count
 from coeld.importing.checkpoint import Checkpoint
 from coeld.importing.families.family import (
     PARTS,
@@ -32,8 +34,6 @@ from coeld.importing.families.family import (
 )
 from coeld.importing.families.rope import FACTORS, read_rope
 from coeld.importing.families.settings import Settings
-from coeld.store.shape import HEAD_BLOCK, Shape
-from coeld.store.slices import slice_count, stripe_count
 
 BLOCKS_WANTED: Final = (128, 64, 32, 16)
 """Weights that share one scale in layers: the largest that divides all widths."""

@@ -6,9 +6,9 @@ and experts add to the residual is multiplied by `residual_multiplier`, logits a
 layer in one tensor, gate's rows first.
 """
 
+from coeld.common.store.shape import Routing
 from coeld.importing.families.family import Expert, Family, Source, Traits
 from coeld.importing.families.settings import Settings
-from coeld.store.shape import Routing
 
 
 def read(settings: Settings) -> Traits:

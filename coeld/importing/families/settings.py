@@ -9,7 +9,7 @@ nothing about the computation, or set to the one value that changes nothing, is 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn, TypeVar, cast
 
-from coeld.errors import UnsupportedModel
+from coeld.common.errors import UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, impossible
 
 COUNT_MAX: Final = 1 << 20

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from coeld import engine_client, engine_requests
-from coeld.asking import Ask, Progress, Text
+from coeld.agent import engine_client, engine_requests
+from coeld.agent.engine_client import EngineClient
+from coeld.common.asking import Ask, Progress, Text
+from coeld.common.errors import EngineGone, NoModel, Updating
+from coeld.common.store.store import Store
 from coeld.engine.protocol import ENGINE_COMMAND
-from coeld.engine_client import EngineClient
-from coeld.errors import EngineGone, NoModel, Updating
-from coeld.events import Drained, EngineStarted, EngineStopped, Event, LotsLoaded
-from coeld.store.store import Store
+from coeld.swarm.events import Drained, EngineStarted, EngineStopped, Event, LotsLoaded
 from tests.fakes.run_agent import FAKE_ENGINE
 from tests.harness.engine import calibration
 from tests.unit.agent.test_engine_process import OPTIONS

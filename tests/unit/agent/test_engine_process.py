@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from coeld.agent.engine_client import EngineClient, receive
+from coeld.common.errors import FrameError, StartError
+from coeld.common.host.child import NICENESS, Child, start
+from coeld.common.ids import NodeId
+from coeld.common.records import MeasuredLink
 from coeld.engine.protocol import LINE_BYTES_MAX, EngineOptions
-from coeld.engine_client import EngineClient, receive
-from coeld.errors import FrameError, StartError
-from coeld.events import LinksMeasured
-from coeld.host.child import NICENESS, Child, start
-from coeld.ids import NodeId
-from coeld.records import MeasuredLink
+from coeld.swarm.events import LinksMeasured
 
 PREAMBLE = """
 import signal, socket, sys, time

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from starlette.requests import Request
 
-from coeld.api import answering, ollama
-from coeld.api.answering import Answering
-from coeld.api.anthropic_answer import Messages
-from coeld.api.openai_answer import Completions
-from coeld.api.responses import Conversations, Responses
-from coeld.asking import Admitted, Progress, Said, Text
-from coeld.errors import ContextTooLong, EngineGone, NoModel
+from coeld.agent.api import answering, ollama
+from coeld.agent.api.answering import Answering
+from coeld.agent.api.anthropic_answer import Messages
+from coeld.agent.api.openai_answer import Completions
+from coeld.agent.api.responses import Conversations, Responses
+from coeld.common.asking import Admitted, Progress, Said, Text
+from coeld.common.errors import ContextTooLong, EngineGone, NoModel
 
 MESSAGES = [{"role": "user", "content": "hi"}]
 

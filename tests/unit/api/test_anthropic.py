@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from coeld.api.anthropic_answer import Messages
-from coeld.api.openai import ATTACHMENT_OMITTED
-from coeld.asking import Ask, Call, Message, Reasoning
-from coeld.errors import BadRequest
+from coeld.agent.api.anthropic_answer import Messages
+from coeld.agent.api.openai import ATTACHMENT_OMITTED
+from coeld.common.asking import Ask, Call, Message, Reasoning
+from coeld.common.errors import BadRequest
 
 HELLO = {"role": "user", "content": "Hello"}
 REQUEST = {"model": "tiny", "max_tokens": 9, "messages": [HELLO]}

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from coeld.api.openai import parse
-from coeld.asking import Ask, Call, Form, Message, Tool
-from coeld.errors import BadRequest
+from coeld.agent.api.openai import parse
+from coeld.common.asking import Ask, Call, Form, Message, Tool
+from coeld.common.errors import BadRequest
 
 HELLO = [{"role": "user", "content": "hello"}]
 SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}}}

@@ -3,7 +3,7 @@
 import json
 import re
 
-from coeld.api.home_assistant import LOOK_S, TEXT_CHARS_MAX, HomeAssistant
+from coeld.agent.api.home_assistant import LOOK_S, TEXT_CHARS_MAX, HomeAssistant
 from tests.harness.swarm_status import member, swarm
 
 DEVICES = [member(0), member(1, status="dead"), member(2, name="kitchen")]

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from starlette.responses import StreamingResponse
 
-from coeld.api import serve
-from coeld.api.serve import open_tcp, open_unix
-from coeld.errors import StartError
+from coeld.agent.api import serve
+from coeld.agent.api.serve import open_tcp, open_unix
+from coeld.common.errors import StartError
 
 
 def test_the_socket_is_for_user_and_group_only(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from coeld.api.metrics import exposition
+from coeld.agent.api.metrics import exposition
 from tests.harness.swarm_status import member, swarm
 
 DASHBOARD = Path(__file__).parents[3] / "docs/grafana.json"

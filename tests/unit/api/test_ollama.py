@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from coeld.api.failures import as_ollama, failure
-from coeld.api.ollama import Chat, Generate, Ollama
-from coeld.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
-from coeld.errors import BadRequest, Overloaded
+from coeld.agent.api.failures import as_ollama, failure
+from coeld.agent.api.ollama import Chat, Generate, Ollama
+from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
+from coeld.common.errors import BadRequest, Overloaded
 
 DONE = Done(
     finish_reason="stop",

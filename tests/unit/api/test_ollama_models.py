@@ -7,7 +7,7 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
-from coeld.api.ollama_models import Models
+from coeld.agent.api.ollama_models import Models
 
 
 @pytest.mark.parametrize("can_think", [True, False])

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from coeld.api.failures import failure
-from coeld.api.openai import Kind, parse
-from coeld.asking import Ask, Message
-from coeld.errors import (
+from coeld.agent.api.failures import failure
+from coeld.agent.api.openai import Kind, parse
+from coeld.common.asking import Ask, Message
+from coeld.common.errors import (
     BadRequest,
     CoeldError,
     ContextTooLong,

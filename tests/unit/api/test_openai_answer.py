@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from coeld.api.openai import Asked
-from coeld.api.openai_answer import Reply
-from coeld.asking import (
+from coeld.agent.api.openai import Asked
+from coeld.agent.api.openai_answer import Reply
+from coeld.common.asking import (
     Admitted,
     Arguments,
     Ask,

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from coeld.api.responses import Conversations, Responses, turns
-from coeld.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
-from coeld.errors import BadRequest, EngineGone
+from coeld.agent.api.responses import Conversations, Responses, turns
+from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
+from coeld.common.errors import BadRequest, EngineGone
 
 COUNTS: dict[str, Any] = {
     "prompt_tokens": 12,

@@ -1,6 +1,6 @@
 """Which messages count as repeated."""
 
-from coeld.bus.repeats import REMEMBERED_MAX, WINDOW_S, Repeats
+from coeld.agent.bus.repeats import REMEMBERED_MAX, WINDOW_S, Repeats
 
 
 def test_the_same_bytes_on_the_same_topic_are_repeats_for_a_moment() -> None:

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from coeld.compression.budget import Choice, hull, solve, steps
-from coeld.errors import BudgetTooSmall
+from coeld.common.compression.budget import Choice, hull, solve, steps
+from coeld.common.errors import BudgetTooSmall
 
 WIDTHS = (2, 3, 4, 8)
 

@@ -6,7 +6,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from coeld.compression.weights import CANDIDATES, dequantize, requantize, unpack
+from coeld.common.compression.weights import CANDIDATES, dequantize, requantize, unpack
 from coeld.importing.quantizer import quantize
 
 

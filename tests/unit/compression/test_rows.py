@@ -6,7 +6,7 @@ import zlib
 import numpy as np
 import pytest
 
-from coeld.compression.rows import (
+from coeld.common.compression.rows import (
     SENSITIVITY_HOP,
     Codec,
     Encoded,
@@ -18,7 +18,7 @@ from coeld.compression.rows import (
     payload_bytes,
     relative_error,
 )
-from coeld.errors import FrameError
+from coeld.common.errors import FrameError
 
 SHAPES = [(1, 1), (1, 64), (3, 7), (5, 100), (2, 576), (17, 130), (4, 1024), (1, 4096)]
 LAN = LinkSpeed(0.0003, 125e6)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from coeld.compression.weights import PRIOR_ROWS, carried
+from coeld.common.compression.weights import PRIOR_ROWS, carried
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from coeld.config import Config, example, load, parse
-from coeld.errors import ConfigError
-from coeld.settings.network import Broker, broker_at, split_address
-from coeld.text_files import read_text
+from coeld.common.errors import ConfigError
+from coeld.common.settings.config import Config, example, load, parse
+from coeld.common.settings.network import Broker, broker_at, split_address
+from coeld.common.text_files import read_text
 
 EXAMPLE = Path(__file__).parents[3] / "agent.toml.example"
 
@@ -112,7 +112,7 @@ def test_a_missing_file_is_an_error_only_when_it_was_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("coeld.config.SEARCHED", (Path("agent.toml"),))
+    monkeypatch.setattr("coeld.common.settings.config.SEARCHED", (Path("agent.toml"),))
     assert load(None) == Config()
     with pytest.raises(ConfigError, match="cannot be read"):
         load(tmp_path / "nowhere.toml")

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from coeld.config import load, parse
-from coeld.errors import ConfigError
+from coeld.common.errors import ConfigError
+from coeld.common.settings.config import load, parse
 from coeld.planning.fleet import parse_fleet, read_fleet
 
 DEVICE = '[[device]]\nprofile = "n100"\n'

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.auction import Quiet, bids, replicas
-from coeld.deployment.cost import LAN, CostModel, Device
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.records import Claim, Record
-from coeld.swarm import Swarm
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Claim, Record
+from coeld.swarm.deployment.auction import Quiet, bids, replicas
+from coeld.swarm.deployment.cost import LAN, CostModel, Device
+from coeld.swarm.snapshot import Swarm
 
 LOT = Lot(0, 0)
 DEMAND = ModelDemand(ModelHash("5e" * 32), "m", 1, 1, 1, 0)

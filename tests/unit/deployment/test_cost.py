@@ -7,12 +7,12 @@ from statistics import mean
 
 import pytest
 
-from coeld.deployment.cost import CHUNK_ROWS, LAN, CostModel, Device, Link
-from coeld.deployment.ways import Way, Ways
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.routes import Span
-from coeld.shares import balanced
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.routes import Span
+from coeld.common.shares import balanced
+from coeld.swarm.deployment.cost import CHUNK_ROWS, LAN, CostModel, Device, Link
+from coeld.swarm.deployment.ways import Way, Ways
 
 LAYERS = 16
 HERE = Way(0, (Span(0, 0, LAYERS),))

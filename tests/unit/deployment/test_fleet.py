@@ -5,8 +5,11 @@ from dataclasses import replace
 
 from msgspec.structs import replace as renewed
 
-from coeld.deployment.cost import CUT_US, LAN, Link
-from coeld.deployment.fleet import (
+from coeld.common.facts import UNSHARED, CoreShare, ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import NOTHING, Asked, MeasuredLink, Rates, Record
+from coeld.swarm.deployment.cost import CUT_US, LAN, Link
+from coeld.swarm.deployment.fleet import (
     SPARING,
     STRANGER,
     UNNEEDED,
@@ -15,10 +18,7 @@ from coeld.deployment.fleet import (
     facts_among,
     facts_of,
 )
-from coeld.deployment.placing import fresh, is_whole
-from coeld.facts import UNSHARED, CoreShare, ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.records import NOTHING, Asked, MeasuredLink, Rates, Record
+from coeld.swarm.deployment.placing import fresh, is_whole
 
 DEMAND = ModelDemand(ModelHash("5e" * 32), "m", 4, 2, 1000, 500)
 A, B = NodeId("a" * 16), NodeId("b" * 16)

@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.cost import LAN, CostModel, Device
-from coeld.deployment.parts import in_ranges, with_replicas
-from coeld.deployment.takeover import takeovers_s
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.shares import carriers
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.shares import carriers
+from coeld.swarm.deployment.cost import LAN, CostModel, Device
+from coeld.swarm.deployment.parts import in_ranges, with_replicas
+from coeld.swarm.deployment.takeover import takeovers_s
 
 LAYERS = 24
 

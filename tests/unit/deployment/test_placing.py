@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.cost import LAN, Device, Link
-from coeld.deployment.fleet import CONSIDERED_MAX, facts_of
-from coeld.deployment.placing import Facts, fresh, is_whole, kept, placement_ns
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.records import Record
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.swarm.deployment.cost import LAN, Device, Link
+from coeld.swarm.deployment.fleet import CONSIDERED_MAX, facts_of
+from coeld.swarm.deployment.placing import Facts, fresh, is_whole, kept, placement_ns
 
 WIFI = Link(4000, 30)
 

@@ -5,7 +5,11 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as renewed
 
-from coeld.deployment.cost import (
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.common.routes import Group, RouteTable, Span
+from coeld.swarm.deployment.cost import (
     CALL_NS,
     CANDIDATES_BYTES,
     CUT_US,
@@ -13,11 +17,7 @@ from coeld.deployment.cost import (
     PEER_PERCENT,
     SUM_VALUE_BITS,
 )
-from coeld.deployment.spans import predicted_token_us
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.records import Record
-from coeld.routes import Group, RouteTable, Span
+from coeld.swarm.deployment.spans import predicted_token_us
 
 DENSE = ModelDemand(
     ModelHash("5e" * 32), "m", 4, 2, 1_000_000, 0, hidden=250, head_bytes=1_000_000,

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.room import Room
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.records import Record
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.swarm.deployment.room import Room
 
 DEMAND = ModelDemand(ModelHash("m"), "m", layers=10, experts=8, lot_bytes=1, trunk_bytes=0)
 

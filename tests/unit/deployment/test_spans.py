@@ -4,19 +4,19 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.cost import (
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.routes import Span
+from coeld.swarm.deployment.cost import (
     CHUNK_ROWS,
     LAN,
     CostModel,
     Device,
     Link,
 )
-from coeld.deployment.placing import blocks, cache_bytes, completed, layers_with_caches
-from coeld.deployment.routing import GAIN_PERCENT, cheapest_route, spans_of
-from coeld.deployment.ways import Way, Ways
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.routes import Span
+from coeld.swarm.deployment.placing import blocks, cache_bytes, completed, layers_with_caches
+from coeld.swarm.deployment.routing import GAIN_PERCENT, cheapest_route, spans_of
+from coeld.swarm.deployment.ways import Way, Ways
 
 WIFI = Link(4000, 30)
 

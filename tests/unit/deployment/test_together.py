@@ -2,12 +2,12 @@
 
 from msgspec.structs import replace
 
-from coeld.deployment.fleet import takes_as_long
-from coeld.deployment.together import OwnGroup
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.records import MeasuredLink, Record
-from coeld.routes import Span
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import MeasuredLink, Record
+from coeld.common.routes import Span
+from coeld.swarm.deployment.fleet import takes_as_long
+from coeld.swarm.deployment.together import OwnGroup
 
 DEMAND = ModelDemand(
     ModelHash("5e" * 32), "m", 24, 32, 1_700_000, 3_000_000, top_k=8, hidden=1024,

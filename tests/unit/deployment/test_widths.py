@@ -6,9 +6,12 @@ from random import Random
 import pytest
 from msgspec.structs import replace as renewed
 
-from coeld.deployment.fleet import facts_of
-from coeld.deployment.placing import Proposal, fresh, kept
-from coeld.deployment.widths import (
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.swarm.deployment.fleet import facts_of
+from coeld.swarm.deployment.placing import Proposal, fresh, kept
+from coeld.swarm.deployment.widths import (
     NARROW_S,
     OPENING_S,
     WIDEN_S,
@@ -18,9 +21,6 @@ from coeld.deployment.widths import (
     quotas,
     rest_s,
 )
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.records import Record
 
 MODEL = ModelHash("5e" * 32)
 

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from coeld.common.errors import ContextTooLong
 from coeld.engine.memory.budget import SHARED_TOKENS_MAX, context_of
-from coeld.errors import ContextTooLong
 
 
 def model(context_max: int, token_bytes: int = 1000) -> SimpleNamespace:

@@ -5,7 +5,7 @@ import pytest
 from jsonschema import validate
 from msgspec.structs import replace
 
-from coeld.asking import Ask, Form, Message, Tool
+from coeld.common.asking import Ask, Form, Message, Tool
 from coeld.engine.text.dialects import can_think
 from coeld.engine.text.tokenizer import Context
 from tests.harness.chat_models import NAMES, Forbidden, closing_bias, generated, scripted

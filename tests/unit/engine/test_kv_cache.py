@@ -6,11 +6,11 @@ from random import Random
 import numpy as np
 import pytest
 
+from coeld.common.errors import CacheFull
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory import kv_cache
 from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.memory.kv_cache import OS_PAGE, PAGE_TOKENS, KVCache
-from coeld.errors import CacheFull
 
 
 def share_of(kv: KVCache, manifest, layers=slice(None), saved=range(0)):

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.compression.weights import dequantize
+from coeld.common.compression.weights import dequantize
+from coeld.common.store.shape import Activation, expert_matrices
 from coeld.engine import native
 from coeld.engine.bench.timing import SHAPE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
@@ -23,7 +24,6 @@ from coeld.engine.model.graphs import (
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
 from coeld.importing.quantizer import quantize
-from coeld.store.shape import Activation, expert_matrices
 
 FORMS = [*product((8, 4, 3, 2), (16, 32, 64, 128)), (32, 0)]
 KERNELS = [name for name in ("vnni", "avx512", "avx2", "dotprod", "plain") if native.use(name)]

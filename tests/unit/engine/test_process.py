@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from coeld.common.store.store import Store
 from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.engine.scheduler import WAITING_MAX
-from coeld.store.store import Store
 from tests.harness.engine import NODE, Engine, swarm_of
 
 

@@ -5,13 +5,13 @@ import json
 import msgspec
 import pytest
 
-from coeld.api.answering import BODY_BYTES_MAX
-from coeld.api.openai import parse
-from coeld.asking import Ask
+from coeld.agent.api.answering import BODY_BYTES_MAX
+from coeld.agent.api.openai import parse
+from coeld.common.asking import Ask
 from coeld.engine.protocol import LINE_BYTES_MAX, decode, encode
 
 MESSAGES_MAX = 4096
-"""Of a request (coeld.api.openai.Chat)."""
+"""Of a request (coeld.agent.api.openai.Chat)."""
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coeld.asking import Tool
+from coeld.common.asking import Tool
 from coeld.engine.text.dialects import (
     GRANITE,
     HARMONY,

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from coeld.common.errors import Interrupted, NotCovered, PeerGone
 from coeld.engine import scheduler
 from coeld.engine.distributed.rank import Rank
-from coeld.errors import Interrupted, NotCovered, PeerGone
 from tests.harness.span_devices import LOTS, A, B, C, Device, gathered, table
 
 

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from coeld.api.openai import parse
+from coeld.agent.api.openai import parse
+from coeld.common.store.store import Store
 from coeld.engine.text.tokenizer import Text
-from coeld.store.store import Store
 from tests.harness.chat_models import closing_bias
 from tests.harness.engine import Engine
 from tests.harness.importing import import_file

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from coeld.api.openai import parse
+from coeld.agent.api.openai import parse
+from coeld.common.ids import NodeId
+from coeld.common.store.store import Store
 from coeld.engine import process
 from coeld.engine.open_model import OpenModel
 from coeld.engine.process import Engine as EngineHere
 from coeld.engine.protocol import EngineOptions
-from coeld.ids import NodeId
-from coeld.store.store import Store
 from tests.harness.engine import NODE, Engine, calibration, swarm_with_table
 
 

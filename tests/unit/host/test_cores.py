@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from coeld.facts import UNSHARED
-from coeld.host.cgroups import core_share, usable_cores
+from coeld.common.facts import UNSHARED
+from coeld.common.host.cgroups import core_share, usable_cores
 
 
 def machine(root: Path, boot: str, quota: str = "") -> Path:

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from coeld.api.metrics import exposition
-from coeld.checks import machine
-from coeld.host.battery import Battery, read_battery, spares
-from coeld.host.cgroups import cpu_cores, memory_limit
-from coeld.host.clock import HeatSensor, allowed_mhz, strained
-from coeld.host.disk import read_mb_per_s
-from coeld.host.gpu import Gpu, GpuSensor
-from coeld.host.memory import anonymous_bytes, read_memory
-from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
+from coeld.agent.api.metrics import exposition
+from coeld.agent.checks import machine
+from coeld.common.host.battery import Battery, read_battery, spares
+from coeld.common.host.cgroups import cpu_cores, memory_limit
+from coeld.common.host.clock import HeatSensor, allowed_mhz, strained
+from coeld.common.host.disk import read_mb_per_s
+from coeld.common.host.gpu import Gpu, GpuSensor
+from coeld.common.host.memory import anonymous_bytes, read_memory
+from coeld.common.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
 from tests.harness.swarm_status import member, swarm
 
 MEMINFO = "MemTotal:        8000000 kB\nMemFree:  100 kB\nMemAvailable:    5000000 kB\n"

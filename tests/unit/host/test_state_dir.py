@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from coeld.errors import StartError
-from coeld.host.pause import Pause
-from coeld.host.state_dir import locked, next_identity
-from coeld.trust import swarm_key
+from coeld.common.errors import StartError
+from coeld.common.host.pause import Pause
+from coeld.common.host.state_dir import locked, next_identity
+from coeld.common.trust import swarm_key
 
 
 def test_the_node_stays_and_the_incarnation_rises(tmp_path: Path) -> None:

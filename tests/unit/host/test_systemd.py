@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.host.notify import notify
+from coeld.common.host.notify import notify
 
 UNITS = Path(__file__).parents[3] / "systemd"
 

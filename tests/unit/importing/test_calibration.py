@@ -5,7 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.compression.weights import dequantize, smoothing
+from coeld.common.compression.weights import dequantize, smoothing
+from coeld.common.store.shape import Routing
 from coeld.importing.calibration import (
     TOKENS_MAX,
     Calibration,
@@ -15,7 +16,6 @@ from coeld.importing.calibration import (
 from coeld.importing.families import blueprint
 from coeld.importing.gguf import GgufFile
 from coeld.importing.quantizer import quantize
-from coeld.store.shape import Routing
 from tests.fakes.memory_checkpoint import ARCHITECTURES, huggingface
 
 NAMES = sorted(ARCHITECTURES)

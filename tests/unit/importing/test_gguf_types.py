@@ -8,7 +8,7 @@ import gguf
 import numpy as np
 import pytest
 
-from coeld.errors import BadModelFile
+from coeld.common.errors import BadModelFile
 from coeld.importing.families import blueprint
 from coeld.importing.gguf import SUPPORTED_TYPES, GgufFile
 from coeld.importing.open_checkpoint import open_checkpoint

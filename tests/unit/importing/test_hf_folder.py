@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coeld.errors import BadModelFile, ModelError, UnsupportedModel
+from coeld.common.errors import BadModelFile, ModelError, UnsupportedModel
 from coeld.importing import files
 from coeld.importing.families import blueprint
 from coeld.importing.hf_folder import HfFolder

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from coeld.errors import (
+from coeld.common.errors import (
     BadChecksum,
     BadModelFile,
     DiskFull,
@@ -19,12 +19,12 @@ from coeld.errors import (
     ModelError,
     UnsupportedModel,
 )
+from coeld.common.store import store as store_module
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.staging import unfinished
+from coeld.common.store.store import Store, tree_bytes
 from coeld.importing import chunked_file, download, hub_client
 from coeld.importing.hub import fetch_config
-from coeld.store import store as store_module
-from coeld.store.manifest import Manifest
-from coeld.store.staging import unfinished
-from coeld.store.store import Store, tree_bytes
 from coeld.ui.cli import parser_for
 from tests.fakes.memory_checkpoint import gguf_spelling
 from tests.harness.hub_server import COMMIT, TOKEN, Hub, running_hub

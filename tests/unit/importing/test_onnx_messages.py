@@ -5,7 +5,7 @@ from random import Random
 import numpy as np
 from onnx import helper, numpy_helper
 
-from coeld.store.onnx_messages import DTYPES, Node, Value, model
+from coeld.common.store.onnx_messages import DTYPES, Node, Value, model
 
 OPSETS = {"": 21, "com.microsoft": 1}
 

@@ -12,7 +12,7 @@ import sentencepiece
 from tokenizers import Tokenizer
 from tokenizers.decoders import DecodeStream
 
-from coeld.errors import BadModelFile
+from coeld.common.errors import BadModelFile
 from coeld.importing.gguf_vocabulary import read_vocabulary
 
 TEXT = Path(__file__).parents[2] / "golden/text.txt"

@@ -8,16 +8,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from coeld.api import serve as api_serve
-from coeld.api.serve import serve
-from coeld.errors import FetchFailed
-from coeld.store import exchange
-from coeld.store.checksums import file_sha256
-from coeld.store.exchange import BlobServer, Holder, fetch, fetch_manifest
-from coeld.store.manifest import Manifest
-from coeld.store.rate import Rate
-from coeld.store.shape import BlobRef
-from coeld.store.store import Store
+from coeld.agent.api import serve as api_serve
+from coeld.agent.api.serve import serve
+from coeld.agent.weights import exchange
+from coeld.agent.weights.exchange import BlobServer, Holder, fetch, fetch_manifest
+from coeld.agent.weights.rate import Rate
+from coeld.common.errors import FetchFailed
+from coeld.common.store.checksums import file_sha256
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.shape import BlobRef
+from coeld.common.store.store import Store
 
 NO_LIMIT = Rate(0)
 

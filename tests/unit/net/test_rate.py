@@ -5,10 +5,10 @@ import math
 
 import pytest
 
-from coeld.config import parse
-from coeld.errors import ConfigError
-from coeld.ids import NodeId
-from coeld.store import rate
+from coeld.agent.weights import rate
+from coeld.common.errors import ConfigError
+from coeld.common.ids import NodeId
+from coeld.common.settings.config import parse
 from tests.harness.engine import swarm_of
 
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from coeld.events import ReleaseFound
-from coeld.ids import Lot
-from coeld.records import Progress, Release
-from coeld.store import exchange, keeper
-from coeld.store.store import Store
-from coeld.update.lots import Wanted
+from coeld.agent.weights import exchange, keeper
+from coeld.common.ids import Lot
+from coeld.common.records import Progress, Release
+from coeld.common.store.store import Store
+from coeld.swarm.events import ReleaseFound
+from coeld.swarm.update.lots import Wanted
 from tests.unit.net.test_blobs import holding
 from tests.unit.net.test_weights import Device
 

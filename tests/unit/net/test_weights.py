@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from coeld.events import Event, LoadFailed
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash
-from coeld.records import Release
-from coeld.store import exchange, keeper
-from coeld.store.keeper import Keeper
-from coeld.store.rate import Rate
-from coeld.store.store import Store
-from coeld.update.lots import Wanted
+from coeld.agent.weights import exchange, keeper
+from coeld.agent.weights.keeper import Keeper
+from coeld.agent.weights.rate import Rate
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash
+from coeld.common.records import Release
+from coeld.common.store.store import Store
+from coeld.swarm.events import Event, LoadFailed
+from coeld.swarm.update.lots import Wanted
 from tests.unit.net.test_blobs import complete, holding
 
 LOTS = (Lot(0, 0), Lot(2, 1))

@@ -13,14 +13,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coeld.errors import FrameError
-from coeld.events import EngineStarted, MessageReceived, ResourcesSampled, Tick
-from coeld.facts import CoreShare, ModelDemand, Resources
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.node import Node, NodeConfig
-from coeld.perception.gossiping import MESSAGES_MAX
-from coeld.perception.members import MEMBERS_MAX
-from coeld.records import (
+from coeld.common.errors import FrameError
+from coeld.common.facts import CoreShare, ModelDemand, Resources
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import (
     COUNTER_MAX,
     CUT_US_MAX,
     MB_PER_S_MAX,
@@ -40,6 +36,10 @@ from coeld.records import (
     decode,
     encode,
 )
+from coeld.swarm.events import EngineStarted, MessageReceived, ResourcesSampled, Tick
+from coeld.swarm.node import Node, NodeConfig
+from coeld.swarm.perception.gossiping import MESSAGES_MAX
+from coeld.swarm.perception.members import MEMBERS_MAX
 
 ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 MODEL = ModelHash("5e" * 32)

@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from coeld.ids import Lot, NodeId
-from coeld.lot_sets import LOTS_PER_RECORD_MAX, lot_runs, pack, ranges, unpack
-from coeld.records import Record, read_record
+from coeld.common.ids import Lot, NodeId
+from coeld.common.lot_sets import LOTS_PER_RECORD_MAX, lot_runs, pack, ranges, unpack
+from coeld.common.records import Record, read_record
 
 
 @pytest.mark.parametrize("seed", range(60))

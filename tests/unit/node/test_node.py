@@ -7,7 +7,10 @@ from typing import TypeVar
 
 from msgspec.structs import replace as changed
 
-from coeld.events import (
+from coeld.common.facts import ModelDemand, Resources
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Ask, Beat, Claim, Delta, Entry, Message, Record, Status, encode
+from coeld.swarm.events import (
     CallFailed,
     Connect,
     DropLots,
@@ -28,10 +31,7 @@ from coeld.events import (
     SwapRoutes,
     Tick,
 )
-from coeld.facts import ModelDemand, Resources
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.node import Node, NodeConfig
-from coeld.records import Ask, Beat, Claim, Delta, Entry, Message, Record, Status, encode
+from coeld.swarm.node import Node, NodeConfig
 
 T = TypeVar("T")
 ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)

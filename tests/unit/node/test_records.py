@@ -7,12 +7,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from coeld.errors import FrameError
-from coeld.facts import CoreShare
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.lot_sets import LOTS_PER_RECORD_MAX
-from coeld.perception.gossip import parcels
-from coeld.records import (
+from coeld.common.errors import FrameError
+from coeld.common.facts import CoreShare
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.lot_sets import LOTS_PER_RECORD_MAX
+from coeld.common.records import (
     LINKS_MAX,
     MB_PER_S_MAX,
     MESSAGE_BYTES_MAX,
@@ -38,6 +37,7 @@ from coeld.records import (
     name_in_older,
     read_record,
 )
+from coeld.swarm.perception.gossip import parcels
 
 A, B = NodeId("a" * 16), NodeId("b" * 16)
 RECORD = Record(
@@ -100,7 +100,7 @@ def test_a_record_with_everything_in_it_takes_half_a_kilobyte() -> None:
 
 def test_the_largest_record_fits_into_a_message() -> None:
     """All of a model of 64 layers with 512 experts; bids of a layer differ by copy, and by what is
-    held (coeld.deployment.auction)."""
+    held (coeld.swarm.deployment.auction)."""
     lots = [Lot(layer, expert) for layer in range(64) for expert in range(512)]
     assert len(lots) == LOTS_PER_RECORD_MAX
     claims = tuple(Claim(lot, i % 2, (i % 3 % 2, 65535 - lot.layer)) for i, lot in enumerate(lots))

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from coeld.events import Used
-from coeld.ids import ModelHash
-from coeld.perception.telling import HALF_LIFE_S, Asking
-from coeld.records import NOTHING, Asked, Rates
+from coeld.common.ids import ModelHash
+from coeld.common.records import NOTHING, Asked, Rates
+from coeld.swarm.events import Used
+from coeld.swarm.perception.telling import HALF_LIFE_S, Asking
 
 MODEL = ModelHash("5e" * 32)
 

@@ -6,11 +6,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace as changed
 
-from coeld.facts import Resources
-from coeld.ids import NodeId
-from coeld.perception.neighbours import Rings, positions
-from coeld.perception.telling import Squeeze, resources_told, stepped_speed
-from coeld.records import Record
+from coeld.common.facts import Resources
+from coeld.common.ids import NodeId
+from coeld.common.records import Record
+from coeld.swarm.perception.neighbours import Rings, positions
+from coeld.swarm.perception.telling import Squeeze, resources_told, stepped_speed
 
 
 class Told:

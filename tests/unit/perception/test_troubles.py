@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.perception.troubles import troubles
-from coeld.records import Record, Versions
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import Record, Versions
+from coeld.swarm.perception.troubles import troubles
 
 DEMAND = ModelDemand(ModelHash("5e" * 32), "small", 2, 4, 1000, 50_000_000)
 ONE, TWO, THREE = (

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from coeld.common.facts import buffer_bytes
+from coeld.common.host.memory import RESERVE_BYTES
 from coeld.engine.memory import budget, kv_cache
-from coeld.facts import buffer_bytes
-from coeld.host.memory import RESERVE_BYTES
 from coeld.planning import memory
 from coeld.planning.fleet import parse_fleet, read_fleet
 from coeld.planning.forecast import Usage, choose_width, forecast, lacking

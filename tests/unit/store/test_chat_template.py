@@ -2,8 +2,8 @@
 
 import pytest
 
-from coeld.errors import UnsupportedModel
-from coeld.store.chat_template import checked, compile_template
+from coeld.common.errors import UnsupportedModel
+from coeld.common.store.chat_template import checked, compile_template
 
 MESSAGE = {"role": "user", "content": "Grüße <b>"}
 

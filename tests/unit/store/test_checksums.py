@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from coeld.store import checksums
-from coeld.store.checksums import ATTRIBUTE, file_sha256, is_sound, keep_crc32
+from coeld.common.store import checksums
+from coeld.common.store.checksums import ATTRIBUTE, file_sha256, is_sound, keep_crc32
 
 DATA = bytes(range(251)) * 9000  # two pieces and a bit
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coeld.errors import BadModelFile
-from coeld.store.manifest import Manifest, parse_manifest
-from coeld.store.store import Store
+from coeld.common.errors import BadModelFile
+from coeld.common.store.manifest import Manifest, parse_manifest
+from coeld.common.store.store import Store
 
 Imported = tuple[Store, Manifest]
 

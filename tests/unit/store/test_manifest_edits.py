@@ -9,10 +9,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coeld.errors import BadModelFile
+from coeld.common.errors import BadModelFile
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.store import Store
 from coeld.importing.importer import Precision, import_checkpoint
-from coeld.store.manifest import Manifest
-from coeld.store.store import Store
 from tests.fakes.memory_checkpoint import huggingface
 from tests.harness.importing import quiet
 

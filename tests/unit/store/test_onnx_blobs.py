@@ -8,14 +8,14 @@ import onnxruntime as ort
 import pytest
 from msgspec.structs import replace
 
-from coeld.compression.weights import dequantize
+from coeld.common.compression.weights import dequantize
+from coeld.common.store import onnx_blobs
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.shape import PAGE, Activation, BlobRef, Form
+from coeld.common.store.store import Store
 from coeld.importing.families import blueprint
 from coeld.importing.precision import Precision
 from coeld.importing.requantizer import expert_weights, trunk_weights
-from coeld.store import onnx_blobs
-from coeld.store.manifest import Manifest
-from coeld.store.shape import PAGE, Activation, BlobRef, Form
-from coeld.store.store import Store
 from tests.fakes.memory_checkpoint import huggingface
 from tests.harness.importing import import_file
 from tests.reference import gguf_numpy

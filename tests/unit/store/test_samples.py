@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from coeld.common.store.store import Store
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.open_model import OpenModel
 from coeld.importing.importer import Precision, import_checkpoint
-from coeld.store.store import Store
 from coeld.ui.cli import main
 from tests.fakes.memory_checkpoint import huggingface
 from tests.harness.importing import quiet

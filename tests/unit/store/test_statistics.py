@@ -3,7 +3,7 @@
 import math
 from random import Random
 
-from coeld.store.statistics import EVEN, LEVELS, levels_of
+from coeld.common.store.statistics import EVEN, LEVELS, levels_of
 
 
 def test_levels_are_the_nearest_powers_of_two() -> None:

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.errors import BadChecksum, BadModelFile, DiskFull, ModelError, UnknownModel
-from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef
-from coeld.store.store import Store, default_store, free_bytes
+from coeld.common.errors import BadChecksum, BadModelFile, DiskFull, ModelError, UnknownModel
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.shape import BlobRef
+from coeld.common.store.store import Store, default_store, free_bytes
 
 Imported = tuple[Store, Manifest]
 
@@ -219,7 +219,7 @@ def test_the_default_place_follows_the_environment(monkeypatch: pytest.MonkeyPat
 
 def test_the_agent_can_use_the_store_without_numpy() -> None:
     code = (
-        "import sys, coeld.store.store, coeld.importing.catalogue, coeld.ui.model_command\n"
+        "import sys, coeld.common.store.store, coeld.importing.catalogue, coeld.ui.model_command\n"
         "heavy = {'numpy', 'onnx', 'onnxruntime', 'gguf', 'tokenizers'} & set(sys.modules)\n"
         "sys.exit(str(heavy) if heavy else 0)"
     )

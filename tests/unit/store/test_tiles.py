@@ -4,14 +4,14 @@ import numpy as np
 import onnx
 import pytest
 
+from coeld.common.store.layouts import LAYOUTS
+from coeld.common.store.onnx_blobs import linear_blob
+from coeld.common.store.tiles import Tiled, dequantize, pack
 from coeld.engine import native
 from coeld.engine.model.graphs import F32, Graph, make_session, open_model
 from coeld.engine.model.weights import Weights
 from coeld.importing.ggml_blocks import parse
 from coeld.importing.quantizer import quantize_tiled
-from coeld.store.layouts import LAYOUTS
-from coeld.store.onnx_blobs import linear_blob
-from coeld.store.tiles import Tiled, dequantize, pack
 from tests.harness.quantized import TYPES, decoded, random_rows
 
 N, K = 35, 512

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from coeld.errors import BadModelFile, ModelError, UnknownModel
-from coeld.ids import ModelHash
-from coeld.store.manifest import parse_manifest
+from coeld.common.errors import BadModelFile, ModelError, UnknownModel
+from coeld.common.ids import ModelHash
+from coeld.common.store.manifest import parse_manifest
 from tests.harness.importing import import_file
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from coeld.trust import door as doors
-from coeld.trust.credentials import HTTP, MQTT, Credentials, device_of
-from coeld.trust.door import STRANGERS_MAX, Door
+from coeld.common.trust import door as doors
+from coeld.common.trust.credentials import HTTP, MQTT, Credentials, device_of
+from coeld.common.trust.door import STRANGERS_MAX, Door
 from tests.harness.trusted import door, member, swarm
 
 KEY = swarm()

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from coeld.errors import BadRequest, CoeldError
-from coeld.trust.invitation import JOIN, WORDS, Invitation, accept, new_code, read_code
+from coeld.common.errors import BadRequest, CoeldError
+from coeld.common.trust.invitation import JOIN, WORDS, Invitation, accept, new_code, read_code
 from tests.harness.trusted import swarm
 
 KEY = swarm("attic")

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from coeld.errors import FrameError
-from coeld.trust.sealing import HEAD_BYTES, WINDOW, Sealer
+from coeld.common.errors import FrameError
+from coeld.common.trust.sealing import HEAD_BYTES, WINDOW, Sealer
 from tests.harness.trusted import swarm
 
 KEY = swarm()

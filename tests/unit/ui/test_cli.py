@@ -35,7 +35,7 @@ def modules_after(code: str) -> set[str]:
 
 
 def test_the_agent_imports_nothing_heavy() -> None:
-    assert not modules_after("import coeld.agent") & set(HEAVY)
+    assert not modules_after("import coeld.agent.process") & set(HEAVY)
 
 
 def test_the_command_line_imports_only_what_it_needs() -> None:

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from coeld.ids import Lot
-from coeld.update.lots import Blob, Wanted
+from coeld.common.ids import Lot
+from coeld.swarm.update.lots import Blob, Wanted
 
 LOTS = [Lot(layer, expert) for layer in range(4) for expert in range(4)]
 

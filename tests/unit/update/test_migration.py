@@ -2,9 +2,9 @@
 
 from collections.abc import Collection
 
-from coeld.events import DropLots, Effect, LoadLots
-from coeld.ids import Lot
-from coeld.update.lots import Migration, Wish
+from coeld.common.ids import Lot
+from coeld.swarm.events import DropLots, Effect, LoadLots
+from coeld.swarm.update.lots import Migration, Wish
 
 LOTS = [Lot(layer, e) for layer in range(4) for e in range(2)]
 

@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
-from coeld.facts import ModelDemand
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.records import Record
-from coeld.routes import Span
-from coeld.update.table import Switchover
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.common.routes import Span
+from coeld.swarm.update.table import Switchover
 
 MODEL = ModelHash("5e" * 32)
 DEMAND = ModelDemand(MODEL, "m", 2, 2, 100, 100)

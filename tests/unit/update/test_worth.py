@@ -4,12 +4,12 @@ from random import Random
 
 import pytest
 
-from coeld.deployment.fleet import facts_of
-from coeld.deployment.placing import fresh
-from coeld.facts import ModelDemand
-from coeld.ids import ModelHash, NodeId
-from coeld.records import Record
-from coeld.update.lots import GAIN_MIN_PERCENT, HORIZON_S, MOVE_MB_PER_S, worth_moving
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.swarm.deployment.fleet import facts_of
+from coeld.swarm.deployment.placing import fresh
+from coeld.swarm.update.lots import GAIN_MIN_PERCENT, HORIZON_S, MOVE_MB_PER_S, worth_moving
 
 MODEL = ModelHash("5e" * 32)
 

@@ -10,6 +10,8 @@ from random import Random
 import numpy as np
 import pytest
 
+from coeld.common.errors import FrameError, Interrupted, PeerRefused, PeerSlow
+from coeld.common.routes import Group, Span
 from coeld.engine.batch import Batch, Opening, Segment
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.distributed.client import Silence
@@ -19,8 +21,6 @@ from coeld.engine.distributed.mesh import Mesh, as_bytes
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.sampler import Sampler, Sampling
-from coeld.errors import FrameError, Interrupted, PeerRefused, PeerSlow
-from coeld.routes import Group, Span
 from tests.harness.span_devices import (
     DEADLINE_S,
     HIGH,

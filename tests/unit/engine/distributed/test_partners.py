@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from coeld.common.errors import PeerGone, PeerRefused
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.routes import Group, RouteTable
+from coeld.common.shares import GROUP_MAX, lot_bits
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.distributed.partners import APART_S, APART_S_MAX, BARRED_S, LOST_S, Partners, Seen
-from coeld.errors import PeerGone, PeerRefused
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.routes import Group, RouteTable
-from coeld.shares import GROUP_MAX, lot_bits
 
 ME, B, C, *MORE = (NodeId(f"{n:016x}") for n in range(GROUP_MAX + 1))
 EXPERTS = 4

@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
+from coeld.common.errors import NoModel
+from coeld.common.routes import Span
 from coeld.engine import scheduler
 from coeld.engine.distributed.rank import Rank
-from coeld.errors import NoModel
-from coeld.routes import Span
 from tests.harness.span_devices import (
     CHAIN,
     DEADLINE_S,

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.routes import RouteTable, Span
 from coeld.engine.distributed.pipeline import route_of
-from coeld.ids import ModelHash, NodeId
-from coeld.routes import RouteTable, Span
 
 ME, B, C, GONE = (NodeId(letter * 16) for letter in "abcd")
 

@@ -1,0 +1,1 @@
+"""The agent process: HTTP APIs, gossip, membership and weight transfers. Starts the engine."""

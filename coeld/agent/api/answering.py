@@ -1,0 +1,182 @@
+"""From a request to its HTTP response: whole, or as a stream that shows signs of life.
+
+A client that goes away, or stops reading, ends its request in the engine too. An answer that breaks
+half way says so in the stream and ends without what would make it look finished.
+"""
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any, Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.routing import Route
+from starlette.types import Message
+
+from coeld.agent.api.exchange import Exchange
+from coeld.agent.engine_client import Answers, EngineClient
+from coeld.common.asking import Said
+from coeld.common.errors import CoeldError, NoModel, UnknownModel
+
+BODY_BYTES_MAX: Final = 8 << 20
+"""Far more text than any context holds."""
+BODY_S: Final = 60.0
+"""For all of it to arrive."""
+ALIVE_S: Final = 10.0
+"""At most, from one sign of life of a stream to the next: proxies wait for 30 to 60 s."""
+STREAMED: Final = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
+LATEST: Final = ":latest"
+"""What Ollama appends to names without a tag."""
+
+Handler = Callable[[bytes], Awaitable[Response]]
+
+
+class Answering:
+    """Answers requests; `counters` says how many ended in which way."""
+
+    def __init__(self, engine: EngineClient, not_ready: Callable[[], NoModel]) -> None:
+        """`not_ready`: why no model is open."""
+        self._engine, self._not_ready = engine, not_ready
+        self.counters: Counter[str] = Counter()
+
+    def at(self, path: str, kind: Callable[[bytes], Exchange]) -> Route:
+        """Where requests are answered; `kind` makes an exchange from a body."""
+        return self.post(path, partial(self._respond, kind))
+
+    def post(self, path: str, handler: Handler) -> Route:
+        """A route whose handler gets the body and is cancelled if the client disconnects."""
+
+        async def endpoint(request: Request) -> Response:
+            work = _response_or_error(handler, await body_of(request))
+            found = await self._unless_it_leaves(work, request.receive)
+            if isinstance(found, CoeldError):
+                raise found
+            return found
+
+        return Route(path, endpoint, methods=["POST"])
+
+    def serving(self, wanted: str | None) -> tuple[str, int]:
+        """Name and context of the open model, if it is the wanted one. Raises NoModel,
+        UnknownModel."""
+        found = self._engine.serves
+        if found is None:
+            raise self._not_ready()
+        if wanted and model_name(wanted) != found[0]:
+            raise self._not_served(wanted, found[0])
+        return found
+
+    def _not_served(self, wanted: str, served: str) -> UnknownModel:
+        if (name := model_name(wanted)) in self._engine.store.names():
+            return UnknownModel(
+                f"The model {name!r} is installed, but a device serves one model at a time, now "
+                f'{served!r}. To switch, set model.name = "{name}" in agent.toml and restart coeld.'
+            )
+        return UnknownModel(
+            f"The model {wanted!r} is not served here; {served!r} is. Leave model out, or "
+            f"name that one."
+        )
+
+    def refuse(self, found: Response) -> Response:
+        """Count it."""
+        self.counters[f"refused_{found.status_code}"] += 1
+        return found
+
+    def left(self) -> Response:
+        """Instead of an answer to a client that has gone."""
+        self.counters["abandoned"] += 1
+        return Response(status_code=499)  # nobody is there to read it
+
+    async def _unless_it_leaves(
+        self,
+        work: Coroutine[Any, Any, Response | CoeldError],
+        receive: Callable[[], Awaitable[Message]],
+    ) -> Response | CoeldError:
+        """What `work` returns, unless the client leaves first: then it is cancelled."""
+        async with asyncio.TaskGroup() as group:
+            answer = group.create_task(work, name="api-answer")
+            watch = group.create_task(_disconnect(receive), name="api-disconnect")
+            await asyncio.wait((answer, watch), return_when=asyncio.FIRST_COMPLETED)
+            watch.cancel()
+            answer.cancel()
+        if answer.cancelled():
+            return self.left()
+        return answer.result()
+
+    async def _respond(self, kind: Callable[[bytes], Exchange], body: bytes) -> Response:
+        """The answer, or the beginning of its stream. Raises CoeldError."""
+        exchange = kind(body)
+        asked = exchange.asked
+        model, _ = self.serving(asked.model)
+        exchange.begin(secrets.token_hex(12), time.time(), model)
+        self.counters["requests"] += 1
+        events = self._engine.ask(*asked.asks)
+        if asked.stream and asked.asks:
+            chunks = self._chunks(exchange, await anext(events), events)
+            return StreamingResponse(chunks, 200, STREAMED, exchange.media_type)
+        async for said in events:
+            exchange.take(said)
+        self.counters["completed"] += 1
+        return JSONResponse(exchange.whole())
+
+    async def _chunks(self, exchange: Exchange, first: Said, rest: Answers) -> AsyncIterator[bytes]:
+        """The stream of an answer that begins with `first`."""
+        end = "abandoned"
+        try:
+            async with contextlib.aclosing(rest):
+                yield exchange.take(first)
+                told_s = time.monotonic()
+                async for said in rest:
+                    quiet = time.monotonic() - told_s > ALIVE_S
+                    if chunk := exchange.take(said) or (exchange.alive() if quiet else b""):
+                        yield chunk
+                        told_s = time.monotonic()
+            end = "completed"
+            yield exchange.end()
+        except CoeldError as exc:
+            end = "broken"
+            yield exchange.broken(exc)
+        finally:
+            self.counters[end] += 1
+
+
+def model_name(requested: str) -> str:
+    """The store's name for a model. As in Ollama, case and the default tag do not matter."""
+    return requested.lower().removesuffix(LATEST)
+
+
+async def _response_or_error(handler: Handler, body: bytes) -> Response | CoeldError:
+    """Return the error instead of raising it, so that no task group wraps it."""
+    try:
+        return await handler(body)
+    except CoeldError as exc:
+        return exc
+
+
+async def body_of(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
+    """All of it. Raises HTTPException as soon as it is too large or too slow, and ClientDisconnect
+    when there will be no more."""
+    try:
+        async with asyncio.timeout(BODY_S):
+            body = bytearray()
+            declared = request.headers.get("content-length", "")
+            too_large = declared.isdigit() and int(declared) > bytes_max
+            chunks = request.stream()
+            while not too_large and (chunk := await anext(chunks, None)) is not None:
+                body += chunk
+                too_large = len(body) > bytes_max
+    except TimeoutError:
+        raise HTTPException(408, f"the body did not arrive within {BODY_S:.0f} s") from None
+    if too_large:
+        raise HTTPException(413, f"the body is larger than {bytes_max} bytes")
+    return bytes(body)
+
+
+async def _disconnect(receive: Callable[[], Awaitable[Message]]) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass

@@ -1,0 +1,49 @@
+"""One request and its answer in the words of one protocol, for answering.py to carry out. Pure."""
+
+import json
+from abc import ABC, abstractmethod
+from typing import Any, ClassVar
+
+from coeld.agent.api.failures import failure
+from coeld.agent.api.openai import Asked
+from coeld.common.asking import Said
+from coeld.common.errors import CoeldError
+
+
+class Exchange(ABC):
+    """Made from a request's body; that raises BadRequest. `begin` comes first, `take` gets all that
+    the model says, then `whole` has the answer."""
+
+    media_type: ClassVar = "text/event-stream"
+    """Of a stream."""
+    asked: Asked
+
+    @abstractmethod
+    def begin(self, ident: str, now_s: float, model: str) -> None:
+        """`model` is going to answer."""
+
+    @abstractmethod
+    def take(self, said: Said) -> bytes:
+        """What a stream says of it, perhaps nothing."""
+
+    @abstractmethod
+    def whole(self) -> dict[str, Any]:
+        """The answer of a request without streaming."""
+
+    def alive(self) -> bytes:
+        """Sent when there is nothing to say for long: clients and proxies give up on silence."""
+        return b": still at work\n\n"
+
+    def end(self) -> bytes:
+        """The last of a stream that is complete."""
+        return b""
+
+    def broken(self, exc: CoeldError) -> bytes:
+        """The last of a stream that is not."""
+        return b"data: " + bytes(failure(exc).body) + b"\n\n"
+
+
+def named_event(event: dict[str, Any]) -> bytes:
+    """A server-sent event named after its `type`."""
+    data = json.dumps(event, separators=(",", ":"))
+    return f"event: {event['type']}\ndata: {data}\n\n".encode()

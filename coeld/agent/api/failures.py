@@ -1,0 +1,81 @@
+"""HTTP errors: built in OpenAI's format, and converted for Ollama's and Anthropic's clients."""
+
+import json
+from typing import Any, Final
+
+from starlette.responses import JSONResponse
+
+from coeld.common.errors import CoeldError, NotCovered, RequestError, Unavailable, UnknownModel
+
+RETRY_AFTER_S: Final = 2
+ANTHROPIC_TYPES: Final = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    500: "api_error",
+    503: "overloaded_error",
+}
+
+
+def failure(exc: CoeldError) -> JSONResponse:
+    """400 for the caller's mistakes, 404 for unknown models, 503 for "not now"."""
+    text = str(exc)
+    if isinstance(exc, RequestError):
+        return plain(400, text, "invalid_request_error", exc.param, exc.code)
+    if isinstance(exc, UnknownModel):
+        return plain(404, text, "invalid_request_error", "model", "model_not_found")
+    if isinstance(exc, Unavailable):
+        more = {"missing_bytes": exc.missing_bytes} if isinstance(exc, NotCovered) else {}
+        found = plain(503, text, "unavailable_error", None, _code(exc), **more)
+        found.headers["Retry-After"] = str(RETRY_AFTER_S)
+        return found
+    return plain(500, text, "server_error", None, _code(exc))
+
+
+def plain(
+    status: int,
+    message: str,
+    kind: str,
+    param: str | None = None,
+    code: str | None = None,
+    **more: int,
+) -> JSONResponse:
+    """Any error in OpenAI's form."""
+    error = {"message": message, "type": kind, "param": param, "code": code}
+    return JSONResponse({"error": error | more}, status)
+
+
+def for_path(path: str, response: JSONResponse) -> JSONResponse:
+    """An error in the format of the protocol that is served at `path`."""
+    if path.startswith("/api/"):
+        return as_ollama(response)
+    return as_anthropic(response) if path.startswith("/v1/messages") else response
+
+
+def as_ollama(response: JSONResponse) -> JSONResponse:
+    return _with_body(response, {"error": _error_of(response)["message"]})
+
+
+def as_anthropic(response: JSONResponse) -> JSONResponse:
+    error = _error_of(response)
+    kind = ANTHROPIC_TYPES.get(response.status_code, "invalid_request_error")
+    message = error["message"]
+    if error["code"] == "context_length_exceeded":  # clients recognize it by this phrase
+        message = f"prompt is too long: {message}"
+    return _with_body(response, {"type": "error", "error": {"type": kind, "message": message}})
+
+
+def _error_of(response: JSONResponse) -> Any:
+    return json.loads(bytes(response.body))["error"]
+
+
+def _with_body(response: JSONResponse, body: dict[str, Any]) -> JSONResponse:
+    headers = {name: value for name, value in response.headers.items() if name != "content-length"}
+    return JSONResponse(body, response.status_code, headers)
+
+
+def _code(exc: CoeldError) -> str:
+    """NotCovered becomes "not_covered"."""
+    name = type(exc).__name__
+    return "".join(f"_{c.lower()}" if c.isupper() else c for c in name).lstrip("_")

@@ -1,0 +1,82 @@
+"""Keys for programs that are not on this machine: made here, told once, kept as hashes.
+
+A key has 256 random bits, so its plain SHA-256 gives nothing away, and no guessing helps.
+"""
+
+import hashlib
+import hmac
+import logging
+import secrets
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coeld.common.errors import BadRequest, CoeldError
+from coeld.common.host.small_files import replace_file
+
+KEYS_MAX: Final = 1000
+NAME_CHARS_MAX: Final = 64
+PREFIX: Final = "coeld-"
+"""So that a key which turns up somewhere tells what it opens."""
+
+log = logging.getLogger(__name__)
+
+
+class Keys:
+    """The keys of one device, by the names that people gave them."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._hashes: dict[str, str] = {}
+        try:
+            self._hashes = msgspec.json.decode(path.read_bytes(), type=dict[str, str])
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as exc:
+            log.error("no key opens the API: %s cannot be read (%s). Add new ones.", path, exc)
+
+    @property
+    def names(self) -> list[str]:
+        return sorted(self._hashes)
+
+    def add(self, name: str) -> str:
+        """A new key, which nobody can be told again. Raises BadRequest."""
+        if not (name.isprintable() and 0 < len(name.strip()) <= NAME_CHARS_MAX):
+            text = f"The name of a key has 1 to {NAME_CHARS_MAX} printable characters."
+            raise BadRequest(text, "name")
+        if name in self._hashes:
+            raise BadRequest(
+                f"There is a key {name!r}. Remove it first, or take a new name.", "name"
+            )
+        if len(self._hashes) >= KEYS_MAX:
+            raise BadRequest(f"There are {KEYS_MAX} keys. Remove some first.", "name")
+        key = PREFIX + secrets.token_urlsafe(32)
+        self._keep(self._hashes | {name: _hash(key)})
+        return key
+
+    def remove(self, name: str) -> None:
+        """From now on it opens nothing. Raises BadRequest."""
+        if name not in self._hashes:
+            known = ", ".join(self.names) or "none"
+            raise BadRequest(f"There is no key {name!r}. Known: {known}.", "name")
+        self._keep({one: value for one, value in self._hashes.items() if one != name})
+
+    def opens(self, key: str) -> bool:
+        """Whether it is one of them. How long that takes tells nothing."""
+        given = _hash(key)
+        return sum(hmac.compare_digest(given, kept) for kept in self._hashes.values()) > 0
+
+    def _keep(self, hashes: dict[str, str]) -> None:
+        """On disk first. Raises CoeldError."""
+        try:
+            replace_file(self._path, msgspec.json.encode(hashes).decode() + "\n")
+        except OSError as exc:
+            raise CoeldError(
+                f"the keys cannot be written to {self._path}: {exc.strerror}."
+            ) from exc
+        self._hashes = hashes
+
+
+def _hash(key: str) -> str:
+    return hashlib.sha256(key.encode("utf-8", "surrogateescape")).hexdigest()

@@ -1,0 +1,222 @@
+"""Ollama's /api/chat and /api/generate: requests in OpenAI's words, answers as its clients expect
+them. Pure.
+
+Ollama silently cuts a conversation that exceeds the context; here that takes `truncate: true`.
+"""
+
+import json
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any, ClassVar, Final, Literal
+
+from msgspec import Struct, structs
+
+from coeld.agent.api.exchange import Exchange
+from coeld.agent.api.failures import as_ollama, failure
+from coeld.agent.api.openai import Asked, parse, read
+from coeld.agent.api.openai_answer import omissions
+from coeld.common.asking import Arguments, CallBegun, Done, Reasoning, Said, Text
+from coeld.common.errors import BadRequest, CoeldError
+
+OPTIONS: Final = (
+    *("temperature", "top_p", "top_k", "min_p", "repeat_penalty", "frequency_penalty"),
+    *("presence_penalty", "seed", "stop"),
+)
+"""The others say how Ollama itself should run."""
+RENAMED: Final = {"thinking": "reasoning_content", "tool_name": "name"}
+"""Fields of a message that OpenAI calls otherwise."""
+ROLES: Final = ("system", "developer", "user", "assistant", "tool", "function", "thinking")
+
+
+class Body(Struct, kw_only=True):
+    """What both kinds of requests say."""
+
+    model: str
+    stream: bool = True
+    format: str | dict[str, Any] = ""
+    """"json", or a JSON schema."""
+    options: dict[str, Any] = {}
+    think: bool | Literal["low", "medium", "high", "max"] | None = None
+    truncate: bool = False
+
+
+class ChatBody(Body, kw_only=True):
+    """/api/chat."""
+
+    messages: list[dict[str, Any]] = []
+    tools: list[dict[str, Any]] = []
+    documents: list[Any] = []
+
+
+class GenerateBody(Body, kw_only=True):
+    """/api/generate."""
+
+    prompt: str = ""
+    system: str = ""
+    images: list[str] | None = None
+    raw: bool = False
+    """The prompt goes to the model as it is."""
+    suffix: str = ""
+    template: str = ""
+    context: list[int] = []
+
+
+class Ollama(Exchange):
+    """What both kinds of answers have in common."""
+
+    media_type: ClassVar = "application/x-ndjson"
+
+    def begin(self, ident: str, now_s: float, model: str) -> None:
+        when = datetime.fromtimestamp(now_s, UTC).isoformat().replace("+00:00", "Z")
+        self._frame = {"model": self._name, "created_at": when}
+        self._said: list[Said] = []
+        self._end: dict[str, Any] = {"done": True, "done_reason": "load"}
+
+    def _ask(self, body: Body, kind: Literal["chat", "text"], source: dict[str, Any]) -> None:
+        """Understand a request for `source`. Raises BadRequest."""
+        self._name = body.model
+        if not any(source.values()):  # it wants the model to be loaded, which it is
+            self.asked = Asked(kind, body.model, False, False, ())
+            return
+        said = {"model": body.model, "stream": body.stream, "truncate": body.truncate}
+        self.asked = parse(kind, said | source | _sampling(body))
+
+    def take(self, said: Said) -> bytes:
+        self._said.append(said)
+        match said:
+            case Text(text=text) if text:
+                return self._line(text)
+            case Reasoning(text=text) if text:
+                return self._line("", thinking=text)
+            case Done():
+                self._end = _end(said)
+                calls = _calls(self._said)
+                return (self._line("", tool_calls=calls) if calls else b"") + self._last()
+        return b""
+
+    def whole(self) -> dict[str, Any]:
+        text = "".join(said.text for said in self._said if isinstance(said, Text))
+        thought = "".join(said.text for said in self._said if isinstance(said, Reasoning))
+        more = {"thinking": thought, "tool_calls": _calls(self._said)}
+        return self._chunk(text, **{key: value for key, value in more.items() if value}) | self._end
+
+    def alive(self) -> bytes:
+        return self._line("")
+
+    def broken(self, exc: CoeldError) -> bytes:
+        return bytes(as_ollama(failure(exc)).body) + b"\n"
+
+    def _last(self) -> bytes:
+        return json.dumps(self._chunk("") | self._end).encode() + b"\n"
+
+    def _line(self, text: str, **more: Any) -> bytes:
+        return json.dumps(self._chunk(text, **more)).encode() + b"\n"
+
+    def _chunk(self, text: str, **more: Any) -> dict[str, Any]:
+        message = {"role": "assistant", "content": text, **more}
+        return {**self._frame, "message": message, "done": False}
+
+
+class Chat(Ollama):
+    """/api/chat."""
+
+    def __init__(self, body: bytes) -> None:
+        said = read(body, ChatBody)
+        source = {"tools": said.tools, "documents": said.documents}
+        self._ask(said, "chat", source | {"messages": [*_messages(said.messages)]})
+
+
+class Generate(Ollama):
+    """/api/generate."""
+
+    def __init__(self, body: bytes) -> None:
+        said = read(body, GenerateBody)
+        for name in ("suffix", "template"):
+            if getattr(said, name):
+                raise BadRequest(f"{name} is not supported here: use /api/chat.", name)
+        if said.raw and said.context:
+            raise BadRequest("context cannot be combined with raw: leave one out.", "context")
+        if said.raw:
+            self._ask(said, "text", {"prompt": said.prompt})
+            return
+        first = [{"role": "system", "content": said.system}] if said.system else []
+        question = {"role": "user", "content": said.prompt, "images": said.images}
+        self._ask(said, "chat", {"messages": [*first, _message(question)] if said.prompt else []})
+        asks = (structs.replace(ask, context=tuple(said.context)) for ask in self.asked.asks)
+        self.asked = self.asked._replace(asks=tuple(asks))
+
+    def _chunk(self, text: str, **more: Any) -> dict[str, Any]:
+        return {**self._frame, "response": text, **more, "done": False}
+
+
+def _messages(turns: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Messages with the role `thinking` (Continue sends them) become the reasoning of the
+    assistant message that follows."""
+    thought = ""
+    for message in map(_message, turns):
+        role = message.get("role")
+        if role == "thinking" and isinstance(message["content"], str):
+            thought += message["content"]
+            continue
+        yield {"reasoning": thought} | message if thought and role == "assistant" else message
+        thought = ""
+
+
+def _message(turn: dict[str, Any]) -> dict[str, Any]:
+    """In OpenAI's form."""
+    message = {RENAMED.get(name, name): value for name, value in turn.items() if value is not None}
+    content = message.setdefault("content", "")  # Ollama's Python client omits empty content
+    if isinstance(role := message.get("role"), str):
+        message["role"] = role.lower()
+        if role.lower() not in ROLES and isinstance(content, str):  # Ollama accepts any role
+            message |= {"role": "user", "content": f"{role}: {content}"}
+    if pictures := message.pop("images", None):
+        parts = [{"type": "image_url", "image_url": {"url": one}} for one in pictures]
+        message["content"] = [{"type": "text", "text": content}, *parts]
+    return message
+
+
+def _sampling(body: Body) -> dict[str, Any]:
+    """What else is asked for, in OpenAI's words."""
+    found = {name: body.options.get(name) for name in OPTIONS}
+    most = body.options.get("num_predict")
+    found["max_tokens"] = most if most not in (0, -2) else None
+    if body.format:
+        schema = {"name": "answer", "schema": body.format}
+        named = {"type": "json_schema", "json_schema": schema}
+        found["response_format"] = {"type": "json_object"} if body.format == "json" else named
+    if body.think is not None:
+        plain = "medium" if body.think else "none"
+        found["reasoning_effort"] = plain if isinstance(body.think, bool) else body.think
+    return found
+
+
+def _calls(said: list[Said]) -> list[dict[str, Any]]:
+    """Those that are complete."""
+    found = []
+    for begun in (one for one in said if isinstance(one, CallBegun)):
+        parts = (s.text for s in said if isinstance(s, Arguments) and s.index == begun.index)
+        try:
+            arguments = json.loads("".join(parts) or "{}")
+        except ValueError:
+            continue  # cut off by max_tokens
+        function = {"index": begun.index, "name": begun.name, "arguments": arguments}
+        found.append({"id": begun.call_id, "function": function})
+    return found
+
+
+def _end(done: Done) -> dict[str, Any]:
+    """Ollama counts in nanoseconds."""
+    read_ns, decode_ns = int(done.prefill_s * 1e9), int(done.decode_s * 1e9)
+    return {
+        "done": True,
+        "done_reason": "length" if done.finish_reason == "length" else "stop",
+        "total_duration": read_ns + decode_ns,
+        "load_duration": 0,
+        "prompt_eval_count": done.prompt_tokens,
+        "prompt_eval_duration": read_ns,
+        "eval_count": done.completion_tokens,
+        "eval_duration": decode_ns,
+        "x_coeld": omissions(done),
+        **({"context": done.context} if done.context else {}),
+    }

@@ -1,0 +1,366 @@
+"""Parses request bodies: from JSON to what the engine is asked, with errors that name the field.
+
+OpenAI's request is the common form: the other protocols translate theirs into it. Pure.
+
+What would change the answer is checked or refused: types, ranges, roles, and fields of OpenAI's
+that are not supported. Fields that coeld does not know are ignored, as by OpenAI. `x_coeld` in a
+request is ours (`kl_budget`), and in `usage`: how long it took, and what travelled.
+"""
+
+import json
+import re
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct, field
+
+from coeld.agent.api.forms import Formed, Tooled, ToolName, form_of, tools_of
+from coeld.common.asking import Ask, Call, Message
+from coeld.common.errors import BadRequest
+
+Kind = Literal["chat", "text"]
+T = TypeVar("T")
+
+KL_BUDGET_MAX: Final = 1.0
+"""Nats per token: beyond, the answer would be another model's."""
+ANSWERS_MAX: Final = 128
+"""Of one request."""
+STOPS_MAX: Final = 1024
+MESSAGES_MAX: Final = 4096
+ATTACHMENT_OMITTED: Final = "[Attachment omitted: this model reads text only.]"
+"""Replaces an image or file in a tool result. A refusal would fail every later turn as well."""
+SURROGATE: Final = re.compile("[\ud800-\udfff]")
+UNSET: Final = ("max_tokens", "max_completion_tokens", "top_k", "seed")
+"""Where -1 says nothing, as for llama.cpp and vLLM."""
+FORMED: Final = frozenset(Formed.__struct_fields__)
+TOOLED: Final = frozenset(Tooled.__struct_fields__)
+AS_THEY_ARE: Final = (
+    *("temperature", "top_p", "top_k", "min_p", "frequency_penalty", "presence_penalty"),
+    *("logit_bias", "cache_prompt"),
+)
+"""Fields that the engine knows by the same name."""
+NEUTRAL: Final[dict[Kind, dict[str, tuple[Any, ...]]]] = {
+    "chat": {"modalities": (["text"],)},
+    "text": {"echo": (False,), "suffix": ("",), "best_of": (1,)},
+}
+"""Fields that are not supported, with the values, besides null, that change nothing."""
+
+Count = Annotated[int, Meta(ge=1, le=1 << 24)]
+"""Of tokens; larger than any context is a mistake."""
+Stop = Annotated[str, Meta(max_length=1024)]
+Penalty = Annotated[float, Meta(ge=-2, le=2)]
+Factor = Annotated[float, Meta(ge=0.1, le=10)]
+Share = Annotated[float, Meta(ge=0, le=1)]
+
+
+class Part(Struct):
+    """A piece of a message."""
+
+    type: Literal["text", "input_text", "output_text"]
+    text: str
+
+
+class Called(Struct):
+    """A function and its arguments: JSON, or an object."""
+
+    name: ToolName
+    arguments: str | dict[str, Any] = ""
+
+
+class ToolCall(Struct):
+    """In an assistant's message."""
+
+    function: Called
+    id: str = ""
+
+
+class Turn(Struct):
+    """One turn of a conversation."""
+
+    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
+    content: str | list[Part] | None = None
+    reasoning_content: str | None = None
+    reasoning: Any = None
+    """Ollama's and vLLM's name for `reasoning_content`; ignored unless it is a string."""
+    tool_calls: list[ToolCall] | None = None
+    function_call: Called | None = None
+    tool_call_id: str | None = None
+    name: str | None = None
+
+
+class StreamOptions(Struct):
+    """OpenAI's `stream_options`."""
+
+    include_usage: bool | None = None
+
+
+class Ours(Struct, frozen=True):
+    """`x_coeld`. kl_budget: what the answer may lose on slow links; None: as configured."""
+
+    kl_budget: Annotated[float, Meta(ge=0, le=KL_BUDGET_MAX)] | None = None
+
+
+class Body(Formed, kw_only=True):
+    """What both kinds of requests may say."""
+
+    model: str | None = None
+    stream: bool = False
+    stream_options: StreamOptions | None = None
+    n: Annotated[int, Meta(ge=1, le=ANSWERS_MAX)] = 1
+    max_tokens: Count | None = None
+    max_completion_tokens: Count | None = None
+    temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
+    top_p: Share | None = None
+    top_k: Annotated[int, Meta(ge=0, le=1 << 24)] | None = None
+    min_p: Share | None = None
+    repetition_penalty: Factor | None = None
+    repeat_penalty: Factor | None = None
+    frequency_penalty: Penalty = 0.0
+    presence_penalty: Penalty = 0.0
+    logit_bias: dict[int, Annotated[float, Meta(ge=-100, le=100)]] = field(default_factory=dict)
+    seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
+    stop: Stop | Annotated[list[Stop], Meta(max_length=STOPS_MAX)] = field(default_factory=list)
+    cache_prompt: bool = True
+    x_coeld: Ours = Ours()
+
+
+class Chat(Body, kw_only=True):
+    """/v1/chat/completions."""
+
+    messages: Annotated[list[Turn], Meta(min_length=1, max_length=MESSAGES_MAX)]
+    documents: list[str | dict[str, Any]] = field(default_factory=list)
+    continue_final_message: bool = False
+    truncate: bool = False
+    logprobs: bool = False
+    top_logprobs: Annotated[int, Meta(ge=0, le=20)] = 0
+
+
+class Text(Body, kw_only=True):
+    """/v1/completions."""
+
+    prompt: str | Annotated[list[str | int | list[int]], Meta(min_length=1)]
+    """Texts, or their tokens."""
+    logprobs: Annotated[int, Meta(ge=0, le=20)] | None = None
+
+
+class Asked(NamedTuple):
+    """A checked request."""
+
+    kind: Kind
+    model: str | None
+    stream: bool
+    include_usage: bool
+    asks: tuple[Ask, ...]
+    """What the engine is to answer, one after the other."""
+    prompts: int = 1
+    """Different ones among them."""
+    functions: bool = False
+    """Tools were given as `functions`, and calls of them are expected as `function_call`."""
+
+
+def parse(kind: Kind, body: bytes | dict[str, Any]) -> Asked:
+    """A request body, or what another protocol says in OpenAI's words. Raises BadRequest, naming
+    the field."""
+    given = json_object(body) if isinstance(body, bytes) else body
+    value = {name: found for name, found in given.items() if found is not None}
+    for name in UNSET:
+        if value.get(name) == -1:
+            del value[name]
+    _refuse_unsupported(value, NEUTRAL[kind])
+    said = typed(value, Chat) if kind == "chat" else typed(value, Text)
+    options = said.stream_options
+    if options and not said.stream:
+        raise BadRequest("stream_options is only allowed with stream: true.", "stream_options")
+    include_usage = bool(options and options.include_usage)
+    if isinstance(said, Text):
+        sources = _texts(said)
+    else:
+        sources = [_chat(said)]
+        if value.keys() & TOOLED:
+            sources[0] |= tools_of(typed(value, Tooled))
+    form = form_of(said) if value.keys() & FORMED else None
+    if said.n * len(sources) > ANSWERS_MAX:
+        raise BadRequest(f"n: at most {ANSWERS_MAX} answers in all.", "n")
+    asks = (
+        Ask(**source, **_sampling(said, i), form=form) for source in sources for i in range(said.n)
+    )
+    return Asked(
+        kind,
+        said.model,
+        said.stream,
+        include_usage,
+        tuple(asks),
+        prompts=len(sources),
+        functions=bool(value.get("functions")),
+    )
+
+
+def _refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...]]) -> None:
+    for name, harmless in neutral.items():
+        found = value.get(name)
+        if found is None or any(found == one and type(found) is type(one) for one in harmless):
+            continue
+        text = "is not supported here, and ignoring it would change the answer: leave it out."
+        raise BadRequest(f"{name} {text}", name)
+
+
+def _chat(said: Chat) -> dict[str, Any]:
+    documents = ({"text": one} if isinstance(one, str) else one for one in said.documents)
+    return {
+        "messages": conversation(said.messages),
+        "documents": tuple(documents),
+        "continue_final": said.continue_final_message,
+        "truncate": said.truncate,
+    }
+
+
+def _texts(said: Text) -> list[dict[str, Any]]:
+    """What is to be continued."""
+    prompts = [said.prompt] if isinstance(said.prompt, str) else said.prompt
+    if all(isinstance(one, int) for one in prompts):
+        return [{"prompt": tuple(prompts)}]
+    return [{"prompt": _prompt(one)} for one in prompts]
+
+
+def _prompt(one: str | int | list[int]) -> str | tuple[int, ...]:
+    if isinstance(one, int) or not one:
+        raise BadRequest("prompt: give one text, texts, or lists of tokens; none empty.", "prompt")
+    return one if isinstance(one, str) else tuple(one)
+
+
+def _sampling(said: Chat | Text, number: int) -> dict[str, Any]:
+    """Of one answer of several, each with draws of its own."""
+    stop = [said.stop] if isinstance(said.stop, str) else said.stop
+    if isinstance(said, Chat):
+        logprobs = said.top_logprobs if said.logprobs else None
+    else:
+        logprobs = said.logprobs
+    return {name: getattr(said, name) for name in AS_THEY_ARE} | {
+        "max_tokens": said.max_completion_tokens or said.max_tokens,
+        "repetition_penalty": said.repetition_penalty or said.repeat_penalty,
+        "seed": None if said.seed is None else said.seed + number,
+        "stop": tuple(text for text in stop if text),
+        "logprobs": logprobs,
+        "kl_budget": said.x_coeld.kl_budget,
+    }
+
+
+def conversation(turns: list[Turn]) -> tuple[Message, ...]:
+    """As the engine takes it. Raises BadRequest, naming the field."""
+    open_calls: list[Call] = []
+    """Without a result yet."""
+    messages = []
+    for index, turn in enumerate(turns):
+        where = f"messages[{index}]"
+        if turn.role in ("tool", "function"):
+            messages.append(_result(turn, open_calls))
+            continue
+        message = _message(turn, index, where)
+        open_calls = list(message.calls) or open_calls
+        messages.append(message)
+    return tuple(messages)
+
+
+def _message(turn: Turn, index: int, where: str) -> Message:
+    if turn.content is None and turn.role != "assistant":
+        raise BadRequest(f"{where}.content is missing.", f"{where}.content")
+    given = [ToolCall(turn.function_call)] if turn.function_call else turn.tool_calls or []
+    calls = (
+        Call(
+            id=call.id or f"call_{index}_{number}",
+            name=call.function.name,
+            arguments=_arguments(call.function.arguments),
+        )
+        for number, call in enumerate(given)
+    )
+    reasoning = turn.reasoning_content or turn.reasoning
+    return Message(
+        role="system" if turn.role == "developer" else turn.role,  # type: ignore[arg-type]
+        content=_text(turn),
+        reasoning=reasoning if isinstance(reasoning, str) else "",
+        calls=tuple(calls) if turn.role == "assistant" else (),
+    )
+
+
+def _text(turn: Turn) -> str:
+    content = turn.content
+    return content if isinstance(content, str) else "".join(part.text for part in content or ())
+
+
+def _arguments(given: str | dict[str, Any]) -> dict[str, Any] | str:
+    if isinstance(given, dict):
+        return given
+    try:
+        value = loads(given or "{}")
+    except (ValueError, RecursionError):
+        return given
+    return value if isinstance(value, dict) else given
+
+
+def _result(turn: Turn, open_calls: list[Call]) -> Message:
+    """Match a tool result to its call by id, else by name, else by order. There may be none:
+    clients that trim their history can drop a call and keep its result."""
+    ident, name = turn.tool_call_id or "", turn.name or ""
+    for call in open_calls:
+        if ident == call.id or (not ident and name in ("", call.name)):
+            open_calls.remove(call)
+            ident, name = call.id, call.name
+            break
+    return Message(role="tool", content=_text(turn), call_id=ident, name=name)
+
+
+def read(body: bytes, kind: type[T]) -> T:
+    """Decode a body as `kind`. Raises BadRequest."""
+    return typed(json_object(body), kind)
+
+
+def json_object(body: bytes) -> dict[str, Any]:
+    """Raises BadRequest."""
+    try:
+        value = loads(body)
+    except UnicodeDecodeError as exc:
+        text = f"The body is not valid JSON: byte {exc.start} is not valid {exc.encoding.upper()}."
+        raise BadRequest(f"{text} Encode it as UTF-8.") from exc
+    except (ValueError, RecursionError) as exc:
+        raise BadRequest(f"The body is not valid JSON: {exc}.") from exc
+    if not isinstance(value, dict):
+        raise BadRequest("The body must be a JSON object.")
+    return value
+
+
+def loads(text: str | bytes) -> Any:
+    """Parse JSON. Lone surrogates, which a client leaves when it cuts a string inside an emoji and
+    which no tokenizer accepts, become U+FFFD. Raises ValueError, RecursionError."""
+    return _without_surrogates(json.loads(text, parse_constant=_reject_constant))
+
+
+def _reject_constant(text: str) -> None:
+    raise ValueError(f"{text} is not a JSON number")
+
+
+def _without_surrogates(value: Any) -> Any:
+    if isinstance(value, str):
+        return value if value.isascii() else SURROGATE.sub("\ufffd", value)
+    if isinstance(value, list):
+        return [*map(_without_surrogates, value)]
+    if isinstance(value, dict):
+        return {_without_surrogates(key): _without_surrogates(one) for key, one in value.items()}
+    return value
+
+
+def typed(value: dict[str, Any], kind: type[T], path: str = "") -> T:
+    """Validate an object found at `path` in the body. Null fields count as absent, and 5.0 as 5.
+    Raises BadRequest."""
+    try:
+        fields = {name: _int_if_whole(one) for name, one in value.items() if one is not None}
+        return msgspec.convert(fields, kind, str_keys=True)
+    except msgspec.ValidationError as exc:
+        what, _, where = str(exc).partition(" - at ")
+        param = (path + where.rpartition("`$")[2]).strip("`.").removesuffix("[...]")
+        if missing := re.search("field `(.+)`", what):
+            param = f"{param}.{missing[1]}".lstrip(".")
+        raise BadRequest(f"{param}: {what[0].lower()}{what[1:]}.", param or None) from None
+
+
+def _int_if_whole(value: Any) -> Any:
+    return int(value) if isinstance(value, float) and value.is_integer() else value

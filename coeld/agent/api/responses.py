@@ -1,0 +1,225 @@
+"""OpenAI's /v1/responses: requests in the words of /v1/chat/completions. Pure."""
+
+import json
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
+
+from msgspec import Struct
+
+from coeld.agent.api.exchange import Exchange, named_event
+from coeld.agent.api.openai import ATTACHMENT_OMITTED, parse, read, typed
+from coeld.agent.api.responses_answer import Answer, response_id
+from coeld.agent.api.responses_tools import Tools, qualified
+from coeld.common.asking import Done, Said
+from coeld.common.errors import BadRequest, CoeldError
+
+KEPT_CHARS_MAX: Final = 16 << 20
+"""Of conversations that may be gone on with, all together."""
+UNSUPPORTED: Final = ("background", "conversation", "prompt")
+
+Messages = list[dict[str, Any]]
+
+
+class Body(Struct, kw_only=True):
+    """What is not passed on as it is."""
+
+    model: str | None = None
+    input: str | list[dict[str, Any]]
+    instructions: str | None = None
+    previous_response_id: str | None = None
+    stream: bool = False
+    store: bool = True
+    tools: list[dict[str, Any]] = []
+    tool_choice: str | dict[str, Any] = "auto"
+    parallel_tool_calls: bool | None = None
+    text: dict[str, Any] = {}
+    reasoning: dict[str, Any] = {}
+    max_output_tokens: int | None = None
+    temperature: float | None = None
+    top_p: float | None = None
+    metadata: dict[str, Any] = {}
+    truncation: Literal["auto", "disabled"] = "disabled"
+    background: bool = False
+    conversation: Any = None
+    prompt: Any = None
+
+
+class Part(Struct):
+    """Of a thought."""
+
+    text: str
+
+
+class Thought(Struct):
+    """An item of the type `reasoning`: in short, or in full."""
+
+    summary: list[Part] = []
+    content: list[Part] = []
+
+
+class Stored(NamedTuple):
+    """A response: the conversation up to its end, its output items, and the size of both."""
+
+    messages: Messages
+    output: Sequence[dict[str, Any]]
+    chars: int
+
+
+class Conversations:
+    """What was said up to each response, for requests that go on from one. The oldest go first."""
+
+    def __init__(self) -> None:
+        self._kept: OrderedDict[str, Stored] = OrderedDict()
+        self._chars = 0
+
+    def keep(self, ident: str, messages: Messages, output: Sequence[dict[str, Any]] = ()) -> None:
+        """Without instructions, which hold for one response."""
+        chars = len(json.dumps([messages, output]))
+        self._kept[ident] = Stored(messages, output, chars)
+        self._chars += chars
+        while self._chars > KEPT_CHARS_MAX:
+            self._chars -= self._kept.popitem(last=False)[1].chars
+
+    def before(self, ident: str | None) -> Messages:
+        """What a request that names `ident` goes on from. Raises BadRequest."""
+        if ident is None:
+            return []
+        if ident not in self._kept:
+            raise BadRequest(
+                f"The response {ident!r} is not known here, or not any more: send the whole "
+                "conversation as input.",
+                "previous_response_id",
+                "previous_response_not_found",
+            )
+        return self._kept[ident].messages
+
+    def resolve(self, item: dict[str, Any], number: int) -> dict[str, Any]:
+        """The output item that an `item_reference` names; any other item as it is. Raises
+        BadRequest."""
+        if item.get("type") != "item_reference" and item.keys() != {"id"}:
+            return item
+        ident = str(item.get("id"))
+        stored = self._kept.get(response_id(ident))
+        for found in stored.output if stored else ():
+            if found["id"] == ident:
+                return found
+        where = f"input[{number}].id"
+        text = f"the item {ident!r} is not stored here, or not any more. Send the item itself."
+        raise BadRequest(f"{where}: {text}", where)
+
+
+class Responses(Exchange):
+    """One request and its response."""
+
+    def __init__(self, conversations: Conversations, body: bytes) -> None:
+        self._conversations, self._body = conversations, read(body, Body)
+        for name in UNSUPPORTED:
+            if getattr(self._body, name):
+                raise BadRequest(f"{name} is not supported here: leave it out.", name)
+        said = self._body.input
+        items = [{"role": "user", "content": said}] if isinstance(said, str) else said
+        items = [conversations.resolve(item, number) for number, item in enumerate(items)]
+        self._tools = Tools(self._body.tools)
+        self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
+        self.asked = parse("chat", _chat(self._body, self._messages, self._tools))
+
+    def begin(self, ident: str, now_s: float, model: str) -> None:
+        told = self._told() | {"created_at": now_s, "model": model}
+        self._answer = Answer(f"resp_{ident}", told, self._tools)
+
+    def take(self, said: Said) -> bytes:
+        events = self._answer.take(said)
+        if isinstance(said, Done) and self._body.store:
+            ident, output = self._answer.whole["id"], self._answer.whole["output"]
+            self._conversations.keep(ident, self._messages + turns(output), output)
+        return b"".join(map(named_event, events))
+
+    def whole(self) -> dict[str, Any]:
+        return self._answer.whole
+
+    def alive(self) -> bytes:
+        """An event, because comments do not reset Codex's idle timeout."""
+        return named_event(self._answer.in_progress())
+
+    def broken(self, exc: CoeldError) -> bytes:
+        return named_event(self._answer.fail(str(exc)))
+
+    def _told(self) -> dict[str, Any]:
+        """What a response repeats of its request."""
+        names = (
+            "instructions", "previous_response_id", "store", "tools", "tool_choice", "reasoning",
+            "max_output_tokens", "temperature", "top_p", "metadata", "truncation",
+        )  # fmt: skip
+        told = {name: getattr(self._body, name) for name in names}
+        told["text"] = {"format": {"type": "text"}} | self._body.text
+        return told | {"parallel_tool_calls": self._body.parallel_tool_calls is not False}
+
+
+def _chat(body: Body, messages: Messages, tools: Tools) -> dict[str, Any]:
+    """The request as /v1/chat/completions takes it."""
+    first = [{"role": "system", "content": body.instructions}] if body.instructions else []
+    form = body.text.get("format")
+    if isinstance(form, dict) and form.get("type") == "json_schema":
+        rest = {name: value for name, value in form.items() if name != "type"}
+        form = {"type": "json_schema", "json_schema": rest}
+    return {
+        "model": body.model,
+        "messages": first + messages,
+        "stream": body.stream,
+        "truncate": body.truncation == "auto",
+        "tools": tools.functions,
+        "tool_choice": tools.choice(body.tool_choice),
+        "parallel_tool_calls": body.parallel_tool_calls,
+        "response_format": form,
+        "reasoning_effort": body.reasoning.get("effort"),
+        "max_completion_tokens": body.max_output_tokens,
+        "temperature": body.temperature,
+        "top_p": body.top_p,
+    }
+
+
+def turns(items: list[dict[str, Any]]) -> Messages:
+    """Items of a conversation as messages: what an assistant thinks, says and calls before others
+    speak again is one. Raises BadRequest."""
+    found: Messages = []
+    for number, item in enumerate(items):
+        match item.get("type", "message"):
+            case "message":
+                _add(found, str(item.get("role")), content=item.get("content"))
+            case "reasoning":
+                parts = typed(item, Thought, f"input[{number}]")
+                thought = "".join(part.text for part in parts.summary or parts.content)
+                _add(found, "assistant", reasoning_content=thought)
+            case "function_call":
+                function = {"name": qualified(item), "arguments": item.get("arguments")}
+                call = {"id": item.get("call_id"), "type": "function", "function": function}
+                _add(found, "assistant", tool_calls=[call])
+            case "function_call_output":
+                result = {"role": "tool", "tool_call_id": item.get("call_id")}
+                found.append(result | {"content": _text_only(item.get("output"))})
+            case kind:
+                where = f"input[{number}].type"
+                raise BadRequest(f"{where}: {kind!r} is not supported here.", where)
+    return found
+
+
+def _text_only(output: Any) -> Any:
+    match output:
+        case list():
+            return [*map(_text_only, output)]
+        case {"type": "input_image" | "input_file"}:
+            return {"type": "input_text", "text": ATTACHMENT_OMITTED}
+    return output
+
+
+def _add(found: Messages, role: str, **said: Any) -> None:
+    """To the assistant's message under way, or as the next one."""
+    last = found[-1] if found and found[-1]["role"] == role == "assistant" else {}
+    if "tool_calls" in said:
+        said["tool_calls"] = last.get("tool_calls", []) + said["tool_calls"]
+    elif last.keys() & said:
+        last = {}
+    if last:
+        found.pop()
+    found.append({"role": role, **last, **said})

@@ -1,0 +1,226 @@
+"""The sockets on which programs ask, and HTTP on them: uvicorn without its habits.
+
+uvicorn would install signal handlers and a logging configuration of its own (the agent has both),
+make the unix socket writable for everybody and delete a file that is in its way. So sockets are
+opened here, private to user and group, never somebody else's, or taken from systemd. A stale file,
+left by a crash, is removed only if nobody answers on it.
+"""
+
+import asyncio
+import contextlib
+import os
+import socket
+import stat
+from collections.abc import Iterator
+from email.utils import formatdate
+from pathlib import Path
+from typing import Final, cast
+
+import uvicorn
+from starlette.types import ASGIApp, Receive, Scope, Send
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from coeld.agent.api.failures import failure
+from coeld.common.errors import Overloaded, StartError
+
+PATH_BYTES_MAX: Final = 107
+"""sun_path of Linux holds 108 bytes with its terminating zero."""
+MODE: Final = 0o660
+BACKLOG: Final = 128
+FIRST_INHERITED_FD: Final = 3
+"""SD_LISTEN_FDS_START."""
+V1_ROUTES: Final = ("chat", "completions", "embeddings", "messages", "models", "responses")
+"""What is below /v1."""
+CONNECTIONS_MAX: Final = 512
+"""Each costs some kilobytes."""
+REQUEST_S: Final = 10.0
+"""For a request's head to be there, from the connection or the last answer on. (uvicorn waits for
+ever for the first one, or its second byte.)"""
+IDLE_S: Final = 1.0
+"""A connection without a request for that long gives way to a new one when there are too many."""
+UNREAD_S: Final = 60.0
+"""A client that has not taken any of its answer for that long has gone."""
+FULL: Final = failure(Overloaded("there are too many connections. Ask again in a moment."))
+FULL.headers["Connection"] = "close"
+
+
+class _Protocol(H11Protocol):
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._expect_request()
+        if len(self.connections) > CONNECTIONS_MAX and not self._replaces_another():
+            self.app = FULL
+
+    def handle_events(self) -> None:
+        self.server_state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
+        super().handle_events()
+
+    def on_response_complete(self) -> None:
+        self._expect_request()
+        super().on_response_complete()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._unread = self.loop.call_later(UNREAD_S, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self._unread.cancel()
+
+    def _expect_request(self) -> None:
+        self._idle_since = self.loop.time()
+        self.loop.call_later(REQUEST_S, self._end_if_none_since, self.cycle)
+
+    def _end_if_none_since(self, cycle: object) -> None:
+        if self.cycle is cycle:
+            self.transport.close()
+
+    def _replaces_another(self) -> bool:
+        """Whether the connection that has been idle longest could be closed for this one."""
+        all_of_them = cast("set[_Protocol]", self.connections)
+        idle = (one for one in all_of_them if not one.cycle or one.cycle.response_complete)
+        oldest = min(idle, key=lambda one: one._idle_since)
+        if self._idle_since - oldest._idle_since < IDLE_S:
+            return False
+        self.connections.discard(oldest)
+        oldest.transport.abort()
+        return True
+
+
+class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.ended: asyncio.Future[None] = asyncio.Future()
+
+    async def main_loop(self) -> None:
+        """uvicorn would wake ten times a second to look whether it is to end, and at the clock."""
+        await self.ended
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Signals belong to the agent."""
+        yield
+
+
+async def serve(app: ASGIApp, sockets: list[socket.socket]) -> None:
+    """Serve until cancelled; then give running answers a second to notice their end."""
+    config = uvicorn.Config(
+        app,
+        http=_Protocol,
+        loop="none",
+        lifespan="off",
+        log_config=None,
+        access_log=False,
+        server_header=False,
+        timeout_graceful_shutdown=1,
+    )
+    server = _Server(config)
+    task = asyncio.create_task(server.serve(sockets), name="api-server")
+    try:
+        await asyncio.shield(task)
+    finally:
+        server.should_exit = server.force_exit = True
+        server.ended.set_result(None)
+        await task
+
+
+def entrance(app: ASGIApp, gate: ASGIApp) -> ASGIApp:
+    """Where requests come in: those over TCP go to `gate`, for a unix socket is private by itself.
+
+    People put addresses together from parts, so //v1/models/ is /v1/models, and so is /models.
+    """
+
+    async def enter(scope: Scope, receive: Receive, send: Send) -> None:
+        parts = [part for part in scope.get("path", "").split("/") if part]
+        if parts and parts[0] in V1_ROUTES:
+            parts = ["v1", *parts]
+        elif parts[:2] == ["v1", "v1"]:  # Anthropic's clients append /v1 to the base URL
+            del parts[0]
+        _, port = scope.get("server") or ("", None)
+        inner = app if port is None else gate
+        await inner({**scope, "path": "/" + "/".join(parts)}, receive, send)
+
+    return enter
+
+
+def inherited_sockets() -> list[socket.socket]:
+    """The sockets that systemd opened for us (coeld.socket), if any."""
+    if os.environ.get("LISTEN_PID") != str(os.getpid()):
+        return []
+    count = int(os.environ.get("LISTEN_FDS", "0"))
+    fds = range(FIRST_INHERITED_FD, FIRST_INHERITED_FD + count)
+    for fd in fds:
+        os.set_inheritable(fd, False)
+    return [socket.socket(fileno=fd) for fd in fds]
+
+
+def path_of(sockets: list[socket.socket]) -> Path | None:
+    """Where the first unix socket among them is found."""
+    paths = [sock.getsockname() for sock in sockets if sock.family is socket.AF_UNIX]
+    return Path(paths[0]) if paths and isinstance(paths[0], str) and paths[0] else None
+
+
+def open_unix(path: Path) -> socket.socket:
+    """Listen on `path`, mode 0660. Raises StartError when it is too long, in use or forbidden."""
+    length = len(os.fsencode(path))
+    if length > PATH_BYTES_MAX:
+        raise StartError(
+            f"the socket path {path} has {length} bytes, and the system allows {PATH_BYTES_MAX}. "
+            f"Set api.socket to a shorter one, for example /tmp/coeld-{os.getuid()}/coeld.sock."
+        )
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o750)
+        _clear_stale(path)
+        sock = socket.socket(socket.AF_UNIX)
+        old_umask = os.umask(0o777 & ~MODE)
+        try:
+            sock.bind(os.fspath(path))
+        except BaseException:
+            sock.close()
+            raise
+        finally:
+            os.umask(old_umask)
+    except OSError as exc:
+        raise StartError(
+            f"the socket {path} cannot be opened: {exc.strerror or exc}. Set api.socket to a path "
+            "this user may write."
+        ) from exc
+    sock.listen(BACKLOG)
+    return sock
+
+
+def _clear_stale(path: Path) -> None:
+    try:
+        mode = path.lstat().st_mode
+    except FileNotFoundError:
+        return
+    if not stat.S_ISSOCK(mode):
+        raise StartError(
+            f"{path} exists and is not a socket. Move it away, or set api.socket to another path."
+        )
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(1.0)
+        try:
+            probe.connect(os.fspath(path))
+        except (ConnectionRefusedError, FileNotFoundError):
+            path.unlink(missing_ok=True)
+            return
+        except TimeoutError:
+            pass  # somebody holds it, though busy
+    raise StartError(
+        f"another daemon answers on the socket {path}. Stop it, or give this one a socket of its "
+        "own (api.socket)."
+    )
+
+
+def open_tcp(port: int, host: str = "127.0.0.1") -> socket.socket:
+    """Listen there. Raises StartError when the port is taken or the address is not ours."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host, port), family=family, backlog=BACKLOG)
+    except OSError as exc:
+        raise StartError(
+            f"the API cannot listen on {host}, port {port}: {exc.strerror}. Choose another "
+            "api.tcp_port, or 0 to serve the unix socket alone; api.listen takes addresses of this "
+            "device, without a port."
+        ) from exc

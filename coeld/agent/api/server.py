@@ -1,0 +1,144 @@
+"""HTTP for programs: where each protocol is found, the models, the keys, /status and /healthz."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from coeld.agent.api import metrics, ollama, ollama_models, page, texts
+from coeld.agent.api.answering import Answering, body_of
+from coeld.agent.api.anthropic_answer import Messages, model_info
+from coeld.agent.api.failures import failure, for_path, plain
+from coeld.agent.api.gate import Gate
+from coeld.agent.api.keys import Keys
+from coeld.agent.api.openai_answer import Completions, model_card
+from coeld.agent.api.responses import Conversations, Responses
+from coeld.agent.api.serve import entrance
+from coeld.agent.checks import checks
+from coeld.agent.engine_client import EngineClient
+from coeld.common.errors import BadRequest, CoeldError, NoModel
+
+log = logging.getLogger(__name__)
+
+
+class Api:
+    """The application."""
+
+    def __init__(
+        self,
+        engine: EngineClient,
+        not_ready: Callable[[], NoModel],
+        status: Callable[[], Awaitable[dict[str, Any]]],
+        origins: Sequence[str],
+        keys: Keys,
+        more: Sequence[Route] = (),
+    ) -> None:
+        """`not_ready`: why no model is open; `status`: all of /status but the counters here;
+        `origins`: api.origins; `more`: further routes."""
+        self._engine, self._daemon_status = engine, status
+        self._keys = keys
+        self._started_s = int(time.time())
+        self._answering = Answering(engine, not_ready)
+        app = Starlette(
+            routes=[
+                *page.ROUTES,
+                *metrics.routes(self._told),
+                Route("/v1/models", self._models),
+                Route("/v1/models/{name}", self._model),
+                self._answering.at("/v1/chat/completions", partial(Completions, "chat")),
+                self._answering.at("/v1/completions", partial(Completions, "text")),
+                self._answering.at("/v1/responses", partial(Responses, Conversations())),
+                self._answering.at("/v1/messages", Messages),
+                self._answering.at("/api/chat", ollama.Chat),
+                self._answering.at("/api/generate", ollama.Generate),
+                *ollama_models.Models(engine, self._answering.serving).routes,
+                *texts.Texts(engine, self._answering).routes,
+                Route("/status", self._status),
+                Route("/healthz", self._healthz),
+                Route("/keys", self._key_names),
+                Route("/keys", self._change_keys, methods=["POST"]),
+                *more,
+            ],
+            exception_handlers={
+                HTTPException: self._http_error,
+                ClientDisconnect: self._left,
+                CoeldError: self._failed,
+                Exception: self._bug,
+            },
+        )
+        self.app = entrance(app, Gate(app, origins, keys))
+
+    # Endpoints
+
+    async def _models(self, _: Request) -> Response:
+        open_now = self._engine.serves
+        cards = [self._card(*open_now)] if open_now else []
+        return JSONResponse({"object": "list", "data": cards, "has_more": False})
+
+    async def _model(self, request: Request) -> Response:
+        return JSONResponse(self._card(*self._answering.serving(request.path_params["name"])))
+
+    def _card(self, name: str, context_tokens: int) -> dict[str, Any]:
+        """OpenAI's and Anthropic's clients use the same route."""
+        facts = name, self._started_s, context_tokens
+        return model_card(*facts) | model_info(*facts)
+
+    async def _status(self, _: Request) -> Response:
+        return JSONResponse(await self._told())
+
+    async def _told(self) -> dict[str, Any]:
+        """All of /status; `advice`: what is wrong and what to do."""
+        told = await self._daemon_status()
+        advice = [check._asdict() for check in checks(told) if check.advice]
+        return told | {"api": dict(self._answering.counters), "advice": advice}
+
+    async def _healthz(self, _: Request) -> Response:
+        """200 while the daemon runs; whether it can answer is /status."""
+        return JSONResponse({"ok": True, "model": self._engine.serves is not None})
+
+    async def _key_names(self, _: Request) -> Response:
+        return JSONResponse({"names": self._keys.names})
+
+    async def _change_keys(self, request: Request) -> Response:
+        """{"add": name} answers with the key, {"remove": name} with nothing."""
+        try:
+            wanted = msgspec.json.decode(await body_of(request), type=dict[str, str])
+        except msgspec.DecodeError as exc:
+            raise BadRequest(f"The body must be an object of texts: {exc}.") from exc
+        if "add" in wanted:
+            return JSONResponse({"key": self._keys.add(wanted["add"])})
+        self._keys.remove(wanted.get("remove", ""))
+        return JSONResponse({})
+
+    # Errors
+
+    async def _failed(self, request: Request, exc: Exception) -> Response:
+        assert isinstance(exc, CoeldError)
+        return self._refuse(request, failure(exc))
+
+    async def _http_error(self, request: Request, exc: Exception) -> Response:
+        assert isinstance(exc, HTTPException)
+        text = f"{request.method} {request.url.path}: {exc.detail}."
+        found = plain(exc.status_code, text, "invalid_request_error")
+        found.headers.update(exc.headers or {})
+        return self._refuse(request, found)
+
+    async def _left(self, _: Request, __: Exception) -> Response:
+        return self._answering.left()
+
+    async def _bug(self, request: Request, exc: Exception) -> Response:
+        log.error("a bug in coeld: %s %s", request.method, request.url.path, exc_info=exc)
+        text = "Something went wrong inside coeld; its log says more. Please report it."
+        return self._refuse(request, plain(500, text, "server_error"))
+
+    def _refuse(self, request: Request, found: JSONResponse) -> Response:
+        """In the form that the client reads."""
+        return self._answering.refuse(for_path(request.scope["path"], found))

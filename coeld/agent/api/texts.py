@@ -1,0 +1,148 @@
+"""Texts as vectors (OpenAI's /v1/embeddings, Ollama's /api/embed) and as tokens (/tokenize and
+/detokenize in vLLM's and llama.cpp's formats, and Anthropic's count_tokens).
+
+A vector is the normalized mean of the chat model's last layer, a poor substitute for an embedding
+model's.
+"""
+
+from array import array
+from base64 import b64encode
+from contextlib import aclosing
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import Struct
+from starlette.responses import JSONResponse, Response
+
+from coeld.agent.api import anthropic
+from coeld.agent.api.answering import Answering
+from coeld.agent.api.openai import json_object, parse, read, typed
+from coeld.agent.engine_client import EngineClient
+from coeld.common.asking import Ask, Embedded
+from coeld.common.errors import BadRequest
+
+HOW: Final = {"pooling": "mean", "layer": "last", "normalized": True}
+
+
+class EmbedBody(Struct, kw_only=True):
+    """Of /v1/embeddings, /api/embed and /api/embeddings."""
+
+    model: str | None = None
+    input: str | list[Any] = []
+    prompt: str | None = None
+    """What /api/embeddings calls it."""
+    encoding_format: Literal["float", "base64"] = "float"
+    dimensions: int | None = None
+    truncate: bool = False
+
+
+class TokenBody(Struct, kw_only=True):
+    """Of /tokenize and /detokenize."""
+
+    model: str | None = None
+    prompt: str | None = None
+    """The text, for vLLM's clients."""
+    content: str | None = None
+    """The same, for llama.cpp's."""
+    messages: list[dict[str, Any]] = []
+    """A conversation instead, as the model reads it."""
+    add_special_tokens: bool = True
+    add_special: bool = False
+    tokens: list[int] = []
+
+
+class Texts:
+    """Each route stops the engine's work when its client disconnects."""
+
+    def __init__(self, engine: EngineClient, answering: Answering) -> None:
+        self._engine, self._serving = engine, answering.serving
+        self.routes = [
+            answering.post("/v1/embeddings", self._openai_embed),
+            answering.post("/api/embed", self._ollama_embed),
+            answering.post("/api/embeddings", self._ollama_embed),
+            answering.post("/tokenize", self._tokenize),
+            answering.post("/v1/tokenize", self._tokenize),
+            answering.post("/detokenize", self._detokenize),
+            answering.post("/v1/messages/count_tokens", self._count_tokens),
+        ]
+
+    async def _openai_embed(self, body: bytes) -> Response:
+        said = read(body, EmbedBody)
+        model, _ = self._serving(said.model)
+        found = await self._engine.embed(texts_of(said), said.truncate)
+        form = _base64 if said.encoding_format == "base64" else list
+        data = [
+            {"object": "embedding", "index": index, "embedding": form(vector)}
+            for index, vector in enumerate(found.vectors)
+        ]
+        usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
+        return _embedded(found, object="list", data=data, model=model, usage=usage)
+
+    async def _ollama_embed(self, body: bytes) -> Response:
+        said = read(body, EmbedBody)
+        self._serving(said.model)
+        found = await self._engine.embed(texts_of(said), said.truncate)
+        if said.prompt is not None:
+            return _embedded(found, embedding=found.vectors[0])
+        count = found.prompt_tokens
+        return _embedded(found, model=said.model, embeddings=found.vectors, prompt_eval_count=count)
+
+    async def _tokenize(self, body: bytes) -> Response:
+        """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
+        fields = json_object(body)
+        said = typed(fields, TokenBody)
+        _, context_tokens = self._serving(said.model)
+        encoded, count = bytearray(b'{"tokens":['), 0
+        async with aclosing(self._engine.token_chunks(*_to_tokenize(said, fields))) as chunks:
+            async for chunk in chunks:
+                encoded += (b"," if count else b"") + msgspec.json.encode(chunk)[1:-1]
+                count += len(chunk)
+        encoded += b'],"count":%d,"max_model_len":%d}' % (count, context_tokens)
+        return Response(memoryview(encoded), media_type="application/json")
+
+    async def _detokenize(self, body: bytes) -> Response:
+        said = read(body, TokenBody)
+        self._serving(said.model)
+        text = await self._engine.detokenize(said.tokens)
+        return JSONResponse({"prompt": text, "content": text})
+
+    async def _count_tokens(self, body: bytes) -> Response:
+        asked = anthropic.parse(body)
+        self._serving(asked.model)
+        async with aclosing(self._engine.token_chunks(asked.asks[0])) as chunks:
+            return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
+
+
+def _embedded(found: Embedded, **fields: Any) -> Response:
+    return JSONResponse(fields | {"x_coeld": HOW | {"truncated": found.truncated}})
+
+
+def _to_tokenize(said: TokenBody, fields: dict[str, Any]) -> tuple[str | Ask, bool]:
+    """The text or chat request, and whether to add special tokens. Raises BadRequest."""
+    if said.messages:
+        return parse("chat", fields).asks[0], said.add_special_tokens
+    if said.prompt is not None:
+        return said.prompt, said.add_special_tokens
+    if said.content is not None:
+        return said.content, said.add_special
+    raise BadRequest("prompt is missing: the text to tokenize.", "prompt")
+
+
+def texts_of(said: EmbedBody) -> list[str]:
+    """What is to become vectors. Raises BadRequest."""
+    if said.dimensions is not None:
+        raise BadRequest("dimensions is not supported here: leave it out.", "dimensions")
+    found = said.input if said.prompt is None else said.prompt
+    texts = [found] if isinstance(found, str) else found
+    if not texts or not all(isinstance(one, str) for one in texts):
+        raise BadRequest(
+            "input must be a text or a list of texts. Tokens would be those of another model "
+            "(LangChain sends texts with check_embedding_ctx_length=False).",
+            "input",
+        )
+    return texts
+
+
+def _base64(vector: list[float]) -> str:
+    """As float32: openai's client asks for it, to save half of the bytes."""
+    return b64encode(array("f", vector).tobytes()).decode()

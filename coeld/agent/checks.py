@@ -1,0 +1,134 @@
+"""What is wrong with a device and what to do, by what it says of itself (`/status`). Pure."""
+
+import math
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+PRESSED_PERCENT: Final = 10
+"""From here on the budget shrinks as well (coeld.swarm.perception.telling)."""
+DISK_FREE_MIN: Final = 200_000_000
+"""Less is named: logs and state files need some, and a full disk stops updates."""
+
+
+class Check(NamedTuple):
+    """One thing that was looked at. `advice` is empty when all is well."""
+
+    name: str
+    found: str
+    advice: str = ""
+
+
+def checks(status: dict[str, Any]) -> Iterator[Check]:
+    """In the order in which things depend on each other."""
+    yield from _engine(status["engine"], status["weights"]["fetching"])
+    yield from machine(status["sensors"])
+    yield from pause(status)
+    yield from network(status)
+    for one in status["bus"]["older"]:
+        name = one["name"] or one["node"]
+        yield Check("versions", f"{name} at {one['host']} speaks an older one", "Update it.")
+    yield _swarm(status["node"], status.get("network", {}).get("advice", ""))
+    for trouble in status["node"].get("troubles", ()):
+        yield Check("swarm", "not as it should be", trouble)
+
+
+def _engine(engine: dict[str, Any], fetching: str) -> Iterator[Check]:
+    if engine["trouble"] and fetching:
+        yield Check("engine", f"fetching {fetching}", "It answers when all of that is here.")
+    else:
+        found = "not ready" if engine["trouble"] else f"has {engine['model']}"
+        yield Check("engine", found, engine["trouble"])
+    if trouble := engine["load_trouble"]:
+        yield Check("experts", "some could not be loaded", trouble)
+    if warning := engine["kernels"].get("warning"):
+        yield Check("kernels", "slower ones are used", warning)
+
+
+def machine(sensors: dict[str, Any]) -> Iterator[Check]:
+    """Memory, heat, battery and disk, where this machine has them."""
+    memory, battery, disk = sensors["memory"], sensors["battery"], sensors["disk"]
+    found = f"{memory['available_bytes'] / 1e6:,.0f} of {memory['total_bytes'] / 1e6:,.0f} MB free"
+    advice = ""
+    if memory["pressure_percent"] >= PRESSED_PERCENT:
+        found += f", programs wait for it {memory['pressure_percent']} % of the time"
+        advice = "More memory is wanted than there is: end something, or lower memory.budget_mb."
+    if not memory.get("pressure_known", True):
+        found += ", pressure unknown (needs a kernel with PSI, booted with psi=1)"
+    yield Check("memory", found, advice)
+    yield from _heat(sensors["heat"])
+    if battery:
+        low = "Plug it in: until then it takes only parts that no other device can hold."
+        how = ", spared" if battery["spared"] else "" if battery["discharging"] else ", plugged in"
+        yield Check("battery", f"{battery['percent']} %{how}", low if battery["spared"] else "")
+    speed = f", reads {disk['read_mb_per_s']:,} MB/s" if disk["read_mb_per_s"] else ""
+    full = disk["free_bytes"] < DISK_FREE_MIN
+    advice = "The store's disk is nearly full: no weights can be fetched." if full else ""
+    if disk.get("blocked"):
+        advice = "The service cannot write to its store or fetch weights. Run: "
+        advice += "sudo coeld service install"
+    yield Check("disk", f"{disk['free_bytes'] / 1e9:,.1f} GB free{speed}", advice)
+    for gpu in sensors["gpus"]:
+        yield Check("gpu", f"{gpu['name']}: not used, coeld computes on the CPU")
+
+
+def _heat(heat: dict[str, Any]) -> Iterator[Check]:
+    parts = []
+    if heat["celsius"] is not None:
+        parts.append(f"{heat['celsius']} °C")
+    if heat["limit_celsius"]:
+        parts.append(f"slows down at {heat['limit_celsius']}")
+    if heat["clock_full_mhz"]:
+        parts.append(f"clock {heat['clock_mhz']:,} of {heat['clock_full_mhz']:,} MHz")
+    parts += heat["complaints"]
+    if heat.get("eased"):
+        parts.append("takes less work")
+    advice = ""
+    if "under-voltage" in heat["complaints"]:
+        advice = "The power supply is too weak: use the one made for this device."
+    elif heat["complaints"]:
+        advice = f"It is held back ({', '.join(heat['complaints'])}): cool it better."
+    if parts:
+        yield Check("heat", ", ".join(parts), advice)
+
+
+def pause(status: dict[str, Any]) -> Iterator[Check]:
+    """It is wanted, so there is nothing to do."""
+    if (told := status.get("pause")) and told["paused"]:
+        limit = f"for {math.ceil(told['left_s'] / 60)} min, or " if told["left_s"] else ""
+        yield Check("paused", f"{limit}until `coeld resume`")
+
+
+def is_alone(status: dict[str, Any]) -> bool:
+    return sum(member["status"] == "alive" for member in status["node"]["members"]) <= 1
+
+
+def network(status: dict[str, Any]) -> Iterator[Check]:
+    """Brokers that are of no use; and whom a device that is alone might have been meant to meet."""
+    bus, alone = status["bus"], is_alone(status)
+    for link in bus["links"]:
+        what = "broker" if link["external"] else "neighbour"
+        if link.get("trouble") and (alone or link["external"]):
+            yield Check(what, f"{link['host']}:{link['port']} cannot be used", link["trouble"])
+    for one in bus.get("apart", ()) if alone else ():
+        yield Check(
+            "neighbour",
+            f"{one['host']} is in another swarm, {one['swarm']!r}. To work with it: `coeld invite` "
+            "there and `coeld join CODE` here; without keys, the same swarm.name",
+        )
+
+
+def _swarm(node: dict[str, Any], alone: str) -> Check:
+    """`alone`: how others can join."""
+    routes, members = node["routes"], node["members"]
+    alive = sum(member["status"] == "alive" for member in members)
+    found = f"{alive} devices, {routes['covered']} of {routes['total']} experts served"
+    advice = ""
+    if alive == 1:
+        found = f"this device alone, {routes['covered']} of {routes['total']} experts served"
+        found += f". {alone}" if alone else ""
+    if routes["missing_bytes"]:
+        missing = f"{routes['missing_bytes'] / 1e6:,.1f} MB of memory are missing"
+        advice = f"{missing}: raise memory.budget_mb or add a device."
+    elif routes["covered"] < routes["total"]:
+        advice = "Some experts are still being loaded: look again soon."
+    return Check("swarm", found, advice)

@@ -1,0 +1,256 @@
+"""Who is in the swarm: inviting, joining, leaving, and shutting a device out.
+
+What a swarm's key protects holds as long as the right devices have it. `coeld invite` makes one
+when there is none, so the first device needs no other. To remove a device is to give all others a
+new key: over TLS to each, which shows a certificate of its own, so that the removed one cannot take
+anybody's place. Who is away meanwhile is tried again for a while, and has to join anew after that.
+
+Only programs on this machine may ask for any of this, by the unix socket.
+"""
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+from msgspec import structs
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from coeld.agent.api.local import Act, local_route
+from coeld.common.errors import BadRequest
+from coeld.common.ids import NodeId
+from coeld.common.settings.network import Swarm, joined_address
+from coeld.common.trust import swarm_key
+from coeld.common.trust.swarm_key import SwarmKey
+
+if TYPE_CHECKING:  # cryptography takes memory
+    from coeld.common.trust.credentials import Credentials
+    from coeld.common.trust.invitation import Invitation
+
+HAND_S: Final = 5.0
+"""For one device to take the new key."""
+AGAIN_S: Final = 2.0
+MISSED_S: Final = 600.0
+"""That who was away is tried again."""
+SAID_S: Final = 0.2
+"""For an answer to leave before the connections close that it goes over."""
+
+log = logging.getLogger(__name__)
+
+
+class Device(NamedTuple):
+    """One that is there, as the node knows it."""
+
+    node: NodeId
+    name: str
+    host: str
+    port: int
+
+
+class Membership:
+    """Of one device, over all its lives within this process. `credentials` are set while it has a
+    key and runs."""
+
+    credentials: "Credentials | None" = None
+
+    def __init__(
+        self,
+        state_dir: Path,
+        name: str,
+        swarm: Swarm,
+        begin_anew: Callable[[], None],
+        others: Callable[[], list[Device]],
+        retire: Callable[[str], Awaitable[None]],
+    ) -> None:
+        """`name`: of this device; `begin_anew`: what it says and listens to has changed; `retire`:
+        deletes a device ("": this one) from Home Assistant. Raises StartError."""
+        self.key = swarm_key.read(state_dir)
+        self.invitation: Invitation | None = None
+        self._state_dir, self._name, self._swarm = state_dir, name, swarm
+        self._begin_anew, self._others, self._retire = begin_anew, others, retire
+        self._invited = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+        acts: tuple[Act, ...] = self._invite, self._join, self._leave, self._remove
+        self.routes = [local_route(act.__name__.replace("_", "/"), act) for act in acts]
+        """On the local socket."""
+        self.for_devices = Route("/key", self._take_key, methods=["PUT"])
+        """For the others of the swarm."""
+
+    def begin(self, credentials: "Credentials", renewed: Callable[[], None]) -> None:
+        """A life of this device with its key; `renewed` is called when that is another one."""
+        self.credentials, self._renewed = credentials, renewed
+
+    def close(self) -> None:
+        """The end of such a life."""
+        self.credentials = None
+        for task in self._tasks:
+            task.cancel()
+
+    async def announce(self, address: Callable[[], tuple[str, int]]) -> None:
+        """Tell the local network of invitations, until cancelled."""
+        from coeld.agent.joining.search import announced
+
+        while True:
+            invitation = self.invitation
+            if invitation is None or invitation.over:
+                self._invited.clear()
+                await self._invited.wait()
+                continue
+            async with announced(invitation.code, *address()):
+                await invitation.ended()
+
+    # Asked for on this machine
+
+    async def _invite(self, _: Any) -> dict[str, Any]:
+        from coeld.common.trust.invitation import VALID_S, Invitation
+
+        fresh = self.key is None
+        if self.key is None:
+            self._have(SwarmKey(self._swarm.name, swarm_key.new_key()))
+        assert self.key is not None
+        others = [joined_address(d.host, d.port) for d in self._others()]
+        given = structs.replace(self.key, neighbours=tuple(others[: swarm_key.NEIGHBOURS_MAX - 1]))
+        if brokers := self._swarm.brokers:
+            only = self._swarm.brokers_only
+            given = structs.replace(given, brokers=brokers, brokers_only=only)
+        self._withdraw()
+        self.invitation = Invitation(given)
+        self._invited.set()
+        if fresh:
+            self._begin_anew()
+        return {"code": self.invitation.code, "valid_s": VALID_S, "swarm": self.key.name}
+
+    async def _join(self, body: Any) -> dict[str, Any]:
+        if self.key is not None:
+            raise BadRequest(f"this device is in the swarm {self.key.name!r}: coeld leave first.")
+        from coeld.agent.joining.search import join
+
+        joined = await join(str(body["code"]), str(body.get("at") or ""), self._name)
+        self._have(joined)
+        self._begin_anew()
+        return {"swarm": joined.name}
+
+    async def _leave(self, _: Any) -> dict[str, Any]:
+        if self.key is None:
+            raise BadRequest("this device is in no swarm that it could leave.")
+        name, self.key = self.key.name, None
+        self._withdraw()
+        swarm_key.forget(self._state_dir)
+        if not self._swarm.brokers:  # with brokers of its own it stays visible
+            await self._retire("")
+        self._begin_anew()
+        return {"swarm": name}
+
+    async def _remove(self, body: Any) -> dict[str, Any]:
+        """Give all but one device a new key."""
+        if self.key is None or self.credentials is None:
+            raise BadRequest("this device is in no encrypted swarm: there is nobody to remove.")
+        others, wanted = self._others(), str(body["device"])
+        removed = [d for d in others if wanted in (d.name, d.node)]
+        names = ", ".join(d.name or d.node for d in others) or "nobody"
+        if len(removed) > 1:
+            ids = " or ".join(d.node for d in removed)
+            raise BadRequest(f"several devices are called {wanted!r}: say which, {ids}.")
+        if not removed and not body.get("gone"):
+            raise BadRequest(
+                f"no device {wanted!r} is here now ({names}). If it is gone, say --gone: then all "
+                "who are here get a new key, and it does not."
+            )
+        staying = [d for d in others if d not in removed]
+        new, before = structs.replace(self.key, key=swarm_key.new_key()), self.credentials.http
+        if wanted:
+            await self._retire(removed[0].node if removed else wanted)
+        async with asyncio.TaskGroup() as group:
+            took = {d: group.create_task(_hand(d, new, before), name="new-key") for d in staying}
+        missed = [device for device, task in took.items() if not task.result()]
+        for device in missed:
+            self._do(self._hand_later(device, new, before))
+        self._adopt(new)
+        return {
+            "removed": wanted,
+            "renewed": [d.name or d.node for d in staying if d not in missed],
+            "missed": [d.name or d.node for d in missed],
+        }
+
+    async def _hand_later(self, device: Device, key: SwarmKey, trusted: ssl.SSLContext) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(MISSED_S):
+                while not await _hand(device, key, trusted):  # noqa: ASYNC110 - it is elsewhere
+                    await asyncio.sleep(AGAIN_S)
+                log.info("%s has the swarm's new key now", device.name or device.node)
+
+    # Asked for by others of the swarm
+
+    async def welcome(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """One device that wants to join."""
+        if self.invitation is None:
+            writer.write(b'{"error": "no invitation is open here: coeld invite"}\n')
+            return
+        await self.invitation.welcome(reader, writer)
+        if self.invitation.taken:
+            log.info("%s has joined the swarm", self.invitation.taken)
+
+    async def _take_key(self, request: Request) -> Response:
+        """Somebody was removed."""
+        try:
+            new = msgspec.json.decode(await request.body(), type=SwarmKey)
+        except msgspec.DecodeError:
+            return Response(status_code=400)
+        if self.key is None:  # it has left, and hands over
+            return Response(status_code=410)
+        self._do(self._adopt_soon(structs.replace(self.key, key=new.key)))
+        return Response(status_code=204)
+
+    async def _adopt_soon(self, new: SwarmKey) -> None:
+        await asyncio.sleep(SAID_S)
+        log.info("the swarm has a new key: a device was removed")
+        self._adopt(new)
+
+    # Inside
+
+    def _withdraw(self) -> None:
+        if self.invitation:
+            self.invitation.withdraw()
+        self.invitation = None
+
+    def _have(self, key: SwarmKey) -> None:
+        swarm_key.write(self._state_dir, key)
+        self.key = key
+
+    def _adopt(self, key: SwarmKey) -> None:
+        assert self.credentials is not None
+        self._have(key)
+        self._withdraw()
+        self.credentials.use(key)
+        self._renewed()
+
+    def _do(self, work: Any) -> None:
+        task = asyncio.create_task(work, name="new-key")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+async def _hand(device: Device, key: SwarmKey, trusted: ssl.SSLContext) -> bool:
+    """Give a device the new key, and nobody who says to be that one; whether it took it."""
+    from coeld.common.trust.credentials import device_of
+
+    body = msgspec.json.encode(key)
+    head = f"PUT /key HTTP/1.1\r\nHost: {device.node}\r\nContent-Length: {len(body)}\r\n\r\n"
+    try:
+        async with asyncio.timeout(HAND_S):
+            address = device.host, device.port
+            reader, writer = await asyncio.open_connection(*address, ssl=trusted)
+            with contextlib.closing(writer):
+                shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+                if device_of(shown) != device.node:
+                    return False
+                writer.write(head.encode() + body)
+                return (await reader.readline()).startswith(b"HTTP/1.1 204")
+    except OSError:  # TimeoutError and ssl.SSLError too
+        return False

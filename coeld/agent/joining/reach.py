@@ -1,0 +1,100 @@
+"""How other devices reach this one.
+
+With a swarm's key: through one port at all addresses of this machine, or at the one that is
+configured, encrypted and for members alone (`encrypted.py`). Without: openly, at one address with a
+port for each purpose, which is this machine's own loopback unless `network.allow_unencrypted` says
+that the network is trusted.
+"""
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import structs
+
+from coeld.agent.api import serve
+from coeld.agent.bus.mqtt import ControlBus
+from coeld.agent.weights.exchange import BlobServer, listening
+from coeld.common.ids import NodeId
+from coeld.common.settings.config import Config
+from coeld.common.settings.network import is_loopback
+from coeld.swarm.events import EngineStarted
+
+if TYPE_CHECKING:  # cryptography takes memory
+    from coeld.common.trust.credentials import Credentials
+
+LOOPBACK: Final = "127.0.0.1"
+"""As `network.host`, what nobody has thought about."""
+
+log = logging.getLogger(__name__)
+
+
+class Reach:
+    """Of one life of this device. Open it (`with`), start the bus, then `run` it in a task."""
+
+    credentials: "Credentials | None" = None
+    config: Config
+    """With where this device is reached, and what its swarm is called."""
+    blob_port: int
+    engine: tuple[str, int]
+    """Where the engine has to listen."""
+    advice = ""
+    """How to join others, if that is still to do."""
+
+    def told(self, event: EngineStarted) -> EngineStarted:
+        """With the address at which others reach the engine."""
+        return event
+
+    async def run(self, weights: BlobServer, bus: ControlBus) -> None:
+        """Until cancelled."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        raise NotImplementedError
+
+    def status(self) -> dict[str, Any]:
+        """For `coeld status`."""
+        return {
+            "swarm": self.config.swarm.name,
+            "host": self.config.network.host,
+            "encrypted": self.credentials is not None,
+            "advice": self.advice,
+        }
+
+
+class Openly(Reach):
+    """Without a key."""
+
+    def __init__(self, config: Config, me: NodeId) -> None:
+        """Raises StartError."""
+        network = config.network
+        if not network.allow_unencrypted and not is_loopback(network.host):
+            network = structs.replace(network, host=LOOPBACK)
+        self.config, self._me = structs.replace(config, network=network), me
+        self.engine = network.host, network.data_port
+        self._blobs = listening(network.host, network.blob_port)
+        self.blob_port = self._blobs.getsockname()[1]
+        if is_loopback(network.host):
+            self.advice = (
+                "other devices cannot reach this one: run `coeld invite` on the first device of a "
+                "swarm, then `coeld join CODE` on each other"
+            )
+            log.info("%s", self.advice)
+
+    async def run(self, weights: BlobServer, bus: ControlBus) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(serve.serve(weights.app, [self._blobs]), name="blobs")
+            if finds(self.config):
+                from coeld.agent.bus.discovery import discover
+
+                address = self.config.network.host, bus.port
+                found = discover(self._me, self.config.swarm.name, address, bus.connect, bus.apart)
+                group.create_task(found, name="discovery")
+
+    def close(self) -> None:
+        self._blobs.close()
+
+
+def finds(config: Config) -> bool:
+    """Whether devices are looked for on the local network."""
+    return config.swarm.discovery == "mdns" and config.swarm.embedded

@@ -1,0 +1,449 @@
+"""The agent: one asyncio process that carries facts to the node and its decisions into the world.
+
+Everything that happens (messages, engine, sensors, timers) goes through one inbox to `Node.step`,
+and everything the node wants is performed in one place, `_perform`. The order of start and stop is
+the order of the lines in `run`: state directory, control bus, local socket, engine; and on SIGTERM
+a goodbye to the swarm first, so that others take over while we clean up.
+"""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import platform
+import signal
+import socket
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from random import Random
+from typing import Any, Final, assert_never
+
+import psutil
+import uvloop
+from msgspec import structs
+
+from coeld import __version__
+from coeld.agent.api import pausing, serve
+from coeld.agent.api.home_assistant import LOOK_S as HOME_S
+from coeld.agent.api.home_assistant import HomeAssistant
+from coeld.agent.api.keys import Keys
+from coeld.agent.api.server import Api
+from coeld.agent.bus.mqtt import ControlBus
+from coeld.agent.engine_client import EngineClient
+from coeld.agent.joining.membership import Device, Membership
+from coeld.agent.joining.reach import Openly, Reach
+from coeld.agent.weights.keeper import Keeper
+from coeld.agent.weights.rate import rate_for
+from coeld.common.errors import NoModel, Starting
+from coeld.common.host import state_dir
+from coeld.common.host.cgroups import core_share, usable_cores
+from coeld.common.host.disk import read_mb_per_s
+from coeld.common.host.notify import notify
+from coeld.common.host.pause import Pause
+from coeld.common.host.places import Places, places
+from coeld.common.host.sensors import Sensors
+from coeld.common.settings.config import Config
+from coeld.common.settings.engine import CONTEXT_TOKENS_MAX
+from coeld.common.trust.swarm_key import SwarmKey
+from coeld.engine.protocol import ENGINE_COMMAND, EngineOptions
+from coeld.swarm.deployment.spans import predicted_token_us
+from coeld.swarm.events import (
+    Admit,
+    Connect,
+    Disconnect,
+    DropLots,
+    Effect,
+    EndRequests,
+    EngineStarted,
+    EngineStopped,
+    Event,
+    LoadLots,
+    MessageReceived,
+    OpenModel,
+    Publish,
+    Report,
+    ResourcesSampled,
+    Send,
+    SwapRoutes,
+    Tick,
+)
+from coeld.swarm.node import Node, NodeConfig
+
+INBOX_MAX: Final = 4096
+"""Messages that wait for the node; more are dropped, gossip repeats them."""
+SAMPLE_S: Final = 2.0
+TIMER_S: Final = 0.001
+"""The loop rounds to this. A timer that comes before the deadline would be set again and again."""
+HAND_OVER_S: Final = 3.0
+"""A device that is told to stop waits this long for others to take over what it serves, and for
+their requests that have caches here to go over to another way."""
+ANSWERS_S: Final = 30.0
+"""And one that goes over to another swarm also for answers that are under way."""
+GOODBYE_S: Final = 0.1
+"""For the goodbye to leave our sockets before they close."""
+
+log = logging.getLogger(__name__)
+
+
+class Agent:
+    """Everything one daemon owns. `run` it once."""
+
+    def __init__(
+        self, config: Config, where: Places, engine_command: tuple[str, ...] = ENGINE_COMMAND
+    ) -> None:
+        self._config = self._configured = config
+        self._where = where
+        self._engine_command = engine_command
+        self._dropped = 0
+        self._stop, self._anew = asyncio.Event(), asyncio.Event()
+        """Told to end; in another swarm, or another device."""
+        self._cloned = False
+        """An older device has the identity of this life."""
+        self._pause = Pause(where.state_dir)
+        self._rng = Random()
+        self._sensors = Sensors(
+            config.memory.budget_mb,
+            config.device.battery_percent,
+            where.store_dir,
+            hours=config.device.hours,
+        )
+        self._threads = config.engine.threads or usable_cores()
+        self._name = (config.device.name or socket.gethostname())[:64]
+
+    async def run(self) -> None:
+        """Until SIGTERM or SIGINT. Raises StartError when it cannot start."""
+        self._clock = asyncio.get_running_loop().time
+        swarm, folder = self._config.swarm, self._where.state_dir
+        with state_dir.locked(folder), self._listening() as sockets:
+            self._members = Membership(
+                folder, self._name, swarm, self._anew.set, self._others, self._retire
+            )
+            while not self._stop.is_set():
+                self._anew.clear()
+                gc.collect()  # earlier lives: an idle process hardly ever looks at what is old
+                await self._live(sockets)
+
+    async def _live(self, sockets: list[socket.socket]) -> None:
+        """As long as this device is in the same swarm."""
+        _on_signals(self._stop.set)
+        self._inbox: asyncio.Queue[Event] = asyncio.Queue()
+        self._home = HomeAssistant()
+        folder, key = self._where.state_dir, self._members.key
+        self._identity = state_dir.next_identity(folder, key is not None, taken=self._cloned)
+        self._cloned = False
+        me, incarnation = self._identity.node, self._identity.incarnation
+        with contextlib.closing(self._reach_of(key)) as self._reach:
+            self._config = config = self._reach.config
+            credentials = self._reach.credentials
+            self._bus = ControlBus(
+                config, me, incarnation, self._deliver, self._rng, credentials, self._give_way
+            )
+            await self._bus.start()
+            self._node = self._make_node()
+            self._engine = EngineClient(
+                self._engine_options(), config.model.name, self._deliver, self._engine_command
+            )
+            self._weights = Keeper(
+                self._engine.store,
+                config.model.name,
+                lambda: rate_for(config.network.blob_mb_per_s, self._engine.idle_s),
+                config.device.disk_mb * 1_000_000,
+                config.device.disk_free_mb * 1_000_000,
+                self._node.holders,
+                self._node.releases,
+                self._node.wanted_on_disk,
+                self._engine.load,
+                self._deliver,
+                lambda: credentials.http if credentials else None,
+                self._called,
+            )
+            keys, origins = Keys(folder / "keys.json"), config.api.origins
+            asked = self.not_ready, self.status
+            local = self._members.routes + pausing.routes(self._pause)
+            self._api = Api(self._engine, *asked, origins, keys, local)
+            await self._run_parts([each.dup() for each in sockets])
+
+    def _reach_of(self, key: SwarmKey | None) -> Reach:
+        if key is None:
+            return Openly(self._configured, self._identity.node)
+        from coeld.agent.joining.encrypted import Encrypted
+
+        folder, me = self._where.state_dir, self._identity
+        return Encrypted(self._configured, folder, me, self._members, self._deliver)
+
+    async def _run_parts(self, sockets: list[socket.socket]) -> None:
+        parts = {
+            "bus": self._bus.run(),
+            "engine": self._engine.run(),
+            "api": serve.serve(self._api.app, sockets),
+            "reach": self._reach.run(self._weights.server, self._bus),
+            "weights": self._weights.run(lambda: self._engine.model),
+            "node": self._drive_node(),
+            "sensors": self._sample(),
+        }
+        if self._config.swarm.brokers:
+            parts["home"] = self._tell_home()
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(part, name=name) for name, part in parts.items()]
+            log.info(
+                "coeld %s: device %s listens on %s",
+                __version__,
+                self._identity.node,
+                self._where.socket,
+            )
+            if port := self._config.api.tcp_port:
+                log.info("chat and a picture of the swarm: http://127.0.0.1:%s/", port)
+            notify("READY=1")
+            ends = [group.create_task(e.wait(), name="end") for e in (self._stop, self._anew)]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if not self._cloned:  # whose goodbye would be taken for the other one's
+                hand_over = group.create_task(self._hand_over(), name="hand-over")
+                _on_signals(self._stop.set, hand_over.cancel)  # told again, it goes without
+                await asyncio.wait((hand_over,))
+                await self._say_goodbye()
+            for task in (*tasks, *ends):
+                task.cancel()
+
+    def _give_way(self) -> None:
+        self._cloned = True
+        self._anew.set()
+
+    def _called(self, host: str, port: int) -> str:
+        return next((d.name for d in self._others() if (d.host, d.port) == (host, port)), host)
+
+    def _others(self) -> list[Device]:
+        """Who is there besides this device."""
+        there = self._node.perception.present()[1:]
+        return [Device(r.origin, r.name, r.blob_host, r.blob_port) for r in there if r.blob_port]
+
+    @contextlib.contextmanager
+    def _listening(self) -> Iterator[list[socket.socket]]:
+        """The API's sockets: systemd's, or our own, which go away again."""
+        with contextlib.ExitStack() as until_stopped:
+            sockets = serve.inherited_sockets()
+            if path := serve.path_of(sockets):
+                self._where = replace(self._where, socket=path)
+            if not sockets:
+                sockets = [until_stopped.enter_context(serve.open_unix(self._where.socket))]
+                until_stopped.callback(self._where.socket.unlink, missing_ok=True)
+            if port := self._config.api.tcp_port:
+                sockets += [serve.open_tcp(port, host) for host in self._config.api.listen]
+            yield sockets
+
+    # The node
+
+    def _deliver(self, event: Event) -> None:
+        """Anything that happened. Messages of others may be dropped, what we did ourselves not."""
+        if isinstance(event, MessageReceived) and self._inbox.qsize() >= INBOX_MAX:
+            self._dropped += 1
+            return
+        if isinstance(event, EngineStopped):
+            self._weights.forget()
+        if isinstance(event, EngineStarted):  # its speed comes before what it makes possible
+            self._inbox.put_nowait(self._resources())
+            event = self._reach.told(event)
+        self._inbox.put_nowait(event)
+
+    def _resources(self) -> ResourcesSampled:
+        sample = self._sensors.sample(self._engine.speeds, self._engine.pid)
+        away = self._pause.lasts or self._stop.is_set() or self._anew.is_set()
+        return ResourcesSampled(replace(sample, sparing=sample.sparing or away))
+
+    async def _drive_node(self) -> None:
+        while True:
+            for effect in self._node.step(await self._next_event(), self._clock()):
+                await self._perform(effect)
+
+    async def _next_event(self) -> Event:
+        """The next thing that happened, or Tick when the node's deadline comes first."""
+        wait_s = self._node.deadline - self._clock()
+        if wait_s <= 0:
+            await asyncio.sleep(0)
+            return Tick() if self._inbox.empty() else self._inbox.get_nowait()
+        try:
+            async with asyncio.timeout(wait_s + TIMER_S):
+                return await self._inbox.get()
+        except TimeoutError:
+            return Tick()
+
+    async def _perform(self, effect: Effect) -> None:
+        match effect:
+            case Publish(message):
+                await self._bus.publish(message)
+            case Send(to, message):
+                await self._bus.send(to, message)
+            case Connect(node, host, port):
+                self._bus.connect(node, host, port)
+            case Disconnect(node):
+                self._bus.disconnect(node)
+            case LoadLots(lots, narrow):
+                if model := self._engine.model:
+                    self._weights.load(model, lots, narrow)
+            case DropLots(lots):
+                self._engine.drop(lots)
+            case SwapRoutes(table):
+                self._engine.routes(table)
+            case Admit(refusal):
+                self._engine.admit(refusal)
+            case EndRequests(why):
+                self._engine.end_requests(why)
+            case OpenModel(_name, model):
+                self._weights.forget()
+                self._engine.open(model)
+            case Report(text):
+                log.info("%s", text)
+            case _:
+                assert_never(effect)
+
+    async def _sample(self) -> None:
+        store_dir, sensors, measured_for = self._where.store_dir, self._sensors, object()
+        while True:
+            if not sensors.disk_mb_per_s and measured_for is not self._node.demand:
+                measured_for = self._node.demand  # an empty store has nothing to measure with
+                sensors.disk_mb_per_s = await asyncio.to_thread(read_mb_per_s, store_dir)
+            self._deliver(self._resources())
+            notify("WATCHDOG=1")
+            await asyncio.sleep(SAMPLE_S)
+
+    async def _tell_home(self) -> None:
+        """Home Assistant, if it listens at the user's broker."""
+        while True:
+            for topic, text in self._home.messages(await self.status()).items():
+                await self._bus.tell_home(topic, text)
+            await asyncio.sleep(HOME_S)
+
+    async def _retire(self, device: str) -> None:
+        """Delete a device from Home Assistant; "" is this one."""
+        for topic, text in self._home.removal(device or self._identity.node).items():
+            await self._bus.tell_home(topic, text)
+
+    async def _hand_over(self) -> None:
+        """Let others take over what only this device serves, while it still serves it."""
+        if self._stop.is_set():
+            log.info("stopping when others have taken over; tell it again to stop at once")
+        self._deliver(self._resources())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HAND_OVER_S if self._stop.is_set() else ANSWERS_S):
+                while True:
+                    await asyncio.sleep(GOODBYE_S)
+                    stats = await self._engine.stats()
+                    needed = self._node.still_needed() or stats.get("guest_kv_bytes")
+                    if not needed and (self._stop.is_set() or not stats.get("requests")):
+                        return
+
+    async def _say_goodbye(self) -> None:
+        if self._stop.is_set():  # systemd ends who says so and goes on in another swarm
+            notify("STOPPING=1")
+        for effect in self._node.leave():
+            await self._perform(effect)
+        await asyncio.sleep(GOODBYE_S)
+
+    # What the API asks
+
+    def not_ready(self) -> NoModel:
+        if self._anew.is_set():
+            return Starting("no model can answer yet: this device is changing its swarm")
+        if self._weights.fetching:
+            return Starting(f"no model can answer yet: fetching {self._weights.fetching}")
+        return self._engine.not_ready()
+
+    def _token(self, measured_us: int) -> dict[str, Any] | None:
+        """What a token of a lone request took here along the present routes, and should take."""
+        node, table = self._node, self._node.switchover.table
+        if node.demand is None or table is None:
+            return None
+        records = node.swarm.records
+        predicted_us = predicted_token_us(node.demand, table, node.node_id, records)
+        found = {"predicted_us": predicted_us, "measured_us": measured_us or None}
+        off = predicted_us / measured_us - 1 if predicted_us and measured_us else None
+        return found | {"error_percent": None if off is None else round(100 * off, 1)}
+
+    async def status(self) -> dict[str, Any]:
+        stats = await self._engine.stats()
+        return {
+            "versions": {"coeld": __version__, "python": platform.python_version()},
+            "node": self._node.status(),
+            "engine": {
+                "pid": self._engine.pid,
+                "model": self._engine.model.name if self._engine.model else None,
+                "trouble": self._engine.trouble,
+                "load_trouble": self._node.migration.trouble(self._clock()),
+                "restarts": self._engine.restarts,
+                "context_tokens": (self._engine.serves or ("", 0))[1],
+                "kernels": self._engine.kernels.table() if self._engine.kernels else {},
+                "links": [link._asdict() for link in self._engine.links],
+                "token": self._token(stats.get("token_us", 0)),
+                "stats": stats,
+            },
+            "sensors": self._sensors.status(),
+            "pause": self._pause.status(),
+            "weights": self._weights.status(),
+            "network": self._reach.status(),
+            "bus": self._bus.status() | {"inbox_dropped": self._dropped},
+            "agent": {
+                "pid": os.getpid(),
+                "rss_bytes": psutil.Process().memory_info().rss,
+                "budget_is_measured": self._config.memory.budget_mb == 0,
+                "spans": self._config.swarm.spans,
+                "state_dir": str(self._where.state_dir),
+                "store_dir": str(self._where.store_dir),
+                "socket": str(self._where.socket),
+            },
+        }
+
+    # Configuration to parts
+
+    def _make_node(self) -> Node:
+        swarm = self._config.swarm
+        config = NodeConfig(
+            swarm=swarm.name,
+            name=self._name,
+            mqtt_host=self._config.network.host if swarm.embedded else "",
+            mqtt_port=self._bus.port or None,
+            blob_host=self._config.network.host,
+            blob_port=self._reach.blob_port,
+            heartbeat_ms=swarm.heartbeat_ms,
+            silence_ms=swarm.silence_ms,
+            suspicion_ms=swarm.suspicion_ms,
+            spans=swarm.spans,
+            narrow=self._config.memory.narrow,
+            context_tokens=self._config.engine.context_tokens or CONTEXT_TOKENS_MAX,
+            cores=core_share(self._threads),
+        )
+        return Node(self._identity.node, self._identity.incarnation, config, self._rng)
+
+    def _engine_options(self) -> EngineOptions:
+        host, port = self._reach.engine
+        credentials = self._reach.credentials
+        return EngineOptions(
+            store_dir=self._where.store_dir,
+            node=self._identity.node,
+            swarm=self._config.swarm.name,
+            host=host,
+            port=port,
+            credentials=str(credentials.path) if credentials else "",
+            calibration=self._where.state_dir / "calibration.json",
+            **structs.asdict(structs.replace(self._config.engine, threads=self._threads)),
+        )
+
+
+def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None:
+    """Run a device in the foreground until it is told to stop. Raises StartError."""
+    logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
+    for name in ("uvicorn", "asyncio"):
+        logging.getLogger(name).setLevel(logging.WARNING)
+    try:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(Agent(config, places(config), engine_command).run())
+    except BaseExceptionGroup as group:
+        error: BaseException = group
+        while isinstance(error, BaseExceptionGroup):  # each task group wraps what ended it
+            error = error.exceptions[0]
+        raise error from None
+
+
+def _on_signals(*acts: Callable[[], object]) -> None:
+    """What to do when told to stop, from now on."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, lambda: [act() for act in acts])

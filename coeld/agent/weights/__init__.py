@@ -1,0 +1,1 @@
+"""Weight transfers between devices, and which weights this disk keeps."""

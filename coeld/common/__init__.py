@@ -1,0 +1,1 @@
+"""What the agent and the engine share: types, settings, the store, keys, the host."""

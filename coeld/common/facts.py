@@ -1,0 +1,226 @@
+"""Facts that travel between the stages: what a device offers, a model needs, a user wants.
+
+Plain frozen values without behaviour beyond checks. Units are in the names.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import cached_property, lru_cache
+from typing import Final, NamedTuple
+
+from coeld.common.ids import Lot, ModelHash
+
+
+def buffer_bytes(hidden: int) -> int:
+    """What an engine needs beside weights and KV cache: activations and all-reduce buffers of the
+    largest batch (80 bytes a value), tokenizing, and growth between two readings of memory."""
+    return 64_000_000 + 80 * 512 * hidden
+
+
+@dataclass(frozen=True, slots=True)
+class Resources:
+    """One measurement of this device."""
+
+    memory_budget_bytes: int
+    """What the engine may hold in weights: configured, or measured from what is available."""
+    memory_available_bytes: int
+    cpu_load_percent: int
+    """0..100, over all cores, smoothed by whoever samples it."""
+    kernel_mb_per_s: int
+    """Weight bytes per second that this device's own int8 kernels read in decode, in MB/s."""
+    row_mb_per_s: int = 0
+    """Weight bytes × rows per microsecond of the same kernels with many rows; 0: unknown."""
+    cut_us: int = 0
+    """Work of this device's processor for a call, at both ends; 0: unknown."""
+    memory_pressure_percent: int = 0
+    """0..100: of the last minute, in which everything that could run waited for memory."""
+    sparing: bool = False
+    """It runs on a battery that is low."""
+    celsius: int = 0
+    """Of the hottest place that is measured; 0: not known."""
+    disk_mb_per_s: int = 0
+    """How fast weights are read from its disk; 0: not known."""
+
+
+class CoreShare(NamedTuple):
+    """What a device computes with of the cores of the machine it is on."""
+
+    machine: int
+    """The same for all devices on one machine, until it starts anew; 0: not known."""
+    percent: int
+    """Of all its cores."""
+
+
+UNSHARED: Final = CoreShare(0, 0)
+
+
+@dataclass(frozen=True)
+class ModelDemand:
+    """What a model needs, read from its manifest: the auction knows nothing else of a model."""
+
+    model: ModelHash
+    name: str
+    layers: int
+    experts: int
+    """Lots per layer. Every (layer, expert) with layer < layers, expert < experts is a lot."""
+    lot_bytes: int
+    """Memory for one lot: its expert (the mean, if they differ), and `carried_bytes`."""
+    trunk_bytes: int
+    """Bytes that every device holds besides its lots, and reads for a token: norms and routers."""
+    top_k: int = 0
+    """Lots of a layer that one token uses; 0: all of them, as in a dense model."""
+    hidden: int = 0
+    """Values in a row that travels to a lot and back."""
+    embedding_bytes: int = 0
+    """Of which a token reads one row only."""
+    head_bytes: int = 0
+    """Read once per answer token, after the last layer."""
+    kv_bytes_per_token: int = 0
+    """KV cache that one token of context takes and every later token reads, in all layers."""
+    version: int = 1
+    """One above what it replaced when it was imported; see coeld.common.records."""
+    narrow_lot_bytes: int = 0
+    """Bytes of a lot that is held in fewer bits than it is stored in; 0: no lot can be. If they
+    differ, the mean in the largest layer."""
+    narrow_first: tuple[int, ...] = ()
+    """The layers in the order in which they should lose bits; empty: as they come."""
+    attention_bytes: int = 0
+    """Of one layer, with its shared expert if it has one: both are shared out alike."""
+    shards: int = 1
+    """Of a layer's attention (coeld.common.shares)."""
+    slices: int = 1
+    """Lots that are one routed expert, and are chosen together (coeld.common.store.shape)."""
+    stripes: int = 1
+    """Parts of different experts that make up a lot (coeld.common.store.slices)."""
+    saved_input_bytes: int = 0
+    """That every rank of a tensor-parallel group keeps for each token and layer."""
+    expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
+        default=(), hash=False, repr=False
+    )
+    """With mixed precision, the bytes of each expert by [narrow][layer][expert]; else empty."""
+
+    def size(self, lot: Lot, narrow: bool = False) -> int:
+        """Bytes of this lot."""
+        if not self.expert_sizes:
+            return self.narrow_lot_bytes if narrow else self.lot_bytes
+        return self.expert_sizes[narrow][lot.layer][lot.expert] + self.carried_bytes
+
+    def bytes_of(self, lots: Iterable[Lot]) -> int:
+        return sum(map(self.size, lots))
+
+    @cached_property
+    def layer_bytes(self) -> tuple[int, ...]:
+        return tuple(self.bytes_of(self.lots_of(layer)) for layer in range(self.layers))
+
+    @cached_property
+    def slack_bytes(self) -> int:
+        """Lots of unequal size may leave this much of a device's room unused: the largest lot."""
+        return max(map(self.size, self.lots())) if self.expert_sizes else 0
+
+    @property
+    def reserve_bytes(self) -> int:
+        """The slack, and as much again that is never claimed, so that full devices can swap."""
+        return 2 * self.slack_bytes
+
+    def lots_in(self, room_bytes: int) -> int:
+        """A room in lots of the mean size. If these add up to the model's lots, it fits."""
+        lots, size = self.layers * self.experts, max(1, self.lot_bytes)
+        sure = max(0, room_bytes - self.reserve_bytes) // size
+        return max(sure, lots) if room_bytes >= lots * size else sure
+
+    def carrying(self) -> "ModelDemand":
+        """With `carried_bytes` added to lots that are bare experts so far."""
+        wide, narrow = (size and size + self.carried_bytes for size in self.sizes)
+        return replace(self, lot_bytes=wide, narrow_lot_bytes=narrow)
+
+    @cached_property
+    def carried_bytes(self) -> int:
+        """Each lot's equal part of attention, head and embedding."""
+        shared = self.layers * self.attention_bytes + self.head_bytes + self.embedding_bytes
+        return -(-shared // (self.layers * self.experts))
+
+    @property
+    def expert_bytes(self) -> int:
+        return self.lot_bytes - self.carried_bytes
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """Bytes of a lot as it is stored, and in fewer bits."""
+        return self.lot_bytes, self.narrow_lot_bytes
+
+    @property
+    def routed(self) -> int:
+        """Whole experts of a layer."""
+        return self.experts // self.slices
+
+    @property
+    def used(self) -> int:
+        """Lots of a layer that one token uses."""
+        return self.top_k or self.experts
+
+    def lots_of(self, layer: int) -> list[Lot]:
+        return [*_lots(layer, layer + 1, self.experts)]
+
+    def lots(self) -> list[Lot]:
+        return [*_lots(0, self.layers, self.experts)]
+
+
+@lru_cache(maxsize=1024)
+def _lots(first: int, stop: int, experts: int) -> tuple[Lot, ...]:
+    """Asked for again and again, of one model or two."""
+    return tuple(Lot(layer, expert) for layer in range(first, stop) for expert in range(experts))
+
+
+@dataclass(frozen=True, slots=True)
+class NodeConfig:
+    """What a node can be told, with unit, range and trade-off.
+
+    coeld.common.settings.config makes it of the user's file and checks it; the defaults are right
+    for a LAN with an embedded broker on each device: they detect a silent device in 4 s and one
+    whose broker link broke in 1 s."""
+
+    swarm: str = "coeld"
+    """Name of the swarm, 1..64 printable characters. Messages of other swarms are ignored."""
+    name: str = ""
+    """What people call this device, 0..64 printable characters. Only shown."""
+    mqtt_host: str = ""
+    """Where others reach this device's own broker; empty when external brokers are used."""
+    mqtt_port: int | None = None
+    """1..65535, or None when external brokers are used."""
+    blob_host: str = ""
+    blob_port: int = 0
+    """Where others fetch the weights that this device has on disk; 0: nowhere."""
+    heartbeat_ms: int = 500
+    """50..60000. Shorter finds failures sooner and repairs lost messages sooner; costs about 160
+    bytes to each neighbour per beat, whatever the size of the swarm."""
+    silence_ms: int = 3000
+    """2..100 × heartbeat_ms. Silence that makes a device suspect when nothing else told of its
+    failure. Shorter is quicker and accuses busy devices more often."""
+    suspicion_ms: int = 1000
+    """1..100 × heartbeat_ms. How long a suspect may refute before it counts as dead and its lots
+    go to others, if others confirm; up to 3 times as long if nobody does. Multiplied by up to 8
+    while this device itself runs late (Lifeguard)."""
+    forget_ms: int = 600_000
+    """10 × silence_ms or more. How long the dead and the left are remembered, so that old news of
+    them cannot revive them. Longer costs memory only."""
+    replicas_max: int = 2
+    """1..8 owners of a lot, where memory allows. More survives more failures at once without a
+    pause; costs memory and start-up time."""
+    drain_ms: int = 60_000
+    """1000 or more. How long requests may go on with the version of a model that is being
+    replaced; then they fail. Longer ends more answers, and lets new requests wait longer where
+    memory is for one version only."""
+    spans: bool = True
+    """Serve runs of whole layers in one call where that is cheaper, and send own requests through
+    such runs. The same on all devices, or they place the model differently."""
+
+    context_tokens: int = 2048
+    """The longest request that this device runs layers for. Shorter than another device's: nobody's
+    requests go through whole layers here, for that device's might not fit."""
+
+    cores: CoreShare = UNSHARED
+    """What this device computes with, to be told to others."""
+
+    narrow: bool = True
+    """Hold layers in fewer bits than stored where the swarm lacks memory for the model. If one
+    device with the model says no, none is."""

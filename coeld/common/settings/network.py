@@ -1,0 +1,165 @@
+"""[network] and [swarm]: how devices reach each other, and which belong together."""
+
+import ipaddress
+import re
+from typing import Annotated, Literal, NamedTuple
+from urllib.parse import unquote
+
+from msgspec import Meta, Struct
+
+from coeld.common.errors import ConfigError
+from coeld.common.settings.kinds import Name, Port, Text, TransferRate
+
+
+class Network(Struct, frozen=True):
+    """How other devices reach this one."""
+
+    host: Text = "127.0.0.1"
+    """Address at which other devices reach this one. 127.0.0.1 = in a swarm with a key (`coeld
+    invite`, `coeld join`) the one that the network gives this device, also when that changes; else
+    none, this machine only. localhost = this machine only, with a key, too."""
+    data_port: Port = 0
+    """Without a key: TCP port for activations between engines. 0 = any free one."""
+    blob_port: Port = 0
+    """Without a key: TCP port where other devices fetch weights that are on this one's disk. 0 =
+    any free one."""
+    blob_mb_per_s: TransferRate = "auto"
+    """Megabytes (10^6 bytes) of weights per second that this device sends, and as many that it
+    fetches. "auto" = link speed, but 10 while this device computes an answer. A number up to 100000
+    is a fixed limit; 0 = no limit, even during answers."""
+    mqtt_port: Port = 1884
+    """The one TCP port at which other devices reach this one; without a key, that of the embedded
+    MQTT broker, unused when swarm.brokers replace it. Not 1883, where a broker of yours may live. 0
+    = any free one."""
+    allow_unencrypted: bool = False
+    """true = use network.host without a key, too, and accept that prompts, answers and control
+    messages cross the network readable and changeable by anyone on it. Only for networks you trust
+    entirely."""
+
+
+class Swarm(Struct, frozen=True):
+    """Which devices belong together, and how they find each other."""
+
+    name: Name = "home"
+    """Without a key, devices with the same name form one swarm: a-z, 0-9, - and _."""
+    neighbours: tuple[Text, ...] = ()
+    """Devices to start from, as "host:mqtt_port". One that is up is enough."""
+    discovery: Literal["mdns", "off"] = "mdns"
+    """How: "mdns" = announce this device and find others on the local network, "off" = only the
+    neighbours named here."""
+    brokers: tuple[Text, ...] = ()
+    """Use these MQTT brokers, as "mqtt://host:port" or "mqtts://user:password@host:port". With
+    several, each that is up is used, so that no device waits for a broker that is gone."""
+    brokers_ca: Text = ""
+    """File with the certificates that mqtts:// brokers are signed with. "" = the system's."""
+    brokers_only: bool = True
+    """true = brokers replace the embedded one. false = both at once: devices also find each other
+    on the local network when the brokers are gone, at the price of more messages."""
+    heartbeat_ms: Annotated[int, Meta(ge=50, le=60_000)] = 500
+    """Milliseconds between this device's signs of life. Shorter notices failures sooner and costs
+    more messages."""
+    silence_ms: Annotated[int, Meta(ge=100, le=600_000)] = 3000
+    """Milliseconds without a sign of life after which a device is suspected, when nothing else told
+    of its failure. At least twice the heartbeat. Shorter is quicker and accuses busy devices more
+    often."""
+    suspicion_ms: Annotated[int, Meta(ge=50, le=600_000)] = 1000
+    """Milliseconds a suspected device has to object before it counts as dead and its experts are
+    given away; at least the heartbeat. Longer forgives stalls, shorter recovers sooner."""
+    spans: bool = True
+    """true = pipeline parallelism, or tensor parallelism where that is clearly faster. false =
+    always tensor and expert parallelism: the asked device computes every layer together with the
+    owners of its experts. Set the same on all devices."""
+
+    @property
+    def embedded(self) -> bool:
+        """Whether this device runs a broker of its own."""
+        return not (self.brokers and self.brokers_only)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether `host` can only be reached from this machine."""
+    address = _address(host)
+    return host == "localhost" or (address is not None and address.is_loopback)
+
+
+def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
+def split_address(key: str, text: str) -> tuple[str, int]:
+    """ "host:port" or "[v6]:port", perhaps after "mqtt://". Raises ConfigError naming `key`."""
+    host, _, port = text.removeprefix("mqtt://").rpartition(":")
+    host = host.removeprefix("[").removesuffix("]")
+    if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
+        raise ConfigError(f'{key} = {text!r}: must be "host:port" with a port between 1 and 65535.')
+    return host, int(port)
+
+
+def joined_address(host: str, port: int) -> str:
+    """The inverse of `split_address`."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+class Broker(NamedTuple):
+    """Where an MQTT broker of the user's own listens, and how to be let in."""
+
+    host: str
+    port: int
+    tls: bool = False
+    user: str = ""
+    password: str = ""
+
+
+def broker_at(url: str) -> Broker:
+    """ "mqtt[s]://[user[:password]@]host[:port]", port 1883 or 8883 if unsaid, user and password
+    percent-encoded. Raises ConfigError, which does not repeat a password."""
+    scheme, _, rest = url.partition("://")
+    login, at, address = rest.rpartition("@")
+    user, _, password = (unquote(word) for word in login.partition(":"))
+    if scheme not in ("mqtt", "mqtts") or not address or "/" in address or (at and not user):
+        shown = url.replace(login, "…") if login else url
+        raise ConfigError(
+            f'swarm.brokers = {shown!r}: must look like "mqtt://host:port" or '
+            '"mqtts://user:password@host:port" (percent-encode / and @ in a password).'
+        )
+    port = 8883 if scheme == "mqtts" else 1883
+    has_port = ":" in address.rpartition("]")[2]
+    host, port = split_address("swarm.brokers", address if has_port else f"{address}:{port}")
+    return Broker(host, port, scheme == "mqtts", user, password)
+
+
+def check(network: Network, swarm: Swarm, api_port: int) -> None:
+    """What one key alone cannot tell. Raises ConfigError, which begins with the key."""
+    if swarm.silence_ms < 2 * swarm.heartbeat_ms:
+        raise ConfigError(
+            f"swarm.silence_ms = {swarm.silence_ms}: must be at least twice swarm.heartbeat_ms "
+            f"({swarm.heartbeat_ms}), or one lost message looks like a dead device."
+        )
+    if swarm.suspicion_ms < swarm.heartbeat_ms:
+        raise ConfigError(
+            f"swarm.suspicion_ms = {swarm.suspicion_ms}: must be at least swarm.heartbeat_ms "
+            f"({swarm.heartbeat_ms}), or no device could object in time."
+        )
+    for address in swarm.neighbours:
+        split_address("swarm.neighbours", address)
+    for url in swarm.brokers:
+        broker_at(url)
+    fixed = (network.data_port, network.blob_port, api_port)
+    ports = [port for port in fixed if port]
+    ports += [network.mqtt_port] if network.mqtt_port and swarm.embedded else []
+    if len(set(ports)) != len(ports):
+        raise ConfigError(
+            "network.data_port, network.blob_port, network.mqtt_port and api.tcp_port must differ "
+            "from each other."
+        )
+    named = network.allow_unencrypted and not re.fullmatch(r"[\d./]+", network.host)
+    if not (named or network.host in ("", "localhost") or _address(network.host)):
+        raise ConfigError(f"network.host = {network.host!r}: is no address of a device.")
+    if network.host in ("", "0.0.0.0", "::"):
+        raise ConfigError(
+            f"network.host = {network.host!r}: name one address of this device, because the others "
+            "are told to connect to it."
+        )

@@ -1,0 +1,11 @@
+"""What lets devices trust each other: keys, codes, certificates, sealed messages. No policy."""
+
+from typing import Final
+
+DATA: Final = b"d"
+"""The first byte of a connection from engine to engine; TLS follows. See
+coeld.common.trust.door."""
+SEALED: Final = b"\0"
+"""The first byte of a sealed control message. See coeld.common.trust.sealing."""
+RENEW: Final = b"r"
+"""From an agent to its engine: the swarm has another key."""

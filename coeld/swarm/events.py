@@ -1,0 +1,202 @@
+"""All that goes into a node, and all that comes out of it.
+
+The shell turns the world into events; each carries everything the node needs: no handles, no
+clocks. The node answers with effects, values too, which one place in the agent performs.
+"""
+
+from msgspec import Struct
+
+from coeld.common.facts import ModelDemand, Resources
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import MeasuredLink, Message, Progress
+from coeld.common.routes import RouteTable
+
+
+class Event(Struct, frozen=True):
+    """Something happened."""
+
+
+class Tick(Event, frozen=True):
+    """`Node.deadline` has passed."""
+
+
+class MessageReceived(Event, frozen=True):
+    """A decoded control message arrived from `sender` over any broker."""
+
+    sender: NodeId
+    message: Message
+
+
+class NeighbourLost(Event, frozen=True):
+    """A broker link to `node` broke, or its last will arrived: a reason to suspect, no more."""
+
+    node: NodeId
+
+
+class BrokersReached(Event, frozen=True):
+    """The last of the user's own brokers has gone (`any` is False), or the first is back.
+
+    Without one nobody can be heard, which says nothing about anybody."""
+
+    any: bool
+
+
+class Moved(Event, frozen=True):
+    """The network gave this device another address."""
+
+    host: str
+
+
+class CallFailed(Event, frozen=True):
+    """The data path could not reach `node`: a reason to suspect, no more."""
+
+    node: NodeId
+
+
+class ResourcesSampled(Event, frozen=True):
+    resources: Resources
+
+
+class LinksMeasured(Event, frozen=True):
+    """What the links to the devices that this engine calls or probes are like now."""
+
+    links: tuple[MeasuredLink, ...]
+
+
+class EngineStarted(Event, frozen=True):
+    """The engine runs, has opened the model's trunk (None: no model installed yet), listens."""
+
+    demand: ModelDemand | None
+    data_host: str
+    data_port: int
+
+
+class EngineStopped(Event, frozen=True):
+    """The engine died: nothing is held in memory any more."""
+
+
+class LotsLoaded(Event, frozen=True):
+    lots: tuple[Lot, ...]
+
+
+class LoadFailed(Event, frozen=True):
+    """These lots are not in memory and will not be; `why` is for people."""
+
+    lots: tuple[Lot, ...]
+    why: str
+
+
+class LotsDropped(Event, frozen=True):
+    lots: tuple[Lot, ...]
+
+
+class Used(Event, frozen=True):
+    """What this device itself was asked for since the engine last told."""
+
+    requests: int
+    prompt_tokens: int
+    tokens: int
+    """Generated."""
+
+
+class ReleaseFound(Event, frozen=True):
+    """A newer version of the open model is coming to this device's disk, or cannot."""
+
+    demand: ModelDemand
+    progress: Progress
+
+
+class Drained(Event, frozen=True):
+    """No request of this device is under way, and none begins (see Admit)."""
+
+
+# ---- effects ---------------------------------------------------------------------------
+
+
+class Publish(Struct, frozen=True):
+    """To every device that listens."""
+
+    message: Message
+
+
+class Send(Struct, frozen=True):
+    """To one device."""
+
+    to: NodeId
+    message: Message
+
+
+class Connect(Struct, frozen=True):
+    """Listen to this neighbour's broker (embedded topology). Idempotent."""
+
+    node: NodeId
+    host: str
+    port: int
+
+
+class Disconnect(Struct, frozen=True):
+    """Stop listening to this device's broker: it is no neighbour. Idempotent."""
+
+    node: NodeId
+
+
+class LoadLots(Struct, frozen=True):
+    """Read these lots from disk into the engine; answered by LotsLoaded or LoadFailed. Those that
+    are in memory in the other width answer calls meanwhile."""
+
+    lots: tuple[Lot, ...]
+    narrow: bool = False
+    """To be held in fewer bits than they are stored in."""
+
+
+class DropLots(Struct, frozen=True):
+    """Free these lots once no call is using them; answered by LotsDropped."""
+
+    lots: tuple[Lot, ...]
+
+
+class SwapRoutes(Struct, frozen=True):
+    """Hand the data path a new table."""
+
+    table: RouteTable
+
+
+class Admit(Struct, frozen=True):
+    """From now on begin no requests of this device and give `refusal` as the reason, answered by
+    Drained as soon as none is under way; with an empty one, begin them again."""
+
+    refusal: str
+
+
+class EndRequests(Struct, frozen=True):
+    """Requests of this device that are under way took too long: they fail, and `why` is told."""
+
+    why: str
+
+
+class OpenModel(Struct, frozen=True):
+    """Let the open model go, with all of its lots, then open this one; EngineStarted tells."""
+
+    name: str
+    model: ModelHash
+
+
+class Report(Struct, frozen=True):
+    """One line for the log: something people want to know."""
+
+    text: str
+
+
+Effect = (
+    Publish
+    | Send
+    | Connect
+    | Disconnect
+    | LoadLots
+    | DropLots
+    | SwapRoutes
+    | Admit
+    | EndRequests
+    | OpenModel
+    | Report
+)

@@ -1,0 +1,65 @@
+"""What records say: which is newer, what changed in one, who has which model on its disk. Pure."""
+
+from collections.abc import Iterable
+from operator import attrgetter
+
+from coeld.common.records import (
+    LOTS_PER_DELTA_MAX,
+    MESSAGE_BYTES_MAX,
+    OFFERED,
+    RECORDS_MAX,
+    Progress,
+    Record,
+    Release,
+)
+
+DELTA_BYTES_MAX = MESSAGE_BYTES_MAX - 1024  # beside its head
+
+market = attrgetter("incarnation", "model", "claims", *OFFERED)
+"""What the auction looks at in a record."""
+_hosts = "data_host", "data_port", "mqtt_host", "mqtt_port"
+supply = attrgetter("incarnation", "model", "serving", "spans", "narrow", *_hosts)
+"""What routes and links are made of."""
+marks = attrgetter("epoch", "fingerprint", "versions")
+"""Which route table it uses, and how far it is from one version of the model to the next."""
+
+
+def newer(fresh: Record, held: Record | None) -> bool:
+    """Does `fresh` replace `held`?
+
+    Equal versions with different content come only from two devices with one identity; the larger
+    content wins, so that even then everybody ends up with the same.
+    """
+    if held is None:
+        return True
+    ours, theirs = (held.incarnation, held.seq), (fresh.incarnation, fresh.seq)
+    return theirs > ours or (theirs == ours and fresh != held and fresh.data > held.data)
+
+
+def parcels(records: Iterable[Record]) -> list[tuple[Record, ...]]:
+    """Records in groups that each fit into one message. One that does not even fit alone, which no
+    honest device writes, is not passed on."""
+    groups: list[list[Record]] = []
+    room = lots_room = 0
+    for record in records:
+        size, lots = len(record.data), len(record.claims) + len(record.serving)
+        if size > DELTA_BYTES_MAX:
+            continue
+        if not groups or size > room or lots > lots_room or len(groups[-1]) >= RECORDS_MAX:
+            groups.append([])
+            room, lots_room = DELTA_BYTES_MAX, LOTS_PER_DELTA_MAX
+        groups[-1].append(record)
+        room, lots_room = room - size, lots_room - lots
+    return [tuple(group) for group in groups]
+
+
+def releases(records: Iterable[Record]) -> list[tuple[str, Release, str, int]]:
+    """Which versions of which model each device has, and where it serves their blobs."""
+    found: list[tuple[str, Release, str, int]] = []
+    for record in records:
+        if record.blob_port:
+            told, address = record.versions, (record.blob_host, record.blob_port)
+            had = [Release(told.version, record.model)] if record.model else []
+            had += [told.next] if told.next and told.progress is Progress.READY else []
+            found += [(told.name, release, *address) for release in had]
+    return found

@@ -1,0 +1,59 @@
+"""What is wrong between the devices of a swarm, and what to do about it, for people. Pure.
+
+Every device says this of all that it knows; what only one can see, its engine, its links and its
+log tell.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from coeld.common.facts import ModelDemand
+from coeld.common.records import Record
+
+NAMED_MAX = 8
+"""Devices in one sentence."""
+
+
+def troubles(demand: ModelDemand | None, records: Sequence[Record]) -> list[str]:
+    """A sentence or two for each; `records` are those of the devices that are there."""
+    if demand is None:
+        return []  # the engine says why
+    helping = [record for record in records if record.model == demand.model]
+    return [*_models(demand, records), *_settings(helping), *_budgets(demand, helping)]
+
+
+def _models(demand: ModelDemand, records: Iterable[Record]) -> Iterator[str]:
+    others: dict[str, list[Record]] = {}
+    for record in records:
+        if record.model and record.versions.name not in ("", demand.name):
+            others.setdefault(record.versions.name, []).append(record)
+    for name, devices in sorted(others.items()):
+        yield (
+            f"{name} is open on {_names(devices)}, {demand.name} on this device: devices with"
+            " different models do not help each other. To have them work together, set model.name"
+            " in agent.toml to the same on all"
+        )
+
+
+def _settings(helping: Sequence[Record]) -> Iterator[str]:
+    apart = [record for record in helping if record.spans_off]
+    if 0 < len(apart) < len(helping):
+        yield (
+            f"swarm.spans is false on {_names(apart)} and true on others: they disagree on who"
+            " should hold what, and answers take longer. Set it to the same on all"
+        )
+
+
+def _budgets(demand: ModelDemand, helping: Iterable[Record]) -> Iterator[str]:
+    for record in helping:
+        if record.memory_budget_bytes < demand.trunk_bytes:
+            yield (
+                f"{_names([record])} may use {record.memory_budget_bytes / 1e6:.0f} MB of memory,"
+                f" but {demand.name} takes {demand.trunk_bytes / 1e6:.0f} MB on every device that"
+                " answers: it holds no experts. Raise memory.budget_mb there, or free memory"
+            )
+
+
+def _names(records: Sequence[Record]) -> str:
+    names = sorted(record.name or str(record.origin) for record in records)
+    more = len(names) - NAMED_MAX
+    return ", ".join(names[:NAMED_MAX]) + f" and {more} more" * (more > 0)

@@ -1,0 +1,318 @@
+"""Many nodes, one heap of future events, one virtual clock, one seed. No I/O, no real time.
+
+The network delays, loses, repeats and reorders; devices crash with or without their neighbours
+noticing, stall as if all their cores were busy, and have clocks that run at their own pace; engines
+load at the speed of a disk. Links work as in the embedded topology: a device hears those whose
+broker it listens to, whoever is listened to listens back, and shells restore links by themselves.
+Every message is encoded, for its size. The same seed gives the same trace, which is kept as one
+sha256.
+"""
+
+import hashlib
+import heapq
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from coeld.common.facts import ModelDemand, Resources
+from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.records import Delta, Message, encode
+from coeld.swarm.events import (
+    Connect,
+    Disconnect,
+    DropLots,
+    Effect,
+    EngineStarted,
+    Event,
+    LoadLots,
+    LotsDropped,
+    LotsLoaded,
+    MessageReceived,
+    NeighbourLost,
+    Publish,
+    ResourcesSampled,
+    Send,
+    SwapRoutes,
+    Tick,
+)
+from coeld.swarm.node import Node, NodeConfig
+from coeld.swarm.sim.device import Device, Network, Spec, Stalls
+
+MODEL = ModelDemand(ModelHash("5e" * 32), "simulated", 30, 8, 350_000, 30_000_000)
+LINK_S = 0.005
+"""How long a new link, or the reset of a broken one, takes."""
+LATE_S_MAX = 0.001
+"""Of timers."""
+DRAIN_S = 0.02
+ENGINE_S = 0.1
+"""From a device's start to its engine's."""
+TOPIC_BYTES = 48
+"""What MQTT adds to a message: fixed header, length, and coeld/1/<swarm>/all/<sender>."""
+
+
+class World:
+    """A swarm, and what can happen to it. Time passes in `run` alone."""
+
+    def __init__(
+        self,
+        seed: int,
+        specs: Sequence[Spec],
+        demand: ModelDemand = MODEL,
+        config: NodeConfig | None = None,
+    ) -> None:
+        self.rng = Random(seed)
+        self.now = 1000.0
+        self.demand = demand
+        self.network = Network()
+        self.config = config or NodeConfig()
+        self.devices = {
+            id: Device(id, spec) for id, spec in zip(_ids(seed, len(specs)), specs, strict=True)
+        }
+        self.introductions = 0
+        """How many others each device finds when it starts."""
+        self.models = {demand.model: demand}
+        """Every model that ever was open."""
+        self.watchers: list[Callable[[World, Device, Effect], None]] = []
+        self.observers: list[Callable[[Device, Event], None]] = []
+        """Told of every event after the device has taken it."""
+        self._listeners: dict[NodeId, dict[NodeId, None]] = {id: {} for id in self.devices}
+        """Who listens to whose broker."""
+        self._split: dict[NodeId, int] = {}
+        self._mute: set[NodeId] = set()
+        """Devices that nobody hears."""
+        self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._count = 0
+        self._trace = hashlib.sha256()
+
+    # ---- what happens ----------------------------------------------------------------------
+
+    def up(self) -> list[Device]:
+        return [device for device in self.devices.values() if device.node is not None]
+
+    def start(self, device: Device) -> None:
+        """A new life: fresh node, higher incarnation, engine a little later."""
+        device.life += 1
+        host = f"{device.id}.local"
+        config = replace(self.config, name=device.id[:4], mqtt_host=host, mqtt_port=1883)
+        device.node = Node(device.id, device.life, config, Random(self.rng.getrandbits(64)))
+        device.table, device.tick_at, device.deadline = None, -1.0, -1.0
+        others = [id for id in self.devices if id != device.id]
+        for other in self.rng.sample(others, self.introductions):
+            self._listen(device.id, other)
+        for listener in list(self._listeners[device.id]):  # their shells come back to its broker
+            self.after(LINK_S, self._listen, device.id, listener)
+        spec = device.spec
+        resources = Resources(spec.budget_bytes, spec.budget_bytes, 5, spec.kernel_mb_per_s)
+        self.feed(device, ResourcesSampled(resources))
+        if spec.engine:
+            self.after(ENGINE_S, self.start_engine, device, device.life)
+
+    def start_all(self, within_s: float = 0.3) -> None:
+        for device in self.devices.values():
+            self.after(self.rng.uniform(0, within_s), self.start, device)
+
+    def acquaint(self) -> None:
+        """Tell everybody who is up of everybody: the short way to a swarm that has formed."""
+        devices = self.up()
+        records = [d.node.perception.told for d in devices if d.node is not None]
+        for index, device in enumerate(devices):
+            teller = devices[index - 1].id
+            self.feed(
+                device, MessageReceived(teller, Delta(self.config.swarm, teller, 1, (*records,)))
+            )
+
+    def start_engine(self, device: Device, life: int) -> None:
+        if device.node is not None and device.life == life and not device.engine:
+            device.engines += 1
+            device.engine = device.engines
+            demand = device.demand = self.demand
+            self.models[demand.model] = demand
+            self.feed(device, EngineStarted(demand, f"{device.id}.local", 9000))
+
+    def crash(self, device: Device, noticed: bool = True) -> None:
+        """kill -9 of everything on a device; `noticed`: links are reset, else it just goes dark."""
+        assert device.node is not None
+        device.node = None
+        self._empty(device)
+        for broker, listeners in self._listeners.items():
+            linked = device.id in listeners or (broker in self._listeners[device.id])
+            if linked and noticed and self._reaches(device.id, broker):
+                lost = NeighbourLost(device.id)
+                self.after(LINK_S, self.feed, self.devices[broker], lost)
+            listeners.pop(device.id, None)
+
+    def split(self, groups: Iterable[Iterable[Device]], mute: Iterable[Device] = ()) -> None:
+        """Cut the network into islands, and have nobody hear some; `split([])` heals it."""
+        self._split = {d.id: i for i, group in enumerate(groups) for d in group}
+        self._mute = {device.id for device in mute}
+
+    def run(self, for_s: float) -> None:
+        end = self.now + for_s
+        heap, pop = self._heap, heapq.heappop
+        while heap and heap[0][0] <= end:
+            self.now, _, action, arguments = pop(heap)
+            action(*arguments)
+        self.now = end
+
+    def fingerprint(self) -> str:
+        """sha256 of everything that was said, by whom and when."""
+        return self._trace.hexdigest()
+
+    # ---- the machine -----------------------------------------------------------------------
+
+    def after(self, delay_s: float, action: Callable[..., None], *arguments: Any) -> None:
+        self._count += 1
+        heapq.heappush(self._heap, (self.now + delay_s, self._count, action, arguments))
+
+    def feed(self, device: Device, event: Event) -> None:
+        """Let it happen; on a device that stalls, as soon as it runs again."""
+        node = device.node
+        if node is None:
+            return
+        if device.stalls is not None:
+            wait_s = self._stalled_s(device.stalls)
+            if wait_s > 0:
+                self.after(wait_s, self._feed_life, device, device.life, event)
+                return
+        for effect in node.step(event, device.clock(self.now)):
+            self._perform(device, effect)
+        for observer in self.observers:
+            observer(device, event)
+        if node.deadline != device.deadline:
+            self._wake(device)
+
+    def _feed_life(self, device: Device, life: int, event: Event) -> None:
+        if device.life == life:
+            self.feed(device, event)
+
+    def _stalled_s(self, stalls: Stalls) -> float:
+        """How long it still does not run."""
+        while stalls.ends <= self.now:
+            stalls.begins = self.now + self.rng.uniform(0, stalls.run_s)
+            length_s = min(stalls.max_s, self.rng.expovariate(1 / stalls.mean_s))
+            stalls.ends = stalls.begins + length_s
+        return stalls.ends - self.now if self.now >= stalls.begins else 0.0
+
+    def _wake(self, device: Device) -> None:
+        """Have a Tick at the node's deadline, a little late as real timers are."""
+        node = device.node
+        if node is None:
+            return
+        device.deadline = node.deadline
+        due = (device.deadline - device.ahead_s) / device.pace
+        if self.now < device.tick_at <= due + LATE_S_MAX:
+            return
+        late_s = max(self.now, due) + self.rng.uniform(0, LATE_S_MAX) - self.now
+        device.tick_at = self.now + late_s
+        self.after(late_s, self._tick, device, device.tick_at)
+
+    def _tick(self, device: Device, at: float) -> None:
+        if device.node is None or device.tick_at != at:
+            return  # it has died, or an earlier one came
+        device.tick_at = device.deadline = -1.0
+        if device.node.deadline <= device.clock(self.now):
+            self.feed(device, Tick())
+        else:
+            self._wake(device)
+
+    def _perform(self, device: Device, effect: Effect) -> None:
+        for watcher in self.watchers:
+            watcher(self, device, effect)
+        match effect:
+            case Publish(message):
+                self._say(device, list(self._listeners[device.id]), message)
+            case Send(to, message):
+                if to in self._listeners[device.id]:
+                    self._say(device, [to], message)
+            case Connect(node):
+                self.after(LINK_S, self._listen, device.id, node)
+            case Disconnect(node):
+                self._listeners[node].pop(device.id, None)
+            case LoadLots(lots, narrow):
+                self._load(device, lots, narrow)
+            case DropLots(lots):
+                device.serving -= set(lots)
+                device.draining |= set(lots)
+                self.after(DRAIN_S, self._answer, device, device.engine, self._dropped, lots)
+            case SwapRoutes(table):
+                device.table = table
+
+    def _say(self, device: Device, listeners: Collection[NodeId], message: Message) -> None:
+        data = encode(message)
+        self._trace.update(f"{self.now:.9f} {device.id} ".encode() + data)
+        event = MessageReceived(device.id, message)
+        device.sent_bytes += len(listeners) * (len(data) + TOPIC_BYTES)
+        device.sent_messages += len(listeners)
+        for listener in listeners:
+            for delay_s in self.network.delays(self.rng):
+                self.after(delay_s, self._arrive, self.devices[listener], event)
+
+    def _arrive(self, to: Device, event: MessageReceived) -> None:
+        if self._reaches(event.sender, to.id):
+            self.feed(to, event)
+
+    def _reaches(self, sender: NodeId, to: NodeId) -> bool:
+        return sender not in self._mute and self._split.get(sender, 0) == self._split.get(to, 0)
+
+    # ---- links -----------------------------------------------------------------------------
+
+    def _listen(self, listener: NodeId, broker: NodeId) -> None:
+        """Listen at a broker; its owner sees the calling card and listens back."""
+        if listener == broker or self.devices[listener].node is None:
+            return
+        fresh = listener not in self._listeners[broker]
+        self._listeners[broker][listener] = None
+        if fresh and broker not in self._listeners[listener]:
+            self.after(LINK_S, self._listen, broker, listener)
+
+    # ---- engines ---------------------------------------------------------------------------
+
+    def _empty(self, device: Device) -> None:
+        device.engine, device.demand = 0, None
+        device.left_memory |= dict.fromkeys(device.serving | device.draining, self.now)
+        for held in (device.serving, device.loading, device.draining, device.changing):
+            held.clear()
+        device.narrow.clear()
+
+    def _answer(
+        self,
+        device: Device,
+        engine: int,
+        done: Callable[[Device, tuple[Lot, ...]], None],
+        lots: tuple[Lot, ...],
+    ) -> None:
+        """`done`, unless that engine has died meanwhile."""
+        if engine and device.engine == engine:
+            done(device, lots)
+
+    def _load(self, device: Device, lots: tuple[Lot, ...], narrow: bool) -> None:
+        assert not (device.loading | device.changing) & set(lots)
+        assert device.demand is not None
+        device.changing |= set(lots) & device.serving
+        device.loading |= set(lots) - device.serving
+        if narrow:
+            device.narrow |= set(lots) - device.serving
+        seconds = len(lots) * device.demand.lot_bytes / (device.spec.disk_mb_per_s * 1e6)
+        self.after(seconds, self._answer, device, device.engine, self._loaded, lots)
+
+    def _loaded(self, device: Device, lots: tuple[Lot, ...]) -> None:
+        device.narrow ^= set(lots) & device.changing
+        device.changing -= set(lots)
+        device.loading -= set(lots)
+        device.serving |= set(lots)
+        device.lots_loaded += len(lots)
+        self.feed(device, LotsLoaded(lots))
+
+    def _dropped(self, device: Device, lots: tuple[Lot, ...]) -> None:
+        device.draining -= set(lots)
+        device.narrow -= set(lots)
+        device.left_memory |= dict.fromkeys(lots, self.now)
+        self.feed(device, LotsDropped(lots))
+
+
+def _ids(seed: int, count: int) -> list[NodeId]:
+    return [
+        NodeId(hashlib.sha256(f"{seed}/{index}".encode()).hexdigest()[:16])
+        for index in range(count)
+    ]
