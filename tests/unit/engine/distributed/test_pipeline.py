@@ -132,14 +132,15 @@ def test_all_stages_compute_at_once(three, monkeypatch, prompts) -> None:
     together, forward = threading.Event(), Rank.forward
 
     def waiting(self, *arguments):
-        if self.layers.start == 2:  # holds the first batch back until the third has begun
+        if self.layers.start == 2 and not together.is_set():  # held until two more have begun
             assert becomes(lambda: len(three[0].scheduler._flights) == 3)
             together.set()
         return forward(self, *arguments)
 
     monkeypatch.setattr(Rank, "forward", waiting)
-    three[0].scheduler.turn()
-    assert becomes(together.is_set)
+    for _ in three:  # earlier batches may have passed the last stage already
+        three[0].scheduler.turn()
+    assert together.is_set()
     monkeypatch.setattr(Rank, "forward", forward)
     three[0].finish()
 
