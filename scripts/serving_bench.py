@@ -114,14 +114,16 @@ def prose(tokens: int) -> str:
 
 
 @contextmanager
-def swarm(count: int, profile: str = "", settings: str = "") -> Iterator[list[Device]]:
+def swarm(
+    count: int, profile: str = "", settings: str = "", **sections: str
+) -> Iterator[list[Device]]:
     """Without a `profile`, one device outside the lab. Of three, any two hold the model."""
     engine = f"{SETTINGS}\n{settings}"
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         if profile:
             budgets = [demo.budget_mb(count, GRANITE) if count > 1 else 1400] * count
             lab = swarm_in_lab(
-                Path(name), budgets, profile, GRANITE, key=demo.new_key(), engine=engine
+                Path(name), budgets, profile, GRANITE, key=demo.new_key(), engine=engine, **sections
             )
             devices = stack.enter_context(lab)
         else:
@@ -218,12 +220,19 @@ def texts(same: bool) -> str:
 
 
 def failover() -> None:
-    for count in 1, 8:
-        with swarm(3, "lan") as devices:
-            expected, found = (after_prose(devices, count, kill) for kill in (False, True))
+    for spans, count in ("false", 1), ("false", 8), ("true", 1):
+        with swarm(3, "lan", swarm=f"spans = {spans}") as devices:
+            expected = after_prose(devices, count, kill=False)
+            mode = "tensor parallel" if "in step" in steps(devices[0]) else "pipeline"
+            found = after_prose(devices, count, kill=True)
         pause_s = max(b - a for each in found for a, b in pairwise(each.at_s[8:]))
         same = [each.text for each in found] == [each.text for each in expected]
-        row(f"one of three killed, {count} streams", f"a pause of {pause_s:.1f} s, {texts(same)}")
+        what = f"one of three killed, {mode}, {count} stream{'s' * (count > 1)}"
+        row(what, f"a pause of {pause_s:.1f} s, {texts(same)}")
+
+
+def steps(device: Device) -> str:
+    return device.status()["engine"]["stats"]["steps"]
 
 
 def after_prose(devices: list[Device], count: int, kill: bool) -> list[Answer]:

@@ -29,7 +29,7 @@ SIZE = {"layers": LAYERS, "hidden": 256, "width": 4096, "context": CONTEXT}
 class RealDevice(Device):
     """With the real engine."""
 
-    def start(self) -> "RealDevice":
+    def start(self, _command=()) -> "RealDevice":
         state = self.folder / "state"
         state.mkdir(mode=0o700, exist_ok=True)
         (state / "calibration.json").write_bytes(demo.calibration(1))
