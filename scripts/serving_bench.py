@@ -236,7 +236,9 @@ def steps(device: Device) -> str:
 
 
 def after_prose(devices: list[Device], count: int, kill: bool) -> list[Answer]:
-    victim, text = max(devices[1:], key=demo.lots_served), prose(2000)
+    """The device that was called most is the one to be killed."""
+    peers, text = devices[0].status()["engine"]["stats"]["peers"], prose(2000)
+    victim = max(devices[1:], key=lambda d: peers.get(d.status()["node"]["me"], {}).get("calls", 0))
 
     def ask(topic: str) -> Answer:
         def then(answer: Answer) -> None:

@@ -298,7 +298,7 @@ class Scheduler:
             return
         now_s = time.monotonic()
         for request in list(self.active):
-            request.setbacks += request.failing_s is None
+            request.setbacks += request.failing_s is None and not isinstance(error, Regroup)
             request.stalled_s = request.stalled_s or max(request.committed_s, began_s)
             request.failing_s = request.failing_s or now_s
             if request.setbacks > SETBACKS_MAX or self._hopeless(request.failing_s, now_s):

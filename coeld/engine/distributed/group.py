@@ -51,9 +51,7 @@ class GroupStage:
         return [min(lengths) for lengths in zip(*found, strict=True)]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
-        partners, held = self._local.partners, self._local.experts.held.bits
-        chosen = partners.group_for(self._layers, held, self._group.devices)
-        if chosen != self._group or self._holdings() != self._formed_for:
+        if self._outdated(batch):
             raise Regroup("the ranks or their shares have changed")
         batch = batch._replace(error=float(np.float32(batch.error)))
         outputs = sum(segment.outputs for segment in batch.segments)
@@ -80,6 +78,16 @@ class GroupStage:
         self._rank.close()
         for peer in self._others:
             peer.close()
+
+    def _outdated(self, batch: Batch) -> bool:
+        """New shares can cost KV cache, so a prefill goes on while its ranks only gain lots."""
+        holdings = self._holdings()
+        if any(then & ~now for then, now in zip(self._formed_for, holdings, strict=True)):
+            return True
+        if not all(segment.outputs for segment in batch.segments):
+            return False
+        chosen = self._local.partners.group_for(self._layers, holdings[0], self._group.devices)
+        return chosen != self._group or holdings != self._formed_for
 
     def _holdings(self) -> list[int]:
         theirs = self._local.partners.held()

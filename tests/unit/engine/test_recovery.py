@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coeld.common.errors import Interrupted, NotCovered, PeerGone
+from coeld.common.errors import Interrupted, NotCovered, PeerGone, Regroup
 from coeld.engine import scheduler
 from coeld.engine.distributed.rank import Rank
 from tests.harness.span_devices import LOTS, A, B, C, Device, gathered, table
@@ -167,3 +167,36 @@ def test_errors_do_not_keep_dropped_experts_in_memory(replicated, monkeypatch, f
         assert held() is None
     finally:
         gc.enable()
+
+
+def test_shares_that_change_again_and_again_do_not_end_a_replay(device, monkeypatch) -> None:
+    asked, prompt, forward = device(A), [7] * 200, Rank.forward
+    expected, left = asked.answer(3, prompt), [*range(4 * scheduler.SETBACKS_MAX)]
+
+    def regrouping(self, batch, *more):
+        """Twice in a row after every first chunk."""
+        if left and (
+            len(left) % 2 or batch.segments[0].position + len(batch.segments[0].keys) > 200
+        ):
+            asked.model.kv.flush()
+            raise Regroup(f"change {left.pop()}")
+        return forward(self, batch, *more)
+
+    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
+    monkeypatch.setattr(scheduler, "RETRY_S", 0.0)
+    monkeypatch.setattr(Rank, "forward", regrouping)
+    assert asked.answer(3, prompt) == expected
+
+
+def test_a_prefill_keeps_its_group_while_a_rank_loads_experts(device, monkeypatch) -> None:
+    asked, owner = device(A, lots=LOTS[2:]), device(B)
+    gathered([asked, owner])
+    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
+    request = asked.submit(prompt=[7] * 500)
+    asked.scheduler.turn()
+    pipeline = asked.scheduler.pipeline
+    asked.model.experts.load(LOTS[1:2])
+    asked.scheduler.turn()
+    assert (asked.scheduler.pipeline, request.computed) == (pipeline, 2 * scheduler.CHUNK_TOKENS)
+    asked.finish()
+    assert request.listener.tokens == device(C).answer(prompt=[7] * 500)
