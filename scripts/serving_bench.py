@@ -13,6 +13,7 @@ One device has two threads. Several have one thread each, on an emulated network
 import argparse
 import json
 import os
+import re
 import sys
 import tempfile
 import time
@@ -115,7 +116,7 @@ def prose(tokens: int) -> str:
 
 @contextmanager
 def swarm(
-    count: int, profile: str = "", settings: str = "", **sections: str
+    count: int, profile: str = "", settings: str = "", **lab_options
 ) -> Iterator[list[Device]]:
     """Without a `profile`, one device outside the lab. Of three, any two hold the model."""
     engine = f"{SETTINGS}\n{settings}"
@@ -123,7 +124,13 @@ def swarm(
         if profile:
             budgets = [demo.budget_mb(count, GRANITE) if count > 1 else 1400] * count
             lab = swarm_in_lab(
-                Path(name), budgets, profile, GRANITE, key=demo.new_key(), engine=engine, **sections
+                Path(name),
+                budgets,
+                profile,
+                GRANITE,
+                key=demo.new_key(),
+                engine=engine,
+                **lab_options,
             )
             devices = stack.enter_context(lab)
         else:
@@ -220,10 +227,12 @@ def texts(same: bool) -> str:
 
 
 def failover() -> None:
-    for spans, count in ("false", 1), ("false", 8), ("true", 1):
-        with swarm(3, "lan", swarm=f"spans = {spans}") as devices:
+    """Devices with a quota form a group of three; with whole cores two suffice on two cores."""
+    for spans, cpu, count in ("false", 0.6, 1), ("false", 0.6, 8), ("false", 0, 1), ("true", 0, 1):
+        with swarm(3, "lan", swarm=f"spans = {spans}", cpu=cpu) as devices:
             expected = after_prose(devices, count, kill=False)
-            mode = "tensor parallel" if "in step" in steps(devices[0]) else "pipeline"
+            ranks = re.search(r"(\d+) devices in step", steps(devices[0]))
+            mode = f"{ranks[1]} tensor-parallel ranks" if ranks else "pipeline"
             found = after_prose(devices, count, kill=True)
         pause_s = max(b - a for each in found for a, b in pairwise(each.at_s[8:]))
         same = [each.text for each in found] == [each.text for each in expected]

@@ -83,6 +83,8 @@ class Scheduler:
         """What a token of a lone request takes, smoothed; 0: none was decoded."""
         self.turned_s = float("-inf")
         """When the last batch came back."""
+        self._regrouped_s = float("-inf")
+        """Changing shares show that the swarm is at work, and renew the patience."""
         self._flights: deque[Flight] = deque()
         self._route: Route | None = None
         """To resume on; None: the present one."""
@@ -293,10 +295,11 @@ class Scheduler:
             self._router.failed(error.node, error)
         if not isinstance(error, Interrupted | CacheFull):
             self._route = None
-        self._failures += 1
-        if self._failures == 1 and isinstance(error, Regroup):
-            return
-        now_s = time.monotonic()
+        self._failures, now_s = self._failures + 1, time.monotonic()
+        if isinstance(error, Regroup):
+            self._regrouped_s = now_s
+            if self._failures == 1:
+                return
         for request in list(self.active):
             request.setbacks += request.failing_s is None and not isinstance(error, Regroup)
             request.stalled_s = request.stalled_s or max(request.committed_s, began_s)
@@ -320,7 +323,7 @@ class Scheduler:
         return True
 
     def _hopeless(self, since_s: float, now_s: float) -> bool:
-        renewed_s = max(since_s, self._board.moved_s) + self.patience_s
+        renewed_s = max(since_s, self._board.moved_s, self._regrouped_s) + self.patience_s
         over = now_s >= min(renewed_s, since_s + PATIENCES_MAX * self.patience_s)
         return over and self._failures >= ATTEMPTS_MIN
 

@@ -17,6 +17,7 @@ import numpy as np
 from coeld.common.compression.rows import Rows, kl_of_all_reduces, kl_of_thinning
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, Regroup
 from coeld.common.routes import Group
+from coeld.common.shares import layer_bits
 from coeld.engine.batch import Batch, Opening, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peer
@@ -90,8 +91,11 @@ class GroupStage:
         return chosen != self._group or holdings != self._formed_for
 
     def _holdings(self) -> list[int]:
-        theirs = self._local.partners.held()
-        return [self._local.experts.held.bits, *(theirs.get(n, 0) for n in self._group.devices[1:])]
+        """Each rank's lots of this stage's layers."""
+        partners = self._local.partners
+        held = partners.held() | {partners.me: self._local.experts.held.bits}
+        layers = layer_bits(self._layers, partners.experts)
+        return [held.get(node, 0) & layers for node in self._group.devices]
 
     def _form(self, opened: contextlib.ExitStack) -> Mesh:
         local, layers, others = self._local, self._layers, self._others

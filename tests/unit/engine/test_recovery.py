@@ -3,7 +3,7 @@
 import gc
 import socket
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -200,3 +200,22 @@ def test_a_prefill_keeps_its_group_while_a_rank_loads_experts(device, monkeypatc
     assert (asked.scheduler.pipeline, request.computed) == (pipeline, 2 * scheduler.CHUNK_TOKENS)
     asked.finish()
     assert request.listener.tokens == device(C).answer(prompt=[7] * 500)
+
+
+@pytest.mark.parametrize("changes", [5, 99])
+def test_changing_shares_renew_the_patience_up_to_its_end(device, monkeypatch, changes) -> None:
+    asked, forward = device(A), Rank.forward
+    expected, asked.scheduler.patience_s = asked.answer(), 2
+    clock = SimpleNamespace(waited_s=0, monotonic=lambda: 1e9 + clock.waited_s)
+    monkeypatch.setattr(scheduler, "time", clock)
+    meanwhile(asked, lambda: None)
+
+    def regrouping(*arguments):
+        if clock.waited_s < changes:
+            clock.waited_s += 1
+            raise Regroup("again")
+        return forward(*arguments)
+
+    monkeypatch.setattr(Rank, "forward", regrouping)
+    with pytest.raises(NotCovered) if changes == 99 else nullcontext():
+        assert asked.answer() == expected
