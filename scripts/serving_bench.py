@@ -116,7 +116,7 @@ def prose(tokens: int) -> str:
 
 @contextmanager
 def swarm(
-    count: int, profile: str = "", settings: str = "", **lab_options
+    count: int, profile: str = "", settings: str = "", **sections: str
 ) -> Iterator[list[Device]]:
     """Without a `profile`, one device outside the lab. Of three, any two hold the model."""
     engine = f"{SETTINGS}\n{settings}"
@@ -130,7 +130,7 @@ def swarm(
                 GRANITE,
                 key=demo.new_key(),
                 engine=engine,
-                **lab_options,
+                **sections,
             )
             devices = stack.enter_context(lab)
         else:
@@ -227,9 +227,9 @@ def texts(same: bool) -> str:
 
 
 def failover() -> None:
-    """Devices with a quota form a group of three; with whole cores two suffice on two cores."""
-    for spans, cpu, count in ("false", 0.6, 1), ("false", 0.6, 8), ("false", 0, 1), ("true", 0, 1):
-        with swarm(3, "lan", swarm=f"spans = {spans}", cpu=cpu) as devices:
+    """The devices choose their own placement, so each row says which it was."""
+    for spans, count in ("false", 1), ("false", 8), ("true", 1):
+        with swarm(3, "lan", swarm=f"spans = {spans}") as devices:
             expected = after_prose(devices, count, kill=False)
             ranks = re.search(r"(\d+) devices in step", steps(devices[0]))
             mode = f"{ranks[1]} tensor-parallel ranks" if ranks else "pipeline"
