@@ -5,7 +5,7 @@ checkpoint must be used, none may be missing. With --check nothing is written; t
 compared with new ones, and the checkpoint is saved once more by transformers, in small shards, and
 read back through coeld's own reader.
 
-`granite` is the released model (a 2.7 GB download, 6 GB of memory): tests/golden/granite.npz
+`trained` is Granite 3.1 as released (a 2.7 GB download, 6 GB of memory): tests/golden/granite.npz
 holds its most likely next tokens and their log-probabilities at each position of a text.
 """
 
@@ -72,7 +72,7 @@ def granite(source: str, check: bool) -> float:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("families", nargs="*", default=[*FAMILIES, "granite"], metavar="FAMILY")
+    parser.add_argument("families", nargs="*", default=[*FAMILIES, "trained"], metavar="FAMILY")
     parser.add_argument("--granite", default=GRANITE, metavar="FOLDER", help="a local copy")
     parser.add_argument("--check", action="store_true", help="compare, write nothing")
     args = parser.parse_args()
@@ -81,7 +81,7 @@ def main() -> int:
     print(f"torch {torch.__version__}, transformers {transformers.__version__}")
     worst = 0.0
     for name in args.families:
-        if name == "granite":
+        if name == "trained":
             worst = max(worst, granite(args.granite, args.check))
             continue
         with tempfile.TemporaryDirectory() as scratch:

@@ -75,6 +75,8 @@ def _tensors(name: str) -> Arrays:
 
 ARCHITECTURES = {
     "llama": "llama",
+    "mistral": "llama",
+    "granite": "granite",
     "qwen2": "qwen2",
     "qwen3": "qwen3",
     "mixtral": "llama",
@@ -84,6 +86,7 @@ ARCHITECTURES = {
     "granitemoe": "granitemoe",
     "gpt_oss": "gpt-oss",
 }
+PERMUTED = "llama", "granite", "granitemoe"
 KEYS = {
     "num_hidden_layers": "block_count",
     "max_position_embeddings": "context_length",
@@ -180,7 +183,7 @@ def _layer(name: str, layer: Arrays, config: dict[str, Any]) -> Arrays:
         if ".experts." in stem:
             stacks.setdefault(PARTS[stem.rpartition(".")[2]], []).append(value)
         elif stem in NAMES:
-            if name in ("llama", "mixtral", "granitemoe") and stem[-6:] in ("q_proj", "k_proj"):
+            if ARCHITECTURES[name] in PERMUTED and stem[-6:] in ("q_proj", "k_proj"):
                 heads = "num_attention_heads" if stem[-6] == "q" else "num_key_value_heads"
                 value = _permuted(value, config[heads])
             found[f"{NAMES[stem]}.{end}"] = value

@@ -20,7 +20,7 @@ from tests.harness.tiny_files import write_gguf
 
 GOLDEN = Path(__file__).with_name("families")
 NAMES = sorted(FAMILIES)
-UNSAID = {"qwen2": 16, "mixtral": 24}
+UNSAID = {"qwen2": 16, "mixtral": 24, "mistral": 20}
 """Windows that GGUF files of these families cannot express: only the tokens before are the same."""
 
 

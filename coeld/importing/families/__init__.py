@@ -10,8 +10,10 @@ from coeld.common.errors import UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, Kind
 from coeld.importing.families import (
     gpt_oss,
+    granite,
     granite_moe,
     llama,
+    mistral,
     mixtral,
     olmoe,
     qwen2,
@@ -24,6 +26,8 @@ from coeld.importing.families.family import Family
 
 FAMILIES: Final[tuple[Family, ...]] = (
     llama.FAMILY,
+    mistral.FAMILY,
+    granite.FAMILY,
     qwen2.FAMILY,
     qwen3.FAMILY,
     mixtral.FAMILY,

@@ -1,29 +1,21 @@
-"""Granite-MoE, without and with a shared expert: llama with routed experts and four multipliers.
+"""Granite-MoE, without and with a shared expert: Granite with routed experts.
 
-A softmax over the chosen experts' logits, which is a softmax over all, renormalised. What attention
-and experts add to the residual is multiplied by `residual_multiplier`, logits are divided by
-`logits_scaling`: both are folded into weights. Hugging Face keeps gate and up of all experts of a
-layer in one tensor, gate's rows first.
+A softmax over the chosen experts' logits, which is a softmax over all, renormalised. Hugging Face
+keeps gate and up of all experts of a layer in one tensor, gate's rows first.
 """
 
+from dataclasses import replace
+
 from coeld.common.store.shape import Routing
+from coeld.importing.families import granite
 from coeld.importing.families.family import Expert, Family, Source, Traits
 from coeld.importing.families.settings import Settings
 
 
 def read(settings: Settings) -> Traits:
     shared = settings.value("shared_intermediate_size", "expert_shared_feed_forward_length")
-    return Traits(
-        biases=settings.attention_biases(),
-        permuted=True,
-        # GGUF's attention.scale 0 or absent: llama.cpp takes 1 / sqrt(head_dim).
-        attention_scale=settings.number("attention_multiplier", "attention.scale", 1.0)
-        if not settings.gguf or settings.value("", "attention.scale")
-        else None,
-        embedding_scale=settings.number("embedding_multiplier", "embedding_scale", 1.0),
-        residual_scale=settings.number("residual_multiplier", "residual_scale", 1.0),
-        logits_scale=1 / settings.number("logits_scaling", "logit_scale", 1.0),
-        width=settings.count("intermediate_size", "feed_forward_length"),
+    return replace(
+        granite.read(settings),
         routing=Routing("softmax", renormalise=True),
         experts=settings.count("num_local_experts", "expert_count"),
         top_k=settings.count("num_experts_per_tok", "expert_used_count"),

@@ -25,7 +25,7 @@ from tests.harness.tiny_checkpoints import golden_tokens
 
 GOLDEN = Path(__file__).parents[2] / "golden/families"
 NAMES = sorted(ARCHITECTURES)
-UNSAID = {"qwen2": 16, "mixtral": 24}
+UNSAID = {"qwen2": 16, "mixtral": 24, "mistral": 20}
 """Windows that GGUF files of these families cannot express: only the tokens before are the same."""
 BOTH = [huggingface, gguf_spelling]
 
@@ -332,7 +332,7 @@ def test_other_families_have_windows_without_saying_so(name: str) -> None:
 @pytest.mark.parametrize("found", ["mamba", 3, None])
 def test_an_unknown_family_is_answered_with_the_known_ones(kind: Any, found: Any) -> None:
     checkpoint = MemoryCheckpoint(kind, {"general.architecture": found, "model_type": found}, {})
-    with pytest.raises(UnsupportedModel, match=r"coeld runs gpt.oss, granitemoe.*qwen3.?moe"):
+    with pytest.raises(UnsupportedModel, match=r"coeld runs .*gpt.oss, granite.*qwen3.?moe"):
         blueprint(checkpoint)
 
 
