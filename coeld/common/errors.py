@@ -139,6 +139,10 @@ class CacheFull(PeerRefused):
     """A device has no memory for more KV pages."""
 
 
+class DiskFailed(PeerRefused):
+    """A device cannot read an offloaded expert."""
+
+
 class Interrupted(PeerRefused):
     """A stage has lost a rank. Another attempt on the same route forms a new group."""
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from coeld.common.errors import PeerError
-from coeld.common.ids import NodeId
+from coeld.common.ids import Lot, NodeId
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
@@ -19,11 +19,12 @@ from coeld.engine.distributed.mesh import Meetings
 from coeld.engine.distributed.partners import Partners
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
-from coeld.engine.memory.budget import limit_kv_cache
+from coeld.engine.memory.budget import share_memory
 from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.runner import Runner
+from coeld.engine.offload.offloader import UNLIMITED, Offloader
 from coeld.engine.scheduler import Scheduler
 from coeld.engine.text.tokenizer import Text
 
@@ -56,9 +57,12 @@ class OpenModel:
         self.kv_setting_bytes = 0
         """engine.kv_cache_mb."""
         self.experts = ExpertSet(manifest, store, self.is_answering)
+        self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
         me = self.peers.introduction.node
         self.partners = Partners(me, shape.layers, shape.experts, self.board, self._failed)
-        self.local = Local(self.runner, self.experts, self.kv, self.partners, self.peers)
+        self.local = Local(
+            self.runner, self.experts, self.kv, self.partners, self.peers, self.offloader
+        )
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
 
     def is_answering(self) -> bool:
@@ -67,19 +71,34 @@ class OpenModel:
         flowing = time.monotonic() - self.scheduler.turned_s < FLOWING_S
         return flowing and any(r.stalled_s is None for r in list(self.scheduler.active))
 
-    def hold_everything(self, narrow: Collection[int] = ()) -> None:
+    def load(self, lots: Collection[Lot], narrow: bool = False, lazy: bool = False) -> None:
+        """Serve these lots, from disk if they do not fit. `lazy`: from disk at first in any case.
+        Raises LotsDamaged, OSError."""
+        offloaded = not narrow and self.offloader.offloads(lots, lazy)
+        self.kv.trim(self.experts.bytes_to_load(lots, offloaded))  # weights come first
+        if offloaded:
+            self.offloader.load(lots)
+        else:
+            self.experts.load(lots, narrow)
+
+    def hold_everything(self, narrow: Collection[int] = (), budget_bytes: int = UNLIMITED) -> None:
         """Load all experts: one device. Those of `narrow` layers are held in fewer bits.
         Raises ModelError."""
-        lots = self.manifest.demand().lots()
-        self.experts.load(lot for lot in lots if lot.layer not in narrow)
-        self.experts.load((lot for lot in lots if lot.layer in narrow), narrow=True)
+        lots, self.offloader.budget_bytes = self.manifest.demand().lots(), budget_bytes
+        self.load([lot for lot in lots if lot.layer in narrow], narrow=True)
+        self.measure_memory()
+        self.load([lot for lot in lots if lot.layer not in narrow])
+        self.measure_memory()
+        self.offloader.settle()
 
     def welcome(self, connection: Connection) -> Worker:
         return Worker(self.local, self._meetings, connection)
 
     def measure_memory(self) -> None:
-        """Give the KV cache what is available now. Any thread."""
-        limit_kv_cache(self.kv, self.manifest, self.mapped_bytes, self.kv_setting_bytes)
+        """Give the KV cache and the expert pool what is available now. Any thread."""
+        share_memory(
+            self.kv, self.offloader, self.manifest, self.mapped_bytes, self.kv_setting_bytes
+        )
 
     def _failed(self, node: NodeId, error: PeerError) -> None:
         self.peers.count_failure(node, error)
@@ -88,7 +107,7 @@ class OpenModel:
     @property
     def weights_bytes(self) -> int:
         unsharded = sum(tensor_bytes(ref) - attention_bytes(ref) for ref in self.manifest.trunk)
-        return unsharded + self.experts.bytes + self.mapped_bytes
+        return unsharded + self.experts.bytes + self.offloader.pool.bytes + self.mapped_bytes
 
     @property
     def mapped_bytes(self) -> int:

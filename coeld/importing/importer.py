@@ -123,7 +123,7 @@ class _Import:
     def _key(self) -> str:
         """Of everything that the blobs depend on."""
         options = self._precision.bits, self._precision.trunk_bits, self._blueprint.slices
-        store_format = 4 if self._shape.stripes > 1 else 3
+        store_format = "4, by stripe" if self._shape.stripes > 1 else 3
         parts = (store_format, self._checkpoint.fingerprint(), *options)
         return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 

@@ -6,14 +6,13 @@ from typing import Any, Final
 import numpy as np
 
 from coeld.common.store.onnx_blobs import Blob, Weights, expert_blob
-from coeld.common.store.shape import Shape
+from coeld.common.store.shape import DOWN_BIASES, Shape
 from coeld.common.store.slices import biased_stripe
 from coeld.common.store.tiles import Tiled
 from coeld.importing.families.drawing import Blueprint
 
 NEURON_AXES: Final = {"gate": 0, "up": 0, "down": 1, "fc1": 1, "fc2": 2}
 """Of the tensors of each matrix."""
-DOWN_BIASES: Final = "down.b", "fc2.b"
 
 
 def lot_blobs(plan: Blueprint, parts: Iterable[Weights]) -> Iterator[Blob]:

@@ -1,19 +1,47 @@
 """How fast the disk reads that holds the models.
 
-It is measured at each start on the largest file that is there, which the kernel is told to forget
-first. Without a file worth measuring nothing is known.
+It is measured at each start on the largest file that is there, past the page cache. Without a file
+worth measuring nothing is known.
 """
 
+import errno
 import mmap
 import os
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-MEASURE_BYTES: Final = 16_000_000
+MEASURE_BYTES: Final = 16 << 20
 """Read to measure: half a second of a slow card."""
 FILE_BYTES_MIN: Final = 1 << 20
 """Smaller files tell more of seeking than of reading."""
+
+
+@contextmanager
+def open_uncached(path: Path) -> Iterator[int]:
+    """A descriptor for reads in whole blocks that neither use nor fill the page cache, and that
+    write no access time, as far as the file system and the file's owner allow. Raises OSError."""
+    file, direct = _open(path, os.O_DIRECT | os.O_NOATIME)
+    try:
+        if not direct:
+            os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+        yield file
+        if not direct:
+            os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+    finally:
+        os.close(file)
+
+
+def _open(path: Path, flags: int) -> tuple[int, bool]:
+    try:
+        return os.open(path, os.O_RDONLY | flags), bool(flags & os.O_DIRECT)
+    except OSError as exc:
+        refused = {errno.EINVAL: os.O_DIRECT, errno.EPERM: os.O_NOATIME}.get(exc.errno or 0, 0)
+        if not flags & refused:
+            raise
+        return _open(path, flags & ~refused)
 
 
 def read_mb_per_s(store_dir: Path) -> int:
@@ -23,13 +51,10 @@ def read_mb_per_s(store_dir: Path) -> int:
         if size < FILE_BYTES_MIN:
             return 0
         # Mapped: the allocator would keep that much for good, once for each thread that measures.
-        with (
-            path.open("rb", buffering=0) as file,
-            mmap.mmap(-1, MEASURE_BYTES, mmap.MAP_PRIVATE) as buffer,
-        ):
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with open_uncached(path) as file, mmap.mmap(-1, MEASURE_BYTES, mmap.MAP_PRIVATE) as buffer:
+            buffer[:: mmap.PAGESIZE] = bytes(MEASURE_BYTES // mmap.PAGESIZE)  # page faults first
             began = time.perf_counter()
-            count = file.readinto(buffer) or 0
+            count = os.preadv(file, [buffer], 0)
             return max(1, int(count / (time.perf_counter() - began) / 1e6))
     except (OSError, ValueError):
         return 0  # no store yet, an empty one, or a disk that fails: who needs it will say so

@@ -9,13 +9,16 @@ keep it, sha256 decides.
 
 import hashlib
 import os
-import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from typing import Final
 
+from zlib_ng import zlib_ng
+
+crc32: Final = zlib_ng.crc32
+"""As zlib's, but with the processor's instructions for it."""
 ATTRIBUTE: Final = "user.coeld.crc32"
 PIECE_BYTES: Final = 1 << 20
 """Read and added up at a time: it is still in the processor's cache."""
@@ -36,7 +39,7 @@ def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool
     """Read a file, into pieces of memory that add up to it if there are any: is it unaltered?
     Raises OSError."""
     with FileIO(path) as file:
-        kept, found = _kept(file), 0
+        kept, found = _kept(file.fileno()), 0
         if not memory:
             return (kept is not None and _crc32(file) == kept) or file_sha256(path) == sha256
         for piece in memory:
@@ -46,6 +49,11 @@ def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool
     return found == kept or _sha256(memory) == sha256
 
 
+def is_sound_copy(file: int, content: memoryview, sha256: str) -> bool:
+    """The same of what has been read from an open file."""
+    return crc32(content) == _kept(file) or _sha256([content]) == sha256
+
+
 def _sha256(pieces: Sequence[memoryview]) -> str:
     digest = hashlib.sha256()
     for piece in pieces:
@@ -53,9 +61,9 @@ def _sha256(pieces: Sequence[memoryview]) -> str:
     return digest.hexdigest()
 
 
-def _kept(file: FileIO) -> int | None:
+def _kept(file: int) -> int | None:
     with suppress(OSError, ValueError):
-        return int(os.getxattr(file.fileno(), ATTRIBUTE))
+        return int(os.getxattr(file, ATTRIBUTE))
     return None
 
 
@@ -64,6 +72,6 @@ def _crc32(file: FileIO, memory: memoryview | None = None, found: int = 0) -> in
     at = 0
     buffer = memoryview(bytearray(PIECE_BYTES)) if memory is None else memory
     while got := file.readinto(buffer[at : at + PIECE_BYTES]):
-        found = zlib.crc32(buffer[at : at + got], found)
+        found = crc32(buffer[at : at + got], found)
         at += got if memory is not None else 0
     return found

@@ -13,6 +13,7 @@ with that one initializer.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from types import MappingProxyType
 from typing import Any, Final
 
 import numpy as np
@@ -23,7 +24,7 @@ from coeld.common.store import onnx_messages
 from coeld.common.store.layouts import LAYOUTS, TILE_ROWS
 from coeld.common.store.onnx_messages import FLOAT, FLOAT16, Node, Value, varint
 from coeld.common.store.onnx_tiled import TiledGraph
-from coeld.common.store.shape import ALIGN, PAGE, Activation, Form, Shape, TensorRef
+from coeld.common.store.shape import ALIGN, DOWN, PAGE, Activation, Form, Shape, TensorRef
 from coeld.common.store.tiles import Tiled
 
 Weights = Mapping[str, Any]
@@ -34,6 +35,9 @@ ACCURACY: Final = 4
 """Activations are quantised to int8 per block: several times faster than float32."""
 FLOAT_BITS: Final = 32
 FLOAT_FORM: Final = Form(FLOAT_BITS, 0)
+
+BY_STRIPE: Final = ".by_stripe"
+"""Ends the name of an initializer that the graph reorders first."""
 
 MICROSOFT: Final = "com.microsoft"
 OPSETS: Final = {"": 21, MICROSOFT: 1}
@@ -55,9 +59,20 @@ class Blob:
 
 def expert_blob(weights: Weights, shape: Shape) -> Blob:
     """x (n, H) and gate (n, 1) to y (n, H), the expert's output times the gate."""
-    if "fc1.w" in weights:
-        return append_weights(_expert_model(shape, _expert_nodes(weights, shape), {}), weights)
-    return append_weights(_tiled_expert_model(shape, tuple(_refs(weights).items())), weights)
+    stripes, tiled = shape.stripes, "fc1.w" not in weights
+    if tiled:
+        model = _tiled_expert_model(shape, tuple(_refs(weights).items()))
+    else:
+        model = _expert_model(shape, _expert_nodes(weights, shape), {}, _refs(weights))
+    down = {name: describe(weights[name])[0] for name in DOWN if name in weights and stripes > 1}
+    return append_weights(
+        model, weights, {n: by_stripe(a, tiled, stripes) for n, a in down.items()}
+    )
+
+
+def by_stripe(down: NDArray[Any], tiled: bool, stripes: int) -> NDArray[Any]:
+    """A view (stripes, rows, columns) of a tensor in DOWN."""
+    return down.reshape(down.shape[0 if tiled else 1], stripes, -1).swapaxes(0, 1)
 
 
 def _refs(weights: Weights) -> dict[str, TensorRef]:
@@ -69,10 +84,17 @@ def _tiled_expert_model(shape: Shape, tensors: tuple[tuple[str, TensorRef], ...]
     """Cached: serializing the graph takes as long as converting a small expert."""
     graph = TiledGraph(dict(tensors))
     graph.expert("x", "gate", shape.activation, "y")
-    return _expert_model(shape, graph.nodes, graph.constants)
+    return _expert_model(shape, graph.nodes, graph.constants, dict(tensors))
 
 
-def _expert_model(shape: Shape, nodes: list[Node], constants: Weights) -> bytes:
+def _expert_model(
+    shape: Shape, nodes: list[Node], constants: Weights, tensors: Mapping[str, TensorRef]
+) -> bytes:
+    for name in (name for name in DOWN if name in tensors and shape.stripes > 1):
+        rows, sizes = f"{name}.rows", f"{name}.shape"
+        transposed = Node("Transpose", [name + BY_STRIPE], [rows], attributes={"perm": [1, 0, 2]})
+        nodes = [transposed, Node("Reshape", [rows, sizes], [name]), *nodes]
+        constants = {**constants, sizes: np.array(tensors[name].shape, np.int64)}
     inputs = [_floats("x", "n", shape.hidden), _floats("gate", "n", 1)]
     outputs = [_floats("y", "n", shape.hidden)]
     return onnx_messages.model("expert", nodes, inputs, outputs, OPSETS, constants)
@@ -182,22 +204,22 @@ def describe(weight: Tiled | NDArray[Any]) -> tuple[NDArray[Any], TensorRef]:
     return weight, TensorRef("uint8" if weight.dtype == np.uint8 else "float32", weight.shape, 0)
 
 
-def append_weights(model: bytes, weights: Weights) -> Blob:
-    """The serialised model with the weights as initializers."""
+def append_weights(model: bytes, weights: Weights, striped: Weights = MappingProxyType({})) -> Blob:
+    """The serialised model with the weights as initializers; some are stored as in `striped`."""
     pieces: list[bytes | memoryview] = [model]
     at = len(model)
     refs = {}
     for name, weight in weights.items():
         value, ref = describe(weight)
-        raw = np.ascontiguousarray(value, value.dtype.newbyteorder("<"))
-        tensor = onnx_messages.tensor(name, raw.dtype, raw.shape)
+        raw = np.ascontiguousarray(striped.get(name, value), value.dtype.newbyteorder("<"))
+        tensor = onnx_messages.tensor(name + BY_STRIPE * (name in striped), raw.dtype, raw.shape)
         tensor += TENSOR_RAW_DATA + varint(raw.nbytes)
         initializer = GRAPH_INITIALIZER + varint(len(tensor) + raw.nbytes) + tensor
         head = MODEL_GRAPH + varint(len(initializer) + raw.nbytes) + initializer
         paged = raw.nbytes >= PAGE and raw.nbytes % PAGE == 0 and not ref.layout
         pad = _padding(at + len(head), PAGE if paged else ALIGN)
         at += len(pad) + len(head)
-        refs[name] = replace(ref, offset=at)
+        refs[name] = replace(ref, offset=at, by_stripe=name in striped)
         pieces += [pad, head, raw.reshape(-1).view(np.uint8).data]
         at += raw.nbytes
     return Blob(pieces, refs)

@@ -56,6 +56,10 @@ NARROW_BITS: Final = 4
 SHARDED: Final = ("qkv.", "q.", "k.", "v.", "o.", "shared_gate.", "shared_up.", "shared_down.")
 """How the names of those tensors of a trunk layer begin that lots carry (coeld.common.shares)."""
 
+DOWN: Final = "down.w", "fc2.w", "fc2.s"
+"""Tensors of an expert whose columns are its neurons."""
+DOWN_BIASES: Final = "down.b", "fc2.b"
+
 BYTES_PER_DTYPE: Final = {"uint8": 1, "bfloat16": 2, "float32": 4}
 
 NUMBER_MAX: Final = 1 << 40
@@ -82,6 +86,8 @@ class TensorRef(Record, frozen=True, omit_defaults=True):
     """Of a tiled matrix."""
     multiplier: Factor = 1.0
     """Of all weights of a tiled matrix."""
+    by_stripe: bool = False
+    """Its columns are stored stripe after stripe, so that one stripe can be read alone."""
 
     @property
     def bytes(self) -> int:

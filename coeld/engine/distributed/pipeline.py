@@ -82,7 +82,7 @@ def local_stage(local: Local, layers: range, resume: bool, guest: bool = False) 
     former = partners.recent.get(layers) if resume else None
     group = partners.group_for(layers, held, former) or partners.group_for(layers, held)
     if group is None:
-        raise PeerRefused("some have no owner that answers")
+        raise PeerRefused(local.offloader.trouble or "some have no owner that answers")
     partners.recent[layers] = group.devices
     if len(group.devices) == 1:
         return Rank(local, layers, None, guest)

@@ -4,6 +4,7 @@ Alone, a rank is the whole stage. In a group, its kernels all-reduce with the ot
 layer (coeld.engine.distributed.mesh).
 """
 
+import contextlib
 import time
 import traceback
 from collections.abc import Sequence
@@ -20,6 +21,7 @@ from coeld.engine.distributed.partners import Partners
 from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.runner import Runner
+from coeld.engine.offload.offloader import Offloader
 
 
 class Local(NamedTuple):
@@ -30,6 +32,7 @@ class Local(NamedTuple):
     kv: KVCache
     partners: Partners
     peers: Peers
+    offloader: Offloader
 
 
 class Rank:
@@ -76,7 +79,10 @@ class Rank:
         if hidden is None:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
         longest = max(each.position + len(each.keys) for each in segments)
-        out = runner.forward(self.layers, hidden, told, longest, _output_rows(segments) or [0])
+        rows = _output_rows(segments)
+        paging = self._local.offloader.paging if held.offloaded else _all_resident
+        with paging(len(rows) if len(rows) == len(hidden) else 0) as told.pager:
+            out = runner.forward(self.layers, hidden, told, longest, rows or [0])
         if self._mesh:
             self._mesh.end()
         return out
@@ -121,6 +127,10 @@ class Rank:
         rebuild, table.rebuild = table.rebuild, False
         pages = table.addresses.ctypes.data
         return pages, segment.position, len(segment.keys), rebuild, bool(table.share.saved)
+
+
+def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:
+    return contextlib.nullcontext(0)
 
 
 def _output_rows(segments: Sequence[Segment]) -> list[int]:

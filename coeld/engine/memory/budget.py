@@ -1,7 +1,8 @@
 """How much memory the KV cache may take, and how long a request may therefore be.
 
 Weights come first. The KV cache gets what is still available to this process, in its control
-group if it has one, less the buffers of a batch and the mapped head.
+group if it has one, less the buffers of a batch and the mapped head. Where experts are offloaded,
+it may take up to half of their pool.
 """
 
 from typing import Final
@@ -10,6 +11,7 @@ from coeld.common.facts import buffer_bytes
 from coeld.common.host.memory import read_memory
 from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import KVCache
+from coeld.engine.offload.offloader import Offloader
 from coeld.engine.text.tokenizer import Context
 
 SHARED_TOKENS_MAX: Final = 1 << 17
@@ -22,11 +24,14 @@ PAGES_MIN: Final = 4
 """Of the KV cache, however little memory is available."""
 
 
-def limit_kv_cache(kv: KVCache, manifest: Manifest, mapped_bytes: int, setting_bytes: int) -> None:
+def share_memory(
+    kv: KVCache, offloader: Offloader, manifest: Manifest, mapped_bytes: int, setting_bytes: int
+) -> None:
     """Measure anew, and evict what is too much. `setting_bytes`: engine.kv_cache_mb, or 0."""
     memory = read_memory()
     spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape.hidden)
-    limit = max(kv.bytes + spare, PAGES_MIN * kv.layouts[16].saved)
+    shared = kv.bytes + offloader.bytes + spare
+    limit = max(shared - offloader.limit(shared), PAGES_MIN * kv.layouts[16].saved)
     kv.limit_bytes = min(limit, setting_bytes or limit)
     kv.cached_bytes_max = setting_bytes or int(memory.total_bytes * CACHE_SHARE)
     kv.trim()

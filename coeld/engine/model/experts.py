@@ -1,4 +1,5 @@
-"""The lots this device holds in memory: experts, and what they carry (coeld.common.shares).
+"""The lots this device holds: experts, and what they carry (coeld.common.shares). Of an offloaded
+lot only the latter is in memory (coeld.engine.offload).
 
 What is held is a value with tables of addresses; when a lot comes or goes, there is another. A pass
 keeps the one that it began with, and with it the weights. Threads: the loader changes the set, the
@@ -6,8 +7,10 @@ decoder and the peers' connections run it.
 """
 
 import threading
+import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 
 import numpy as np
 
@@ -37,11 +40,18 @@ class Held:
     """What is in memory at one time. Never changed: there is another instead."""
 
     def __init__(
-        self, weights: Mapping[Lot, Sequence[Weights]], lots: int, experts: Table, shards: Table
+        self,
+        weights: Mapping[Lot, Sequence[Weights]],
+        lots: int,
+        experts: Table,
+        shards: Table,
+        offloaded: Mapping[Lot, int],
     ) -> None:
         """A layer has so many `lots`."""
         self.weights = weights
-        """Of each lot its expert, then what it carries."""
+        """Of each lot its expert, unless that is offloaded, then what it carries."""
+        self.offloaded = offloaded
+        """With the bytes of their experts. Their rows of `experts` are zeros."""
         self.experts, self.shards = experts, shards
         """(layers, count, PART_FIELDS); rows of what is not here are of no use. A lot has a row
         for each of its stripes. The slices of a shared expert follow the other experts."""
@@ -49,6 +59,19 @@ class Held:
         counts = Counter(lot.layer for lot in weights)
         self.whole = frozenset(layer for layer in counts if counts[layer] == lots)
         """Layers."""
+
+    @cached_property
+    def resident(self) -> dict[Lot, Weights]:
+        return {lot: parts[0] for lot, parts in self.weights.items() if lot not in self.offloaded}
+
+    @cached_property
+    def resident_bytes(self) -> int:
+        return sum(tensor_bytes(expert.ref) for expert in {*self.resident.values()})
+
+    @cached_property
+    def expert_bytes(self) -> int:
+        """If all were resident."""
+        return self.resident_bytes + sum(self.offloaded.values())
 
 
 class ExpertSet:
@@ -64,8 +87,11 @@ class ExpertSet:
         parts = (part for lot in lots for part in self._parts(lot))
         self._memory = Memory(store, parts, shape.stripes)
         counts = shape.parts + manifest.shared_slices, manifest.shards
-        tables = (np.zeros((shape.layers, count, PART_FIELDS), np.int64) for count in counts)
-        self.held = Held({}, shape.experts, *tables)
+        experts, shards = (np.zeros((shape.layers, n, PART_FIELDS), np.int64) for n in counts)
+        self.held = Held({}, shape.experts, experts, shards, {})
+        self.resident_bytes = 0
+        """Of experts, with those that only a pass under way still holds."""
+        self._counted, self._counting = weakref.WeakSet[Weights](), threading.RLock()
         self._narrow: frozenset[Lot] = frozenset()
         """What is here in fewer bits than it is stored in."""
         self._change = threading.Lock()
@@ -79,13 +105,26 @@ class ExpertSet:
     def bytes(self) -> int:
         return sum(tensor_bytes(part.ref) for parts in self.held.weights.values() for part in parts)
 
-    def bytes_to_load(self, lots: Iterable[Lot]) -> int:
+    @property
+    def evictable(self) -> list[Lot]:
+        """Resident lots that can be read from disk as they are."""
+        return sorted(self.held.resident.keys() - self._narrow)
+
+    def stored_bytes(self, lots: Iterable[Lot]) -> int:
+        """Of their experts."""
+        return sum(self._manifest.layers[layer].expert_bytes[expert] for layer, expert in lots)
+
+    def bytes_to_load(self, lots: Iterable[Lot], offloaded: bool = False) -> int:
         """Of those that are not here yet, as they are stored."""
-        parts = (part for lot in lots if lot not in self.held.weights for part in self._parts(lot))
+        new = (lot for lot in lots if lot not in self.held.weights)
+        parts = (part for lot in new for part in self._parts(lot)[offloaded:])
         return sum(tensor_bytes(part.ref if isinstance(part, Cut) else part) for part in parts)
 
-    def load(self, lots: Iterable[Lot], narrow: bool = False) -> None:
-        """Read these lots from the store, to hold them as they are stored, or `narrow`.
+    def load(
+        self, lots: Iterable[Lot], narrow: bool = False, offloaded: Collection[Lot] = ()
+    ) -> None:
+        """Read these lots from the store, to hold them as they are stored, or `narrow`. The experts
+        of the `offloaded` ones only have to be in the store.
 
         One that is here in the other form changes it, and answers meanwhile. Raises LotsDamaged
         once all that are sound are here, if others are not; OSError.
@@ -93,14 +132,23 @@ class ExpertSet:
         with self._change:
             there = self._narrow if narrow else self.lots - self._narrow
             wanted = sorted(frozenset(lots) - there)
-            found = self._read(wanted, narrow)
-            self._put(found)
+            found = self._read(wanted, narrow, offloaded)
+            self._put(found, offloaded)
             self._narrow = self._narrow.union(found) if narrow else self._narrow.difference(found)
-        if bad := [lot for lot in wanted if lot not in found]:
-            parts = (part for lot in bad for part in self._parts(lot))
-            refs = [part.source if isinstance(part, Cut) else part for part in parts]
-            damaged = {ref.sha256: ref for ref in refs if not self._store.read(ref)}
-            raise LotsDamaged(self._store.complaint([*damaged.values()] or refs), frozenset(bad))
+        self._require(wanted, found)
+
+    def offload(self, lots: Iterable[Lot]) -> None:
+        """Free the experts of these lots, and go on serving them."""
+        with self._change:
+            some = {*lots}.intersection(self.evictable)
+            self._put({lot: self.held.weights[lot][1:] for lot in some}, some)
+
+    def make_resident(self, lots: Iterable[Lot]) -> None:
+        """The reverse. Raises as `load` does."""
+        with self._change:
+            wanted = [lot for lot in lots if lot in self.held.offloaded]
+            self._put(found := self._read(wanted, False, ()), ())
+        self._require(wanted, found)
 
     def drop(self, lots: Iterable[Lot]) -> None:
         """Let go of these lots; a pass that has begun finishes."""
@@ -108,15 +156,26 @@ class ExpertSet:
             gone, held = frozenset(lots), self.held
             self._narrow -= gone
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
-            self.held = Held(left, self._manifest.shape.experts, held.experts, held.shards)
+            offloaded = {lot: size for lot, size in held.offloaded.items() if lot not in gone}
+            tables = held.experts, held.shards
+            self.held = Held(left, self._manifest.shape.experts, *tables, offloaded)
 
     def probes(self) -> dict[str, Probe]:
         """One comparison with ONNX Runtime for each layout in the trunk and the loaded experts."""
-        found = dict(trunk_probes(self._manifest, self._store))
-        experts = (parts[0] for lot, parts in self.held.weights.items() if lot not in self._narrow)
+        found, held = dict(trunk_probes(self._manifest, self._store)), self.held
+        on_disk = {id(ref.tensors): ref for ref in map(self._expert, held.offloaded)}
+        experts = [expert for lot, expert in held.resident.items() if lot not in self._narrow]
+        experts += filter(None, self._memory.load([*on_disk.values()]))
         for expert in {id(each.ref.tensors): each for each in experts}.values():
             found = dict(expert_probes(self._manifest.shape, self._store, expert)) | found
         return found
+
+    def _require(self, wanted: Sequence[Lot], found: Collection[Lot]) -> None:
+        if bad := [lot for lot in wanted if lot not in found]:
+            parts = (part for lot in bad for part in self._parts(lot))
+            refs = [part.source if isinstance(part, Cut) else part for part in parts]
+            damaged = {ref.sha256: ref for ref in refs if not self._store.read(ref)}
+            raise LotsDamaged(self._store.complaint([*damaged.values()] or refs), frozenset(bad))
 
     def _parts(self, lot: Lot) -> list[BlobRef | Cut]:
         return [self._expert(lot), *(each.cut for each in self._carried.get(lot, ()))]
@@ -124,9 +183,12 @@ class ExpertSet:
     def _expert(self, lot: Lot) -> BlobRef:
         return self._manifest.experts[lot.layer][lot.expert]
 
-    def _read(self, lots: Sequence[Lot], narrow: bool) -> dict[Lot, list[Weights]]:
+    def _read(
+        self, lots: Sequence[Lot], narrow: bool, offloaded: Collection[Lot]
+    ) -> dict[Lot, list[Weights]]:
         """Those that are sound. Experts become narrow one by one, so that few are here twice."""
-        wanted = {lot: self._parts(lot)[1 if narrow else 0 :] for lot in lots}
+        lots = [lot for lot in lots if lot not in offloaded or self._store.has(self._expert(lot))]
+        wanted = {lot: self._parts(lot)[narrow or lot in offloaded :] for lot in lots}
         read = iter(self._memory.load([p for some in wanted.values() for p in some], self._gently))
         found = {lot: [next(read) for _ in parts] for lot, parts in wanted.items()}
         for lot in lots if narrow else ():
@@ -134,13 +196,34 @@ class ExpertSet:
             found[lot].insert(0, stored and narrowed(self._manifest.shape, stored))
         return {lot: [*filter(None, parts)] for lot, parts in found.items() if all(parts)}
 
-    def _put(self, new: Mapping[Lot, Sequence[Weights]]) -> None:
+    def _put(self, new: Mapping[Lot, Sequence[Weights]], offloaded: Collection[Lot]) -> None:
         shape, held = self._manifest.shape, self.held
-        experts, shards = held.experts.copy(), held.shards.copy()
-        for lot, (expert, *carried) in new.items():
-            rows, first = expert_rows(shape, expert, lot.expert), lot.expert * shape.stripes
-            experts[lot.layer, first : first + shape.stripes] = rows
+        experts, shards, on_disk = held.experts.copy(), held.shards.copy(), {**held.offloaded}
+        for lot, carried in new.items():
+            rows = experts[lot.layer, lot.expert * shape.stripes : (lot.expert + 1) * shape.stripes]
+            if lot in offloaded:
+                rows[:], on_disk[lot] = 0, self.stored_bytes([lot])
+            else:
+                expert, *carried = carried
+                rows[:] = expert_rows(shape, self._counted_in(expert), lot.expert)
+                on_disk.pop(lot, None)
             for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
                 table = shards if each.attends else experts
                 table[lot.layer, each.place] = part_row(weights, each.matrices)
-        self.held = Held({**held.weights, **new}, shape.experts, experts, shards)
+        self.held = Held({**held.weights, **new}, shape.experts, experts, shards, on_disk)
+
+    def _counted_in(self, expert: Weights) -> Weights:
+        if expert not in self._counted:
+            self._counted.add(expert)
+            self._count(size := tensor_bytes(expert.ref))
+            weakref.finalize(expert, _uncount, weakref.ref(self), size).atexit = False
+        return expert
+
+    def _count(self, size: int) -> None:
+        with self._counting:
+            self.resident_bytes += size
+
+
+def _uncount(owner: "weakref.ref[ExpertSet]", size: int) -> None:
+    if (experts := owner()) is not None:
+        experts._count(-size)

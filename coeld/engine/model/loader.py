@@ -33,12 +33,12 @@ class Loader:
             job()
             self._working(False)
 
-    def load(self, lots: Sequence[Lot], narrow: bool) -> None:
+    def load(self, lots: Sequence[Lot], narrow: bool, lazy: bool = False) -> None:
         model, bad, why = self.model, frozenset(lots), "no model is open"
         try:
             if model is not None:
-                model.kv.trim(model.experts.bytes_to_load(lots))  # weights come first
-                model.experts.load(lots, narrow)
+                model.offloader.on_lost = self._lost
+                model.load(lots, narrow, lazy)
                 bad = frozenset()
                 self.verify(model.experts)
         except LotsDamaged as exc:
@@ -56,4 +56,15 @@ class Loader:
     def drop(self, lots: Sequence[Lot]) -> None:
         if self.model is not None:
             self.model.experts.drop(lots)
+            self.model.offloader.pool.discard(lots)
+            self.model.offloader.rebalance()
         self._say("dropped", lots=lots)
+
+    def budget(self, size: int) -> None:
+        """Bytes of weights beyond which experts are offloaded; 0: they never are."""
+        if self.model is not None:
+            self.model.offloader.budget_bytes = size
+            self.model.measure_memory()
+
+    def _lost(self, lots: Sequence[Lot], why: str) -> None:
+        self._say("load_failed", lots=lots, why=why)

@@ -1,10 +1,8 @@
 """Weights in memory: each blob at its own place in one range of addresses.
 
 The kernels (coeld.engine.native) read weights as the store has them, so a blob is read once, to
-where it is used, and checked on the way: there is no other copy. Only in a lot of stripes
-(coeld.common.store.slices) the blocks of the down matrix are reordered, so that each stripe is
-contiguous. Whatever uses a blob refers to the same `Weights`; when nobody does any more, the pages
-go back to the system.
+where it is used, and checked on the way: there is no other copy. Whatever uses a blob refers to the
+same `Weights`; when nobody does any more, the pages go back to the system.
 
 Addresses are reserved for the whole model at once, which costs nothing, experts of a layer next to
 each other. So the large pages that Linux gives for long runs of memory serve every layer that is
@@ -24,8 +22,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
-from coeld.common.store.onnx_blobs import describe
-from coeld.common.store.shape import ALIGN, BlobRef, activation_form
+from coeld.common.store.onnx_blobs import by_stripe, describe
+from coeld.common.store.shape import ALIGN, DOWN, BlobRef, activation_form
 from coeld.common.store.store import Store
 from coeld.common.store.tiles import Tiled
 from coeld.engine.native.structs import layout_address
@@ -41,8 +39,6 @@ AT_ONCE: Final = 2
 While answers stream it is one, and its thread is nicer than the decoder."""
 NICENESS: Final = 10
 """Above the engine's own, of threads that give way: a tenth of a core that others want too."""
-DOWN: Final = "down.w", "fc2.w", "fc2.s"
-"""Tensors of an expert whose columns are its neurons."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
@@ -196,8 +192,7 @@ class Memory:
         if not self._store.read(ref, pieces):
             return []
         weights = self._weights(ref)
-        for name in weights.tensors.keys() & DOWN if self._stripes > 1 else ():
-            _gather_stripes(weights.tensors[name], ref.tiled, self._stripes)
+        gather_stripes(ref, weights.tensors, self._stripes)
         return [weights]
 
     def _cut(self, source: BlobRef, cuts: Sequence[Cut]) -> list[Weights]:
@@ -238,10 +233,12 @@ class Memory:
         _map(at, _pages(ref), _PROT_NONE, _MAP_FIXED | _MAP_NORESERVE)
 
 
-def _gather_stripes(down: Array, tiled: bool, stripes: int) -> None:
-    """In place, from row after row to stripe after stripe. The array keeps its shape."""
-    by_stripe = down.reshape(down.shape[0 if tiled else 1], stripes, -1).swapaxes(0, 1)
-    down[...] = by_stripe.reshape(down.shape)
+def gather_stripes(ref: BlobRef, tensors: Mapping[str, Array], stripes: int) -> bool:
+    """Make each stripe contiguous, in place, unless the blob has it so. Whether that was needed."""
+    names = [n for n in DOWN if stripes > 1 and n in tensors and not ref.tensors[n].by_stripe]
+    for down in (tensors[name] for name in names):
+        down[...] = by_stripe(down, ref.tiled, stripes).reshape(down.shape)
+    return bool(names)
 
 
 def _pages(ref: BlobRef) -> int:

@@ -21,6 +21,9 @@ typedef struct {
     int64_t count, blocks; /* of asked ones; tasks of the widest */
     Asked *asked;
     Term *terms;
+    int64_t forms; /* of the first matrices so far, and the stream's rows as each wants them */
+    Matrix form[FORMS_MAX];
+    Rows rounded[FORMS_MAX];
 } Experts;
 
 /* pairs (count, n, 2): gate and up of `n` neurons. */
@@ -58,19 +61,20 @@ static void inner_tile(void *data, size_t task)
 }
 
 /* The inner rows of all terms. The stream's rows are rounded once for each form of matrix. */
-static int compute_inner(Experts *job, const Stream *stream, Rows *forms)
+static int compute_inner(Experts *job, const Stream *stream)
 {
-    const Matrix *of[FORMS_MAX];
-    for (int64_t e = 0, known = 0; e < job->count; e++) {
+    for (int64_t e = 0; e < job->count; e++) {
         const Matrix *first = job->asked[e].first;
         Term *term = &job->terms[e];
         int64_t at = 0;
-        while (at < known && (of[at]->bits != first->bits || of[at]->block != first->block))
+        while (at < job->forms && (job->form[at].bits != first->bits || job->form[at].block != first->block))
             at++;
-        if (at == known &&
-            !rows_of(job->team, &forms[at], of[known++] = first, stream->hidden, stream->x, stream->rows))
-            return 0;
-        job->asked[e].x = &forms[at];
+        if (at == job->forms) {
+            job->form[job->forms++] = *first;
+            if (!rows_of(job->team, &job->rounded[at], first, stream->hidden, stream->x, stream->rows))
+                return 0;
+        }
+        job->asked[e].x = &job->rounded[at];
         if (!rows_new(&term->inner, term->matrix, job->asked[e].width, term->count))
             return 0;
     }
@@ -80,12 +84,11 @@ static int compute_inner(Experts *job, const Stream *stream, Rows *forms)
 
 /* A term for each expert, of the rows that ask it and stand for themselves; their lists lie in `which` and
  * `chosen`. */
-static void list_terms(Experts *job, const Gates *gates, const int32_t *like, int64_t rows, int32_t *which,
-                       float *chosen)
+static void list_terms(const ExpertShape *shape, Term *terms, const Gates *gates, const int32_t *like, int64_t rows,
+                       int32_t *which, float *chosen)
 {
-    const ExpertShape *shape = job->shape;
     for (int64_t e = 0; e < shape->count + shape->shared; e++) {
-        Term *term = &job->terms[e];
+        Term *term = &terms[e];
         if (gates->count <= e && e < shape->count) { /* a further slice */
             *term = term[-gates->count];
             continue;
@@ -174,51 +177,78 @@ static uint64_t deal(Group *group, const Part *parts, int64_t count, int64_t wei
     return working;
 }
 
-/* Keep the terms that are this device's to compute; who has any, a bit for each place. `asking`: room for two
- * numbers a part. */
-static uint64_t take_terms(Experts *job, const Part *experts, const Stream *stream, int32_t *asking)
+/* ---- a layer ------------------------------------------------------------------------------ */
+
+/* Add part `e` of the layer to the wave that is computed next. */
+static void take(Experts *job, const Term *listed, const Part *parts, int64_t e)
 {
-    const ExpertShape *shape = job->shape;
-    const int64_t count = shape->count + shape->shared;
-    for (int64_t e = 0; e < count; e++)
-        asking[e] = (int32_t)job->terms[e].count;
-    Group *group = stream->pass->group;
-    const int64_t weights = 3 * shape->width * stream->hidden;
-    const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
-    for (int64_t e = 0; e < count; e++) {
-        if (asking[e] == 0)
-            continue;
-        const int64_t width = e < shape->count ? shape->width : shape->shared_width;
-        job->asked[job->count] = (Asked){experts[e].first, NULL, width};
-        job->terms[job->count] = job->terms[e];
-        job->terms[job->count++].matrix = &experts[e].last;
+    const int64_t width = e < job->shape->count ? job->shape->width : job->shape->shared_width;
+    job->asked[job->count] = (Asked){parts[e].first, NULL, width};
+    job->terms[job->count] = listed[e];
+    job->terms[job->count++].matrix = &parts[e].last;
+}
+
+/* Take the parts that rows are `asking` and that are resident. Returns how many are left to the pager. */
+static int64_t take_resident(Experts *job, const Term *listed, const Part *parts, const int32_t *asking, Pager *pager)
+{
+    int64_t offloaded = 0;
+    for (int64_t e = 0; e < job->shape->count + job->shape->shared; e++) {
+        const int resident = pager == NULL || parts[e].last.w != NULL;
+        if (pager != NULL)
+            offloaded += (pager->asking[e] = resident ? 0 : asking[e]) != 0;
+        if (resident && asking[e] != 0)
+            take(job, listed, parts, e);
     }
-    return working;
+    return offloaded;
+}
+
+static int compute_waves(Experts *job, const Term *listed, const Part *parts, const Stream *stream,
+                         const int32_t *asking, uint64_t working, const int32_t *like)
+{
+    Pager *pager = stream->pass->pager;
+    int64_t left = take_resident(job, listed, parts, asking, pager);
+    double *sums = NULL;
+    for (int64_t rows = stream->rows;; rows = 0) {
+        const int64_t arrived = left > 0 ? pager->next(parts - stream->pass->experts, rows) : 0;
+        for (int64_t i = 0; i < arrived; i++, left--)
+            take(job, listed, pager->parts, pager->wave[i]);
+        int done = arrived >= 0 && compute_inner(job, stream);
+        if (done && left == 0)
+            done = coeld_add_last_terms(job->team, stream, job->terms, job->count, working, like, sums), sums = NULL;
+        else if (done && job->count > 0)
+            done = coeld_add_early_terms(job->team, stream, job->terms, job->count, &sums);
+        while (job->count > 0)
+            rows_free(&job->terms[--job->count].inner);
+        if (!done || left == 0) {
+            free(sums);
+            return done;
+        }
+    }
 }
 
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
                   const Gates *gates)
 {
     const int64_t rows = stream->rows, count = shape->count + shape->shared;
-    const int64_t all = rows * (gates->count + shape->shared);
+    const int64_t all = rows * (gates->count + shape->shared), weights = 3 * shape->width * stream->hidden;
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
-    Term *terms = malloc((size_t)count * (sizeof(Term) + sizeof(Asked)) + (size_t)(2 * all + 2 * count + rows) * 4);
-    if (terms == NULL)
+    const size_t size = (size_t)count * (2 * sizeof(Term) + sizeof(Asked)) + (size_t)(2 * all + 2 * count + rows) * 4;
+    Term *listed = malloc(size);
+    if (listed == NULL)
         return 0;
-    Experts job = {team, shape, 0, (widest + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(terms + count), terms};
+    Experts job = {team, shape, 0, (widest + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(listed + 2 * count), listed + count};
     float *chosen = (float *)(job.asked + count);
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
     if (stream->pass->pruning.allowed > 0)
         coeld_thin_out(team->with, stream, gates->routed, gates->count, like = asking + 2 * count);
-    list_terms(&job, gates, like, rows, which, chosen);
-    const uint64_t working = take_terms(&job, experts, stream, asking);
-    Rows forms[FORMS_MAX] = {{0}};
-    const int done = compute_inner(&job, stream, forms) &&
-                     coeld_add_terms(team, stream, terms, job.count, working, like);
-    for (int64_t e = 0; e < job.count; e++)
-        rows_free(&terms[e].inner);
-    for (int i = 0; i < FORMS_MAX; i++)
-        rows_free(&forms[i]);
-    free(terms);
+    list_terms(shape, listed, gates, like, rows, which, chosen);
+    for (int64_t e = 0; e < count; e++)
+        asking[e] = (int32_t)listed[e].count;
+    Group *group = stream->pass->group;
+    const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
+    const int done = compute_waves(&job, listed, experts, stream, asking, working, like);
+    for (int64_t i = 0; i < job.forms; i++)
+        rows_free(&job.rounded[i]);
+    free(listed);
     return done;
 }

@@ -45,10 +45,21 @@ typedef struct {
     int64_t count;
 } Loss;
 
+/* Supplies offloaded experts, whose Part in a Pass has no weights, in waves as they arrive in memory. */
+typedef struct {
+    /* Returns the number of parts in the next wave, which stay valid until the next call; -1: the pass has failed. A
+     * layer's first call has the batch's rows, and does not wait; all further ones have 0. */
+    int64_t (*next)(int64_t first_part, int64_t rows);
+    int32_t *asking;     /* for the first call: how many rows ask each offloaded part of the layer */
+    const int32_t *wave; /* indices into `parts` */
+    const Part *parts;   /* of the layer */
+} Pager;
+
 /* A batch on its way through layers. coeld/engine/native/structs.py has the same struct. */
 typedef struct {
     const Part *experts, *shards; /* layer by layer */
     struct Group *group;          /* NULL: this device computes all */
+    Pager *pager;                 /* NULL: all experts are in memory */
     const float *cosine, *sine;   /* (positions, dim / 2) */
     const Segment *segments;
     int64_t segment_count;

@@ -14,6 +14,7 @@ PART_FIELDS: Final = 4 * MATRIX_FIELDS + 1
 LAST_BIAS: Final = 3 * MATRIX_FIELDS + 4
 """The field of a Part that is `last.bias`."""
 SILENT: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
+NEXT_WAVE: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
 
 
 def _numbers(names: str) -> list[tuple[str, Any]]:
@@ -51,9 +52,15 @@ class Loss(Structure):
     _fields_ = ("allowed", c_float), ("made", c_float), ("count", c_int64)
 
 
+class Pager(Structure):
+    _fields_ = ("next", NEXT_WAVE), *_numbers("asking wave parts")
+
+
 class Pass(Structure):
     _fields_ = (
-        *_numbers("experts shards group cosine sine segments segment_count first_logit logits"),
+        *_numbers(
+            "experts shards group pager cosine sine segments segment_count first_logit logits"
+        ),
         ("page", c_int64 * 4),
         ("pruning", Loss),
         ("fusion", Loss),

@@ -19,6 +19,7 @@ typedef struct {
     double *sums;               /* (tiles, rows, tile) */
     float *steps;               /* (rows) */
     float coarser;              /* times these: the steps that travel */
+    int begins, ends;           /* whether these are the first terms, and the last */
 } Sums;
 
 /* The mean of magnitudes, in which a few huge values count less than in that of squares. */
@@ -54,7 +55,9 @@ static void add_tile(void *data, size_t task)
     const Sums *job = data;
     const int64_t first = (job->first + (int64_t)task) * job->tile, rows = job->stream->rows;
     const int64_t n = fewer(job->stream->hidden - first, job->tile);
-    double *sums = memset(job->sums + first * rows, 0, (size_t)(rows * job->tile) * sizeof *sums);
+    double *sums = job->sums + first * rows;
+    if (job->begins)
+        memset(sums, 0, (size_t)(rows * job->tile) * sizeof *sums);
     float part[AT_ONCE * TILE_MAX];
     for (const Term *term = job->terms; term < job->terms + job->count; term++)
         for (int64_t at = 0; at < term->count; at += AT_ONCE) {
@@ -68,7 +71,7 @@ static void add_tile(void *data, size_t task)
             }
         }
     const double shrunk = 1 / job->coarser;
-    for (int64_t i = 0; job->coarser > 1 && i < rows * job->tile; i++)
+    for (int64_t i = 0; job->ends && job->coarser > 1 && i < rows * job->tile; i++)
         sums[i] = (sums[i] * shrunk + WHOLE) - WHOLE;
 }
 
@@ -89,20 +92,49 @@ static void finish_some(void *data, size_t task)
     }
 }
 
+static int pieces_of(const Stream *stream)
+{
+    return stream->pass->group != NULL && stream->rows >= PROMPT_MIN ? PIECES : 1;
+}
+
+/* With the `sums` of earlier terms, or new ones: NULL if there is no memory. */
+static Sums sums_of(const Team *team, const Stream *stream, const Term *terms, int64_t count, double *sums)
+{
+    const int64_t tile = tile_of(pieces_of(stream) > 1 ? stream->hidden / 2 : stream->hidden);
+    const int64_t values = (stream->hidden + tile - 1) / tile * tile * stream->rows;
+    Sums job = {team->with, stream, terms, .count = count, .tile = tile, .begins = sums == NULL,
+                .coarser = fmaxf(1, stream->pass->coarse / stream->pass->step)};
+    job.sums = sums ? sums : aligned_alloc(ALIGNED, aligned((size_t)(values + stream->rows) * sizeof *sums));
+    job.steps = job.sums ? (float *)(job.sums + values) : NULL;
+    if (job.begins && job.sums != NULL)
+        find_steps(&job);
+    return job;
+}
+
+int coeld_add_early_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, double **sums)
+{
+    Sums job = sums_of(team, stream, terms, count, *sums);
+    if ((*sums = job.sums) != NULL)
+        team->share(team, add_tile, (size_t)((stream->hidden + job.tile - 1) / job.tile), &job);
+    return *sums != NULL;
+}
+
 int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
                     const int32_t *like)
 {
-    Group *group = stream->pass->group;
-    const int64_t rows = stream->rows, hidden = stream->hidden;
-    const int pieces = group != NULL && rows >= PROMPT_MIN ? PIECES : 1;
-    const int64_t tile = tile_of(pieces > 1 ? hidden / 2 : hidden), all = (hidden + tile - 1) / tile;
-    const int64_t piece = (all + pieces - 1) / pieces, values = rows * tile;
-    double *sums = aligned_alloc(ALIGNED, aligned((size_t)(all * values + rows) * sizeof *sums));
-    if (sums == NULL)
+    return coeld_add_last_terms(team, stream, terms, count, working, like, NULL);
+}
+
+int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
+                         const int32_t *like, double *sums)
+{
+    Sums job = sums_of(team, stream, terms, count, sums);
+    if ((sums = job.sums) == NULL)
         return 0;
-    Sums job = {team->with, stream, terms, like, count, tile, 0, sums, (float *)(sums + all * values),
-                fmaxf(1, stream->pass->coarse / stream->pass->step)};
-    find_steps(&job);
+    job.like = like, job.ends = 1;
+    Group *group = stream->pass->group;
+    const int64_t rows = stream->rows, all = (stream->hidden + job.tile - 1) / job.tile, values = rows * job.tile;
+    const int64_t piece = (all + pieces_of(stream) - 1) / pieces_of(stream);
     for (; job.first < all; job.first += piece) {
         const int64_t some = fewer(all - job.first, piece);
         team->share(team, add_tile, (size_t)some, &job);

@@ -1,0 +1,1 @@
+"""Expert offloading: experts that a device serves but reads from its disk when they are chosen."""

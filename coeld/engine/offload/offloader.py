@@ -1,0 +1,271 @@
+"""Decides which of a device's experts are in memory, and moves them there.
+
+While all fit, they are *resident*: at fixed addresses, and the kernels need no help. Otherwise all
+but the requantized ones are *offloaded*, and the pool caches the most used. A background thread
+takes the device from one state to the other in small steps, while it answers.
+"""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+from functools import cached_property
+from typing import Any, Final
+
+import numpy as np
+
+from coeld.common.errors import BadChecksum, DiskFailed
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.store import Store
+from coeld.engine.model.experts import ExpertSet, LotsDamaged
+from coeld.engine.offload.pager import Pager, Traffic
+from coeld.engine.offload.pool import ExpertPool
+from coeld.engine.offload.reader import Reader
+
+READERS: Final = 4
+"""Reads in flight: more gain nothing on an SSD, and delay the first to arrive."""
+STEP_BYTES: Final = 32 << 20
+"""Read in the background at a time."""
+YIELD_S: Final = 0.1
+"""After a miss, the background thread leaves the disk to the passes for so long."""
+HANDOVER_STEPS: Final = 16
+"""In which resident experts are copied into the pool; each needs its memory twice."""
+MARGIN_BYTES: Final = 64_000_000
+"""Of measured memory, before offloaded experts become resident again."""
+GAIN: Final = 1 / 32
+"""Of the moving averages per token."""
+UNLIMITED: Final = 1 << 62
+
+
+class Offloader:
+    """Any thread."""
+
+    def __init__(
+        self, manifest: Manifest, store: Store, experts: ExpertSet, kv_bytes: Callable[[], int]
+    ) -> None:
+        self._manifest, self._store, self._experts = manifest, store, experts
+        self._kv_bytes, self._reader = kv_bytes, Reader(manifest, store)
+        self.pool = ExpertPool(manifest, self._reader, self._pool_room)
+        self.budget_bytes = 0
+        """For all weights of the model on this device; 0: never offload."""
+        self.on_lost: Callable[[Sequence[Lot], str], None] = lambda _lots, _why: None
+        """Told of lots that were dropped because they could not be read."""
+        self.trouble = ""
+        """Why that last happened, until they are loaded again."""
+        self.offloading = False
+        """Whether the experts exceed the memory."""
+        self.total, self.per_token = Traffic(), Traffic()
+        self._shared_bytes = UNLIMITED
+        """For experts and KV cache together."""
+        self._unreadable: set[Lot] = set()
+        self._missed_s = float("-inf")
+        self._threads = ThreadPoolExecutor(READERS, "offload.read")
+        self._mover: threading.Thread | None = None
+        self._closed, self._lock = threading.Event(), threading.Lock()
+
+    @property
+    def bytes(self) -> int:
+        """Of experts in memory."""
+        return self._experts.resident_bytes + self.pool.bytes
+
+    def limit(self, shared_bytes: int) -> int:
+        """Experts and KV cache have so much memory together. Returns the part of the former."""
+        self._shared_bytes = shared_bytes
+        self.rebalance()
+        owned = self._experts.held.expert_bytes
+        return min(owned, shared_bytes // 2) if self.offloading else owned
+
+    def offloads(self, lots: Collection[Lot], lazy: bool) -> bool:
+        """Whether these lots are to be loaded without their experts. `lazy`: even if they fit."""
+        return self.budget_bytes > 0 and (lazy or not self._fits({*lots} - self._experts.lots))
+
+    def load(self, lots: Collection[Lot]) -> None:
+        """Serve these lots from disk. Those that could not be read before have to prove that they
+        can. Raises LotsDamaged, OSError."""
+        self._experts.load(lots, offloaded={*lots} - self._unreadable)
+
+    def rebalance(self) -> None:
+        """After a change of the lots, the budget or the memory."""
+        self._unreadable -= self._experts.lots
+        self.trouble = self.trouble if self._unreadable else ""
+        self.offloading = self.budget_bytes > 0 and not self._fits()
+        self.pool.trim()
+        with self._lock:
+            if self._mover is None and (self.offloading or self._experts.held.offloaded):
+                self._mover = threading.Thread(target=self._move, name="offload.move", daemon=True)
+                self._mover.start()
+
+    def settle(self) -> None:
+        """Wait for the background thread."""
+        if (mover := self._mover) is not None:
+            mover.join()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    @contextlib.contextmanager
+    def paging(self, decoded: int) -> Iterator[int]:
+        """The address of a Pager for one pass, which generates so many tokens; 0: it is a prefill.
+        Raises DiskFailed."""
+        pager = Pager(self._manifest, self.pool, self._reader, self._threads)
+        try:
+            yield pager.address
+        except Exception:  # ONNX Runtime's, for an operator that has failed
+            if isinstance(pager.error, BadChecksum | OSError):
+                raise DiskFailed(self._give_up(pager.failed_lot, pager.error)) from None
+            if pager.error is None:
+                raise
+            raise pager.error from None
+        finally:
+            pager.close()
+            self._count(pager.traffic, decoded)
+
+    def status(self) -> dict[str, Any]:
+        token, held = self.per_token, self._experts.held
+        looked_up = token.hits + token.misses if held.offloaded else 0
+        return {
+            "lots": len(held.offloaded),
+            "expert_bytes": held.expert_bytes,
+            "in_memory_bytes": self.bytes,
+            **asdict(self.total),
+            "hit_rate": round(token.hits / looked_up, 4) if looked_up else None,
+            "token_read_bytes": round(token.read_bytes) if looked_up else None,
+            "token_wait_us": round(token.wait_s * 1e6) if looked_up else None,
+        }
+
+    @cached_property
+    def _demand(self) -> ModelDemand:
+        return self._manifest.demand()
+
+    def _expert_budget(self, more_lots: int = 0) -> int:
+        """Counted as the auction does, so that what it deems to fit is resident."""
+        if not self.budget_bytes:
+            return UNLIMITED
+        lots = len(self._experts.held.weights) + more_lots
+        return self.budget_bytes - self._demand.trunk_bytes - lots * self._demand.carried_bytes
+
+    def _fits(self, more: Collection[Lot] = ()) -> bool:
+        needed = self._experts.held.expert_bytes + self._experts.stored_bytes(more)
+        measured = self._shared_bytes - MARGIN_BYTES * self.offloading
+        return needed <= min(self._expert_budget(len(more)), measured)
+
+    def _pool_room(self) -> int:
+        room = min(self._expert_budget(), self._shared_bytes - self._kv_bytes())
+        return max(0, room - self._experts.resident_bytes)
+
+    def _count(self, traffic: Traffic, decoded: int) -> None:
+        gain = GAIN if self.per_token.hits + self.per_token.misses else 1
+        for name, value in asdict(traffic).items():
+            setattr(self.total, name, getattr(self.total, name) + value)
+            if decoded:
+                mean = getattr(self.per_token, name)
+                setattr(self.per_token, name, mean + gain * (value / decoded - mean))
+        if traffic.misses:
+            self._missed_s = time.monotonic()
+
+    def _give_up(self, lot: Lot | None, error: BaseException) -> str:
+        """Drop a damaged lot; after any other error, all lots that need the disk."""
+        lots, why = {lot} if lot else set[Lot](), str(error)
+        self._unreadable |= lots
+        if isinstance(error, BadChecksum):
+            self._store.remove_damaged([self._manifest.experts[at][i] for at, i in lots])
+        else:
+            why = f"the disk with {self._store.root} cannot be read ({error}). Check or replace it."
+            lots = {*self._experts.held.offloaded}
+            self._unreadable |= {lot or min(lots)} if lots else set()
+        self._experts.drop(lots)
+        self.trouble = why
+        self.on_lost(sorted(lots), why)
+        return why
+
+    # The background thread
+
+    def _move(self) -> None:
+        try:
+            while not self._closed.is_set() and self._step():
+                pass
+        except LotsDamaged as exc:
+            self._experts.drop(exc.lots)
+            self.on_lost(sorted(exc.lots), str(exc))
+        except (OSError, MemoryError):
+            pass  # passes read what they need, and report a disk that fails
+        finally:
+            with self._lock:
+                self._mover = None
+
+    def _step(self) -> bool:
+        """False: there is nothing left to do."""
+        if self.offloading and (resident := self._experts.evictable):
+            self._hand_over(resident)
+        elif time.monotonic() - self._missed_s < YIELD_S:
+            self._closed.wait(YIELD_S)
+            return not self.offloading
+        else:
+            return self._warm_up() if self.offloading else self._make_resident()
+        return True
+
+    def _hand_over(self, resident: Sequence[Lot]) -> None:
+        """Copy some resident experts into the pool, and free all that exceed the memory."""
+        experts, held = self._experts, self._experts.held
+        if experts.resident_bytes > held.resident_bytes:  # a pass still uses the last ones
+            self._closed.wait(YIELD_S / 10)
+            return
+        room = min(self._expert_budget(), self._shared_bytes - self._kv_bytes())
+        size = max(held.resident_bytes - room, 0) + max(room, 0) // HANDOVER_STEPS
+        lots = self._first(resident, size)
+        for lot in lots:
+            if buffers := self.pool.reserve(lot, range(self._manifest.shape.stripes), force=False):
+                for stripe, buffer in buffers.items():
+                    self._reader.layout(lot, stripe).fill(buffer, held.weights[lot][0])
+                self.pool.put(lot, buffers, used=False)
+        experts.offload(lots)
+
+    def _make_resident(self) -> bool:
+        lots = self._first(sorted(self._experts.held.offloaded), STEP_BYTES)
+        self._experts.make_resident(lots)
+        self.pool.discard(lots)
+        self.pool.trim()
+        return bool(lots)
+
+    def _warm_up(self) -> bool:
+        """Fill the pool's free room with the parts that have the highest scores."""
+        pool, stripes = self.pool, self._manifest.shape.stripes
+        if pool.bytes + STEP_BYTES > pool.room():
+            return False
+        size = *pool.scores.shape[:1], -1, stripes
+        absent = ~pool.present.reshape(size)
+        scores = (pool.scores.reshape(size) * absent).sum(axis=2)
+        lots = [lot for lot in self._experts.held.offloaded if absent[lot].any()]
+        lots.sort(key=lambda lot: (-scores[lot], lot.expert, lot.layer))
+        for lot in self._first(lots, STEP_BYTES):
+            if pool.bytes + self._experts.stored_bytes([lot]) > pool.room():
+                return False
+            if not self._read_ahead(lot, np.flatnonzero(absent[lot]).tolist()):
+                return False
+        return bool(lots)
+
+    def _read_ahead(self, lot: Lot, stripes: list[int]) -> bool:
+        if (buffers := self.pool.reserve(lot, stripes, force=False)) is None:
+            return False
+        try:
+            self._reader.read(lot, buffers)
+        except (BadChecksum, OSError) as exc:
+            self.pool.cancel(buffers)
+            self._give_up(lot, exc)
+            return False
+        self.pool.put(lot, buffers, used=False)
+        return True
+
+    def _first(self, lots: Sequence[Lot], size: int) -> list[Lot]:
+        """At least one, and as many as it takes to reach that size."""
+        found: list[Lot] = []
+        for lot in lots:
+            found.append(lot)
+            if (size := size - self._experts.stored_bytes([lot])) <= 0:
+                break
+        return found

@@ -1,0 +1,128 @@
+"""The expert pool: a cache of parts in memory, bounded in bytes.
+
+Each part has a score, in the pool or not: a moving average of the share of tokens that choose it.
+The unused part with the lowest score is evicted. A batch counts as one token however large it is,
+so a prefill, which reads nearly all parts, does not flush the pool. Scores decay when their own
+layer runs: otherwise the layers that have just run would evict those that come next.
+"""
+
+import mmap
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.common.ids import Lot
+from coeld.common.store.manifest import Manifest
+from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.native.structs import PART_FIELDS
+from coeld.engine.offload.reader import Reader, new_buffer
+
+Indices = NDArray[np.intp]
+GAIN: Final = 1 / 32
+"""Of the moving average, after the first passes."""
+PRIOR_PASSES: Final = 4
+"""The weight of the first scores."""
+
+
+class ExpertPool:
+    """Parts are named by their layer and their index in it. Any thread."""
+
+    def __init__(self, manifest: Manifest, reader: Reader, room: Callable[[], int]) -> None:
+        """`room`: the bytes that the pool may take at present."""
+        shape, self._reader, self.room = manifest.shape, reader, room
+        self._stripes, size = shape.stripes, (shape.layers, shape.parts)
+        self.rows = sparse_array((*size, PART_FIELDS), np.int64)
+        """For the kernels; a row is valid while its part is in use."""
+        self.scores = np.full(size, shape.top_k / shape.experts, np.float32)
+        if manifest.statistics and manifest.statistics.popularity:
+            self.scores[:] = np.repeat(manifest.statistics.popularity, shape.stripes, axis=1)
+        self.present = np.zeros(size, np.bool_)
+        self.bytes = 0
+        """With the buffers that are being filled."""
+        self._users = np.zeros(size, np.int32)
+        self._passes = [PRIOR_PASSES] * shape.layers
+        self._buffers: dict[tuple[int, int], mmap.mmap] = {}
+        self._lock = threading.Lock()
+
+    def look_up(self, layer: int, shares: NDArray[np.float32]) -> tuple[Indices, Indices]:
+        """Hits, which are then in use, and misses. `shares`: of the batch's tokens, by part."""
+        wanted = np.flatnonzero(shares)
+        with self._lock:
+            self._passes[layer] += 1
+            self.scores[layer] += max(GAIN, 1 / self._passes[layer]) * (shares - self.scores[layer])
+            hit = self.present[layer, wanted]
+            self._users[layer, wanted[hit]] += 1
+        return wanted[hit], wanted[~hit]
+
+    def reserve(self, lot: Lot, stripes: Iterable[int], force: bool) -> dict[int, mmap.mmap] | None:
+        """A buffer for each stripe, of evicted parts if necessary. None: all the room is in use,
+        and `force` does not allow to exceed it."""
+        sizes = {stripe: self._reader.layout(lot, stripe).bytes for stripe in stripes}
+        with self._lock:
+            spare = self._evict(size := sum(sizes.values()))
+            if not force and self.bytes + size > self.room():
+                return None
+            self.bytes += size
+        return {s: _resized(spare.pop(), n) if spare else new_buffer(n) for s, n in sizes.items()}
+
+    def cancel(self, buffers: Mapping[int, mmap.mmap]) -> None:
+        """Reserved buffers will not be put."""
+        with self._lock:
+            self.bytes -= sum(map(len, buffers.values()))
+
+    def put(self, lot: Lot, buffers: Mapping[int, mmap.mmap], used: bool) -> list[int]:
+        """Add reserved buffers that have been filled. Returns their parts."""
+        parts = [lot.expert * self._stripes + stripe for stripe in buffers]
+        with self._lock:
+            for part, (stripe, buffer) in zip(parts, buffers.items(), strict=True):
+                if self.present[at := (lot.layer, part)]:  # another thread was faster
+                    self.bytes -= len(buffer)
+                else:
+                    self.rows[at] = self._reader.layout(lot, stripe).row(buffer)
+                    self._buffers[at], self.present[at] = buffer, True
+                self._users[at] += used
+        return parts
+
+    def release(self, layer: int, parts: Indices) -> None:
+        with self._lock:
+            self._users[layer, parts] -= 1
+
+    def trim(self) -> None:
+        """Evict what exceeds the room."""
+        with self._lock:
+            self._evict(0)
+
+    def discard(self, lots: Iterable[Lot]) -> None:
+        """Evict the parts of these lots that are not in use."""
+        with self._lock:
+            for layer, expert in lots:
+                for part in range(expert * self._stripes, (expert + 1) * self._stripes):
+                    if self.present[layer, part] and not self._users[layer, part]:
+                        self._remove(layer, part)
+
+    def _evict(self, wanted_bytes: int) -> list[mmap.mmap]:
+        room, evicted = self.room(), list[mmap.mmap]()
+        if self.bytes + wanted_bytes > room:
+            scores = np.where(self.present & (self._users == 0), self.scores, np.inf).reshape(-1)
+            while self.bytes + wanted_bytes > room and scores[at := int(scores.argmin())] < np.inf:
+                scores[at] = np.inf
+                evicted.append(self._remove(*divmod(at, self.scores.shape[1])))
+        return evicted
+
+    def _remove(self, layer: int, part: int) -> mmap.mmap:
+        self.present[layer, part] = False
+        self.bytes -= len(buffer := self._buffers.pop((layer, part)))
+        return buffer
+
+
+def _resized(buffer: mmap.mmap, size: int) -> mmap.mmap:
+    """Reusing a buffer saves its page faults."""
+    if len(buffer) != size:
+        try:
+            buffer.resize(size)
+        except BufferError:  # its reader has not yet let go of it
+            return new_buffer(size)
+    return buffer
