@@ -75,6 +75,8 @@ class Usage:
     """Estimated loss in nats, summed over tokens."""
     pruned_pairs: int = 0
     fused_rows: int = 0
+    gpu_passes: int = 0
+    """Passes of a stage that used a GPU, or cached tokens that one may have computed."""
 
 
 class Stage(Protocol):

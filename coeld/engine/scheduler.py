@@ -77,6 +77,7 @@ class Scheduler:
         self.waiting: deque[Request] = deque()
         self.active_max = WAITING_MAX
         self.speculate = False
+        self.chunk_tokens_min = CHUNK_TOKENS
         self.pipeline: Pipeline | None = None
         self.preemptions = 0
         self.token_s = 0.0
@@ -256,7 +257,8 @@ class Scheduler:
 
     def _chunk_tokens(self) -> int:
         in_time = CHUNK_S / self._prefill_token_s if self._prefill_token_s else 0
-        return max(CHUNK_TOKENS, min(BATCH_TOKENS_MAX, int(in_time) // PAGE_TOKENS * PAGE_TOKENS))
+        whole_pages = int(in_time) // PAGE_TOKENS * PAGE_TOKENS
+        return min(BATCH_TOKENS_MAX, max(self.chunk_tokens_min, whole_pages))
 
     def _commit(self, flight: Flight) -> None:
         """Wait for a batch, and hand its outputs to its requests. Raises PeerError."""

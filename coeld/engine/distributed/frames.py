@@ -146,6 +146,8 @@ class Reply(Message):
     checksum: int = 0
     """Of a rank's hidden states after its last layer."""
     computed_us: Natural = 0
+    gpu: bool = False
+    """See Usage.gpu_passes."""
 
 
 Request = Ping | Relay | Lead | Enquiry | Plan | Meet | Open | Forward | Free | Flush

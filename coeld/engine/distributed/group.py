@@ -61,6 +61,7 @@ class GroupStage:
             self._ask(request, 8 * outputs * self._local.runner.shape.vocab)
             hidden = self._hidden_states(batch, hidden)
             out, replies = self._rank.outputs(batch, hidden), self._replies()
+            usage.gpu_passes += self._rank.used_gpu or any(reply.gpu for reply in replies)
             self._compare(zlib.crc32(hidden.data), replies)
             if batch.logits and self._layers.stop == self._local.runner.shape.layers:
                 return self._gathered(out, replies, usage)

@@ -41,6 +41,9 @@ class Rank:
     def __init__(self, local: Local, layers: range, mesh: Mesh | None, guest: bool) -> None:
         self._local, self.layers, self._mesh, self._guest = local, layers, mesh, guest
         self.tables: dict[int, BlockTable] = {}
+        self._gpu_calls, self._reuses = 0, False
+        self._fresh: set[int] = set()
+        """Sequences that are open and have had no pass yet."""
         self._last = layers.stop == local.runner.shape.layers
 
     def open(self, opening: Opening) -> list[int]:
@@ -52,13 +55,20 @@ class Rank:
                 table, found = kv.open(number, share, keys, self._guest), table
                 kv.release(found)
             self.tables[number] = table
+            self._fresh.add(number)
         return [self.tables[number].length for number, _keys in opening.sequences]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         started_s = time.monotonic()
         out = self.outputs(batch, self.hidden_states(batch, hidden))
         usage.trunk_s += time.monotonic() - started_s
+        usage.gpu_passes += self.used_gpu
         return out
+
+    @property
+    def used_gpu(self) -> bool:
+        """In the last pass; or at any time, if that pass built on the prefix cache."""
+        return bool(self._local.runner.gpu.calls > (0 if self._reuses else self._gpu_calls))
 
     def hidden_states(self, batch: Batch, hidden: Rows | None) -> Rows:
         """Run the layers. At least one row comes out. Raises PeerError."""
@@ -71,6 +81,9 @@ class Rank:
     def _run(self, held: Held, batch: Batch, hidden: Rows | None) -> Rows:
         runner, segments = self._local.runner, batch.segments
         self._require(held)
+        self._gpu_calls = runner.gpu.calls
+        self._reuses = any(each.position and each.sequence in self._fresh for each in segments)
+        self._fresh.difference_update(each.sequence for each in segments)
         described = np.array([self._extend(segment) for segment in segments], np.int64)
         told = self._mesh.begin(held, batch.error) if self._mesh else None
         told = told or runner.told(held.experts, held.shards)
@@ -96,6 +109,7 @@ class Rank:
         return self._local.runner.logits(hidden, vocabulary) if batch.logits else hidden
 
     def free(self, sequences: Sequence[int]) -> None:
+        self._fresh.difference_update(sequences)
         for number in self.tables.keys() & sequences:
             self._local.kv.release(self.tables.pop(number), ended=True)
 

@@ -54,9 +54,11 @@ class RemoteStage:
         usage.received_bytes += len(reply.output.data)
         usage.values += hidden.size + out.size
         usage.kl_sum += len(hidden) * kl_of_hop(sent.error, reply.output.error)
+        gpu_calls = self._runner.gpu.calls
         if last and batch.logits:
             out = self._runner.logits(out)
             usage.trunk_s += time.monotonic() - started_s - took_s
+        usage.gpu_passes += reply.gpu or self._runner.gpu.calls > gpu_calls
         return out
 
     def free(self, sequences: Sequence[int]) -> None:

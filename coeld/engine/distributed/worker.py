@@ -106,17 +106,19 @@ class Worker:
         hidden = self._checked(batch, request.hidden)
         if self._rank is not None:
             return self._rank_forward(self._rank, batch, hidden)
-        out = stage.forward(batch._replace(logits=False, error=0.0), hidden, Usage())
+        out = stage.forward(batch._replace(logits=False, error=0.0), hidden, usage := Usage())
         computed_us = int((time.monotonic() - started_s) * 1e6)
         coded = encode_for(self._connection.link(), out, batch.error) if batch.error else None
-        return Reply(output=frames.pack_rows(out, coded), computed_us=computed_us)
+        output = frames.pack_rows(out, coded)
+        return Reply(output=output, computed_us=computed_us, gpu=usage.gpu_passes > 0)
 
     def _rank_forward(self, rank: Rank, batch: Batch, hidden: Rows | None) -> Reply:
         hidden = rank.hidden_states(batch, hidden)
         if not batch.logits or self._layers.stop < self._local.runner.shape.layers:
-            return Reply(checksum=zlib.crc32(hidden.data))
+            return Reply(checksum=zlib.crc32(hidden.data), gpu=rank.used_gpu)
         logits, indices = pack_logits(rank.outputs(batch, hidden), batch.top)
-        return Reply(output=logits, indices=indices, checksum=zlib.crc32(hidden.data))
+        checksum = zlib.crc32(hidden.data)
+        return Reply(output=logits, indices=indices, checksum=checksum, gpu=rank.used_gpu)
 
     def _checked(self, batch: Batch, packed: frames.Activations | None) -> Rows | None:
         """The batch's hidden states. Raises FrameError."""

@@ -122,9 +122,11 @@ def head_graph(shape: Shape, last: Weights) -> Graph:
     return graph
 
 
-def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Rows], Rows]:
+def some_experts(
+    shape: Shape, experts: Sequence[Weights], gpu: int = 0
+) -> Callable[[Rows, Rows], Rows]:
     """What makes their sum (n, H) of rows (n, H) and gate weights (n, experts). All stripes of a
-    lot have its gate weight, as in its blob's own graph."""
+    lot have its gate weight, as in its blob's own graph. `gpu`: the address of a structs.Gpu."""
     graph, rows = Graph(weights=[*experts]), ("n", shape.hidden)
     inputs = [graph.take("x", F32, rows), "", graph.take("pass", I64, [1])]
     count = len(experts) * shape.stripes
@@ -135,7 +137,7 @@ def some_experts(shape: Shape, experts: Sequence[Weights]) -> Callable[[Rows, Ro
     table = np.array([expert_rows(shape, expert, 0) for expert in experts], np.int64)
 
     def run(x: Rows, gates: Rows) -> Rows:
-        told = structs.Pass(table.ctypes.data, step=STEP)
+        told = structs.Pass(table.ctypes.data, gpu=gpu, step=STEP)
         gates = gates.repeat(shape.stripes, axis=1) if shape.stripes > 1 else gates
         feeds = {"x": x, "residual": np.zeros_like(x), "gates": gates}
         y: Rows = session.ort.run(None, feeds | {"pass": np.array([ctypes.addressof(told)])})[0]

@@ -59,6 +59,7 @@ class Runner:
         """Positions whose angles are known."""
         self.passes = 0
         """That have begun."""
+        self.gpu = structs.Gpu()
         self._running: set[int] = set()
         """Threads that are in a pass."""
         self._ended_s: float | None = None
@@ -80,6 +81,7 @@ class Runner:
     def told(self, experts: Table, shards: Table) -> structs.Pass:
         """For the kernels, of a pass with these weights, which the caller keeps meanwhile."""
         told = structs.Pass(experts.ctypes.data, shards.ctypes.data, step=self._step)
+        told.gpu = ctypes.addressof(self.gpu)
         told.cosine, told.sine = (turns.ctypes.data for turns in self._turns)
         return told
 
@@ -117,6 +119,7 @@ class Runner:
         if not len(x) or not tokens:
             return np.zeros((len(x), len(tokens)), F32)
         told = structs.Pass(first_logit=tokens.start, logits=len(tokens))
+        told.gpu = ctypes.addressof(self.gpu)
         out: Rows = self._head.ort.run(["y"], {"x": x, "pass": np.array([ctypes.addressof(told)])})[
             0
         ]

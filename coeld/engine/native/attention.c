@@ -1,6 +1,6 @@
 /* The attention of a layer for a batch: projections, writing the KV cache, and dividing the work among threads. */
+#include "gpu.h"
 #include "step.h"
-#include "tiles.h"
 
 #define LOG2_E 1.44269504f
 
@@ -19,6 +19,8 @@ typedef struct {
     int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with keys and values */
     float *qkv, *y;         /* (count, rows, width) and (count, rows, q_width) */
     struct Task *tasks;
+    const float *input; /* `x` before rounding; NULL when saved inputs are projected */
+    Term on_gpu;        /* the output projection, if the GPU has computed it */
 } Attention;
 
 /* ---- pages ------------------------------------------------------------------------------- */
@@ -98,6 +100,34 @@ static void project_tile(void *data, size_t task)
     }
 }
 
+static GpuLinear gpu_job(const Attention *job, const MatrixRows *matrices, int64_t count, const float *x, float *y)
+{
+    GpuLinear linear = {job->shards - job->pass->shards, 0, matrices, count, job->count, 0, job->rows, x, y};
+    for (int64_t i = 0; i < job->count; i++)
+        linear.shard_mask |= 1 << job->which[i];
+    return linear;
+}
+
+static int project_on_gpu(const Attention *job)
+{
+    MatrixRows matrices[3 * SHARDS_MAX];
+    int64_t count = 0;
+    for (int64_t at = 0; at < job->count * job->width; at += matrices[count++].n) {
+        const Projection from = projection(job->shape, &job->shards[job->which[at / job->width]], at % job->width);
+        matrices[count] = (MatrixRows){*from.matrix, 0, from.rows, job->x.k};
+    }
+    return coeld_gpu_linear(job->team, job->pass, gpu_job(job, matrices, count, job->input, job->qkv));
+}
+
+static int output_on_gpu(Attention *job)
+{
+    MatrixRows matrices[SHARDS_MAX];
+    for (int64_t i = 0; i < job->count; i++)
+        matrices[i] = (MatrixRows){job->shards[job->which[i]].last, 0, job->x.k, job->q_width};
+    job->on_gpu = coeld_gpu_summed(job->team, job->pass, gpu_job(job, matrices, job->count, job->y, NULL));
+    return job->on_gpu.count > 0;
+}
+
 /* Norm and RoPE of the heads in `n` values of one row. */
 static void apply_rope(const Attention *job, float *x, int64_t n, const float *norm, int64_t position)
 {
@@ -140,7 +170,8 @@ static int project(Attention *job)
     if (job->qkv == NULL)
         return 0;
     job->y = job->qkv + all * job->width;
-    job->team->share(job->team, project_tile, tiles(job->count * job->width), job);
+    if (job->input == NULL || !project_on_gpu(job))
+        job->team->share(job->team, project_tile, tiles(job->count * job->width), job);
     job->team->share(job->team, store_some, row_groups(all), job);
     for (int64_t i = 0; i < job->count * job->segment_count; i++)
         mark_filled(job, &job->segments[i / job->count], job->which[i % job->count]);
@@ -318,7 +349,8 @@ static int attend(Attention *job, Rows *attended)
             return 0;
     const Matrix *last = &job->shards[job->which[0]].last;
     const int done = project(job) && run_tasks(job) &&
-                     rows_of(job->team, attended, last, job->q_width, job->y, job->count * job->rows);
+                     (output_on_gpu(job) ||
+                      rows_of(job->team, attended, last, job->q_width, job->y, job->count * job->rows));
     free(job->qkv);
     return done;
 }
@@ -328,7 +360,7 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
     const Pass *pass = stream->pass;
     const int64_t rows = stream->rows, weights = 2 * (shape->heads + shape->kv_heads) * shape->dim * stream->hidden;
     Attention job = {team, shape, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
-                     .rows = rows, .q_width = shape->heads * shape->dim};
+                     .rows = rows, .q_width = shape->heads * shape->dim, .input = stream->x};
     if (!rows_of(team, &job.x, &shape->form, stream->hidden, stream->x, rows))
         return 0;
     const int failed = pass->group != NULL && pass->group->fault; /* then the rows are garbage */
@@ -344,10 +376,12 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
             job.which[job.count++] = shard;
     Rows attended = {0};
     int done = job.count == 0 || attend(&job, &attended);
-    Term terms[SHARDS_MAX];
-    for (int64_t i = 0; done && i < job.count; i++)
+    const int offloaded = job.on_gpu.count > 0;
+    Term terms[SHARDS_MAX] = {job.on_gpu};
+    for (int64_t i = 0; done && !offloaded && i < job.count; i++)
         terms[i] = (Term){&shards[job.which[i]].last, rows_from(&attended, i * rows), rows, NULL, NULL};
-    done = done && coeld_add_terms(team, stream, terms, job.count, working, NULL);
+    done = done && coeld_add_terms(team, stream, terms, offloaded ? 1 : job.count, working, NULL);
+    rows_free(&job.on_gpu.inner);
     rows_free(&attended);
     rows_free(&job.x);
     return done;

@@ -1,6 +1,6 @@
 /* The experts of a layer: which rows ask which, who computes them, and their neurons. */
+#include "gpu.h"
 #include "step.h"
-#include "tiles.h"
 
 enum {
     BLOCK_MAX = 128,  /* neurons of a task: a multiple of every block of the last matrix */
@@ -20,7 +20,7 @@ typedef struct {
     const ExpertShape *shape;
     int64_t count, blocks; /* of asked ones; tasks of the widest */
     Asked *asked;
-    Term *terms;
+    Term *terms, on_gpu;
     int64_t forms; /* of the first matrices so far, and the stream's rows as each wants them */
     Matrix form[FORMS_MAX];
     Rows rounded[FORMS_MAX];
@@ -213,6 +213,8 @@ static int compute_waves(Experts *job, const Term *listed, const Part *parts, co
         for (int64_t i = 0; i < arrived; i++, left--)
             take(job, listed, pager->parts, pager->wave[i]);
         int done = arrived >= 0 && compute_inner(job, stream);
+        if (rows > 0 && job->on_gpu.count > 0) /* in the place of an expert that it contains */
+            job->terms[job->count++] = job->on_gpu;
         if (done && left == 0)
             done = coeld_add_last_terms(job->team, stream, job->terms, job->count, working, like, sums), sums = NULL;
         else if (done && job->count > 0)
@@ -246,6 +248,7 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
         asking[e] = (int32_t)listed[e].count;
     Group *group = stream->pass->group;
     const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
+    job.on_gpu = coeld_gpu_experts(team, shape, experts, stream, gates, asking);
     const int done = compute_waves(&job, listed, experts, stream, asking, working, like);
     for (int64_t i = 0; i < job.forms; i++)
         rows_free(&job.rounded[i]);

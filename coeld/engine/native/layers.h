@@ -60,6 +60,7 @@ typedef struct {
     const Part *experts, *shards; /* layer by layer */
     struct Group *group;          /* NULL: this device computes all */
     Pager *pager;                 /* NULL: all experts are in memory */
+    struct Gpu *gpu;              /* see gpu.h; may be NULL */
     const float *cosine, *sine;   /* (positions, dim / 2) */
     const Segment *segments;
     int64_t segment_count;

@@ -14,8 +14,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "gpu.h"
 #include "ort.h"
-#include "tiles.h"
 
 static const Processor *chosen;
 
@@ -101,6 +101,9 @@ static int linear(const Kernel *self, const Team *team, Stream *stream, void *co
     const Pass *pass = stream->pass;
     if (pass == NULL)
         return coeld_linear(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->y);
+    const MatrixRows head = {*(const Matrix *)own[0], pass->first_logit, pass->logits, stream->hidden};
+    if (coeld_gpu_linear(team, pass, (GpuLinear){0, 0, &head, 1, 1, 0, stream->rows, stream->x, stream->y}))
+        return 1;
     return coeld_head(team, own[0], pass->first_logit, pass->logits, stream->hidden, stream->x, stream->rows, stream->y);
 }
 

@@ -58,15 +58,20 @@ class Pager(Structure):
 
 class Pass(Structure):
     _fields_ = (
-        *_numbers(
-            "experts shards group pager cosine sine segments segment_count first_logit logits"
-        ),
+        *_numbers("experts shards group pager gpu cosine sine segments segment_count"),
+        *_numbers("first_logit logits"),
         ("page", c_int64 * 4),
         ("pruning", Loss),
         ("fusion", Loss),
         ("step", c_float),
         ("coarse", c_float),
     )
+
+
+class Gpu(Structure):
+    """As in gpu.h. All zero until coeld.engine.gpu fills it in."""
+
+    _fields_ = _numbers("linear experts linear_rows_min experts_rows_min calls")
 
 
 class Member(Structure):

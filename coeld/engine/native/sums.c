@@ -63,11 +63,13 @@ static void add_tile(void *data, size_t task)
         for (int64_t at = 0; at < term->count; at += AT_ONCE) {
             const int64_t some = fewer(term->count - at, AT_ONCE);
             const Rows inner = rows_from(&term->inner, at);
-            rows_times(job->with, &inner, some, NULL, term->matrix, first, n, part, n);
+            if (term->matrix != NULL)
+                rows_times(job->with, &inner, some, NULL, term->matrix, first, n, part, n);
             for (int64_t i = 0; i < some; i++) {
                 const int64_t row = term->which ? term->which[at + i] : at + i;
                 const float gate = term->gates ? term->gates[at + i] : 1;
-                job->with->add_whole(sums + row * job->tile, part + i * n, gate / job->steps[row], n);
+                const float *product = term->matrix ? part + i * n : inner.x + i * inner.k + first;
+                job->with->add_whole(sums + row * job->tile, product, gate / job->steps[row], n);
             }
         }
     const double shrunk = 1 / job->coarser;

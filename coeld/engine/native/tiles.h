@@ -56,7 +56,7 @@ void rows_times(const Processor *with, const Rows *rows, int64_t count, const in
 
 /* What an expert or a shard adds to some rows: its inner rows times its last matrix. */
 typedef struct {
-    const Matrix *matrix;
+    const Matrix *matrix; /* NULL: `inner.x` is the product already (gpu.h) */
     Rows inner;
     int64_t count;
     int32_t *which; /* NULL: all rows */

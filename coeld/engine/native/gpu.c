@@ -1,0 +1,164 @@
+/* Calls to the GPU's callbacks, and weights in the form that it reads: see gpu.h. */
+#include "gpu.h"
+#include "tiled_plain.inc"
+
+static int offered(int64_t rows_min, int64_t rows) { return 0 < rows_min && rows_min <= rows; }
+
+static int count_call(Gpu *gpu, int64_t done)
+{
+    if (done)
+        __atomic_add_fetch(&gpu->calls, 1, __ATOMIC_RELAXED);
+    return done != 0;
+}
+
+/* Takes ownership of y, which rows_free releases. */
+static Term term_of(float *y, int64_t rows, int64_t hidden, int done)
+{
+    if (done)
+        return (Term){.inner = {.k = hidden, .x = y}, .count = rows};
+    free(y);
+    return (Term){0};
+}
+
+static int takes_linear(const Pass *pass, int64_t rows)
+{
+    return pass != NULL && pass->gpu != NULL && offered(pass->gpu->linear_rows_min, rows);
+}
+
+int coeld_gpu_linear(const Team *team, const Pass *pass, GpuLinear job)
+{
+    if (!takes_linear(pass, job.rows))
+        return 0;
+    job.team = team;
+    pass->gpu->linear(&job);
+    return count_call(pass->gpu, job.done);
+}
+
+Term coeld_gpu_summed(const Team *team, const Pass *pass, GpuLinear job)
+{
+    const int64_t n = job.matrices->n;
+    job.summed = 1;
+    job.y = takes_linear(pass, job.rows) ? malloc((size_t)(job.rows * n) * sizeof *job.y) : NULL;
+    return term_of(job.y, job.rows, n, job.y != NULL && coeld_gpu_linear(team, pass, job));
+}
+
+Term coeld_gpu_experts(const Team *team, const ExpertShape *shape, const Part *parts, const Stream *stream,
+                       const Gates *gates, int32_t *asking)
+{
+    Gpu *gpu = stream->pass->gpu;
+    if (gpu == NULL || !offered(gpu->experts_rows_min, stream->rows))
+        return (Term){0};
+    GpuExperts job = {parts - stream->pass->experts, parts, asking, shape->count, shape->width, shape->shared,
+                      shape->shared_width, gates->count, gates->routed, gates->shared, stream->rows, stream->hidden,
+                      stream->x, malloc((size_t)(stream->rows * stream->hidden) * sizeof(float)), team};
+    if (job.y != NULL)
+        gpu->experts(&job);
+    return term_of(job.y, job.rows, job.hidden, count_call(gpu, job.done));
+}
+
+/* ---- weights ----------------------------------------------------------------------------- */
+
+enum { TASKS_PER_COPY = 8 };
+
+static void copy_row_major(const GpuCopy *copy, int64_t first, int64_t stop)
+{
+    const Matrix *m = &copy->from.matrix;
+    const int64_t bytes = copy->from.k * m->bits / 8, blocks = copy->from.k / m->block;
+    for (int64_t row = first; row < stop; row++) {
+        const int64_t from = copy->from.first + row;
+        memcpy(copy->levels + row * copy->levels_stride, m->w + from * bytes, (size_t)bytes);
+        memcpy(copy->scales + row * copy->scales_stride, m->scale + from * blocks, (size_t)blocks * sizeof(float));
+    }
+}
+
+/* One bit plane of four codes, a byte each. `lines` points at the row's first byte. */
+static inline uint32_t plane_quad(const uint8_t *lines, int quad, int width)
+{
+    uint32_t word;
+    memcpy(&word, lines + quad * width / 8 * LINE, sizeof word);
+    return word >> quad * width % 8 & 0x01010101u * ((1u << width) - 1);
+}
+
+static inline void run_codes(int bits, const uint8_t *lines, uint8_t codes[RUN])
+{
+    const int low = low_bits(bits);
+    for (int quad = 0; quad < RUN / 4; quad++) {
+        const uint32_t high = bits > low ? plane_quad(lines + low * LINE, quad, bits - low) : 0;
+        const uint32_t word = plane_quad(lines, quad, low) | high << low;
+        memcpy(codes + 4 * quad, &word, sizeof word);
+    }
+}
+
+/* A run as 8-bit levels around 128; returns their scale. `group`: the run's first in its record. */
+static inline __attribute__((always_inline)) float run_to_8_bits(Geometry g, const Layout *layout, const uint8_t *record,
+                                                                 int group, int row, uint8_t *codes, uint8_t *levels)
+{
+    for (int i = 0; g.table_bits && i < RUN; i++)
+        codes[i] = layout->table[codes[i]];
+    const uint8_t zero = value_bits(g) == 8 ? 0 : (uint8_t)layout->zero;
+    if (g.group == RUN && !g.minimums) {
+        for (int i = 0; i < RUN; i++)
+            levels[i] = (uint8_t)(codes[i] - zero + 128);
+        return group_scale(g, record, group, row);
+    }
+    float weights[RUN];
+    for (int at = 0; at < RUN; at += g.group, group++) {
+        const float scale = group_scale(g, record, group, row);
+        const float minimum = g.minimums ? group_minimum(g, record, group, row) : 0;
+        for (int i = at; i < at + g.group; i++)
+            weights[i] = (float)(int8_t)(codes[i] - zero) * scale + minimum;
+    }
+    int32_t magnitudes[RUN], largest = 0; /* the bits of floats compare as integers, which vectorizes */
+    memcpy(magnitudes, weights, sizeof weights);
+    for (int i = 0; i < RUN; i++)
+        largest = (magnitudes[i] & INT32_MAX) > largest ? magnitudes[i] & INT32_MAX : largest;
+    const float step = fmaxf(from_bits((uint32_t)largest) / 127, 1e-30f), inverse = 1 / step;
+    for (int i = 0; i < RUN; i++)
+        levels[i] = (uint8_t)(int32_t)(weights[i] * inverse + 128.5f);
+    return step;
+}
+
+static inline __attribute__((always_inline)) void copy_tiled_row(Geometry g, const GpuCopy *copy, int64_t to)
+{
+    const Matrix *m = &copy->from.matrix;
+    const Record size = record_of(g);
+    const int64_t from = copy->from.first + to, runs = copy->from.k / RUN;
+    const int row = (int)(from % TILE_ROWS);
+    uint8_t *levels = (uint8_t *)copy->levels + to * copy->levels_stride, codes[RUN];
+    float *scales = (float *)(copy->scales + to * copy->scales_stride);
+    for (int64_t run = 0; run < runs; run++) {
+        const uint8_t *record = m->w + (from / TILE_ROWS * runs + run) / size.runs * size.bytes;
+        const int within = (int)(run % size.runs), group = within * RUN / g.group;
+        run_codes(g.bits, record + size.codes + within * g.bits * LINE + 4 * row, codes);
+        for (int i = 0; copy->bits == 4 && i < RUN / 2; i++)
+            levels[run * RUN / 2 + i] = (uint8_t)(codes[2 * i] | codes[2 * i + 1] << 4);
+        const float scale = copy->bits == 4 ? group_scale(g, record, group, row)
+                                            : run_to_8_bits(g, m->layout, record, group, row, codes, levels + run * RUN);
+        scales[run] = scale * m->layout->multiplier;
+    }
+}
+
+static void copy_tiled(const GpuCopy *copy, int64_t first, int64_t stop)
+{
+#define COPY_ROWS(bits, group, scales, minimums, table_bits)                                     \
+    {                                                                                            \
+        const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                  \
+        if (memcmp(&g, &copy->from.matrix.layout->geometry, sizeof g) == 0)                      \
+            for (int64_t row = first; row < stop; row++)                                         \
+                copy_tiled_row(g, copy, row);                                                    \
+    }
+    GEOMETRIES(COPY_ROWS)
+}
+
+static void copy_some(void *data, size_t task)
+{
+    const GpuCopy *copy = (const GpuCopy *)data + task / TASKS_PER_COPY;
+    const int64_t part = (int64_t)task % TASKS_PER_COPY, n = copy->from.n;
+    (copy->from.matrix.layout ? copy_tiled : copy_row_major)(copy, n * part / TASKS_PER_COPY,
+                                                             n * (part + 1) / TASKS_PER_COPY);
+}
+
+void coeld_gpu_copy(const Team *team, const GpuCopy *copies, int64_t count)
+{
+    team->share(team, copy_some, (size_t)count * TASKS_PER_COPY, (void *)copies);
+}
