@@ -34,6 +34,7 @@ STORED: Final[dict[str, np.dtype[Any]]] = {
     "F16": np.dtype("<f2"),
     "BF16": np.dtype("<u2"),
     "U8": np.dtype("u1"),
+    "I64": np.dtype("<i8"),  # BERT's position_ids, which nothing reads
 }
 """Types that can be read. numpy has no bfloat16: it is the upper half of a float32. Bytes are read
 as the numbers they are: a family that packs its weights (gpt-oss) knows what they mean."""
