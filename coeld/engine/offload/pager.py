@@ -6,8 +6,10 @@ are read, then whichever misses have arrived. Sums are fixed-point, so the order
 
 import ctypes
 import mmap
+import os
 import queue
 import time
+import traceback
 from collections import deque
 from collections.abc import Generator
 from concurrent.futures import Executor, Future
@@ -17,6 +19,7 @@ from typing import Final
 
 import numpy as np
 
+from coeld.common.errors import BadChecksum
 from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.engine.native import structs
@@ -80,9 +83,12 @@ class Pager:
                 self._waves = self._layer(layer, rows)
             assert self._waves is not None
             wave = next(self._waves)
-        except BaseException as exc:
+        except (BadChecksum, OSError, KeyboardInterrupt) as exc:
             self.error = exc
             return -1
+        except BaseException:  # a bug: the kernels would go on with whatever ctypes returns
+            traceback.print_exc()
+            os._exit(os.EX_SOFTWARE)
         self._wave[: len(wave)] = wave
         return len(wave)
 
