@@ -26,11 +26,16 @@ class Entry:
     source: str
     """A hub reference, as `coeld model add` takes it."""
     download_bytes: int
-    shape: str
-    """Its dimensions: a file in coeld/planning/shapes."""
+    shape: str = ""
+    """A chat model's dimensions: a file in coeld/planning/shapes."""
     bits: int = 8
     trunk_bits: int = 8
     """Nominal bits per weight of experts and of attention, as installed."""
+    embedding: bool = False
+    memory_bytes: int = 0
+    """What an embedding model needs on the one device that runs it."""
+    aliases: tuple[str, ...] = ()
+    """What Ollama's clients call it."""
 
 
 def catalogue() -> list[Entry]:
@@ -40,7 +45,8 @@ def catalogue() -> list[Entry]:
 
 
 def lookup(name: str) -> Entry | None:
-    """By its name in any case, or by the name of its shape in `coeld plan`."""
+    """By its name or an alias in any case, or by the name of its shape in `coeld plan`."""
     name, entries = name.lower().removesuffix(":latest"), catalogue()
-    by_name = [entry for entry in entries if entry.name == name]
-    return next(iter(by_name or [entry for entry in entries if entry.shape.lower() == name]), None)
+    by_name = [entry for entry in entries if name in (entry.name, *entry.aliases)]
+    by_shape = [entry for entry in entries if entry.shape and entry.shape.lower() == name]
+    return next(iter(by_name or by_shape), None)

@@ -21,6 +21,13 @@ class Folder:
     def __init__(self, folder: Path, source: str) -> None:
         """`source`: what to call it."""
         self.folder, self.source = folder, source
+        self._home, self._inside = folder.resolve(), tuple[str, ...]()
+
+    def subfolder(self, name: str) -> "Folder":
+        """`name` is a plain name. Its files, too, must lie in it or in the hub's blobs."""
+        inner = Folder(self.folder / name, self.source)
+        inner._home, inner._inside = self._home, (*self._inside, name)
+        return inner
 
     def has(self, name: str) -> bool:
         return (self.folder / name).exists()
@@ -40,8 +47,8 @@ class Folder:
 
     def _owns(self, real: Path) -> bool:
         """A snapshot in the hub's cache links to its repository's blobs, or to the shared ones."""
-        home = self.folder.resolve()
-        if real.parent == home:
+        home = self._home
+        if real.parent == home.joinpath(*self._inside):
             return True
         repository = home.parent.parent
         return home.parent.name == "snapshots" and (

@@ -14,6 +14,16 @@ from coeld.common.errors import BadModelFile, ModelError, UnknownModel, Unsuppor
 from coeld.common.store.staging import Staging
 from coeld.importing.checkpoint import Checkpoint, unusable
 from coeld.importing.download import Download
+from coeld.importing.encoder_config import (
+    LENGTH,
+    MODULES,
+    PROMPTS,
+    is_encoder,
+    pooling_folder,
+    read_encoder_config,
+    refuse_gguf_encoder,
+)
+from coeld.importing.encoder_import import EncoderFolder
 from coeld.importing.families import blueprint, check_family
 from coeld.importing.folder import CONFIG, TEXT_BYTES_MAX, Folder, read_config
 from coeld.importing.gguf import GgufFile
@@ -41,7 +51,8 @@ def open_hub(
         try:
             opener = _open_gguf if _is_gguf(repository) else _open_safetensors
             checkpoint = opener(repository, download)
-            checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
+            if not isinstance(checkpoint, EncoderFolder):
+                checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
         except (BadModelFile, UnsupportedModel) as exc:
             download.forget_headers()
             message = str(exc).replace(str(download.folder), reference.repository)
@@ -75,6 +86,7 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
     paths = [download.add(repository.files[name]) for name in names]
     checkpoint = GgufFile(paths[0], download)
     checkpoint.source = f"{repository.title}:{names[0]}"
+    refuse_gguf_encoder(checkpoint)
     return checkpoint
 
 
@@ -85,7 +97,10 @@ def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
         raise repository.offline
     _save(repository, folder, CONFIG)
     config = read_config(folder, title)
-    check_family("huggingface", config, title)
+    if embeds := is_encoder(config, MODULES in files):
+        _check_encoder(repository, Folder(folder, title))
+    else:
+        check_family("huggingface", config, title)
     check_quantization(config, title)
     _save(repository, folder, INDEX)
     for name in [WHOLE] if WHOLE in files else shards(Folder(folder, title)):
@@ -94,7 +109,14 @@ def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
         download.add(files[name])
     for name in (CARD, *TEXTS):
         _save(repository, folder, name)
-    return HfFolder(folder, title, download)
+    return (EncoderFolder if embeds else HfFolder)(folder, title, download)
+
+
+def _check_encoder(repository: Repository, folder: Folder) -> None:
+    for name in (MODULES, LENGTH, PROMPTS):
+        _save(repository, folder.folder, name)
+    _save(repository, folder.folder, f"{pooling_folder(folder)}/{CONFIG}")
+    read_encoder_config(folder)
 
 
 def _save(repository: Repository, folder: Path, name: str) -> None:
@@ -104,4 +126,5 @@ def _save(repository: Repository, folder: Path, name: str) -> None:
         return
     if file.size > TEXT_BYTES_MAX:
         raise unusable(repository.title, "model", f"{name} has more than {TEXT_BYTES_MAX} bytes")
+    path.parent.mkdir(exist_ok=True)
     path.write_bytes(repository.read(file))

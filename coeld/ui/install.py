@@ -3,12 +3,13 @@
 import argparse
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coeld.common.errors import ModelError
+from coeld.common.errors import BadRequest, ModelError
+from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import Staging, staged, unfinished
 from coeld.common.store.store import Store, size_text
@@ -22,11 +23,19 @@ if TYPE_CHECKING:
     from coeld.importing.download import Download
 
 
-def install(store: Store, source: ModelSource, name: str, args: argparse.Namespace) -> Manifest:
-    """`args` has `update` and the precision options. Raises CoeldError."""
+def install(
+    store: Store,
+    source: ModelSource,
+    name: str,
+    args: argparse.Namespace,
+    progress: Report | None = None,
+) -> Manifest | EncoderManifest:
+    """A chat model or an embedding model. `args` has `update` and the precision options. Without
+    `progress`, it is shown on stderr. Raises CoeldError."""
+    shown = nullcontext(progress) if progress else show_progress()
     try:
-        with staged(store, name) as staging, show_progress() as progress:
-            return _import(staging, source, name, args, progress)
+        with staged(store, name) as staging, shown as report:
+            return _import(staging, source, name, args, report)
     except OSError as exc:
         raise ModelError(
             f"cannot use {exc.filename or store.root} ({exc.strerror or exc}): check the disk and "
@@ -42,21 +51,31 @@ def install(store: Store, source: ModelSource, name: str, args: argparse.Namespa
 
 def _import(
     staging: Staging, source: ModelSource, name: str, args: argparse.Namespace, progress: Report
-) -> Manifest:
+) -> Manifest | EncoderManifest:
     # Half a second: numpy, onnx, tokenizers.
+    from coeld.importing.encoder_import import EncoderFolder, EncoderImport
     from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
     from coeld.importing.precision import Precision
 
-    require_new(staging, name, args.update)
+    chats, embeds = require_new(staging, name, args.update), name in Encoders(staging).names()
+    if embeds and not args.update:
+        raise _taken(name, "an embedding model", "replace it with --update, ")
     with _opened(source, staging, progress) as (checkpoint, download):
         checkpoint.source = source.title or checkpoint.source
         checkpoint.licence = source.entry.licence if source.entry else checkpoint.licence
+        if isinstance(checkpoint, EncoderFolder):
+            if chats:
+                raise _taken(name, "a chat model")
+            encoder = EncoderImport(checkpoint, _encoder_bits(args) == 8)
+            _reserve(name, encoder.installed_bytes, staging, download)
+            return encoder.run(staging, name, progress)
+        if embeds:
+            raise _taken(name, "an embedding model")
         # Choosing within a budget reads all weights: until then, 8 bits are the upper bound.
         choose = partial(precision_command.choose, args, checkpoint, name, progress)
         precision = Precision(8, args.trunk_bits, slices=args.slices) if args.budget else choose()
         size = min(installed_bytes(checkpoint, precision), args.budget or sys.maxsize)
-        _announce(name, size, download.missing_bytes() if download else 0, staging)
-        (download.start if download else staging.reserve)(size)
+        _reserve(name, size, staging, download)
         precision = choose() if args.budget else precision
         options = {"precision": precision, "update": args.update}
         return import_checkpoint(staging, checkpoint, name, progress, **options)
@@ -67,9 +86,9 @@ def _opened(
     source: ModelSource, staging: Staging, progress: Report
 ) -> Iterator[tuple["Checkpoint", "Download | None"]]:
     if isinstance(source.location, Path):
-        from coeld.importing.open_checkpoint import open_checkpoint
+        from coeld.importing.encoder_import import open_local
 
-        yield open_checkpoint(source.location), None
+        yield open_local(source.location), None
     else:
         from coeld.importing.hub import open_hub
 
@@ -77,8 +96,27 @@ def _opened(
             yield opened
 
 
-def _announce(name: str, size: int, download_bytes: int, store: Store) -> None:
-    download = f"{size_text(download_bytes)} to download, " if download_bytes else ""
+def _reserve(name: str, size: int, staging: Staging, download: "Download | None") -> None:
+    """Tell the size, and check the disk for it."""
+    missing = download.missing_bytes() if download else 0
+    fetch = f"{size_text(missing)} to download, " if missing else ""
     print(
-        f"{name}: {download}about {size_text(size)} once installed in {store.root}", file=sys.stderr
+        f"{name}: {fetch}about {size_text(size)} once installed in {staging.root}", file=sys.stderr
+    )
+    (download.start if download else staging.reserve)(size)
+
+
+def _encoder_bits(args: argparse.Namespace) -> int:
+    if args.bits not in (None, 8, 32) or args.trunk_bits or args.slices or args.budget:
+        raise BadRequest(
+            "an embedding model is stored in 8 bits, or in float32 with --bits 32: leave out the "
+            "other precision options."
+        )
+    return int(args.bits or 8)
+
+
+def _taken(name: str, kind: str, advice: str = "") -> ModelError:
+    return ModelError(
+        f"{kind} {name!r} is installed already. Choose another --name, {advice}or remove it "
+        f"first: coeld model rm {name}"
     )

@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import remove_unfinished, unfinished
 from coeld.common.store.store import Store, name_after, size_text
@@ -55,10 +56,14 @@ def _add(args: argparse.Namespace) -> int:
     name = args.name or name_after(source.label)
     as_it_is = source.entry and not (args.name or args.update or precision_command.is_given(args))
     try:
-        present = as_it_is and name in store.names()
-        manifest = store.manifest(name) if present else install(store, source, name, args)
+        kept = Encoders(store) if source.entry and source.entry.embedding else store
+        present = as_it_is and name in kept.names()
+        manifest = kept.manifest(name) if present else install(store, source, name, args)
     except KeyboardInterrupt:
         return INTERRUPTED
+    if isinstance(manifest, EncoderManifest):
+        _report_encoder(store, manifest, time.monotonic() - start)
+        return 0
     _report(store, manifest, time.monotonic() - start)
     where = store_option(args, store)
     print(f"try: coeld bench {name}{where}, or coeld run {name}{where}")
@@ -77,6 +82,14 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     )
 
 
+def _report_encoder(store: Store, manifest: EncoderManifest, seconds: float) -> None:
+    print(
+        f"{manifest.name}: {size_text(manifest.bytes)} in {store.root}, {manifest.dimensions} "
+        f"dimensions, up to {manifest.tokens_max} tokens, {seconds:.1f} s\n"
+        f'use "model": "{manifest.name}" with /v1/embeddings or /api/embed'
+    )
+
+
 def _list(args: argparse.Namespace) -> int:
     from coeld.ui.model_list import list_models  # imports the planner
 
@@ -86,12 +99,13 @@ def _list(args: argparse.Namespace) -> int:
 
 def _remove(args: argparse.Namespace) -> int:
     store = store_of(args)
-    installed, remains = args.name in store.names(), unfinished(store)
+    kept = Encoders(store) if args.name in Encoders(store).names() else store
+    installed, remains = args.name in kept.names(), unfinished(store)
     if args.unfinished or args.name in remains:
         remove_unfinished(store, args.name)
         print(f"removed the unfinished import of {args.name} ({size_text(remains[args.name])})")
         if args.unfinished or not installed:
             return 0
-    store.remove(args.name)
+    kept.remove(args.name)
     print(f"removed {args.name} from {store.root}")
     return 0

@@ -2,7 +2,7 @@
 
 import argparse
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -10,6 +10,7 @@ from typing import Any, Final
 from coeld.common.errors import CoeldError, ModelError
 from coeld.common.facts import UNSHARED, ModelDemand
 from coeld.common.settings.config import Config, load
+from coeld.common.store.encoders import Encoders
 from coeld.common.store.staging import unfinished
 from coeld.common.store.store import Store, size_text
 from coeld.importing.catalogue import Entry, catalogue
@@ -20,16 +21,21 @@ from coeld.ui.client import get_json, socket_of
 from coeld.ui.device_speed import this_machine
 
 Row = dict[str, Any]
-Predict = Callable[[ModelDemand], Row]
+Predict = Callable[[ModelDemand | int], Row]
+"""Of a chat model, or of the bytes that an embedding model needs."""
 
 STATUS_S: Final = 5.0
 
 
 def list_models(store: Store, args: argparse.Namespace) -> None:
     names, predict = store.names(), _predictor(args)
-    entries = sorted(catalogue(), key=lambda entry: entry.installed_bytes)
+    encoders = Encoders(store)
+    installed = [_installed(store, name, predict) for name in names]
+    installed += [_installed_encoder(encoders, name, predict) for name in encoders.names()]
+    names += encoders.names()
+    entries = sorted(catalogue(), key=lambda entry: (entry.embedding, entry.installed_bytes))
     listing: dict[str, list[Row]] = {
-        "installed": [_installed(store, name, predict) for name in names],
+        "installed": installed,
         "unfinished": [{"name": name, "bytes": size} for name, size in unfinished(store).items()],
         "available": [_available(entry, predict) for entry in entries if entry.name not in names],
     }
@@ -55,8 +61,20 @@ def _predictor(args: argparse.Namespace) -> Predict:
     members = status["node"]["members"] if status else []
     narrow = config.memory.narrow and not any(member["stays_wide"] for member in members)
     return lambda demand: {
-        "device": fit(demand, device, narrow),
-        "swarm": fit(demand, swarm, narrow) if len(swarm) > len(own) else None,
+        "device": _fit(demand, device, narrow),
+        "swarm": _fit(demand, swarm, narrow) if len(swarm) > len(own) else None,
+    }
+
+
+def _fit(demand: ModelDemand | int, machines: Sequence[Machine], narrow: bool) -> Row:
+    if isinstance(demand, ModelDemand):
+        return fit(demand, machines, narrow)
+    missing = max(0, demand - max(machine.budget_bytes for machine in machines))
+    return {
+        "fits": not missing,
+        "missing_bytes": missing,
+        "requantized": False,
+        "tokens_per_s": None,
     }
 
 
@@ -79,9 +97,22 @@ def _installed(store: Store, name: str, predict: Predict) -> Row:
     } | predict(manifest.demand())
 
 
+def _installed_encoder(encoders: Encoders, name: str, predict: Predict) -> Row:
+    try:
+        manifest = encoders.manifest(name)
+    except ModelError as exc:
+        return {"name": name, "error": str(exc)}
+    keys = "hash", "version", "bytes", "layers", "dimensions", "source", "licence"
+    row = {"name": name, "kind": "embedding", "experts": 0, "context_tokens": manifest.tokens_max}
+    return row | {key: getattr(manifest, key) for key in keys} | predict(manifest.memory_bytes)
+
+
 def _available(entry: Entry, predict: Predict) -> Row:
     keys = "name", "description", "licence", "source", "download_bytes", "installed_bytes"
-    return {key: getattr(entry, key) for key in keys} | predict(catalogue_demand(entry))
+    row = {key: getattr(entry, key) for key in keys}
+    if entry.embedding:
+        return row | {"kind": "embedding"} | predict(entry.memory_bytes)
+    return row | predict(catalogue_demand(entry))
 
 
 def _print_installed(store: Store, models: list[Row]) -> None:
@@ -91,9 +122,14 @@ def _print_installed(store: Store, models: list[Row]) -> None:
             print(f"  {model['name']}  DAMAGED: {model['error']}")
             continue
         fits = "; ".join(f"{where}: {text}" for where, text in _fits(model).items())
+        shape = (
+            f"embeddings of {model['dimensions']} dimensions"
+            if model.get("kind") == "embedding"
+            else f"{model['layers']} layers of {model['experts']} experts"
+        )
         print(
-            f"  {model['name']}  {size_text(model['bytes'])}, {model['layers']} layers of "
-            f"{model['experts']} experts, {model['licence']}, from {model['source']}\n    {fits}"
+            f"  {model['name']}  {size_text(model['bytes'])}, {shape}, {model['licence']}, "
+            f"from {model['source']}\n    {fits}"
         )
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from coeld.common.errors import BadRequest, ModelError
 from coeld.common.host.memory import given_bytes, read_memory
 from coeld.common.settings.config import Config, load
+from coeld.common.store.encoders import EncoderManifest, Encoders, not_for_chat
 from coeld.common.store.store import Store, name_after, size_text
 from coeld.importing.hub_reference import SUFFIX, HubReference, is_hub_reference, parse_reference
 from coeld.importing.sources import ModelSource, resolve
@@ -62,6 +63,8 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
     # The served one first: a user who may ask the service may not be able to read its store.
     if not args.name and (name == served or name in store.names()):
         return name
+    if not args.name and name in Encoders(store).names():
+        raise not_for_chat(name)
     source = resolve(args.source)
     name = args.name or name_after(source.label)
     if name == served and not os.access(store.root, os.R_OK):
@@ -71,7 +74,9 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
             _check_same_source(source, name, store)
         return name
     _warn_if_too_large(source, status)
-    install(store, source, name, args)
+    embeds = name in Encoders(store).names()
+    if embeds or isinstance(install(store, source, name, args), EncoderManifest):
+        raise not_for_chat(name)
     if len(store.names()) > 1 and not load(args.config).model.name:
         _say("several models are installed now: for `coeld up`, set model.name in agent.toml")
     return name

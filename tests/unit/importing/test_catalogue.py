@@ -37,7 +37,9 @@ def test_an_unknown_model_is_answered_with_the_known_ones() -> None:
         resolve("gpt-5")
 
 
-@pytest.mark.parametrize("entry", catalogue(), ids=lambda entry: entry.name)
+@pytest.mark.parametrize(
+    "entry", [e for e in catalogue() if not e.embedding], ids=lambda entry: entry.name
+)
 def test_shape_and_size_of_an_entry_agree(entry) -> None:
     shape = parse_shape(shipped("shapes")[entry.shape], entry.shape)
     nominal, demand = shape.demand(entry.bits, entry.trunk_bits), catalogue_demand(entry)
