@@ -144,7 +144,9 @@ class Partners:
         if max(ratios) > UNEVEN * min(ratios):
             self._speeds = dict.fromkeys(group.devices, min(speeds.values())) | speeds
         vain = suffices and sum(seen.weights) < speeds.get(self.me, 0) * seen.took_us
-        for node in speeds.keys() - {self.me}:
+        idle = (node for node in group.devices if node not in speeds and node != self.me)
+        speeds |= {node: self._speeds[node] for node in idle if node in self._speeds}
+        for node in speeds.keys() - {self.me}:  # one that is dealt no work is still waited for
             slow = vain or SLOWEST * speeds[node] < max(speeds.values())
             strikes = self._strikes[node] = self._strikes[node] + 1 if slow else 0
             if strikes > 1:  # once may be anything

@@ -130,6 +130,14 @@ def test_who_holds_up_all_twice_in_a_row_is_left_out_for_ever_longer_and_nobody_
         assert B in partners.choose(ALL, THREE).devices
 
 
+def test_a_rank_so_slow_that_it_is_dealt_no_work_is_left_out_too() -> None:
+    partners = knowing({B: LOTS, C: LOTS})
+    partners.judge(THREE, slow := seen(100, 1000, 100), False)
+    idle = slow._replace(weights=[slow.weights[0], 0, slow.weights[2]])
+    partners.judge(partners.choose(ALL, THREE), idle, False)
+    assert partners.choose(ALL, THREE).devices == (ME, C)
+
+
 @pytest.mark.parametrize(
     ("wire_ms", "suffices", "left"), [(300, True, 1), (300, False, 3), (100, True, 3)]
 )
