@@ -26,7 +26,7 @@ from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 8
+VERSION: Final = 9
 NUMERICS: Final = 2
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -120,6 +120,17 @@ class Open(Message):
     opening: Opening
 
 
+class Inputs(Message):
+    """The saved layer inputs of one page of a sequence that has just been opened."""
+
+    sequence: Natural
+    position: Natural
+    keys: Annotated[list[Natural], Meta(min_length=1)]
+    kernels: str
+    """That have written them."""
+    data: bytes
+
+
 class Forward(Message):
     batch: Batch
     hidden: Activations | None
@@ -150,7 +161,7 @@ class Reply(Message):
     """See Usage.gpu_passes."""
 
 
-Request = Ping | Relay | Lead | Enquiry | Plan | Meet | Open | Forward | Free | Flush
+Request = Ping | Relay | Lead | Enquiry | Plan | Meet | Open | Inputs | Forward | Free | Flush
 _REQUESTS: Final = msgspec.msgpack.Decoder(Request)
 _REPLIES: Final = msgspec.msgpack.Decoder(Reply)
 

@@ -20,6 +20,7 @@ from coeld.common.routes import Group
 from coeld.common.shares import layer_bits
 from coeld.engine.batch import Batch, Opening, Usage
 from coeld.engine.distributed import frames
+from coeld.engine.distributed.catch_up import send_inputs
 from coeld.engine.distributed.client import Peer
 from coeld.engine.distributed.frames import Plan, RankInfo, Reply
 from coeld.engine.distributed.mesh import Meetings, Mesh, as_bytes
@@ -48,7 +49,9 @@ class GroupStage:
             for peer, reply in zip(self._others, self._replies(), strict=True):
                 if len(reply.cached) != len(opening.sequences):
                     raise FrameError("a reply for other sequences", peer.node)
-                found.append([*reply.cached])
+                tables = (self._rank.tables[number] for number, _keys in opening.sequences)
+                both = zip(tables, reply.cached, strict=True)
+                found.append([send_inputs(self._local.peers, peer, *each) for each in both])
         return [min(lengths) for lengths in zip(*found, strict=True)]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:

@@ -9,6 +9,7 @@ from coeld.common.compression.rows import Rows, encode_for
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError
 from coeld.engine.batch import BATCH_TOKENS_MAX, TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
+from coeld.engine.distributed.catch_up import take_inputs
 from coeld.engine.distributed.connection import Connection, relay
 from coeld.engine.distributed.frames import Reply
 from coeld.engine.distributed.group import pack_logits
@@ -50,7 +51,7 @@ class Worker:
             case frames.Free(sequences) if self._stage is not None:
                 self._stage.free(sequences)
                 self._lengths = {n: at for n, at in self._lengths.items() if n not in sequences}
-            case frames.Lead() | frames.Plan() | frames.Open() | frames.Forward():
+            case frames.Lead() | frames.Plan() | frames.Open() | frames.Inputs() | frames.Forward():
                 return self._compute(request)
         return None
 
@@ -59,7 +60,9 @@ class Worker:
             self._stage.close()
         self._stage = self._rank = None
 
-    def _compute(self, request: frames.Lead | frames.Plan | frames.Open | frames.Forward) -> Reply:
+    def _compute(
+        self, request: frames.Lead | frames.Plan | frames.Open | frames.Inputs | frames.Forward
+    ) -> Reply:
         try:
             if isinstance(request, frames.Lead | frames.Plan):
                 return self._begin(request)
@@ -67,6 +70,8 @@ class Worker:
                 raise Interrupted("this connection has no stage")
             if isinstance(request, frames.Open):
                 return self._open(self._stage, request.opening)
+            if isinstance(request, frames.Inputs):
+                return self._take_inputs(request)
             return self._forward(self._stage, request)
         except PeerError as exc:
             self.close()
@@ -100,6 +105,13 @@ class Worker:
         cached = stage.open(opening)
         self._lengths.update(zip(numbers[len(self._lengths) :], cached, strict=True))
         return Reply(cached=tuple(cached))
+
+    def _take_inputs(self, sent: frames.Inputs) -> Reply:
+        if self._rank is None or sent.sequence not in self._lengths:
+            raise FrameError("saved inputs of a sequence that is not open on a rank")
+        length = take_inputs(self._local.kv, self._rank.tables[sent.sequence], sent)
+        self._lengths[sent.sequence] = length
+        return Reply(cached=(length,))
 
     def _forward(self, stage: Stage, request: frames.Forward) -> Reply:
         batch, started_s = request.batch, time.monotonic()

@@ -40,19 +40,19 @@ class PageLayout:
         self.bits, self.slots = bits, (shape.layers, shards + 1)
         block_bytes = 2 * PAGE_TOKENS * (shape.head_dim * bits // 8 + 4 * (bits == 8))
         self._shard_bytes = shape.kv_heads // shards * block_bytes
-        self._saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
+        self.saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
         self._blocks = _whole_pages(4 * prod(self.slots))
         self.saved = self._blocks + _whole_pages(shape.layers * shards * self._shard_bytes)
-        self.bytes = self.saved + _whole_pages(shape.layers * self._saved_bytes)
-        self.for_kernels = bits, self._blocks, self.saved, self._saved_bytes
+        self.bytes = self.saved + _whole_pages(shape.layers * self.saved_bytes)
+        self.for_kernels = bits, self._blocks, self.saved, self.saved_bytes
 
     def share(self, shards: NDArray[np.bool_], saved: range) -> "Share":
         """Of a rank that computes `shards` (layers, shards) and saves the inputs of some layers."""
         kv = _mask(0, self._blocks)
         for index in np.flatnonzero(shards).tolist():
             kv |= _mask(self._blocks + index * self._shard_bytes, self._shard_bytes)
-        first = self.saved + saved.start * self._saved_bytes
-        return Share(self, shards, kv, _mask(first, len(saved) * self._saved_bytes))
+        first = self.saved + saved.start * self.saved_bytes
+        return Share(self, shards, kv, _mask(first, len(saved) * self.saved_bytes), saved)
 
 
 class Share(NamedTuple):
@@ -62,6 +62,7 @@ class Share(NamedTuple):
     shards: NDArray[np.bool_]
     kv: int
     saved: int
+    saved_layers: range
 
 
 class Page:

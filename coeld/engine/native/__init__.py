@@ -36,6 +36,13 @@ def use(name: str | None) -> str | None:
     return found.decode() if found else None
 
 
+def in_use() -> str:
+    """The name of the kernels that compute now."""
+    name = ctypes.CDLL(library()).coeld_in_use
+    name.restype = ctypes.c_char_p
+    return str(name().decode())
+
+
 def read_memory(values: NDArray[np.float32]) -> None:
     """Read an array once, as fast as this thread can. Python's lock is free meanwhile."""
     sums = ctypes.CDLL(library()).coeld_sum

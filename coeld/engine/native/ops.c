@@ -28,6 +28,8 @@ const char *coeld_use(const char *name)
     return NULL;
 }
 
+const char *coeld_in_use(void) { return chosen ? chosen->name : coeld_use(NULL); }
+
 enum { X, NORM, PASS, OWN, INPUTS_MAX = 6 };
 
 /* Of an operator, with the inputs that are its own; returns 0 if there is no memory. */
