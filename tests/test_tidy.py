@@ -20,8 +20,18 @@ PACKAGE = ROOT / "coeld"
 
 GROUPS = ("agent", "common", "swarm")
 STAGES = ("perception", "deployment", "compression", "update")
-VOCABULARY = ("ids", "errors", "routes", "events", "records", "facts", "lot_sets", "shares")
-CORE = (*VOCABULARY, "node", "node_status", "snapshot")
+VOCABULARY = (
+    "ids",
+    "errors",
+    "routes",
+    "events",
+    "records",
+    "facts",
+    "lot_sets",
+    "shares",
+    "demand",
+)
+CORE = (*VOCABULARY, "node", "node_status", "slot", "snapshot")
 PURE = (*CORE, *STAGES, "sim")
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "datetime", "glob", "http", "io", "logging",
@@ -159,7 +169,7 @@ def test_stages_do_not_know_each_other_nor_the_node() -> None:
     for path in sources():
         if part(path) not in STAGES:
             continue
-        others = {"node", "node_status", "sim", *STAGES} - {part(path)}
+        others = {"node", "node_status", "slot", "sim", *STAGES} - {part(path)}
         for module, line in imports(path):
             if part_of(module) in others:
                 found.append(f"{path}:{line}: {part(path)} imports {module}; node.py hands values")

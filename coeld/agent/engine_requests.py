@@ -33,8 +33,6 @@ class EngineRequests(ABC):
     def __init__(self) -> None:
         self._answers: dict[str, Buffer] = {}
         self._ids = itertools.count(1)
-        self.can_think = False
-        """Whether the open model can reason before it answers."""
 
     @abstractmethod
     async def _until_admitted(self) -> None:

@@ -17,7 +17,7 @@ import socket
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, assert_never
+from typing import Any, Final
 
 import psutil
 import uvloop
@@ -33,9 +33,8 @@ from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.joining.membership import Device, Membership
 from coeld.agent.joining.reach import Openly, Reach
-from coeld.agent.weights.keeper import Keeper
-from coeld.agent.weights.rate import rate_for
-from coeld.common.errors import NoModel, Starting
+from coeld.agent.models import Models
+from coeld.agent.weights.transfers import Transfers
 from coeld.common.host import state_dir
 from coeld.common.host.cgroups import core_share, usable_cores
 from coeld.common.host.disk import read_mb_per_s
@@ -50,7 +49,10 @@ from coeld.engine.protocol import ENGINE_COMMAND, EngineOptions
 from coeld.swarm.deployment.spans import predicted_token_us
 from coeld.swarm.events import (
     Admit,
+    AssignSlot,
+    BeginRequest,
     Connect,
+    DeleteModel,
     Disconnect,
     DropLots,
     Effect,
@@ -62,9 +64,11 @@ from coeld.swarm.events import (
     MessageReceived,
     OpenModel,
     Publish,
+    RefuseRequest,
     Report,
     ResourcesSampled,
     Send,
+    SlotEffect,
     SwapRoutes,
     Tick,
 )
@@ -141,27 +145,22 @@ class Agent:
             )
             await self._bus.start()
             self._node = self._make_node()
-            self._engine = EngineClient(
-                self._engine_options(), config.model.name, self._deliver, self._engine_command
-            )
-            self._weights = Keeper(
-                self._engine.store,
-                config.model.name,
-                lambda: rate_for(config.network.blob_mb_per_s, self._engine.idle_s),
-                config.device.disk_mb * 1_000_000,
-                config.device.disk_free_mb * 1_000_000,
-                self._node.holders,
-                self._node.releases,
-                self._node.wanted_on_disk,
-                self._engine.load,
+            self._engine = EngineClient(self._engine_options(), self._deliver, self._engine_command)
+            self._weights = Transfers(
+                self._engine,
+                self._node,
+                config,
                 self._deliver,
                 lambda: credentials.http if credentials else None,
                 self._called,
             )
+            self._models = Models(
+                self._engine, self._node, self._weights, config, self._deliver, self._anew.is_set
+            )
+            await self._models.library.scan()
             keys, origins = Keys(folder / "keys.json"), config.api.origins
-            asked = self.not_ready, self.status
             local = self._members.routes + pausing.routes(self._pause)
-            self._api = Api(self._engine, *asked, origins, keys, local)
+            self._api = Api(self._models, self.status, origins, keys, local)
             await self._run_parts([each.dup() for each in sockets])
 
     def _reach_of(self, key: SwarmKey | None) -> Reach:
@@ -178,7 +177,8 @@ class Agent:
             "engine": self._engine.run(),
             "api": serve.serve(self._api.app, sockets),
             "reach": self._reach.run(self._weights.server, self._bus),
-            "weights": self._weights.run(lambda: self._engine.model),
+            "weights": self._weights.run(),
+            "store": self._models.library.run(),
             "node": self._drive_node(),
             "sensors": self._sample(),
         }
@@ -277,30 +277,46 @@ class Agent:
                 self._bus.connect(node, host, port)
             case Disconnect(node):
                 self._bus.disconnect(node)
-            case LoadLots(lots, narrow):
-                if model := self._engine.model:
-                    self._weights.load(model, lots, narrow)
-            case DropLots(lots):
-                self._engine.drop(lots)
-            case SwapRoutes(table):
-                self._engine.routes(table)
-            case Admit(refusal):
-                self._engine.admit(refusal)
-            case EndRequests(why):
-                self._engine.end_requests(why)
-            case OpenModel(_name, model):
-                self._weights.forget()
-                self._engine.open(model)
+            case BeginRequest() | RefuseRequest():
+                self._models.decided(effect)
+            case DeleteModel(name):
+                self._models.library.delete(name)
             case Report(text):
                 log.info("%s", text)
             case _:
-                assert_never(effect)
+                self._perform_in_slot(effect)
+
+    def _perform_in_slot(self, effect: SlotEffect) -> None:
+        client, keeper = self._engine.slots[effect.slot], self._weights.keepers[effect.slot]
+        match effect:
+            case LoadLots(lots, narrow):
+                if client.model:
+                    keeper.load(client.model, lots, narrow)
+            case DropLots(lots):
+                client.drop(lots)
+            case SwapRoutes(table):
+                client.routes(table)
+            case Admit(refusal):
+                client.admit(refusal)
+            case EndRequests(why):
+                client.end_requests(why)
+            case OpenModel(_name, model):
+                keeper.forget()
+                client.open(model)
+            case AssignSlot(name):
+                log.info("%s %s", *(("opening", name) if name else ("closing", client.name)))
+                client.assign(name)
+                self._weights.assign(client)
+            case _:
+                raise AssertionError(effect)
 
     async def _sample(self) -> None:
         store_dir, sensors, measured_for = self._where.store_dir, self._sensors, object()
         while True:
-            if not sensors.disk_mb_per_s and measured_for is not self._node.demand:
-                measured_for = self._node.demand  # an empty store has nothing to measure with
+            if not sensors.disk_mb_per_s and measured_for is not self._models.shown.model:
+                measured_for = (
+                    self._models.shown.model
+                )  # an empty store has nothing to measure with
                 sensors.disk_mb_per_s = await asyncio.to_thread(read_mb_per_s, store_dir)
             self._deliver(self._resources())
             notify("WATCHDOG=1")
@@ -341,36 +357,32 @@ class Agent:
 
     # What the API asks
 
-    def not_ready(self) -> NoModel:
-        if self._anew.is_set():
-            return Starting("no model can answer yet: this device is changing its swarm")
-        if self._weights.fetching:
-            return Starting(f"no model can answer yet: fetching {self._weights.fetching}")
-        return self._engine.not_ready()
-
     def _token(self, measured_us: int) -> dict[str, Any] | None:
         """What a token of a lone request took here along the present routes, and should take."""
-        node, table = self._node, self._node.switchover.table
-        if node.demand is None or table is None:
+        slot = self._node.slots[self._models.shown.index]
+        if slot.demand is None or (table := slot.switchover.table) is None:
             return None
-        records = node.swarm.records
-        predicted_us = predicted_token_us(node.demand, table, node.node_id, records)
+        records = slot.swarm.records
+        predicted_us = predicted_token_us(slot.demand, table, self._node.node_id, records)
         found = {"predicted_us": predicted_us, "measured_us": measured_us or None}
         off = predicted_us / measured_us - 1 if predicted_us and measured_us else None
         return found | {"error_percent": None if off is None else round(100 * off, 1)}
 
     async def status(self) -> dict[str, Any]:
-        stats = await self._engine.stats()
+        """`node`, `engine` and `weights` describe one model: the default, if it is open."""
+        stats = await self._engine.stats(self._models.shown.index)
+        shown = self._models.shown
         return {
             "versions": {"coeld": __version__, "python": platform.python_version()},
-            "node": self._node.status(),
+            "node": self._node.status(shown.index),
+            "models": self._models.status(),
             "engine": {
                 "pid": self._engine.pid,
-                "model": self._engine.model.name if self._engine.model else None,
-                "trouble": self._engine.trouble,
-                "load_trouble": self._node.migration.trouble(self._clock()),
+                "model": shown.model.name if shown.model else None,
+                "trouble": self._models.trouble,
+                "load_trouble": self._node.slots[shown.index].migration.trouble(self._clock()),
                 "restarts": self._engine.restarts,
-                "context_tokens": (self._engine.serves or ("", 0))[1],
+                "context_tokens": (shown.serves or ("", 0))[1],
                 "kernels": self._engine.kernels.table() if self._engine.kernels else {},
                 "links": [link._asdict() for link in self._engine.links],
                 "token": self._token(stats.get("token_us", 0)),
@@ -378,7 +390,7 @@ class Agent:
             },
             "sensors": self._sensors.status(),
             "pause": self._pause.status(),
-            "weights": self._weights.status(),
+            "weights": self._weights.status(shown.index),
             "network": self._reach.status(),
             "bus": self._bus.status() | {"inbox_dropped": self._dropped},
             "agent": {

@@ -24,11 +24,24 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Raw, Struct
-from msgspec.structs import asdict, fields
+from msgspec.structs import asdict, fields, replace
 
+from coeld.common.demand import COUNTER_MAX as COUNTER_MAX
+from coeld.common.demand import (
+    MODELS_MAX,
+    SLOTS_MAX,
+    Counter,
+    Installed,
+    Model,
+    ModelName,
+    ModelNames,
+    Want,
+)
+from coeld.common.demand import VERSION_MAX as VERSION_MAX
+from coeld.common.demand import Release as Release
 from coeld.common.errors import FrameError
 from coeld.common.facts import UNSHARED, CoreShare
-from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.ids import Lot, NodeId
 from coeld.common.lot_sets import LOTS_PER_RECORD_MAX, Expert, Layer, Which, pack, unpack
 from coeld.common.routes import LAYERS_MAX
 
@@ -59,17 +72,12 @@ LINKS_MAX: Final = 64
 RTT_US_MAX: Final = 60_000_000
 MB_PER_S_MAX: Final = 1_000_000
 CUT_US_MAX: Final = 10**7
-COUNTER_MAX: Final = 2**53 - 1
-"""What every reader of JSON keeps exact: counters are shown in `/status`."""
 
 Node = Annotated[NodeId, Meta(pattern=r"^[0-9a-f]{16}\Z")]
-Model = Annotated[ModelHash, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%\-]{0,253}\Z")]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Name = Annotated[str, Meta(max_length=64)]
-ModelName = Annotated[str, Meta(pattern=r"^(?:[a-z0-9][a-z0-9._-]{0,63})?\Z")]
 Fingerprint = Annotated[str, Meta(pattern=r"^(?:[0-9a-f]{16})?\Z")]
-Counter = Annotated[int, Meta(ge=0, le=COUNTER_MAX)]
 Percent = Annotated[int, Meta(ge=0, le=100)]
 Copy = Annotated[int, Meta(ge=0, lt=COPIES_MAX)]
 Bid = tuple[Annotated[int, Meta(ge=0, lt=2**16)], Annotated[int, Meta(ge=0, lt=2**16)]]
@@ -98,23 +106,6 @@ class Claim(NamedTuple):
     lot: Lot
     copy: int
     bid: tuple[int, int]
-
-
-VERSION_MAX: Final = 2**31 - 1
-"""Of a model."""
-
-
-class Release(NamedTuple):
-    """One version of a model; compares by version, then by hash.
-
-    A version is an integer in the manifest, hashed with it, one above what it replaced when it was
-    imported; two devices that imported the same number by themselves are ordered by hash. So every
-    device finds the same one newest, and none can be made newer afterwards. Which model a version
-    belongs to is told by its name: hashes do not say.
-    """
-
-    version: Annotated[int, Meta(ge=0, le=VERSION_MAX)]
-    model: Model
 
 
 class Progress(IntEnum):
@@ -188,7 +179,10 @@ class MeasuredLink(NamedTuple):
 
 
 class Record(Struct, frozen=True, array_like=True, dict=True):
-    """All that a device says about itself. Claims and serving are empty without an engine."""
+    """All that a device says about itself. Claims and serving are empty without an engine.
+
+    The fields in PER_MODEL describe the model in its first slot; `more` has those of the others.
+    """
 
     origin: Node
     incarnation: Counter
@@ -246,6 +240,35 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """How fast it reads weights from its disk; 0: not known."""
     joins_groups: bool = False
     """The release before does not: its whole layers are called as spans."""
+    reserved_bytes: Counter = 0
+    """The part of the budget that other open models have."""
+    opening: bool = False
+    """It is about to have the model `versions.name` open."""
+    more: "tuple[Record, ...]" = ()
+    installed: Annotated[tuple[Installed, ...], Meta(max_length=MODELS_MAX)] = ()
+    wants: Annotated[tuple[Want, ...], Meta(max_length=MODELS_MAX)] = ()
+    in_use: ModelNames = ()
+    """Models for which it runs requests or may begin some: no device may close them."""
+    removing: ModelNames = ()
+    """Models that every device is to delete."""
+
+    @property
+    def slots(self) -> "tuple[Record, ...]":
+        """For each slot, the record of a device with only that model and its share of memory."""
+        return self._slots if self.more or self.reserved_bytes else (self,)
+
+    @cached_property
+    def _slots(self) -> "tuple[Record, ...]":
+        def alone(slot: Record) -> Record:
+            share = max(0, self.memory_budget_bytes - slot.reserved_bytes)
+            own = {name: getattr(slot, name) for name in PER_MODEL} | {"reserved_bytes": 0}
+            return replace(self, **own, memory_budget_bytes=share, more=())
+
+        return tuple(map(alone, (self, *self.more)))
+
+    @property
+    def lots_named(self) -> int:
+        return sum(len(slot.claims) + len(slot.serving) for slot in (self, *self.more))
 
     @property
     def can_step(self) -> bool:
@@ -257,9 +280,15 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
         """As it travels inside a delta; made once, for it never changes and is given to many."""
         claims = pack((lot, (copy, bid)) for lot, copy, bid in self.claims)
         serving = pack((lot, ()) for lot in self.serving)
-        return _encode((*(asdict(self) | {"claims": claims, "serving": serving}).values(),))
+        packed = {"claims": claims, "serving": serving, "more": [slot.data for slot in self.more]}
+        return _encode((*(asdict(self) | packed).values(),))
 
 
+PER_MODEL: Final = (
+    *("model", "claims", "serving", "spans", "narrow", "epoch", "fingerprint", "asked"),
+    *("versions", "reserved_bytes", "opening"),
+)
+EMPTY_SLOT: Final = Record(NodeId("0" * 16), 0, 0)
 SPEEDS: Final = "kernel_mb_per_s", "row_mb_per_s", "cut_us"
 _WISHES: Final = "sparing", "asked", "stays_wide"
 OFFERED: Final = "memory_budget_bytes", *SPEEDS, "cores", "links", "probed", *_WISHES
@@ -268,6 +297,7 @@ OFFERED: Final = "memory_budget_bytes", *SPEEDS, "cores", "links", "probed", *_W
 _ROWS: Final[dict[str, Any]] = {
     "claims": tuple[tuple[Layer, Expert, Which, Copy, Bid], ...],
     "serving": tuple[tuple[Layer, Expert, Which], ...],
+    "more": Annotated[tuple[bytes, ...], Meta(max_length=SLOTS_MAX - 1)],
 }
 _FIELDS: Final[list[Any]] = [
     (each.name, _ROWS.get(each.name, each.type), *([] if each.required else [each.default]))
@@ -350,12 +380,14 @@ def encode(message: Message) -> bytes:
     return data
 
 
-def read_record(data: bytes) -> Record:
+def read_record(data: bytes, nested: bool = False) -> Record:
     """The inverse of `Record.data`. Raises ValueError."""
     packed: Any = _decode_record(data)
     values: dict[str, Any] = asdict(packed)
     values["claims"] = tuple(Claim(lot, *extra) for lot, extra in unpack(packed.claims))
     values["serving"] = tuple(lot for lot, _ in unpack(packed.serving))
+    _require(not (nested and packed.more), "slots within a slot")
+    values["more"] = tuple(read_record(slot, nested=True) for slot in packed.more)
     record = Record(**values)
     _check_record(record)
     record.__dict__["data"] = data
@@ -394,7 +426,7 @@ def _delta(said: _Parcel, read: Callable[[bytes], Record]) -> Delta:
     records, lots = [], 0
     for raw in said.records:
         records.append(read(bytes(raw)))
-        lots += len(records[-1].claims) + len(records[-1].serving)
+        lots += records[-1].lots_named
         _require(lots <= LOTS_PER_DELTA_MAX, f"records name more than {LOTS_PER_DELTA_MAX} lots")
     return Delta(said.swarm, said.sender, said.incarnation, tuple(records))
 

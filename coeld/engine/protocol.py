@@ -4,9 +4,13 @@ One JSON object per line (UTF-8, at most LINE_BYTES_MAX). The agent starts the e
 of a socket pair as an inherited file descriptor; when that closes, the engine ends. So neither
 outlives the other and there is no path to clean up.
 
+The engine holds one model in each of its slots. Orders and events about a model have `slot`, a
+number that is 0 if it is left out.
+
 Agent to engine (`op`):
     open        {model: name, hash}           open a version of a model of the store: its trunk, its
-                tokenizer. The one that is open is let go first, with all requests and lots
+                tokenizer. The slot's model is let go first, with all requests and lots
+    close       {}              only let it go
     routes      {table: RouteTable.to_json()}
     load        {lots: [[layer, expert], …], narrow: bool}    narrow: to be held in fewer bits than
                                                               stored; what is here changes over
@@ -22,7 +26,7 @@ Agent to engine (`op`):
 
 Engine to agent (`ev`):
     ready       {data_host, data_port, kernels: Kernels.to_json()}   first thing after start
-    opened      {model: name, context_tokens, trunk_bytes, hash, can_think}
+    opened      {model: name, context_tokens, trunk_bytes, hash}
     failed      {model, type, message}                        could not open it
     loaded      {lots}          dropped {lots}
     load_failed {lots, why}

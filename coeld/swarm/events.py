@@ -6,6 +6,7 @@ clocks. The node answers with effects, values too, which one place in the agent 
 
 from msgspec import Struct
 
+from coeld.common.demand import Installed
 from coeld.common.facts import ModelDemand, Resources
 from coeld.common.ids import Lot, ModelHash, NodeId
 from coeld.common.records import MeasuredLink, Message, Progress
@@ -14,6 +15,16 @@ from coeld.common.routes import RouteTable
 
 class Event(Struct, frozen=True):
     """Something happened."""
+
+
+class SlotEvent(Event, frozen=True, kw_only=True):
+    """Something happened to the model in one of this device's slots."""
+
+    slot: int = 0
+
+
+class ModelEvent(Event, frozen=True):
+    """Something that bears on which models are open (coeld.swarm.update.residency)."""
 
 
 class Tick(Event, frozen=True):
@@ -63,7 +74,7 @@ class LinksMeasured(Event, frozen=True):
     links: tuple[MeasuredLink, ...]
 
 
-class EngineStarted(Event, frozen=True):
+class EngineStarted(SlotEvent, frozen=True):
     """The engine runs, has opened the model's trunk (None: no model installed yet), listens."""
 
     demand: ModelDemand | None
@@ -75,22 +86,23 @@ class EngineStopped(Event, frozen=True):
     """The engine died: nothing is held in memory any more."""
 
 
-class LotsLoaded(Event, frozen=True):
+class LotsLoaded(SlotEvent, frozen=True):
     lots: tuple[Lot, ...]
 
 
-class LoadFailed(Event, frozen=True):
-    """These lots are not in memory and will not be; `why` is for people."""
+class LoadFailed(SlotEvent, frozen=True):
+    """These lots are not in memory and will not be; none: the model cannot be opened. `why` is
+    for people."""
 
     lots: tuple[Lot, ...]
     why: str
 
 
-class LotsDropped(Event, frozen=True):
+class LotsDropped(SlotEvent, frozen=True):
     lots: tuple[Lot, ...]
 
 
-class Used(Event, frozen=True):
+class Used(SlotEvent, frozen=True):
     """What this device itself was asked for since the engine last told."""
 
     requests: int
@@ -99,18 +111,64 @@ class Used(Event, frozen=True):
     """Generated."""
 
 
-class ReleaseFound(Event, frozen=True):
+class ReleaseFound(SlotEvent, frozen=True):
     """A newer version of the open model is coming to this device's disk, or cannot."""
 
     demand: ModelDemand
     progress: Progress
 
 
-class Drained(Event, frozen=True):
+class Drained(SlotEvent, frozen=True):
     """No request of this device is under way, and none begins (see Admit)."""
 
 
+class StoreListed(ModelEvent, frozen=True):
+    """The models in this device's store, and its default model ("" if it has none)."""
+
+    models: tuple[Installed, ...]
+    default: str = ""
+    configured: bool = True
+    """Whether `model.name` names the default."""
+
+
+class RequestQueued(ModelEvent, frozen=True):
+    """Answered by BeginRequest or RefuseRequest; followed by RequestEnded in any case."""
+
+    request: int
+    name: str
+    keep_alive_s: float | None = None
+
+
+class RequestEnded(ModelEvent, frozen=True):
+    request: int
+    name: str
+
+
+class UnloadRequested(ModelEvent, frozen=True):
+    """This device wants the model open no longer than its present requests last."""
+
+    name: str
+
+
+class RemovalRequested(ModelEvent, frozen=True):
+    """The model is to be deleted on all devices."""
+
+    name: str
+
+
+class ModelDeleted(ModelEvent, frozen=True):
+    """DeleteModel is over, whether it worked or not."""
+
+    name: str
+
+
 # ---- effects ---------------------------------------------------------------------------
+
+
+class SlotEffect(Struct, frozen=True, kw_only=True):
+    """For the model in one of this device's slots."""
+
+    slot: int = 0
 
 
 class Publish(Struct, frozen=True):
@@ -140,7 +198,7 @@ class Disconnect(Struct, frozen=True):
     node: NodeId
 
 
-class LoadLots(Struct, frozen=True):
+class LoadLots(SlotEffect, frozen=True):
     """Read these lots from disk into the engine; answered by LotsLoaded or LoadFailed. Those that
     are in memory in the other width answer calls meanwhile."""
 
@@ -149,36 +207,60 @@ class LoadLots(Struct, frozen=True):
     """To be held in fewer bits than they are stored in."""
 
 
-class DropLots(Struct, frozen=True):
+class DropLots(SlotEffect, frozen=True):
     """Free these lots once no call is using them; answered by LotsDropped."""
 
     lots: tuple[Lot, ...]
 
 
-class SwapRoutes(Struct, frozen=True):
+class SwapRoutes(SlotEffect, frozen=True):
     """Hand the data path a new table."""
 
     table: RouteTable
 
 
-class Admit(Struct, frozen=True):
+class Admit(SlotEffect, frozen=True):
     """From now on begin no requests of this device and give `refusal` as the reason, answered by
     Drained as soon as none is under way; with an empty one, begin them again."""
 
     refusal: str
 
 
-class EndRequests(Struct, frozen=True):
+class EndRequests(SlotEffect, frozen=True):
     """Requests of this device that are under way took too long: they fail, and `why` is told."""
 
     why: str
 
 
-class OpenModel(Struct, frozen=True):
+class OpenModel(SlotEffect, frozen=True):
     """Let the open model go, with all of its lots, then open this one; EngineStarted tells."""
 
     name: str
     model: ModelHash
+
+
+class AssignSlot(SlotEffect, frozen=True):
+    """Close the slot's model. Then open this one, fetching it if necessary; "": none."""
+
+    name: str
+
+
+class BeginRequest(Struct, frozen=True):
+    request: int
+    slot: int
+
+
+class RefuseRequest(Struct, frozen=True):
+    """The model cannot fit in the swarm; with no bytes missing, it is not installed any more."""
+
+    request: int
+    missing_bytes: int
+
+
+class DeleteModel(Struct, frozen=True):
+    """From this device's store; answered by ModelDeleted."""
+
+    name: str
 
 
 class Report(Struct, frozen=True):
@@ -198,5 +280,9 @@ Effect = (
     | Admit
     | EndRequests
     | OpenModel
+    | AssignSlot
+    | BeginRequest
+    | RefuseRequest
+    | DeleteModel
     | Report
 )

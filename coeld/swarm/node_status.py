@@ -2,13 +2,15 @@
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import NodeId
 from coeld.common.lot_sets import lot_runs
 from coeld.common.records import SPEEDS, Record, Status, Versions
 from coeld.common.routes import RouteTable
 from coeld.swarm.deployment.takeover import takeovers_s
-from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.perception.slot_view import SlotView
 from coeld.swarm.perception.troubles import troubles
 
 _MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", "disk_mb_per_s", *SPEEDS
@@ -17,22 +19,22 @@ AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed"
 
 
 def describe(
-    perception: Perception,
+    view: SlotView,
     demand: ModelDemand | None,
     table: RouteTable | None,
     stale_reports: int,
 ) -> dict[str, Any]:
     """Devices, model, routes, who serves what as {node: [[layer, first expert, count], …]}, and
     what is wrong between devices."""
-    records = {record.origin: record for record in perception.present()}
+    perception, records = view.device, {record.origin: record for record in view.present()}
     serving = [record for record in records.values() if demand and record.model == demand.model]
     return {
         "me": perception.me.origin,
         "incarnation": perception.me.incarnation,
-        "members": _members(perception, _takeovers(demand, serving)),
+        "members": _members(view, _takeovers(demand, serving)),
         "model": _model(demand),
-        "routes": _routes(demand, table, perception.me.fingerprint),
-        "troubles": troubles(demand, perception.present()),
+        "routes": _routes(demand, table, view.me.fingerprint),
+        "troubles": troubles(demand, view.present()),
         "owners": {record.origin: lot_runs(record.serving) for record in serving},
         "counters": {
             **perception.counters,
@@ -48,11 +50,17 @@ def _takeovers(demand: ModelDemand | None, records: list[Record]) -> dict[NodeId
     return {record.origin: seconds for record, seconds in zip(records, found, strict=True)}
 
 
-def _members(perception: Perception, takeovers: dict[NodeId, float | None]) -> list[dict[str, Any]]:
-    me = perception.me
+def _members(view: SlotView, takeovers: dict[NodeId, float | None]) -> list[dict[str, Any]]:
+    """With the view's model, but each with its whole budget."""
+
+    def shown(device: Record, slot: Record) -> Record:
+        return replace(slot, memory_budget_bytes=device.memory_budget_bytes)
+
+    me = shown(view.device.me, view.me)
     rows = [_member(me.origin, me, me.incarnation, Status.ALIVE)]
-    for member in perception.membership.members.values():
+    for member in view.device.membership.members.values():
         record = member.record if member.seq else None  # of this life
+        record = record and shown(record, view.of(record))
         rows.append(
             _member(member.node, record, member.incarnation, member.status, member.suspicions)
         )

@@ -66,9 +66,11 @@ class Swarm:
 
     @property
     def opening(self) -> bool:
-        """Is a device on its way to the model, from an earlier version?"""
+        """Is a device opening the model, or on its way to it from an earlier version?"""
         if self.demand is None:
             return False
+        if any(r.opening and r.versions.name == self.demand.name for r in self.present):
+            return True
         here = Release(self.demand.version, self.demand.model)
         versions = (record.versions for record in self.present)
         return any(v.next == here and v.progress is Progress.READY for v in versions)

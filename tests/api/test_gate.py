@@ -203,13 +203,11 @@ def test_discovery_opens_nothing_else(device: Device, key: str) -> None:
     assert remote("POST", "/api/show", body=" " * 5000)[0] == 413
 
 
-def test_another_installed_model_is_explained_but_not_to_strangers(
-    device: Device, key: str
-) -> None:
+def test_a_damaged_model_is_explained_but_not_to_strangers(device: Device, key: str) -> None:
     models = device.folder.parent / "store/models"
     (models / "other.json").write_bytes((models / "tiny.json").read_bytes())
     body = '{"model": "Other:latest"}'
     status, _, text = ask("POST", "/api/show", body=body)
-    assert (status, "is installed" in text, "model.name" in text) == (404, True, True)
+    assert (status, "coeld model rm other" in text) == (503, True)
     status, _, text = remote("POST", "/api/show", body=body)
-    assert (status, "installed" in text) == (404, False)
+    assert (status, "other.json" in text) == (404, False)

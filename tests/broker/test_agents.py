@@ -100,7 +100,7 @@ def test_an_agent_that_is_told_twice_to_stop_waits_for_nobody(
     async def main() -> None:
         ready, parting = asyncio.Event(), asyncio.Event()
 
-        async def stats(_: EngineClient) -> dict[str, int]:
+        async def stats(_: EngineClient, _slot: int = 0) -> dict[str, int]:
             parting.set()
             return {"guest_kv_bytes": 1}
 

@@ -20,7 +20,7 @@ def client(url: str) -> Any:
 
 
 def test_the_model_is_found_and_talks(client: Any) -> None:
-    (model,) = client.list().models
+    model, *_ = client.list().models  # the default comes first
     assert client.show(model.model).modelinfo["coeld.context_length"]
     whole = client.chat(model.model, HELLO, options=SHORT)
     chunks = [*client.chat(MODEL, HELLO, options=SHORT, stream=True)]

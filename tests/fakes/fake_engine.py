@@ -33,9 +33,11 @@ class FakeEngine:
         self.lots: set[tuple[int, int]] = set()
         self.cancelled: list[str] = []
         self.store = Store(options.store_dir)
+        self.slot = 0
+        """Of the order or request that is being answered."""
 
     def say(self, ev: str, **fields: object) -> None:
-        self.sock.sendall(encode({"ev": ev, **fields}))
+        self.sock.sendall(encode({"ev": ev, "slot": self.slot, **fields}))
 
     def run(self) -> None:
         host, port = self.listener.getsockname()[:2]
@@ -52,6 +54,7 @@ class FakeEngine:
                     message = decode(line)
                     if message["op"] == "quit":
                         return
+                    self.slot = message.get("slot", 0)
                     getattr(self, "op_" + message["op"])(message)
             for ident in list(self.requests):
                 self.step(ident)
@@ -63,8 +66,7 @@ class FakeEngine:
         except CoeldError as exc:
             self.say("failed", model=message["model"], **error_to_json(exc))
             return
-        self.requests.clear()
-        self.lots.clear()
+        self.op_close(message)
         self.say(
             "opened",
             model=manifest.name,
@@ -72,6 +74,10 @@ class FakeEngine:
             trunk_bytes=manifest.trunk_bytes,
             hash=manifest.hash,
         )
+
+    def op_close(self, _: dict) -> None:
+        self.requests = {key: job for key, job in self.requests.items() if job.slot != self.slot}
+        self.lots.clear()
 
     def op_routes(self, message: dict) -> None:
         assert message["table"]["model"]
@@ -106,7 +112,7 @@ class FakeEngine:
 
     def op_embed(self, message: dict) -> None:
         """Runs until it is cancelled."""
-        self.requests[message["id"]] = Job("silent", {"max_tokens": None}, [])
+        self.requests[message["id"]] = Job("silent", message | {"max_tokens": None}, [])
 
     op_tokenize = op_embed
 
@@ -137,6 +143,7 @@ class FakeEngine:
     def step(self, ident: str) -> None:
         """One token of one request."""
         job = self.requests[ident]
+        self.slot = job.slot
         if job.mode == "silent":
             return
         if job.mode == "slowly":
@@ -172,7 +179,7 @@ class Job:
     """One request: what it will say, and how far it is."""
 
     def __init__(self, mode: str, order: dict, words: list[str]) -> None:
-        self.mode = mode
+        self.mode, self.slot = mode, order.get("slot", 0)
         self.sent = 0
         self.most = order["max_tokens"]
         if mode in ("echo", "recall"):

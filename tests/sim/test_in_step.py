@@ -75,7 +75,7 @@ def test_a_small_model_or_a_slow_network_keeps_its_spans() -> None:
 
 def test_full_devices_claim_nothing_that_they_could_not_swap() -> None:
     for device in swarm(4, SLOW, 1).up():
-        assert device.node.swarm.won.keys() == device.serving
+        assert device.node.slots[0].swarm.won.keys() == device.serving
 
 
 def test_a_device_on_a_slow_link_calls_the_group_of_the_others() -> None:
@@ -167,7 +167,7 @@ def test_whatever_changes_in_the_middle_of_a_move_all_come_to_serve_what_they_wo
             in_rooms(world, rng.choice(["aabb", "abab", "aabc"]))
     world.run(20)
     rest(world)
-    assert all(device.node.swarm.won.keys() == device.serving for device in world.up())
+    assert all(device.node.slots[0].swarm.won.keys() == device.serving for device in world.up())
 
 
 @pytest.mark.parametrize("rtt_us", [300, 4000], ids=["tensor parallel", "pipeline"])

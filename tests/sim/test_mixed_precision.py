@@ -73,4 +73,4 @@ def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, narrow
         world.run(45)
         assert checkers.covered(world), f"{seed=}"
         checkers.at_rest(world)
-        assert all(device.serving == device.node.swarm.won.keys() for device in world.up())
+        assert all(device.serving == device.node.slots[0].swarm.won.keys() for device in world.up())

@@ -36,7 +36,7 @@ def narrow(world: World) -> int:
 def owned(device: Device) -> int:
     """Lots that it won as their owner."""
     assert device.node is not None
-    return sum(owner == device.id for owner in device.node.swarm.owners.values())
+    return sum(owner == device.id for owner in device.node.slots[0].swarm.owners.values())
 
 
 @pytest.mark.parametrize("seed", seeds(range(4)))

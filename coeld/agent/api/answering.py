@@ -9,7 +9,7 @@ import contextlib
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
@@ -20,9 +20,9 @@ from starlette.routing import Route
 from starlette.types import Message
 
 from coeld.agent.api.exchange import Exchange
-from coeld.agent.engine_client import Answers, EngineClient
+from coeld.agent.models import Models
 from coeld.common.asking import Said
-from coeld.common.errors import CoeldError, NoModel, UnknownModel
+from coeld.common.errors import CoeldError
 
 BODY_BYTES_MAX: Final = 8 << 20
 """Far more text than any context holds."""
@@ -31,18 +31,16 @@ BODY_S: Final = 60.0
 ALIVE_S: Final = 10.0
 """At most, from one sign of life of a stream to the next: proxies wait for 30 to 60 s."""
 STREAMED: Final = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
-LATEST: Final = ":latest"
-"""What Ollama appends to names without a tag."""
 
 Handler = Callable[[bytes], Awaitable[Response]]
+Answers = AsyncGenerator[Said | None, None]
 
 
 class Answering:
     """Answers requests; `counters` says how many ended in which way."""
 
-    def __init__(self, engine: EngineClient, not_ready: Callable[[], NoModel]) -> None:
-        """`not_ready`: why no model is open."""
-        self._engine, self._not_ready = engine, not_ready
+    def __init__(self, models: Models) -> None:
+        self._models = models
         self.counters: Counter[str] = Counter()
 
     def at(self, path: str, kind: Callable[[bytes], Exchange]) -> Route:
@@ -60,27 +58,6 @@ class Answering:
             return found
 
         return Route(path, endpoint, methods=["POST"])
-
-    def serving(self, wanted: str | None) -> tuple[str, int]:
-        """Name and context of the open model, if it is the wanted one. Raises NoModel,
-        UnknownModel."""
-        found = self._engine.serves
-        if found is None:
-            raise self._not_ready()
-        if wanted and model_name(wanted) != found[0]:
-            raise self._not_served(wanted, found[0])
-        return found
-
-    def _not_served(self, wanted: str, served: str) -> UnknownModel:
-        if (name := model_name(wanted)) in self._engine.store.names():
-            return UnknownModel(
-                f"The model {name!r} is installed, but a device serves one model at a time, now "
-                f'{served!r}. To switch, set model.name = "{name}" in agent.toml and restart coeld.'
-            )
-        return UnknownModel(
-            f"The model {wanted!r} is not served here; {served!r} is. Leave model out, or "
-            f"name that one."
-        )
 
     def refuse(self, found: Response) -> Response:
         """Count it."""
@@ -112,26 +89,38 @@ class Answering:
         """The answer, or the beginning of its stream. Raises CoeldError."""
         exchange = kind(body)
         asked = exchange.asked
-        model, _ = self.serving(asked.model)
-        exchange.begin(secrets.token_hex(12), time.time(), model)
+        model = await (self._models.find_chat if asked.asks else self._models.find)(asked.model)
+        exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
-        events = self._engine.ask(*asked.asks)
-        if asked.stream and asked.asks:
+        if not asked.asks:
+            await self._models.keep(model, exchange.keep_alive_s)
+            self.counters["completed"] += 1
+            return JSONResponse(exchange.whole())
+        events = self._models.ask(model.name, asked.asks, exchange.keep_alive_s)
+        if asked.stream:
             chunks = self._chunks(exchange, await anext(events), events)
             return StreamingResponse(chunks, 200, STREAMED, exchange.media_type)
-        async for said in events:
-            exchange.take(said)
+        async with contextlib.aclosing(events):
+            async for said in events:
+                if said is not None:
+                    exchange.take(said)
         self.counters["completed"] += 1
         return JSONResponse(exchange.whole())
 
-    async def _chunks(self, exchange: Exchange, first: Said, rest: Answers) -> AsyncIterator[bytes]:
-        """The stream of an answer that begins with `first`."""
+    async def _chunks(
+        self, exchange: Exchange, first: Said | None, rest: Answers
+    ) -> AsyncIterator[bytes]:
+        """The stream of an answer that begins with `first`; None while its model is loaded."""
         end = "abandoned"
         try:
             async with contextlib.aclosing(rest):
+                while first is None:
+                    yield exchange.waiting()
+                    first = await anext(rest)
                 yield exchange.take(first)
                 told_s = time.monotonic()
                 async for said in rest:
+                    assert said is not None
                     quiet = time.monotonic() - told_s > ALIVE_S
                     if chunk := exchange.take(said) or (exchange.alive() if quiet else b""):
                         yield chunk
@@ -143,11 +132,6 @@ class Answering:
             yield exchange.broken(exc)
         finally:
             self.counters[end] += 1
-
-
-def model_name(requested: str) -> str:
-    """The store's name for a model. As in Ollama, case and the default tag do not matter."""
-    return requested.lower().removesuffix(LATEST)
 
 
 async def _response_or_error(handler: Handler, body: bytes) -> Response | CoeldError:

@@ -17,6 +17,8 @@ class Exchange(ABC):
     media_type: ClassVar = "text/event-stream"
     """Of a stream."""
     asked: Asked
+    keep_alive_s: float | None = None
+    """How long the model is to stay open afterwards, if the request says so."""
 
     @abstractmethod
     def begin(self, ident: str, now_s: float, model: str) -> None:
@@ -33,6 +35,10 @@ class Exchange(ABC):
     def alive(self) -> bytes:
         """Sent when there is nothing to say for long: clients and proxies give up on silence."""
         return b": still at work\n\n"
+
+    def waiting(self) -> bytes:
+        """The same before anything was said, while the model is loaded."""
+        return self.alive()
 
     def end(self) -> bytes:
         """The last of a stream that is complete."""

@@ -13,6 +13,7 @@ from msgspec import Struct, structs
 
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.failures import as_ollama, failure
+from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import Asked, parse, read
 from coeld.agent.api.openai_answer import omissions
 from coeld.common.asking import Arguments, CallBegun, Done, Reasoning, Said, Text
@@ -38,6 +39,7 @@ class Body(Struct, kw_only=True):
     options: dict[str, Any] = {}
     think: bool | Literal["low", "medium", "high", "max"] | None = None
     truncate: bool = False
+    keep_alive: float | str | None = None
 
 
 class ChatBody(Body, kw_only=True):
@@ -70,12 +72,13 @@ class Ollama(Exchange):
         when = datetime.fromtimestamp(now_s, UTC).isoformat().replace("+00:00", "Z")
         self._frame = {"model": self._name, "created_at": when}
         self._said: list[Said] = []
-        self._end: dict[str, Any] = {"done": True, "done_reason": "load"}
+        reason = "unload" if self.keep_alive_s == 0 else "load"
+        self._end: dict[str, Any] = {"done": True, "done_reason": reason}
 
     def _ask(self, body: Body, kind: Literal["chat", "text"], source: dict[str, Any]) -> None:
         """Understand a request for `source`. Raises BadRequest."""
-        self._name = body.model
-        if not any(source.values()):  # it wants the model to be loaded, which it is
+        self._name, self.keep_alive_s = body.model, keep_alive_s(body.keep_alive)
+        if not any(source.values()):  # it only wants the model opened or closed
             self.asked = Asked(kind, body.model, False, False, ())
             return
         said = {"model": body.model, "stream": body.stream, "truncate": body.truncate}

@@ -1,7 +1,6 @@
 """What Ollama's clients ask before they talk: which models are there, and what they can do."""
 
-from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from msgspec import Struct
@@ -10,16 +9,17 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld import __version__
-from coeld.agent.api.answering import LATEST, body_of, model_name
+from coeld.agent.api.answering import body_of
 from coeld.agent.api.gate import ANONYMOUS
 from coeld.agent.api.openai import read
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.models import LATEST, Models
+from coeld.common.demand import Installed
 from coeld.common.errors import UnknownModel
 
 SPOKEN: Final = "0.14.0"
 """The version of Ollama whose protocol this is: clients refuse older ones than they need."""
 NEVER: Final = "2300-01-01T00:00:00Z"
-"""When the model is let go."""
+"""The expiry of a model that stays open until its memory is needed."""
 ANONYMOUS_BODY_BYTES_MAX: Final = 4096
 DETAILS: Final = {
     "parent_model": "",
@@ -38,16 +38,12 @@ class Named(Struct):
     name: str = ""
 
 
-class Models:
-    """Requests that the gate marks as anonymous learn only the served model's name, context length
-    and capabilities."""
+class Discovery:
+    """Requests that the gate marks as anonymous learn only the models' names, context lengths and
+    capabilities."""
 
-    def __init__(
-        self, engine: EngineClient, serving: Callable[[str | None], tuple[str, int]]
-    ) -> None:
-        """`serving`: name and context of the wanted model. Raises NoModel, UnknownModel."""
-        self._engine, self._serving = engine, serving
-        self._began = datetime.now(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+    def __init__(self, models: Models) -> None:
+        self._models, self._began = models, _timestamp()
         self.routes = [
             Route("/api/tags", self._tags),
             Route("/api/ps", self._running),
@@ -56,25 +52,33 @@ class Models:
             Route("/api/pull", self._pull, methods=["POST"]),
         ]
 
-    def _models(self, request: Request) -> list[dict[str, Any]]:
-        model = self._engine.model
-        if model is None:
-            return []
-        size = model.trunk_bytes + model.layers * model.experts * model.lot_bytes
+    def _entry(self, request: Request, model: Installed) -> dict[str, Any]:
         names = {"name": model.name + LATEST, "model": model.name + LATEST, "details": DETAILS}
-        return [names | _private(request, modified_at=self._began, size=size, digest=model.model)]
+        size = model.trunk_bytes + model.lots_bytes
+        facts = {"modified_at": self._began, "size": size, "digest": model.release.model}
+        return names | _private(request, **facts)
 
     async def _tags(self, request: Request) -> Response:
-        return JSONResponse({"models": self._models(request)})
+        await self._models.refresh()
+        return JSONResponse({"models": [self._entry(request, m) for m in self._models.listing()]})
 
     async def _running(self, request: Request) -> Response:
-        context_tokens = (self._engine.serves or ("", 0))[1]
-        more = {"expires_at": NEVER, "size_vram": 0, "context_length": context_tokens}
-        return JSONResponse({"models": [model | more for model in self._models(request)]})
+        opened = [m for m in self._models.listing() if self._models.state(m.name) != "closed"]
+        return JSONResponse({"models": [self._entry(request, m) | self._lease(m) for m in opened]})
+
+    def _lease(self, model: Installed) -> dict[str, Any]:
+        left_s = self._models.expires_in_s(model.name)
+        return {
+            "expires_at": NEVER if left_s is None else _timestamp(left_s),
+            "size_vram": 0,
+            "context_length": self._models.context_tokens(model),
+        }
 
     async def _show(self, request: Request) -> Response:
-        name, context_tokens = await self._wanted(request)
-        thinking = ["thinking"] if self._engine.can_think else []
+        model = await self._wanted(request)
+        context_tokens = self._models.context_tokens(model)
+        chat = ["completion", "tools", *(["thinking"] if model.can_think else [])]
+        vectors = {"coeld.embedding_length": model.dimensions} if model.dimensions else {}
         return JSONResponse(
             {
                 "modelfile": "",
@@ -83,10 +87,11 @@ class Models:
                 "details": DETAILS,
                 "model_info": {
                     "general.architecture": "coeld",
-                    "general.basename": name,
+                    "general.basename": model.name,
                     "coeld.context_length": context_tokens,
+                    **vectors,
                 },
-                "capabilities": ["completion", "tools", *thinking],
+                "capabilities": ["embedding"] if model.dimensions else chat,
                 **_private(request, modified_at=self._began),
             }
         )
@@ -100,20 +105,24 @@ class Models:
     async def _version(self, request: Request) -> Response:
         return JSONResponse({"version": SPOKEN, **_private(request, coeld=__version__)})
 
-    async def _wanted(self, request: Request) -> tuple[str, int]:
-        """Name and context of the model that a body names. Raises CoeldError."""
+    async def _wanted(self, request: Request) -> Installed:
+        """The model that a body names. Raises CoeldError."""
         if ANONYMOUS not in request.scope:
-            return self._serving(_name_in(await body_of(request)))
-        name = _name_in(await body_of(request, ANONYMOUS_BODY_BYTES_MAX))
-        served = self._engine.serves
-        if not served or name != served[0]:  # the usual errors reveal paths and installed models
+            return await self._models.find(name_in(await body_of(request)))
+        name = name_in(await body_of(request, ANONYMOUS_BODY_BYTES_MAX))
+        if not name or (model := self._models.known(name)) is None:  # other errors reveal paths
             raise UnknownModel(f"The model {name!r} is not served here. See /api/tags.")
-        return served
+        return model
 
 
-def _name_in(body: bytes) -> str:
+def name_in(body: bytes) -> str:
     named = read(body, Named)
-    return model_name(named.model or named.name)
+    return named.model or named.name
+
+
+def _timestamp(from_now_s: float = 0) -> str:
+    when = datetime.now(UTC) + timedelta(seconds=from_now_s)
+    return when.isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
 def _private(request: Request, **fields: Any) -> dict[str, Any]:

@@ -142,6 +142,10 @@ class Responses(Exchange):
         """An event, because comments do not reset Codex's idle timeout."""
         return named_event(self._answer.in_progress())
 
+    def waiting(self) -> bytes:
+        """A comment, because clients refuse any event before `response.created`."""
+        return super().alive()
+
     def broken(self, exc: CoeldError) -> bytes:
         return named_event(self._answer.fail(str(exc)))
 

@@ -23,8 +23,9 @@ from coeld.agent.api.openai_answer import Completions, model_card
 from coeld.agent.api.responses import Conversations, Responses
 from coeld.agent.api.serve import entrance
 from coeld.agent.checks import checks
-from coeld.agent.engine_client import EngineClient
-from coeld.common.errors import BadRequest, CoeldError, NoModel
+from coeld.agent.models import Models
+from coeld.common.demand import Installed
+from coeld.common.errors import BadRequest, CoeldError
 
 log = logging.getLogger(__name__)
 
@@ -34,33 +35,32 @@ class Api:
 
     def __init__(
         self,
-        engine: EngineClient,
-        not_ready: Callable[[], NoModel],
+        models: Models,
         status: Callable[[], Awaitable[dict[str, Any]]],
         origins: Sequence[str],
         keys: Keys,
         more: Sequence[Route] = (),
     ) -> None:
-        """`not_ready`: why no model is open; `status`: all of /status but the counters here;
+        """`status`: all of /status but the counters here;
         `origins`: api.origins; `more`: further routes."""
-        self._engine, self._daemon_status = engine, status
+        self._models, self._daemon_status = models, status
         self._keys = keys
         self._started_s = int(time.time())
-        self._answering = Answering(engine, not_ready)
+        self._answering = Answering(models)
         app = Starlette(
             routes=[
                 *page.ROUTES,
                 *metrics.routes(self._told),
-                Route("/v1/models", self._models),
-                Route("/v1/models/{name}", self._model),
+                Route("/v1/models", self._list),
+                Route("/v1/models/{name:path}", self._model),
                 self._answering.at("/v1/chat/completions", partial(Completions, "chat")),
                 self._answering.at("/v1/completions", partial(Completions, "text")),
                 self._answering.at("/v1/responses", partial(Responses, Conversations())),
                 self._answering.at("/v1/messages", Messages),
                 self._answering.at("/api/chat", ollama.Chat),
                 self._answering.at("/api/generate", ollama.Generate),
-                *ollama_models.Models(engine, self._answering.serving).routes,
-                *texts.Texts(engine, self._answering).routes,
+                *ollama_models.Discovery(models).routes,
+                *texts.Texts(models, self._answering).routes,
                 Route("/status", self._status),
                 Route("/healthz", self._healthz),
                 Route("/keys", self._key_names),
@@ -78,18 +78,19 @@ class Api:
 
     # Endpoints
 
-    async def _models(self, _: Request) -> Response:
-        open_now = self._engine.serves
-        cards = [self._card(*open_now)] if open_now else []
+    async def _list(self, _: Request) -> Response:
+        await self._models.refresh()
+        cards = [*map(self._card, self._models.listing())]
         return JSONResponse({"object": "list", "data": cards, "has_more": False})
 
     async def _model(self, request: Request) -> Response:
-        return JSONResponse(self._card(*self._answering.serving(request.path_params["name"])))
+        return JSONResponse(self._card(await self._models.find(request.path_params["name"])))
 
-    def _card(self, name: str, context_tokens: int) -> dict[str, Any]:
+    def _card(self, model: Installed) -> dict[str, Any]:
         """OpenAI's and Anthropic's clients use the same route."""
-        facts = name, self._started_s, context_tokens
-        return model_card(*facts) | model_info(*facts)
+        facts = model.name, self._started_s, self._models.context_tokens(model)
+        ours = {"kind": model.kind, "state": self._models.state(model.name)}
+        return model_card(*facts) | model_info(*facts) | {"x_coeld": ours}
 
     async def _status(self, _: Request) -> Response:
         return JSONResponse(await self._told())
@@ -102,7 +103,7 @@ class Api:
 
     async def _healthz(self, _: Request) -> Response:
         """200 while the daemon runs; whether it can answer is /status."""
-        return JSONResponse({"ok": True, "model": self._engine.serves is not None})
+        return JSONResponse({"ok": True, "model": self._models.shown.serves is not None})
 
     async def _key_names(self, _: Request) -> Response:
         return JSONResponse({"names": self._keys.names})

@@ -7,7 +7,8 @@ model's.
 
 from array import array
 from base64 import b64encode
-from contextlib import aclosing
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final, Literal
 
 import msgspec
@@ -16,9 +17,12 @@ from starlette.responses import JSONResponse, Response
 
 from coeld.agent.api import anthropic
 from coeld.agent.api.answering import Answering
+from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import json_object, parse, read, typed
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.model_client import ModelClient
+from coeld.agent.models import Models
 from coeld.common.asking import Ask, Embedded
+from coeld.common.demand import Installed
 from coeld.common.errors import BadRequest
 
 HOW: Final = {"pooling": "mean", "layer": "last", "normalized": True}
@@ -34,6 +38,7 @@ class EmbedBody(Struct, kw_only=True):
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: int | None = None
     truncate: bool = False
+    keep_alive: float | str | None = None
 
 
 class TokenBody(Struct, kw_only=True):
@@ -54,8 +59,8 @@ class TokenBody(Struct, kw_only=True):
 class Texts:
     """Each route stops the engine's work when its client disconnects."""
 
-    def __init__(self, engine: EngineClient, answering: Answering) -> None:
-        self._engine, self._serving = engine, answering.serving
+    def __init__(self, models: Models, answering: Answering) -> None:
+        self._models = models
         self.routes = [
             answering.post("/v1/embeddings", self._openai_embed),
             answering.post("/api/embed", self._ollama_embed),
@@ -66,22 +71,31 @@ class Texts:
             answering.post("/v1/messages/count_tokens", self._count_tokens),
         ]
 
+    async def _embed(self, said: EmbedBody) -> tuple[Installed, Embedded]:
+        model, texts = await self._models.find(said.model), texts_of(said)
+        async with self._models.using(model.name, keep_alive_s(said.keep_alive)) as client:
+            return model, await client.embed(texts, said.truncate)
+
+    @asynccontextmanager
+    async def _tokenizer(self, wanted: str | None) -> AsyncIterator[ModelClient]:
+        model = await self._models.find_chat(wanted)
+        async with self._models.using(model.name) as client:
+            yield client
+
     async def _openai_embed(self, body: bytes) -> Response:
         said = read(body, EmbedBody)
-        model, _ = self._serving(said.model)
-        found = await self._engine.embed(texts_of(said), said.truncate)
+        model, found = await self._embed(said)
         form = _base64 if said.encoding_format == "base64" else list
         data = [
             {"object": "embedding", "index": index, "embedding": form(vector)}
             for index, vector in enumerate(found.vectors)
         ]
         usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
-        return _embedded(found, object="list", data=data, model=model, usage=usage)
+        return _embedded(found, object="list", data=data, model=model.name, usage=usage)
 
     async def _ollama_embed(self, body: bytes) -> Response:
         said = read(body, EmbedBody)
-        self._serving(said.model)
-        found = await self._engine.embed(texts_of(said), said.truncate)
+        _, found = await self._embed(said)
         if said.prompt is not None:
             return _embedded(found, embedding=found.vectors[0])
         count = found.prompt_tokens
@@ -91,9 +105,13 @@ class Texts:
         """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
         fields = json_object(body)
         said = typed(fields, TokenBody)
-        _, context_tokens = self._serving(said.model)
+        context_tokens = self._models.context_tokens(await self._models.find(said.model))
+        text = _to_tokenize(said, fields)
         encoded, count = bytearray(b'{"tokens":['), 0
-        async with aclosing(self._engine.token_chunks(*_to_tokenize(said, fields))) as chunks:
+        async with (
+            self._tokenizer(said.model) as client,
+            aclosing(client.token_chunks(*text)) as chunks,
+        ):
             async for chunk in chunks:
                 encoded += (b"," if count else b"") + msgspec.json.encode(chunk)[1:-1]
                 count += len(chunk)
@@ -102,14 +120,16 @@ class Texts:
 
     async def _detokenize(self, body: bytes) -> Response:
         said = read(body, TokenBody)
-        self._serving(said.model)
-        text = await self._engine.detokenize(said.tokens)
+        async with self._tokenizer(said.model) as client:
+            text = await client.detokenize(said.tokens)
         return JSONResponse({"prompt": text, "content": text})
 
     async def _count_tokens(self, body: bytes) -> Response:
         asked = anthropic.parse(body)
-        self._serving(asked.model)
-        async with aclosing(self._engine.token_chunks(asked.asks[0])) as chunks:
+        async with (
+            self._tokenizer(asked.model) as client,
+            aclosing(client.token_chunks(asked.asks[0])) as chunks,
+        ):
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
 
 

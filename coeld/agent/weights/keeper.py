@@ -1,9 +1,9 @@
-"""What this device's disk holds: fetches the weights that it is to use from the others.
+"""What this device's disk holds of one model: fetches the weights to use from the others.
 
 In this order. A lot that was won may not be here: it is fetched before the engine is told to load
 it, and if nobody has it the load has failed, like any other, and is tried again or taken by
-somebody else. A device without a model takes the one that the swarm has (or the one it was told to
-serve), so one device imports a model and the others get it. A newer version of the open model, from
+somebody else. A device that is to open a model it lacks takes the version that most others
+have, so one device imports a model and the others get it. A newer version of the open model, from
 the own store or told by others, comes onto the disk: first what is needed to go over, with the lots
 that are served now, then the rest; when nobody has an older one open any more, those are removed.
 And when nothing else is to do, the rest of the open model follows as long as the disk has room to
@@ -26,7 +26,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
-from coeld.agent.weights.exchange import BlobServer, Holder, Tls, fetch, fetch_manifest, openly
+from coeld.agent.weights.exchange import Holder, Tls, fetch, fetch_manifest, openly
 from coeld.agent.weights.rate import Rate
 from coeld.common.errors import CoeldError, DiskFull, FetchFailed, ModelError
 from coeld.common.facts import ModelDemand
@@ -35,7 +35,7 @@ from coeld.common.records import Progress, Release
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store, free_bytes
-from coeld.swarm.events import Event, LoadFailed, ReleaseFound
+from coeld.swarm.events import LoadFailed, ReleaseFound, SlotEvent
 from coeld.swarm.update.lots import Blob, Wanted
 from coeld.swarm.update.release import release_of
 
@@ -58,7 +58,7 @@ RESERVE_BYTES: Final = 64 << 20
 log = logging.getLogger(__name__)
 
 Holders = Callable[[], list[tuple[ModelHash, str, int]]]
-"""Models that other devices have, and where."""
+"""Versions of the model that other devices have on disk, and where."""
 Releases = Callable[[str], list[tuple[Release, str, int]]]
 """By the name of a model: versions of it that other devices have whole, and where."""
 
@@ -69,27 +69,25 @@ class Keeper:
     def __init__(
         self,
         store: Store,
-        wanted_name: str,
-        new_rate: Callable[[], Rate],
+        name: str,
+        incoming: Rate,
         disk_bytes: int,
         spare_bytes: int,
         holders: Holders,
         releases: Releases,
         wanted: Callable[[], Wanted],
         load: Callable[[Sequence[Lot], bool], None],
-        emit: Callable[[Event], None],
+        emit: Callable[[SlotEvent], None],
         tls: Tls = openly,
         called: Callable[[str, int], str] = lambda host, _port: host,
     ) -> None:
         """`disk_bytes`: what the store may take, 0 = no limit. `spare_bytes`: copies are fetched
-        only while more than this is free. `called`: the name of the device at an address.
-        `new_rate` makes the limit for each direction."""
-        self._store, self._name, self._holders = store, wanted_name, holders
+        only while more than this is free. `called`: the name of the device at an address."""
+        self._store, self._name, self._holders = store, name, holders
         self._releases, self._load, self._emit = releases, load, emit
         self._disk_bytes, self._spare_bytes, self._wanted = disk_bytes, spare_bytes, wanted
         self._tls, self._called, self._rng = tls, called, Random()
-        self._incoming = new_rate()
-        self.server = BlobServer(store, new_rate())
+        self._incoming = incoming
         self._orders: deque[tuple[tuple[Lot, ...], bool]] = deque()
         self._changed = asyncio.Event()
         self._open: ModelDemand | None = None
@@ -97,8 +95,6 @@ class Keeper:
         """Of the model in `_open`."""
         self._lots: dict[str, list[Lot]] = {}
         """By sha256: the lots of that model whose weights a blob has."""
-        self._other_names: set[ModelHash] = set()
-        """Models of the swarm that are not the one this device is to serve."""
         self._installed: Manifest | None = None
         """The newest version in the own store."""
         self._seen: tuple[object, ...] = ()
@@ -125,6 +121,11 @@ class Keeper:
         done = min(size, self._incoming.taken_bytes - before)
         return f"{what}: {done / 1e6:.0f} of {size / 1e6:.0f} MB from {whom}"
 
+    @property
+    def trouble(self) -> str:
+        """Why what the model needs to be opened could not be fetched; "" if nothing failed."""
+        return self._jobs["_find_model"][0] if "_find_model" in self._jobs else ""
+
     def status(self) -> dict[str, Any]:
         trouble = self._jobs["_upgrade"][0] if "_upgrade" in self._jobs else ""
         blobs = self._manifest.blobs() if self._manifest else []
@@ -134,7 +135,6 @@ class Keeper:
             "missing_blobs": len(self._missing(blobs)),
             "fetched_bytes": self._incoming.taken_bytes,
             "deleted_bytes": self.deleted_bytes,
-            "sent_bytes": self.server.rate.taken_bytes,
         }
 
     def load(self, model: ModelDemand, lots: tuple[Lot, ...], narrow: bool = False) -> None:
@@ -151,8 +151,11 @@ class Keeper:
         """The engine has gone, and with it everything that it was to load."""
         self._orders.clear()
 
-    async def run(self, model: Callable[[], ModelDemand | None]) -> None:
-        """Until cancelled. `model` is what the engine has open, or None."""
+    async def run(
+        self, model: Callable[[], ModelDemand | None], fetched: Callable[[], object] = lambda: None
+    ) -> None:
+        """Until cancelled. `model` is what the engine has open, or None; `fetched` is called when
+        it may have become possible to open it."""
         while True:
             opened = model()
             if opened and self._orders:
@@ -164,6 +167,8 @@ class Keeper:
                 if await self._attempt(job, opened):
                     break
             else:
+                if not opened:
+                    fetched()
                 self._changed.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_S):
@@ -188,9 +193,11 @@ class Keeper:
             lasting = isinstance(exc, DiskFull) or now - well_at >= PATIENCE_S
             if opened and self._sought and lasting and job == self._upgrade:
                 self._tell(opened, self._sought, Progress.FAILED)
+            if lasting and not opened:
+                self._emit(LoadFailed((), why))
             if loud and why != before:
-                stays = opened and f"version {opened.version} of {opened.name}"
-                log.warning("this device stays on %s for now: %s", stays or "no model", exc)
+                stays = f"on version {opened.version} of" if opened else "without"
+                log.warning("this device stays %s %s for now: %s", stays, self._name, exc)
         finally:
             self._jobs[name] = why, well_at if why else now, now + pause_s
         return False
@@ -294,21 +301,18 @@ class Keeper:
         return True
 
     async def _find_model(self, _: None) -> bool:
-        """Take the model that most devices have; of one that is installed, what it cannot be opened
-        without: the engine removes what is damaged."""
-        names = self._store.names()
-        name = self._name or (names[0] if len(names) == 1 else "")
-        if name in names:
-            for manifest in self._store.versions(name):
-                await self._bring_trunk(manifest)
-        seen = Counter(model for model, *_ in self._holders() if model not in self._other_names)
-        if name in names or (names and not name) or not seen:
+        """Take the version that most devices have; of one that is installed, what it cannot be
+        opened without: the engine removes what is damaged."""
+        name, installed = self._name, self._name in self._store.names()
+        for manifest in self._store.versions(name) if installed else ():
+            await self._bring_trunk(manifest)
+        seen = Counter(model for model, *_ in self._holders())
+        if installed or not seen:
             return False
         model = min(seen, key=lambda model: (-seen[model], model))
         manifest = await fetch_manifest(model, self._who_has(model))
-        if name and manifest.name != name:
-            self._other_names.add(model)
-            raise FetchFailed(f"the swarm has {manifest.name}, this device is to serve {name}")
+        if manifest.name != name:
+            raise FetchFailed(f"what other devices list as {name} is {manifest.name}")
         await self._bring_trunk(manifest)
         self._store.save(manifest)
         log.info("%s was fetched from the swarm", manifest.name)

@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from coeld.common.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
 from coeld.common.trust import RENEW
@@ -44,12 +44,22 @@ class Handler(Protocol):
     def close(self) -> None: ...
 
 
+class Served(NamedTuple):
+    """A model that peers may call. `welcome` makes the handler of each connection."""
+
+    introduction: Introduction
+    hidden: int
+    welcome: Callable[[Connection], Handler]
+
+
 class Caller(Connection):
     """A connection from a peer."""
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__(sock)
         self.host, self.known = peer_of(sock), False
+        self.model = ""
+        """The hash that it asked for."""
 
 
 class PeerServer:
@@ -72,9 +82,8 @@ class PeerServer:
         """Connections and frames turned away."""
         self.busy = False
         """Lots are loaded, perhaps through the links that others would measure."""
-        self._introduction: Introduction | None = None
-        self._welcome: Callable[[Connection], Handler] | None = None
-        self._hidden = 0
+        self._served: dict[str, Served] = {}
+        """By the model's hash."""
         self._named: set[str] = set()
         self._connections: set[Caller] = set()
         self._left = threading.Condition()
@@ -85,16 +94,14 @@ class PeerServer:
     def serve(
         self, introduction: Introduction, hidden: int, welcome: Callable[[Connection], Handler]
     ) -> None:
-        """From now on answer calls with rows of `hidden` values, through what `welcome` makes for
-        each connection. Present ones, which may be about another model, are closed."""
-        self._introduction, self._hidden, self._welcome = introduction, hidden, welcome
-        self._hang_up(0)
+        """From now on also answer calls about this model, whose rows have `hidden` values."""
+        self._served[introduction.model] = Served(introduction, hidden, welcome)
 
-    def rest(self) -> None:
-        """From now on answer nobody, until `serve`. Returns when no caller's thread holds anything
-        of the model any more, or after FRAME_TIMEOUT_S."""
-        self._introduction = self._welcome = None
-        self._hang_up(FRAME_TIMEOUT_S)
+    def rest(self, model: str) -> None:
+        """From now on answer no calls about this model. Returns when no caller's thread holds
+        anything of it any more, or after FRAME_TIMEOUT_S."""
+        self._served.pop(model, None)
+        self._hang_up(FRAME_TIMEOUT_S, model)
 
     def close(self) -> None:
         """Returns when no caller's thread runs any more, or after END_S."""
@@ -104,11 +111,13 @@ class PeerServer:
         self._acceptor.join(END_S)
         self._hang_up(END_S)
 
-    def _hang_up(self, within_s: float) -> None:
+    def _hang_up(self, within_s: float, model: str = "") -> None:
+        """On the callers of one model, or on all."""
         with self._left:
-            for connection in self._connections:
+            callers = {each for each in self._connections if model in ("", each.model)}
+            for connection in callers:
                 connection.hang_up()
-            self._left.wait_for(lambda: not self._connections, within_s)
+            self._left.wait_for(lambda: callers.isdisjoint(self._connections), within_s)
 
     def _accept(self) -> None:
         while True:
@@ -185,9 +194,9 @@ class PeerServer:
 
     def _attend_to(self, connection: Caller, opened: contextlib.ExitStack) -> None:
         """Answer request after request. Raises PeerError."""
-        if (welcome := self._welcome) is None:
-            raise FrameError("no model is open here any more")
-        handler = opened.enter_context(contextlib.closing(welcome(connection)))
+        if (served := self._served.get(connection.model)) is None:
+            raise FrameError("the model is not open here any more")
+        handler = opened.enter_context(contextlib.closing(served.welcome(connection)))
         while True:
             header, payload = connection.receive(None, FRAME_TIMEOUT_S)
             if header.kind is Kind.BALLAST:
@@ -230,12 +239,15 @@ class PeerServer:
         header, payload = connection.receive(FRAME_TIMEOUT_S, FRAME_TIMEOUT_S)
         if header.kind is not Kind.HELLO:
             raise FrameError("the first frame must be HELLO")
-        theirs, ours = frames.unpack_text(payload), self._introduction
-        if ours is None:
+        theirs = frames.unpack_text(payload)
+        connection.model = str(theirs.get("model"))
+        if not self._served:
             raise FrameError("no model is open here yet")
-        for key, value in (("swarm", ours.swarm), ("model", ours.model)):
-            if theirs.get(key) != value:
-                raise FrameError(f"this device has another {key}")
+        if (served := self._served.get(connection.model)) is None:
+            raise FrameError("this device has another model")
+        ours = served.introduction
+        if theirs.get("swarm") != ours.swarm:
+            raise FrameError("this device has another swarm")
         if theirs.get("numerics") != ours.numerics:
             why = "the two devices compute different logits: install the same coeld on both"
             self._name(connection.host, why)
@@ -244,5 +256,5 @@ class PeerServer:
         connection.send(frames.pack_text(Kind.HELLO, said), FRAME_TIMEOUT_S)
         connection.known = True
         connection.message_bytes_max = (
-            frames.CONTROL_BYTES_MAX + 8 * BATCH_TOKENS_MAX * self._hidden
+            frames.CONTROL_BYTES_MAX + 8 * BATCH_TOKENS_MAX * served.hidden
         )

@@ -1,8 +1,10 @@
 """What records say: which is newer, what changed in one, who has which model on its disk. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 
+from coeld.common.facts import NodeConfig
+from coeld.common.ids import NodeId
 from coeld.common.records import (
     LOTS_PER_DELTA_MAX,
     MESSAGE_BYTES_MAX,
@@ -15,13 +17,44 @@ from coeld.common.records import (
 
 DELTA_BYTES_MAX = MESSAGE_BYTES_MAX - 1024  # beside its head
 
-market = attrgetter("incarnation", "model", "claims", *OFFERED)
+
+def _of_slots(*fields: str) -> Callable[[Record], object]:
+    get = attrgetter(*fields)
+    return lambda record: (get(record), *map(get, record.more))
+
+
+market = _of_slots("incarnation", "model", "claims", "reserved_bytes", "opening", *OFFERED)
 """What the auction looks at in a record."""
 _hosts = "data_host", "data_port", "mqtt_host", "mqtt_port"
-supply = attrgetter("incarnation", "model", "serving", "spans", "narrow", *_hosts)
+supply = _of_slots("incarnation", "model", "serving", "spans", "narrow", *_hosts)
 """What routes and links are made of."""
-marks = attrgetter("epoch", "fingerprint", "versions")
+marks = _of_slots("epoch", "fingerprint", "versions")
 """Which route table it uses, and how far it is from one version of the model to the next."""
+demand = attrgetter("installed", "wants", "in_use", "removing", "memory_budget_bytes", "stays_wide")
+"""What decides which models are open."""
+
+
+def lots_served(record: Record) -> int:
+    return sum(len(slot.serving) for slot in (record, *record.more))
+
+
+def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> Record:
+    """What this device says of itself before anything has happened."""
+    return Record(
+        node,
+        incarnation,
+        1,
+        config.name,
+        config.mqtt_host,
+        config.mqtt_port or 0,
+        blob_host=config.blob_host,
+        blob_port=config.blob_port,
+        stays_wide=not config.narrow,
+        context_tokens=config.context_tokens,
+        cores=config.cores,
+        spans_off=not config.spans,
+        joins_groups=True,
+    )
 
 
 def newer(fresh: Record, held: Record | None) -> bool:
@@ -42,7 +75,7 @@ def parcels(records: Iterable[Record]) -> list[tuple[Record, ...]]:
     groups: list[list[Record]] = []
     room = lots_room = 0
     for record in records:
-        size, lots = len(record.data), len(record.claims) + len(record.serving)
+        size, lots = len(record.data), record.lots_named
         if size > DELTA_BYTES_MAX:
             continue
         if not groups or size > room or lots > lots_room or len(groups[-1]) >= RECORDS_MAX:
@@ -56,7 +89,7 @@ def parcels(records: Iterable[Record]) -> list[tuple[Record, ...]]:
 def releases(records: Iterable[Record]) -> list[tuple[str, Release, str, int]]:
     """Which versions of which model each device has, and where it serves their blobs."""
     found: list[tuple[str, Release, str, int]] = []
-    for record in records:
+    for record in (slot for device in records for slot in device.slots):
         if record.blob_port:
             told, address = record.versions, (record.blob_host, record.blob_port)
             had = [Release(told.version, record.model)] if record.model else []

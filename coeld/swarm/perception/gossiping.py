@@ -7,8 +7,8 @@ depend on the size of the swarm: a beat with one fingerprint, to a bounded set o
 news is published at once (together, once per step), except what nobody waits for; news of others is
 passed on as versions, and whoever is behind asks one of those who are ahead (Scuttlebutt
 reconciliation: van Renesse et al., 2008). Versions count what changed: `market` (who bids what),
-`supply` (who serves what, at which address), `losses` (who does no longer) and `marks` (who
-announces which epoch).
+`supply` (who serves what, at which address), `losses` (who does no longer), `marks` (who
+announces which epoch) and `demand` (who has and wants which model).
 """
 
 from collections.abc import Iterable
@@ -36,7 +36,16 @@ from coeld.common.records import (
     Status,
 )
 from coeld.swarm.events import Effect, Publish, Report, Send
-from coeld.swarm.perception.gossip import market, marks, newer, parcels, supply
+from coeld.swarm.perception.gossip import (
+    demand,
+    first_record,
+    lots_served,
+    market,
+    marks,
+    newer,
+    parcels,
+    supply,
+)
 from coeld.swarm.perception.members import Member, Membership
 from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX, Address, Links, Rings
 from coeld.swarm.perception.spreading import News, View
@@ -62,11 +71,11 @@ class Perception:
     """`me` is this device's own record."""
 
     def __init__(self, node: NodeId, incarnation: int, config: NodeConfig, rng: Random) -> None:
-        self.me = self.told = _first_record(node, incarnation, config)
+        self.me = self.told = first_record(node, incarnation, config)
         """`told`: as it was last published; later changes have no version yet."""
         self.membership = Membership(node, config, self._changed)
         self.suspects = self.membership.suspects
-        self.market = self.supply = self.marks = self.losses = 0
+        self.market = self.supply = self.marks = self.losses = self.demand = 0
         kinds = "other_swarm", "forged_sender", "stale", "flooded", "twin"
         self.counters = dict.fromkeys(kinds, 0)
         """Of what was ignored, and of signs of another device with this identity."""
@@ -232,7 +241,7 @@ class Perception:
 
     def leave(self) -> list[Effect]:
         """Say goodbye: nothing is held any more, do not wait for suspicion."""
-        self.me = replace(self.me, seq=self.me.seq + 1, model=None, claims=(), serving=())
+        self.me = replace(self.me, seq=self.me.seq + 1, model=None, claims=(), serving=(), more=())
         self._heartbeat += 1
         farewell = self._entry_of_me(LEFT)
         return [Publish(self._delta((self.me,))), Publish(self._say((farewell,)))]
@@ -449,13 +458,14 @@ class Perception:
             self.market += 1
         if before is None or supply(before) != supply(after):
             self.supply += 1
-            self.losses += before is not None and len(after.serving) < len(before.serving)
+            self.losses += before is not None and lots_served(after) < lots_served(before)
             self._rewired = True
-        if before is None or marks(before) != marks(after):
-            self.marks += 1
+        self.marks += before is None or marks(before) != marks(after)
+        self.demand += before is None or demand(before) != demand(after)
 
     def _changed(self, member: Member, before: Status | None) -> None:
         self.supply += 1
+        self.demand += 1
         self.losses += before is not None
         self._note(member)
         was_present = before is not None and before <= SUSPECT
@@ -471,25 +481,6 @@ class Perception:
         elif before is not None:
             how = "left" if member.status == LEFT else "is dead: its lots go to others"
             self._outbox.append(Report(f"{member.called} {how}"))
-
-
-def _first_record(node: NodeId, incarnation: int, config: NodeConfig) -> Record:
-    """What this device says of itself before anything has happened."""
-    return Record(
-        node,
-        incarnation,
-        1,
-        config.name,
-        config.mqtt_host,
-        config.mqtt_port or 0,
-        blob_host=config.blob_host,
-        blob_port=config.blob_port,
-        stays_wide=not config.narrow,
-        context_tokens=config.context_tokens,
-        cores=config.cores,
-        spans_off=not config.spans,
-        joins_groups=True,
-    )
 
 
 def _addresses(members: Iterable[Member]) -> dict[NodeId, Address]:

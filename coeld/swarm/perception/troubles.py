@@ -18,20 +18,7 @@ def troubles(demand: ModelDemand | None, records: Sequence[Record]) -> list[str]
     if demand is None:
         return []  # the engine says why
     helping = [record for record in records if record.model == demand.model]
-    return [*_models(demand, records), *_settings(helping), *_budgets(demand, helping)]
-
-
-def _models(demand: ModelDemand, records: Iterable[Record]) -> Iterator[str]:
-    others: dict[str, list[Record]] = {}
-    for record in records:
-        if record.model and record.versions.name not in ("", demand.name):
-            others.setdefault(record.versions.name, []).append(record)
-    for name, devices in sorted(others.items()):
-        yield (
-            f"{name} is open on {_names(devices)}, {demand.name} on this device: devices with"
-            " different models do not help each other. To have them work together, set model.name"
-            " in agent.toml to the same on all"
-        )
+    return [*_settings(helping), *_budgets(demand, helping)]
 
 
 def _settings(helping: Sequence[Record]) -> Iterator[str]:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from coeld.agent import engine_client, engine_requests
+from coeld.agent import engine_client, engine_requests, model_client
 from coeld.agent.engine_client import EngineClient
 from coeld.common.asking import Ask, Progress, Text
 from coeld.common.errors import EngineGone, NoModel, Updating
@@ -35,7 +35,9 @@ class Linked:
         self.events: list[Event] = []
         self.changed = asyncio.Event()
         settings = replace(OPTIONS, store_dir=store.root, **options)
-        self.link = EngineClient(settings, "tiny", self.emit, command)
+        self.engine = EngineClient(settings, self.emit, command)
+        self.link = self.engine.slots[0]
+        self.link.assign("tiny")
 
     def emit(self, event: Event) -> None:
         self.events.append(event)
@@ -75,7 +77,7 @@ async def started(
     """With the oldest version open."""
     made = Linked(store, command, **options)
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(made.link.run())
+        running = group.create_task(made.engine.run())
         await made.until(lambda: made.opened == [1])
         yield made
         running.cancel()
@@ -117,7 +119,7 @@ def test_a_request_is_answered_by_the_old_version_when_that_stays(two_versions) 
 
 
 def test_patience_has_an_end(two_versions, monkeypatch) -> None:
-    monkeypatch.setattr(engine_client, "DRAIN_S", 0.0)
+    monkeypatch.setattr(model_client, "DRAIN_S", 0.0)
 
     async def main() -> None:
         async with linked(two_versions, patience_s=0.2) as swarm:
@@ -139,7 +141,7 @@ def test_who_waits_for_a_version_that_cannot_be_opened_learns_why(
             swarm.link.open(two_versions.manifest("tiny").hash)
             swarm.link.admit("")
             (asked,) = await begin(swarm.ask())
-            swarm.link._handle({"ev": "failed", "message": "a damaged blob"})
+            swarm.engine._handle({"ev": "failed", "model": "tiny", "message": "a damaged blob"})
             with pytest.raises(NoModel, match="a damaged blob"):
                 await asked
             assert swarm.link.serves is None
@@ -172,7 +174,7 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
             link = swarm.link
             link.load(link.model.lots())
             await swarm.until(lambda: any(isinstance(e, LotsLoaded) for e in swarm.events))
-            hung = link.pid
+            hung = swarm.engine.pid
 
             async def stop_it() -> None:
                 async for _event in link.ask(LONG):
@@ -182,8 +184,8 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
                 await stop_it()
             await swarm.until(lambda: swarm.opened == [1, 1])
             assert any(isinstance(event, EngineStopped) for event in swarm.events)
-            assert link.pid != hung
-            assert link.restarts == 1
+            assert swarm.engine.pid != hung
+            assert swarm.engine.restarts == 1
 
     asyncio.run(main())
     assert "5 pings" in caplog.text
@@ -196,13 +198,13 @@ def test_an_engine_that_has_said_that_it_pauses_is_not_taken_for_hung(
 
     async def main() -> None:
         async with started(tiny_store) as swarm:
-            swarm.link._handle({"ev": "pausing", "longest_s": 60})
-            swarm.link._handle({"ev": "pong"})  # to a ping of before
-            os.kill(swarm.link.pid, signal.SIGSTOP)
+            swarm.engine._handle({"ev": "pausing", "longest_s": 60})
+            swarm.engine._handle({"ev": "pong"})  # to a ping of before
+            os.kill(swarm.engine.pid, signal.SIGSTOP)
             await asyncio.sleep(0.5)  # ten pings
-            os.kill(swarm.link.pid, signal.SIGCONT)
+            os.kill(swarm.engine.pid, signal.SIGCONT)
             assert (await swarm.ask())[0] == 1
-            assert swarm.link.restarts == 0
+            assert swarm.engine.restarts == 0
 
     asyncio.run(main())
 
@@ -214,11 +216,11 @@ def test_while_the_agent_itself_is_late_no_engine_is_taken_for_hung(
 
     async def main() -> None:
         async with started(tiny_store) as swarm:
-            os.kill(swarm.link.pid, signal.SIGSTOP)
+            os.kill(swarm.engine.pid, signal.SIGSTOP)
             await asyncio.sleep(0.25)
             time.sleep(1.0)  # noqa: ASYNC251 - ten pings, had this process not stood still
-            os.kill(swarm.link.pid, signal.SIGCONT)
+            os.kill(swarm.engine.pid, signal.SIGCONT)
             assert (await swarm.ask())[0] == 1
-            assert swarm.link.restarts == 0
+            assert swarm.engine.restarts == 0
 
     asyncio.run(main())

@@ -112,7 +112,7 @@ def test_a_first_engine_that_cannot_start_is_a_start_error(code: str, says: str)
     async def scenario() -> None:
         events: list[object] = []
         try:
-            await EngineClient(OPTIONS, "", events.append, command(code)).run()
+            await EngineClient(OPTIONS, events.append, command(code)).run()
         finally:
             assert events == []
 
@@ -126,7 +126,7 @@ def test_a_first_engine_that_cannot_start_is_a_start_error(code: str, says: str)
 def test_a_first_engine_that_was_killed_is_followed_by_another() -> None:
     async def scenario() -> int:
         code = "import os, signal; os.kill(os.getpid(), signal.SIGKILL)"
-        link = EngineClient(OPTIONS, "", lambda _event: None, command(code))
+        link = EngineClient(OPTIONS, lambda _event: None, command(code))
         async with asyncio.timeout(20), asyncio.TaskGroup() as group:
             running = group.create_task(link.run())
             while link.restarts < 2:  # noqa: ASYNC110 - a counter, it tells nobody
@@ -141,7 +141,7 @@ def test_links_that_the_engine_measured_reach_the_node_and_malformed_ones_are_re
     events: list[object] = []
 
     async def scenario() -> None:
-        link = EngineClient(OPTIONS, "", events.append)
+        link = EngineClient(OPTIONS, events.append)
         link._handle({"ev": "measured", "links": [["a" * 16, 300, 900, 0]]})
         expected = (MeasuredLink(NodeId("a" * 16), 300, 900, 0),)
         assert (events, link.links) == ([LinksMeasured(expected)], expected)

@@ -15,17 +15,20 @@ from coeld.agent.api.anthropic_answer import Messages
 from coeld.agent.api.openai_answer import Completions
 from coeld.agent.api.responses import Conversations, Responses
 from coeld.common.asking import Admitted, Progress, Said, Text
-from coeld.common.errors import ContextTooLong, EngineGone, NoModel
+from coeld.common.demand import Installed, Release
+from coeld.common.errors import ContextTooLong, EngineGone
 
 MESSAGES = [{"role": "user", "content": "hi"}]
 
 
-class Engine:
-    serves = ("tiny", 2048)
+class Models:
     """Says what it was given, and raises what is an error."""
 
     def __init__(self, *says: Said | Exception) -> None:
         self._says = says
+
+    async def find_chat(self, name: str) -> Installed:
+        return Installed(name, Release(1, "5e" * 32))
 
     async def ask(self, *_: Any) -> AsyncIterator[Said]:
         for one in self._says:
@@ -45,7 +48,7 @@ def stream(kind: Any, *says: Said | Exception) -> tuple[int, list[bytes]]:
 
     async def main() -> tuple[int, list[bytes]]:
         request = Request({"type": "http", "headers": []}, receive)
-        answers = Answering(Engine(*says), NoModel)
+        answers = Answering(Models(*says))
         response = await answers.at("/", kind).endpoint(request)
         return response.status_code, [chunk async for chunk in response.body_iterator if chunk]
 
@@ -66,6 +69,13 @@ def test_a_stream_begins_with_its_admission_and_shows_that_it_is_alive(
     assert (b'"x"' in text, b"It died." in error) == (True, True)
     _, (first, *alive, text, error) = stream(ollama.Chat, *says)
     assert {json.loads(line)["message"]["content"] for line in (first, *alive)} == {""}
+
+
+def test_a_stream_shows_that_it_is_alive_while_its_model_is_loaded() -> None:
+    says = (None, None, Admitted(9), EngineGone("It died."))
+    _, (*waiting, first, _) = stream(partial(Responses, Conversations()), *says)
+    assert waiting == [b": still at work\n\n"] * 2
+    assert first.startswith(b"event: response.created")
 
 
 def test_a_stream_is_silent_between_signs_of_life() -> None:

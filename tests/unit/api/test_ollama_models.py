@@ -7,12 +7,16 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
-from coeld.agent.api.ollama_models import Models
+from coeld.agent.api.ollama_models import Discovery
+from coeld.common.demand import Installed, Release
 
 
 @pytest.mark.parametrize("can_think", [True, False])
 def test_thinking_is_a_capability_only_of_models_that_reason(can_think: bool) -> None:
-    models = Models(SimpleNamespace(can_think=can_think), lambda _: ("tiny", 2048))
+    async def find(name: str) -> Installed:
+        return Installed(name, Release(1, "5e" * 32), can_think=can_think)
+
+    models = Discovery(SimpleNamespace(find=find, context_tokens=lambda _: 2048))
     transport = httpx.ASGITransport(Starlette(routes=models.routes))
 
     async def show() -> httpx.Response:

@@ -1,8 +1,9 @@
 """The engine goes from one version to the next: the old one is gone before the new one comes."""
 
+import queue
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -11,7 +12,7 @@ import pytest
 from coeld.agent.api.openai import parse
 from coeld.common.ids import NodeId
 from coeld.common.store.store import Store
-from coeld.engine import process
+from coeld.engine import process, slot
 from coeld.engine.open_model import OpenModel
 from coeld.engine.process import Engine as EngineHere
 from coeld.engine.protocol import EngineOptions
@@ -111,12 +112,19 @@ class Link:
 
     def __init__(self) -> None:
         self.said: list[tuple[str, dict[str, Any]]] = []
+        self.orders = queue.Queue()
         self.heard = threading.Condition()
 
     def say(self, event: str, **fields: Any) -> None:
         with self.heard:
             self.said.append((event, fields))
             self.heard.notify_all()
+
+    def messages(self) -> Iterator[dict[str, Any]]:
+        return iter(self.orders.get, None)
+
+    def close(self) -> None:
+        pass
 
     def wait(self, event: str, times: int = 1) -> None:
         with self.heard:
@@ -139,32 +147,27 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
         made.append(weakref.ref(model))
         return model
 
-    monkeypatch.setattr(process, "OpenModel", make)
+    monkeypatch.setattr(process, "use_threads", lambda _count: None)  # conftest.py has
+    monkeypatch.setattr(slot, "OpenModel", make)
     options = EngineOptions(
         store_dir=two_versions.root, node=NodeId(NODE), swarm="s", host="127.0.0.1", port=0,
         threads=1, context_tokens=256, requests_max=2, call_deadline_ms=500, patience_s=0.5,
         kl_budget=0.0, calibration=calibration(),
     )  # fmt: skip
     link = Link()
-    engine = EngineHere(options, link)  # type: ignore[arg-type]
-    loops: list[Callable[[], None]] = [engine._schedule, engine._loader.run]
-    threads = [threading.Thread(target=loop, name="engine-part", daemon=True) for loop in loops]
-    for thread in threads:
-        thread.start()
+    engine = threading.Thread(target=EngineHere(options, link).run, name="engine", daemon=True)
+    engine.start()
     (ask,) = parse("text", b'{"prompt": "the", "max_tokens": 200, "temperature": 0}').asks
     for number, manifest in enumerate((first, second, first), 1):
-        engine._obey({"op": "open", "model": "tiny", "hash": manifest.hash})
+        link.orders.put({"op": "open", "model": "tiny", "hash": manifest.hash})
         link.wait("opened", number)
-        engine._obey(
+        link.orders.put(
             {"op": "load", "lots": [list(lot) for lot in manifest.demand().lots()], "narrow": False}
         )
         link.wait("loaded", number)
-        engine._obey({"op": "generate", "id": str(number), **msgspec.to_builtins(ask)})
+        link.orders.put({"op": "generate", "id": str(number), **msgspec.to_builtins(ask)})
         link.wait("token", len([said for said in link.said if said[0] == "token"]) + 1)
     assert alive == [0, 0, 0]
-    engine._obey({"op": "cancel", "id": "3"})
-    engine._jobs.put(None)
-    engine._loader.jobs.put(None)
-    for thread in threads:
-        thread.join(5)
-    engine._server.close()
+    link.orders.put({"op": "cancel", "id": "3"})
+    link.orders.put(None)
+    engine.join(5)

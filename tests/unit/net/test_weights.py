@@ -31,7 +31,7 @@ class Device:
     """A Keeper over a store of its own, with what it tells engine and node."""
 
     def __init__(
-        self, root: Path, wanted: str = "", spare_bytes: int = 1 << 60, disk_bytes: int = 0
+        self, root: Path, wanted: str = "tiny", spare_bytes: int = 1 << 60, disk_bytes: int = 0
     ) -> None:
         self.store = Store(root)
         self.holders: list[tuple[ModelHash, str, int]] = []
@@ -43,7 +43,7 @@ class Device:
         self.weights = Keeper(
             self.store,
             wanted,
-            lambda: Rate(0),
+            Rate(0),
             disk_bytes,
             spare_bytes,
             lambda: self.holders,
@@ -83,7 +83,7 @@ def test_a_device_that_is_to_serve_another_model_takes_none(tmp_path, tiny_store
     async def main() -> None:
         async with holding(tiny_store) as (holder, server):
             device.holders = [(tiny.hash, holder.host, holder.port)]
-            await device.until(lambda: device.weights._other_names)
+            await device.until(lambda: "is tiny" in device.weights.trouble)
             assert server.rate.taken_bytes == 0
 
     asyncio.run(main())

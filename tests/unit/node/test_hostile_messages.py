@@ -160,7 +160,7 @@ class Victim:
         assert perception.me.name == "me"
         assert ME not in perception.membership.members
         assert len(perception.membership.members) <= MEMBERS_MAX
-        table = self.node.switchover.table
+        table = self.node.slots[0].switchover.table
         assert table is None or set(table.owners) <= set(DEMAND.lots())
         assert {claim.lot for claim in perception.me.claims} <= set(DEMAND.lots())
 
@@ -293,7 +293,7 @@ def test_claims_and_owners_of_lots_that_do_not_exist_reach_no_route() -> None:
     meet(victim, Lot(0, 0), Lot(0, 4000), Lot(1000, 0))
     victim.pass_time(3)
     victim.check()
-    table = victim.node.switchover.table
+    table = victim.node.slots[0].switchover.table
     assert table is not None
     assert table.owners_of(Lot(0, 0)) == (PEER,)
 
@@ -303,7 +303,9 @@ def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction() -> None:
     meet(victim, *DEMAND.lots(), model=ModelHash("00" * 32))
     victim.pass_time(3)
     assert len(victim.node.perception.me.claims) == 8
-    assert all(PEER not in owners for owners in victim.node.switchover.table.owners.values())  # type: ignore[union-attr]
+    assert all(
+        PEER not in owners for owners in victim.node.slots[0].switchover.table.owners.values()
+    )  # type: ignore[union-attr]
 
 
 def test_a_neighbour_that_floods_is_cut_short_and_others_are_still_heard() -> None:

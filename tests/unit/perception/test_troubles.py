@@ -29,11 +29,10 @@ def test_a_swarm_in_which_all_is_well_says_nothing() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (OTHER_MODEL, ["large", "small", "model.name"]),
         ({"spans_off": True}, ["swarm.spans"]),
         ({"memory_budget_bytes": 40_000_000}, ["40 MB", "50 MB", "memory.budget_mb"]),
     ],
-    ids=["model", "spans", "budget"],
+    ids=["spans", "budget"],
 )
 def test_a_device_that_is_set_up_otherwise_is_named_with_the_remedy(change, words) -> None:
     (trouble,) = troubles(DEMAND, [ONE, replace(TWO, **change), THREE])

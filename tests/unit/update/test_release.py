@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash, NodeId
 from coeld.common.records import Phase, Progress, Record, Release, Versions
-from coeld.swarm.node import fits
+from coeld.swarm.slot import fits
 from coeld.swarm.update.release import all_may_switch
 
 OLD = ModelDemand(ModelHash("0" * 64), "m", layers=3, experts=2, lot_bytes=10, trunk_bytes=100)

@@ -1,0 +1,354 @@
+"""The swarm's models as the API sees them: which there are, and requests that wait for one.
+
+The node decides when a request may begin (coeld.swarm.update.residency). Until then it waits here,
+behind the answers of other models and while its own is fetched and loaded. It gives up when its
+model cannot be opened, or when loading makes no progress.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import AsyncGenerator, Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coeld.agent.engine_client import EngineClient
+from coeld.agent.library import Library
+from coeld.agent.model_client import ModelClient
+from coeld.agent.weights.transfers import Transfers
+from coeld.common.asking import Ask, Said
+from coeld.common.context import context_tokens
+from coeld.common.demand import Installed
+from coeld.common.errors import (
+    BadRequest,
+    CoeldError,
+    ModelError,
+    NoModel,
+    NotCovered,
+    Overloaded,
+    Starting,
+    UnknownModel,
+)
+from coeld.common.host.memory import read_memory
+from coeld.common.settings.config import Config
+from coeld.common.store.store import name_after
+from coeld.importing.catalogue import lookup
+from coeld.importing.hub_reference import parse_reference
+from coeld.swarm.events import (
+    BeginRequest,
+    Event,
+    RefuseRequest,
+    RemovalRequested,
+    RequestEnded,
+    RequestQueued,
+    UnloadRequested,
+)
+from coeld.swarm.node import Node
+
+LATEST: Final = ":latest"
+"""What Ollama appends to names without a tag."""
+WAITING_MAX: Final = 256
+"""Requests that wait for models to be loaded."""
+LOOK_S: Final = 0.25
+"""Between two looks at how a waiting request's model is getting on."""
+QUIET_S: Final = 5.0
+"""Between two signs of life of a request that waits."""
+STALL_S: Final = 60.0
+"""Without progress in loading, beyond engine.patience_s: another device may be fetching a batch."""
+REMOVE_S: Final = 5.0
+"""How long a removal is waited for. It goes on if answers still use the model."""
+
+
+@dataclass(slots=True)
+class Ticket:
+    """One request for a model, from its arrival to its end."""
+
+    name: str
+    decided: asyncio.Event = field(default_factory=asyncio.Event)
+    outcome: BeginRequest | RefuseRequest | None = None
+    progress: object = None
+    progressed_s: float = 0.0
+
+
+class Models:
+    """`leaving`: whether this device is changing its swarm."""
+
+    def __init__(
+        self,
+        engine: EngineClient,
+        node: Node,
+        transfers: Transfers,
+        config: Config,
+        emit: Callable[[Event], None],
+        leaving: Callable[[], bool],
+    ) -> None:
+        self._engine, self._node, self._transfers = engine, node, transfers
+        self._settings, self._emit, self._leaving = config.engine, emit, leaving
+        self._residency = node.residency
+        self.library = Library(engine.store.root, config.model.name, emit)
+        self._memory_bytes = read_memory().total_bytes
+        self._tickets: dict[int, Ticket] = {}
+        self._numbers = itertools.count(1)
+
+    # Which there are
+
+    @property
+    def default(self) -> str:
+        """For requests that name none. A device without a model takes the swarm's."""
+        return self.library.listed.default or next(iter(self._residency.residents), "")
+
+    def listing(self) -> list[Installed]:
+        """The default first, then chat models, then embedding models."""
+        models, default = self._residency.models.values(), self.default
+        return sorted(models, key=lambda m: (m.name != default, m.dimensions > 0, m.name))
+
+    async def refresh(self) -> None:
+        """See what `coeld model add` has installed a moment ago."""
+        await self.library.scan()
+        while self._residency.store != self.library.listed:  # noqa: ASYNC110 - it is in the inbox
+            await asyncio.sleep(0.001)
+
+    async def find(self, wanted: str | None) -> Installed:
+        """The model of that name, or the default. Raises UnknownModel, NoModel."""
+        if (found := self.known(wanted)) is None:
+            await self.refresh()
+            found = self.known(wanted)
+        if found is not None:
+            return found
+        name = model_name(wanted or self.default)
+        if name == self.default or not self._residency.models:
+            raise NoModel(f"no model can answer yet: {self._why_absent()}")
+        if name in self.library.errors:
+            raise NoModel(self.library.errors[name])
+        raise self._unknown(wanted or "")
+
+    async def find_chat(self, wanted: str | None) -> Installed:
+        """Raises as `find` does, and BadRequest."""
+        found = await self.find(wanted)
+        if found.dimensions:
+            chat = ", ".join(model.name for model in self.listing() if not model.dimensions)
+            raise BadRequest(
+                f"{found.name!r} is an embedding model: it serves /v1/embeddings and /api/embed "
+                f"only. Chat models: {chat or 'none is installed'}.",
+                "model",
+            )
+        return found
+
+    def known(self, wanted: str | None) -> Installed | None:
+        """By its name, or by what it was installed from."""
+        models = self._residency.models
+        name = model_name(wanted or self.default)
+        return models.get(name) or models.get(installed_name(wanted or ""))
+
+    def _unknown(self, wanted: str) -> UnknownModel:
+        names = ", ".join(model.name for model in self.listing()) or "none"
+        return UnknownModel(
+            f"The model {wanted[:200]!r} is not installed on any device. Installed: {names}. Name "
+            "one of these, leave model out, or install it: coeld model add."
+        )
+
+    def _why_absent(self) -> str:
+        name, root, errors = self.default, self.library.root, self.library.errors
+        missing = (
+            f"no model {name or 'at all'} is installed in {root}. Install one: coeld model add "
+            f"{name or 'smollm2-135m-instruct'} --store {root}. It is opened as soon as it is "
+            "there."
+        )
+        return errors.get("") or errors.get(name) or missing
+
+    # How they are
+
+    def client(self, name: str) -> ModelClient | None:
+        """Of the slot that has this model, be it still opening."""
+        return next((slot for slot in self._engine.slots if name and slot.name == name), None)
+
+    @property
+    def shown(self) -> ModelClient:
+        """The slot that /status describes: the default's, or else the first that is taken."""
+        slots = self._engine.slots
+        return self.client(self.default) or next((s for s in slots if s.name), slots[0])
+
+    @property
+    def trouble(self) -> str:
+        """Why no model is open, and what to do; empty: one is."""
+        if self.shown.name:
+            return self.shown.trouble
+        return "the default model is being opened" if self.known(None) else self._why_absent()
+
+    def context_tokens(self, model: Installed) -> int:
+        """On this device, also while the model is closed."""
+        if (client := self.client(model.name)) and client.serves:
+            return client.serves[1]
+        if model.dimensions:
+            return model.context_tokens
+        settings, sizes = self._settings, (model.context_tokens, model.kv_bytes_per_token)
+        return context_tokens(
+            *sizes, settings.context_tokens, self._memory_bytes, settings.kv_cache_bits
+        )
+
+    def state(self, name: str) -> str:
+        """ "closed", "loading" or "open"."""
+        resident = self._residency.residents.get(name)
+        return "closed" if resident is None else "open" if resident.load_s else "loading"
+
+    def expires_in_s(self, name: str) -> float | None:
+        """Until this device's keep-alive for the model ends; None if there is no such time."""
+        use = self._residency.uses.get(name)
+        if name == self.default or use is None or use.keep_alive_s in (None, float("inf")):
+            return None
+        left_s = use.warm_until - asyncio.get_running_loop().time()
+        return use.keep_alive_s if use.running or use.waiting else max(0.0, left_s)
+
+    def status(self) -> list[dict[str, Any]]:
+        records = self._node.perception.present()
+        rows = []
+        for model in self.listing():
+            use = self._residency.uses.get(model.name)
+            holders = [r for r in records if any(m.name == model.name for m in r.installed)]
+            rows.append(
+                {
+                    "name": model.name,
+                    "kind": model.kind,
+                    "default": model.name == self.default,
+                    "state": self.state(model.name),
+                    "disk_bytes": model.disk_bytes,
+                    "devices": sorted(record.origin for record in holders),
+                    "running": len(use.running) if use else 0,
+                    "waiting": len(use.waiting) if use else 0,
+                }
+            )
+        return rows
+
+    # Requests
+
+    async def ask(
+        self, name: str, asks: tuple[Ask, ...], keep_alive_s: float | None = None
+    ) -> AsyncGenerator[Said | None, None]:
+        """What the model says; before that, None every QUIET_S of waiting. Raises CoeldError."""
+        with self._queued(name, keep_alive_s) as ticket:
+            while (client := await self._wait(ticket)) is None:
+                yield None
+            async with contextlib.aclosing(client.ask(*asks)) as answers:
+                async for said in answers:
+                    yield said
+
+    @contextlib.asynccontextmanager
+    async def using(
+        self, name: str, keep_alive_s: float | None = None
+    ) -> AsyncGenerator[ModelClient, None]:
+        """The model's client, which stays open meanwhile. Raises CoeldError."""
+        with self._queued(name, keep_alive_s) as ticket:
+            while (client := await self._wait(ticket)) is None:
+                pass
+            yield client
+
+    def decided(self, outcome: BeginRequest | RefuseRequest) -> None:
+        if ticket := self._tickets.get(outcome.request):
+            ticket.outcome = outcome
+            ticket.decided.set()
+
+    async def keep(self, model: Installed, keep_alive_s: float | None) -> None:
+        """Open a model for that long, or with 0 let it close. Raises CoeldError."""
+        if keep_alive_s == 0:
+            self._emit(UnloadRequested(model.name))
+        elif not model.dimensions:
+            async with self.using(model.name, keep_alive_s):
+                pass
+
+    async def remove(self, name: str) -> None:
+        """From all devices that are there. Raises ModelError if this one cannot delete it."""
+        self.library.not_deleted.pop(name, None)
+        self._emit(RemovalRequested(name))
+        until_s = time.monotonic() + REMOVE_S
+        while self._lingers(name) and time.monotonic() < until_s:  # noqa: ASYNC110 - by gossip
+            await asyncio.sleep(LOOK_S / 10)
+        if why := self.library.not_deleted.get(name):
+            raise ModelError(f"{name} could not be removed from this device: {why}")
+
+    def _lingers(self, name: str) -> bool:
+        if name in self.library.not_deleted:
+            return False
+        deleting = name in self._residency.doomed and name not in self._residency.residents
+        announced = name in self._node.perception.me.removing
+        return name in self._residency.models or deleting or announced
+
+    def being_removed(self, name: str) -> bool:
+        return name in self._residency.doomed or name in self._node.perception.me.removing
+
+    @contextlib.contextmanager
+    def _queued(self, name: str, keep_alive_s: float | None) -> Iterator[Ticket]:
+        if self._leaving() and self.state(name) != "open":
+            raise Starting("no model can answer yet: this device is changing its swarm")
+        if self.state(name) != "open" and self._waiting() >= WAITING_MAX:
+            raise Overloaded(f"{WAITING_MAX} requests wait for models already: ask again later.")
+        number = next(self._numbers)
+        self._tickets[number] = Ticket(name)
+        self._emit(RequestQueued(number, name, keep_alive_s))
+        try:
+            yield self._tickets[number]
+        finally:
+            del self._tickets[number]
+            self._emit(RequestEnded(number, name))
+
+    def _waiting(self) -> int:
+        return sum(ticket.outcome is None for ticket in self._tickets.values())
+
+    async def _wait(self, ticket: Ticket) -> ModelClient | None:
+        """None if the request may still not begin after QUIET_S. Raises CoeldError."""
+        until_s = time.monotonic() + QUIET_S
+        while ticket.outcome is None:
+            if error := self._hopeless(ticket):
+                self._emit(UnloadRequested(ticket.name))
+                raise error
+            if time.monotonic() >= until_s:
+                return None
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await ticket.decided.wait()
+        if isinstance(ticket.outcome, BeginRequest):
+            return self._engine.slots[ticket.outcome.slot]
+        if missing_bytes := ticket.outcome.missing_bytes:
+            raise NotCovered(
+                f"The devices of this swarm cannot hold {ticket.name}: {missing_bytes} bytes of "
+                "memory are missing. Choose a smaller model, add a device, or raise "
+                "memory.budget_mb.",
+                missing_bytes,
+            )
+        raise self._unknown(ticket.name)
+
+    def _hopeless(self, ticket: Ticket) -> CoeldError | None:
+        """Why waiting longer for the model to load would not help."""
+        client, now_s = self.client(ticket.name), time.monotonic()
+        if client is None or self.state(ticket.name) != "loading":
+            ticket.progress = None
+            return None
+        slot, keeper = self._node.slots[client.index], self._transfers.keepers[client.index]
+        if client.failed and not keeper.fetching:
+            return client.not_ready()
+        served = [len(record.serving) for record in slot.perception.present() if record.model]
+        if (progress := (served, keeper.fetching)) != ticket.progress:
+            ticket.progress, ticket.progressed_s = progress, now_s
+        why = keeper.trouble if client.model is None else self._load_trouble(client)
+        if now_s - ticket.progressed_s < self._settings.patience_s + (0 if why else STALL_S):
+            return None
+        why = why or client.trouble or "some of its experts have no owner"
+        return NotCovered(f"{ticket.name} could not be loaded: {why}. See coeld status.")
+
+    def _load_trouble(self, client: ModelClient) -> str:
+        return self._node.slots[client.index].migration.trouble(asyncio.get_running_loop().time())
+
+
+def model_name(requested: str) -> str:
+    """The store's name for a model. As in Ollama, case and the default tag do not matter."""
+    return requested.lower().removesuffix(LATEST)
+
+
+def installed_name(source: str) -> str:
+    """What a model from the catalogue or the hub is called once installed; "" for anything else."""
+    if entry := lookup(source):
+        return entry.name
+    try:
+        return name_after(parse_reference(source).label)
+    except ModelError:
+        return ""

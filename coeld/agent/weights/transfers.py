@@ -1,0 +1,106 @@
+"""Weight transfers of a device: one server for its store, and a keeper for each open model."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import structs
+
+from coeld.agent.engine_client import EngineClient
+from coeld.agent.model_client import ModelClient
+from coeld.agent.weights.exchange import BlobServer, Holder, Tls
+from coeld.agent.weights.keeper import Keeper
+from coeld.agent.weights.rate import rate_for
+from coeld.common.ids import ModelHash
+from coeld.common.settings.config import Config
+from coeld.swarm.events import Event, SlotEvent
+from coeld.swarm.node import Node
+
+
+class Transfers:
+    """Start with `run`. All keepers share one rate limit."""
+
+    def __init__(
+        self,
+        engine: EngineClient,
+        node: Node,
+        config: Config,
+        emit: Callable[[Event], None],
+        tls: Tls,
+        called: Callable[[str, int], str],
+    ) -> None:
+        """`called`: the name of the device at an address."""
+        self._slots, self._node, self._device = engine.slots, node, config.device
+        self._emit, self._tls, self._called = emit, tls, called
+        self.incoming = rate_for(config.network.blob_mb_per_s, engine.idle_s)
+        self.server = BlobServer(
+            engine.store, rate_for(config.network.blob_mb_per_s, engine.idle_s)
+        )
+        self.keepers = [self._keeper(client) for client in self._slots]
+        self._replaced = [asyncio.Event() for _ in self._slots]
+
+    def assign(self, client: ModelClient) -> None:
+        """The client's slot has another model, or none: what was fetched for the last one stops."""
+        deleted_bytes = self.keepers[client.index].deleted_bytes
+        self.keepers[client.index] = self._keeper(client)
+        self.keepers[client.index].deleted_bytes = deleted_bytes
+        self._replaced[client.index].set()
+
+    def forget(self) -> None:
+        """The engine has gone, and with it everything that it was to load."""
+        for keeper in self.keepers:
+            keeper.forget()
+
+    def holders(self, name: str) -> list[Holder]:
+        """The other devices that have this model, in the same order everywhere."""
+        addresses = {(host, port) for _, host, port in self._node.holders(name)}
+        return [Holder(host, port, self._tls) for host, port in sorted(addresses)]
+
+    def status(self, slot: int) -> dict[str, Any]:
+        return self.keepers[slot].status() | {
+            "deleted_bytes": sum(keeper.deleted_bytes for keeper in self.keepers),
+            "sent_bytes": self.server.rate.taken_bytes,
+        }
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            for client in self._slots:
+                group.create_task(self._keep(client), name="keepers")
+
+    async def _keep(self, client: ModelClient) -> None:
+        replaced = self._replaced[client.index]
+        while True:
+            replaced.clear()
+            if not client.name:
+                await replaced.wait()
+                continue
+            async with asyncio.TaskGroup() as group:
+                work = self.keepers[client.index].run(lambda: client.model, client.open_if_there)
+                task = group.create_task(work, name="keeper")
+                await replaced.wait()
+                task.cancel()
+
+    def _keeper(self, client: ModelClient) -> Keeper:
+        node, name, index = self._node, client.name, client.index
+
+        def holders() -> list[tuple[ModelHash, str, int]]:
+            return [(release.model, host, port) for release, host, port in node.holders(name)]
+
+        def emit(event: SlotEvent) -> None:
+            self._emit(structs.replace(event, slot=index))
+
+        return Keeper(
+            client.store,
+            name,
+            self.incoming,
+            self._device.disk_mb * 1_000_000,
+            self._device.disk_free_mb * 1_000_000,
+            holders,
+            node.releases,
+            lambda: node.slots[index].wanted_on_disk(),
+            client.load,
+            emit,
+            self._tls,
+            self._called,
+        )

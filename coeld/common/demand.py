@@ -1,0 +1,86 @@
+"""What a device's record says about models: which it has installed, and which it wants open."""
+
+from enum import IntEnum
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta, Struct
+
+from coeld.common.ids import ModelHash
+
+SLOTS_MAX: Final = 4
+"""Models that are open at a time. Each costs a tokenizer and graphs besides its weights."""
+MODELS_MAX: Final = 256
+"""Installed or wanted models that one record lists."""
+COUNTER_MAX: Final = 2**53 - 1
+"""What every reader of JSON keeps exact: counters are shown in `/status`."""
+VERSION_MAX: Final = 2**31 - 1
+"""Of a model."""
+
+Counter = Annotated[int, Meta(ge=0, le=COUNTER_MAX)]
+Model = Annotated[ModelHash, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+ModelName = Annotated[str, Meta(pattern=r"^(?:[a-z0-9][a-z0-9._-]{0,63})?\Z")]
+ModelNames = Annotated[tuple[ModelName, ...], Meta(max_length=MODELS_MAX)]
+
+
+class Release(NamedTuple):
+    """One version of a model; compares by version, then by hash.
+
+    A version is an integer in the manifest, hashed with it, one above what it replaced when it was
+    imported; two devices that imported the same number by themselves are ordered by hash. So every
+    device finds the same one newest, and none can be made newer afterwards. Which model a version
+    belongs to is told by its name: hashes do not say.
+    """
+
+    version: Annotated[int, Meta(ge=0, le=VERSION_MAX)]
+    model: Model
+
+
+class Installed(Struct, frozen=True, array_like=True):
+    """A model in a device's store: enough to list it and to plan memory without its manifest."""
+
+    name: ModelName
+    release: Release
+    disk_bytes: Counter = 0
+    trunk_bytes: Counter = 0
+    """Memory on every device that has it open."""
+    lots_bytes: Counter = 0
+    """Memory for all its lots, once in the swarm."""
+    least_bytes: Counter = 0
+    """The same if memory is short."""
+    slack_bytes: Counter = 0
+    """Memory that may stay unused on each device, because lots cannot be divided."""
+    context_tokens: Counter = 0
+    """The model's own limit."""
+    kv_bytes_per_token: Counter = 0
+    can_think: bool = False
+    dimensions: Counter = 0
+    """Of an embedding model's vectors; 0 for a chat model."""
+
+    @property
+    def kind(self) -> str:
+        return "embedding" if self.dimensions else "chat"
+
+
+class Priority(IntEnum):
+    """Why a device wants a model open. A higher one takes memory from a lower one."""
+
+    IDLE = 0
+    """It was used some time ago."""
+    IMPLIED = 1
+    """The device's default, although `model.name` is not set."""
+    DEFAULT = 2
+    WARM = 3
+    """In use, or within its keep-alive."""
+    BUSY = 4
+    """In use. Sent only while a request waits somewhere, so that requests cause no gossip."""
+    QUEUED = 5
+    """Requests wait for it, or had to wait and now have their turn."""
+
+
+class Want(NamedTuple):
+    """A device's demand for one model."""
+
+    name: ModelName
+    priority: Priority
+    ticket: Counter
+    """A Lamport clock. Of QUEUED wants the lowest comes first, of the others the highest."""

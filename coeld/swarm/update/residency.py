@@ -1,0 +1,372 @@
+"""Which models are open, how they share a device's memory, and when a request may begin. Pure.
+
+Every device gossips what it wants (coeld.common.demand). From the same records all compute the same
+selection: wanted models by priority, as many as fit in the swarm's memory. Each device opens these
+and gives each a share of its budget; within that share the model's auction places its lots.
+
+A model that is no longer selected begins no requests, and is closed once no device has any left.
+Requests for a model that is not open take a ticket, and models are opened in that order. If others
+are already waiting when a model has loaded, it keeps its place for a turn of several times its load
+time, so that competing clients spend most of the time on answers and not on switching.
+"""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coeld.common.demand import COUNTER_MAX, MODELS_MAX, SLOTS_MAX, Installed, Priority, Want
+from coeld.common.facts import ModelDemand
+from coeld.common.records import Record
+from coeld.swarm.events import (
+    AssignSlot,
+    BeginRequest,
+    DeleteModel,
+    Effect,
+    ModelDeleted,
+    ModelEvent,
+    RefuseRequest,
+    RemovalRequested,
+    RequestEnded,
+    RequestQueued,
+    StoreListed,
+    UnloadRequested,
+)
+
+NEVER: Final = float("inf")
+WARM_S: Final = 300.0
+"""After its last request, a model without a keep-alive ranks above the default for this long."""
+TURN_LOADS: Final = 4
+"""A turn lasts this many times the model's load time, so switching takes a fifth of the time."""
+TURN_S: Final = 10.0, 300.0
+"""Shortest and longest turn."""
+PAUSE_S: Final = 1.0, 15.0
+"""A turn ends early after a pause between requests as long as the load time, within these."""
+REMOVAL_S: Final = 30.0
+"""How long a removal is announced to devices that still list the model."""
+
+Models = Mapping[str, Installed]
+
+
+def least_bytes(demand: ModelDemand) -> int:
+    """The least memory in the swarm with which a model's lots can be served."""
+    return demand.layers * demand.experts * (demand.narrow_lot_bytes or demand.lot_bytes)
+
+
+def missing_bytes(model: Installed, records: Collection[Record]) -> int:
+    """Memory that the swarm lacks for this model, even if no other is open."""
+    needed = model.lots_bytes if any(r.stays_wide for r in records) else model.least_bytes
+    room = sum(max(0, record.memory_budget_bytes - model.trunk_bytes) for record in records)
+    return max(0, needed - room)
+
+
+def fit_together(models: Collection[Installed], budgets: Iterable[int]) -> bool:
+    """Whether all fit as they are stored. One model alone always counts as fitting."""
+    room = sum(max(0, budget - sum(map(_fixed_bytes, models))) for budget in budgets)
+    fitting = len(models) <= SLOTS_MAX and sum(model.lots_bytes for model in models) <= room
+    return fitting or len(models) <= 1
+
+
+def shares(models: Sequence[Installed], budget_bytes: int) -> list[int]:
+    """A device's budget, divided so that every model gets the same fraction of its size."""
+    room, total = budget_bytes - sum(map(_fixed_bytes, models)), sum(m.lots_bytes for m in models)
+    if room <= 0:
+        return [budget_bytes // len(models) for _ in models]
+    return [_fixed_bytes(model) + room * model.lots_bytes // max(1, total) for model in models]
+
+
+def _fixed_bytes(model: Installed) -> int:
+    return model.trunk_bytes + model.slack_bytes
+
+
+def select(wants: Iterable[Want], models: Models, budgets: Collection[int]) -> list[str]:
+    """The models that should be open, the most wanted first. An IDLE one stays only if every device
+    could hold all of them whole: otherwise it would cost the others replicas or speed."""
+    best: dict[str, Want] = {}
+    for want in sorted(wants, key=_rank):
+        if want.name in models and not models[want.name].dimensions:
+            best.setdefault(want.name, want)
+    chosen: list[Installed] = []
+    for name, want in best.items():
+        room = [min(budgets)] if want.priority is Priority.IDLE else budgets
+        if fit_together([*chosen, models[name]], room):
+            chosen.append(models[name])
+    return [model.name for model in chosen]
+
+
+def _rank(want: Want) -> tuple[int, int, str]:
+    order = want.ticket if want.priority is Priority.QUEUED else -want.ticket
+    return -want.priority, order, want.name
+
+
+@dataclass(slots=True)
+class Use:
+    """This device's requests for one model."""
+
+    waiting: list[int] = field(default_factory=list)
+    running: set[int] = field(default_factory=set)
+    ticket: int = 0
+    queued: bool = False
+    turn_ends: float = NEVER
+    """NEVER until its turn has begun."""
+    used_at: float = -NEVER
+    keep_alive_s: float | None = 0.0
+    """The latest that a request has set since the model was opened; None: none has."""
+
+    @property
+    def warm_until(self) -> float:
+        return self.used_at + (WARM_S if self.keep_alive_s is None else self.keep_alive_s)
+
+    def release(self) -> None:
+        """Keep the model no longer than its requests last."""
+        self.keep_alive_s, self.turn_ends = 0.0, -NEVER
+
+
+@dataclass(slots=True)
+class Resident:
+    """A model that has one of this device's slots."""
+
+    model: Installed
+    slot: int
+    since: float
+    load_s: float = 0.0
+    loaded: bool = False
+    """It could answer at some time since it was last selected."""
+
+
+class Residency:
+    """This device's part. After `step`, `gossip` has the fields for its record."""
+
+    def __init__(self) -> None:
+        self.store: StoreListed | None = None
+        self.models: Models = {}
+        """The newest version of every model that some device has and none is removing."""
+        self.residents: dict[str, Resident] = {}
+        self.uses: dict[str, Use] = {}
+        self.gossip: dict[str, Any] = {}
+        self.due = NEVER
+        """When time alone changes something."""
+        self._selected: list[str] = []
+        self._removals: dict[str, float] = {}
+        """Those that this device announces, and until when."""
+        self.doomed: dict[str, bool] = {}
+        """Models to delete from this device's store, and whether that was ordered yet."""
+
+    def take(self, event: ModelEvent, now: float) -> None:
+        match event:
+            case StoreListed():
+                self.store = event
+            case RequestQueued(request, name, keep_alive_s):
+                use = self.uses.setdefault(name, Use())
+                use.waiting.append(request)
+                if keep_alive_s is not None or not use.keep_alive_s:
+                    use.keep_alive_s = keep_alive_s
+            case RequestEnded(request, name) if name in self.uses:
+                use = self.uses[name]
+                use.waiting = [other for other in use.waiting if other != request]
+                use.running.discard(request)
+                use.used_at = now
+            case UnloadRequested(name) if name in self.uses:
+                self.uses[name].release()
+            case RemovalRequested(name):
+                self._removals[name] = now + REMOVAL_S
+            case ModelDeleted(name):
+                self.doomed.pop(name, None)
+
+    def step(self, records: Sequence[Record], ready: Collection[int], now: float) -> list[Effect]:
+        """`records`: of all present devices, this one first. `ready`: the slots whose model can
+        answer, or is known to lack memory."""
+        assert self.store is not None
+        others = records[1:]
+        models = self.models = self._models(records, now)
+        theirs = [want for record in others for want in record.wants]
+        budgets = [record.memory_budget_bytes for record in records]
+        effects = self._refuse(models, records)
+        self._select(theirs, models, budgets, ready, now)
+        effects += self._begin(theirs, now)
+        if self._queue(theirs, now):
+            self._select(theirs, models, budgets, ready, now)
+            effects += self._begin(theirs, now)
+            self._queue(theirs, now)
+        effects += self._close({name for record in others for name in record.in_use})
+        effects += self._open(models, budgets, now) + self._delete()
+        self._summarize(theirs, now)
+        return effects
+
+    def shares(self, budget_bytes: int) -> dict[int, int]:
+        """Of this device's budget, by slot; empty while one model has all of it."""
+        if len(self.residents) < 2:
+            return {}
+        residents = self.residents.values()
+        sizes = shares([resident.model for resident in residents], budget_bytes)
+        return {resident.slot: size for resident, size in zip(residents, sizes, strict=True)}
+
+    # Installed models
+
+    def _models(self, records: Sequence[Record], now: float) -> Models:
+        """Those that can be asked for; notes which of this device's are to be deleted."""
+        assert self.store is not None
+        others = records[1:]
+        removed = {*self._removals, *(name for record in others for name in record.removing)}
+        for model in self.store.models:
+            if model.name in removed:
+                self.doomed.setdefault(model.name, False)
+        listed = [*self._listed(), *(model for record in others for model in record.installed)]
+        names = {model.name for model in listed}
+        self._removals = {n: at for n, at in self._removals.items() if now < at and n in names}
+        return {m.name: m for m in sorted(listed, key=lambda m: m.release) if m.name not in removed}
+
+    def _listed(self) -> list[Installed]:
+        assert self.store is not None
+        return [model for model in self.store.models if model.name not in self.doomed]
+
+    def _delete(self) -> list[Effect]:
+        closed = [n for n, done in self.doomed.items() if not done and n not in self.residents]
+        self.doomed |= dict.fromkeys(closed, True)
+        return [DeleteModel(name) for name in closed]
+
+    # Requests
+
+    def _refuse(self, models: Models, records: Sequence[Record]) -> list[Effect]:
+        """Requests for a model that is gone, or that is not worth closing another one for."""
+        effects: list[Effect] = []
+        for name, use in self.uses.items():
+            if not use.waiting or (name in models and name in self.residents):
+                continue
+            missing = missing_bytes(models[name], records) if name in models else 0
+            if missing or name not in models:
+                effects += [RefuseRequest(request, missing) for request in use.waiting]
+                use.waiting = []
+                use.release()
+        return effects
+
+    def _begin(self, theirs: Sequence[Want], now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        blocked = self._queued(theirs).difference(self._selected)
+        for name, use in self.uses.items():
+            resident = self.residents.get(name)
+            if not (use.waiting and resident and resident.loaded) or self._turn_is_over(name, now):
+                continue
+            effects += [BeginRequest(request, resident.slot) for request in use.waiting]
+            use.running.update(use.waiting)
+            use.waiting = []
+            if use.queued and use.turn_ends == NEVER:
+                turn_s = _within(TURN_LOADS * resident.load_s, TURN_S)
+                use.turn_ends = now + turn_s * bool(blocked)
+            elif not use.queued and use.ticket <= self._last_ticket(theirs, besides=name):
+                use.ticket = self._next_ticket(theirs)
+        return effects
+
+    def _queue(self, theirs: Sequence[Want], now: float) -> bool:
+        """End turns, and give tickets to requests that have to wait. Whether anything changed."""
+        changed = False
+        for name, use in self.uses.items():
+            left = not use.waiting and use.turn_ends == NEVER
+            if use.queued and (left or self._turn_is_over(name, now)):
+                use.queued, changed = False, True
+            if use.waiting and not use.queued:
+                use.ticket, use.queued, changed = self._next_ticket(theirs), True, True
+                use.turn_ends = NEVER
+        return changed
+
+    def _turn_is_over(self, name: str, now: float) -> bool:
+        return self.uses[name].queued and now >= self._turn_ends(name)
+
+    def _turn_ends(self, name: str) -> float:
+        use, resident = self.uses[name], self.residents.get(name)
+        if use.running or use.waiting or resident is None:
+            return use.turn_ends
+        return min(use.turn_ends, use.used_at + _within(resident.load_s, PAUSE_S))
+
+    def _queued(self, theirs: Iterable[Want]) -> set[str]:
+        """Models for which a request waits, or has its turn, on any device."""
+        found = {want.name for want in theirs if want.priority is Priority.QUEUED}
+        return found | {name for name, use in self.uses.items() if use.queued}
+
+    def _last_ticket(self, theirs: Iterable[Want], besides: str = "") -> int:
+        tickets = [(want.name, want.ticket) for want in theirs]
+        tickets += [(name, use.ticket) for name, use in self.uses.items()]
+        return max((ticket for name, ticket in tickets if name != besides), default=0)
+
+    def _next_ticket(self, theirs: Iterable[Want]) -> int:
+        return min(COUNTER_MAX, self._last_ticket(theirs) + 1)
+
+    # Demand
+
+    def _wants(self, theirs: Sequence[Want], now: float) -> list[Want]:
+        assert self.store is not None
+        contested, found = bool(self._queued(theirs)), []
+        for name in sorted({*self.uses, self.store.default} - {""}):
+            use = self.uses.get(name) or Use()
+            if (priority := self._priority(name, use, contested, now)) is not None:
+                found.append(Want(name, priority, use.ticket))
+        return sorted(found, key=_rank)[:MODELS_MAX]
+
+    def _priority(self, name: str, use: Use, contested: bool, now: float) -> Priority | None:
+        assert self.store is not None
+        if use.queued:
+            return Priority.QUEUED
+        if use.running:
+            return Priority.BUSY if contested else Priority.WARM
+        if name in self.residents and now < use.warm_until:
+            return Priority.WARM
+        if name == self.store.default:
+            return Priority.DEFAULT if self.store.configured else Priority.IMPLIED
+        return Priority.IDLE if name in self.residents and use.keep_alive_s is None else None
+
+    def _select(
+        self,
+        theirs: Sequence[Want],
+        models: Models,
+        budgets: Collection[int],
+        ready: Collection[int],
+        now: float,
+    ) -> None:
+        self._selected = select([*theirs, *self._wants(theirs, now)], models, budgets)
+        for name, resident in self.residents.items():
+            resident.model = models.get(name, resident.model)
+            resident.loaded = name in self._selected and (resident.loaded or resident.slot in ready)
+            if resident.loaded and not resident.load_s:
+                resident.load_s = now - resident.since
+
+    # Slots
+
+    def _in_use(self) -> list[str]:
+        running = {name for name, use in self.uses.items() if use.running}
+        return sorted(name for name in self.residents if name in self._selected or name in running)
+
+    def _close(self, used_elsewhere: Collection[str]) -> list[Effect]:
+        effects: list[Effect] = []
+        for name in sorted(self.residents.keys() - self._in_use() - set(used_elsewhere)):
+            effects.append(AssignSlot("", slot=self.residents.pop(name).slot))
+            if (use := self.uses.get(name)) and not use.waiting:
+                use.release()
+        return effects
+
+    def _open(self, models: Models, budgets: Collection[int], now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        for name in (name for name in self._selected if name not in self.residents):
+            residents = self.residents.values()
+            if fit_together([models[name], *(each.model for each in residents)], budgets):
+                slot = min({*range(SLOTS_MAX)} - {each.slot for each in residents})
+                self.residents[name] = Resident(models[name], slot, now)
+                effects.append(AssignSlot(name, slot=slot))
+        return effects
+
+    def _summarize(self, theirs: Sequence[Want], now: float) -> None:
+        wants = self._wants(theirs, now)
+        self.uses = {want.name: self.uses[want.name] for want in wants if want.name in self.uses}
+        timers = [use.warm_until for use in self.uses.values()]
+        timers += [self._turn_ends(name) for name, use in self.uses.items() if use.queued]
+        self.due = min(
+            (at for at in (*timers, *self._removals.values()) if at > now), default=NEVER
+        )
+        self.gossip = {
+            "wants": tuple(wants),
+            "in_use": tuple(self._in_use()),
+            "installed": tuple(self._listed()[:MODELS_MAX]),
+            "removing": tuple(sorted(self._removals)[:MODELS_MAX]),
+        }
+
+
+def _within(value: float, bounds: tuple[float, float]) -> float:
+    return min(max(value, bounds[0]), bounds[1])
