@@ -22,6 +22,10 @@ class StartError(CoeldError):
     """The daemon cannot start on this machine as configured."""
 
 
+class GpuError(CoeldError):
+    """The GPU cannot be used, or has failed. The CPU computes instead."""
+
+
 class ModelError(CoeldError):
     """Something is wrong with a model, its file or the store."""
 

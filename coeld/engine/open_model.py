@@ -6,19 +6,21 @@ what is measured is what runs.
 
 import time
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, Literal
 
 from coeld.common.errors import PeerError
 from coeld.common.ids import Lot, NodeId
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
+from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.mesh import Meetings
 from coeld.engine.distributed.partners import Partners
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
+from coeld.engine.gpu.accelerator import Accelerator
 from coeld.engine.memory.budget import share_memory
 from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.memory.kv_cache import KVCache
@@ -64,6 +66,13 @@ class OpenModel:
             self.runner, self.experts, self.kv, self.partners, self.peers, self.offloader
         )
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
+        self.gpu = Accelerator(manifest, self.runner.gpu)
+
+    def use_gpu(self, mode: Literal["auto", "on"], memory_bytes: int = 0) -> None:
+        """See Accelerator.start. A GPU gets the largest chunks, which spread its uploads."""
+        self.gpu.start(mode, memory_bytes)
+        if self.gpu.status.state == "active":
+            self.scheduler.chunk_tokens_min = BATCH_TOKENS_MAX
 
     def is_answering(self) -> bool:
         """Whether tokens flow: a request that waits for lots, or that was thrown back, wants them
@@ -95,10 +104,11 @@ class OpenModel:
         return Worker(self.local, self._meetings, connection)
 
     def measure_memory(self) -> None:
-        """Give the KV cache and the expert pool what is available now. Any thread."""
+        """Give the KV cache, the expert pool and the GPU what is available now. Any thread."""
         share_memory(
             self.kv, self.offloader, self.manifest, self.mapped_bytes, self.kv_setting_bytes
         )
+        self.gpu.maintain()
 
     def _failed(self, node: NodeId, error: PeerError) -> None:
         self.peers.count_failure(node, error)

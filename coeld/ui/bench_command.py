@@ -5,6 +5,7 @@ import json
 from dataclasses import asdict
 
 from coeld.common.shares import GROUP_MAX
+from coeld.ui import bench_gpu
 from coeld.ui.arguments import add_measuring_options, store_of, whole
 
 
@@ -24,6 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--streams", type=whole(1, 64), default=1, metavar="N", help="requests at once"
     )
+    parser.add_argument("--gpu", action="store_true", help="the CPU and the GPU, side by side")
     add_measuring_options(parser)
     parser.set_defaults(run=run)
 
@@ -37,6 +39,8 @@ def _share(text: str) -> int:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.gpu:
+        return bench_gpu.run(arguments)
     from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     speed = measure.bench(

@@ -5,6 +5,7 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -32,6 +33,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=0,
         metavar="PERCENT",
         help="of its layers held in fewer bits, as by devices that lack memory (0)",
+    )
+    kl.add_argument(
+        "--gpu",
+        type=whole(),
+        nargs="?",
+        const=True,
+        metavar="LAYERS",
+        help="compute the model on the GPU, or only its first LAYERS; not the reference",
     )
     _add_common(kl)
     kl.set_defaults(run=run_kl)
@@ -73,7 +82,7 @@ def run_perplexity(arguments: argparse.Namespace) -> int:
 
 
 def run_kl(arguments: argparse.Namespace) -> int:
-    from coeld.engine.bench import measure
+    from coeld.engine.bench import gpu, measure
 
     text = _text(arguments)
     store = store_of(arguments)
@@ -82,7 +91,12 @@ def run_kl(arguments: argparse.Namespace) -> int:
         store, names, arguments.threads, arguments.context, arguments.narrow, arguments.kv_bits
     )
     tokens = model.text.encode(text)
-    found = measure.compare(model, reference, tokens, *_windows(arguments))
+    with closing(model.gpu):
+        if arguments.gpu:
+            gpu.force_gpu(model, None if arguments.gpu is True else arguments.gpu)
+        found = measure.compare(model, reference, tokens, *_windows(arguments))
+        if arguments.gpu:
+            gpu.require_gpu(model)
     if arguments.json:
         named = {"model": names[0], "reference": names[1], "narrow_percent": arguments.narrow}
         print(json.dumps(named | asdict(found)))

@@ -1,9 +1,9 @@
-"""Graphics processors, for people to see: the engine computes on the CPU and bids nothing of them.
+"""Graphics processors: which there are, their load, and the memory that they have of their own.
 
 NVIDIA's through NVML (`pip install coeld[nvidia]`); a Jetson's, which has no NVML before JetPack 7,
 from its driver's files: `load` in thousandths and, below devfreq, clocks in hertz. A Jetson's GPU
 shares the machine's memory. Source: docs.nvidia.com, NVML API reference, and the Jetson Linux
-developer guide, clock frequency and power management.
+developer guide, clock frequency and power management. Others are found by their render nodes.
 """
 
 import contextlib
@@ -23,6 +23,10 @@ JETSON_LOADS: Final = (
     "sys/devices/gpu.0/load",  # Nano, TX2, Xavier
 )
 JETSON_CLOCKS: Final = ("*.gpu", "*.ga10b", "*.gv11b", "*.gp10b", "*.gm20b")
+VENDORS: Final = {"0x1002": "AMD", "0x10de": "NVIDIA", "0x8086": "Intel"}
+"""By PCI vendor id."""
+DEDICATED_BYTES_MIN: Final = 2 << 30
+"""Less is what the firmware sets aside for an integrated GPU, which also uses system memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +55,8 @@ class GpuSensor:
                 self._handles = [self._nvml.nvmlDeviceGetHandleByIndex(i) for i in range(count)]
 
     def read(self) -> list[Gpu]:
-        return [self._nvidia(handle) for handle in self._handles] or _jetson(self._root)
+        found = [self._nvidia(handle) for handle in self._handles]
+        return found or _jetson(self._root) or _render_nodes(self._root)
 
     def _nvidia(self, handle: Any) -> Gpu:
         nvml = self._nvml
@@ -81,6 +86,17 @@ def _import_nvml(root: Path) -> Any:
         with contextlib.suppress(ImportError):
             return importlib.import_module("pynvml")
     return None
+
+
+def _render_nodes(root: Path) -> list[Gpu]:
+    """Only amdgpu reports memory. Its load is not read, since that wakes a sleeping GPU."""
+    found = []
+    for device in sorted((root / "sys/class/drm").glob("renderD*/device"))[:GPUS_MAX]:
+        if vendor := VENDORS.get(text(device / "vendor")):
+            total, used = (number(device / f"mem_info_vram_{name}") for name in ("total", "used"))
+            own, free = (total, total - used) if total >= DEDICATED_BYTES_MIN else (None, None)
+            found.append(Gpu(f"{vendor} GPU", None, own, free, None, None))
+    return found
 
 
 def _jetson(root: Path) -> list[Gpu]:

@@ -150,12 +150,7 @@ def bench(
     Raises UnknownModel, BadRequest when the tokens do not fit the model's context.
     """
     manifest = store.manifest(name)
-    need = prompt_tokens + gen_tokens
-    if need > manifest.shape.context_max:
-        raise BadRequest(
-            f"{prompt_tokens} + {gen_tokens} tokens do not fit the context of "
-            f"{manifest.shape.context_max}: ask for fewer."
-        )
+    check_context(manifest, prompt_tokens, gen_tokens)
     started = time.perf_counter()
     model = open_local(store, manifest, threads, kv_bits)
     load_s = time.perf_counter() - started
@@ -186,6 +181,15 @@ def bench(
         exchanges=2 * manifest.shape.layers + 1 if devices > 1 else 0,
         streams=streams,
     )
+
+
+def check_context(manifest: Manifest, prompt_tokens: int, gen_tokens: int) -> None:
+    """Raises BadRequest."""
+    if prompt_tokens + gen_tokens > manifest.shape.context_max:
+        raise BadRequest(
+            f"{prompt_tokens} + {gen_tokens} tokens do not fit the context of "
+            f"{manifest.shape.context_max}: ask for fewer."
+        )
 
 
 def memory_mb_per_s(threads: int) -> int:

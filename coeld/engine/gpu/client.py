@@ -1,0 +1,111 @@
+"""The engine's end of the GPU worker: its process, the shared memory, and calls with a deadline."""
+
+import contextlib
+import mmap
+import os
+import select
+import socket
+import subprocess
+import sys
+from math import prod
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.common.errors import GpuError
+from coeld.common.host.child import environment
+from coeld.common.store.shape import ALIGN
+from coeld.engine.gpu.messages import MESSAGE_BYTES_MAX, SHARED_BYTES, Array, Drop, Reply, Run
+
+DEADLINE_S: Final = 30.0
+"""For one reply. The first run of a graph compiles its shaders."""
+EXIT_S: Final = 0.3
+"""A killed process that is stuck in a driver may take longer; it is not waited for."""
+
+
+class Client:
+    """One thread at a time. After a GpuError it can only be closed."""
+
+    def __init__(self) -> None:
+        """Starts the worker, whose first reply must be received before any call."""
+        self.deadline_s, self._used_bytes = DEADLINE_S, 0
+        try:
+            self._start()
+        except OSError as exc:
+            raise GpuError(f"its process cannot be started: {exc}") from exc
+
+    def _start(self) -> None:
+        with contextlib.ExitStack() as always, contextlib.ExitStack() as on_failure:
+            always.callback(os.close, memory_fd := os.memfd_create("coeld-gpu"))
+            os.ftruncate(memory_fd, SHARED_BYTES)
+            self.memory = on_failure.enter_context(mmap.mmap(memory_fd, SHARED_BYTES))
+            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            self._socket = on_failure.enter_context(ours)
+            fds = always.enter_context(theirs).fileno(), memory_fd
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "coeld.engine.gpu.worker", *map(str, fds)],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=fds,
+                env=environment() | {"OPENBLAS_NUM_THREADS": "1"},
+            )
+            on_failure.pop_all()
+
+    def allocate(self, dtype: str, shape: tuple[int, ...]) -> Array:
+        """Shared memory for the next call, valid until the allocations for the one after it."""
+        array, size = Array(self._used_bytes, dtype, shape), prod(shape) * np.dtype(dtype).itemsize
+        self._used_bytes += -(-size // ALIGN) * ALIGN
+        if self._used_bytes > SHARED_BYTES:
+            raise GpuError(f"one run needs more than {SHARED_BYTES >> 20} MiB of buffers")
+        return array
+
+    def put(self, values: NDArray[Any]) -> Array:
+        array = self.allocate(values.dtype.name, values.shape)
+        array.view(self.memory)[...] = values
+        return array
+
+    def call(self, request: Run | Drop) -> Reply:
+        self._used_bytes = 0
+        with contextlib.suppress(OSError):  # receiving tells why
+            self._socket.send(msgspec.msgpack.encode(request))
+        return self.receive()
+
+    def readable(self) -> bool:
+        """Whether the worker has replied or ended."""
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        return bool(poll.poll(0))
+
+    def receive(self) -> Reply:
+        self._socket.settimeout(self.deadline_s)
+        try:
+            data = self._socket.recv(MESSAGE_BYTES_MAX)
+        except TimeoutError:
+            raise GpuError(f"it has not answered for {self.deadline_s:.0f} s") from None
+        except OSError:
+            data = b""
+        if not data:
+            raise GpuError(f"its process has ended (exit status {self._kill()})")
+        reply = msgspec.msgpack.decode(data, type=Reply)
+        if reply.error:
+            raise GpuError(reply.error)
+        return reply
+
+    def release_buffers(self) -> None:
+        """Give the pages of the shared memory back to the system."""
+        with contextlib.suppress(OSError):
+            self.memory.madvise(mmap.MADV_REMOVE)
+
+    def close(self) -> None:
+        """The shared memory is unmapped with the last array that views it."""
+        self._kill()
+        self._socket.close()
+        self.release_buffers()
+
+    def _kill(self) -> int | None:
+        self.process.kill()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(EXIT_S)
+        return self.process.returncode

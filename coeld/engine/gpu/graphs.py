@@ -1,0 +1,125 @@
+"""ONNX graphs for the GPU. Weights are run-time inputs, so one session serves all layers. Pure.
+
+An expert takes two operators, its two matrix products. Gathering the rows, the activation and the
+gated sum are done once for all experts of a run.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.common.store import onnx_messages
+from coeld.common.store.onnx_blobs import ACCURACY, MICROSOFT, OPSETS
+from coeld.common.store.onnx_messages import DTYPES, FLOAT, INT32, INT64, Node, Value
+from coeld.common.store.shape import Activation
+from coeld.engine.gpu.messages import MatMul, Program
+
+SPLIT_MAX: Final = 7
+"""Outputs of one Split: WebGPU guarantees a shader eight buffers."""
+DOMAINS: Final = {"MatMulNBits": MICROSOFT, "QuickGelu": MICROSOFT}
+
+
+class Model(NamedTuple):
+    data: bytes
+    weights: list[str]
+    """Names of the inputs that are weights, operand after operand."""
+    operators: int
+    """Those that compute or copy; a Reshape does neither."""
+
+
+def build(program: Program) -> Model:
+    graph = _Builder(program)
+    x = graph.input("x", FLOAT, "rows", program.matrices[0].k)
+    if program.activation is None:
+        y = graph.matmul(x, 0, program.matrices[0])
+    else:
+        y = _experts(graph, x, program.activation)
+    output = Value(y, FLOAT, ["rows", program.matrices[-1].n])
+    data = onnx_messages.model("gpu", graph.nodes, graph.inputs, [output], OPSETS, graph.constants)
+    names = [name for operand in graph.weights for name in operand]
+    return Model(data, names, sum(node.op != "Reshape" for node in graph.nodes))
+
+
+def split_sizes(rows: Sequence[int]) -> dict[str, NDArray[np.int64]]:
+    """The inputs of a graph's Split nodes, for experts with so many rows. They stay on the CPU."""
+    groups = [rows[at : at + SPLIT_MAX] for at in range(0, len(rows), SPLIT_MAX)]
+    sizes = {"sizes": [*map(sum, groups)]} | {f"sizes{i}": some for i, some in enumerate(groups)}
+    return {name: np.array(some, np.int64) for name, some in sizes.items() if len(some) > 1}
+
+
+class _Builder:
+    def __init__(self, program: Program) -> None:
+        self.program = program
+        self.nodes: list[Node] = []
+        self.inputs: list[Value] = []
+        self.constants: dict[str, NDArray[Any]] = {}
+        self.weights: list[list[str]] = [[] for _ in range(program.count)]
+        sizes = split_sizes([1] * program.count)
+        self._sizes = {self.input(name, INT64, len(a)): len(a) for name, a in sizes.items()}
+
+    def input(self, name: str, dtype: int, *shape: int | str) -> str:
+        self.inputs.append(Value(name, dtype, shape))
+        return name
+
+    def constant(self, value: Any, dtype: type = np.float32) -> str:
+        self.constants[name := f"c{len(self.constants)}"] = np.array(value, dtype)
+        return name
+
+    def many(self, op: str, inputs: Sequence[str], count: int, **attributes: Any) -> list[str]:
+        outputs = [f"t{len(self.nodes)}.{i}" for i in range(count)]
+        self.nodes.append(Node(op, [*inputs], outputs, DOMAINS.get(op, ""), attributes))
+        return outputs
+
+    def add(self, op: str, *inputs: str, **attributes: Any) -> str:
+        return self.many(op, inputs, 1, **attributes)[0]
+
+    def reshape(self, x: str, *shape: int) -> str:
+        return self.add("Reshape", x, self.constant(shape, np.int64))
+
+    def matmul(self, x: str, operand: int, matrix: MatMul) -> str:
+        names = [
+            self.input(f"w{len(self.inputs)}", DTYPES[np.dtype(dtype)], *shape)
+            for dtype, shape in matrix.tensors()
+        ]
+        self.weights[operand] += names
+        bias = ["", "", names[2]] if matrix.biased else []
+        form = {"N": matrix.n, "K": matrix.k, "bits": matrix.bits, "block_size": matrix.block}
+        accuracy = ACCURACY if self.program.int8 else 0
+        return self.add("MatMulNBits", x, *names[:2], *bias, accuracy_level=accuracy, **form)
+
+    def grouped_matmul(self, x: str, matrix: MatMul) -> str:
+        """Each expert's consecutive rows times its own matrix."""
+        groups = enumerate(self._split(x, "sizes"))
+        pieces = [piece for i, group in groups for piece in self._split(group, f"sizes{i}")]
+        products = [self.matmul(piece, operand, matrix) for operand, piece in enumerate(pieces)]
+        return self.add("Concat", *products, axis=0) if len(products) > 1 else products[0]
+
+    def _split(self, x: str, sizes: str) -> list[str]:
+        count = self._sizes.get(sizes)
+        return self.many("Split", [x, sizes], count, axis=0) if count else [x]
+
+
+def _experts(graph: _Builder, x: str, activation: Activation) -> str:
+    """`which` lists each expert's rows. `back` lists each row's places in that list, and `gates`
+    their weights."""
+    first, last = graph.program.matrices
+    gathered = graph.add("Gather", x, graph.input("which", INT32, "pairs"), axis=0)
+    inner = _swiglu(graph, graph.grouped_matmul(gathered, first), last.k, activation)
+    outputs = graph.grouped_matmul(inner, last)
+    by_row = graph.add("Gather", outputs, graph.input("back", INT32, "rows", "most"), axis=0)
+    summed = graph.add("MatMul", graph.input("gates", FLOAT, "rows", 1, "most"), by_row)
+    return graph.reshape(summed, -1, last.n)
+
+
+def _swiglu(graph: _Builder, pairs: str, width: int, activation: Activation) -> str:
+    """Of gate and up values by turns."""
+    gate, up = graph.many("Split", [graph.reshape(pairs, -1, width, 2)], 2, axis=2, num_outputs=2)
+    if limit := activation.limit:
+        gate = graph.add("Clip", gate, "", graph.constant(limit))
+        up = graph.add("Clip", up, graph.constant(-limit), graph.constant(limit))
+    if activation.beta:
+        up = graph.add("Add", up, graph.constant(activation.beta))
+    gate = graph.add("QuickGelu", gate, alpha=float(activation.alpha))
+    return graph.reshape(graph.add("Mul", gate, up), -1, width)

@@ -1,0 +1,51 @@
+"""The structs of coeld/engine/native/gpu.h, which explains them, and views of what they name."""
+
+import ctypes
+from collections.abc import Sequence
+from functools import cache
+from math import prod
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.engine.native import library
+from coeld.engine.native.structs import MATRIX_FIELDS
+
+ROWS_FIELDS: Final = MATRIX_FIELDS + 3
+"""Of a MatrixRows."""
+CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int64)
+
+
+def _numbers(names: str) -> list[tuple[str, Any]]:
+    return [(name, ctypes.c_int64) for name in names.split()]
+
+
+class GpuLinear(ctypes.Structure):
+    _fields_ = _numbers("table_row shard_mask matrices count shards summed rows x y team done")
+
+
+class GpuExperts(ctypes.Structure):
+    _fields_ = _numbers(
+        "table_row parts asking count width shared shared_width routed gates shared_gates "
+        "rows hidden x y team done"
+    )
+
+
+def view(address: int, dtype: type, *shape: int) -> NDArray[Any]:
+    """Memory of the kernels, valid during a callback."""
+    size = prod(shape) * np.dtype(dtype).itemsize
+    return np.ndarray(shape, dtype, memoryview((ctypes.c_char * size).from_address(address)))
+
+
+def copy_weights(team: int, copies: Sequence[Sequence[int]]) -> None:
+    """On all threads of the operator that has called back. `copies`: the fields of GpuCopy."""
+    table = np.array(copies, np.int64)
+    _copy()(team, table.ctypes.data, len(table))
+
+
+@cache
+def _copy() -> Any:
+    function = ctypes.CDLL(library()).coeld_gpu_copy
+    function.restype, function.argtypes = None, [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int64]
+    return function

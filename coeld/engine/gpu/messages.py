@@ -1,0 +1,102 @@
+"""The protocol between an engine and its GPU worker: one MessagePack message per packet.
+
+Arrays lie in memory that both processes map. The worker sends a `Reply` when it has started, and
+one for each `Run` or `Drop`.
+"""
+
+import mmap
+from math import prod
+from typing import Any, Final
+
+import numpy as np
+from msgspec import Struct
+from numpy.typing import NDArray
+
+from coeld.common.store.shape import Activation
+
+SHARED_BYTES: Final = 1 << 30
+"""Address space; only the pages that are used take memory."""
+MESSAGE_BYTES_MAX: Final = 1 << 17
+EXPERTS_PER_RUN_MAX: Final = 32
+POOLED_BYTES: Final = 4 << 20
+
+
+class Message(Struct, frozen=True, array_like=True, tag=True):
+    """Base of all messages and their parts."""
+
+
+class Array(Message, frozen=True):
+    """In the shared memory."""
+
+    offset: int
+    dtype: str
+    shape: tuple[int, ...]
+
+    def view(self, memory: mmap.mmap) -> NDArray[Any]:
+        return np.ndarray(self.shape, self.dtype, memory, self.offset)
+
+
+class MatMul(Message, frozen=True):
+    """A quantized matrix (n, k), as MatMulNBits reads it."""
+
+    n: int
+    k: int
+    bits: int
+    block: int
+    biased: bool
+
+    def tensors(self) -> list[tuple[str, tuple[int, ...]]]:
+        """Data type and shape of the levels, the scales and the bias, if there is one."""
+        blocks = self.k // self.block
+        levels = "uint8", (self.n, blocks, self.block * self.bits // 8)
+        return [levels, ("float32", (self.n, blocks)), *[("float32", (self.n,))] * self.biased]
+
+    @property
+    def bytes(self) -> int:
+        return self.n * (self.k * self.bits // 8 + 4 * (self.k // self.block + self.biased))
+
+    @property
+    def allocated_bytes(self) -> int:
+        """On the GPU: WebGPU rounds small buffers up to a power of two."""
+        sizes = (prod(shape) * np.dtype(dtype).itemsize for dtype, shape in self.tensors())
+        return sum(size if size > POOLED_BYTES else 1 << (size - 1).bit_length() for size in sizes)
+
+
+class Program(Message, frozen=True):
+    """What a graph computes: one matrix product, or `count` experts of two matrices each."""
+
+    matrices: tuple[MatMul, ...]
+    int8: bool
+    """Activations are quantized, which is faster for many rows and costs a dispatch more."""
+    count: int = 1
+    activation: Activation | None = None
+
+
+class Operand(Message, frozen=True):
+    """The weights of one expert or matrix."""
+
+    id: int
+    """Under which the GPU keeps them; 0: they are uploaded for this run only."""
+    arrays: tuple[Array, ...] = ()
+    """Empty if the GPU has them already."""
+
+
+class Run(Message, frozen=True):
+    program: Program
+    operands: tuple[Operand, ...]
+    inputs: dict[str, Array]
+    output: Array
+    rows: tuple[int, ...] = ()
+    """How many rows each expert gets."""
+
+
+class Drop(Message, frozen=True):
+    ids: tuple[int, ...]
+
+
+class Reply(Message, frozen=True):
+    error: str = ""
+    provider: str = ""
+    """After the start: "WebGPU" or "CUDA"."""
+    operators: int = 0
+    """That a run has executed on the GPU."""
