@@ -3,6 +3,7 @@
 Pre-tokenizers as in llama.cpp, src/llama-vocab.cpp (LLAMA_VOCAB_PRE_TYPE_*).
 """
 
+import re
 from typing import Any, Final
 
 from coeld.common.errors import BadModelFile, UnsupportedModel
@@ -18,6 +19,10 @@ BYTE: Final = 6
 
 SPM: Final = "llama"
 """What GGUF calls sentencepiece's byte-pair model."""
+GEMMA: Final = "gemma4"
+"""Sentencepiece's pieces with a list of merges, and no space before a text."""
+GEMMA_CONTROL: Final = re.compile(r"<\|\S+>|<\S+\|>")
+"""llama.cpp's converter stores some of these as user-defined, so that its parser sees them."""
 SPACE: Final = "\u2581"
 """Stands for a space in sentencepiece."""
 
@@ -47,6 +52,9 @@ LLAMA3_SPLIT: Final = (
     _CONTRACTION + r"|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|" + _REST
 )
 QWEN2_SPLIT: Final = LLAMA3_SPLIT.replace(r"\p{N}{1,3}", r"\p{N}")
+QWEN35_SPLIT: Final = (
+    _CONTRACTION + r"|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|" + _REST
+)
 _UPPER: Final = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
 _LOWER: Final = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
 _CASED: Final = (
@@ -84,6 +92,7 @@ PRE_TOKENIZERS: Final[dict[str, list[dict[str, Any]]]] = {
     "llama-bpe": _split(LLAMA3_SPLIT),
     "dbrx": _split(LLAMA3_SPLIT),
     "qwen2": _split(QWEN2_SPLIT),
+    "qwen35": _split(QWEN35_SPLIT),
     "stablelm2": _split(QWEN2_SPLIT),
     "gpt-4o": _split(GPT4O_SPLIT),
     "tekken": _split(TEKKEN_SPLIT),
@@ -100,7 +109,7 @@ ALIASES: Final = {
     for alias in aliases.split()
 }
 """Other names of the same pre-tokenizers."""
-COMPOSED: Final = frozenset({"qwen2"})
+COMPOSED: Final = frozenset({"qwen2", "qwen35"})
 """Texts are brought into Unicode's normal form C first."""
 WHOLE_WORDS_FIRST: Final = frozenset({"llama-bpe", "tekken"})
 """Words that are tokens are taken whole, whatever the merges say; and texts begin with BOS."""
@@ -116,10 +125,10 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
         return None
     pre = expect(file, "tokenizer.ggml.pre", str, bool, "default")
     pre = ALIASES.get(pre, pre)
-    if kind != SPM and (kind != "gpt2" or pre not in PRE_TOKENIZERS):
+    if kind not in (SPM, GEMMA) and (kind != "gpt2" or pre not in PRE_TOKENIZERS):
         raise UnsupportedModel(
             f"{file.source} has the tokenizer {kind!r} with pre-tokenizer {pre!r}. coeld knows "
-            f"{SPM!r} (sentencepiece) and 'gpt2' with {', '.join(PRE_TOKENIZERS)}."
+            f"{SPM!r} (sentencepiece), {GEMMA!r} and 'gpt2' with {', '.join(PRE_TOKENIZERS)}."
         )
     tokens = _texts(file, "tokenizer.ggml.tokens")
     if len(tokens) != vocab or len(set(tokens)) != vocab:
@@ -130,8 +139,13 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
     types = expect(
         file, "tokenizer.ggml.token_type", list, lambda value: len(value) == vocab, [1] * vocab
     )
+    if kind == GEMMA:
+        types = [
+            CONTROL if each == USER_DEFINED and GEMMA_CONTROL.fullmatch(token) else each
+            for token, each in zip(tokens, types, strict=True)
+        ]
     control = {tokens[index]: index for index in range(vocab) if types[index] == CONTROL}
-    model = _spm(file, tokens, types) if kind == SPM else _byte_pairs(file, pre, tokens)
+    model = _byte_pairs(file, pre, tokens) if kind == "gpt2" else _spm(file, kind, tokens, types)
     parts = {
         "version": "1.0",
         "truncation": None,
@@ -143,17 +157,18 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
         "decoder": model["decoder"],
         "model": model["model"],
     }
-    begins = kind == SPM or pre in WHOLE_WORDS_FIRST
+    begins = kind in (SPM, GEMMA) or pre in WHOLE_WORDS_FIRST
     bos, eos = _token(file, "bos", vocab), _token(file, "eos", vocab)
     if kind == SPM:  # whose files may leave out the usual ones
         bos, eos = 1 if bos is None else bos, 2 if eos is None else eos
     named = (eos, _token(file, "eot", vocab), _token(file, "eom", vocab))
     template = expect(file, "tokenizer.chat_template", str, lambda _: True, "")
+    add_bos = expect(file, "tokenizer.ggml.add_bos_token", bool, lambda _: True, begins)
     return Vocabulary(
         json=compiled(parts, file.source)[0],
         bos_token=bos,
         eos_tokens=end_tokens(named, control, eos),
-        add_bos=expect(file, "tokenizer.ggml.add_bos_token", bool, lambda _: True, begins),
+        add_bos=add_bos or kind == GEMMA,  # whatever its file says, as in llama.cpp
         chat_template=checked(template, _others(file, tokens), file.source) or None,
         sampling=recommended({name: file.config.get(key) for name, key in SAMPLING.items()}),
     )
@@ -181,8 +196,11 @@ def _token(file: Checkpoint, name: str, vocab: int) -> int | None:
     return expect(file, key, int, lambda value: 0 <= value < vocab)
 
 
+def _merges(file: Checkpoint) -> list[tuple[str, ...]]:
+    return [tuple(merge.split(" ")) for merge in _texts(file, "tokenizer.ggml.merges")]
+
+
 def _byte_pairs(file: Checkpoint, pre: str, tokens: list[str]) -> dict[str, Any]:
-    merges = [tuple(merge.split(" ")) for merge in _texts(file, "tokenizer.ggml.merges")]
     steps = PRE_TOKENIZERS[pre]
     return {
         "normalizer": {"type": "NFC"} if pre in COMPOSED else None,
@@ -194,19 +212,18 @@ def _byte_pairs(file: Checkpoint, pre: str, tokens: list[str]) -> dict[str, Any]
             **BPE,
             "ignore_merges": pre in WHOLE_WORDS_FIRST,
             "vocab": {token: index for index, token in enumerate(tokens)},
-            "merges": merges,
+            "merges": _merges(file),
         },
     }
 
 
-def _spm(file: Checkpoint, tokens: list[str], types: list[int]) -> dict[str, Any]:
+def _scored_merges(file: Checkpoint, tokens: list[str], types: list[int]) -> list[tuple[str, str]]:
     """Sentencepiece's byte-pair model as the library's: merges in the order of the pieces' scores.
 
     Sentencepiece joins the neighbours whose join has the highest score, the leftmost of equals. So
     each way to put a piece together from two others becomes a merge, ranked by the piece's score.
     (The only difference: where the same piece can be made of overlapping neighbours in two ways,
-    the library prefers one way to the other, not the left to the right.) Characters that are no
-    piece become their bytes, if the vocabulary has them.
+    the library prefers one way to the other, not the left to the right.)
     """
     count = len(tokens)
     scores = expect(
@@ -215,10 +232,9 @@ def _spm(file: Checkpoint, tokens: list[str], types: list[int]) -> dict[str, Any
         list,
         lambda value: len(value) == count and all(isinstance(s, float) and s == s for s in value),
     )
-    vocabulary = {token: index for index, token in enumerate(tokens)}
     pieces = {
         token: index
-        for token, index in vocabulary.items()
+        for index, token in enumerate(tokens)
         if types[index] not in (UNKNOWN, CONTROL, BYTE)
     }
     ways = [
@@ -227,7 +243,13 @@ def _spm(file: Checkpoint, tokens: list[str], types: list[int]) -> dict[str, Any
         for cut in range(1, len(piece))
         if piece[:cut] in pieces and piece[cut:] in pieces
     ]
-    prefix = expect(file, "tokenizer.ggml.add_space_prefix", bool, lambda _: True, True)
+    return [way for *_, way in sorted(ways)]
+
+
+def _spm(file: Checkpoint, kind: str, tokens: list[str], types: list[int]) -> dict[str, Any]:
+    """Characters that are no piece become their bytes, if the vocabulary has them."""
+    vocabulary = {token: index for index, token in enumerate(tokens)}
+    prefix = expect(file, "tokenizer.ggml.add_space_prefix", bool, lambda _: True, kind == SPM)
     space = {"type": "Replace", "pattern": {"String": " "}, "content": SPACE}
     begin = [{"type": "Prepend", "prepend": SPACE}] if prefix else []
     decoders: list[dict[str, Any]] = [
@@ -244,12 +266,12 @@ def _spm(file: Checkpoint, tokens: list[str], types: list[int]) -> dict[str, Any
         "model": {
             **BPE,
             "unk_token": next(
-                (t for t, kind in zip(tokens, types, strict=True) if kind == UNKNOWN), None
+                (t for t, each in zip(tokens, types, strict=True) if each == UNKNOWN), None
             ),
             "fuse_unk": True,
             "byte_fallback": all(f"<0x{byte:02X}>" in vocabulary for byte in range(256)),
             "vocab": vocabulary,
-            "merges": [way for *_, way in sorted(ways)],
+            "merges": _scored_merges(file, tokens, types) if kind == SPM else _merges(file),
         },
     }
 

@@ -82,6 +82,8 @@ def end_tokens(
     usual = END_OF_TURN
     if "<|return|>" in control:  # gpt-oss, where <|end|> ends a message, and the answer goes on
         usual = usual - {"<|end|>"}
+    if "<turn|>" in control:  # Gemma 4, which ends its calls by opening their result
+        usual = usual | {"<eos>", "<turn|>", "<|tool_response>"}
     found = {token for token in named if token is not None}
     found |= {control[text] for text in usual & control.keys()}
     return tuple(sorted(found, key=lambda token: (token != first, token)))

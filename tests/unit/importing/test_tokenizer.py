@@ -140,7 +140,7 @@ WORDS = {
     **dict.fromkeys(("gpt-2", "olmo", "granite-docling"), GPT2),
     **dict.fromkeys(("smollm", "refact", "starcoder"), DIGITS),
     **dict.fromkeys(("llama-bpe", "dbrx"), LLAMA3),
-    **dict.fromkeys(("qwen2", "stablelm2", "deepseek-r1-qwen"), QWEN2),
+    **dict.fromkeys(("qwen2", "qwen35", "stablelm2", "deepseek-r1-qwen"), QWEN2),
     "llama-v3": LLAMA3,
     "gpt-4o": GPT4O,
     "tekken": TEKKEN,
@@ -172,7 +172,7 @@ def test_no_pre_tokenizer_loses_a_character(tmp_path: Path, pre: str, seed: int)
     found = Tokenizer.from_str(read(tmp_path / "m.gguf", pre=pre).json.decode())
     alphabet = "aZ09 \t\r\n'’/.,()日ß🙂½\u0301\u3000"
     text = "".join(rng.choices(alphabet, k=200))
-    expected = unicodedata.normalize("NFC", text) if pre == "qwen2" else text
+    expected = unicodedata.normalize("NFC", text) if pre in ("qwen2", "qwen35") else text
     assert found.decode(found.encode(text).ids, skip_special_tokens=False) == expected
 
 
@@ -228,3 +228,9 @@ def test_recommended_sampling_is_stored_and_counts_where_a_request_says_nothing(
     assert sampling_of(Ask(), found.sampling).temperature == 0.5
     assert sampling_of(Ask(temperature=0), found.sampling).temperature == 0
     assert sampling_of(Ask(), usual.sampling).temperature == 0.8
+
+
+@pytest.mark.parametrize(("pre", "words"), [("qwen2", 4), ("qwen35", 1)])
+def test_qwen35_keeps_combining_marks_in_their_word(tmp_path: Path, pre: str, words: int) -> None:
+    tokenizer = Tokenizer.from_str(read(tmp_path / "m.gguf", pre=pre).json.decode())
+    assert len(tokenizer.pre_tokenizer.pre_tokenize_str("हिन्दी")) == words
