@@ -15,6 +15,7 @@ from tokenizers import Tokenizer
 
 from coeld.common.asking import Form
 from coeld.common.errors import BadRequest
+from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.text.dialects import MARKS
 from coeld.engine.text.schemas import cause_of
 
@@ -27,6 +28,9 @@ LIMITS: Final = LLParserLimits(
     max_items_in_row=20_000, step_max_items=500_000, step_lexer_fuel=2_000_000
 )
 """Ten times the default: the start of a call is matched against all tools at once."""
+SLICED_VOCAB_MAX: Final = 200_000
+"""llguidance's slices save a few milliseconds a token in strings of bounded length, and nothing in
+other text. For Gemma 4's vocabulary they take 90 MB."""
 
 
 def in_lark(form: Form) -> Form:
@@ -47,13 +51,15 @@ class Masking:
 
     def __init__(self, tokenizer: Tokenizer, vocab: int, ends: Sequence[int]) -> None:
         """Raises BadRequest for a tokenizer that llguidance does not support."""
+        slices: list[str] | None = [] if vocab > SLICED_VOCAB_MAX else None
         try:
-            self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends))
+            self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends), slices)
         except ValueError as exc:
             raise BadRequest(
                 "This model's tokenizer supports neither tools nor structured output "
                 f"({cause_of(str(exc))}). Ask without them."
             ) from exc
+        give_memory_back()  # making the table takes more than twice what it leaves
         self.marks = {
             token.content: index
             for index, token in tokenizer.get_added_tokens_decoder().items()
