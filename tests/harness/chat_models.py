@@ -28,6 +28,18 @@ HARMONY = (
     "<|start|>{{ m.role }}<|channel|>final<|message|>{{ m.content }}"
     "{{ m.tool_calls[0].function | tojson if m.tool_calls }}<|end|>{% endfor %}<|start|>assistant"
 )
+GEMMA = (
+    TOOLS + "{% for m in messages %}<{{ m.role }}>"
+    "{{ '<|channel>thought ' + m.reasoning_content + '<channel|>' if m.reasoning_content }}"
+    "{% for c in m.tool_calls or [] %}<|tool_call>{{ c.function | tojson }}{% endfor %}"
+    "{% if m.tool_calls %}{% for r in messages[loop.index :] if r.role == 'tool' %}{{ r.content }}"
+    "{% endfor %}{% endif %}{{ m.content if m.role != 'tool' }}{% endfor %}<assistant>"
+    "{{ '<|channel>thought<channel|>' if enable_thinking is false and not messages[-1].name }}"
+)
+"""Results are printed after their calls, and before the text of that message."""
+NO_QUERY = (
+    "{{ raise_exception('no query') if not messages | selectattr('role', 'eq', 'user') | list }}"
+)
 
 
 def turns(extra: str = "") -> str:
@@ -43,6 +55,12 @@ FAMILIES: dict[str, tuple[str, list[Any]]] = {
     "qwen": (f"{TOOLS}<think><tool_call>{turns(ALL_CALLS)}", QWEN),
     "qwen-thinking": (f"{TOOLS}<tool_call>{turns(ALL_CALLS)}<think>\n", QWEN),
     "qwen-coder": (f"{TOOLS}<tool_call><parameter={turns(ALL_CALLS)}", QWEN),
+    "qwen3.5": (f"{TOOLS}{NO_QUERY}<tool_call><parameter={turns(ALL_CALLS)}<think>\n", QWEN),
+    "lfm": (
+        f"List of tools: {TOOLS}{{# </think> #}}{turns()}",
+        ["<|tool_call_start|>", "<|tool_call_end|>", *QWEN[2:]],
+    ),
+    "gemma": (GEMMA, ["<|tool_call>", "<tool_call|>", '<|"|>', "<|channel>", "<channel|>"]),
     "plain-markers": (f"{TOOLS}<think><tool_call>{turns(ALL_CALLS)}", []),
     "mistral": (f"{TOOLS}[TOOL_CALLS]{turns(ALL_CALLS)}", ["[TOOL_CALLS]"]),
     "mistral-named": (
@@ -109,9 +127,12 @@ def generated(text: Text, ask: Ask, step: Callable[..., int], context: Context =
     return heard
 
 
-def scripted(text: Text, ask: Ask, output: str, context: Context = CONTEXT) -> Heard:
+def scripted(text: Text, ask: Ask, output: str | list[int], context: Context = CONTEXT) -> Heard:
     """The answer of a model that wants to write `output` and stop. Raises Forbidden."""
-    tokens = [*text.tokens(output), text.manifest.eos_tokens[-1]]
+    tokens = [
+        *(text.tokens(output) if isinstance(output, str) else output),
+        text.manifest.eos_tokens[-1],
+    ]
     wanted = enumerate(tokens)
 
     def step(sampler: Any) -> int:
@@ -126,5 +147,6 @@ def scripted(text: Text, ask: Ask, output: str, context: Context = CONTEXT) -> H
 
 def closing_bias(text: Text, bias: float) -> dict[int, float]:
     """Makes a random model end its strings, numbers and answers."""
-    ids = [text.tokenizer.token_to_id(one) for one in ('"', ",", "}", "]", "<|end|>", "</think>")]
+    ends = '"', "'", '<|"|>', ",", "}", "]", ")", "<|end|>", "</think>", "<channel|>"
+    ids = [text.tokenizer.token_to_id(one) for one in ends]
     return {one: bias for one in (*ids, *text.manifest.eos_tokens) if one is not None}

@@ -83,7 +83,7 @@ class ArgumentRules:
     def as_xml(self) -> str:
         """Falls back to JSON for a schema that is more than a list of parameters."""
         schema = resolved(self._root, self._root)
-        if _is_simple_object(schema):
+        if is_simple_object(schema):
             return self._members(schema, self._parameter, "")
         return rf'{self.as_json()} "\n"'
 
@@ -97,7 +97,7 @@ class ArgumentRules:
         return self._names[key]
 
     def _branch(self, schema: Schema) -> str:
-        if _is_simple_object(schema) and "properties" in schema:
+        if is_simple_object(schema) and "properties" in schema:
             members = self._members(schema, self._property, '","')
             return f'"{{" {members} WS? "}}"'
         if self._is_simple_array(schema):
@@ -160,7 +160,7 @@ class ArgumentRules:
         return f"{either([self._value(schema), *python])} {END_PARAMETER}"
 
 
-def _is_simple_object(schema: Schema) -> bool:
+def is_simple_object(schema: Schema) -> bool:
     names = schema.get("properties", {})
     return (
         schema.get("type") == "object"

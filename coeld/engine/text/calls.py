@@ -10,15 +10,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from coeld.common.asking import Tool
-from coeld.engine.text.dialects import Expected
+from coeld.engine.text.dialects import GEMMA, Expected
+from coeld.engine.text.literals import PYTHON_LITERALS, Literals
 from coeld.engine.text.schemas import Schema, alternatives, resolved
 
 SPACE: Final = r"[ \t\r\n]*"
 FENCE: Final = rf"{SPACE}(```(json)?{SPACE})?"
 """What may precede a call that has no marker."""
 ARGUMENTS_FIRST: Final = ("{", '"arguments"', ":")
-PYTHON_LITERALS: Final = {"True": "true", "False": "false", "None": "null"}
-"""Qwen3-Coder's template prints values with Python's str(), so the model writes these too."""
 
 _NAMED: Final = re.compile(r"\[TOOL_CALLS\]([^\[]+)(?:\[CALL_ID\]\w*)?\[ARGS\]")
 _FUNCTION: Final = re.compile(r"<function=([^>]+)>\n")
@@ -71,6 +70,8 @@ def parse_calls(text: str, expected: Expected) -> list[Parsed]:
         "named": _headed_calls(text, _NAMED),
         "harmony": _headed_calls(text, _RECIPIENT),
         "xml": _xml_calls(text, schemas),
+        "python": _python_calls(text),
+        "gemma": _gemma_calls(text),
     }[expected.dialect.syntax]
     try:
         found = list(calls)
@@ -101,6 +102,27 @@ def _headed_calls(text: str, header: re.Pattern[str]) -> Iterator[Parsed]:
     while head := header.search(text, at):
         arguments, at = _json_at(text, head.end())
         yield Parsed(head[1], arguments)
+
+
+def _python_calls(text: str) -> Iterator[Parsed]:
+    source, more = Literals(text), True
+    source.until("[")
+    while more:
+        name = source.until("(").strip()
+        if source.take("**"):
+            yield Parsed(name, source.value())
+            source.expect(")")
+        else:
+            yield Parsed(name, source.members("=", ")"))
+        more = source.take(",")
+
+
+def _gemma_calls(text: str) -> Iterator[Parsed]:
+    source = Literals(text)
+    while source.take(GEMMA.openers[0]):
+        source.expect("call:")
+        yield Parsed(source.until("{"), source.members(":", "}"))
+        source.expect(GEMMA.closers[0])
 
 
 def _xml_calls(text: str, schemas: dict[str, Schema]) -> Iterator[Parsed]:

@@ -49,6 +49,7 @@ To call one, write nothing but this, with its name and its arguments as JSON:
 The answer comes in <tool_response>. Call a tool only if it helps."""
 DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
 PROBE: Final = "coeld_probe"
+PREAMBLE: Final = "coeld_preamble"
 
 
 class Support(NamedTuple):
@@ -60,6 +61,10 @@ class Support(NamedTuple):
     calls: bool
     parallel_calls: bool
     reasoning_with_preamble: bool
+    preamble_in_place: bool
+    """Not after the results of its calls, where Gemma's template puts it and ends the turn."""
+    without_user: bool
+    user_after_result: bool
     results: bool
     orphan_results: bool
 
@@ -84,6 +89,7 @@ def rendered(text: Text, ask: Ask) -> str:
         prompt = _render(text.template, _adapted(messages, support, text), tools, variables)
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
+    prompt = text.without_implied_spaces(prompt)
     return prompt + (text.dialect.forced_opening if tools and ask.tool_choice == "required" else "")
 
 
@@ -92,13 +98,17 @@ def _adapted(messages: Messages, support: Support, text: Text) -> Messages:
         messages = history.one_system_message(messages)
     if not support.system:
         messages = history.system_as_user(messages)
+    if not support.without_user:
+        messages = history.with_user_message(messages)
     results = text.knows_tools and support.results
     if not (results and support.orphan_results):
         messages = history.results_as_user(messages, only_orphans=results)
+    if not support.user_after_result:
+        messages = history.with_answers_to_results(messages)
     if not (text.knows_tools and support.calls):
         return history.calls_as_content(messages, text.dialect)
-    if not support.reasoning_with_preamble:
-        messages = history.preambles_as_reasoning(messages)
+    if not (support.reasoning_with_preamble and support.preamble_in_place):
+        messages = history.preambles_as_reasoning(messages, always=not support.preamble_in_place)
     return messages if support.parallel_calls else history.one_call_per_turn(messages)
 
 
@@ -122,12 +132,15 @@ def _render(
 
 @lru_cache(maxsize=1)
 def _support(template: Template) -> Support:
-    def prints(*messages: Message, **variables: Any) -> bool:
+    def printed(*messages: Message, **variables: Any) -> str:
         variables |= {"bos_token": "", "eos_token": ""}
         try:
-            return PROBE in _render(template, messages, [Tool(name="f")], variables)
+            return _render(template, messages, [Tool(name="f")], variables)
         except TEMPLATE_ERRORS:
-            return False
+            return ""
+
+    def prints(*messages: Message, **variables: Any) -> bool:
+        return PROBE in printed(*messages, **variables)
 
     user, answer = Message(role="user", content="."), Message(role="assistant", content=".")
     system = Message(role="system", content=PROBE)
@@ -140,6 +153,7 @@ def _support(template: Template) -> Support:
         Message(role="assistant", content="", calls=(call,)),
         replace(result, content="."),
     )
+    announced = printed(user, replace(calling, content=PREAMBLE), result)
     return Support(
         system=prints(system, user, answer),
         later_system=prints(replace(system, content="."), user, answer, system, user),
@@ -147,6 +161,9 @@ def _support(template: Template) -> Support:
         calls=prints(user, replace(calling, calls=(probe,)), done),
         parallel_calls=prints(user, replace(calling, calls=(call, probe)), done, done),
         reasoning_with_preamble=prints(user, replace(calling, content=".", reasoning="."), result),
+        preamble_in_place=PREAMBLE not in announced.partition(PROBE)[2],
+        without_user=bool(printed(system)),
+        user_after_result=bool(printed(user, calling, done, user)),
         results=prints(user, calling, result),
         orphan_results=prints(result, answer, user),
     )

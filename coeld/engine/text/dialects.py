@@ -8,8 +8,11 @@ from typing import Final, Literal, NamedTuple
 
 from coeld.common.asking import Form, Tool
 
-THINKING: Final = {"<think>": "</think>", "[THINK]": "[/THINK]"}
+THINKING: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel>": "<channel|>"}
 """Opening and closing markers of reasoning."""
+LABELS: Final = {"<|channel>": "thought"}
+"""What follows an opening marker and is not part of the reasoning."""
+GEMMA_QUOTE: Final = '<|"|>'
 CHANNEL: Final = "<|channel|>"
 MESSAGE: Final = "<|message|>"
 CHANNEL_ENDS: Final = ("<|end|>", "<|call|>", "<|start|>", CHANNEL)
@@ -19,7 +22,7 @@ FUNCTION: Final = "<function="
 class Dialect(NamedTuple):
     """How a family writes tool calls."""
 
-    syntax: Literal["json", "named", "xml", "harmony"]
+    syntax: Literal["json", "named", "xml", "harmony", "python", "gemma"]
     openers: tuple[str, ...] = ()
     """The documented marker first, then others that the models really write."""
     closers: tuple[str, ...] = ()
@@ -42,12 +45,15 @@ GRANITE: Final = Dialect(
 )
 """Granite 3.1 does not write its documented marker, and omits calls when forced to."""
 QWEN_CODER: Final = Dialect("xml", ("<tool_call>", FUNCTION), ("</tool_call>",))
+"""Also Qwen3.5 and 3.6."""
 MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",), listed=True)
 MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))
 LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
 """The marker is optional."""
 HARMONY: Final = Dialect("harmony", parallel=False)
 """gpt-oss."""
+LFM: Final = Dialect("python", ("<|tool_call_start|>",), ("<|tool_call_end|>",))
+GEMMA: Final = Dialect("gemma", ("<|tool_call>",), ("<tool_call|>",))
 
 SIGNS: Final = (
     ("[ARGS]", MISTRAL_NAMED),
@@ -57,11 +63,14 @@ SIGNS: Final = (
     ("<tool_call>", HERMES),
     ("<|python_tag|>", LLAMA),
     ("ipython", LLAMA),
+    ("<|tool_call>", GEMMA),
+    ("<|tool_call_start|>", LFM),
+    ("List of tools: ", LFM),  # the older templates print no calls
 )
 """What in a template tells the dialect; the first counts."""
 MARKS: Final = frozenset(
     (*THINKING, *THINKING.values(), "[ARGS]", "[CALL_ID]", "<|constrain|>", MESSAGE, *CHANNEL_ENDS)
-).union(*(dialect.openers + dialect.closers for _, dialect in SIGNS))
+).union([GEMMA_QUOTE], *(dialect.openers + dialect.closers for _, dialect in SIGNS))
 """Markers that the parser must see even where they are special tokens."""
 
 
@@ -89,6 +98,20 @@ def dialect_of(template: str) -> Dialect:
     if "tools" not in template:
         return HERMES
     return next((dialect for sign, dialect in SIGNS if sign in template), HERMES)
+
+
+def thoughts_after(prompt: str, prefill: str, template: str, wanted: bool) -> Thoughts | None:
+    """How the model may think in answer to this prompt. `wanted`: the client has not turned it
+    off. Gemma opens an empty thought after a tool result even then."""
+    prompt = prompt.rstrip()
+    for begin, end in THINKING.items():
+        opened = prompt.removesuffix(LABELS.get(begin, "")).endswith(begin)
+        if opened or (prefill.startswith(begin) and end not in prefill):
+            return Thoughts("", end)
+        known = begin in template or end in template
+        if known and (wanted or begin in LABELS) and not (prefill or prompt.endswith(end)):
+            return Thoughts(begin, end)
+    return None
 
 
 def can_think(template: str) -> bool:

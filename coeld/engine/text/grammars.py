@@ -13,7 +13,17 @@ from typing import Any, Final
 from coeld.common.asking import Form
 from coeld.engine.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark, either, literal
 from coeld.engine.text.calls import ARGUMENTS_FIRST, FENCE, SPACE, name_first, pattern_of
-from coeld.engine.text.dialects import CHANNEL, FUNCTION, HARMONY, LLAMA, MESSAGE, Expected
+from coeld.engine.text.dialects import (
+    CHANNEL,
+    FUNCTION,
+    GEMMA_QUOTE,
+    HARMONY,
+    LLAMA,
+    MESSAGE,
+    Expected,
+)
+from coeld.engine.text.literal_rules import GemmaRules, PythonRules
+from coeld.engine.text.schemas import Schema
 
 TEXT: Final = "/(?s:.*)/"
 SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
@@ -43,10 +53,17 @@ class _Rules:
         self._expected, self._dialect, self._marks = expected, expected.dialect, marks
         self._lark = Lark(one_line=expected.required)
         self._pad = "" if expected.required else "WS?"
-        write = ArgumentRules.as_xml if self._dialect.syntax == "xml" else ArgumentRules.as_json
-        self._arguments = {
-            tool.name: write(ArgumentRules(self._lark, tool.parameters)) for tool in expected.tools
-        }
+        self._arguments = {tool.name: self._of_schema(tool.parameters) for tool in expected.tools}
+
+    def _of_schema(self, schema: Schema) -> str:
+        match self._dialect.syntax:
+            case "xml":
+                return ArgumentRules(self._lark, schema).as_xml()
+            case "python":
+                return PythonRules(self._lark, schema).arguments()
+            case "gemma":
+                return GemmaRules(self._lark, schema, self._marks.get(GEMMA_QUOTE)).arguments()
+        return ArgumentRules(self._lark, schema).as_json()
 
     def source(self) -> str:
         start = self._harmony() if self._dialect is HARMONY else self._plain()
@@ -71,7 +88,7 @@ class _Rules:
         if self._expected.thoughts is None:
             return ""
         begin, end = self._expected.thoughts
-        markers = self._dialect.openers + self._dialect.closers
+        markers = (*self._dialect.openers, *self._dialect.closers, GEMMA_QUOTE)
         mentions = [self._mark(mark) for mark in markers if mark in self._marks]
         body = f"({TEXT} {either(mentions)})*" if mentions else ""
         body += f" {self._text_until(end)} {after}"
@@ -105,6 +122,8 @@ class _Rules:
     def _calls(self, opener: str) -> str:
         """Everything after the first marker. A model that is forced to call gets the documented
         form only: left a choice, it may start one that it does not know how to finish."""
+        if self._dialect.syntax in ("python", "gemma"):
+            return self._literal_calls(opener)
         single = f"{self._call(opener)} {self._after_call()}"
         if self._dialect.syntax != "json":
             return single
@@ -112,6 +131,16 @@ class _Rules:
         if self._expected.required:
             return listed if self._dialect.listed else single
         return either([single, listed])
+
+    def _literal_calls(self, opener: str) -> str:
+        """LFM2 has one list of calls, and the answer ends with it: the model would go on to
+        announce them. Gemma marks each call."""
+        call, close = self._name_then_arguments('""'), self._mark(self._dialect.closers[0])
+        if self._dialect.syntax == "python":
+            more = f'("," WS? {call})*' if self._expected.parallel else ""
+            return f'{self._pad} "[" {call} {more} "]" {close}'
+        more = f'({self._mark(opener)} "call:" {call} {close})*' if self._expected.parallel else ""
+        return f'"call:" {call} {close} {more}'
 
     def _rest_of_list(self) -> str:
         more = f'("," WS? {self._json_call()})*' if self._expected.parallel else ""

@@ -26,6 +26,24 @@ def one_system_message(messages: Messages) -> Messages:
     return with_instructions(others, _joined(*leading)) if leading else others
 
 
+def with_user_message(messages: Messages) -> Messages:
+    """An empty one after the system messages, if the client has sent or kept none."""
+    if any(one.role == "user" for one in messages):
+        return messages
+    leading = list(takewhile(lambda one: one.role == "system", messages))
+    return [*leading, Message(role="user", content=""), *messages[len(leading) :]]
+
+
+def with_answers_to_results(messages: Messages) -> Messages:
+    """A blank answer between a tool result and a user message. An empty one would be refused."""
+    found: list[Message] = []
+    for message in messages:
+        if message.role == "user" and found and found[-1].role == "tool":
+            found.append(Message(role="assistant", content=" "))
+        found.append(message)
+    return found
+
+
 def system_as_user(messages: Messages) -> Messages:
     return _merge_users([replace(m, role="user") if m.role == "system" else m for m in messages])
 
@@ -51,10 +69,11 @@ def results_as_user(messages: Messages, only_orphans: bool = False) -> Messages:
     return found if found == list(messages) else _merge_users(found)
 
 
-def preambles_as_reasoning(messages: Messages) -> Messages:
+def preambles_as_reasoning(messages: Messages, always: bool) -> Messages:
+    """A preamble is text before calls. Unless `always`, only where there is reasoning too."""
     return [
         replace(one, content="", reasoning=_joined(one.reasoning, one.content))
-        if one.calls and one.reasoning
+        if one.calls and (always or one.reasoning)
         else one
         for one in messages
     ]
@@ -94,6 +113,8 @@ def _merge_users(messages: Messages) -> Messages:
 
 
 def _written(calls: Sequence[Call], dialect: Dialect) -> str:
+    if dialect.syntax == "python":
+        return f"{dialect.openers[0]}[{', '.join(map(_python, calls))}]{dialect.closers[0]}"
     objects = [
         json.dumps({"name": call.name, "arguments": call.arguments}, ensure_ascii=False)
         for call in calls
@@ -101,6 +122,15 @@ def _written(calls: Sequence[Call], dialect: Dialect) -> str:
     if dialect.listed:
         return f"{dialect.openers[0]}[{', '.join(objects)}]"
     return "\n".join(f"<tool_call>\n{one}\n</tool_call>" for one in objects)
+
+
+def _python(call: Call) -> str:
+    def written(value: object) -> str:
+        return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
+
+    if not isinstance(call.arguments, dict):
+        return f"{call.name}({call.arguments})"
+    return f"{call.name}({', '.join(f'{k}={written(v)}' for k, v in call.arguments.items())})"
 
 
 def _joined(*texts: str) -> str:

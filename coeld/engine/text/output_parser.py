@@ -21,7 +21,9 @@ from coeld.engine.text.calls import (
 from coeld.engine.text.dialects import (
     CHANNEL,
     CHANNEL_ENDS,
+    GRANITE,
     HARMONY,
+    LABELS,
     LLAMA,
     MESSAGE,
     THINKING,
@@ -32,6 +34,8 @@ Kind = Literal["text", "reasoning"]
 Steps = Generator[None, None, None]
 
 RECIPIENT: Final = "to=functions."
+RESPONSE, END_RESPONSE = "<response>", "</response>"
+"""Around the answer of Granite 3.3 when it has reasoned."""
 BLANK: Final = " \t\r\n"
 _BEFORE_UNMARKED: Final = re.compile(rf"{FENCE}(\[{SPACE})?")
 
@@ -148,6 +152,13 @@ def _peek(source: _Source, marks: Collection[str]) -> Generator[None, None, str]
         yield
 
 
+def _skip(source: _Source, mark: str) -> Generator[None, None, bool]:
+    """Take this mark if it comes next, after spaces. Whether it did."""
+    if found := (yield from _peek(source, [mark])):
+        source.text = source.text.partition(mark)[2]
+    return bool(found)
+
+
 def _plain(source: _Source, expected: Expected) -> Steps:
     """Reasoning, if any, then text, up to the first call."""
     thought = yield from _reasoning(source, expected)
@@ -159,7 +170,10 @@ def _plain(source: _Source, expected: Expected) -> Steps:
             return
         openers = ()
     at_start = expected.thoughts or not thought  # as the grammar sees it
-    if at_start and (yield from _begins_unmarked_call(source, _unmarked_heads(expected))):
+    if thought and expected.dialect is GRANITE and (yield from _skip(source, RESPONSE)):
+        mark = yield from _until(source, "text", [*openers, END_RESPONSE])
+        source.text = ("" if END_RESPONSE.startswith(mark) else mark) + source.text
+    elif at_start and (yield from _begins_unmarked_call(source, _unmarked_heads(expected))):
         return
     opener = yield from _until(source, "text", openers)
     source.text = opener + source.text
@@ -171,6 +185,8 @@ def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, boo
         end = expected.thoughts.end
     elif begin := (yield from _peek(source, THINKING)):
         source.text, end = source.text.partition(begin)[2], THINKING[begin]
+        if begin in LABELS:
+            yield from _skip(source, LABELS[begin])
     else:
         return False
     source.turn()

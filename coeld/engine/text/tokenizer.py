@@ -31,6 +31,7 @@ OVERLAP_CHARS: Final = 256
 OVERLAP_TOKENS: Final = 8
 CUTS_TRIED: Final = 16
 WORD_END: Final = re.compile(r"(?<=\w)\W")
+MISTRAL_SPACE: Final = re.compile(r"(\[/?(?:INST|AVAILABLE_TOOLS|TOOL_CALLS|TOOL_RESULTS)\]) ")
 HALF: Final = "\ufffd"
 """What half a character is decoded to."""
 
@@ -118,6 +119,14 @@ class Text:
             if limit is not None and len(ids) > limit:
                 break
         return ids
+
+    def without_implied_spaces(self, prompt: str) -> str:
+        """Mistral's templates write a space after a control token, for a tokenizer.json that adds
+        none. Sentencepiece, as GGUF files have it, adds its own there."""
+        if "[INST]" not in self.control:
+            return prompt
+        after = self.tokenizer.id_to_token(self.tokens("[INST]a")[1]) or ""
+        return MISTRAL_SPACE.sub(r"\1", prompt) if after.startswith("\u2581") else prompt
 
     def prompt_tokens(
         self, prompt: str | Sequence[int] | None, context: Context, param: str

@@ -36,7 +36,13 @@ XML = (
 NEXT = "<|end|><|start|>assistant"
 ANALYSIS = f"<|channel|>analysis<|message|>Hm.{NEXT}"
 HARMONY = f"<|channel|>commentary to=functions.light <|constrain|>json<|message|>{ARGS}"
+PYTHON = "light(room='Küche', on=True)"
+GEMMA = '<|tool_call>call:light{on:true,room:<|"|>Küche<|"|>}<tool_call|>'
 DOCUMENTED = [
+    ("qwen3.5", f"Hm.\n</think>\n\n{XML}\n{XML}"),
+    ("lfm", f"<|tool_call_start|>[{PYTHON}, {PYTHON}]<|tool_call_end|>"),
+    ("gemma", GEMMA * 2),
+    ("gemma", f"<|channel>thought\nHm.\n<channel|>{GEMMA}"),
     ("granite", f"<|tool_call|>[{CALL}]"),
     ("granite", f"<|tool_call|>[{CALL}, {CALL}]"),
     ("smollm2", HERMES),
@@ -61,6 +67,10 @@ DOCUMENTED = [
 ]
 WRITTEN = [
     *DOCUMENTED,
+    ("lfm", 'Sure.<|tool_call_start|>[light(on=true,room="Küche")]<|tool_call_end|>'),
+    ("granite", f"<think>Hm.</think><response>Sure.</response><tool_call>[{CALL}]"),
+    ("granite", f"<think>Hm.</think><response>Sure.<tool_call>[{CALL}]"),
+    ("gemma", f"<|channel>thought\n<channel|>Sure.{GEMMA}"),
     ("granite", f"<tool_call>[{CALL}]"),
     ("granite", f"Sure. <function_call> {CALL}"),
     ("granite", f"<tool_call>{CALL}</tool_call>\n"),
@@ -86,7 +96,7 @@ def test_calls_are_allowed_and_parsed_as_models_write_them(family, name: str, ou
 
 @pytest.mark.parametrize(("name", "output"), WRITTEN)
 def test_no_spelling_of_a_call_escapes_its_schema(family, name: str, output: str) -> None:
-    for right, wrong in ("true", "1"), ("room", "place"):
+    for right, wrong in ("True" if "True" in output else "true", "1"), ("room", "place"):
         with pytest.raises(Forbidden):
             scripted(family(name), ASK, output.replace(right, wrong))
 
@@ -159,7 +169,7 @@ def test_json_is_untouched_if_it_fits_and_ends_with_length_if_not(family) -> Non
         assert (output.startswith(heard.text), heard.reason) == (True, "length")
 
 
-@pytest.mark.parametrize("name", ["granite", "qwen", "qwen-coder", "llama"])
+@pytest.mark.parametrize("name", ["granite", "qwen", "qwen-coder", "llama", "lfm", "gemma"])
 @pytest.mark.parametrize(
     "output", ["", "a < b <tool", '{"name": "light", "watts": 5}', "```json\n[1]\n```", "[{"]
 )
@@ -182,10 +192,13 @@ def test_one_call_where_the_client_or_the_template_allows_no_more(family) -> Non
     assert scripted(family("llama"), ASK, f"{LLAMA} {LLAMA}").calls == [LIGHT]
     single = replace(ASK, parallel_calls=False)
     assert scripted(family("qwen"), single, f"{HERMES}\n{HERMES}").calls == [LIGHT]
+    assert scripted(family("gemma"), single, GEMMA * 2).calls == [LIGHT]
+    with pytest.raises(Forbidden):
+        scripted(family("lfm"), single, f"<|tool_call_start|>[{PYTHON}, {PYTHON}]")
     assert scripted(family("smollm2"), REQUIRED, f"{HERMES}\n{HERMES}").calls == [LIGHT]
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name != "qwen-coder"])
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ("qwen-coder", "qwen3.5")])
 @pytest.mark.parametrize("seed", range(3))
 def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, seed: int) -> None:
     text, random = family(name), np.random.default_rng(seed)
@@ -200,3 +213,14 @@ def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, se
 def test_templates_tell_whether_a_model_can_think(family) -> None:
     thinks = [can_think(family(name).written) for name in ("qwen", "gpt-oss", "granite", "llama")]
     assert thinks == [True, True, False, False]
+
+
+def test_gemmas_reasoning_is_read_without_a_grammar_too(family) -> None:
+    output = "<|channel>thought\nthought it over\n<channel|>Yes."
+    heard = scripted(family("gemma"), replace(ASK, tools=()), output)
+    assert (heard.reasoning, heard.text) == ("thought it over", "Yes.")
+
+
+def test_lfms_answer_ends_with_its_calls(family) -> None:
+    heard = scripted(family("lfm"), ASK, f"<|tool_call_start|>[{PYTHON}]<|tool_call_end|>Checking.")
+    assert (heard.text, heard.calls) == ("", [LIGHT])

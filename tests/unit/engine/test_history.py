@@ -10,7 +10,7 @@ from coeld.common.errors import BadRequest, ContextTooLong
 from coeld.common.store.chat_template import compile_template
 from coeld.engine.text.prompts import prompt_for, prompt_of
 from coeld.engine.text.tokenizer import Context, Text
-from tests.harness.chat_models import CONTEXT, NAMES, scripted, turns
+from tests.harness.chat_models import ALL_CALLS, CONTEXT, NAMES, scripted, turns
 
 SCHEMA = {"type": "object", "properties": {"n": {"type": "integer", "enum": [1, 2], "default": 2}}}
 ADD = Tool(name="add", description="adds", parameters=SCHEMA)
@@ -65,6 +65,34 @@ def test_documents_are_in_the_prompt_once(family, name: str) -> None:
     assert prompt_of(family(name), replace(ask, template={"documents": [*documents]})) == prompt
     with pytest.raises(BadRequest, match="documents must be a list"):
         prompt_of(family(name), replace(ask, template={"documents": "text"}))
+
+
+def test_text_before_a_call_stays_before_its_result(family) -> None:
+    messages = user("Add."), assistant("Let me see.", 1), result(1)
+    prompt = prompt_of(family("gemma"), Ask(messages=messages, tools=(ADD,)))
+    assert prompt.index("Let me see.") < prompt.index("<|tool_call>") < prompt.index("sum 1")
+
+
+def test_a_tool_round_needs_no_user_message(family) -> None:
+    messages = system("Add."), assistant("", 1), result(1)
+    assert "sum 1" in prompt_of(family("qwen3.5"), Ask(messages=messages, tools=(ADD,)))
+
+
+def test_a_user_may_speak_after_a_result_where_roles_must_alternate(family) -> None:
+    check = (
+        "{{ raise_exception('no') if m.role == 'user' and (loop.previtem or m).role == 'tool' }}"
+    )
+    text = with_template(family("mistral"), turns(ALL_CALLS + check))
+    messages = user("Add."), assistant("", 1), result(1), user("Stop.")
+    assert "sum 1<assistant> <user>Stop." in prompt_of(text, Ask(messages=messages, tools=(ADD,)))
+
+
+def test_earlier_calls_are_shown_to_lfm_as_it_writes_them(family) -> None:
+    call = Call(id="c1", name="add", arguments={"n": [1, None], "note": 'a "b"\n', "all": True})
+    messages = user("Add."), replace(assistant(""), calls=(call,)), result(1)
+    ask = Ask(messages=messages, tools=(Tool(name="add", parameters={"type": "object"}),))
+    written = prompt_of(family("lfm"), ask).split("<assistant>")[1].partition("<tool>")[0]
+    assert scripted(family("lfm"), ask, written).calls == [("add", call.arguments)]
 
 
 def test_a_template_without_a_system_role_gets_the_text_from_the_user(family) -> None:

@@ -1,6 +1,7 @@
-"""The grammar of arguments against an independent JSON Schema validator, as JSON and as XML."""
+"""The grammar of arguments against an independent JSON Schema validator, in each notation."""
 
 import json
+from functools import partial
 from itertools import permutations
 from random import Random
 from typing import Any
@@ -23,11 +24,31 @@ def object_of(*required: str, **properties: Any) -> dict[str, Any]:
     return {"type": "object", "properties": properties, "required": [*required]}
 
 
-def passes(text: Text, schema: dict[str, Any], arguments: Any, **fields: Any) -> bool:
-    ask = replace(ASK, tools=(Tool(name="f", parameters=schema),), **fields)
+def gemma(value: Any) -> str:
+    """As Gemma's template prints it."""
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{key}:{gemma(one)}" for key, one in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{','.join(map(gemma, value))}]"
+    return f'<|"|>{value}<|"|>' if isinstance(value, str) else json.dumps(value)
+
+
+def call_of(text: Text, arguments: Any, write=None) -> str:
+    """`write`: for the values, in place of the notation's own way."""
+    if text.dialect.syntax == "python":
+        listed = ", ".join(f"{key}={(write or repr)(one)}" for key, one in arguments.items())
+        return f"<|tool_call_start|>[f({listed})]<|tool_call_end|>"
+    if text.dialect.syntax == "gemma":
+        listed = ",".join(f"{key}:{(write or gemma)(one)}" for key, one in arguments.items())
+        return f"<|tool_call>call:f{{{listed}}}<tool_call|>"
     call = json.dumps({"name": "f", "arguments": arguments}, ensure_ascii=False)
+    return f"<tool_call>\n{call}\n</tool_call>"
+
+
+def passes(text: Text, schema: dict[str, Any], arguments: Any, write=None, **fields: Any) -> bool:
+    ask = replace(ASK, tools=(Tool(name="f", parameters=schema),), **fields)
     try:
-        heard = scripted(text, ask, f"<tool_call>\n{call}\n</tool_call>")
+        heard = scripted(text, ask, call_of(text, arguments, write))
     except Forbidden:
         return False
     assert heard.calls == [("f", arguments)]
@@ -36,6 +57,7 @@ def passes(text: Text, schema: dict[str, Any], arguments: Any, **fields: Any) ->
 
 POINT = object_of("x", x=INTEGER, y=INTEGER)
 VALUES = None, True, 3, -1, 1.5, "", 'ä"}', [], [1, 2], {}, {"y": 1, "x": 2}, [{"y": 1, "x": 2}]
+ONLY_JSON = {"oneOf": [STRING, INTEGER]}, STRING | {"pattern": "^ä"}, object_of("x", y=INTEGER)
 
 
 @pytest.mark.parametrize(
@@ -46,8 +68,12 @@ VALUES = None, True, 3, -1, 1.5, "", 'ä"}', [], [1, 2], {}, {"y": 1, "x": 2}, [
         POINT,
         {"$ref": "#/$defs/point"},
         {"$ref": "#/properties/other", "minimum": 0},
+        {"enum": ['ä"}', 3]},
+        {"const": ""},
+        {"type": "string", "maxLength": 2},
+        {"type": "array", "minItems": 2, "maxItems": 3},
         {"anyOf": [{"$ref": "#/$defs/point"}, {"type": "null"}, False]},
-        {"oneOf": [STRING, INTEGER]},
+        *ONLY_JSON,
         {"type": ["string", "null"], "minLength": 1},
         {"type": ["string", "integer"], "enum": [3]},
         {"type": "array", "items": POINT, "minItems": 1},
@@ -57,22 +83,26 @@ VALUES = None, True, 3, -1, 1.5, "", 'ä"}', [], [1, 2], {}, {"y": 1, "x": 2}, [
         {"type": "integer", "minimum": 5, "maximum": 3},
         object_of(x=STRING) | {"additionalProperties": True},
         object_of("x", x=INTEGER) | {"additionalProperties": INTEGER},
-        object_of("x", y=INTEGER),
     ],
     ids=json.dumps,
 )
-def test_the_mask_agrees_with_a_validator(family, schema: Any) -> None:
+@pytest.mark.parametrize("name", ["qwen", "lfm", "gemma"])
+def test_the_mask_agrees_with_a_validator(family, name: str, schema: Any) -> None:
+    """What only llguidance can enforce must be written as JSON in every notation."""
+    text, as_json = family(name), partial(json.dumps, ensure_ascii=False)
+    write = as_json if isinstance(schema, dict) and schema in ONLY_JSON else None
     root = object_of(v=schema, other=INTEGER) | {"$defs": {"point": POINT}}
     for value in VALUES:
         valid = Draft202012Validator(root).is_valid({"v": value})
-        assert passes(family("qwen"), root, {"v": value}) == valid, value
+        assert passes(text, root, {"v": value}, write) == valid, value
 
 
-def test_properties_come_in_any_order(family) -> None:
+@pytest.mark.parametrize("name", ["qwen", "lfm", "gemma"])
+def test_properties_come_in_any_order(family, name: str) -> None:
     schema = object_of("ab", a=INTEGER, ab=INTEGER, enum=INTEGER)
     for count in range(4):
         for names in permutations(schema["properties"], count):
-            assert passes(family("qwen"), schema, dict.fromkeys(names, 1)) == ("ab" in names)
+            assert passes(family(name), schema, dict.fromkeys(names, 1)) == ("ab" in names)
 
 
 @pytest.mark.parametrize("count", [0, 64, 65])
@@ -140,6 +170,47 @@ def test_xml_parameters_get_the_type_of_their_schema(family, schema, written: st
         assert scripted(family("qwen-coder"), ask, output).calls == [("f", {"v": value})]
 
 
+@pytest.mark.parametrize(
+    ("name", "written", "value"),
+    [
+        ("lfm", r"'it\'s, \"so\")]\n'", 'it\'s, "so")]\n'),
+        ("lfm", "'two\nlines'", "two\nlines"),
+        ("lfm", r"'\d+\\ \xe4\u00e4 \ud83d\ude42 \ud83d \u12'", r"\d+\ ää 🙂 \ud83d \u12"),
+        ("lfm", """{"a": null, 'b c': [False, 1e3]}""", {"a": None, "b c": [False, 1000]}),
+        ("lfm", "12345678901234567890123", 12345678901234567890123),
+        ("lfm", "open('x')", Forbidden),
+        ("gemma", '<|"|>a\\n"b"\n},c:<|"<|"|>', 'a\\n"b"\n},c:<|"'),
+        ("gemma", '{Basic Chain:None,<|"|>a:b<|"|>:[]}', {"Basic Chain": None, "a:b": []}),
+        ("gemma", "word", Forbidden),
+    ],
+)
+def test_literals_become_json(family, name: str, written: str, value) -> None:
+    found = passes(family(name), object_of(v={}), {"v": value}, lambda _: written)
+    assert found == (value is not Forbidden)
+
+
+def test_gemmas_quote_cannot_be_spelled_out_to_leave_a_string(family) -> None:
+    text, ask = (
+        family("gemma"),
+        replace(ASK, tools=(Tool(name="f", parameters=object_of(v=STRING)),)),
+    )
+    tokens = [*text.tokens('<|tool_call>call:f{v:<|"|>a<|"'), *text.tokens("|>,w:1}")]
+    with pytest.raises(Forbidden, match=r'a<\|"\|>$'):
+        scripted(text, ask, tokens)
+
+
+@pytest.mark.parametrize(
+    ("name", "output"),
+    [
+        ("lfm", '<|tool_call_start|>[f(**{"a": 1})]<|tool_call_end|>'),
+        ("gemma", '<|tool_call>call:f{"a": 1}<tool_call|>'),
+    ],
+)
+def test_a_composed_schema_is_written_as_json(family, name: str, output: str) -> None:
+    ask = replace(ASK, tools=(Tool(name="f", parameters={"allOf": [object_of("a", a=INTEGER)]}),))
+    assert scripted(family(name), ask, output).calls == [("f", {"a": 1})]
+
+
 def mangled(random: Random, depth: int = 0) -> dict[str, Any]:
     """A schema with keywords of the wrong type or in the wrong place."""
     inner = mangled(random, depth + 1) if depth < 2 else STRING
@@ -149,7 +220,7 @@ def mangled(random: Random, depth: int = 0) -> dict[str, Any]:
     return schema | ({random.choice(sorted(ENFORCED)): junk} if random.random() < 0.6 else {})
 
 
-@pytest.mark.parametrize("name", ["qwen", "qwen-coder"])
+@pytest.mark.parametrize("name", ["qwen", "qwen-coder", "lfm", "gemma"])
 @pytest.mark.parametrize("count", [30, pytest.param(600, marks=pytest.mark.slow)])
 def test_a_malformed_schema_never_prevents_a_text_answer(family, name: str, count: int) -> None:
     for seed in range(count):

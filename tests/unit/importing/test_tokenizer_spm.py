@@ -9,11 +9,16 @@ from typing import Any
 
 import pytest
 import sentencepiece
-from tokenizers import Tokenizer
+from tokenizers import AddedToken, Tokenizer
 from tokenizers.decoders import DecodeStream
 
+from coeld.common.asking import Ask, Message
 from coeld.common.errors import BadModelFile
+from coeld.common.store.store import Store
+from coeld.engine.text.prompts import prompt_of
+from coeld.engine.text.tokenizer import Text
 from coeld.importing.gguf_vocabulary import read_vocabulary
+from tests.harness.chat_models import derived
 
 TEXT = Path(__file__).parents[2] / "golden/text.txt"
 VOCAB = 900
@@ -137,3 +142,34 @@ def test_without_all_bytes_unknown_characters_become_the_unknown_token() -> None
     found = json.loads(read_vocabulary(file, VOCAB).json)
     assert found["model"]["byte_fallback"] is False
     assert "<unk>" in Tokenizer.from_str(json.dumps(found)).encode("日本").tokens
+
+
+def test_gemma_4_has_merges_no_first_space_and_three_ends() -> None:
+    pieces = ["a", "b", "\u2581", "\n", "\u2581a", "ab", "\n\n", "</s>"]
+    marks = {"<bos>": 3, "<eos>": 3, "<turn|>": 3, "<|tool_response>": 4, '<|"|>': 4}
+    tokens = [*marks, *pieces, *(f"<0x{byte:02X}>" for byte in range(256))]
+    keys = {
+        "model": "gemma4",
+        "tokens": tokens,
+        "token_type": [*marks.values(), *[NORMAL] * len(pieces), *[BYTE] * 256],
+        "merges": ["\n \n", "a b", "\u2581 a"],
+        "bos_token_id": 0,
+        "eos_token_id": 1,
+        "add_bos_token": False,
+    }
+    file = SimpleNamespace(config={f"tokenizer.ggml.{k}": v for k, v in keys.items()}, source="g")
+    found = read_vocabulary(file, len(tokens))
+    assert (found.eos_tokens, found.add_bos) == ((1, 2, 3), True)
+    tokenizer = Tokenizer.from_str(found.json.decode())
+    encoded = tokenizer.encode('a a ab\n\n<|"|>é')
+    assert encoded.tokens == ["a", "▁a", "▁", "ab", "\n\n", '<|"|>', "<0xC3>", "<0xA9>"]
+    assert tokenizer.decode(encoded.ids) == "a a ab\n\né"
+
+
+def test_mistrals_prompt_has_one_space_after_a_control_token(tiny, tiny_store, tmp_path) -> None:
+    model, store, base = train(prefix=True), Store(tmp_path), Text(tiny, tiny_store)
+    base.tokenizer = Tokenizer.from_str(read_vocabulary(as_gguf(model), VOCAB).json.decode())
+    added = [AddedToken(mark, special=True, normalized=False) for mark in ("[INST]", "[/INST]")]
+    text = derived(base, store, "[INST] {{ messages[0].content }}[/INST]", added)
+    prompt = prompt_of(text, Ask(messages=(Message(role="user", content="the sea"),)))
+    assert text.tokens(prompt) == [VOCAB, *model.encode("the sea"), VOCAB + 1]

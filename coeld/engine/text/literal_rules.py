@@ -1,0 +1,150 @@
+"""Lark rules for a tool's arguments as Python literals (LFM2) or in Gemma's notation. Pure.
+
+llguidance enforces schemas on JSON only, so objects, arrays and strings are spelled out here. What
+cannot be, such as a string with a `pattern`, must be written as JSON, which
+coeld.engine.text.literals reads in any place. So a schema is enforced as fully as for JSON calls.
+"""
+
+import json
+import re
+from abc import ABC, abstractmethod
+from functools import partial
+from typing import Any, Final
+
+from coeld.engine.text.argument_rules import (
+    PYTHON_SPELLINGS,
+    ArgumentRules,
+    Lark,
+    either,
+    is_simple_object,
+    literal,
+)
+from coeld.engine.text.dialects import GEMMA_QUOTE
+from coeld.engine.text.literals import BARE_KEY
+from coeld.engine.text.schemas import COMBINATORS, Schema, resolved
+
+TYPES: Final = ("string", "number", "boolean", "null", "array", "object")
+STRING: Final = {"type", "minLength", "maxLength"}
+ARRAY: Final = {"type", "items", "minItems", "maxItems"}
+
+
+class LiteralRules(ArgumentRules, ABC):
+    """What the two notations share: all but their strings."""
+
+    @abstractmethod
+    def _string(self, length: str) -> str:
+        """Any string; `length` is a regex quantifier for its characters."""
+
+    @abstractmethod
+    def _constants(self, texts: list[str]) -> str | None:
+        """One of these strings; None if they cannot be written."""
+
+    @abstractmethod
+    def _quoted(self, lexeme: str) -> str:
+        """In the notation's own quotes; it needs no escapes."""
+
+    def _branch(self, schema: Schema) -> str:
+        return self._spelled_out(schema) or super()._branch(schema)
+
+    def _spelled_out(self, schema: Schema) -> str | None:
+        kind = schema.get("type")
+        if not schema:
+            return either(self._value({"type": one}) for one in TYPES)
+        if is_simple_object(schema):
+            members = self._members(schema, partial(self._member, "COLON"), '","')
+            return f'"{{" {members} WS? "}}"'
+        if kind == "array" and schema.keys() <= ARRAY:
+            return self._array(schema)
+        if kind == "string" and schema.keys() <= STRING:
+            bounds = f"{{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}"
+            return self._string("*" if bounds == "{0,}" else bounds)
+        if kind in ("boolean", "null") and not schema.keys() & {"enum", "const", *COMBINATORS}:
+            return either([super()._branch(schema), PYTHON_SPELLINGS[kind]])
+        return self._enum(schema) if kind in (None, "string") else None
+
+    def _array(self, schema: Schema) -> str | None:
+        items, least, most = (
+            schema.get("items", True),
+            schema.get("minItems"),
+            schema.get("maxItems"),
+        )
+        if most == 0 or not self._is_possible(items):
+            return None
+        item = self._lark.rule(f"WS? {self._value(items)}")
+        bounds = f"{{{max(0, int(least or 0) - 1)},{int(most) - 1 if most else ''}}}"
+        more = "" if most == 1 else f'("," {item}){bounds}'
+        return f'"[" ({item} {more}){"" if least else "?"} WS? "]"'
+
+    def _enum(self, schema: Schema) -> str | None:
+        if schema.keys() - {"type"} not in ({"enum"}, {"const"}):
+            return None
+        values = schema["enum"] if "enum" in schema else [schema["const"]]
+        texts = [value for value in values if isinstance(value, str)]
+        strings = self._constants(texts) if texts else None
+        others = [value for value in values if not isinstance(value, str)]
+        if strings and others and "type" not in schema:
+            return either([strings, super()._branch({"enum": others})])
+        return strings
+
+    def _member(self, separator: str, key: str, schema: Any) -> str:
+        return self._lark.rule(f"WS? {either(self._keys(key))} {separator} {self._value(schema)}")
+
+    def _keys(self, key: str) -> list[str]:
+        """`key`: a declared name as a literal, or the lexeme for all undeclared ones."""
+        keys = [self._lark.terminal(rf'"\"" {key} "\""')]
+        if not key.startswith('"'):
+            bare = self._lark.terminal(f"{key} & /{BARE_KEY}/")
+            return [*keys, bare, self._quoted(f"({key} & /[^']+/)")]
+        name = json.loads(key)
+        native = self._constants([name])
+        return [*keys, *filter(None, [native]), *([key] if re.fullmatch(BARE_KEY, name) else [])]
+
+
+class PythonRules(LiteralRules):
+    def arguments(self) -> str:
+        """`(key=value, …)`; `(**{…})` for a schema that is more than a list of parameters."""
+        schema = resolved(self._root, self._root)
+        if not is_simple_object(schema):
+            return f'"(**" {self._value(self._root)} ")"'
+        members = self._members(schema, partial(self._member, '"="'), '","')
+        return f'"(" {members} WS? ")"'
+
+    def _string(self, length: str) -> str:
+        """Line breaks may be raw. Where characters are counted, each escape stands for one."""
+        escape = r"\\(?s:.)" if length == "*" else r"""\\['"\\nrt]"""
+        return either(self._lark.terminal(rf"/{q}([^{q}\\]|{escape}){length}{q}/") for q in "'\"")
+
+    def _constants(self, texts: list[str]) -> str:
+        double = [literal(text) for text in texts]
+        single = [
+            "'{}'".format(one[1:-1].replace(r"\"", '"').replace("'", r"\'")) for one in double
+        ]
+        return self._lark.terminal(either(map(literal, double + single)))
+
+    def _quoted(self, lexeme: str) -> str:
+        return self._lark.terminal(f""""'" {lexeme} "'" """)
+
+
+class GemmaRules(LiteralRules):
+    def __init__(self, lark: Lark, root: Schema, quote_token: int | None) -> None:
+        """`quote_token`: None if the quote is no special token."""
+        super().__init__(lark, root)
+        self._quote_token = quote_token
+
+    def arguments(self) -> str:
+        return self._value(self._root)
+
+    def _string(self, length: str) -> str:
+        """There are no escapes, so a string cannot contain the quote."""
+        return self._quoted(f"(/(?s:.{length})/ & ~(/(?s:.*)/ {literal(GEMMA_QUOTE)} /(?s:.*)/))")
+
+    def _constants(self, texts: list[str]) -> str | None:
+        if any(GEMMA_QUOTE in text for text in texts):
+            return None
+        return self._quoted(either(map(literal, texts)))
+
+    def _quoted(self, lexeme: str) -> str:
+        if self._quote_token is None:
+            return self._lark.terminal(f"{literal(GEMMA_QUOTE)} {lexeme} {literal(GEMMA_QUOTE)}")
+        quote = f"<[{self._quote_token}]>"
+        return self._lark.rule(f"{quote} {self._lark.terminal(lexeme)} {quote}")
