@@ -26,6 +26,8 @@ from coeld.engine.text.schemas import COMBINATORS, Schema, resolved
 TYPES: Final = ("string", "number", "boolean", "null", "array", "object")
 STRING: Final = {"type", "minLength", "maxLength"}
 ARRAY: Final = {"type", "items", "minItems", "maxItems"}
+REPEATS_MAX: Final = 1 << 30
+"""Lark counts in 32 bits; no answer reaches a higher bound."""
 
 
 class LiteralRules(ArgumentRules, ABC):
@@ -63,15 +65,12 @@ class LiteralRules(ArgumentRules, ABC):
         return self._enum(schema) if kind in (None, "string") else None
 
     def _array(self, schema: Schema) -> str | None:
-        items, least, most = (
-            schema.get("items", True),
-            schema.get("minItems"),
-            schema.get("maxItems"),
-        )
-        if most == 0 or not self._is_possible(items):
+        items, least = schema.get("items", True), int(schema.get("minItems", 0))
+        most = int(min(schema.get("maxItems", REPEATS_MAX), REPEATS_MAX))
+        if most < max(1, least) or not self._is_possible(items):
             return None
         item = self._lark.rule(f"WS? {self._value(items)}")
-        bounds = f"{{{max(0, int(least or 0) - 1)},{int(most) - 1 if most else ''}}}"
+        bounds = f"{{{max(0, least - 1)},{most - 1 if most < REPEATS_MAX else ''}}}"
         more = "" if most == 1 else f'("," {item}){bounds}'
         return f'"[" ({item} {more}){"" if least else "?"} WS? "]"'
 
@@ -122,7 +121,8 @@ class PythonRules(LiteralRules):
         return self._lark.terminal(either(map(literal, double + single)))
 
     def _quoted(self, lexeme: str) -> str:
-        return self._lark.terminal(f""""'" {lexeme} "'" """)
+        quote = literal("'")
+        return self._lark.terminal(f"{quote} {lexeme} {quote}")
 
 
 class GemmaRules(LiteralRules):

@@ -71,6 +71,7 @@ ONLY_JSON = {"oneOf": [STRING, INTEGER]}, STRING | {"pattern": "^ä"}, object_of
         {"enum": ['ä"}', 3]},
         {"const": ""},
         {"type": "string", "maxLength": 2},
+        {"type": "array", "maxItems": 2**53},
         {"type": "array", "minItems": 2, "maxItems": 3},
         {"anyOf": [{"$ref": "#/$defs/point"}, {"type": "null"}, False]},
         *ONLY_JSON,
