@@ -1,7 +1,6 @@
 """Experts read from disk on demand give the bits of a device that has them all in memory."""
 
 import errno
-import os
 import shutil
 import threading
 from dataclasses import replace
@@ -17,8 +16,9 @@ from coeld.common.store import slices
 from coeld.common.store.store import Store
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.experts import LotsDamaged
-from coeld.engine.offload import pager
+from coeld.engine.offload import read_queue, reader
 from coeld.engine.offload.offloader import UNLIMITED
+from coeld.engine.offload.read_queue import ReadQueue
 from coeld.engine.open_model import OpenModel
 from tests.harness.importing import import_file
 from tests.harness.quantized import write_granite
@@ -94,6 +94,13 @@ def test_logits_are_those_of_a_device_with_enough_memory(stores, kind, share) ->
     assert model.offloader.total.misses > 0
     model.offloader.pool.trim()
     assert model.offloader.bytes <= share * model.experts.held.expert_bytes
+
+
+def test_a_kernel_without_asynchronous_reads_gives_the_same(stores) -> None:
+    expected = logits(opened(stores["striped"]))
+    with patch.object(read_queue._native(), "coeld_aio_setup", return_value=-errno.ENOSYS):
+        model = opened(stores["striped"], 0.2)
+        assert all(np.array_equal(logits(model), expected) for _pass in range(2))
 
 
 def test_a_token_reads_only_its_own_stripes(stores) -> None:
@@ -191,7 +198,7 @@ def test_a_damaged_expert_is_removed_and_never_used(store, read_before) -> None:
 def test_a_disk_that_fails_is_named_and_used_again_when_it_is_back(store) -> None:
     device = offloading(store, 0)
     expected = logits(opened(store))
-    with patch.object(os, "preadv", side_effect=OSError(errno.EIO, "Input/output error")):
+    with patch.object(ReadQueue, "wait", return_value=[(0, -errno.EIO)]):
         lost, said = failing(device)
     assert f"the disk with {store.root} cannot be read ([Errno 5] Input/output error)" in said
     assert lost == device.model.manifest.demand().lots()
@@ -203,13 +210,12 @@ def test_a_disk_that_fails_is_named_and_used_again_when_it_is_back(store) -> Non
 
 
 def test_a_disk_that_hangs_ends_the_answer(store) -> None:
-    device, woken = offloading(store, 0), threading.Event()
+    device = offloading(store, 0)
     with (
-        patch.object(os, "preadv", side_effect=lambda *_: woken.wait() and 0),
-        patch.object(pager, "READ_S_MAX", 0.05),
+        patch.object(ReadQueue, "submit", return_value=1),
+        patch.object(reader, "READ_S_MAX", 0.05),
     ):
         _lost, said = failing(device)
-        woken.set()
     assert "completed no read" in said
 
 

@@ -49,9 +49,9 @@ def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool
     return found == kept or _sha256(memory) == sha256
 
 
-def is_sound_copy(file: int, content: memoryview, sha256: str) -> bool:
-    """The same of what has been read from an open file."""
-    return crc32(content) == _kept(file) or _sha256([content]) == sha256
+def is_sound_copy(path: Path, content: memoryview, sha256: str) -> bool:
+    """The same of what has been read from a file."""
+    return crc32(content) == _kept(path) or _sha256([content]) == sha256
 
 
 def _sha256(pieces: Sequence[memoryview]) -> str:
@@ -61,7 +61,7 @@ def _sha256(pieces: Sequence[memoryview]) -> str:
     return digest.hexdigest()
 
 
-def _kept(file: int) -> int | None:
+def _kept(file: int | Path) -> int | None:
     with suppress(OSError, ValueError):
         return int(os.getxattr(file, ATTRIBUTE))
     return None

@@ -9,9 +9,8 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final
 
 import numpy as np
@@ -22,12 +21,11 @@ from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
+from coeld.engine.offload.layouts import Layouts
 from coeld.engine.offload.pager import Pager, Traffic
 from coeld.engine.offload.pool import ExpertPool
 from coeld.engine.offload.reader import Reader
 
-READERS: Final = 4
-"""Reads in flight: more gain nothing on an SSD, and delay the first to arrive."""
 STEP_BYTES: Final = 32 << 20
 """Read in the background at a time."""
 YIELD_S: Final = 0.1
@@ -48,8 +46,10 @@ class Offloader:
         self, manifest: Manifest, store: Store, experts: ExpertSet, kv_bytes: Callable[[], int]
     ) -> None:
         self._manifest, self._store, self._experts = manifest, store, experts
-        self._kv_bytes, self._reader = kv_bytes, Reader(manifest, store)
-        self.pool = ExpertPool(manifest, self._reader, self._pool_room)
+        self._kv_bytes, self._layouts = kv_bytes, Layouts(manifest)
+        self._new_reader = partial(Reader, manifest, store, self._layouts, {})
+        self._idle_readers: list[Reader] = []
+        self.pool = ExpertPool(manifest, self._layouts, self._pool_room)
         self.budget_bytes = 0
         """For all weights of the model on this device; 0: never offload."""
         self.on_lost: Callable[[Sequence[Lot], str], None] = lambda _lots, _why: None
@@ -63,7 +63,6 @@ class Offloader:
         """For experts and KV cache together."""
         self._unreadable: set[Lot] = set()
         self._missed_s = float("-inf")
-        self._threads = ThreadPoolExecutor(READERS, "offload.read")
         self._mover: threading.Thread | None = None
         self._closed, self._lock = threading.Event(), threading.Lock()
 
@@ -106,24 +105,22 @@ class Offloader:
 
     def close(self) -> None:
         self._closed.set()
-        self._threads.shutdown(wait=False, cancel_futures=True)
 
     @contextlib.contextmanager
     def paging(self, decoded: int) -> Iterator[int]:
         """The address of a Pager for one pass, which generates so many tokens; 0: it is a prefill.
         Raises DiskFailed."""
-        pager = Pager(self._manifest, self.pool, self._reader, self._threads)
-        try:
-            yield pager.address
-        except Exception:  # ONNX Runtime's, for an operator that has failed
-            if isinstance(pager.error, BadChecksum | OSError):
-                raise DiskFailed(self._give_up(pager.failed_lot, pager.error)) from None
-            if pager.error is None:
-                raise
-            raise pager.error from None
-        finally:
-            pager.close()
-            self._count(pager.traffic, decoded)
+        with self._reading() as reader:
+            pager = Pager(self._manifest, self.pool, reader)
+            try:
+                yield pager.address
+            except Exception:  # ONNX Runtime's, for an operator that has failed
+                if pager.error is None:
+                    raise
+                raise pager.error from None
+            finally:
+                pager.close()
+                self._count(pager.traffic, decoded)
 
     def status(self) -> dict[str, Any]:
         token, held = self.per_token, self._experts.held
@@ -167,6 +164,17 @@ class Offloader:
                 setattr(self.per_token, name, mean + gain * (value / decoded - mean))
         if traffic.misses:
             self._missed_s = time.monotonic()
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[Reader]:
+        """Raises DiskFailed."""
+        with self._lock:
+            reader = self._idle_readers.pop() if self._idle_readers else self._new_reader()
+        try:
+            yield reader
+        except (BadChecksum, OSError) as exc:
+            raise DiskFailed(self._give_up(reader.failed_lot, exc)) from None
+        self._idle_readers.append(reader)
 
     def _give_up(self, lot: Lot | None, error: BaseException) -> str:
         """Drop a damaged lot; after any other error, all lots that need the disk."""
@@ -221,7 +229,7 @@ class Offloader:
         for lot in lots:
             if buffers := self.pool.reserve(lot, range(self._manifest.shape.stripes), force=False):
                 for stripe, buffer in buffers.items():
-                    self._reader.layout(lot, stripe).fill(buffer, held.weights[lot][0])
+                    self._layouts.of(lot)[stripe].fill(buffer, held.weights[lot][0])
                 self.pool.put(lot, buffers, used=False)
         experts.offload(lots)
 
@@ -253,10 +261,11 @@ class Offloader:
         if (buffers := self.pool.reserve(lot, stripes, force=False)) is None:
             return False
         try:
-            self._reader.read(lot, buffers)
-        except (BadChecksum, OSError) as exc:
+            with self._reading() as reader:
+                reader.start(lot, buffers)
+                reader.finished()
+        except DiskFailed:
             self.pool.cancel(buffers)
-            self._give_up(lot, exc)
             return False
         self.pool.put(lot, buffers, used=False)
         return True

@@ -18,9 +18,8 @@ from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.native.structs import PART_FIELDS
-from coeld.engine.offload.reader import Reader, new_buffer
+from coeld.engine.offload.layouts import Layouts, new_buffer
 
-Indices = NDArray[np.intp]
 GAIN: Final = 1 / 32
 """Of the moving average, after the first passes."""
 PRIOR_PASSES: Final = 4
@@ -30,9 +29,9 @@ PRIOR_PASSES: Final = 4
 class ExpertPool:
     """Parts are named by their layer and their index in it. Any thread."""
 
-    def __init__(self, manifest: Manifest, reader: Reader, room: Callable[[], int]) -> None:
+    def __init__(self, manifest: Manifest, layouts: Layouts, room: Callable[[], int]) -> None:
         """`room`: the bytes that the pool may take at present."""
-        shape, self._reader, self.room = manifest.shape, reader, room
+        shape, self._layouts, self.room = manifest.shape, layouts, room
         self._stripes, size = shape.stripes, (shape.layers, shape.parts)
         self.rows = sparse_array((*size, PART_FIELDS), np.int64)
         """For the kernels; a row is valid while its part is in use."""
@@ -42,25 +41,29 @@ class ExpertPool:
         self.present = np.zeros(size, np.bool_)
         self.bytes = 0
         """With the buffers that are being filled."""
+        self._barred = np.full(size, np.inf, np.float32)
+        """0 for the parts that may be evicted."""
         self._users = np.zeros(size, np.int32)
         self._passes = [PRIOR_PASSES] * shape.layers
         self._buffers: dict[tuple[int, int], mmap.mmap] = {}
         self._lock = threading.Lock()
 
-    def look_up(self, layer: int, shares: NDArray[np.float32]) -> tuple[Indices, Indices]:
+    def look_up(self, layer: int, shares: NDArray[np.float32]) -> tuple[list[int], list[int]]:
         """Hits, which are then in use, and misses. `shares`: of the batch's tokens, by part."""
         wanted = np.flatnonzero(shares)
         with self._lock:
             self._passes[layer] += 1
             self.scores[layer] += max(GAIN, 1 / self._passes[layer]) * (shares - self.scores[layer])
             hit = self.present[layer, wanted]
-            self._users[layer, wanted[hit]] += 1
-        return wanted[hit], wanted[~hit]
+            self._users[layer, hits := wanted[hit]] += 1
+            self._barred[layer, hits] = np.inf
+        return hits.tolist(), wanted[~hit].tolist()
 
     def reserve(self, lot: Lot, stripes: Iterable[int], force: bool) -> dict[int, mmap.mmap] | None:
         """A buffer for each stripe, of evicted parts if necessary. None: all the room is in use,
         and `force` does not allow to exceed it."""
-        sizes = {stripe: self._reader.layout(lot, stripe).bytes for stripe in stripes}
+        layouts = self._layouts.of(lot)
+        sizes = {stripe: layouts[stripe].bytes for stripe in stripes}
         with self._lock:
             spare = self._evict(size := sum(sizes.values()))
             if not force and self.bytes + size > self.room():
@@ -81,14 +84,18 @@ class ExpertPool:
                 if self.present[at := (lot.layer, part)]:  # another thread was faster
                     self.bytes -= len(buffer)
                 else:
-                    self.rows[at] = self._reader.layout(lot, stripe).row(buffer)
+                    self.rows[at] = self._layouts.of(lot)[stripe].row(buffer)
                     self._buffers[at], self.present[at] = buffer, True
                 self._users[at] += used
+                self._barred[at] = np.inf if self._users[at] else 0
         return parts
 
-    def release(self, layer: int, parts: Indices) -> None:
+    def release(self, layer: int, parts: Iterable[int]) -> None:
+        users, barred = self._users[layer], self._barred[layer]
         with self._lock:
-            self._users[layer, parts] -= 1
+            for part in parts:
+                users[part] -= 1
+                barred[part] = np.inf if users[part] else 0
 
     def trim(self) -> None:
         """Evict what exceeds the room."""
@@ -106,14 +113,14 @@ class ExpertPool:
     def _evict(self, wanted_bytes: int) -> list[mmap.mmap]:
         room, evicted = self.room(), list[mmap.mmap]()
         if self.bytes + wanted_bytes > room:
-            scores = np.where(self.present & (self._users == 0), self.scores, np.inf).reshape(-1)
+            scores = (self.scores + self._barred).reshape(-1)
             while self.bytes + wanted_bytes > room and scores[at := int(scores.argmin())] < np.inf:
                 scores[at] = np.inf
                 evicted.append(self._remove(*divmod(at, self.scores.shape[1])))
         return evicted
 
     def _remove(self, layer: int, part: int) -> mmap.mmap:
-        self.present[layer, part] = False
+        self.present[layer, part], self._barred[layer, part] = False, np.inf
         self.bytes -= len(buffer := self._buffers.pop((layer, part)))
         return buffer
 
@@ -121,8 +128,5 @@ class ExpertPool:
 def _resized(buffer: mmap.mmap, size: int) -> mmap.mmap:
     """Reusing a buffer saves its page faults."""
     if len(buffer) != size:
-        try:
-            buffer.resize(size)
-        except BufferError:  # its reader has not yet let go of it
-            return new_buffer(size)
+        buffer.resize(size)
     return buffer

@@ -1,15 +1,14 @@
 """Reads parts of experts from the store, past the page cache, and checks them.
 
-A *part* is what the kernels compute in one piece: a stored expert or slice, or one stripe of a lot.
 The store has checksums of whole blobs only. So the first read from a blob takes all of it and notes
-a CRC-32 for each part; later reads take one part.
+a CRC-32 for each part; later reads take single parts.
 """
 
-import ctypes
 import mmap
-import os
-import threading
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import count
 from typing import Final
 
 import numpy as np
@@ -19,144 +18,120 @@ from coeld.common.host.disk import open_uncached
 from coeld.common.ids import Lot
 from coeld.common.store.checksums import crc32, is_sound_copy
 from coeld.common.store.manifest import Manifest
-from coeld.common.store.shape import DOWN_BIASES, BlobRef, Shape, expert_matrices
-from coeld.common.store.slices import biased_stripe
+from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store
-from coeld.engine.memory.kv_cache import sparse_array
-from coeld.engine.model.graphs import Table, part_row
-from coeld.engine.model.weights import Array, Weights, gather_stripes
+from coeld.engine.model.weights import Array, gather_stripes
+from coeld.engine.offload.layouts import Layouts, new_buffer, whole_blocks
+from coeld.engine.offload.read_queue import REQUESTS_MAX, Extents, ReadQueue, os_error
 
-BLOCK: Final = 4096
-"""Alignment of direct I/O: of file offsets, sizes and buffers."""
-GAP_MAX: Final = 32 << 10
-"""Padding between tensors that is read rather than skipped with a further request."""
+READ_S_MAX: Final = 60.0
+"""A disk that completes no read for so long has failed."""
+LOT_REQUESTS_MAX: Final = 64
+"""For one lot: six tensors in eight stripes, and a margin."""
 
 
-class PartLayout:
-    """Where a part lies in its blob, and in a buffer that holds the blocks with its tensors."""
+@dataclass(slots=True)
+class Read:
+    """Of some stripes of a lot."""
 
-    def __init__(self, shape: Shape, ref: BlobRef, stripe: int, biased: bool) -> None:
-        self._stripe, self._stripes = stripe, shape.stripes
-        spans = dict(self._spans(ref, biased))
-        self.extents = _merged(spans.values())
-        """Offset in the file and size, in whole blocks."""
-        self.bytes = sum(size for _offset, size in self.extents)
-        self._places = {name: (self._place(at), size) for name, (at, size) in spans.items()}
-        matrices, memory = expert_matrices(shape, ref.tiled), sparse_array((self.bytes + 1,), "u1")
-        first, shifted = (
-            np.array(part_row(Weights(ref, self._views(memory[at:])), matrices)) for at in (0, 1)
-        )
-        self._is_address = shifted - first
-        self._row = first - self._is_address * memory.ctypes.data
+    lot: Lot
+    buffers: Mapping[int, mmap.mmap]
+    blob: mmap.mmap | None = None
+    """For the whole file, if that has not been checked yet."""
+    requests: int = 0
+    """Still in flight."""
+    bytes: int = 0
 
-    def row(self, buffer: mmap.mmap) -> Table:
-        """A Part of layers.h."""
-        row: Table = self._row + self._is_address * _address(buffer)
-        return row
-
-    def fill(self, buffer: mmap.mmap, expert: Weights) -> None:
-        """From an expert that is in memory."""
-        for name, view in self._views(np.frombuffer(buffer, np.uint8)).items():
-            whole = expert.tensors[name].reshape(-1).view(np.uint8)
-            view[:] = whole.reshape(-1, len(view))[self._stripe % (len(whole) // len(view))]
-
-    def _spans(self, ref: BlobRef, biased: bool) -> Iterable[tuple[str, tuple[int, int]]]:
-        for name, tensor in ref.tensors.items():
-            size = tensor.bytes // self._stripes
-            if name not in DOWN_BIASES:
-                yield name, (tensor.offset + self._stripe * size, size)
-            elif biased:
-                yield name, (tensor.offset, tensor.bytes)
-
-    def _place(self, offset: int) -> int:
-        return sum(min(size, max(0, offset - first)) for first, size in self.extents)
-
-    def _views(self, memory: Array) -> dict[str, Array]:
-        return {name: memory[at : at + size] for name, (at, size) in self._places.items()}
+    @property
+    def memory_bytes(self) -> int:
+        return sum(map(len, self.buffers.values())) + len(self.blob or b"")
 
 
 class Reader:
-    """Of one model. Any thread."""
+    """One thread at a time. After an error it is of no further use."""
 
-    def __init__(self, manifest: Manifest, store: Store) -> None:
+    def __init__(
+        self, manifest: Manifest, store: Store, layouts: Layouts, checksums: dict[Lot, list[int]]
+    ) -> None:
+        """`checksums`: by stripe; all readers of a model share them."""
         self._manifest, self._store = manifest, store
-        self._layouts: dict[tuple[int, int, bool], PartLayout] = {}
-        self._checksums: dict[Lot, list[int]] = {}
-        self._padding = memoryview(new_buffer(GAP_MAX))
-        self._own = threading.local()
+        self._layouts, self._checksums = layouts, checksums
+        self._queue, self._tags = ReadQueue(), count()
+        self.reads: dict[int, Read] = {}
+        """That have not been handed back."""
+        self.waited_s = 0.0
+        self.failed_lot: Lot | None = None
 
-    def layout(self, lot: Lot, stripe: int) -> PartLayout:
-        shape, ref = self._manifest.shape, self._manifest.experts[lot.layer][lot.expert]
-        biased = stripe == biased_stripe(lot.expert, shape.experts, shape.stripes)
-        key = id(ref.tensors), stripe, biased
-        if key not in self._layouts:
-            self._layouts[key] = PartLayout(shape, ref, stripe, biased)
-        return self._layouts[key]
+    @property
+    def full(self) -> bool:
+        return self._queue.in_flight + LOT_REQUESTS_MAX > REQUESTS_MAX
 
-    def read(self, lot: Lot, buffers: Mapping[int, mmap.mmap]) -> int:
-        """Fill a buffer for each of some stripes. Returns the bytes that the disk has read. Raises
-        BadChecksum, OSError."""
-        ref = self._manifest.experts[lot.layer][lot.expert]
+    def start(self, lot: Lot, buffers: Mapping[int, mmap.mmap]) -> Read:
+        """Begin to fill a buffer for each of some stripes. Raises OSError."""
+        ref, layouts = self._ref(lot), self._layouts.of(lot)
+        read = self.reads[tag := next(self._tags)] = Read(lot, buffers)
+        targets = [(buffer, layouts[stripe].extents) for stripe, buffer in buffers.items()]
+        if lot not in self._checksums:
+            read.blob = new_buffer(whole_blocks(ref.bytes + 1))  # a longer file is damaged, too
+            targets = [(read.blob, Extents([(0, len(read.blob))]))]
+        self.failed_lot = lot
         with open_uncached(self._store.blob_path(ref)) as file:
-            if (checksums := self._checksums.get(lot)) is None:
-                return self._read_blob(file, lot, ref, buffers)
-            size = sum(self._read_part(file, self.layout(lot, s), b) for s, b in buffers.items())
-        for stripe, buffer in buffers.items():
-            if crc32(_in_file(buffer, self.layout(lot, stripe), ref)) != checksums[stripe]:
-                raise BadChecksum(self._store.complaint([ref]))
-        return size
+            read.requests = sum(self._queue.submit(tag, file, *target) for target in targets)
+        self.failed_lot = None
+        return read
 
-    def _read_part(self, file: int, layout: PartLayout, buffer: mmap.mmap) -> int:
-        requests: list[tuple[int, list[memoryview]]] = []
-        at = end = 0
-        for offset, size in layout.extents:
-            if requests and offset - end <= GAP_MAX:
-                requests[-1][1].append(self._padding[: offset - end])
-            else:
-                requests.append((offset, []))
-            requests[-1][1].append(memoryview(buffer)[at : at + size])
-            at, end = at + size, offset + size
-        return sum(os.preadv(file, pieces, offset) for offset, pieces in requests)
+    def finished(self) -> list[Read]:
+        """Wait for at least one read, and check it. Raises BadChecksum, OSError."""
+        tags: list[int] = []
+        while not tags:
+            tags = self._arrivals()
+        for tag in tags:
+            self.failed_lot = self.reads[tag].lot
+            if not self._is_sound(self.reads[tag]):
+                raise BadChecksum(self._store.complaint([self._ref(self.failed_lot)]))
+        self.failed_lot = None
+        return [*map(self.reads.pop, tags)]
 
-    def _read_blob(
-        self, file: int, lot: Lot, ref: BlobRef, buffers: Mapping[int, mmap.mmap]
-    ) -> int:
-        blob, stripes = self._scratch(ref.bytes + BLOCK), self._manifest.shape.stripes
-        size = os.preadv(file, [blob[: _rounded_up(ref.bytes + 1)]], 0)
-        if not is_sound_copy(file, blob[:size], ref.sha256):
-            raise BadChecksum(self._store.complaint([ref]))
-        reordered = gather_stripes(ref, _tensors(ref, blob), stripes)
-        checksums = []
-        for stripe in range(stripes):
-            at = checksum = 0
-            for offset, length in self.layout(lot, stripe).extents:
-                extent = blob[offset : min(offset + length, size)]
-                if stripe in buffers:
-                    buffers[stripe][at : at + len(extent)] = extent
-                at, checksum = at + length, crc32(extent, checksum)
-            checksums.append(checksum)
-        if not reordered:
-            self._checksums[lot] = checksums
-        return size
+    def _arrivals(self) -> list[int]:
+        started_s, tags = time.monotonic(), []
+        for tag, result in self._queue.wait(READ_S_MAX):
+            read = self.reads[tag]
+            if result < 0:
+                self.failed_lot = read.lot
+                raise os_error(result)
+            read.bytes, read.requests = read.bytes + result, read.requests - 1
+            tags += [] if read.requests else [tag]
+        self.waited_s += time.monotonic() - started_s
+        return tags
 
-    def _scratch(self, size: int) -> memoryview:
-        if len(getattr(self._own, "scratch", b"")) < size:
-            self._own.scratch = new_buffer(size)
-        return memoryview(self._own.scratch)
+    def _ref(self, lot: Lot) -> BlobRef:
+        return self._manifest.experts[lot.layer][lot.expert]
 
+    def _is_sound(self, read: Read) -> bool:
+        if read.blob is not None:
+            return self._split_blob(read, memoryview(read.blob)[: read.bytes])
+        layouts, checksums = self._layouts.of(read.lot), self._checksums[read.lot]
+        return all(
+            crc32(memoryview(buffer)[: layouts[stripe].file_bytes]) == checksums[stripe]
+            for stripe, buffer in read.buffers.items()
+        )
 
-def new_buffer(size: int) -> mmap.mmap:
-    """Aligned for direct I/O."""
-    return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-
-
-def _address(buffer: mmap.mmap) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
-
-
-def _in_file(buffer: mmap.mmap, layout: PartLayout, ref: BlobRef) -> memoryview:
-    """The buffer without what its last block has beyond the end of the file."""
-    return memoryview(buffer)[: layout.bytes - max(0, sum(layout.extents[-1]) - ref.bytes)]
+    def _split_blob(self, read: Read, blob: memoryview) -> bool:
+        ref, layouts = self._ref(read.lot), self._layouts.of(read.lot)
+        if not is_sound_copy(self._store.blob_path(ref), blob, ref.sha256):
+            return False
+        reordered = gather_stripes(ref, _tensors(ref, blob), len(layouts))
+        checksums = [0] * len(layouts)
+        for stripe, layout in enumerate(layouts):
+            at = 0
+            for offset, size in layout.extents.pairs:
+                extent = blob[offset : offset + size]
+                if stripe in read.buffers:
+                    read.buffers[stripe][at : at + len(extent)] = extent
+                at, checksums[stripe] = at + size, crc32(extent, checksums[stripe])
+        if not reordered:  # else its stripes cannot be read alone
+            self._checksums[read.lot] = checksums
+        return True
 
 
 def _tensors(ref: BlobRef, blob: memoryview) -> dict[str, Array]:
@@ -164,18 +139,3 @@ def _tensors(ref: BlobRef, blob: memoryview) -> dict[str, Array]:
         name: np.ndarray(tensor.shape, tensor.numpy_dtype, blob, tensor.offset)
         for name, tensor in ref.tensors.items()
     }
-
-
-def _merged(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    runs: list[list[int]] = []
-    for offset, size in sorted(spans):
-        first, end = offset // BLOCK * BLOCK, _rounded_up(offset + size)
-        if runs and first <= runs[-1][1]:
-            runs[-1][1] = end
-        else:
-            runs.append([first, end])
-    return [(first, end - first) for first, end in runs]
-
-
-def _rounded_up(size: int) -> int:
-    return -(-size // BLOCK) * BLOCK
