@@ -17,7 +17,7 @@ from coeld.engine.request import FinishReason, Request
 from coeld.engine.sampler import Rules, Sampler, Sampling
 from coeld.engine.text.calls import Parsed
 from coeld.engine.text.chat_template import offered
-from coeld.engine.text.dialects import HARMONY, HERMES, THINKING, Expected, Thoughts
+from coeld.engine.text.dialects import HARMONY, HERMES, Expected, thoughts_after
 from coeld.engine.text.grammars import grammar_of
 from coeld.engine.text.masks import Mask, Masking, in_lark
 from coeld.engine.text.output_parser import Reader, Said
@@ -140,7 +140,7 @@ def _expected(text: Text, ask: Ask, prompt: str) -> Expected:
     default = text.knows_tools or not required
     parallel = default if ask.parallel_calls is None else ask.parallel_calls
     tools = tuple(_enforceable_tool(tool, required) for tool in offered(ask))
-    thoughts = _thoughts(text, prompt, ask)
+    thoughts = thoughts_after(prompt, prefill_of(ask), text.written, ask.effort != "none")
     return Expected(
         text.dialect, tools, required, parallel and text.dialect.parallel, form, thoughts
     )
@@ -161,17 +161,6 @@ def _enforceable_tool(tool: Tool, required: bool) -> Tool:
         subject = f"the schema of {tool.name!r}"
         return replace(tool, parameters=enforceable(schema, tool.strict, "tools", subject))
     return replace(tool, parameters=best_effort(schema))
-
-
-def _thoughts(text: Text, prompt: str, ask: Ask) -> Thoughts | None:
-    """How the model thinks in answer to this prompt, if it does."""
-    prefill, prompt = prefill_of(ask), prompt.rstrip()
-    for begin, end in THINKING.items():
-        if prompt.endswith(begin) or (prefill.startswith(begin) and end not in prefill):
-            return Thoughts("", end)
-        if begin in text.written and not (prefill or prompt.endswith(end) or ask.effort == "none"):
-            return Thoughts(begin, end)
-    return None
 
 
 def _mask(text: Text, expected: Expected, teller: Teller) -> Mask:
