@@ -5,7 +5,7 @@ import pytest
 from jsonschema import validate
 from msgspec.structs import replace
 
-from coeld.common.asking import Ask, Form, Message, Tool
+from coeld.common.asking import Ask, Call, Form, Message, Tool
 from coeld.engine.text.dialects import can_think
 from coeld.engine.text.tokenizer import Context
 from tests.harness.chat_models import NAMES, Forbidden, closing_bias, generated, scripted
@@ -224,3 +224,16 @@ def test_gemmas_reasoning_is_read_without_a_grammar_too(family) -> None:
 def test_lfms_answer_ends_with_its_calls(family) -> None:
     heard = scripted(family("lfm"), ASK, f"<|tool_call_start|>[{PYTHON}]<|tool_call_end|>Checking.")
     assert (heard.text, heard.calls) == ("", [LIGHT])
+
+
+def test_reasoning_is_allowed_where_the_prompt_has_not_closed_it(family) -> None:
+    """LFM2.5's template names only the closing marker; Gemma's closes nothing after a result."""
+    output = f"<think>Hm.</think><|tool_call_start|>[{PYTHON}]<|tool_call_end|>"
+    assert scripted(family("lfm"), ASK, output).calls == [LIGHT]
+    ask, thought = replace(ASK, effort="none"), "<|channel>thought\n<channel|>Done."
+    with pytest.raises(Forbidden):
+        scripted(family("gemma"), ask, thought)
+    calling = Message(role="assistant", content="", calls=(Call(id="1", name="f", arguments={}),))
+    result = Message(role="tool", content="ok", call_id="1", name="f")
+    ask = replace(ask, messages=(*ask.messages, calling, result))
+    assert scripted(family("gemma"), ask, thought).text == "Done."
