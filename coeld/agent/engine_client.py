@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.model_client import ModelClient
 from coeld.common.demand import SLOTS_MAX
 from coeld.common.errors import (
@@ -70,6 +71,7 @@ class EngineClient:
             ModelClient(index, self.store, options.patience_s, self._send, emit)
             for index in range(SLOTS_MAX)
         ]
+        self.embeddings = EmbeddingClient(self._send)
         self._emit = emit
         self._process: Child | None = None
         self._address: tuple[str, int] | None = None
@@ -171,6 +173,7 @@ class EngineClient:
         self._unanswered, self._pauses_until_s = 0, 0.0
         for slot in self.slots:
             slot.engine_started(self._address)
+        self.embeddings.engine_runs = True
         if not self.slots[0].open_if_there():
             self._emit(EngineStarted(None, *self._address))
         now_s = asyncio.get_running_loop().time
@@ -193,6 +196,7 @@ class EngineClient:
             text = "this device was told to stop while it answered. Ask another one."
         for slot in self.slots:
             slot.engine_gone(EngineGone(text))
+        self.embeddings.engine_gone(EngineGone(text))
         was_started, self._address = self._address, None
         self.links = ()
         if was_started:
@@ -250,6 +254,8 @@ class EngineClient:
                 self._emit(LinksMeasured(self.links))
             case "call_failed":
                 self._emit(msgspec.convert(event, CallFailed))
+            case _ if event.get("slot") == protocol.EMBEDDING_SLOT:
+                self.embeddings.take(event)
             case _:
                 self.slots[event.get("slot", 0)].take(kind, event)
 

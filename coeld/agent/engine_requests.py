@@ -68,11 +68,14 @@ class EngineRequests(ABC):
                         progress = said if isinstance(said, Progress) else Progress(0)
                     yield said
 
-    async def embed(self, texts: Sequence[str | Sequence[int]], truncate: bool = False) -> Embedded:
+    async def embed(
+        self, texts: Sequence[str | Sequence[int]], truncate: bool = False, **more: str
+    ) -> Embedded:
         """A vector of length 1 for each text, or for its tokens. `truncate`: cut texts to the
         context instead of refusing them. Raises as `ask` does."""
         vectors: list[list[float]] = []
-        async with self._asked("embed", {"texts": list(texts), "truncate": truncate}) as buffer:
+        fields = {"texts": list(texts), "truncate": truncate, **more}
+        async with self._asked("embed", fields) as buffer:
             while (event := await _next(buffer))["ev"] != "done":
                 vectors.append(event["vector"])
         return Embedded(vectors, event["prompt_tokens"], tuple(event.get("truncated", ())))

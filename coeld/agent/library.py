@@ -7,13 +7,17 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from coeld.common.demand import Installed
+from msgspec import structs
+
+from coeld.common.demand import Installed, Release
 from coeld.common.errors import CoeldError
+from coeld.common.ids import ModelHash
+from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
 from coeld.engine.text.dialects import can_think
 from coeld.swarm.events import Event, ModelDeleted, StoreListed
-from coeld.swarm.update.residency import least_bytes
+from coeld.swarm.update.residency import sized
 
 LOOK_S: Final = 1.0
 """Between two looks at the store, which `coeld model` changes without telling the daemon."""
@@ -34,23 +38,25 @@ class Library:
         """Why a model could not be deleted."""
         self._read: dict[str, tuple[int, Installed | None]] = {}
         """By name: when the model was installed, and what it is unless it is damaged."""
-        self._doomed: list[str] = []
+        self._doomed: set[str] = set()
         self._woken, self._scanning = asyncio.Event(), asyncio.Lock()
         emit(self.listed)
 
     def delete(self, name: str) -> None:
-        self._doomed.append(name)
+        self._doomed.add(name)
         self._woken.set()
 
-    async def run(self) -> None:
-        """Until cancelled."""
+    async def run(self, looked: Callable[[], None]) -> None:
+        """Until cancelled. `looked` is called after every look at the store."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._woken.wait(), LOOK_S)
+                async with asyncio.timeout(LOOK_S):
+                    await self._woken.wait()
             self._woken.clear()
-            while self._doomed:
-                await self._delete(self._doomed.pop())
+            for name in list(self._doomed):
+                await self._delete(name)
             await self.scan()
+            looked()
 
     async def scan(self) -> None:
         """Tell the node if the store has changed. Manifests are parsed in a thread."""
@@ -67,17 +73,18 @@ class Library:
                 self._emit(listed)
 
     def _default(self) -> str:
-        """model.name, or else the chat model that was installed first."""
-        chat = {n: at for n, (at, m) in self._read.items() if not (m and m.dimensions)}
+        """model.name, or else the chat model that was installed first; a damaged one last."""
+        chat = {n: (m is None, at) for n, (at, m) in self._read.items() if not (m and m.dimensions)}
         kept = self.listed.default if self.listed.default in chat else ""
         return self._configured or kept or min(chat, key=lambda n: (chat[n], n), default="")
 
     def _installed_ns(self) -> dict[str, int]:
         store, found = Store(self.root), {}
         try:
-            for name in store.names():
-                with contextlib.suppress(FileNotFoundError):  # removed a moment ago
-                    found[name] = store.installed_ns(name)
+            for shelf in (store, Encoders(store)):
+                for name in shelf.names():
+                    with contextlib.suppress(FileNotFoundError):  # removed a moment ago
+                        found[name] = shelf.installed_ns(name)
             self.errors.pop("", None)
         except (CoeldError, OSError) as exc:
             self.errors[""] = str(exc)
@@ -86,7 +93,10 @@ class Library:
     def _describe(self, name: str) -> Installed | None:
         store = Store(self.root)  # its own, for a store keeps the manifests that it has parsed
         try:
-            found = _chat_model(store.manifest(name), store)
+            if name in store.names():
+                found = _chat_model(store.manifest(name), store)
+            else:
+                found = _embedding_model(Encoders(store).manifest(name))
         except (CoeldError, OSError) as exc:
             self.errors[name] = str(exc)
             log.error("%s is not served: %s", name, exc)
@@ -95,16 +105,32 @@ class Library:
         return found
 
     async def _delete(self, name: str) -> None:
-        self.not_deleted.pop(name, None)
+        """Stays doomed while another process holds the store's lock."""
+        store = Store(self.root)
         try:
-            await asyncio.to_thread(Store(self.root).remove, name)
+            await asyncio.to_thread(
+                (store if store.changed(name) else Encoders(store)).remove, name
+            )
             log.info("%s was removed", name)
         except (CoeldError, OSError) as exc:
+            if isinstance(exc.__context__, BlockingIOError):
+                return
             if name in self._installed_ns():  # else a daemon that shares the store was first
                 self.not_deleted[name] = str(exc)
                 log.error("%s cannot be removed: %s", name, exc)
+        self._doomed.discard(name)
         await self.scan()
         self._emit(ModelDeleted(name))
+
+
+def _embedding_model(manifest: EncoderManifest) -> Installed:
+    return Installed(
+        manifest.name,
+        Release(manifest.version, ModelHash(manifest.hash)),
+        disk_bytes=manifest.bytes,
+        context_tokens=manifest.tokens_max,
+        dimensions=manifest.dimensions,
+    )
 
 
 def _chat_model(manifest: Manifest, store: Store) -> Installed:
@@ -112,14 +138,9 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
     with contextlib.suppress(OSError):  # it is fetched again when the model is opened
         if manifest.chat_template:
             template = store.blob_path(manifest.chat_template).read_text("utf-8", "replace")
-    return Installed(
-        manifest.name,
-        manifest.release,
+    return structs.replace(
+        sized(demand),
         disk_bytes=sum(ref.bytes for ref in manifest.blobs()),
-        trunk_bytes=demand.trunk_bytes,
-        lots_bytes=demand.layers * demand.experts * demand.lot_bytes,
-        least_bytes=least_bytes(demand),
-        slack_bytes=demand.lot_bytes + demand.reserve_bytes,
         context_tokens=manifest.shape.context_max,
         kv_bytes_per_token=demand.kv_bytes_per_token,
         can_think=can_think(template),

@@ -8,11 +8,13 @@ model cannot be opened, or when loading makes no progress.
 import asyncio
 import contextlib
 import itertools
+import math
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from coeld.agent.embeddings import Embeddings, Order
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient
@@ -21,7 +23,6 @@ from coeld.common.asking import Ask, Said
 from coeld.common.context import context_tokens
 from coeld.common.demand import Installed
 from coeld.common.errors import (
-    BadRequest,
     CoeldError,
     ModelError,
     NoModel,
@@ -32,6 +33,7 @@ from coeld.common.errors import (
 )
 from coeld.common.host.memory import read_memory
 from coeld.common.settings.config import Config
+from coeld.common.store.encoders import not_for_chat
 from coeld.common.store.store import name_after
 from coeld.importing.catalogue import lookup
 from coeld.importing.hub_reference import parse_reference
@@ -48,8 +50,8 @@ from coeld.swarm.node import Node
 
 LATEST: Final = ":latest"
 """What Ollama appends to names without a tag."""
-WAITING_MAX: Final = 256
-"""Requests that wait for models to be loaded."""
+WAITING_MAX: Final = 64
+"""Requests that wait for models to be loaded: as many as the engine then queues."""
 LOOK_S: Final = 0.25
 """Between two looks at how a waiting request's model is getting on."""
 QUIET_S: Final = 5.0
@@ -87,9 +89,14 @@ class Models:
         self._settings, self._emit, self._leaving = config.engine, emit, leaving
         self._residency = node.residency
         self.library = Library(engine.store.root, config.model.name, emit)
+        self.embeddings = Embeddings(engine.embeddings, node, transfers)
         self._memory_bytes = read_memory().total_bytes
         self._tickets: dict[int, Ticket] = {}
         self._numbers = itertools.count(1)
+
+    async def run(self) -> None:
+        """Watch the store until cancelled."""
+        await self.library.run(lambda: self._engine.embeddings.expire(self._residency.models))
 
     # Which there are
 
@@ -117,22 +124,17 @@ class Models:
         if found is not None:
             return found
         name = model_name(wanted or self.default)
-        if name == self.default or not self._residency.models:
+        if name == self.default or not (self._residency.models or self.default):
             raise NoModel(f"no model can answer yet: {self._why_absent()}")
         if name in self.library.errors:
             raise NoModel(self.library.errors[name])
-        raise self._unknown(wanted or "")
+        raise self.unknown(wanted or "")
 
     async def find_chat(self, wanted: str | None) -> Installed:
         """Raises as `find` does, and BadRequest."""
         found = await self.find(wanted)
         if found.dimensions:
-            chat = ", ".join(model.name for model in self.listing() if not model.dimensions)
-            raise BadRequest(
-                f"{found.name!r} is an embedding model: it serves /v1/embeddings and /api/embed "
-                f"only. Chat models: {chat or 'none is installed'}.",
-                "model",
-            )
+            raise not_for_chat(found.name)
         return found
 
     def known(self, wanted: str | None) -> Installed | None:
@@ -141,7 +143,7 @@ class Models:
         name = model_name(wanted or self.default)
         return models.get(name) or models.get(installed_name(wanted or ""))
 
-    def _unknown(self, wanted: str) -> UnknownModel:
+    def unknown(self, wanted: str) -> UnknownModel:
         names = ", ".join(model.name for model in self.listing()) or "none"
         return UnknownModel(
             f"The model {wanted[:200]!r} is not installed on any device. Installed: {names}. Name "
@@ -189,13 +191,17 @@ class Models:
 
     def state(self, name: str) -> str:
         """ "closed", "loading" or "open"."""
+        if name in self._engine.embeddings.open_until:
+            return "open"
         resident = self._residency.residents.get(name)
         return "closed" if resident is None else "open" if resident.load_s else "loading"
 
     def expires_in_s(self, name: str) -> float | None:
         """Until this device's keep-alive for the model ends; None if there is no such time."""
+        if (until_s := self._engine.embeddings.open_until.get(name, math.inf)) < math.inf:
+            return max(0.0, until_s - time.monotonic())
         use = self._residency.uses.get(name)
-        if name == self.default or use is None or use.keep_alive_s in (None, float("inf")):
+        if name == self.default or use is None or use.keep_alive_s in (None, math.inf):
             return None
         left_s = use.warm_until - asyncio.get_running_loop().time()
         return use.keep_alive_s if use.running or use.waiting else max(0.0, left_s)
@@ -250,9 +256,11 @@ class Models:
 
     async def keep(self, model: Installed, keep_alive_s: float | None) -> None:
         """Open a model for that long, or with 0 let it close. Raises CoeldError."""
-        if keep_alive_s == 0:
+        if model.dimensions:
+            await self.embeddings.embed(model, Order(model.name, [], keep_alive_s=keep_alive_s))
+        elif keep_alive_s == 0:
             self._emit(UnloadRequested(model.name))
-        elif not model.dimensions:
+        else:
             async with self.using(model.name, keep_alive_s):
                 pass
 
@@ -315,7 +323,7 @@ class Models:
                 "memory.budget_mb.",
                 missing_bytes,
             )
-        raise self._unknown(ticket.name)
+        raise self.unknown(ticket.name)
 
     def _hopeless(self, ticket: Ticket) -> CoeldError | None:
         """Why waiting longer for the model to load would not help."""

@@ -31,6 +31,7 @@ from coeld.agent.api.keys import Keys
 from coeld.agent.api.server import Api
 from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.engine_client import EngineClient
+from coeld.agent.installer import Installer
 from coeld.agent.joining.membership import Device, Membership
 from coeld.agent.joining.reach import Openly, Reach
 from coeld.agent.models import Models
@@ -160,7 +161,9 @@ class Agent:
             await self._models.library.scan()
             keys, origins = Keys(folder / "keys.json"), config.api.origins
             local = self._members.routes + pausing.routes(self._pause)
-            self._api = Api(self._models, self.status, origins, keys, local)
+            self._installer = Installer(self._models)
+            self._api = Api(self._models, self._installer, self.status, origins, keys, local)
+            self._weights.server.app.router.routes.append(self._api.for_devices)
             await self._run_parts([each.dup() for each in sockets])
 
     def _reach_of(self, key: SwarmKey | None) -> Reach:
@@ -178,7 +181,8 @@ class Agent:
             "api": serve.serve(self._api.app, sockets),
             "reach": self._reach.run(self._weights.server, self._bus),
             "weights": self._weights.run(),
-            "store": self._models.library.run(),
+            "store": self._models.run(),
+            "installer": self._installer.run(),
             "node": self._drive_node(),
             "sensors": self._sample(),
         }

@@ -22,10 +22,11 @@ from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.link_monitor import Watch
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import Trust
+from coeld.engine.embedding_worker import EmbeddingWorker
 from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.open_model import OpenModel
-from coeld.engine.protocol import EngineOptions, Link
+from coeld.engine.protocol import EMBEDDING_SLOT, EngineOptions, Link
 from coeld.engine.slot import Shared, Slot
 
 EXIT_BUG: Final = 70
@@ -44,6 +45,7 @@ class Engine:
         self._trust = Trust(options.credentials) if options.credentials else None
         self._server = PeerServer(options.host, options.port, self._trust)
         self._slots: list[Slot] = []
+        self._embeddings = EmbeddingWorker(self._store, partial(link.say, slot=EMBEDDING_SLOT))
         self._threads: list[threading.Thread] = []
         self._changed = threading.Event()
         """Set when the last model to be opened or closed has been: one change at a time, so that
@@ -61,6 +63,7 @@ class Engine:
         self._shared = Shared(options, *parts, self._pause_probes)
         for index in range(SLOTS_MAX):
             self._add_slot(index)
+        self._start("embeddings", self._embeddings.run)
         self._start("monitor", watch.run)
         say(
             "ready",
@@ -71,6 +74,7 @@ class Engine:
         self._obey_orders()
         for slot in self._slots:
             slot.stop()
+        self._embeddings.stop()
         watch.stop()
         self._server.close()
         until_s = time.monotonic() + END_S
@@ -80,7 +84,10 @@ class Engine:
 
     def _obey_orders(self) -> None:
         for message in self._link.messages():
-            slot = self._slots[message.get("slot", 0)]
+            if (index := message.get("slot", 0)) == EMBEDDING_SLOT:
+                self._embeddings.obey(message)
+                continue
+            slot = self._slots[index]
             match message.get("op"):
                 case "quit":
                     return
@@ -113,7 +120,7 @@ class Engine:
         return sum(model.runner.passes for model in self._models())
 
     def _busy(self) -> bool:
-        return any(slot.busy for slot in self._slots)
+        return self._embeddings.busy or any(slot.busy for slot in self._slots)
 
     def _peers(self) -> Peers | None:
         """Links are measured with the first open model."""

@@ -68,6 +68,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.common import errors
+from coeld.common.demand import SLOTS_MAX
 from coeld.common.errors import CoeldError, FrameError
 from coeld.common.ids import NodeId
 
@@ -75,7 +76,8 @@ LINE_BYTES_MAX: Final = 16 << 20
 """A prompt may be long, up to 1.5 times the body of an API request (that in UTF-16, this in UTF-8);
 nothing else comes close."""
 
-
+EMBEDDING_SLOT: Final = SLOTS_MAX
+"""Has all embedding models: its orders `embed` and `close` name one as `model`."""
 ERROR_FIELDS: Final = ("param", "code", "missing_bytes")
 """What some errors carry besides their message."""
 ENGINE_COMMAND: Final = (sys.executable, "-m", "coeld.engine")

@@ -11,6 +11,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(required=True, metavar="ACTION")
     add = actions.add_parser("add", help="make a key and print it, once")
     add.add_argument("name", help="what it is for")
+    add.add_argument(
+        "--manage-models", action="store_true", help="it may also install and remove models"
+    )
     add.set_defaults(run=run_add)
     remove = actions.add_parser("remove", help="a key opens nothing any more")
     remove.add_argument("name")
@@ -23,7 +26,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_add(arguments: argparse.Namespace) -> int:
     path = socket_of(arguments)
-    with request(path, "POST", "/keys", {"add": arguments.name}) as response:
+    right = {"manage_models": True} if arguments.manage_models else {}
+    with request(path, "POST", "/keys", {"add": arguments.name} | right) as response:
         print(json.loads(response.read())["key"])
     print("Give it to the program as its API key. It is not shown again.", file=sys.stderr)
     return 0
@@ -35,6 +39,7 @@ def run_remove(arguments: argparse.Namespace) -> int:
 
 
 def run_list(arguments: argparse.Namespace) -> int:
-    for name in get_json(socket_of(arguments), "/keys")["names"]:
-        print(name)
+    keys = get_json(socket_of(arguments), "/keys")
+    for name in keys["names"]:
+        print(f"{name}  (manages models)" if name in keys.get("manage_models", ()) else name)
     return 0

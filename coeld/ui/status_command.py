@@ -39,7 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
     console = Console(highlight=False, markup=False)
     console.print(headline(status))
     console.print(f"this device: {this_device(status)}")
-    for part in (token, devices, takeover, asked, links, older, remarks):
+    for part in (token, devices, models, takeover, asked, links, older, remarks):
         if shown := part(status):
             console.print(shown)
     return 0
@@ -104,6 +104,18 @@ def devices(status: dict[str, Any]) -> "Table":
             layers_owned(runs, model["experts"]) if model else "",
         )
     table.caption = "* this device   layers: 24[3-7] = experts 3 to 7 of layer 24"
+    return table
+
+
+def models(status: dict[str, Any]) -> "Table | None":
+    """All that are installed on any device, if there are several."""
+    if len(status.get("models", ())) < 2:
+        return None
+    table = table_of("models", "model", "kind", "state", "running", "waiting")
+    for model in status["models"]:
+        name = model["name"] + (" (default)" if model["default"] else "")
+        counts = str(model["running"]), str(model["waiting"])
+        table.add_row(name, model["kind"], model["state"], *counts)
     return table
 
 

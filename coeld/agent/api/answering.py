@@ -47,17 +47,20 @@ class Answering:
         """Where requests are answered; `kind` makes an exchange from a body."""
         return self.post(path, partial(self._respond, kind))
 
-    def post(self, path: str, handler: Handler) -> Route:
+    def post(self, path: str, handler: Handler, method: str = "POST") -> Route:
         """A route whose handler gets the body and is cancelled if the client disconnects."""
 
         async def endpoint(request: Request) -> Response:
-            work = _response_or_error(handler, await body_of(request))
-            found = await self._unless_it_leaves(work, request.receive)
-            if isinstance(found, CoeldError):
-                raise found
-            return found
+            return await self.while_connected(request, handler(await body_of(request)))
 
-        return Route(path, endpoint, methods=["POST"])
+        return Route(path, endpoint, methods=[method])
+
+    async def while_connected(self, request: Request, work: Awaitable[Response]) -> Response:
+        """What `work` returns; it is cancelled if the client disconnects."""
+        found = await self._unless_it_leaves(_response_or_error(work), request.receive)
+        if isinstance(found, CoeldError):
+            raise found
+        return found
 
     def refuse(self, found: Response) -> Response:
         """Count it."""
@@ -134,10 +137,10 @@ class Answering:
             self.counters[end] += 1
 
 
-async def _response_or_error(handler: Handler, body: bytes) -> Response | CoeldError:
+async def _response_or_error(work: Awaitable[Response]) -> Response | CoeldError:
     """Return the error instead of raising it, so that no task group wraps it."""
     try:
-        return await handler(body)
+        return await work
     except CoeldError as exc:
         return exc
 

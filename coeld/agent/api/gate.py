@@ -8,6 +8,8 @@
   that away. Pages of this machine, desktop apps and those of api.origins may ask.
 - VS Code sends no key while it discovers Ollama's models. Once the device has keys, other machines
   may use those three routes without one; they compute nothing and give a reduced answer.
+- Models are installed and removed only with a key made for it, or without any key by programs and
+  pages of this machine. A page of api.origins is not one of these.
 """
 
 import asyncio
@@ -41,6 +43,8 @@ LAN_NAME: Final = re.compile(r"[^.]+(\.(local|lan|internal|home\.arpa))?")
 """Host names outside the public DNS, which a website cannot use for DNS rebinding."""
 ANONYMOUS: Final = "coeld.anonymous"
 """Present in the scope of a discovery request from another machine without a key."""
+RESTRICTED: Final = "coeld.restricted"
+"""Present in the scope of a request that may not install or remove models."""
 GET_KEY: Final = "`coeld key add NAME`, on the device that is asked, prints one to send as API key."
 
 
@@ -54,7 +58,7 @@ class Gate:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
         if self._is_discovery(scope, headers):
-            await self._app({**scope, ANONYMOUS: True}, receive, send)
+            await self._app({**scope, ANONYMOUS: True, RESTRICTED: True}, receive, send)
             return
         asked = headers.get("access-control-request-method") if scope["method"] == "OPTIONS" else ""
         refusal = await self._refusal(scope, headers, preflight=bool(asked))
@@ -62,7 +66,17 @@ class Gate:
         origin = headers.get("origin")
         if origin is not None and (self._keys.names or not refusal):
             send = _readable_by(origin, send)
+        if not self._manages(scope, headers):
+            scope = {**scope, RESTRICTED: True}
         await (refusal or (_preflight(headers) if asked else self._app))(scope, receive, send)
+
+    def _manages(self, scope: Scope, headers: Headers) -> bool:
+        """A key decides, if there is one: a proxy on this machine makes its callers look local."""
+        if keys := [key for key in _keys_in(headers) if self._keys.opens(key)]:
+            return any(map(self._keys.manages, keys))
+        names, origin = NAMES | {scope["server"][0]}, headers.get("origin")
+        own = origin is None or origin.startswith(APP_ORIGINS) or _host(origin) in names
+        return own and _is_local(scope) and _host(f"//{headers.get('host', '')}") in names
 
     def _is_discovery(self, scope: Scope, headers: Headers) -> bool:
         if f"{scope['method']} {scope['path']}" not in DISCOVERY or not self._keys.names:

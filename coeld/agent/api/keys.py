@@ -19,6 +19,8 @@ KEYS_MAX: Final = 1000
 NAME_CHARS_MAX: Final = 64
 PREFIX: Final = "coeld-"
 """So that a key which turns up somewhere tells what it opens."""
+MANAGES: Final = "manage-models:"
+"""Before the stored hash of a key that may install and remove models."""
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +42,12 @@ class Keys:
     def names(self) -> list[str]:
         return sorted(self._hashes)
 
-    def add(self, name: str) -> str:
+    @property
+    def managers(self) -> list[str]:
+        """The names of the keys that may install and remove models."""
+        return [name for name in self.names if self._hashes[name].startswith(MANAGES)]
+
+    def add(self, name: str, manages: bool = False) -> str:
         """A new key, which nobody can be told again. Raises BadRequest."""
         if not (name.isprintable() and 0 < len(name.strip()) <= NAME_CHARS_MAX):
             text = f"The name of a key has 1 to {NAME_CHARS_MAX} printable characters."
@@ -52,7 +59,7 @@ class Keys:
         if len(self._hashes) >= KEYS_MAX:
             raise BadRequest(f"There are {KEYS_MAX} keys. Remove some first.", "name")
         key = PREFIX + secrets.token_urlsafe(32)
-        self._keep(self._hashes | {name: _hash(key)})
+        self._keep(self._hashes | {name: MANAGES * manages + _hash(key)})
         return key
 
     def remove(self, name: str) -> None:
@@ -64,7 +71,12 @@ class Keys:
 
     def opens(self, key: str) -> bool:
         """Whether it is one of them. How long that takes tells nothing."""
-        given = _hash(key)
+        return self._holds(_hash(key)) | self.manages(key)
+
+    def manages(self, key: str) -> bool:
+        return self._holds(MANAGES + _hash(key))
+
+    def _holds(self, given: str) -> bool:
         return sum(hmac.compare_digest(given, kept) for kept in self._hashes.values()) > 0
 
     def _keep(self, hashes: dict[str, str]) -> None:

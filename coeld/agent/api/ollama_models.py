@@ -49,12 +49,11 @@ class Discovery:
             Route("/api/ps", self._running),
             Route("/api/version", self._version),
             Route("/api/show", self._show, methods=["POST"]),
-            Route("/api/pull", self._pull, methods=["POST"]),
         ]
 
     def _entry(self, request: Request, model: Installed) -> dict[str, Any]:
         names = {"name": model.name + LATEST, "model": model.name + LATEST, "details": DETAILS}
-        size = model.trunk_bytes + model.lots_bytes
+        size = model.trunk_bytes + model.lots_bytes or model.disk_bytes
         facts = {"modified_at": self._began, "size": size, "digest": model.release.model}
         return names | _private(request, **facts)
 
@@ -95,12 +94,6 @@ class Discovery:
                 **_private(request, modified_at=self._began),
             }
         )
-
-    async def _pull(self, request: Request) -> Response:
-        """Models are installed with `coeld model add`; clients also ask for what is there. Those
-        that expect a stream need the newline."""
-        await self._wanted(request)
-        return Response(b'{"status":"success"}\n', media_type="application/json")
 
     async def _version(self, request: Request) -> Response:
         return JSONResponse({"version": SPOKEN, **_private(request, coeld=__version__)})

@@ -19,15 +19,23 @@ from coeld.agent.api.anthropic_answer import Messages, model_info
 from coeld.agent.api.failures import failure, for_path, plain
 from coeld.agent.api.gate import Gate
 from coeld.agent.api.keys import Keys
+from coeld.agent.api.management import Management
 from coeld.agent.api.openai_answer import Completions, model_card
 from coeld.agent.api.responses import Conversations, Responses
 from coeld.agent.api.serve import entrance
 from coeld.agent.checks import checks
+from coeld.agent.installer import Installer
 from coeld.agent.models import Models
 from coeld.common.demand import Installed
 from coeld.common.errors import BadRequest, CoeldError
 
 log = logging.getLogger(__name__)
+
+
+class KeyChange(msgspec.Struct):
+    add: str | None = None
+    manage_models: bool = False
+    remove: str = ""
 
 
 class Api:
@@ -36,6 +44,7 @@ class Api:
     def __init__(
         self,
         models: Models,
+        installer: Installer,
         status: Callable[[], Awaitable[dict[str, Any]]],
         origins: Sequence[str],
         keys: Keys,
@@ -47,6 +56,8 @@ class Api:
         self._keys = keys
         self._started_s = int(time.time())
         self._answering = Answering(models)
+        text_api = texts.Texts(models, self._answering)
+        self.for_devices = text_api.for_devices
         app = Starlette(
             routes=[
                 *page.ROUTES,
@@ -60,7 +71,8 @@ class Api:
                 self._answering.at("/api/chat", ollama.Chat),
                 self._answering.at("/api/generate", ollama.Generate),
                 *ollama_models.Discovery(models).routes,
-                *texts.Texts(models, self._answering).routes,
+                *Management(models, installer, self._answering, status).routes,
+                *text_api.routes,
                 Route("/status", self._status),
                 Route("/healthz", self._healthz),
                 Route("/keys", self._key_names),
@@ -106,17 +118,18 @@ class Api:
         return JSONResponse({"ok": True, "model": self._models.shown.serves is not None})
 
     async def _key_names(self, _: Request) -> Response:
-        return JSONResponse({"names": self._keys.names})
+        return JSONResponse({"names": self._keys.names, "manage_models": self._keys.managers})
 
     async def _change_keys(self, request: Request) -> Response:
-        """{"add": name} answers with the key, {"remove": name} with nothing."""
+        """{"add": name, "manage_models": false} answers with the key, {"remove": name} with
+        nothing."""
         try:
-            wanted = msgspec.json.decode(await body_of(request), type=dict[str, str])
+            wanted = msgspec.json.decode(await body_of(request), type=KeyChange)
         except msgspec.DecodeError as exc:
-            raise BadRequest(f"The body must be an object of texts: {exc}.") from exc
-        if "add" in wanted:
-            return JSONResponse({"key": self._keys.add(wanted["add"])})
-        self._keys.remove(wanted.get("remove", ""))
+            raise BadRequest(f"The body must be an object with add or remove: {exc}.") from exc
+        if wanted.add is not None:
+            return JSONResponse({"key": self._keys.add(wanted.add, wanted.manage_models)})
+        self._keys.remove(wanted.remove)
         return JSONResponse({})
 
     # Errors

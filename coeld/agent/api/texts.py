@@ -1,8 +1,8 @@
 """Texts as vectors (OpenAI's /v1/embeddings, Ollama's /api/embed) and as tokens (/tokenize and
 /detokenize in vLLM's and llama.cpp's formats, and Anthropic's count_tokens).
 
-A vector is the normalized mean of the chat model's last layer, a poor substitute for an embedding
-model's.
+Vectors come from an embedding model. A chat model gives the normalized mean of its last layer, a
+poor substitute.
 """
 
 from array import array
@@ -19,6 +19,7 @@ from coeld.agent.api import anthropic
 from coeld.agent.api.answering import Answering
 from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import json_object, parse, read, typed
+from coeld.agent.embeddings import PATH, Order
 from coeld.agent.model_client import ModelClient
 from coeld.agent.models import Models
 from coeld.common.asking import Ask, Embedded
@@ -37,7 +38,8 @@ class EmbedBody(Struct, kw_only=True):
     """What /api/embeddings calls it."""
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: int | None = None
-    truncate: bool = False
+    truncate: bool | None = None
+    """None: an embedding model truncates, a chat model does not."""
     keep_alive: float | str | None = None
 
 
@@ -70,11 +72,21 @@ class Texts:
             answering.post("/detokenize", self._detokenize),
             answering.post("/v1/messages/count_tokens", self._count_tokens),
         ]
+        self.for_devices = answering.post(PATH, self._forwarded, "PUT")
+        """For the port at which weights are served. No web page can send a PUT there."""
+
+    async def _forwarded(self, body: bytes) -> Response:
+        return Response(await self._models.embeddings.serve(body))
 
     async def _embed(self, said: EmbedBody) -> tuple[Installed, Embedded]:
-        model, texts = await self._models.find(said.model), texts_of(said)
-        async with self._models.using(model.name, keep_alive_s(said.keep_alive)) as client:
-            return model, await client.embed(texts, said.truncate)
+        model, keep_s = await self._models.find(said.model), keep_alive_s(said.keep_alive)
+        if model.dimensions:
+            texts = texts_of(said, model.dimensions)
+            order = Order(model.name, texts, said.truncate is not False, keep_s)
+            return model, await self._models.embeddings.embed(model, order)
+        texts = texts_of(said)
+        async with self._models.using(model.name, keep_s) as client:
+            return model, await client.embed(texts, bool(said.truncate))
 
     @asynccontextmanager
     async def _tokenizer(self, wanted: str | None) -> AsyncIterator[ModelClient]:
@@ -91,15 +103,22 @@ class Texts:
             for index, vector in enumerate(found.vectors)
         ]
         usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
-        return _embedded(found, object="list", data=data, model=model.name, usage=usage)
+        return _embedded(model, found, object="list", data=data, model=model.name, usage=usage)
 
     async def _ollama_embed(self, body: bytes) -> Response:
         said = read(body, EmbedBody)
-        _, found = await self._embed(said)
+        if said.keep_alive is not None and not (said.input or said.prompt):  # to open or close it
+            await self._models.keep(
+                await self._models.find(said.model), keep_alive_s(said.keep_alive)
+            )
+            return JSONResponse({"model": said.model, "embeddings": []})
+        model, found = await self._embed(said)
         if said.prompt is not None:
-            return _embedded(found, embedding=found.vectors[0])
+            return _embedded(model, found, embedding=found.vectors[0])
         count = found.prompt_tokens
-        return _embedded(found, model=said.model, embeddings=found.vectors, prompt_eval_count=count)
+        return _embedded(
+            model, found, model=said.model, embeddings=found.vectors, prompt_eval_count=count
+        )
 
     async def _tokenize(self, body: bytes) -> Response:
         """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
@@ -133,8 +152,9 @@ class Texts:
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
 
 
-def _embedded(found: Embedded, **fields: Any) -> Response:
-    return JSONResponse(fields | {"x_coeld": HOW | {"truncated": found.truncated}})
+def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:
+    how = {} if model.dimensions else HOW
+    return JSONResponse(fields | {"x_coeld": how | {"truncated": found.truncated}})
 
 
 def _to_tokenize(said: TokenBody, fields: dict[str, Any]) -> tuple[str | Ask, bool]:
@@ -148,9 +168,9 @@ def _to_tokenize(said: TokenBody, fields: dict[str, Any]) -> tuple[str | Ask, bo
     raise BadRequest("prompt is missing: the text to tokenize.", "prompt")
 
 
-def texts_of(said: EmbedBody) -> list[str]:
+def texts_of(said: EmbedBody, dimensions: int | None = None) -> list[str]:
     """What is to become vectors. Raises BadRequest."""
-    if said.dimensions is not None:
+    if said.dimensions not in (None, dimensions):
         raise BadRequest("dimensions is not supported here: leave it out.", "dimensions")
     found = said.input if said.prompt is None else said.prompt
     texts = [found] if isinstance(found, str) else found

@@ -9,7 +9,7 @@ const PASSING = ["starting", "not_covered", "overloaded", "engine_gone", "updati
 /** What the device refused, in its own words. */
 export class Refusal extends Error {
   constructor(error, status) {
-    super(error?.message || `The device answered with status ${status}.`);
+    super((typeof error === "string" ? error : error?.message) || `The device answered with status ${status}.`);
     this.code = error?.code;
     /** It may answer in a moment. */
     this.passing = PASSING.includes(this.code);
@@ -23,7 +23,7 @@ let key = kept();
 let asking = null;
 
 /** Ask for the key once, however many requests want it. `why`: in the device's words. */
-function askForKey(why) {
+export function askForKey(why) {
   asking ??= new Promise((resolve) => {
     const dialog = byId("key-dialog");
     byId("key-why").textContent = why;
@@ -52,14 +52,12 @@ async function request(path, options = {}) {
 
 export const get = async (path) => (await request(path)).json();
 
-/** The chunks of a streamed answer. Throws Refusal, also when it breaks half way. */
+export const send = (method, path, body, signal) =>
+  request(path, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal });
+
+/** The chunks of a streamed answer; null for a sign of life. Throws Refusal, also when it breaks half way. */
 export async function* stream(path, body, signal) {
-  const response = await request(path, {
-    method: "POST",
-    headers: { "Content-Type": "application/json" },
-    body: JSON.stringify({ ...body, stream: true }),
-    signal,
-  });
+  const response = await send("POST", path, { ...body, stream: true }, signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ; ) {
     const { value, done } = await reader.read();
@@ -68,6 +66,7 @@ export async function* stream(path, body, signal) {
     rest = lines.pop();
     for (const line of lines) {
       if (line.startsWith("data: [DONE]")) return;
+      if (line.startsWith(":")) yield null;
       if (!line.startsWith("data: ")) continue;
       const chunk = JSON.parse(line.slice(6));
       if (chunk.error) throw new Refusal(chunk.error);

@@ -1,16 +1,19 @@
 // The page: which chat is shown, what the buttons and keys do.
 
 import { get } from "./api.js";
+import { onChange, openCatalogue } from "./catalogue.js";
 import * as chats from "./chats.js";
 import { byId, el } from "./dom.js";
 import { draw } from "./log.js";
 import { look, setBusy } from "./swarm.js";
 import { answer, anyRunning, isRunning, stop } from "./talk.js";
 
+const MODELS_MS = 3000;
 const text = byId("text"), send = byId("send"), log = byId("log"), model = byId("model");
 const byTouch = matchMedia("(pointer: coarse)");
 let chat = chats.all()[0] ?? chats.begin();
 let waits = false;
+let listed = "";
 
 // What is shown
 
@@ -38,6 +41,7 @@ function drawList() {
 
 function open(one) {
   chat = one;
+  choose(one.model);
   document.body.classList.remove("chats-open");
   drawList();
   refresh();
@@ -65,6 +69,7 @@ function keep(one) {
 }
 
 async function ask(one) {
+  one.model = model.value;
   keep(one);
   drawList();
   await answer(one, model.value, refresh);
@@ -87,13 +92,23 @@ function again() {
   ask(chat);
 }
 
+/** Select a model, if it is in the menu. */
+function choose(name) {
+  if ([...model.options].some((one) => one.value === name && !one.disabled)) model.value = name;
+}
+
+/** The menu is rebuilt only when it changes, which would close it. */
 async function listModels() {
-  const { data } = await get("v1/models").catch(() => ({ data: [] }));
-  const chosen = model.value;
-  model.replaceChildren(...data.map(({ id }) => el("option", { value: id }, id)));
-  if (!data.length) model.append(el("option", { value: "" }, "no model yet"));
-  else if (data.some(({ id }) => id === chosen)) model.value = chosen;
-  if (!data.length) setTimeout(listModels, 3000);
+  const data = (await get("v1/models").catch(() => null))?.data;
+  const now = JSON.stringify(data?.map(({ id }) => id));
+  if (!data || now === listed) return;
+  listed = now;
+  const chosen = model.value || chat.model;
+  const embeds = (one) => one.x_coeld.kind === "embedding";
+  model.replaceChildren(...data.map((one) =>
+    el("option", { value: one.id, disabled: embeds(one) }, embeds(one) ? `${one.id} (embedding)` : one.id)));
+  if (data.every(embeds)) model.prepend(el("option", { value: "", selected: true }, "no model yet"));
+  choose(chosen);
 }
 
 // Buttons and keys
@@ -109,7 +124,7 @@ text.addEventListener("keydown", (event) => {
   submit();
 });
 addEventListener("keydown", (event) => {
-  if (event.key !== "Escape" || byId("key-dialog").open) return;
+  if (event.key !== "Escape" || document.querySelector("dialog[open]")) return;
   if (document.body.classList.contains("chats-open")) document.body.classList.remove("chats-open");
   else stop(chat);
 });
@@ -121,6 +136,8 @@ byId("ideas").addEventListener("click", ({ target }) => {
 byId("new-chat").addEventListener("click", () => open(chats.begin()));
 byId("open-chats").addEventListener("click", () => document.body.classList.add("chats-open"));
 byId("close-chats").addEventListener("click", () => document.body.classList.remove("chats-open"));
+byId("show-catalogue").addEventListener("click", openCatalogue);
+onChange(listModels);
 byId("show-swarm").addEventListener("click", (event) => {
   const hidden = document.body.classList.toggle("no-swarm");
   event.currentTarget.setAttribute("aria-expanded", String(!hidden));
@@ -137,3 +154,4 @@ drawList();
 refresh();
 look();
 listModels();
+setInterval(() => document.hidden || listModels(), MODELS_MS);

@@ -66,7 +66,14 @@ function forgetTurn(sent) {
 
 async function hear(messages, model, reply, signal, changed) {
   const body = { messages, ...(model && { model }), stream_options: { include_usage: true } };
+  let begun = false;
   for await (const chunk of stream("v1/chat/completions", body, signal)) {
+    if (!chunk) {
+      if (!begun) reply.waiting = `${model || "the model"} is being loaded, after the answers of any model that has to make room.`;
+      changed();
+      continue;
+    }
+    begun = true;
     const delta = chunk.choices[0]?.delta ?? {};
     delete reply.waiting;
     if (delta.reasoning_content) reply.reasoning = (reply.reasoning ?? "") + delta.reasoning_content;

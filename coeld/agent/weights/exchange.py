@@ -178,6 +178,18 @@ class _Connection:
         except EOFError as exc:
             raise ConnectionError("it closed the connection") from exc
 
+    async def put(self, target: str, body: bytes, size_max: int) -> bytes:
+        """The response's body, however long the other end computes. Raises as `get` does."""
+        await self._connect()
+        assert self._writer is not None
+        head = f"PUT {target} HTTP/1.1\r\nHost: {self._holder}\r\nContent-Length: {len(body)}"
+        self._writer.write(f"{head}\r\n\r\n".encode() + body)
+        try:
+            size = await self._body_length(await self._reader.readuntil(b"\r\n\r\n"), 0, size_max)
+            return await self._reader.readexactly(size)
+        except (asyncio.LimitOverrunError, EOFError) as exc:
+            raise ConnectionError("it closed the connection, or does not speak HTTP") from exc
+
     def close(self) -> None:
         if self._writer:
             self._writer.close()
@@ -229,6 +241,12 @@ class _Connection:
     async def _read(self, count: int) -> bytes:
         async with asyncio.timeout(IDLE_S):
             return await self._reader.readexactly(count)
+
+
+async def put(holder: Holder, target: str, body: bytes, size_max: int) -> bytes:
+    """A request on a connection of its own. Raises OSError, FetchFailed."""
+    with contextlib.closing(_Connection(holder)) as connection:
+        return await connection.put(target, body, size_max)
 
 
 async def fetch_manifest(model: str, holders: Sequence[Holder]) -> Manifest:

@@ -11,6 +11,7 @@ from coeld.agent.model_client import ModelClient
 from coeld.agent.weights.exchange import BlobServer, Holder, Tls
 from coeld.agent.weights.keeper import Keeper
 from coeld.agent.weights.rate import rate_for
+from coeld.common.demand import Installed
 from coeld.common.ids import ModelHash
 from coeld.common.settings.config import Config
 from coeld.swarm.events import Event, SlotEvent
@@ -51,10 +52,10 @@ class Transfers:
         for keeper in self.keepers:
             keeper.forget()
 
-    def holders(self, name: str) -> list[Holder]:
-        """The other devices that have this model, in the same order everywhere."""
-        addresses = {(host, port) for _, host, port in self._node.holders(name)}
-        return [Holder(host, port, self._tls) for host, port in sorted(addresses)]
+    def holders(self, model: Installed) -> list[Holder]:
+        """The other devices that have this version, in the same order everywhere."""
+        found = sorted(self._node.holders(model.name))
+        return [Holder(host, port, self._tls) for has, host, port in found if has == model.release]
 
     def status(self, slot: int) -> dict[str, Any]:
         return self.keepers[slot].status() | {

@@ -14,7 +14,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coeld.common.demand import COUNTER_MAX, MODELS_MAX, SLOTS_MAX, Installed, Priority, Want
+from coeld.common.demand import (
+    COUNTER_MAX,
+    MODELS_MAX,
+    SLOTS_MAX,
+    Installed,
+    Priority,
+    Release,
+    Want,
+)
 from coeld.common.facts import ModelDemand
 from coeld.common.records import Record
 from coeld.swarm.events import (
@@ -50,6 +58,18 @@ Models = Mapping[str, Installed]
 def least_bytes(demand: ModelDemand) -> int:
     """The least memory in the swarm with which a model's lots can be served."""
     return demand.layers * demand.experts * (demand.narrow_lot_bytes or demand.lot_bytes)
+
+
+def sized(demand: ModelDemand) -> Installed:
+    """A chat model with the sizes that decide whether it fits."""
+    return Installed(
+        demand.name,
+        Release(demand.version, demand.model),
+        trunk_bytes=demand.trunk_bytes,
+        lots_bytes=demand.layers * demand.experts * demand.lot_bytes,
+        least_bytes=least_bytes(demand),
+        slack_bytes=demand.lot_bytes + demand.reserve_bytes,
+    )
 
 
 def missing_bytes(model: Installed, records: Collection[Record]) -> int:

@@ -1,0 +1,110 @@
+"""Brings a request for an embedding model to a device that has it: this one, or else another.
+
+The others are tried in the same order everywhere, so the model is open on one of them. A forwarded
+request travels like weights do, as MessagePack over HTTP, and is never forwarded again.
+"""
+
+import asyncio
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from coeld.agent.embedding_client import EmbeddingClient
+from coeld.agent.weights.exchange import Holder, put
+from coeld.agent.weights.transfers import Transfers
+from coeld.common.asking import Embedded
+from coeld.common.demand import Installed, ModelName
+from coeld.common.errors import (
+    BadRequest,
+    CoeldError,
+    ModelError,
+    NoModel,
+    Unavailable,
+)
+from coeld.engine.protocol import error_from_json, error_to_json
+from coeld.swarm.node import Node
+
+PATH: Final = "/embed"
+TEXTS_MAX: Final = 2048
+"""Of one request, as at OpenAI."""
+VALUE_BYTES: Final = 9
+"""Of a float in MessagePack."""
+LOOK_S: Final = 1.0
+"""Between two looks whether the device that computes is still there."""
+
+
+class Order(Struct, frozen=True):
+    """Without texts, the model is only opened or, with a keep-alive of 0, closed."""
+
+    model: ModelName
+    texts: Annotated[list[str], Meta(max_length=TEXTS_MAX)]
+    truncate: bool = True
+    keep_alive_s: float | None = None
+
+
+class Reply(Struct, frozen=True):
+    result: Embedded | None = None
+    error: dict[str, Any] = {}
+
+
+class Embeddings:
+    """`local`: runs the models of this device."""
+
+    def __init__(self, local: EmbeddingClient, node: Node, transfers: Transfers) -> None:
+        self._local, self._node, self._transfers = local, node, transfers
+
+    async def embed(self, model: Installed, order: Order) -> Embedded:
+        """By the first device with this version that can. Raises CoeldError."""
+        if len(order.texts) > TEXTS_MAX:
+            raise BadRequest(f"input has more than {TEXTS_MAX} texts: send it in parts.", "input")
+        here = [None] if model in self._node.perception.me.installed else []
+        failure: CoeldError = NoModel(f"No device that has {model.name} is there: ask again later.")
+        for holder in (*here, *self._transfers.holders(model)):
+            try:
+                return await (self._forward(holder, model, order) if holder else self._run(order))
+            except (Unavailable, ModelError) as exc:
+                failure = exc
+        raise failure
+
+    async def serve(self, body: bytes) -> bytes:
+        """The reply to an order that another device has forwarded."""
+        try:
+            reply = Reply(await self._run(msgspec.msgpack.decode(body, type=Order)))
+        except (CoeldError, msgspec.DecodeError) as exc:
+            reply = Reply(error=error_to_json(exc))
+        return msgspec.msgpack.encode(reply)
+
+    async def _run(self, order: Order) -> Embedded:
+        return await self._local.encode(
+            order.model, order.texts, order.truncate, order.keep_alive_s
+        )
+
+    async def _forward(self, holder: Holder, model: Installed, order: Order) -> Embedded:
+        size_max = (len(order.texts) + 1) * (model.dimensions + 1024) * VALUE_BYTES
+        async with asyncio.TaskGroup() as group:
+            call = group.create_task(_call(holder, order, size_max), name="embed")
+            while not call.done() and self._is_there(holder):
+                await asyncio.wait([call], timeout=LOOK_S)
+            call.cancel()
+        reply = _unreachable(holder, "it has gone") if call.cancelled() else call.result()
+        if reply.result is None:
+            raise error_from_json(reply.error)
+        return reply.result
+
+    def _is_there(self, holder: Holder) -> bool:
+        addresses = ((r.blob_host, r.blob_port) for r in self._node.perception.present())
+        return (holder.host, holder.port) in addresses
+
+
+async def _call(holder: Holder, order: Order, size_max: int) -> Reply:
+    try:
+        data = await put(holder, PATH, msgspec.msgpack.encode(order), size_max)
+        return msgspec.msgpack.decode(data, type=Reply)
+    except (OSError, ModelError, msgspec.DecodeError) as exc:
+        return _unreachable(holder, str(exc) or type(exc).__name__)
+
+
+def _unreachable(holder: Holder, why: str) -> Reply:
+    text = f"The device with this embedding model ({holder}) did not answer: {why}. Ask again."
+    return Reply(error=error_to_json(Unavailable(text)))

@@ -1,0 +1,159 @@
+"""Installs models from the catalogue or the hub for the API, one at a time, in a child process.
+
+An installation ends when its last listener leaves, as in Ollama, unless it was started in the
+background. What it had downloaded is kept, so the next one resumes.
+"""
+
+import asyncio
+import contextlib
+import logging
+import sys
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coeld.agent.engine_client import receive
+from coeld.agent.models import Models, installed_name
+from coeld.common.errors import BadRequest, CoeldError, Overloaded, UnknownModel
+from coeld.common.host.child import start
+from coeld.common.store.staging import remove_unfinished, unfinished
+from coeld.common.store.store import NAME_PATTERN, Store
+from coeld.engine.protocol import LINE_BYTES_MAX, encode, error_from_json
+from coeld.importing.catalogue import catalogue
+
+JOB_COMMAND: Final = (sys.executable, "-m", "coeld.ui.daemon_jobs")
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Installation:
+    """One that runs, or the last one."""
+
+    name: str
+    source: str
+    background: bool
+    stages: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """Completed and total bytes of each. A model is imported while it is downloaded."""
+    error: CoeldError | None = None
+    listeners: int = 0
+    cancelled: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def status(self) -> dict[str, Any]:
+        stages = [{"stage": s, "completed": c, "total": t} for s, (c, t) in self.stages.items()]
+        error = None if self.cancelled.is_set() else self.error and str(self.error)
+        running = not self.ended.is_set()
+        return {"name": self.name, "running": running, "stages": stages, "error": error}
+
+
+class Installer:
+    """Start with `run`."""
+
+    def __init__(self, models: Models) -> None:
+        self._models = models
+        self.latest: Installation | None = None
+        self._started: asyncio.Queue[Installation] = asyncio.Queue()
+
+    async def start(self, source: str, background: bool) -> Installation:
+        """Or join the one that installs the same model. Raises CoeldError."""
+        name = installed_name(source)
+        if not name:
+            raise _not_a_source(source)
+        if self._models.being_removed(name):
+            raise Overloaded(f"{name} is still being removed: ask again when its answers are over.")
+        if (last := self.latest) and last.cancelled.is_set():
+            await last.ended.wait()
+        if self.latest is None or self.latest.ended.is_set():
+            self.latest = Installation(name, source, background)
+            self._started.put_nowait(self.latest)
+        if self.latest.name != name:
+            raise Overloaded(f"{self.latest.name} is being installed: ask again when that is done.")
+        self.latest.background |= background
+        return self.latest
+
+    @contextlib.asynccontextmanager
+    async def listening(self, installation: Installation) -> AsyncGenerator[None, None]:
+        installation.listeners += 1
+        try:
+            yield
+        finally:
+            installation.listeners -= 1
+            if not (installation.listeners or installation.background):
+                installation.cancelled.set()
+
+    async def discard(self, name: str) -> bool:
+        """Stop installing a model, and delete what was downloaded. Whether there was anything."""
+        running = (last := self.latest) and last.name == name and not last.ended.is_set()
+        if running and last:
+            last.cancelled.set()
+            await last.ended.wait()
+        store = Store(self._models.library.root)
+        if left := name in await asyncio.to_thread(unfinished, store):
+            await asyncio.to_thread(remove_unfinished, store, name)
+        return bool(running or left)
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            installation = await self._started.get()
+            installation.error = CoeldError(f"The installation of {installation.name} was stopped.")
+            try:
+                async with asyncio.TaskGroup() as group:
+                    work = group.create_task(self._install(installation), name="install")
+                    stop = group.create_task(installation.cancelled.wait(), name="install-stop")
+                    await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
+                    work.cancel()
+                    stop.cancel()
+            finally:
+                installation.ended.set()
+
+    async def _install(self, installation: Installation) -> None:
+        def note(event: dict[str, Any]) -> None:
+            installation.stages[event["stage"]] = event["completed"], event["total"]
+
+        log.info("installing %s from %s", installation.name, installation.source)
+        order = {"store": str(self._models.library.root), "source": installation.source}
+        try:
+            await run_job({"op": "install", **order}, note)
+        except CoeldError as exc:
+            log.warning("%s was not installed: %s", installation.name, exc)
+            installation.error = exc
+        else:
+            await self._models.refresh()
+            installation.error = None
+
+
+async def run_job(
+    order: dict[str, Any], progress: Callable[[dict[str, Any]], None] = lambda _event: None
+) -> dict[str, Any]:
+    """The result of an order for coeld.ui.daemon_jobs. Raises CoeldError."""
+    try:
+        child = await start(lambda fd: [*JOB_COMMAND, str(fd)], LINE_BYTES_MAX)
+    except OSError as exc:
+        raise CoeldError(f"No process can be started for this: {exc.strerror}.") from exc
+    try:
+        child.writer.write(encode(order))
+        while (event := await receive(child)) is not None:
+            if event["ev"] == "error":
+                raise error_from_json(event)
+            if event["ev"] == "done":
+                return event
+            progress(event)
+    finally:
+        await child.stop()
+    raise CoeldError("The process for this ended early, perhaps for lack of memory: see the log.")
+
+
+def _not_a_source(source: str) -> CoeldError:
+    if NAME_PATTERN.fullmatch(source.lower().replace(":", "-")):
+        names = ", ".join(entry.name for entry in catalogue())
+        return UnknownModel(
+            f"The catalogue has no model {source!r}. It has: {names}. For others, name a "
+            "repository on Hugging Face: hf.co/ORG/NAME[:QUANT]."
+        )
+    return BadRequest(
+        "model must be a name from the catalogue or hf.co/ORG/NAME[:QUANT]. Files and other hosts "
+        "cannot be named in a request: use `coeld model add` on the device.",
+        "model",
+    )

@@ -1,0 +1,128 @@
+// The dialog of models: what is installed, what could be, whether it fits and how fast it would be.
+
+import { askForKey, get, send } from "./api.js";
+import { byId, el } from "./dom.js";
+
+const LOOK_MS = 1000;
+const STAGES = { downloading: "Downloading", verifying: "Verifying", measuring: "Measuring", importing: "Converting" };
+const dialog = byId("catalogue");
+
+let catalogue = null;
+let fits = null;
+let timer = 0;
+let changed = () => {};
+
+const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.ceil(bytes / 1e6)} MB`);
+const names = () => catalogue?.installed.map(({ name }) => name).join();
+
+/** `listener` is called when a model was installed or removed. */
+export function onChange(listener) {
+  changed = listener;
+}
+
+export function openCatalogue() {
+  complain("");
+  dialog.showModal();
+  look();
+  predict();
+}
+
+function complain(text) {
+  byId("catalogue-error").textContent = text;
+  byId("catalogue-error").hidden = !text;
+}
+
+async function look() {
+  const before = names();
+  try {
+    catalogue = await get("catalogue");
+    draw();
+  } catch (error) {
+    complain(error.message);
+  }
+  if (before !== undefined && before !== names()) {
+    changed();
+    predict();
+  }
+  clearTimeout(timer);
+  if (dialog.open) timer = setTimeout(look, LOOK_MS);
+}
+
+/** Takes the device some seconds, so the list is shown without waiting for it. */
+async function predict() {
+  fits = await get("catalogue/fits").catch(() => ({}));
+  if (catalogue) draw();
+}
+
+async function act(method, path, body) {
+  complain("");
+  await send(method, path, body).catch((error) => complain(error.message));
+  look();
+}
+
+const install = (model) => act("POST", "api/pull", { model, background: true });
+const discard = (model) => act("DELETE", "api/delete", { model });
+const remove = (model) => confirm(`Remove ${model} from all devices?`) && discard(model);
+
+function draw() {
+  byId("catalogue-locked").hidden = catalogue.may_manage;
+  fill("installed", catalogue.installed.map((model) => ({ ...model, installed: true })));
+  const { installation, installed, available } = catalogue;
+  const listed = [...installed, ...available].some(({ name }) => name === installation?.name);
+  const other = !listed && (installation?.running || installation?.error) ? [{ name: installation.name }] : [];
+  fill("available", [...other, ...available]);
+}
+
+/** Rows are replaced only when they change, so that buttons keep the focus and clicks are not lost. */
+function fill(id, models) {
+  const list = byId(id), { installation, may_manage: mayManage } = catalogue;
+  models.forEach((model, at) => {
+    const job = installation?.name === model.name && !model.installed ? installation : null;
+    const shown = { model, fit: fitOf(model), mayManage, busy: installation?.running, running: job?.running, error: job?.error };
+    const key = JSON.stringify(shown), old = list.children[at];
+    if (old?.key !== key) {
+      const fresh = Object.assign(row(shown), { key });
+      if (old) old.replaceWith(fresh);
+      else list.append(fresh);
+    }
+    list.children[at].querySelector(".stages").replaceChildren(...(job?.running ? progress(job.stages) : []));
+  });
+  while (list.children.length > models.length) list.lastChild.remove();
+  list.previousElementSibling.hidden = !models.length;
+}
+
+function fitOf({ name, kind }) {
+  if (kind !== "chat") return null;
+  if (!fits) return { text: "…" };
+  const fit = fits[name];
+  if (!fit) return null;
+  if (!fit.fits) return { text: `Needs ${size(fit.missing_bytes)} more memory`, bad: true };
+  const speed = fit.tokens_per_s && `about ${fit.tokens_per_s.toFixed(fit.tokens_per_s < 10 ? 1 : 0)} tokens a second`;
+  return { text: ["Fits", fit.requantized && "partly in 4 bits", speed].filter(Boolean).join(", ") };
+}
+
+function row({ model, fit, mayManage, busy, running, error }) {
+  const { name, description, licence, installed } = model;
+  const tags = [model.default && "default", model.kind === "embedding" && "embedding", installed && model.state !== "closed" && model.state];
+  const about = [description, model.disk_bytes && size(model.disk_bytes),
+    !installed && model.download_bytes && `${size(model.download_bytes)} to download`, licence];
+  const [label, click] = installed ? ["Remove", remove] : running ? ["Cancel", discard] : ["Install", install];
+  const offered = mayManage && (model.kind || running);
+  return el("li", { "data-model": name },
+    el("div", {},
+      el("strong", {}, name), tags.filter(Boolean).map((tag) => el("small", { class: "tag" }, tag)),
+      el("p", {}, about.filter(Boolean).join(" · ")),
+      fit && el("p", { class: fit.bad ? "fit bad" : "fit" }, fit.text),
+      error && el("p", { class: "bad", role: "alert" }, error),
+      el("div", { class: "stages" })),
+    offered ? el("button", { "aria-label": `${label} ${name}`, disabled: label === "Install" && Boolean(busy), click: () => click(name) }, label) : null);
+}
+
+function progress(stages) {
+  if (!stages.length) return [el("label", {}, "Starting", el("progress"))];
+  return stages.map(({ stage, completed, total }) =>
+    el("label", {}, `${STAGES[stage] ?? stage} ${Math.floor((100 * completed) / total)} %`, el("progress", { max: total, value: completed })));
+}
+
+byId("close-catalogue").addEventListener("click", () => dialog.close());
+byId("other-key").addEventListener("click", () => askForKey("").then(look));

@@ -1,0 +1,97 @@
+"""Work that the daemon hands to a child process, because it needs numpy or takes seconds.
+
+`python -m coeld.ui.daemon_jobs FD` reads one order from that socket and answers with lines of JSON:
+any `progress`, then `done` or `error`. It is interrupted when the socket closes.
+
+    install   {store, source}     progress {stage, completed, total}; done {}
+    predict   {store, status}     done {fits: {name: what `coeld model list --json` says of a fit}}
+"""
+
+import argparse
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from coeld.common.errors import CoeldError, ModelError
+from coeld.common.store.store import Store, name_after
+from coeld.engine.protocol import Link, error_to_json
+from coeld.importing.catalogue import catalogue, lookup
+from coeld.importing.hub_reference import parse_reference
+from coeld.importing.sources import ModelSource
+from coeld.planning.fit import catalogue_demand, fit
+from coeld.planning.fleet import swarm_machines
+from coeld.ui import precision_command
+from coeld.ui.install import install
+from coeld.ui.progress import STAGES
+
+REPORT_S: Final = 0.2
+"""Between two reports of progress within a stage."""
+
+
+def _install(link: Link, store: Store, text: str) -> dict[str, Any]:
+    """Only from the catalogue or the hub: `text` is never taken for a path."""
+    entry = lookup(text)
+    reference = parse_reference(entry.source if entry else text)
+    source = ModelSource(reference, entry.name if entry else reference.label, entry)
+    reported_s: dict[str, float] = {}
+
+    def report(done: int, total: int, what: str) -> None:
+        stage, now_s = what if what in STAGES else "importing", time.monotonic()
+        if done and (done == total or now_s - reported_s.get(stage, 0.0) >= REPORT_S):
+            reported_s[stage] = now_s
+            link.say("progress", stage=stage, completed=done, total=total)
+
+    parser = argparse.ArgumentParser()
+    parser.set_defaults(update=False, store=store.root, config=None)
+    precision_command.add_arguments(parser)
+    install(store, source, name_after(source.label), parser.parse_args([]), report)
+    return {}
+
+
+def _predict(store: Store, status: dict[str, Any]) -> dict[str, Any]:
+    members = status["node"]["members"]
+    for member in members:  # also those that have no model yet
+        member["engine"] = member["kernel_mb_per_s"] > 0
+    machines, narrow = swarm_machines(status), not any(m["stays_wide"] for m in members)
+    demands = {e.name: catalogue_demand(e) for e in catalogue() if not e.embedding}
+    for name in store.names():
+        with suppress(ModelError):
+            demands[name] = store.manifest(name).demand()
+    return {"fits": {name: fit(demand, machines, narrow) for name, demand in demands.items()}}
+
+
+def _interrupt_when_closed(link: Link) -> None:
+    next(link.messages(), None)
+    os.kill(os.getpid(), signal.SIGINT)
+
+
+def _main(fd: int) -> None:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    link = Link(socket.socket(fileno=fd))
+    order = next(link.messages())
+    threading.Thread(
+        target=_interrupt_when_closed, args=(link,), name="parent", daemon=True
+    ).start()
+    store = Store(Path(order["store"]))
+    try:
+        if order["op"] == "install":
+            result = _install(link, store, order["source"])
+        else:
+            result = _predict(store, order["status"])
+    except CoeldError as exc:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        link.say("error", **error_to_json(exc))
+    else:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        link.say("done", **result)
+
+
+if __name__ == "__main__":
+    with suppress(KeyboardInterrupt, StopIteration):
+        _main(int(sys.argv[1]))

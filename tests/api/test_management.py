@@ -1,0 +1,156 @@
+"""Installing and removing models over HTTP and in the page, from a stand-in hub."""
+
+import json
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import ollama
+import pytest
+
+from coeld.common.store.staging import unfinished
+from coeld.common.store.store import Store
+from coeld.importing.catalogue import lookup
+from coeld.importing.hub_reference import parse_reference
+from tests.fakes.agents import Device, running, serving
+from tests.fakes.fake_model import install
+from tests.harness import hub_server
+from tests.harness.browser import FOUND, Browser
+from tests.harness.hub_server import Hub, running_hub
+from tests.harness.several_models import streaming
+from tests.harness.tiny_checkpoints import write_folder
+from tests.harness.tiny_encoders import write_encoder
+
+pytestmark = pytest.mark.swarm
+
+with socket.create_server(("127.0.0.1", 0)) as free:
+    PORT = free.getsockname()[1]
+URL = f"http://127.0.0.1:{PORT}"
+PAGE = "https://notes.example"
+REMOTE = {"X-Forwarded-For": "192.0.2.7"}
+ENTRY = "smollm2-135m-instruct"
+
+
+@pytest.fixture(scope="module")
+def hub(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hub]:
+    folder = tmp_path_factory.mktemp("hub")
+    with running_hub() as made:
+        made.repositories["org/Small"] = write_folder(folder / "chat", "llama")
+        made.repositories["org/bert"] = write_encoder(folder / "bert")
+        yield made
+
+
+@pytest.fixture(scope="module")
+def device(tmp_path_factory: pytest.TempPathFactory, hub: Hub) -> Iterator[Device]:
+    folder = tmp_path_factory.mktemp("management")
+    install(folder / "store")
+    api = {"tcp_port": PORT, "origins": [PAGE]}
+    one = Device(folder / "one", folder / "store", api=api, memory={"budget_mb": 500})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HF_ENDPOINT", hub.url)
+        patch.setenv("HF_HOME", str(folder / "hf"))
+        with running(one):
+            one.wait(serving)
+            yield one
+
+
+def store_of(device: Device) -> Store:
+    return Store(device.folder.parent / "store")
+
+
+def installation(device: Device) -> dict:
+    return device.request("GET", "/catalogue")[1]["installation"]
+
+
+def test_ollamas_client_pulls_uses_and_deletes_a_model(device: Device) -> None:
+    name = "hf.co/org/Small"
+    with ollama.Client(URL) as client:
+        *progress, last = client.pull(name, stream=True)
+        assert last.status == "success"
+        assert {p.status for p in progress if p.total and p.completed == p.total} >= {"downloading"}
+        assert [model.model for model in client.list().models] == ["tiny:latest", "small:latest"]
+        assert client.generate(name, "hi").response == "you said: hi "
+        assert client.pull(name).status == "success"
+        assert client.delete(name).status == "success"
+        assert store_of(device).names() == ["tiny"]
+        with pytest.raises(ollama.ResponseError) as refusal:
+            client.delete(name)
+        assert refusal.value.status_code == 404
+
+
+def test_a_request_names_no_path_and_no_other_host(device: Device, hub: Hub) -> None:
+    folder = hub.repositories["org/Small"]
+    for source in (str(folder), f"file://{folder}", "../store", f"{hub.elsewhere}/org/Small"):
+        status, refusal = device.request("POST", "/api/pull", {"model": source})
+        assert (status, "coeld model add" in refusal["error"]) == (400, True), source
+    status, refusal = device.request("POST", "/api/pull", {"model": "nothing:3b"})
+    assert (status, ENTRY in refusal["error"]) == (404, True)
+    status, refusal = device.request("POST", "/api/pull", {"model": "org/none", "stream": False})
+    assert (status, "org/none" in refusal["error"]) == (500, True)  # as in Ollama
+
+
+def test_only_this_machine_or_a_key_made_for_it_may_change_models(device: Device) -> None:
+    def bearer(**wanted: object) -> dict[str, str]:
+        return {"Authorization": f"Bearer {device.request('POST', '/keys', wanted)[1]['key']}"}
+
+    def statuses(headers: dict[str, str]) -> list[int]:
+        asked = (
+            ("POST", "pull", "tiny"),
+            ("POST", "pull", "nothing"),
+            ("DELETE", "delete", "nothing"),
+        )
+        with httpx.Client(base_url=f"{URL}/api", headers=headers) as client:
+            return [client.request(how, to, json={"model": m}).status_code for how, to, m in asked]
+
+    plain, manager = bearer(add="plain"), bearer(add="manager", manage_models=True)
+    for allowed in ({}, {"Origin": URL}, manager | REMOTE, manager | {"Origin": PAGE}):
+        assert statuses(allowed) == [200, 404, 404]
+    for restricted in (plain, plain | REMOTE, {"Origin": PAGE}):
+        assert statuses(restricted) == [200, 403, 403]
+    assert statuses(REMOTE) == [401] * 3
+    assert httpx.get(f"{URL}/catalogue", headers=plain).json()["may_manage"] is False
+    assert device.request("GET", "/keys")[1]["manage_models"] == ["manager"]
+
+
+@pytest.mark.slow
+def test_a_pull_ends_when_its_client_leaves(device: Device, hub: Hub, monkeypatch) -> None:
+    monkeypatch.setitem(hub.faults, "model.safetensors", "stall")
+    before = hub.weight_bytes()
+    with streaming(device, "/api/pull", {"model": "org/Small"}) as lines:
+        assert json.loads(lines.readline()) == {"status": "pulling small"}
+        device.wait(lambda _: hub.weight_bytes() > before)
+        status, refusal = device.request("POST", "/api/pull", {"model": "org/bert"})
+        assert (status, "small is being installed" in refusal["error"]) == (503, True)
+    device.wait(lambda _: not installation(device)["running"])
+    assert len(device.children()) == 1, "the engine"
+    with streaming(device, "/api/delete", {"model": "small"}, "DELETE"):
+        assert (store_of(device).names(), unfinished(store_of(device))) == (["tiny"], {})
+
+
+@pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
+def test_the_page_installs_chooses_and_removes_a_model(
+    device: Device, hub: Hub, tmp_path: Path, monkeypatch
+) -> None:
+    name = "granite-3.1-1b-a400m"
+    reference = parse_reference(lookup(name).source)
+    monkeypatch.setattr(hub_server, "COMMIT", reference.revision)
+    hub.repositories[reference.repository] = hub.repositories["org/Small"]
+    row = "document.querySelector('#{} [data-model=\"{}\"]')".format
+    with Browser(tmp_path / "profile") as browser:
+        browser.open(URL)
+        browser.run("document.getElementById('show-catalogue').click(); confirm = () => true")
+        browser.until(f"/Fits, about [0-9.]+ tokens/.test({row('available', ENTRY)}?.innerText)")
+        browser.run(f"{row('available', name)}.querySelector('button').click()")
+        browser.until(f"{row('available', name)}?.querySelector('progress')")
+        browser.until(f"document.querySelector('#model [value=\"{name}\"]')")
+        browser.run("document.getElementById('close-catalogue').click()")
+        browser.run(f"document.getElementById('model').value = '{name}'")
+        browser.run("document.querySelector('#ideas button').click()")
+        browser.until("document.querySelector('.reply')?.innerText.includes('you said')")
+        browser.run("document.getElementById('show-catalogue').click()")
+        browser.until(f"{row('installed', name)}?.querySelector('.tag')?.innerText === 'open'")
+        browser.run(f"{row('installed', name)}.querySelector('button').click()")
+        browser.until("document.getElementById('model').innerText.trim() === 'tiny'")
+        assert browser.complaints == []
+    device.wait(lambda _: store_of(device).names() == ["tiny"])

@@ -1,0 +1,141 @@
+"""Two real daemons serve whatever either of them has installed."""
+
+import json
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coeld.common.store.store import Store
+from tests.fakes.agents import Device, serving
+from tests.harness.importing import import_file, linked
+from tests.harness.several_models import coeld, states, streaming, swarm_of
+from tests.harness.tiny_encoders import write_encoder
+from tests.reference.tiny_gguf import write_tiny_llama
+
+pytestmark = pytest.mark.swarm
+ASKED = {"prompt": "One two three", "temperature": 0, "max_tokens": 12}
+
+
+def complete(device: Device, model: str | None) -> str:
+    status, answer = device.request("POST", "/v1/completions", ASKED | {"model": model})
+    assert status == 200, answer
+    assert answer["model"] == (model or "tiny")
+    return answer["choices"][0]["text"]
+
+
+def listed(device: Device) -> list[str]:
+    return [model["id"] for model in device.request("GET", "/v1/models")[1]["data"]]
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory, tiny_store: Store, tiny_next_gguf: Path) -> Iterator[list[Device]]:
+    """The first has "tiny"; the second has "other" and the embedding model "bert"."""
+    folder = tmp_path_factory.mktemp("pair")
+    first, second = linked(tiny_store, folder / "s0"), Store(folder / "s1")
+    with swarm_of(folder, [first.root, second.root], memory={"budget_mb": 100}) as devices:
+        devices[1].wait(serving)
+        import_file(second, tiny_next_gguf, "other")
+        coeld("model", "add", write_encoder(folder / "bert"), "--store", second.root)
+        devices[0].wait(lambda status: len(status["models"]) == 3)
+        yield devices
+
+
+def test_all_list_and_serve_what_one_has_installed(pair: list[Device]) -> None:
+    assert [listed(device) for device in pair] == [["tiny", "other", "bert"]] * 2
+    tags = pair[0].request("GET", "/api/tags")[1]["models"]
+    assert [model["name"] for model in tags] == ["tiny:latest", "other:latest", "bert:latest"]
+    texts = {name: {complete(device, name) for device in pair} for name in ("other", "tiny", None)}
+    assert texts["other"] != texts["tiny"] == texts[None]
+    assert [len(each) for each in texts.values()] == [1, 1, 1]
+    for device in pair:
+        status = device.wait(lambda status: states(status)["other"] == "open")
+        assert (status["engine"]["model"], status["engine"]["restarts"]) == ("tiny", 0)
+
+
+def test_keep_alive_opens_and_closes_a_model(pair: list[Device]) -> None:
+    def keep(device: Device, keep_alive: object) -> str:
+        body = {"model": "other:latest", "keep_alive": keep_alive}
+        return device.request("POST", "/api/generate", body)[1]["done_reason"]
+
+    def running() -> dict[str, str]:
+        return {m["name"]: m["expires_at"] for m in pair[0].request("GET", "/api/ps")[1]["models"]}
+
+    assert [keep(device, 0) for device in pair] == ["unload"] * 2
+    pair[0].wait(lambda status: states(status)["other"] == "closed")
+    assert keep(pair[0], "1h") == "load"
+    assert running()["other:latest"] < running()["tiny:latest"]
+    keep(pair[0], "200ms")
+    for device in pair:
+        device.wait(lambda status: states(status)["other"] == "closed")
+    assert [*running()] == ["tiny:latest"]
+
+
+def test_an_embedding_model_is_reached_from_both_and_runs_on_one(pair: list[Device]) -> None:
+    body = {"model": "bert", "input": ["plums", "pears " * 500]}
+    here = pair[1].request("POST", "/v1/embeddings", body)[1]
+    there = pair[0].request("POST", "/api/embed", body)[1]
+    assert there["embeddings"] == [row["embedding"] for row in here["data"]]
+    assert there["x_coeld"]["truncated"] == [1]
+    assert [states(device.status())["bert"] for device in pair] == ["closed", "open"]
+    status, refusal = pair[0].request("POST", "/v1/embeddings", body | {"truncate": False})
+    assert (status, refusal["error"]["param"]) == (400, "input[1]")
+    assert pair[0].request("POST", "/v1/embeddings", body | {"input": ["a"] * 2049})[0] == 400
+    assert pair[0].request("POST", "/api/embed", {"model": "bert", "keep_alive": 0})[0] == 200
+    assert states(pair[1].status())["bert"] == "closed"
+
+
+def test_wrong_models_are_refused_with_the_right_ones(pair: list[Device]) -> None:
+    chat = {"messages": [{"role": "user", "content": "hi"}]}
+    status, refusal = pair[0].request("POST", "/v1/chat/completions", chat | {"model": "gpt-5"})
+    assert (status, "tiny, other, bert" in refusal["error"]["message"]) == (404, True)
+    status, refusal = pair[0].request("POST", "/api/chat", chat | {"model": "bert"})
+    assert (status, "is an embedding model" in refusal["error"]) == (400, True)
+    assert pair[0].request("POST", "/api/chat", {"model": "tiny", "keep_alive": "soon"})[0] == 400
+
+
+def test_a_model_that_is_removed_in_mid_answer_finishes_it(pair: list[Device]) -> None:
+    long = ASKED | {"model": "other", "max_tokens": 200, "n": 4, "temperature": 1, "stream": True}
+    with streaming(pair[0], "/v1/completions", long) as answer:
+        answer.readline()
+        with streaming(pair[1], "/api/delete", {"model": "other"}, "DELETE") as removal:
+            assert removal.status == 200
+        assert [listed(device) for device in pair] == [["tiny", "bert"]] * 2
+        assert answer.read().endswith(b"data: [DONE]\n\n")
+    for device in pair:
+        store = Store(Path(device.status()["agent"]["store_dir"]))
+        device.wait(lambda _, store=store: store.names() == ["tiny"])
+
+
+@pytest.mark.slow
+def test_two_clients_take_turns_where_one_model_fits(tmp_path: Path) -> None:
+    store = Store(tmp_path / "store")
+    for seed, (name, layers) in enumerate((("tiny", 24), ("other", 24), ("huge", 120))):
+        import_file(store, write_tiny_llama(tmp_path / "x.gguf", layers, seed=seed), name)
+    memory = {"budget_mb": 2, "narrow": False}
+    with swarm_of(tmp_path, [store.root, tmp_path / "empty"], memory=memory) as devices:
+        texts = {name: complete(devices[0], name) for name in ("other", "tiny")}
+        status, refusal = devices[1].request("POST", "/v1/completions", ASKED | {"model": "huge"})
+        assert (status, refusal["error"]["missing_bytes"] > 0) == (503, True)
+        assert states(devices[0].status()) == {"tiny": "open", "other": "closed", "huge": "closed"}
+        before, answers, until_s = devices[0].log.count("opening"), Counter(), time.monotonic() + 40
+
+        def client(device: Device, name: str) -> None:
+            while time.monotonic() < until_s:
+                with streaming(device, "/v1/completions", ASKED | {"model": name}) as answer:
+                    answers[name, json.load(answer)["choices"][0]["text"]] += 1
+
+        clients = [
+            threading.Thread(target=client, args=c) for c in zip(devices, texts, strict=True)
+        ]
+        for thread in clients:
+            thread.start()
+        for thread in clients:
+            thread.join()
+        switches = devices[0].log.count("opening") - before
+    assert answers.keys() == texts.items()
+    assert 2 <= switches <= 6
+    assert min(answers.values()) > 2 * switches

@@ -1,0 +1,65 @@
+"""Real daemons with stores of their own, joined into one encrypted swarm."""
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from coeld.ui.cli import main
+from tests.fakes.agents import Device, UnixConnection
+
+DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
+
+
+def coeld(*words: object) -> None:
+    assert main([*map(str, words)]) == 0
+
+
+@contextlib.contextmanager
+def swarm_of(folder: Path, stores: Sequence[Path], **sections: dict[str, Any]) -> Iterator[list]:
+    """A device for each store. The first has `sections` alone; the others share its memory."""
+    common = {"engine": {"threads": 1}, "network": {"host": "localhost", "mqtt_port": 0}}
+    devices = [
+        Device(folder / f"d{number}", store, **common | _own(sections, number))
+        for number, store in enumerate(stores)
+    ]
+    try:
+        for device in devices:
+            device.start(DAEMON)
+        for device in devices:
+            device.wait(lambda status: status["engine"]["pid"])
+        for device in devices[1:]:
+            code = devices[0].request("POST", "/invite", {})[1]["code"]
+            devices[0].wait(lambda status: status["network"]["encrypted"])
+            coeld("join", code, "--socket", device.socket)
+        for device in devices:
+            device.wait(lambda status: _all_there(status, len(devices)))
+        yield devices
+    finally:
+        for device in devices:
+            if device.process and device.process.poll() is None:
+                device.kill()
+
+
+def _own(sections: dict[str, Any], number: int) -> dict[str, Any]:
+    return {name: keys for name, keys in sections.items() if not number or name == "memory"}
+
+
+def _all_there(status: dict[str, Any], count: int) -> bool:
+    members = status["node"]["members"]
+    return sum(one["status"] == "alive" and one["engine"] for one in members) == count
+
+
+def states(status: dict[str, Any]) -> dict[str, str]:
+    return {model["name"]: model["state"] for model in status["models"]}
+
+
+@contextlib.contextmanager
+def streaming(device: Device, path: str, body: Any, method: str = "POST") -> Iterator[Any]:
+    """The response, as soon as its head is there."""
+    with contextlib.closing(UnixConnection(device.socket, 120)) as connection:
+        connection.request(method, path, json.dumps(body))
+        with connection.getresponse() as response:
+            yield response

@@ -1,0 +1,156 @@
+"""Simulated swarms with several models and clients that ask for them.
+
+The world checks by itself that no device exceeds its budget, and that no answer loses its model.
+"""
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot, ModelHash
+from coeld.swarm import events
+from coeld.swarm.sim.device import Device, Spec
+from coeld.swarm.sim.world import DRAIN_S, World
+from coeld.swarm.update.residency import sized
+
+OPEN_S = 0.5
+LOT_BYTES = 10_000_000
+
+
+def model(name: str, layers: int) -> ModelDemand:
+    """40 MB a layer."""
+    return ModelDemand(
+        ModelHash(name.encode().hex().ljust(64, "0")), name, layers, 4, LOT_BYTES, 1000
+    )
+
+
+@dataclass(eq=False)
+class Held:
+    """A slot of an engine."""
+
+    demand: ModelDemand
+    lots: set[Lot] = field(default_factory=set)
+    """Also those that are being loaded."""
+
+
+@dataclass(eq=False)
+class Request:
+    device: Device
+    name: str
+    answer_s: float
+    came: float
+    then: Callable[[], None]
+    began: float | None = None
+    done: bool = False
+    missing_bytes: int | None = None
+
+
+class DemandWorld(World):
+    """The first device has all models installed, and the first model is its default."""
+
+    def __init__(self, seed: int, budgets_mb: Sequence[int], *models: ModelDemand) -> None:
+        super().__init__(seed, [Spec(mb * 1_000_000) for mb in budgets_mb])
+        self.introductions = len(budgets_mb) - 1
+        self.demands = {demand.name: demand for demand in models}
+        self.held: dict[str, dict[int, Held]] = {id: {} for id in self.devices}
+        self.requests: dict[int, Request] = {}
+        self.openings = Counter[str]()
+        """On the first device."""
+        self.all = [*self.devices.values()]
+        self.stores = {device.id: {} for device in self.all} | {self.all[0].id: dict(self.demands)}
+        self._numbers = itertools.count()
+        self.start_all()
+        self.run(15)
+
+    def start_engine(self, device: Device, life: int) -> None:
+        self.held[device.id] = {}
+        self.feed(device, events.EngineStarted(None, f"{device.id}.local", 9000))
+        self._list(device)
+
+    def _list(self, device: Device) -> None:
+        store = self.stores[device.id]
+        default = next(iter(store), "") if device is self.all[0] else ""
+        self.feed(device, events.StoreListed(tuple(map(sized, store.values())), default))
+
+    def open_models(self) -> set[str]:
+        """They must be the same on all devices."""
+        (names,) = {frozenset(s.demand.name for s in self.held[d.id].values()) for d in self.up()}
+        return set(names)
+
+    def ask(
+        self,
+        name: str,
+        at: int = 0,
+        answer_s: float = 2.0,
+        keep_alive_s: float | None = None,
+        then: Callable[[], None] = lambda: None,
+    ) -> Request:
+        number, device = next(self._numbers), self.all[at]
+        request = self.requests[number] = Request(device, name, answer_s, self.now, then)
+        self.feed(device, events.RequestQueued(number, name, keep_alive_s))
+        return request
+
+    def client(self, name: str, at: int, pause_s: float = 0.2, answer_s: float = 2.0) -> None:
+        """Asks again and again."""
+        again = name, at, pause_s, answer_s
+        self.ask(name, at, answer_s, then=lambda: self.after(pause_s, self.client, *again))
+
+    def _perform(self, device: Device, effect: events.Effect) -> None:
+        slots = self.held[device.id]
+        match effect:
+            case events.AssignSlot(name, slot=slot):
+                self._assign(device, slot, name)
+            case events.LoadLots(lots, slot=slot):
+                slots[slot].lots.update(lots)
+                used = sum(len(held.lots) for held in slots.values()) * LOT_BYTES
+                assert used <= device.spec.budget_bytes, f"{device.id} loads {used} bytes"
+                device.lots_loaded += len(lots)
+                read_s = len(lots) * LOT_BYTES / (device.spec.disk_mb_per_s * 1e6)
+                self.after(
+                    read_s, self._tell, device, slots[slot], events.LotsLoaded(lots, slot=slot)
+                )
+            case events.DropLots(lots, slot=slot):
+                slots[slot].lots.difference_update(lots)
+                dropped = events.LotsDropped(lots, slot=slot)
+                self.after(DRAIN_S, self._tell, device, slots[slot], dropped)
+            case events.BeginRequest(number, slot):
+                request = self.requests[number]
+                assert slots[slot].demand.name == request.name
+                request.began = self.now
+                self.after(request.answer_s, self._end, number)
+            case events.RefuseRequest(number, missing_bytes):
+                self.requests[number].missing_bytes = missing_bytes
+                self.after(
+                    0, self.feed, device, events.RequestEnded(number, self.requests[number].name)
+                )
+            case events.DeleteModel(name):
+                del self.stores[device.id][name]
+                self.after(0, self._list, device)
+                self.after(0, self.feed, device, events.ModelDeleted(name))
+            case _:
+                super()._perform(device, effect)
+
+    def _assign(self, device: Device, slot: int, name: str) -> None:
+        if closed := self.held[device.id].pop(slot, None):
+            running = [
+                r for r in self.requests.values() if r.began and not r.done and r.device.node
+            ]
+            assert closed.demand.name not in {r.name for r in running}, "an answer lost its model"
+        if name:
+            held = self.held[device.id][slot] = Held(self.demands[name])
+            self.openings[name] += device is self.all[0]
+            started = events.EngineStarted(held.demand, f"{device.id}.local", 9000, slot=slot)
+            self.after(OPEN_S, self._tell, device, held, started)
+
+    def _tell(self, device: Device, held: Held, event: events.SlotEvent) -> None:
+        if self.held[device.id].get(event.slot) is held:
+            self.feed(device, event)
+
+    def _end(self, number: int) -> None:
+        request = self.requests[number]
+        request.done = True
+        self.feed(request.device, events.RequestEnded(number, request.name))
+        if request.device.node:
+            request.then()
