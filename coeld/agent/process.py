@@ -45,6 +45,7 @@ from coeld.common.host.places import Places, places
 from coeld.common.host.sensors import Sensors
 from coeld.common.settings.config import Config
 from coeld.common.settings.engine import CONTEXT_TOKENS_MAX
+from coeld.common.store.store import Store, free_bytes
 from coeld.common.trust.swarm_key import SwarmKey
 from coeld.engine.protocol import ENGINE_COMMAND, EngineOptions
 from coeld.swarm.deployment.spans import predicted_token_us
@@ -315,16 +316,22 @@ class Agent:
                 raise AssertionError(effect)
 
     async def _sample(self) -> None:
-        store_dir, sensors, measured_for = self._where.store_dir, self._sensors, object()
+        measured_for = object()
         while True:
-            if not sensors.disk_mb_per_s and measured_for is not self._models.shown.model:
-                measured_for = (
-                    self._models.shown.model
-                )  # an empty store has nothing to measure with
-                sensors.disk_mb_per_s = await asyncio.to_thread(read_mb_per_s, store_dir)
+            if not self._sensors.disk_mb_per_s and measured_for is not self._models.shown.model:
+                measured_for = self._models.shown.model  # an empty store has nothing to measure
+                await asyncio.to_thread(self._measure_disk)
             self._deliver(self._resources())
             notify("WATCHDOG=1")
             await asyncio.sleep(SAMPLE_S)
+
+    def _measure_disk(self) -> None:
+        store, sensors = Store(self._where.store_dir), self._sensors
+        if self._config.memory.offload:
+            with contextlib.suppress(OSError):  # who needs the store will say so
+                room = store.used_bytes() + free_bytes(store.root)
+                sensors.offload_bytes = min(room, self._config.device.disk_mb * 1_000_000 or room)
+        sensors.disk_mb_per_s = read_mb_per_s(store.root)
 
     async def _tell_home(self) -> None:
         """Home Assistant, if it listens at the user's broker."""

@@ -55,6 +55,8 @@ class Installed(Struct, frozen=True, array_like=True):
     can_think: bool = False
     dimensions: Counter = 0
     """Of an embedding model's vectors; 0 for a chat model."""
+    offloaded_bytes: Counter = 0
+    """Memory for its lots if their experts are read from disk."""
 
     @property
     def kind(self) -> str:

@@ -40,6 +40,8 @@ class Resources:
     """Of the hottest place that is measured; 0: not known."""
     disk_mb_per_s: int = 0
     """How fast weights are read from its disk; 0: not known."""
+    offload_bytes: int = 0
+    """What its store may hold, if experts may be offloaded to it; else 0."""
 
 
 class CoreShare(NamedTuple):
@@ -157,6 +159,11 @@ class ModelDemand:
     def used(self) -> int:
         """Lots of a layer that one token uses."""
         return self.top_k or self.experts
+
+    @property
+    def pool_bytes_min(self) -> int:
+        """Of a device that offloads experts: what one token needs of one layer."""
+        return self.used * self.expert_bytes
 
     def lots_of(self, layer: int) -> list[Lot]:
         return [*_lots(layer, layer + 1, self.experts)]

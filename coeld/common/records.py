@@ -251,6 +251,10 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """Models for which it runs requests or may begin some: no device may close them."""
     removing: ModelNames = ()
     """Models that every device is to delete."""
+    offload_bytes: Counter = 0
+    """What its store may hold, if it reads experts from there on demand; else 0."""
+    offload_mb_per_s: Counter = 0
+    """`disk_mb_per_s` in steps."""
 
     @property
     def slots(self) -> "tuple[Record, ...]":
@@ -290,7 +294,7 @@ PER_MODEL: Final = (
 )
 EMPTY_SLOT: Final = Record(NodeId("0" * 16), 0, 0)
 SPEEDS: Final = "kernel_mb_per_s", "row_mb_per_s", "cut_us"
-_WISHES: Final = "sparing", "asked", "stays_wide"
+_WISHES: Final = "sparing", "asked", "stays_wide", "offload_bytes", "offload_mb_per_s"
 OFFERED: Final = "memory_budget_bytes", *SPEEDS, "cores", "links", "probed", *_WISHES
 """Fields that placements are made of: the rest changes more often."""
 

@@ -78,6 +78,10 @@ class RouteTable:
     group: Group | None = None
     """With whom this device computes spans that all of them have a part of; None: with as few as
     can be. Devices have groups of their own, like routes."""
+    budget_bytes: int = 0
+    """Of this device's weights, beyond which it offloads experts; 0: it never does."""
+    offloading: bool = False
+    """The model exceeds the memory of all devices, so each batch reads experts from disk."""
 
     def owners_of(self, lot: Lot) -> tuple[NodeId, ...]:
         return self.owners.get(lot, ())

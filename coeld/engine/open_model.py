@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 from coeld.common.errors import PeerError
 from coeld.common.ids import Lot, NodeId
+from coeld.common.routes import RouteTable
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
@@ -52,6 +53,7 @@ class OpenModel:
         self.manifest, shape = manifest, manifest.shape
         self.peers = peers or Peers(Introduction("", manifest.hash, ALONE), 1.0)
         self.board, self._on_failure, self._meetings = self.peers.board, on_failure, Meetings()
+        self.board.lots = shape.layers * shape.experts
         store.verify(manifest.text_blobs())
         self.text = Text(manifest, store)
         give_memory_back()  # reading a vocabulary takes three times what it leaves
@@ -79,6 +81,13 @@ class OpenModel:
         loaded at full speed."""
         flowing = time.monotonic() - self.scheduler.turned_s < FLOWING_S
         return flowing and any(r.stalled_s is None for r in list(self.scheduler.active))
+
+    def follow(self, table: RouteTable) -> None:
+        """Any thread."""
+        self.board.pin(table)
+        if self.offloader.budget_bytes != table.budget_bytes:
+            self.offloader.budget_bytes = table.budget_bytes
+            self.measure_memory()
 
     def load(self, lots: Collection[Lot], narrow: bool = False, lazy: bool = False) -> None:
         """Serve these lots, from disk if they do not fit. `lazy`: from disk at first in any case.

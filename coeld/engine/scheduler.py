@@ -243,7 +243,7 @@ class Scheduler:
         self._turns += 1
         for request in (*counts, *prefills):
             request.turn = self._turns
-        budget = CHUNK_TOKENS if lossy or stages > 1 else self._chunk_tokens()
+        budget = CHUNK_TOKENS if lossy else self._chunk_tokens(stages)
         left = {request: len(request.tokens) - request.scheduled for request in prefills}
         room = budget - len(counts)
         for request in sorted(prefills, key=lambda request: left[request] > budget):
@@ -255,7 +255,12 @@ class Scheduler:
                 room -= counts[request]
         return counts
 
-    def _chunk_tokens(self) -> int:
+    def _chunk_tokens(self, stages: int) -> int:
+        table = self._board.table
+        if self._local.experts.held.offloaded or (table and table.offloading):
+            return BATCH_TOKENS_MAX  # every chunk reads the experts anew
+        if stages > 1:
+            return CHUNK_TOKENS
         in_time = CHUNK_S / self._prefill_token_s if self._prefill_token_s else 0
         whole_pages = int(in_time) // PAGE_TOKENS * PAGE_TOKENS
         return min(BATCH_TOKENS_MAX, max(self.chunk_tokens_min, whole_pages))

@@ -358,7 +358,7 @@ class Slot:
         model = self.model
         if model is not None and table.model == model.manifest.hash:
             self.narrow = narrow_experts(model.manifest, table.narrow)
-            model.board.pin(table)
+            model.follow(table)
             self._shared.watch.notice(table.addresses)
 
     def _cancel(self, ident: str) -> None:

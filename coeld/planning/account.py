@@ -6,10 +6,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from coeld.planning.fleet import Machine
-from coeld.swarm.deployment.cost import CANDIDATES_BYTES, PEER_PERCENT, SUM_VALUE_BITS
+from coeld.swarm.deployment.cost import (
+    CANDIDATES_BYTES,
+    PEER_PERCENT,
+    PERMILLE,
+    SUM_VALUE_BITS,
+    miss_permille,
+)
 from coeld.swarm.deployment.ways import Way, Ways
 
 NETWORK: Final = "calls to pipeline stages", "all-reduces", "requests to ranks, logits"
+DISK: Final = "experts from disk"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +50,7 @@ class Account:
             self._read(
                 "attention", cost.attention, weights, layers * demand.attention_bytes + cache
             ),
-            self._read(
-                "experts", cost.experts, experts, layers * demand.used * demand.expert_bytes
-            ),
+            self._experts(experts, layers * demand.used * demand.expert_bytes),
             self._read("head", cost.head, "", demand.head_bytes, heads),
             *self._network(),
         )
@@ -69,6 +74,23 @@ class Account:
             alone_ns = max(1, size) * 1000 / max(machine.kernel_mb_per_s for machine in machines)
             how += f"; the busiest takes {ns / alone_ns:.0%} of the quickest alone"
         return Part(what, ns // 1000, how, _each((m.source for m in machines), "; "))
+
+    def _experts(self, terms: str, size: int) -> Part:
+        devices = [self.ways.model.devices[at] for at in self.devices]
+        if not (offloading := [device for device in devices if device.disk_mb_per_s]):
+            return self._read("experts", self.cost.experts, terms, size)
+        each = _each(
+            f"{device.resident_permille / PERMILLE:.0%} in memory, "
+            f"{miss_permille(self.demand, device.resident_permille) / PERMILLE:.0%} missed at "
+            f"{device.disk_mb_per_s} MB/s"
+            for device in offloading
+        )
+        measured = all(self.machines[at].disk_measured for at in self.devices)
+        speed = (
+            "as measured or given" if measured else "estimated; set disk_mb_per_s in a fleet file"
+        )
+        source = f"misses as with Granite's router on real text; the disk's speed is {speed}"
+        return Part(DISK, self.cost.experts // 1000, f"{terms}{_mb(size)}; {each}", source)
 
     def _network(self) -> list[Part]:
         way, cost = self.way, self.cost

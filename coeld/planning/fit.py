@@ -28,10 +28,11 @@ def catalogue_demand(entry: Entry) -> ModelDemand:
 def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[str, Any]:
     """`narrow`: whether devices may requantize layers to 4 bits when memory is short."""
     plan = forecast(demand if narrow else replace(demand, narrow_lot_bytes=0), machines, Usage())
-    timed = plan.fits and all(machine.measured for machine in machines)
+    timed = plan.runs and all(machine.measured for machine in machines)
     return {
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,
+        "offloading": bool(plan.resident),
         "requantized": bool(plan.narrow),
         "tokens_per_s": round(plan.tokens_per_s, 2) if timed else None,
     }

@@ -26,6 +26,8 @@ from coeld.swarm.deployment.fleet import both_ways
 
 DEVICES_MAX: Final = 64
 LINKS: Final = {"ethernet": Link(300, 110), "wifi": Link(4000, 30), "fast-ethernet": Link(400, 11)}
+UNKNOWN_DISK_BYTES: Final = 1 << 50
+"""A disk is assumed to hold the model."""
 Gigabytes = Annotated[float, Meta(ge=0.1, le=4096)]
 Speed = Annotated[int, Meta(ge=1, le=10_000_000)]
 """MB/s."""
@@ -69,6 +71,8 @@ class Machine:
     disk_mb_per_s: int = 0
     """0: not known."""
     disk_measured: bool = True
+    offload_bytes: int = UNKNOWN_DISK_BYTES
+    """That its store may hold; 0: it does not offload experts."""
     source: str = "measured by the device"
     """Of its speed."""
     cut_source: str = "measured by the device"
@@ -227,6 +231,7 @@ def swarm_machines(status: Mapping[str, Any]) -> tuple[Machine, ...]:
             links=tuple(MeasuredLink(*link) for link in member.get("links", ())),
             cores=CoreShare(*member.get("cores", UNSHARED)),
             disk_mb_per_s=member.get("disk_mb_per_s", 0),
+            offload_bytes=member.get("offload_bytes", 0),
         )
         for member in members
     )

@@ -12,12 +12,13 @@ from coeld.common.facts import ModelDemand, NodeConfig, buffer_bytes
 from coeld.common.ids import Lot, NodeId
 from coeld.common.lot_sets import ranges
 from coeld.common.routes import Span
-from coeld.planning.account import NETWORK, Account, Part
-from coeld.planning.fleet import Machine, as_benched, link_between
+from coeld.planning.account import DISK, NETWORK, Account, Part
+from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_between
 from coeld.planning.memory import DeviceMemory, device_memories, token_bytes
 from coeld.planning.shape import WIDTHS, Shape
 from coeld.swarm.deployment.auction import replicas
 from coeld.swarm.deployment.cost import CostModel, Device, crowds_percent
+from coeld.swarm.deployment.offloading import with_offloading
 from coeld.swarm.deployment.placing import Facts, fresh, is_whole, whole_layers
 from coeld.swarm.deployment.routing import cheapest_route
 from coeld.swarm.deployment.takeover import takeovers_s
@@ -25,6 +26,8 @@ from coeld.swarm.deployment.ways import Way, Ways, held_by
 from coeld.swarm.deployment.widths import must_narrow, narrow_layers
 
 COPIES: Final = NodeConfig().replicas_max
+SSD_MB_PER_S: Final = 800
+"""An NVMe SSD on one lane of PCIe 3, as on a Raspberry Pi 5."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +52,9 @@ class Forecast:
     machines: tuple[Machine, ...]
     usage: Usage
     missing_bytes: int = 0
-    """0: it fits. If there are `owners`, the weights do, and the KV cache does not."""
+    """0: it fits in memory. With `owners` but no `resident`, only the KV cache does not."""
+    resident: tuple[int, ...] = ()
+    """If experts are offloaded: the share of its own that each machine has in memory, in ‰."""
     owners: Mapping[Lot, int] = field(default_factory=dict)
     """Index of the machine that owns each lot."""
     held: tuple[frozenset[Lot], ...] = ()
@@ -73,6 +78,11 @@ class Forecast:
     @property
     def fits(self) -> bool:
         return self.missing_bytes == 0
+
+    @property
+    def runs(self) -> bool:
+        """From memory, or with experts on disk."""
+        return self.token_us > 0
 
     @property
     def group(self) -> tuple[int, ...]:
@@ -138,21 +148,18 @@ def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> 
     rooms = rooms_bytes(demand, machines)
     narrow = must_narrow(demand, rooms)
     plan = Forecast(demand, tuple(machines), usage, held=(frozenset(),) * len(machines))
+    devices = _devices(machines, rooms)
+    disks = [(machine.offload_bytes, machine.disk_mb_per_s) for machine in machines]
     if not narrow and _lots_short_bytes(demand, machines):
-        missing = lacking(demand, machines, usage.context_tokens)
-        memories = device_memories(demand, machines, [demand.trunk_bytes] * len(machines))
-        return replace(plan, missing_bytes=missing, memories=memories)
-    devices = tuple(
-        Device(
-            NodeId(f"{index:016x}"), room, m.kernel_mb_per_s, m.row_mb_per_s, int(m.asks), m.cut_us,
-            crowd,
-        )
-        for index, (m, room, crowd) in enumerate(
-            zip(machines, rooms, crowds_percent([m.cores for m in machines]), strict=True)
-        )
-    )  # fmt: skip
+        plan = replace(plan, missing_bytes=lacking(demand, machines, usage.context_tokens))
+    if offloading := with_offloading(demand, devices, disks, narrow):
+        devices, narrow = offloading, False
+        plan = replace(plan, resident=tuple(device.resident_permille for device in devices))
+    elif plan.missing_bytes:
+        weights = [demand.trunk_bytes] * len(machines)
+        return replace(plan, memories=device_memories(demand, machines, weights))
     links = tuple(tuple(link_between(a, b) for b in machines) for a in machines)
-    copies = 1 if narrow else COPIES
+    copies = 1 if narrow or offloading else COPIES
     found = fresh(Facts(demand, devices, links, usage.split, usage.spans, narrow, copies=copies))
     assert found is not None, "it fits"
     model = CostModel(demand, devices, links, usage.spans, usage.prompt_tokens)
@@ -165,6 +172,17 @@ def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> 
     if narrow:
         plan = replace(plan, narrow=_narrow(demand, owners, rooms))
     return _routed(plan, model)
+
+
+def _devices(machines: Sequence[Machine], rooms: Sequence[int]) -> tuple[Device, ...]:
+    crowds = crowds_percent([machine.cores for machine in machines])
+    return tuple(
+        Device(
+            NodeId(f"{index:016x}"), room, m.kernel_mb_per_s, m.row_mb_per_s, int(m.asks), m.cut_us,
+            crowd,
+        )
+        for index, (m, room, crowd) in enumerate(zip(machines, rooms, crowds, strict=True))
+    )  # fmt: skip
 
 
 def _narrow(demand: ModelDemand, owners: Mapping[Lot, int], rooms: Sequence[int]) -> frozenset[int]:
@@ -182,13 +200,16 @@ def _routed(plan: Forecast, model: CostModel) -> Forecast:
     each = [ways.best(plain, groups, owners) for plain in _routes(plan, model)]
     way = min(each, key=lambda way: sum(ways.token(way)))
     plan = _with_memories(plan, token_bytes(ways, way))
-    return _timed(plan, ways, way) if plan.fits else plan
+    return _timed(plan, ways, way) if plan.fits or plan.resident else plan
 
 
 def _with_memories(plan: Forecast, per_token: Sequence[tuple[int, int]]) -> Forecast:
     demand, tokens = plan.demand, plan.usage.context_tokens
     sizes = ((demand.size(lot, lot.layer in plan.narrow) for lot in lots) for lots in plan.held)
     weights = [demand.trunk_bytes + sum(each) for each in sizes]
+    if plan.resident:  # the pool gives way to the KV cache
+        weights = [min(n, m.budget_bytes) for n, m in zip(weights, plan.machines, strict=True)]
+        return replace(plan, memories=device_memories(demand, plan.machines, weights, per_token))
     memories = device_memories(demand, plan.machines, weights, per_token)
     both = zip(plan.machines, memories, strict=True)
     missing = sum(memory.missing(tokens) for machine, memory in both if machine.memory_known)
@@ -222,20 +243,27 @@ def _routes(plan: Forecast, model: CostModel) -> Iterator[Way]:
 
 def limit(found: Forecast) -> str:
     """What the time per token depends on most."""
-    if not found.fits:
+    if not found.runs:
         return "memory"
     part = max(found.parts, key=lambda part: part.us)
     if part.what in NETWORK:
         kinds = sorted({m.link_kind for m in found.machines})
         return f"{part.what}: the network ({', '.join(kinds)}) and the work at its ends"
+    if part.what == DISK:
+        return "the disk"
     return f"memory speed, most of it for {part.what}: {found.slowest}"
 
 
 def changes(found: Forecast) -> list[tuple[str, Forecast]]:
-    """What one more device, a wired network, or splitting layers would bring."""
+    """What one more device, an SSD, a wired network, or splitting layers would bring."""
     machines, usage = found.machines, found.usage
     another = replace(machines[-1], name=f"another {machines[-1].profile}", node=None, links=())
     tried = [(f"one more {another.profile}", (*machines, another), usage)]
+    short = found.resident or found.narrow or not found.owners
+    if short and any(machine.disk_mb_per_s < SSD_MB_PER_S for machine in machines):
+        ssds = (replace(m, disk_mb_per_s=max(m.disk_mb_per_s, SSD_MB_PER_S)) for m in machines)
+        fitted = tuple(replace(machine, offload_bytes=UNKNOWN_DISK_BYTES) for machine in ssds)
+        tried.append((f"an SSD of {SSD_MB_PER_S} MB/s in each device", fitted, usage))
     if any(machine.link == "wifi" for machine in machines):
         wired = tuple(replace(machine, link="ethernet") for machine in machines)
         tried.append(("cables instead of Wi-Fi", wired, usage))

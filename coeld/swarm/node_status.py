@@ -14,7 +14,7 @@ from coeld.swarm.perception.slot_view import SlotView
 from coeld.swarm.perception.troubles import troubles
 
 _MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", "disk_mb_per_s", *SPEEDS
-AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed"
+AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed", "offload_bytes"
 """Fields of records that are shown as they are."""
 
 

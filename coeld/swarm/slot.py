@@ -16,6 +16,7 @@ from coeld.common.records import NOTHING, Record, Versions
 from coeld.common.routes import RouteTable
 from coeld.swarm.deployment.auction import Quiet
 from coeld.swarm.deployment.fleet import trunk_complaint
+from coeld.swarm.deployment.offloading import lots_max
 from coeld.swarm.deployment.room import Room
 from coeld.swarm.deployment.spans import OwnSpans
 from coeld.swarm.deployment.widths import Widths, capacity, in_narrow
@@ -54,11 +55,13 @@ together share the work instead of the first taking all it can."""
 
 
 def fits(record: Record, demand: ModelDemand) -> int:
-    """How many lots of a model this device could hold, be it in fewer bits."""
+    """How many lots of a model this device could serve, be it from disk or in fewer bits."""
+    budget_bytes = record.memory_budget_bytes
+    on_disk = lots_max(demand, budget_bytes - demand.trunk_bytes, record.offload_bytes)
     if record.stays_wide or not demand.narrow_lot_bytes:
-        return capacity(record.memory_budget_bytes, demand)
-    lots = capacity(record.memory_budget_bytes, in_narrow(demand))
-    return lots // demand.experts * demand.experts  # layers are narrow as a whole
+        return max(on_disk, capacity(budget_bytes, demand))
+    lots = capacity(budget_bytes, in_narrow(demand))
+    return max(on_disk, lots // demand.experts * demand.experts)  # layers are narrow as a whole
 
 
 class Slot:
@@ -118,7 +121,7 @@ class Slot:
     def exceeds_share(self) -> bool:
         if self.demand is None:
             return False
-        return self.migration.bytes(self.demand.size) > self._room().beside_trunk_bytes
+        return self.migration.bytes(self.demand.size) > self._room().wide_bytes
 
     def reconsider(self) -> None:
         """Bid and plan again in the next `decide`."""
@@ -235,9 +238,9 @@ class Slot:
     def _lots_wanted(self, demand: ModelDemand, urgent: bool, settled: bool, now: float) -> Wish:
         room, swarm, migration = self._room(), self.swarm, self.migration
         held = migration.narrow_layers
-        narrow = self.widths.want(demand, swarm.won, room.beside_trunk_bytes, held, now)
+        narrow = self.widths.want(demand, swarm.won, room.wide_bytes, held, now)
         whole = self._bidder.whole and not migration.has_parts(demand.experts)
-        sizes = room.capacity_bytes, room.fill_bytes(self._bidder.most, whole)
+        sizes = room.keep_bytes, room.fill_bytes(self._bidder.most, whole)
         there, gone = swarm.taken_over(migration.serving)
         moving = settled and self.rollout.serving
         return Wish(swarm.won, there, *sizes, urgent, moving, narrow, now, gone)
@@ -259,7 +262,9 @@ class Slot:
         records, suspects, owners = swarm.present, swarm.suspects, {*swarm.owners.values()}
         find_way = partial(self.own_spans.way, demand, records, suspects, owners, here)
         known = demand, records, suspects, swarm.owners
-        self._swap(self.switchover.update(*known, self._missing_bytes, find_way))
+        budget_bytes = max(1, swarm.me.memory_budget_bytes) if swarm.me.offload_bytes else 0
+        disk = budget_bytes, self._bidder.offloading
+        self._swap(self.switchover.update(*known, self._missing_bytes, find_way, *disk))
 
     def _swap(self, table: RouteTable | None) -> None:
         if table is not None:

@@ -157,6 +157,12 @@ class Swarm:
         known = self.demand, self.me, self.records
         return Room(*known, narrow=False), Room(*known, narrow=True)
 
+    @made_of(lambda swarm: (swarm.demand, swarm.records))
+    def room_with_disks(self) -> Room:
+        """The same where experts are offloaded."""
+        assert self.demand is not None
+        return Room(self.demand, self.me, self.records, False, self.facts.devices)
+
 
 class Bidder:
     """Where this device would have everything, and its claims."""
@@ -180,7 +186,13 @@ class Bidder:
         self._served: Mapping[Lot, NodeId] | None = None
         """What was served when the aim was last looked at; None: find a new one."""
 
+    @property
+    def offloading(self) -> bool:
+        return self.facts is not None and self.facts.offloading
+
     def room(self, swarm: Swarm) -> Room:
+        if self.offloading:
+            return swarm.room_with_disks
         return swarm.rooms[self.facts is not None and self.facts.narrow]
 
     def think(self, swarm: Swarm, now: float) -> float | None:
@@ -192,7 +204,8 @@ class Bidder:
         if self.facts is None or _matters(swarm, self.facts):
             self.facts, self._facts_at, self.thought = swarm.facts, now, None
         if self.thought is None:
-            known = self.facts.narrow, swarm.opening, swarm.records
+            first = self.offloading and not swarm.served  # other devices may be starting
+            known = self.facts.narrow or first, swarm.opening, swarm.records
             at = self._facts_at + rest_s(*known, QUIET_S)
             if now < at:
                 return at
@@ -213,7 +226,7 @@ class Bidder:
         """No replicas while something is held in fewer bits: a lot has one width."""
         room = self.room(swarm)
         narrow = room.narrow or any(record.narrow for record in swarm.records)
-        copies = 1 if narrow or swarm.me.sparing else swarm.copies
+        copies = 1 if narrow or self.offloading or swarm.me.sparing else swarm.copies
         winning = bundle(swarm.me.origin, self._bids, swarm.rivals, copies, barred)
         return room.take(winning, self.most, self.whole)
 

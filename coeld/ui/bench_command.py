@@ -7,6 +7,7 @@ from dataclasses import asdict
 from coeld.common.shares import GROUP_MAX
 from coeld.ui import bench_gpu
 from coeld.ui.arguments import add_measuring_options, store_of, whole
+from coeld.ui.swarm_words import offloading
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -71,6 +72,8 @@ def run(arguments: argparse.Namespace) -> int:
         f"  reads   {speed.token_bytes / 1e6:.1f} MB a token: {speed.bandwidth_share:.0%} of the "
         f"{speed.memory_mb_per_s / 1000:.1f} GB/s that memory gives"
     )
+    if speed.offload:
+        print(f"  disk    {offloading(speed.offload)}; random tokens may hit more often than text")
     print(f"  load    {speed.load_s:.2f} s")
     print(
         f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, of them "

@@ -160,6 +160,9 @@ def _fits(model: Row) -> dict[str, str]:
 
 
 def _fit_text(found: Row) -> str:
+    if found["offloading"]:
+        speed = found["tokens_per_s"]
+        return f"from disk, {speed:.1f} tok/s" if speed else "from disk"
     if not found["fits"]:
         return f"{size_text(found['missing_bytes'])} short"
     speed = found["tokens_per_s"]

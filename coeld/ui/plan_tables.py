@@ -31,6 +31,7 @@ def as_json(
         "stripes": demand.stripes,
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,
+        "offloading": bool(plan.resident),
         "weights_bytes": _weights_bytes(plan),
         "devices": [
             {
@@ -42,6 +43,7 @@ def as_json(
                 "speed_measured": machine.measured,
                 "replicas": len(plan.held[index]) - holds[index],
                 "disk_mb_per_s": machine.disk_mb_per_s,
+                "resident_percent": plan.resident[index] / 10 if plan.resident else 100.0,
                 "takeover_s": takeovers_s[index],
                 "memory_known": machine.memory_known,
                 **_memory_fields(plan.memories[index], plan.usage.context_tokens),
@@ -100,7 +102,7 @@ def show(
     console.print(_devices(plan))
     if plan.owners:
         _show_memory(console, plan)
-    if plan.fits:
+    if plan.runs:
         _show_speed(console, plan, arguments.prompt_tokens)
         if len(plan.machines) > 1:
             console.print(_losses(plan))
@@ -155,9 +157,13 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
             f"Fits with {len(plan.narrow) * demand.routed} of {demand.layers * demand.routed}"
             " experts in 4 bits instead of 8: answers are worse (memory.narrow)."
         )
+    verdict = "Runs with experts on disk" if plan.resident else "Fits"
+    if plan.missing_bytes:
+        verdict = f"Does not fit in memory, by {plan.missing_bytes / 1e9:.2f} GB. {verdict}"
     console.print(
-        f"Fits. Predicted at {plan.machines[plan.asker].name}: {plan.tokens_per_s:.1f} tok/s; first"
-        f" token after {plan.first_token_us / 1e6:.1f} s, with a prefill of {prompt_tokens} tokens."
+        f"{verdict}. Predicted at {plan.machines[plan.asker].name}: {plan.tokens_per_s:.1f} tok/s; "
+        f"first token after {plan.first_token_us / 1e6:.1f} s, with a prefill of {prompt_tokens} "
+        "tokens."
     )
     groups = plan.groups or [(span.device,) for span in plan.route]
     names = (" + ".join(plan.machines[device].name for device in group) for group in groups)
@@ -227,7 +233,7 @@ def _devices(plan: Forecast) -> Table:
 def _changes(plan: Forecast) -> Table:
     table = table_of("what would change", "with", "tok/s", "")
     for what, other in changes(plan):
-        if not other.fits:
+        if not other.runs:
             table.add_row(what, "", f"{other.missing_bytes / 1e9:.2f} GB still missing")
         else:
             gain = round(100 * (plan.token_us / other.token_us - 1)) if plan.token_us else 0

@@ -27,6 +27,8 @@ def headline(status: dict[str, Any]) -> str:
             f"\nfor want of memory {routes['narrow']} of them are held in fewer bits than stored: "
             "answers are worse"
         )
+    if (offload := engine["stats"].get("offload")) and offload["lots"]:
+        text += f"\nthis device reads experts from disk: {offloading(offload)}"
     if routes["missing_bytes"]:
         text += f"\n{routes['missing_bytes']:,} bytes of memory are missing in the swarm"
     if engine["trouble"]:
@@ -64,3 +66,16 @@ def _version(versions: dict[str, Any]) -> str:
         }[versions["progress"]]
         text += f"; version {versions['next']} {progress}"
     return text
+
+
+def offloading(offload: dict[str, Any]) -> str:
+    """Of `engine.stats.offload` in `/status`."""
+    sizes = offload["in_memory_bytes"] / 1e6, offload["expert_bytes"] / 1e6
+    told = "{:,.0f} of {:,.0f} MB of experts in memory".format(*sizes)
+    if offload["hit_rate"] is None:
+        return told
+    read_mb, wait_ms = offload["token_read_bytes"] / 1e6, offload["token_wait_us"] / 1000
+    return (
+        f"{told}, hit rate {offload['hit_rate']:.0%}, {read_mb:,.1f} MB read and "
+        f"{wait_ms:,.1f} ms of disk wait per token"
+    )

@@ -11,12 +11,13 @@ def name_of(member: dict[str, Any], members: list[dict[str, Any]]) -> str:
 
 
 def held_bytes(member: dict[str, Any], model: dict[str, Any] | None) -> int:
-    """Weights that a device holds."""
+    """Weights that a device holds in memory."""
     if not model or not member["serving"]:
         return 0
     narrow = member["narrow"]
     lots = narrow * model["narrow_lot_bytes"] + (member["serving"] - narrow) * model["lot_bytes"]
-    return int(model["trunk_bytes"] + lots)
+    held = int(model["trunk_bytes"] + lots)
+    return min(held, member["memory_budget_bytes"]) if member.get("offload_bytes") else held
 
 
 def celsius(member: dict[str, Any], status: dict[str, Any]) -> int:

@@ -31,7 +31,8 @@ def routes(status: Callable[[], Awaitable[Status]]) -> list[Route]:
 def exposition(status: Status) -> str:
     """Names end in their unit, and in `_total` if they only grow."""
     lines = []
-    for name, about, samples in (*_here(status), *_devices(status), *_links(status)):
+    families = *_here(status), *_offload(status), *_devices(status), *_links(status)
+    for name, about, samples in families:
         told = [(labels, value) for labels, value in samples if value is not None]
         if told:
             kind = "counter" if name.endswith("_total") else "gauge"
@@ -91,6 +92,21 @@ def _here(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "disk_free_bytes", "Room on the store's disk.", one(sensors["disk"]["free_bytes"])
     yield "weights_fetched_bytes_total", "From other devices.", one(weights["fetched_bytes"])
     yield "weights_sent_bytes_total", "To other devices.", one(weights["sent_bytes"])
+
+
+def _offload(status: Status) -> Iterator[tuple[str, str, Samples]]:
+    offload = status["engine"]["stats"].get("offload", {})
+    for name, about, value in (
+        ("experts", "Experts that this device serves from disk.", offload.get("lots")),
+        ("hits_total", "Offloaded experts that were in memory.", offload.get("hits")),
+        ("misses_total", "Offloaded experts that had to be read.", offload.get("misses")),
+        ("read_bytes_total", "Read from disk for forward passes.", offload.get("read_bytes")),
+        ("wait_seconds_total", "Forward passes waited for the disk.", offload.get("wait_s")),
+        ("hit_ratio", "Of the last generated tokens.", offload.get("hit_rate")),
+        ("token_read_bytes", "Read per generated token.", offload.get("token_read_bytes")),
+        ("token_wait_seconds", "Disk wait per generated token.", _s(offload.get("token_wait_us"))),
+    ):
+        yield f"offload_{name}", about, [({}, value)]
 
 
 def _kv_bytes(stats: Status) -> int | None:

@@ -52,13 +52,16 @@ function device(status, member, layers, links) {
   const here = member.status === "alive" || member.status === "suspect";
   const twin = !name || members.filter((other) => other.name === name).length > 1;
   const lots = model ? narrow * model.narrow_lot_bytes + (serving - narrow) * model.lot_bytes : 0;
+  const served = serving ? model.trunk_bytes + lots : 0;
   const own = node === me ? status.sensors.heat?.celsius : 0;
   return {
     node, here, mine: node === me, state: member.status, colour: colourOf(node),
     name: twin ? `${name} ${node.slice(0, 6)}`.trim() : name,
     layers: layers.flatMap(({ whole }, at) => (whole.includes(node) ? [at] : [])),
     partial: layers.flatMap(({ part }, at) => (part.includes(node) ? [at] : [])),
-    heldBytes: serving ? model.trunk_bytes + lots : 0,
+    heldBytes: member.offload_bytes ? Math.min(served, member.memory_budget_bytes) : served,
+    onDiskBytes: member.offload_bytes ? Math.max(0, served - member.memory_budget_bytes) : 0,
+    offload: node === me ? status.engine.stats?.offload : null,
     budgetBytes: member.memory_budget_bytes,
     load: member.cpu_load_percent,
     celsius: own || member.celsius || 0,

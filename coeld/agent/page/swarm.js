@@ -95,11 +95,17 @@ const trouble = ({ what, advice = "", command }) => [
 
 const STATES = { suspect: "does not answer", dead: "gone", left: "has left" };
 
+const diskTraffic = (offload) => (offload?.hit_rate == null ? [] : [
+  `${Math.round(100 * offload.hit_rate)} % hits`,
+  `${mb(offload.token_read_bytes)} MB read and ${Math.round(offload.token_wait_us / 1000)} ms of disk wait per token`,
+]);
+
 function device(one) {
-  const { layers, partial, heldBytes, budgetBytes, load, celsius, link } = one;
+  const { layers, partial, heldBytes, budgetBytes, onDiskBytes, offload, load, celsius, link } = one;
   const lines = [
     [layers.length && `layers ${ranges(layers)}`, partial.length && `parts of ${ranges(partial)}`],
     [`${mb(heldBytes)} of ${mb(budgetBytes)} MB`, `${load} % busy`, celsius && `${celsius} °C`],
+    [onDiskBytes && `${mb(onDiskBytes)} MB more on disk`, ...diskTraffic(offload)],
     link?.up === false ? ["link down"]
       : [link?.rtt_us && `${(link.rtt_us / 1000).toFixed(2)} ms away`, link?.mb_per_s && `${link.mb_per_s} MB/s`],
   ].map((parts) => parts.filter(Boolean).join(" · ")).filter(Boolean);

@@ -20,7 +20,7 @@ FILE_BYTES_MIN: Final = 1 << 20
 
 
 @contextmanager
-def open_uncached(path: Path) -> Iterator[int]:
+def open_uncached(path: Path | str) -> Iterator[int]:
     """A descriptor for reads in whole blocks that neither use nor fill the page cache, and that
     write no access time, as far as the file system and the file's owner allow. Raises OSError."""
     file, direct = _open(path, os.O_DIRECT | os.O_NOATIME)
@@ -34,7 +34,7 @@ def open_uncached(path: Path) -> Iterator[int]:
         os.close(file)
 
 
-def _open(path: Path, flags: int) -> tuple[int, bool]:
+def _open(path: Path | str, flags: int) -> tuple[int, bool]:
     try:
         return os.open(path, os.O_RDONLY | flags), bool(flags & os.O_DIRECT)
     except OSError as exc:

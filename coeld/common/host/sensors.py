@@ -61,6 +61,8 @@ class Sensors:
         self._store_dir, self._hours = store_dir, hours
         self.disk_mb_per_s = 0
         """Read from the store; 0: not known."""
+        self.offload_bytes = 0
+        """See Resources."""
         self._heat, self._gpus = HeatSensor(root), GpuSensor(root)
         self._load_percent = psutil.cpu_percent()
         self._room_bytes = float(read_memory(root).available_bytes)
@@ -89,6 +91,7 @@ class Sensors:
             memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,
+            offload_bytes=self.offload_bytes,
             celsius=min(200, max(0, heat.celsius or 0)),
         )
         self._shown = {

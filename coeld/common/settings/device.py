@@ -42,8 +42,12 @@ class Memory(Struct, frozen=True):
     while there is less memory. 0 = measure: what coeld has or could have (within the cgroup's
     limit, if it is lower) but for 1000, or a quarter on small devices, which is for key-value
     caches, buffers and everything else that runs here."""
+    offload: bool = True
+    """While the swarm lacks memory for the model, this device keeps its most used experts in memory
+    and reads the others from the store when they are chosen: answers are the same, but slower.
+    false = serve only what fits in memory."""
     narrow: bool = True
-    """While the swarm lacks memory for all 8-bit experts, it requantizes as many layers as it must
-    to 4 bits: answers get worse instead of being refused, and their usage and `coeld status` say
-    how many experts are affected. false = refuse instead; one device with the model that sets this
-    decides for all."""
+    """While the swarm lacks memory for all 8-bit experts, and its disks are too slow to offload
+    them, it requantizes as many layers as it must to 4 bits: answers get worse, and their usage and
+    `coeld status` say how many experts are affected. false = never requantize: offload however slow
+    that is, or else refuse; one device with the model that sets this decides for all."""

@@ -9,13 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from statistics import median
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import BadRequest
+from coeld.common.host.memory import given_bytes
+from coeld.common.host.memory import read_memory as host_memory
 from coeld.common.store.footprint import Part, footprint, token_bytes
 from coeld.common.store.manifest import Manifest, narrow_first
 from coeld.common.store.store import Store
@@ -26,6 +28,7 @@ from coeld.engine.distributed.rank import Rank
 from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.native import read_memory
+from coeld.engine.offload.offloader import UNLIMITED
 from coeld.engine.open_model import ALONE, OpenModel
 from coeld.engine.request import Request, Scoring
 from coeld.engine.scheduler import CHUNK_TOKENS
@@ -92,14 +95,20 @@ def open_two(
             raise BadRequest(f"--context: {manifest.name} goes to {manifest.shape.context_max}.")
     use_threads(threads)
     narrow = narrow_first(one)[: one.shape.layers * narrow_percent // 100]
-    return _open(store, one, kv_bits, narrow), _open(store, two, 16)
+    room, both = given_bytes(host_memory().available_bytes), one.weights_bytes + two.weights_bytes
+    budget = UNLIMITED if both <= room else room * one.weights_bytes // both
+    return _open(store, one, kv_bits, narrow, budget), _open(store, two, 16)
 
 
 def _open(
-    store: Store, manifest: Manifest, kv_bits: int, narrow: Collection[int] = ()
+    store: Store,
+    manifest: Manifest,
+    kv_bits: int,
+    narrow: Collection[int] = (),
+    budget_bytes: int = UNLIMITED,
 ) -> OpenModel:
     model = OpenModel(manifest, store, kv_bits=kv_bits)
-    model.hold_everything(narrow)
+    model.hold_everything(narrow, budget_bytes)
     return model
 
 
@@ -131,6 +140,8 @@ class Speed:
     """Between them for each token, which are left out."""
     streams: int = 1
     """Requests at once; the speeds are those of all together."""
+    offload: dict[str, Any] | None = None
+    """As in `/status`, if the experts exceed the memory."""
 
 
 def bench(
@@ -162,6 +173,9 @@ def bench(
     read = token_bytes(manifest, prompt_tokens + gen_tokens // 2) // devices
     give_memory_back()  # as after each answer
     resident = resident_bytes()
+    offload = model.offloader.status() if model.offloader.offloading else None
+    model.experts.drop(lots := model.experts.lots)  # the sweep needs memory, too
+    model.offloader.pool.discard(lots)
     memory = memory_mb_per_s(threads)
     return Speed(
         prompt_tokens=prompt_tokens,
@@ -180,6 +194,7 @@ def bench(
         devices=devices,
         exchanges=2 * manifest.shape.layers + 1 if devices > 1 else 0,
         streams=streams,
+        offload=offload,
     )
 
 

@@ -33,12 +33,13 @@ class Loader:
             job()
             self._working(False)
 
-    def load(self, lots: Sequence[Lot], narrow: bool, lazy: bool = False) -> None:
+    def load(self, lots: Sequence[Lot], narrow: bool) -> None:
         model, bad, why = self.model, frozenset(lots), "no model is open"
         try:
             if model is not None:
                 model.offloader.on_lost = self._lost
-                model.load(lots, narrow, lazy)
+                model.measure_memory()
+                model.load(lots, narrow, lazy=model.board.awaits(lots))
                 bad = frozenset()
                 self.verify(model.experts)
         except LotsDamaged as exc:
@@ -59,12 +60,6 @@ class Loader:
             self.model.offloader.pool.discard(lots)
             self.model.offloader.rebalance()
         self._say("dropped", lots=lots)
-
-    def budget(self, size: int) -> None:
-        """Bytes of weights beyond which experts are offloaded; 0: they never are."""
-        if self.model is not None:
-            self.model.offloader.budget_bytes = size
-            self.model.measure_memory()
 
     def _lost(self, lots: Sequence[Lot], why: str) -> None:
         self._say("load_failed", lots=lots, why=why)

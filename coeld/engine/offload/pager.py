@@ -22,8 +22,9 @@ from coeld.engine.native import structs
 from coeld.engine.offload.pool import ExpertPool
 from coeld.engine.offload.reader import Reader
 
-AHEAD_BYTES: Final = 48 << 20
-"""Read but not yet computed, at most; and at most a quarter of the pool."""
+AHEAD_BYTES: Final = 4 << 20, 48 << 20
+"""Of reads in flight, for one token and for the largest batch. They tend to complete together, so
+with fewer in flight more are computed while the disk works; but a prefill's waves take long."""
 
 
 @dataclass(slots=True)
@@ -48,8 +49,7 @@ class Pager:
         self._told.asking, self._told.wave = self._asking.ctypes.data, self._wave.ctypes.data
         self.address = ctypes.addressof(self._told)
         self._waves: Generator[list[int], None, None] | None = None
-        self._ahead_bytes = 0
-        """Of the reads in flight."""
+        self._ahead_bytes = self._ahead_bytes_max = 0
         self.traffic = Traffic()
         self.error: BaseException | None = None
         """Why the pass has failed."""
@@ -84,6 +84,8 @@ class Pager:
 
     def _layer(self, layer: int, rows: int) -> Generator[list[int], None, None]:
         shares = np.divide(self._asking[: self._parts], rows, dtype=np.float32)
+        least, most = AHEAD_BYTES
+        self._ahead_bytes_max = min(max(least, least * rows // 8), most, self._pool.room() // 4)
         wave, misses = self._pool.look_up(layer, shares)
         self.traffic.hits += len(wave)
         self.traffic.misses += len(misses)
@@ -100,12 +102,15 @@ class Pager:
 
     def _start_reads(self, unread: deque[tuple[Lot, list[int]]], force: bool) -> None:
         """`force`: at least one, even if the pool has no room for it."""
-        most = min(AHEAD_BYTES, self._pool.room() // 4) if unread else 0
-        while unread and (force or (self._ahead_bytes < most and not self._reader.full)):
+        while unread and (force or self._may_read_more()):
             if (buffers := self._pool.reserve(*unread[0], force)) is None:
                 return
             self._ahead_bytes += self._reader.start(unread.popleft()[0], buffers).memory_bytes
             force = False
+
+    def _may_read_more(self) -> bool:
+        few = len(self._reader.reads) < 2 or self._ahead_bytes < self._ahead_bytes_max
+        return few and not self._reader.full
 
     def _take_arrived(self) -> list[int]:
         parts = []

@@ -12,6 +12,7 @@ import threading
 import weakref
 from collections.abc import Sequence
 from functools import cache
+from itertools import chain
 from typing import Any, Final
 
 from coeld.engine.native import library
@@ -27,7 +28,7 @@ class Extents:
 
     def __init__(self, pairs: Sequence[tuple[int, int]]) -> None:
         self.pairs, self.bytes = pairs, sum(size for _offset, size in pairs)
-        self.array = (ctypes.c_int64 * 2 * len(pairs))(*pairs)
+        self.array = (ctypes.c_int64 * (2 * len(pairs)))(*chain(*pairs))
 
 
 class ReadQueue:
@@ -89,7 +90,8 @@ def _destroy(context: int) -> None:
 
 @cache
 def _native() -> Any:
-    native, number, pointer = ctypes.CDLL(library()), ctypes.c_int64, ctypes.c_void_p
+    native: Any = ctypes.CDLL(library())
+    number, pointer = ctypes.c_int64, ctypes.c_void_p
     for function, arguments in (
         (native.coeld_aio_setup, [number]),
         (native.coeld_aio_destroy, [number]),

@@ -56,6 +56,8 @@ class Reader:
         """`checksums`: by stripe; all readers of a model share them."""
         self._manifest, self._store = manifest, store
         self._layouts, self._checksums = layouts, checksums
+        self._folder = str(store.blob_path(manifest.head).parent)
+        """Joining paths with pathlib takes as long as submitting a read."""
         self._queue, self._tags = ReadQueue(), count()
         self.reads: dict[int, Read] = {}
         """That have not been handed back."""
@@ -75,7 +77,7 @@ class Reader:
             read.blob = new_buffer(whole_blocks(ref.bytes + 1))  # a longer file is damaged, too
             targets = [(read.blob, Extents([(0, len(read.blob))]))]
         self.failed_lot = lot
-        with open_uncached(self._store.blob_path(ref)) as file:
+        with open_uncached(f"{self._folder}/{ref.sha256}") as file:
             read.requests = sum(self._queue.submit(tag, file, *target) for target in targets)
         self.failed_lot = None
         return read

@@ -5,6 +5,9 @@ Times are whole nanoseconds. A megabyte per second is a byte per microsecond.
 **Weights.** A pass reads each weight that it uses once; with several rows the arithmetic may take
 longer (the roofline model: Williams, Waterman, Patterson, CACM 2009).
 
+**Offloaded experts** are read at the disk's speed when they miss the pool, which keeps the most
+popular ones. Hits are computed meanwhile.
+
 **A span**, whole layers at one device, costs its weights there, and for another asker one call: a
 round trip, work at both ends, and the rows there and back.
 
@@ -49,6 +52,9 @@ ROW_SPEED: Final = 8
 """Rows that one reading of a weight has time to compute, where nobody has measured it."""
 CHUNK_ROWS: Final = 128
 """Rows of a prompt that go through a layer together (request.PREFILL_CHUNK_TOKENS)."""
+OFFLOADED_CHUNK_ROWS: Final = 512
+"""The same where experts are offloaded, since each chunk reads them anew."""
+PERMILLE: Final = 1000
 DRAWS: Final = 256
 """Choices of experts, over all layers: their mean is off by about 1.5 %."""
 
@@ -71,6 +77,10 @@ class Device:
     crowd_percent: int = 100
     """How long it computes, beside the others on the cores of its machine, of what it takes alone:
     more than 100 where they have fewer cores than they use."""
+    disk_mb_per_s: int = 0
+    """0: it does not offload."""
+    resident_permille: int = PERMILLE
+    """Of the experts that it owns, the share in memory."""
 
     def read_ns(self, weight_bytes: int, rows: float = 1) -> int:
         """Nanoseconds for `rows` rows on these weights, each of which is read once."""
@@ -85,6 +95,29 @@ class Device:
     def work(self) -> int:
         """Its speed while the others compute, too."""
         return max(1, self.mb_per_s * 100 // self.crowd_percent)
+
+
+def miss_permille(demand: ModelDemand, resident_permille: int, rows: int = 1) -> int:
+    """Of the experts that a pass uses, the share that is not in a pool of the most popular ones.
+
+    With x of them on disk, Granite's router misses x² (3 + x) / 4 for one token. The more experts a
+    pass uses, the less popularity helps: a dense model or a long prompt misses x.
+    """
+    x, used = PERMILLE - resident_permille, min(demand.experts, rows * demand.used)
+    popular = x * x * (3 * PERMILLE + x) // (4 * PERMILLE**2)
+    return max(popular, PERMILLE - resident_permille * demand.experts // used)
+
+
+def experts_ns(
+    demand: ModelDemand, device: Device, weight_bytes: int, rows: int = 1, rows_each: float = 1
+) -> int:
+    """Computing experts of that size, and waiting for those that the disk has to read."""
+    computing_ns = device.read_ns(weight_bytes, rows_each)
+    if not device.disk_mb_per_s:
+        return computing_ns
+    missed = miss_permille(demand, device.resident_permille, rows)
+    reading_ns = weight_bytes * missed // device.disk_mb_per_s
+    return max(computing_ns, reading_ns + (computing_ns * missed // PERMILLE if rows == 1 else 0))
 
 
 class Link(NamedTuple):
@@ -152,6 +185,8 @@ class CostModel:
         self.rooms = [demand.lots_in(device.memory_bytes) for device in devices]
         """Lots that fit at each device."""
         self.works = tuple(device.work for device in devices)
+        offloading = any(device.disk_mb_per_s for device in devices)
+        self.chunk_rows = OFFLOADED_CHUNK_ROWS if offloading else CHUNK_ROWS
         cache_bytes = demand.kv_bytes_per_token * context_tokens // demand.layers
         self._attention_bytes = demand.attention_bytes + cache_bytes
 
@@ -161,10 +196,11 @@ class CostModel:
         """So many layers at a device that holds them."""
         demand, read_ns = self.demand, self.devices[device].read_ns
         chosen, rows_each = self._chosen(rows)
+        size = chosen * demand.expert_bytes
         return Cost(
             trunk=layers * read_ns(demand.trunk_bytes // demand.layers, rows),
             attention=layers * read_ns(self._attention_bytes, rows),
-            experts=layers * read_ns(chosen * demand.expert_bytes, rows_each),
+            experts=layers * experts_ns(demand, self.devices[device], size, rows, rows_each),
         )
 
     def reach_ns(self, asker: int, device: int, rows: int = 1) -> int:
@@ -182,7 +218,11 @@ class CostModel:
         """Attention and experts of some layers, which `members`, a bit for each, hold together."""
         demand, (chosen, rows_each) = self.demand, self._chosen(rows)
         shard_ns = self._beside_ns(self._attention_bytes // demand.shards, rows)
-        expert_ns = self._beside_ns(demand.expert_bytes // demand.stripes, rows_each)
+        size = demand.expert_bytes // demand.stripes
+        expert_ns = [
+            experts_ns(demand, d, size, rows, rows_each) * d.crowd_percent // 100
+            for d in self.devices
+        ]
 
         def busiest_ns(layer: int, lots: Sequence[int], each_ns: Sequence[int], deal: Deal) -> int:
             loads = _loads(tuple([held[layer][lot] & members for lot in lots]), self.works, deal)

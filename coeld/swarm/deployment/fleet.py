@@ -18,6 +18,7 @@ from coeld.common.facts import ModelDemand
 from coeld.common.records import OFFERED, MeasuredLink, Rates, Record
 from coeld.common.shares import SHARDS_MAX
 from coeld.swarm.deployment.cost import CUT_US, LAN, ROW_SPEED, Device, Link, Links, crowds_percent
+from coeld.swarm.deployment.offloading import with_offloading
 from coeld.swarm.deployment.placing import Facts, tie
 from coeld.swarm.deployment.widths import capacity, must_narrow, usable_bytes
 
@@ -53,7 +54,8 @@ def facts_of(
         for negative, _, record in sorted(rest)[: CONSIDERED_MAX - len(chosen)]
         if negative < -1
     ]
-    return dataclasses.replace(facts_among(demand, [*chosen, *askers], spans), copies=copies)
+    facts = facts_among(demand, [*chosen, *askers], spans)
+    return facts if facts.offloading else dataclasses.replace(facts, copies=copies)
 
 
 def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = True) -> Facts:
@@ -74,7 +76,13 @@ def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = Tr
         for record, room, crowd in zip(some, rooms, crowds, strict=True)
     )
     measured = all(record.can_step for record in some)
+    if offloading := with_offloading(demand, devices, [*map(_disk, some)], narrow):
+        devices, narrow = offloading, False
     return Facts(demand, devices, _links(some), spans=spans, narrow=narrow, measured=measured)
+
+
+def _disk(record: Record) -> tuple[int, int]:
+    return record.offload_bytes, max(1, record.offload_mb_per_s // SPARING**record.sparing)
 
 
 def _links(records: Sequence[Record]) -> Links:

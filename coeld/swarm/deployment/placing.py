@@ -74,6 +74,11 @@ class Facts:
     copies: int = 1
     """Of each lot, where memory allows."""
 
+    @property
+    def offloading(self) -> bool:
+        """Some devices have quotas in place of memory (coeld.swarm.deployment.offloading)."""
+        return any(device.disk_mb_per_s for device in self.devices)
+
     def measured_anew(self, before: "Facts") -> bool:
         """Has nothing changed since but what is measured of the same devices?"""
         return self._given() == before._given()

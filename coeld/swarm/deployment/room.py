@@ -3,11 +3,14 @@
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
+from msgspec.structs import replace
+
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, NodeId
 from coeld.common.records import Claim, Record
-from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.cost import CostModel, Device
 from coeld.swarm.deployment.fleet import considered
+from coeld.swarm.deployment.offloading import lots_max
 from coeld.swarm.deployment.placing import cache_bytes, whole_layers
 from coeld.swarm.deployment.widths import capacity, in_narrow, usable_bytes
 
@@ -17,10 +20,19 @@ class Room:
     of others, and the width of lots."""
 
     def __init__(
-        self, stored: ModelDemand, me: Record, records: Sequence[Record], narrow: bool
+        self,
+        stored: ModelDemand,
+        me: Record,
+        records: Sequence[Record],
+        narrow: bool,
+        quotas: Iterable[Device] = (),
     ) -> None:
         """`records`: of all devices with the model, this one too; `narrow`: the lots fit only if
-        some are held in fewer bits (coeld.swarm.deployment.widths)."""
+        some are held in fewer bits (coeld.swarm.deployment.widths). `quotas`: count in place of the
+        budgets (coeld.swarm.deployment.offloading)."""
+        on_disk = lots_max(stored, me.memory_budget_bytes - stored.trunk_bytes, me.offload_bytes)
+        if rooms := {d.node: d.memory_bytes for d in quotas if d.disk_mb_per_s}:
+            me, *records = (_with_room(stored, record, rooms) for record in (me, *records))
         self.stored, self.me, self.records, self.narrow = stored, me, records, narrow
         self.demand = in_narrow(stored) if narrow else stored
         """With lots as small as they may have to be."""
@@ -30,6 +42,11 @@ class Room:
         usable = usable_bytes(me.memory_budget_bytes, stored)
         self.capacity_bytes = self.beside_trunk_bytes if narrow else usable
         """For lots; in whole ones while all have one size."""
+        servable = 0 if narrow else on_disk * stored.lot_bytes
+        self.keep_bytes = max(self.capacity_bytes, servable)
+        """Of lots that may stay until others serve them: the engine offloads what does not fit."""
+        self.wide_bytes = max(self.beside_trunk_bytes, servable)
+        """Of lots that may be won before some have to be requantized."""
 
     def claimable(self, most: int, whole: bool) -> int:
         """How many lots to claim, `most` at most.
@@ -98,3 +115,9 @@ class Room:
         """How many lots fit at each device that is considered."""
         counted = considered(self.stored, self.records)
         return [capacity(record.memory_budget_bytes, self.demand) for record in counted]
+
+
+def _with_room(demand: ModelDemand, record: Record, rooms: Mapping[NodeId, int]) -> Record:
+    if record.origin not in rooms:
+        return record
+    return replace(record, memory_budget_bytes=demand.trunk_bytes + rooms[record.origin])

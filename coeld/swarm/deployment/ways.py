@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from coeld.common.ids import Lot
 from coeld.common.routes import Span
 from coeld.common.shares import GROUP_MAX, SHARDS_MAX
-from coeld.swarm.deployment.cost import CHUNK_ROWS, Cost, CostModel, Held, added
+from coeld.swarm.deployment.cost import Cost, CostModel, Held, added
 from coeld.swarm.deployment.routing import shortest, spans_of
 
 PROMPT_ROWS: Final = 1
@@ -207,8 +207,8 @@ class Ways:
 
     def price_ns(self, way: Way) -> int:
         """A token and its part of a prompt."""
-        chunk_ns = sum(map(sum, self.stages(way, CHUNK_ROWS)))
-        return sum(self.token(way)) + chunk_ns * PROMPT_ROWS // CHUNK_ROWS
+        chunk_ns = sum(map(sum, self.stages(way, self.model.chunk_rows)))
+        return sum(self.token(way)) + chunk_ns * PROMPT_ROWS // self.model.chunk_rows
 
     def token(self, way: Way) -> Cost:
         return added([*self.stages(way, 1), self.model.head(way.asker, self.sharing(way))])
@@ -229,8 +229,10 @@ class Ways:
                 found[span.device] += sum(cost)
             return found
 
-        full, rest = divmod(rows, CHUNK_ROWS)
-        first, *further = [busy_ns(CHUNK_ROWS)] * full + ([busy_ns(rest)] if rest else [])
+        full, rest = divmod(rows, self.model.chunk_rows)
+        first, *further = [busy_ns(self.model.chunk_rows)] * full + (
+            [busy_ns(rest)] if rest else []
+        )
         return sum(first) + sum(map(max, further))
 
     def stages(self, way: Way, rows: int) -> list[Cost]:

@@ -103,6 +103,8 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
         told["cpu_load_percent"] = fresh.cpu_load_percent
     if abs(fresh.celsius - me.celsius) > HEAT_POINTS:
         told["celsius"] = min(max(0, fresh.celsius), 200)
+    told["offload_mb_per_s"] = stepped(me.offload_mb_per_s, fresh.disk_mb_per_s)
+    told["offload_bytes"] = fresh.offload_bytes if fresh.disk_mb_per_s else 0
     return told | {"sparing": fresh.sparing, "disk_mb_per_s": fresh.disk_mb_per_s}
 
 

@@ -40,6 +40,8 @@ def _safety(world: World, device: Device, effect: Effect) -> None:
         )
         loaded = sum(demand.size(lot, effect.narrow) for lot in lots)
         used = demand.trunk_bytes + bytes_of(world, device) + loaded
+        if device.spec.offload_bytes and not effect.narrow:
+            used = demand.trunk_bytes + len(held | lots) * demand.carried_bytes
         assert used <= device.spec.budget_bytes, f"{device.id} loads {used} bytes"
     if isinstance(effect, SwapRoutes):
         before = device.table
@@ -196,7 +198,8 @@ def at_rest(world: World) -> None:
         lot: sorted(nodes) for lot, nodes in truth.items()
     }, "routes differ from what is in memory"
     total = len(world.demand.lots())
-    short = 0 if fits_narrow(world) else max(0, total - sum(rooms(world)))
+    offloading = any(table and table.offloading for table in tables)
+    short = 0 if offloading or fits_narrow(world) else max(0, total - sum(rooms(world)))
     assert missing_bytes == short * world.demand.lot_bytes, f"missing {missing_bytes}"
     experts = world.demand.experts  # what does not fit is held as far as layers are whole
     held = sum(room // experts * experts for room in rooms(world)) if short else total

@@ -1,9 +1,9 @@
 """Simulated devices and the network between them: the truth that views are compared with. Pure."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
-from coeld.common.facts import ModelDemand
+from coeld.common.facts import ModelDemand, Resources
 from coeld.common.ids import Lot, NodeId
 from coeld.common.routes import RouteTable
 from coeld.swarm.node import Node
@@ -42,6 +42,13 @@ class Spec:
     disk_mb_per_s: int = 200
     engine: bool = True
     """False: a member of the swarm that runs no model."""
+    offload_bytes: int = 0
+    """Of its disk, if it may offload experts."""
+
+    def resources(self) -> Resources:
+        found = Resources(self.budget_bytes, self.budget_bytes, 5, self.kernel_mb_per_s)
+        speed = self.disk_mb_per_s if self.offload_bytes else 0
+        return replace(found, disk_mb_per_s=speed, offload_bytes=self.offload_bytes)
 
 
 @dataclass(slots=True)

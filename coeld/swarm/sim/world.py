@@ -15,7 +15,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from coeld.common.facts import ModelDemand, Resources
+from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash, NodeId
 from coeld.common.records import Delta, Message, encode
 from coeld.swarm.events import (
@@ -103,8 +103,7 @@ class World:
         for listener in list(self._listeners[device.id]):  # their shells come back to its broker
             self.after(LINK_S, self._listen, device.id, listener)
         spec = device.spec
-        resources = Resources(spec.budget_bytes, spec.budget_bytes, 5, spec.kernel_mb_per_s)
-        self.feed(device, ResourcesSampled(resources))
+        self.feed(device, ResourcesSampled(spec.resources()))
         if spec.engine:
             self.after(ENGINE_S, self.start_engine, device, device.life)
 

@@ -147,9 +147,10 @@ class Migration:
         self._narrow -= known
 
     def failed(self, lots: Iterable[Lot], now: float, why: str = "") -> float:
-        """These lots did not load; returns the longest time until they are tried again, 0 if none
-        was being read."""
-        known, longest = self._known(lots, self._loading | self._changing), 0.0
+        """These lots did not load, or were offloaded and could not be read; returns the longest
+        time until they are tried again, 0 if none was here."""
+        known, longest = self._known(lots, self._loading | self._serving), 0.0
+        self._serving -= known - self._changing
         for lot in known:
             times = self._failures.get(lot, (0, 0.0))[0]
             wait_s = min(RETRY_MAX_S, RETRY_S * 2**times)

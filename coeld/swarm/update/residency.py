@@ -56,7 +56,7 @@ Models = Mapping[str, Installed]
 
 
 def least_bytes(demand: ModelDemand) -> int:
-    """The least memory in the swarm with which a model's lots can be served."""
+    """The least memory in the swarm with which a model's lots can be served from memory."""
     return demand.layers * demand.experts * (demand.narrow_lot_bytes or demand.lot_bytes)
 
 
@@ -68,6 +68,8 @@ def sized(demand: ModelDemand) -> Installed:
         trunk_bytes=demand.trunk_bytes,
         lots_bytes=demand.layers * demand.experts * demand.lot_bytes,
         least_bytes=least_bytes(demand),
+        offloaded_bytes=demand.layers * demand.experts * demand.carried_bytes
+        + demand.pool_bytes_min,
         slack_bytes=demand.lot_bytes + demand.reserve_bytes,
     )
 
@@ -75,6 +77,8 @@ def sized(demand: ModelDemand) -> Installed:
 def missing_bytes(model: Installed, records: Collection[Record]) -> int:
     """Memory that the swarm lacks for this model, even if no other is open."""
     needed = model.lots_bytes if any(r.stays_wide for r in records) else model.least_bytes
+    if any(record.offload_bytes for record in records):
+        needed = min(needed, model.offloaded_bytes)
     room = sum(max(0, record.memory_budget_bytes - model.trunk_bytes) for record in records)
     return max(0, needed - room)
 

@@ -60,6 +60,8 @@ class Switchover:
         winners: Mapping[Lot, NodeId],
         missing_bytes: int,
         find_way: Callable[[Sequence[Span[NodeId]]], Way] = lambda _: ((), None),
+        budget_bytes: int = 0,
+        offloading: bool = False,
     ) -> RouteTable | None:
         """The new table if it differs from the one in use, by content or epoch.
 
@@ -72,7 +74,8 @@ class Switchover:
         epoch = self._agreed(fingerprint, demand, records)
         self.fingerprint = fingerprint
         route, group = find_way(common.spans)
-        return self._swap(replace(common, epoch=epoch, owners=owners, route=route, group=group))
+        own = replace(common, budget_bytes=budget_bytes, offloading=offloading)
+        return self._swap(replace(own, epoch=epoch, owners=owners, route=route, group=group))
 
     def agree(self, demand: ModelDemand, records: Sequence[Record]) -> RouteTable | None:
         """The cheaper question when only the epochs of others changed: the table with theirs."""

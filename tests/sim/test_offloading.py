@@ -1,0 +1,116 @@
+"""Models that exceed the swarm's memory: who reads experts from disk, and when nobody does."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from coeld.swarm.deployment.widths import NARROW_S
+from coeld.swarm.events import LoadFailed, ResourcesSampled
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.sim import checkers
+from coeld.swarm.sim.device import Spec
+from coeld.swarm.sim.world import MODEL
+from tests.harness.seeds import seeds
+from tests.harness.simulated import World
+
+DEMAND = replace(
+    MODEL, layers=12, top_k=2, narrow_lot_bytes=200_000, attention_bytes=200_000, hidden=256
+).carrying()
+LAYER = DEMAND.experts * DEMAND.lot_bytes
+SSD, SD_CARD = 2000, 8
+
+
+def spec(layers: float, disk: int = SSD, disk_bytes: int = 10**9) -> Spec:
+    """With memory for so many layers."""
+    return Spec(DEMAND.trunk_bytes + int(layers * LAYER), 4000, disk, offload_bytes=disk_bytes)
+
+
+def settled(seed: int, specs: list[Spec], config: NodeConfig | None = None) -> World:
+    world = World(seed, specs, DEMAND, config=config)
+    checkers.watch(world)
+    world.start_all()
+    world.run(15)
+    checkers.at_rest(world)
+    return world
+
+
+def layers(world: World) -> list[float]:
+    return [len(device.serving) / DEMAND.experts for device in world.up()]
+
+
+def offloading(world: World) -> bool:
+    (found,) = {device.table.offloading for device in world.up()}
+    return found
+
+
+def test_one_device_serves_a_model_of_four_times_its_memory() -> None:
+    world = settled(0, [spec(3)])
+    assert (layers(world), offloading(world)) == ([12], True)
+    assert world.device(0).table.budget_bytes == spec(3).budget_bytes
+
+
+def test_equal_devices_offload_equally_and_a_fast_disk_takes_the_excess() -> None:
+    assert layers(settled(0, [spec(2)] * 3)) == [4, 4, 4]
+    assert layers(settled(0, [spec(2.1, SD_CARD), spec(2.1), spec(2.1, SSD, 0)])) == [2, 8, 2]
+
+
+def test_a_small_disk_bounds_the_share() -> None:
+    small = DEMAND.trunk_bytes + 6 * LAYER
+    assert layers(settled(0, [spec(2, SSD, small), spec(2, SD_CARD)])) == [5, 7]
+
+
+@pytest.mark.parametrize(
+    ("disk", "narrow", "offloads"),
+    [(SSD, True, True), (SD_CARD, True, False), (SD_CARD, False, True)],
+)
+def test_experts_are_requantized_only_where_the_disk_is_too_slow(disk, narrow, offloads) -> None:
+    world = settled(0, [spec(4.5, disk)] * 2, NodeConfig(narrow=narrow))
+    assert offloading(world) == offloads
+    assert any(device.narrow for device in world.up()) != offloads
+
+
+def test_memory_that_does_not_hold_even_the_attention_is_missing() -> None:
+    assert settled(0, [spec(0.5)]).device(0).table.missing_bytes > 0
+
+
+@pytest.mark.parametrize("seed", seeds(range(4)))
+def test_survivors_take_over_without_waiting_and_hand_back_without_a_gap(seed: int) -> None:
+    world = settled(seed, [spec(4.5)] * 3)
+    assert not offloading(world)
+    lost = Random(seed).sample(world.up(), 2)
+    for device in lost:
+        world.crash(device)
+        world.run_until(lambda: checkers.covered(world), 1.5 + NARROW_S / 2)
+        world.run(5)
+        checkers.at_rest(world)
+        assert offloading(world), f"{seed=}"
+    (survivor,) = world.up()
+    for device in lost:
+        world.start(device)
+        for _ in range(150):
+            world.run(0.1)
+            served = {lot for each in world.up() for lot in each.serving}
+            assert len(served) == len(survivor.table.owners) == len(DEMAND.lots()), f"{seed=}"
+    checkers.at_rest(world)
+    assert (offloading(world), layers(world)) == (False, [4, 4, 4]), f"{seed=}"
+
+
+def test_a_device_whose_memory_shrinks_gives_up_no_lot_that_only_it_serves() -> None:
+    world = settled(0, [spec(12.5)])
+    device = world.device(0)
+    device.spec, loaded = spec(5), device.lots_loaded
+    world.feed(device, ResourcesSampled(device.spec.resources()))
+    world.run(10)
+    assert (layers(world), device.lots_loaded, device.narrow) == ([12], loaded, set())
+    assert device.table.budget_bytes == spec(5).budget_bytes
+
+
+def test_a_lot_that_could_not_be_read_is_loaded_again() -> None:
+    world = settled(0, [spec(3)])
+    device, lot = world.device(0), DEMAND.lots()[5]
+    device.serving.remove(lot)
+    world.feed(device, LoadFailed((lot,), "damaged"))
+    world.run(0.5)
+    assert not device.table.owners_of(lot)
+    world.run_until(lambda: checkers.covered(world), 3)
