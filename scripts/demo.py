@@ -75,6 +75,7 @@ class Device:
     model: str = MODEL
     narrow: bool = False
     """Hold layers in fewer bits where memory is short: the text then differs."""
+    offload: bool = True
     key: swarm_key.SwarmKey | None = None
     """Encrypts the swarm, as `coeld invite` and `coeld join` do."""
 
@@ -103,6 +104,7 @@ store_dir = "{os.environ["COELD_STORE"]}"
 [memory]
 budget_mb = {budget_mb}
 narrow = {json.dumps(self.narrow)}
+offload = {json.dumps(self.offload)}
 [engine]
 threads = {threads}
 [model]

@@ -132,6 +132,7 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     share: Annotated[int, Meta(ge=1, le=GROUP_MAX)] | None = None
     share_tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)] | None = None
     """Of `coeld bench --share 1/N` with N = `share`; counts instead of `kernel_mb_per_s`."""
+    offload: bool = True
     link: Text = "ethernet"
     asks: bool = True
 
@@ -199,6 +200,7 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         measured=profile.measured or None not in (some.kernel_mb_per_s, some.row_mb_per_s),
         disk_mb_per_s=round(some.disk_mb_per_s or profile.disk_mb_per_s),
         disk_measured=some.disk_mb_per_s is not None,
+        offload_bytes=UNKNOWN_DISK_BYTES * some.offload,
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,
         ethernet=profile.ethernet,

@@ -15,6 +15,7 @@ import msgspec
 from coeld.common.errors import StartError
 from coeld.common.host.cgroups import usable_cores
 from coeld.common.host.child import environment
+from coeld.common.host.disk import read_mb_per_s
 from coeld.common.host.memory import given_bytes, read_memory
 from coeld.common.host.places import places
 from coeld.common.settings.config import Config
@@ -39,7 +40,14 @@ def this_machine(config: Config) -> Machine:
         link="ethernet",
         asks=True,
         measured=kernels is not None,
+        disk_mb_per_s=_disk_mb_per_s(config) if config.memory.offload else 0,
     )
+
+
+def _disk_mb_per_s(config: Config) -> int:
+    with suppress(StartError):
+        return read_mb_per_s(places(config).store_dir)
+    return 0
 
 
 def _kernels(config: Config) -> Kernels | None:

@@ -73,6 +73,7 @@ def _fit(demand: ModelDemand | int, machines: Sequence[Machine], narrow: bool) -
     return {
         "fits": not missing,
         "missing_bytes": missing,
+        "offloading": False,
         "requantized": False,
         "tokens_per_s": None,
     }

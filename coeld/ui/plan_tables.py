@@ -159,7 +159,7 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
         )
     verdict = "Runs with experts on disk" if plan.resident else "Fits"
     if plan.missing_bytes:
-        verdict = f"Does not fit in memory, by {plan.missing_bytes / 1e9:.2f} GB. {verdict}"
+        verdict = f"{plan.missing_bytes / 1e9:.2f} GB of memory are missing. {verdict}"
     console.print(
         f"{verdict}. Predicted at {plan.machines[plan.asker].name}: {plan.tokens_per_s:.1f} tok/s; "
         f"first token after {plan.first_token_us / 1e6:.1f} s, with a prefill of {prompt_tokens} "

@@ -108,7 +108,8 @@ def _warn_if_too_large(source: ModelSource, status: Status | None) -> None:
     if source.entry and source.entry.installed_bytes > memory:
         _say(
             f"{source.label} has {size_text(source.entry.installed_bytes)} of weights, and only "
-            f"{size_text(memory)} of memory is available: `coeld model list` shows what fits"
+            f"{size_text(memory)} of memory is available: experts will be read from disk, which is "
+            "slower. `coeld model list` shows what fits"
         )
 
 

@@ -35,7 +35,7 @@ def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_ba
     layer_bytes = manifest.shape.experts * manifest.demand().lot_bytes
     # Three devices hold 36 layers of 30, two 24: they lack the room of 6.
     budget_mb = (manifest.demand().trunk_bytes + int(12.2 * layer_bytes)) // 10**6 + 1
-    devices = [Device(n, tmp_path / f"d{n}", narrow=True) for n in (1, 2, 3)]
+    devices = [Device(n, tmp_path / f"d{n}", narrow=True, offload=False) for n in (1, 2, 3)]
     ports = demo.free_ports(3)
     for device, port in zip(devices, ports, strict=True):
         device.configure(port, ports[0], budget_mb, threads=1)

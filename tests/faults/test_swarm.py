@@ -28,14 +28,18 @@ COLD_START_S_MAX = 10.0
 
 @contextmanager
 def swarm(
-    folder: Path, budgets_mb: list[int], brokers: str = "", seems_slow: int = 0
+    folder: Path,
+    budgets_mb: list[int],
+    brokers: str = "",
+    seems_slow: int = 0,
+    offload: bool = True,
 ) -> Iterator[list[Device]]:
     """Devices with these budgets, configured and started; stopped in the end. One may seem slow by
     its number: it was measured while others computed. Then layers may get narrow, too."""
     devices = [Device(n + 1, folder / f"d{n + 1}") for n in range(len(budgets_mb))]
     ports = demo.free_ports(len(devices))
     for device, port, budget_mb in zip(devices, ports, budgets_mb, strict=True):
-        device.narrow = seems_slow > 0
+        device.narrow, device.offload = seems_slow > 0, offload
         device.configure(port, ports[0], budget_mb, threads=1)
         if device.number == seems_slow:
             slow_down(device.folder / "state" / "calibration.json")
@@ -192,7 +196,7 @@ def test_a_swarm_that_became_too_small_says_what_is_missing_and_recovers(tmp_pat
     manifest = store.manifest(REAL_MODEL)
     experts = manifest.weights_bytes - manifest.demand().trunk_bytes
     half = int((manifest.demand().trunk_bytes + experts * 0.6) / 1e6)
-    with swarm(tmp_path, [half, half]) as devices:
+    with swarm(tmp_path, [half, half], offload=False) as devices:
         demo.wait_settled(devices, 2, time.monotonic())
         assert ask(devices[0])[0] == 200
         devices[1].kill()
@@ -207,7 +211,7 @@ def test_a_swarm_that_became_too_small_says_what_is_missing_and_recovers(tmp_pat
 
 @pytest.mark.slow
 def test_one_device_that_is_too_small_for_the_model(tmp_path, third) -> None:
-    with swarm(tmp_path, [third]) as (device,):
+    with swarm(tmp_path, [third], offload=False) as (device,):
         status, body = poll(lambda: device.status() and (got := ask(device))[0] == 503 and got)
         body = poll(lambda: (got := ask(device)[1]["error"]).get("missing_bytes") and got)
         assert "bytes of memory are missing" in body["message"]

@@ -322,7 +322,7 @@ def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> No
     layer = demand.experts * demand.lot_bytes
     assert demand.narrow_lot_bytes == known.demand(4).lot_bytes
     cache = demand.kv_bytes_per_token * 64
-    (machine,) = read_fleet(PI5)
+    machine = replace(read_fleet(PI5)[0], offload_bytes=0)
     room = demand.trunk_bytes + cache + int(3.7 * layer)
     tight = (replace(machine, budget_bytes=room),)
     plan = forecast(demand, tight, Usage(16, 64))
@@ -337,10 +337,21 @@ def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> No
     fleet = tmp_path / "fleet.toml"
     mb = -(-room // 10**6)
     assert mb * 10**6 < room + 0.3 * layer, "else all of it fits"
-    fleet.write_text(f'[[device]]\nprofile = "{PI5}"\nbudget_mb = {mb}\n')
+    fleet.write_text(f'[[device]]\nprofile = "{PI5}"\nbudget_mb = {mb}\noffload = false\n')
     words = ["plan", "--model", str(path), "--devices", str(fleet), "--bits", "8"]
     assert main([*words, "--context-tokens", "64"]) == 0
     assert "Fits with 8 of 32 experts in 4 bits" in capsys.readouterr().out
+
+
+def test_a_model_beyond_the_memory_runs_from_disk_and_faster_with_an_ssd_or_a_device() -> None:
+    demand = shape("Qwen3-30B-A3B").quantized_demand("Q4_0")
+    plan = forecast(demand, read_fleet(PI5), Usage())
+    assert (plan.fits, plan.runs, limit(plan)) == (False, True, "the disk")
+    assert plan.memories[0].weights == plan.machines[0].budget_bytes
+    assert sum(part.us for part in plan.parts) == pytest.approx(plan.token_us, abs=5)
+    speeds = {what: other.tokens_per_s / plan.tokens_per_s for what, other in changes(plan)}
+    assert 5 < speeds["an SSD of 800 MB/s in each device"] < 10
+    assert speeds[f"one more {PI5}"] > 4
 
 
 def test_a_shape_needs_what_the_imported_model_does(real_store) -> None:

@@ -1,0 +1,111 @@
+"""Real daemons with less memory than their model, and what may happen to them."""
+
+import os
+import subprocess
+import time
+from contextlib import closing
+
+import demo
+import pytest
+from demo import COELD, UnixConnection
+
+from coeld.common.store.store import Store
+from tests.conftest import REAL_MODEL
+from tests.faults.test_swarm import answer, poll, swarm
+from tests.harness.importing import linked
+from tests.netlab import cgroups
+
+pytestmark = [pytest.mark.model, pytest.mark.swarm]
+THIRD_MB = 66
+"""Three such devices hold the model, two do not."""
+
+
+@pytest.fixture(autouse=True)
+def store(real_store: Store, monkeypatch) -> Store:
+    monkeypatch.setenv("COELD_STORE", str(real_store.root))
+    return real_store
+
+
+def offload(device: demo.Device) -> dict:
+    return poll(device.status)["engine"]["stats"]["offload"]
+
+
+def settled(devices: list[demo.Device]) -> list[demo.Device]:
+    demo.wait_settled(devices, len(devices), time.monotonic())
+    return devices
+
+
+def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None:
+    with swarm(tmp_path, [100]) as (device,):
+        settled([device])
+        assert "blue" in answer(device, tokens=24)[0]
+        assert 0.1 < offload(device)["hit_rate"] < 0.9
+        assert device.status()["engine"]["stats"]["weights_bytes"] <= 100e6
+        said = subprocess.check_output([COELD, "status", "--socket", device.socket], text=True)
+        assert "ms of disk wait per token" in " ".join(said.split())
+        with closing(UnixConnection(device.socket)) as connection:
+            connection.request("GET", "/metrics")
+            assert b"\ncoeld_offload_hit_ratio 0." in connection.getresponse().read()
+
+
+@pytest.mark.slow
+def test_two_of_three_devices_are_killed_and_the_text_is_the_same(tmp_path) -> None:
+    with swarm(tmp_path, [THIRD_MB] * 3) as devices:
+        asker, *victims = settled(devices)
+        expected = answer(asker)[0]
+        assert not offload(asker)["lots"]
+        for victim in victims:
+            assert answer(asker, 15, victim.kill)[0] == expected
+        assert offload(asker)["lots"] == asker.status()["node"]["routes"]["total"]
+
+
+@pytest.mark.slow
+def test_a_damaged_expert_is_fetched_again_and_the_answer_goes_on(tmp_path, store, monkeypatch):
+    own = [linked(store, tmp_path / f"store{n}") for n in range(2)]
+    devices, ports = [demo.Device(n + 1, tmp_path / f"d{n}") for n in range(2)], demo.free_ports(2)
+    for device, port, each in zip(devices, ports, own, strict=True):
+        monkeypatch.setenv("COELD_STORE", str(each.root))
+        device.configure(port, ports[0], 45, threads=1)
+        device.start()
+    try:
+        asker, _other = settled(devices)
+        expected, manifest = answer(asker, tokens=40)[0], store.manifest(REAL_MODEL)
+        layer = asker.status()["node"]["owners"][asker.status()["node"]["me"]][0][0]
+        for ref in (refs := manifest.experts[layer]):
+            own[0].blob_path(ref).unlink()
+            own[0].blob_path(ref).write_bytes(bytes(ref.bytes))
+        assert answer(asker, tokens=40)[0] == expected
+        assert asker.status()["weights"]["fetched_bytes"] > 0
+        assert any(map(own[0].read, refs))
+        assert asker.status()["engine"]["restarts"] == 0
+    finally:
+        demo.stop(devices)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="control groups need root")
+def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monkeypatch) -> None:
+    group = cgroups.Group(cgroups.lab_name(), cgroups.places())
+    enter = ["sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', group.memory, COELD]
+    monkeypatch.setattr(demo.Device, "command", lambda _self, *words: [*enter, *words])
+    device, (port,) = demo.Device(1, tmp_path, model=demo.GRANITE), demo.free_ports(1)
+    device.configure(port, port, 0, threads=2)
+    try:
+        device.start()
+        settled([device])
+        expected = ask_granite(device)
+        for limit_mb in range(1650, 1000, -100):  # below what is used, the kernel kills at once
+            group.limit(0, limit_mb * 10**6)
+            poll(lambda mb=limit_mb: offload(device)["in_memory_bytes"] < (mb - 330) * 1e6)
+        assert ask_granite(device) == expected
+        group.limit(0, 0)
+        poll(lambda: not offload(device)["lots"])
+        assert ask_granite(device) == expected
+        assert (group.oom_kills(), device.status()["engine"]["restarts"]) == (0, 0)
+    finally:
+        demo.stop([device])
+        group.remove()
+
+
+def ask_granite(device: demo.Device) -> str:
+    return demo.ask(device, "Name the largest planet.").text
