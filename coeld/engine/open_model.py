@@ -62,6 +62,7 @@ class OpenModel:
         """engine.kv_cache_mb."""
         self.experts = ExpertSet(manifest, store, self.is_answering)
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
+        self.offloader.measure = self.measure_memory
         me = self.peers.introduction.node
         self.partners = Partners(me, shape.layers, shape.experts, self.board, self._failed)
         self.local = Local(

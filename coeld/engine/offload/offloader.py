@@ -34,6 +34,8 @@ HANDOVER_STEPS: Final = 16
 """In which resident experts are copied into the pool; each needs its memory twice."""
 MARGIN_BYTES: Final = 64_000_000
 """Of measured memory, before offloaded experts become resident again."""
+MEASURED_S: Final = 0.25
+"""The pool grows faster than the engine otherwise measures memory."""
 GAIN: Final = 1 / 32
 """Of the moving averages per token."""
 UNLIMITED: Final = 1 << 62
@@ -54,6 +56,9 @@ class Offloader:
         """For all weights of the model on this device; 0: never offload."""
         self.on_lost: Callable[[Sequence[Lot], str], None] = lambda _lots, _why: None
         """Told of lots that were dropped because they could not be read."""
+        self.measure: Callable[[], None] = lambda: None
+        """Measures the memory, and calls `limit`."""
+        self._measured_s = float("-inf")
         self.trouble = ""
         """Why that last happened, until they are loaded again."""
         self.offloading = False
@@ -73,7 +78,7 @@ class Offloader:
 
     def limit(self, shared_bytes: int) -> int:
         """Experts and KV cache have so much memory together. Returns the part of the former."""
-        self._shared_bytes = shared_bytes
+        self._shared_bytes, self._measured_s = shared_bytes, time.monotonic()
         self.rebalance()
         owned = self._experts.held.expert_bytes
         return min(owned, shared_bytes // 2) if self.offloading else owned
@@ -110,6 +115,7 @@ class Offloader:
     def paging(self, decoded: int) -> Iterator[int]:
         """The address of a Pager for one pass, which generates so many tokens; 0: it is a prefill.
         Raises DiskFailed."""
+        self._refresh()
         with self._reading() as reader:
             pager = Pager(self._manifest, self.pool, reader)
             try:
@@ -154,6 +160,10 @@ class Offloader:
     def _pool_room(self) -> int:
         room = min(self._expert_budget(), self._shared_bytes - self._kv_bytes())
         return max(0, room - self._experts.resident_bytes)
+
+    def _refresh(self) -> None:
+        if time.monotonic() - self._measured_s > MEASURED_S:
+            self.measure()
 
     def _count(self, traffic: Traffic, decoded: int) -> None:
         gain = GAIN if self.per_token.hits + self.per_token.misses else 1
@@ -208,6 +218,7 @@ class Offloader:
 
     def _step(self) -> bool:
         """False: there is nothing left to do."""
+        self._refresh()
         if self.offloading and (resident := self._experts.evictable):
             self._hand_over(resident)
         elif time.monotonic() - self._missed_s < YIELD_S:
