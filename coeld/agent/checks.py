@@ -4,6 +4,10 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from coeld.engine.gpu.speeds import TROUBLES, GpuStatus
+
 PRESSED_PERCENT: Final = 10
 """From here on the budget shrinks as well (coeld.swarm.perception.telling)."""
 DISK_FREE_MIN: Final = 200_000_000
@@ -21,7 +25,7 @@ class Check(NamedTuple):
 def checks(status: dict[str, Any]) -> Iterator[Check]:
     """In the order in which things depend on each other."""
     yield from _engine(status["engine"], status["weights"]["fetching"])
-    yield from machine(status["sensors"])
+    yield from machine(status["sensors"], status["engine"].get("gpu"))
     yield from pause(status)
     yield from network(status)
     for one in status["bus"]["older"]:
@@ -44,8 +48,8 @@ def _engine(engine: dict[str, Any], fetching: str) -> Iterator[Check]:
         yield Check("kernels", "slower ones are used", warning)
 
 
-def machine(sensors: dict[str, Any]) -> Iterator[Check]:
-    """Memory, heat, battery and disk, where this machine has them."""
+def machine(sensors: dict[str, Any], gpu: dict[str, Any] | None = None) -> Iterator[Check]:
+    """Memory, heat, battery, disk and GPU, where this machine has them. `gpu`: the engine's."""
     memory, battery, disk = sensors["memory"], sensors["battery"], sensors["disk"]
     found = f"{memory['available_bytes'] / 1e6:,.0f} of {memory['total_bytes'] / 1e6:,.0f} MB free"
     advice = ""
@@ -67,8 +71,16 @@ def machine(sensors: dict[str, Any]) -> Iterator[Check]:
         advice = "The service cannot write to its store or fetch weights. Run: "
         advice += "sudo coeld service install"
     yield Check("disk", f"{disk['free_bytes'] / 1e9:,.1f} GB free{speed}", advice)
-    for gpu in sensors["gpus"]:
-        yield Check("gpu", f"{gpu['name']}: not used, coeld computes on the CPU")
+    yield from _gpu(
+        [each["name"] for each in sensors["gpus"]], msgspec.convert(gpu or {}, GpuStatus)
+    )
+
+
+def _gpu(names: list[str], gpu: GpuStatus) -> Iterator[Check]:
+    if names or gpu.state != "off":
+        found = ": ".join(filter(None, (", ".join(names), gpu.describe())))
+        advice = 'The CPU computes instead. See docs/gpu.md, or set engine.gpu = "off".'
+        yield Check("gpu", found, advice if gpu.state in TROUBLES else "")
 
 
 def _heat(heat: dict[str, Any]) -> Iterator[Check]:

@@ -94,7 +94,14 @@ class EngineClient:
             return UNKNOWN
         routed = any(slot.model and slot.model.top_k for slot in self.slots)
         kernels = self.kernels
-        return Speeds(*kernels.speeds(routed), kernels.cut_us, kernels.clock_mhz)
+        speeds = kernels.speeds(routed)
+        offers = (slot.gpu.offer(*speeds) for slot in self.slots if slot.gpu.state == "active")
+        return Speeds(*speeds, kernels.cut_us, kernels.clock_mhz, next(offers, None))
+
+    @property
+    def gpu_shared_bytes(self) -> int:
+        """Of the CPU's memory, in copies of weights that a GPU gives up when it is needed."""
+        return sum(slot.gpu.resident_bytes for slot in self.slots if not slot.gpu.dedicated_bytes)
 
     @property
     def pid(self) -> int | None:

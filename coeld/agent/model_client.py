@@ -26,6 +26,7 @@ from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash
 from coeld.common.routes import RouteTable
 from coeld.common.store.store import Store
+from coeld.engine.gpu.speeds import TROUBLES, GpuStatus
 from coeld.swarm.events import (
     Drained,
     EngineStarted,
@@ -88,6 +89,7 @@ class ModelClient(EngineRequests):
         self.serves: tuple[str, int] | None = None
         """Name and context length of the model that requests are for: the open one, or the one
         whose next version is being opened."""
+        self.gpu = GpuStatus()
 
     @property
     def trouble(self) -> str:
@@ -174,6 +176,7 @@ class ModelClient(EngineRequests):
 
     def engine_gone(self, error: EngineGone) -> None:
         self.model = self.serves = self._address = None
+        self.gpu = GpuStatus()
         self._fail_all(error)
         self._why = Starting("the engine died and is being restarted")
 
@@ -188,6 +191,11 @@ class ModelClient(EngineRequests):
                 log.warning("graphs cannot be built, the present ones go on: %s", event["why"])
             case "opened":
                 self._opened(event)
+            case "gpu":
+                before, self.gpu = self.gpu, msgspec.convert(event["status"], GpuStatus)
+                if self.gpu.state not in (before.state, "off"):
+                    level = logging.WARNING if self.gpu.state in TROUBLES else logging.INFO
+                    log.log(level, "the GPU is %s", self.gpu.describe())
             case "failed":
                 self._why = NoModel(str(event["message"]))
                 if self.trouble != self._complaint:

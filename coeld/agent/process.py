@@ -19,6 +19,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
+import msgspec
 import psutil
 import uvloop
 from msgspec import structs
@@ -251,7 +252,8 @@ class Agent:
         self._inbox.put_nowait(event)
 
     def _resources(self) -> ResourcesSampled:
-        sample = self._sensors.sample(self._engine.speeds, self._engine.pid)
+        engine = self._engine
+        sample = self._sensors.sample(engine.speeds, engine.pid, engine.gpu_shared_bytes)
         away = self._pause.lasts or self._stop.is_set() or self._anew.is_set()
         return ResourcesSampled(replace(sample, sparing=sample.sparing or away))
 
@@ -395,6 +397,7 @@ class Agent:
                 "restarts": self._engine.restarts,
                 "context_tokens": (shown.serves or ("", 0))[1],
                 "kernels": self._engine.kernels.table() if self._engine.kernels else {},
+                "gpu": msgspec.to_builtins(shown.gpu),
                 "links": [link._asdict() for link in self._engine.links],
                 "token": self._token(stats.get("token_us", 0)),
                 "stats": stats,

@@ -179,6 +179,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     stalls: list[float]
     wire: dict[str, Any]
     narrow: dict[str, Any]
+    gpu: bool = False
+    """A GPU of any device has computed a part of it."""
 
 
 Said = Admitted | Progress | Text | Reasoning | CallBegun | Arguments | Done

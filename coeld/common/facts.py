@@ -6,7 +6,9 @@ Plain frozen values without behaviour beyond checks. Units are in the names.
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
 
 from coeld.common.ids import Lot, ModelHash
 
@@ -15,6 +17,24 @@ def buffer_bytes(hidden: int) -> int:
     """What an engine needs beside weights and KV cache: activations and all-reduce buffers of the
     largest batch (80 bytes a value), tokenizing, and growth between two readings of memory."""
     return 64_000_000 + 80 * 512 * hidden
+
+
+Speed = Annotated[int, Meta(ge=1, lt=1 << 40)]
+
+
+class GpuOffer(NamedTuple):
+    """A GPU that is in use. Its speeds are in the units of `Resources`."""
+
+    memory_bytes: Annotated[int, Meta(ge=0, lt=1 << 53)]
+    """Of its own, for copies of weights; 0: it shares the CPU's."""
+    mb_per_s: Speed
+    row_mb_per_s: Speed
+    """Both with weights that it keeps."""
+    streamed_row_mb_per_s: Speed
+    """With weights that are uploaded for each batch."""
+
+    def slowed(self, pace: float) -> "GpuOffer":
+        return GpuOffer(self.memory_bytes, *(max(1, round(each * pace)) for each in self[1:]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +56,7 @@ class Resources:
     """0..100: of the last minute, in which everything that could run waited for memory."""
     sparing: bool = False
     """It runs on a battery that is low."""
+    gpu: GpuOffer | None = field(default=None, kw_only=True)
     celsius: int = 0
     """Of the hottest place that is measured; 0: not known."""
     disk_mb_per_s: int = 0

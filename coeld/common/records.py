@@ -40,7 +40,7 @@ from coeld.common.demand import (
 from coeld.common.demand import VERSION_MAX as VERSION_MAX
 from coeld.common.demand import Release as Release
 from coeld.common.errors import FrameError
-from coeld.common.facts import UNSHARED, CoreShare
+from coeld.common.facts import UNSHARED, CoreShare, GpuOffer
 from coeld.common.ids import Lot, NodeId
 from coeld.common.lot_sets import LOTS_PER_RECORD_MAX, Expert, Layer, Which, pack, unpack
 from coeld.common.routes import LAYERS_MAX
@@ -255,6 +255,7 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """What its store may hold, if it reads experts from there on demand; else 0."""
     offload_mb_per_s: Counter = 0
     """`disk_mb_per_s` in steps."""
+    gpu: GpuOffer | None = None
 
     @property
     def slots(self) -> "tuple[Record, ...]":
@@ -295,7 +296,7 @@ PER_MODEL: Final = (
 EMPTY_SLOT: Final = Record(NodeId("0" * 16), 0, 0)
 SPEEDS: Final = "kernel_mb_per_s", "row_mb_per_s", "cut_us"
 _WISHES: Final = "sparing", "asked", "stays_wide", "offload_bytes", "offload_mb_per_s"
-OFFERED: Final = "memory_budget_bytes", *SPEEDS, "cores", "links", "probed", *_WISHES
+OFFERED: Final = "memory_budget_bytes", *SPEEDS, "gpu", "cores", "links", "probed", *_WISHES
 """Fields that placements are made of: the rest changes more often."""
 
 _ROWS: Final[dict[str, Any]] = {

@@ -235,6 +235,7 @@ class Answer:
             decode_split=_split(request.decode_usage),
             stalls=[round(stall_s, 3) for stall_s in request.stalls_s],
             wire=_wire(request),
+            gpu=request.prefill_usage.gpu_passes + request.decode_usage.gpu_passes > 0,
             narrow={
                 "experts": max(self._narrow, self._teller.narrow),
                 "of": self._teller.experts,

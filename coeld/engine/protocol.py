@@ -30,6 +30,7 @@ Engine to agent (`ev`):
     failed      {model, type, message}                        could not open it
     loaded      {lots}          dropped {lots}
     load_failed {lots, why}
+    gpu         {status}        a coeld.engine.gpu.speeds.GpuStatus, when it has changed
     admitted, progress, token, done    {id, …}                the fields of what
     coeld.common.asking.Said
                                                               has by that name. done:
@@ -103,6 +104,8 @@ class EngineOptions:
     kv_cache_mb: int = 0
     prefix_cache_disk_mb: int = 0
     speculation: str = "ngram"
+    gpu: str = "off"
+    gpu_memory_mb: int = 0
     calibration: Path
     """The file where speeds that were measured are remembered; the prefix cache lies beside it."""
     credentials: str = ""

@@ -33,6 +33,7 @@ from coeld.engine.distributed.link_monitor import Watch
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import Trust
 from coeld.engine.embeddings import Embedder
+from coeld.engine.gpu.speeds import GpuStatus
 from coeld.engine.jobs import Job, detokenize, embedding_inputs, tokenize
 from coeld.engine.memory.budget import context_of
 from coeld.engine.memory.disk_cache import DiskCache
@@ -83,6 +84,7 @@ class Slot:
         self._tell_use_s: float | None = None
         """When that is to be told; None: there is nothing."""
         self._disk: DiskCache | None = None
+        self._gpu_told = GpuStatus()
         self._requests: dict[str, threading.Event] = {}
         """Of those that are not over: what is set when they are cancelled."""
         self._jobs: queue.Queue[Callable[[], None] | None] = queue.Queue()
@@ -215,10 +217,21 @@ class Slot:
         model.kv_setting_bytes = options.kv_cache_mb * 1_000_000
         model.measure_memory()
         identity = f"{manifest.hash} {NUMERICS} {self._shared.calibration.kernels.name}"
+        if options.gpu != "off":
+            model.use_gpu("on" if options.gpu == "on" else "auto", options.gpu_memory_mb * 10**6)
+            self._tell_gpu(model)
+        if model.gpu.status.state == "active":
+            identity += " gpu"
+            model.runner.gpu.calls += bool(options.prefix_cache_disk_mb)  # of earlier starts
         folder = options.calibration.with_name("prefix-cache")
         disk = DiskCache(folder, options.prefix_cache_disk_mb * 1_000_000, identity)
         model.kv.disk = self._disk = disk if options.prefix_cache_disk_mb else None
         disk.trim()
+
+    def _tell_gpu(self, model: OpenModel) -> None:
+        if (status := model.gpu.status) != self._gpu_told:
+            self._gpu_told = status
+            self._say("gpu", status=msgspec.to_builtins(status))
 
     def _say_opened(self, model: OpenModel) -> None:
         self._say(
@@ -235,6 +248,8 @@ class Slot:
         self.model.scheduler.fail_all(NoModel("Another model is being opened: ask again."))
         self._tell_use()
         self.model.peers.close()
+        self.model.gpu.close()
+        self._tell_gpu(self.model)
         self.model.offloader.close()
         closed = self.model.manifest.hash
         self.model = self._disk = self._loader.model = None
@@ -328,6 +343,7 @@ class Slot:
         if (model := self.model) is not None:
             model.kv.expire()
             model.measure_memory()
+            self._tell_gpu(model)
             if others_kv_bytes and not model.kv.pinned_bytes():
                 model.kv.trim(others_kv_bytes)
         if (disk := self._disk) is not None:

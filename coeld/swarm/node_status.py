@@ -75,6 +75,7 @@ def _member(
     here = status <= Status.SUSPECT  # of who is gone the last record is history
     return {name: getattr(known, name) for name in AS_TOLD} | {
         "node": node,
+        "gpu": known.gpu and known.gpu._asdict(),
         "status": status.name.lower(),
         "suspicions": suspicions,
         "incarnation": incarnation,

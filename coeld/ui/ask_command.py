@@ -169,6 +169,8 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
     if wire.get("rows_bytes", 0) < wire.get("float32_bytes", 0):
         share = wire["rows_bytes"] / wire["float32_bytes"]
         words.append(f"activations at {share:.0%} of their size for {wire['kl_estimate']:.3f} nats")
+    if ours.get("gpu"):
+        words.append("with a GPU")
     narrow = ours.get("narrow", {})
     if narrow.get("experts"):
         words.append(f"{narrow['experts']} of {narrow['of']} experts in {narrow['bits']} bits")

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import coeld
 from coeld.agent.checks import Check, checks, is_alone, machine
@@ -83,6 +83,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     yield Check("daemon", f"answers on {socket}")
     yield from _swap(status["engine"]["pid"])
     yield from checks(status)
+    if status["engine"].get("gpu", {}).get("state") == "off":
+        yield from _suggest_gpu(config, status["sensors"])
     if is_alone(status):
         yield from _firewall(status.get("network", {}).get("host", config.network.host))
 
@@ -155,7 +157,18 @@ def _machine(config: Config, store: Store) -> Iterator[Check]:
     """Without a daemon that has looked."""
     sensors = Sensors(config.memory.budget_mb, config.device.battery_percent, store.root)
     sensors.sample()
-    yield from machine(sensors.status())
+    yield from machine(status := sensors.status())
+    yield from _suggest_gpu(config, status)
+
+
+def _suggest_gpu(config: Config, sensors: dict[str, Any]) -> Iterator[Check]:
+    """Nothing is wrong without it, so this is no advice that fails the check."""
+    if sensors["gpus"] and config.engine.gpu == "off":
+        yield Check(
+            "suggestion",
+            "the GPU may read prompts faster, though answers then differ slightly: pip install "
+            "'coeld[gpu]', and set engine.gpu = \"auto\"",
+        )
 
 
 def _swap(engine_pid: int | None) -> Iterator[Check]:

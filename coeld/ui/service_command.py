@@ -1,6 +1,7 @@
 """`coeld service`: a device that starts with this machine, and again whenever it ends.
 
-The Debian package brings the same units and needs this command only to apply `device.store_dir`.
+The Debian package brings the same units and needs this command only to apply `device.store_dir`
+and `engine.gpu`.
 """
 
 import argparse
@@ -27,13 +28,14 @@ GROUP: Final = UNITS / "coeld.socket.d/group.conf"
 PROGRAM: Final = Path("/usr/local/bin/coeld")
 COMPLETION: Final = Path("/usr/local/share/bash-completion/completions/coeld")
 STORE: Final = UNITS / "coeld.service.d/coeld-store.conf"
+GPU: Final = STORE.with_name("coeld-gpu.conf")
 CONFIG: Final = Path("/etc/coeld/agent.toml")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     install = commands.add_parser(
-        "install", help="set it up and start it; again after an upgrade or a new store_dir"
+        "install", help="set it up and start it; again after an upgrade, a new store_dir or gpu"
     )
     install.set_defaults(run=_install)
     remove = commands.add_parser("remove", help="stop it and take it away")
@@ -46,6 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _install(_: argparse.Namespace) -> int:
     _check("install")
     _run("systemd-sysusers", str(resources.files("coeld") / "systemd/coeld.conf"))
+    _install_gpu()
     _install_store()
     if not PACKAGED.exists():
         _install_files()
@@ -56,6 +59,14 @@ def _install(_: argparse.Namespace) -> int:
     print("coeld runs, and starts with this machine. Install a model, if it has none:")
     print("sudo coeld model add granite-3.1-1b-a400m")
     return 0
+
+
+def _install_gpu() -> None:
+    GPU.unlink(missing_ok=True)
+    if CONFIG.exists() and load(CONFIG).engine.gpu != "off":
+        GPU.parent.mkdir(exist_ok=True)
+        GPU.write_text(sandbox.gpu_drop_in(), "utf-8")
+        print("The service may use the GPU.")
 
 
 def _install_store() -> None:
@@ -95,7 +106,7 @@ def _remove(arguments: argparse.Namespace) -> int:
     _check("remove")
     if installed := [name for name in NAMES if (UNITS / name).exists()]:
         _run("systemctl", "disable", "--quiet", "--now", *installed)
-    for path in (*(UNITS / name for name in NAMES), COMPLETION):
+    for path in (*(UNITS / name for name in NAMES), COMPLETION, GPU):
         path.unlink(missing_ok=True)
     external = STORE.exists()
     _remove_store_drop_in()

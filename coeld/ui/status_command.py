@@ -64,7 +64,8 @@ def older(status: dict[str, Any]) -> str:
 
 def this_device(status: dict[str, Any]) -> str:
     """What its sensors and kernels say, in a line: only what this machine has."""
-    parts = [f"{check.name} {check.found}" for check in machine(status["sensors"])]
+    found = machine(status["sensors"], status["engine"].get("gpu"))
+    parts = [f"{check.name} {check.found}" for check in found]
     kernels = status["engine"]["kernels"]
     parts += [
         f"{kind} kernels {kernels[kind]['1']['gb_per_s']:.1f} GB/s"

@@ -262,7 +262,7 @@ def test_granite_with_some_layers_on_the_gpu_predicts_what_the_cpu_does(granite_
     model, reference = opened(manifest, granite_store), opened(manifest, granite_store)
     tokens = model.text.encode(Path(__file__).with_name("text.txt").read_text())
     with closing(model.gpu):
-        force_gpu(model, layers=2)
+        force_gpu(model, layers=3)
         found = compare(model, reference, tokens, 48, 1, lambda *_: None)
-        assert (model.gpu.status.failures, model.runner.gpu.calls) == (0, 6)
+        assert (model.gpu.status.failures, model.runner.gpu.calls) == (0, 9)
     assert 0 < found.kl <= 0.005

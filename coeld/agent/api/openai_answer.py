@@ -197,6 +197,7 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "wire": last.wire,
             "narrow": last.narrow,
             "repeats": any(done.repeats for done in answers),
+            "gpu": any(done.gpu for done in answers),
             **omissions(*answers),
         },
     }

@@ -1,6 +1,7 @@
-"""Adapts the service's systemd sandbox to this machine: a store on another disk, and a Python that
-needs executable stacks."""
+"""Adapts the service's systemd sandbox to this machine: a store on another disk, a GPU, and a
+Python that needs executable stacks."""
 
+import grp
 import os
 import pwd
 import subprocess
@@ -56,6 +57,14 @@ def store_drop_in(store: Path) -> str:
     if str(store).startswith(HIDDEN):
         lines += ["ProtectHome=tmpfs", f"BindPaths={path}"]
     return "\n".join(lines) + "\n"
+
+
+def gpu_drop_in() -> str:
+    """Unit settings that let the service open GPUs, and their drivers compile shaders."""
+    groups = sorted({"render", "video"} & {group.gr_name for group in grp.getgrall()})
+    lines = ["# Written by `coeld service install` from engine.gpu.", "[Service]"]
+    lines += ["PrivateDevices=no", "ProtectClock=no", "MemoryDenyWriteExecute=no"]
+    return "\n".join([*lines, *(f"SupplementaryGroups={group}" for group in groups)]) + "\n"
 
 
 def prepare_store(store: Path) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
-from coeld.common.facts import Resources
+from coeld.common.facts import GpuOffer, Resources
 from coeld.common.host.battery import read_battery, spares
 from coeld.common.host.clock import Heat, HeatSensor, strained
 from coeld.common.host.disk import blocked_for_service
@@ -40,6 +40,7 @@ class Speeds(NamedTuple):
     cut_us: int = 0
     clock_mhz: int = 0
     """What the processor was allowed meanwhile."""
+    gpu: GpuOffer | None = None
 
 
 UNKNOWN: Final = Speeds()
@@ -70,14 +71,17 @@ class Sensors:
         self._eased_samples = 0
         self._shown: dict[str, Any] = {}
 
-    def sample(self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None) -> Resources:
-        """One measurement; `engine_pid`: whose memory counts as ours to use."""
+    def sample(
+        self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None, gpu_bytes: int = 0
+    ) -> Resources:
+        """One measurement. The memory of `engine_pid` counts as ours to use, and so do the
+        `gpu_bytes` of it that a GPU has borrowed."""
         memory, heat, battery = read_memory(self._root), self._heat.read(), read_battery(self._root)
-        held = anonymous_bytes(engine_pid, self._root) if engine_pid else 0
+        held = gpu_bytes + (anonymous_bytes(engine_pid, self._root) if engine_pid else 0)
         self._room_bytes += SMOOTHING * (memory.available_bytes + held - self._room_bytes)
         self._load_percent += SMOOTHING * (psutil.cpu_percent() - self._load_percent)
         self._sparing = spares(battery, self._battery_least_percent, self._sparing)
-        kernel, row, cut_us, measured_mhz = speeds
+        kernel, row, cut_us, measured_mhz, gpu = speeds
         pace = heat.clock_mhz / measured_mhz if 0 < heat.clock_mhz < measured_mhz else 1.0
         if eased := self._eases(heat):
             pace = min(pace, EASED_PACE)
@@ -88,6 +92,7 @@ class Sensors:
             kernel_mb_per_s=round(kernel * pace),
             row_mb_per_s=round(row * pace),
             cut_us=round(cut_us / pace),
+            gpu=gpu and gpu.slowed(pace),
             memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,

@@ -34,6 +34,13 @@ class Engine(Struct, frozen=True):
     speculation: Literal["ngram", "off"] = "ngram"
     """With "ngram", verify several tokens in one pass where an answer repeats its prompt or itself,
     while that is faster. The text is the same."""
+    gpu: Literal["off", "auto", "on"] = "off"
+    """Compute experts and other large matrices on a GPU (pip install 'coeld[gpu]'): with "auto"
+    where that was measured to be faster, with "on" always. Answers then differ slightly from the
+    CPU's."""
+    gpu_memory_mb: Megabytes = 0
+    """Megabytes (10^6 bytes) of each open model's weights that the GPU may keep. 0 = as many as
+    there is free memory for. The others are uploaded for each large batch."""
     call_deadline_ms: Annotated[int, Meta(ge=50, le=60_000)] = 1000
     """Milliseconds another device may be silent before an answer goes on without it. A device that
     computes for longer answers pings meanwhile. Shorter notices a dead device sooner."""

@@ -159,7 +159,8 @@ class Accelerator:
             reserve = DEDICATED_RESERVE_BYTES
         spare = (memory.available_bytes if free is None else free) - reserve
         limit = int(max(0, min(executor.residency.bytes + spare, self._cap_bytes)))
-        executor.residency.limit_bytes, self._dedicated_bytes = limit, 0 if free is None else limit
+        executor.residency.limit_bytes = limit
+        self._dedicated_bytes = 0 if free is None else max(1, limit)
         self._short = executor.residency.bytes > 0 and spare < -reserve / 2
 
     def _maintain(self) -> None:

@@ -5,8 +5,18 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
+from coeld.common.facts import GpuOffer
+
 Kind = Literal["experts", "linear"]
 State = Literal["off", "unavailable", "declined", "active", "failed", "restarting"]
+TROUBLES: Final = "unavailable", "failed"
+WORDS: Final[dict[State, str]] = {
+    "off": "not used",
+    "unavailable": "not available",
+    "declined": "not used",
+    "failed": "left out after a failure",
+    "restarting": "being restarted",
+}
 GAIN_MIN: Final = 1.2
 """The GPU is used where the CPU takes at least this many times as long."""
 
@@ -98,3 +108,17 @@ class GpuStatus(Struct, frozen=True):
     """Over the CPU, of the experts: with resident weights, and in prefill with uploaded ones."""
     failures: int = 0
     traffic: Traffic | None = None
+
+    def offer(self, mb_per_s: int, row_mb_per_s: int) -> GpuOffer:
+        """For the swarm, given the speeds of the CPU's kernels."""
+        rows = (row_mb_per_s * each for each in (self.prefill_speedup, self.streamed_speedup))
+        speeds = (max(1, round(each)) for each in (mb_per_s * self.decode_speedup, *rows))
+        return GpuOffer(self.dedicated_bytes, *speeds)
+
+    def describe(self) -> str:
+        if self.state != "active":
+            return ": ".join(filter(None, (WORDS[self.state], self.reason)))
+        return (
+            f"in use through {self.provider}, at {self.prefill_speedup:.2g} × the CPU's speed in "
+            f"prefill and {self.decode_speedup:.2g} × in decode"
+        )

@@ -45,7 +45,7 @@ WEBGPU: Final = {
 NO_PLUGIN: Final = "no execution provider is installed: pip install 'coeld[gpu]'"
 NO_DRIVER: Final = (
     "WebGPU finds no GPU: install the Vulkan loader (libvulkan1) and the GPU's Vulkan driver, and "
-    "give this user access to /dev/dri"
+    "let this user open the GPU; for the service: sudo coeld service install"
 )
 
 

@@ -29,7 +29,7 @@ from itertools import permutations
 from random import Random
 from typing import Final, NamedTuple
 
-from coeld.common.facts import CoreShare, ModelDemand
+from coeld.common.facts import CoreShare, GpuOffer, ModelDemand
 from coeld.common.ids import NodeId
 from coeld.common.shares import balanced, carriers, dealt
 
@@ -289,6 +289,24 @@ class CostModel:
     def _beside_ns(self, weight_bytes: int, rows: float) -> list[int]:
         """At each device, while the others compute, too."""
         return [d.read_ns(weight_bytes, rows) * d.crowd_percent // 100 for d in self.devices]
+
+
+def gpu_speeds(
+    demand: ModelDemand, gpu: GpuOffer, budget_bytes: int, cpu_mb_per_s: int
+) -> tuple[int, int]:
+    """`Device.mb_per_s` and `row_mb_per_s` of a device with a GPU, if it holds all that it can.
+
+    The GPU keeps copies, so its memory adds speed and no room. Where it shares the CPU's memory,
+    they have what the weights leave of the budget. Other weights are decoded by the CPU.
+    """
+    held = max(1, min(budget_bytes, demand.layers * demand.experts * demand.lot_bytes))
+    kept = max(0, min(held, gpu.memory_bytes or budget_bytes - held))
+
+    def mean(fast: int, slow: int) -> int:
+        return held * fast * slow // (kept * slow + (held - kept) * fast)
+
+    slow = max(1, min(cpu_mb_per_s, gpu.mb_per_s))
+    return mean(gpu.mb_per_s, slow), mean(gpu.row_mb_per_s, gpu.streamed_row_mb_per_s)
 
 
 def crowds_percent(cores: Sequence[CoreShare]) -> list[int]:

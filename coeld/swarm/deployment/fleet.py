@@ -17,7 +17,16 @@ import msgspec
 from coeld.common.facts import ModelDemand
 from coeld.common.records import OFFERED, MeasuredLink, Rates, Record
 from coeld.common.shares import SHARDS_MAX
-from coeld.swarm.deployment.cost import CUT_US, LAN, ROW_SPEED, Device, Link, Links, crowds_percent
+from coeld.swarm.deployment.cost import (
+    CUT_US,
+    LAN,
+    ROW_SPEED,
+    Device,
+    Link,
+    Links,
+    crowds_percent,
+    gpu_speeds,
+)
 from coeld.swarm.deployment.offloading import with_offloading
 from coeld.swarm.deployment.placing import Facts, tie
 from coeld.swarm.deployment.widths import capacity, must_narrow, usable_bytes
@@ -68,7 +77,7 @@ def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = Tr
         Device(
             record.origin,
             room if narrow else usable_bytes(record.memory_budget_bytes, demand),
-            *_speeds(record),
+            *_speeds(demand, record),
             weight=weight(record.asked.rates),
             cut_us=record.cut_us or CUT_US,
             crowd_percent=crowd,
@@ -119,14 +128,14 @@ def considered(demand: ModelDemand, records: Iterable[Record]) -> list[Record]:
     it slower: with its room whole layers might fit where parts did, and be placed at it. Until
     then all room counts, however slow: a slow layer answers later, a narrow one answers worse.
     """
-    ranked = sorted(records, key=lambda r: (-_speeds(r)[0], -tie(r.origin, 0), r.origin))
+    ranked = sorted(records, key=lambda r: (-_speeds(demand, r)[0], -tie(r.origin, 0), r.origin))
     lots, rooms = demand.layers * demand.experts, 0
     chosen: list[Record] = []
     for record in ranked[:CONSIDERED_MAX]:
         may_share = record.can_step and not record.spans_off and len(chosen) < SHARDS_MAX
         if rooms >= ENOUGH * lots and len(chosen) >= ENOUGH and not may_share:
             continue
-        if rooms >= lots and UNNEEDED * _speeds(record)[0] < _speeds(chosen[-1])[0]:
+        if rooms >= lots and UNNEEDED * _speeds(demand, record)[0] < _speeds(demand, chosen[-1])[0]:
             break
         chosen.append(record)
         rooms += capacity(record.memory_budget_bytes, demand)
@@ -147,10 +156,13 @@ def weight(rates: Rates) -> int:
     return min(WEIGHT_MAX, 1 + tokens // STRANGER)
 
 
-def _speeds(record: Record) -> tuple[int, int]:
+def _speeds(demand: ModelDemand, record: Record) -> tuple[int, int]:
     """In decode, and with many rows (0: unknown), at the price of a device's energy."""
     price = SPARING if record.sparing else 1
-    return record.kernel_mb_per_s // price, record.row_mb_per_s // price
+    decode, rows = record.kernel_mb_per_s, record.row_mb_per_s
+    if record.gpu:
+        decode, rows = gpu_speeds(demand, record.gpu, record.memory_budget_bytes, decode)
+    return decode // price, rows // price
 
 
 def trunk_complaint(demand: ModelDemand | None, budget_bytes: int) -> str:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from coeld.common.facts import Resources
+from coeld.common.facts import GpuOffer, Resources
 from coeld.common.ids import ModelHash, NodeId
 from coeld.common.records import (
     LINKS_MAX,
@@ -97,6 +97,7 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
     told: dict[str, Any] = {
         name: stepped(getattr(me, name), getattr(fresh, name)) for name in SPEEDS
     }
+    told["gpu"] = fresh.gpu and GpuOffer(*map(stepped, me.gpu or (0, 0, 0, 0), fresh.gpu))
     if moved(me.memory_budget_bytes, budget_bytes, *BUDGET_BAND):
         told["memory_budget_bytes"] = budget_bytes
     if abs(fresh.cpu_load_percent - me.cpu_load_percent) > LOAD_POINTS:

@@ -1,0 +1,65 @@
+"""A real daemon with `engine.gpu` set: on SwiftShader, and without any driver."""
+
+import sys
+from unittest.mock import patch
+
+import psutil
+import pytest
+
+from tests.fakes.agents import Device, running, serving
+from tests.harness import swiftshader
+
+pytestmark = [pytest.mark.swarm, pytest.mark.slow]
+DAEMON = sys.executable, "-m", "coeld", "up", "--config"
+
+
+def daemon(tmp_path, store, mode: str) -> Device:
+    engine = {"gpu": mode, "threads": 1}
+    return Device(tmp_path / "d", store.root, memory={"budget_mb": 100}, engine=engine)
+
+
+def answer(device: Device) -> tuple[str, bool]:
+    """Its text, and whether its usage names a GPU."""
+    ask = {"prompt": "the", "max_tokens": 3, "temperature": 0, "cache_prompt": False}
+    code, reply = device.request("POST", "/v1/completions", {"model": "tiny", **ask})
+    assert code == 200, reply
+    return reply["choices"][0]["text"], reply["usage"]["x_coeld"]["gpu"]
+
+
+def offer(status):
+    return status["node"]["members"][0]["gpu"]
+
+
+def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
+    device = daemon(tmp_path, tiny_store, "on")
+    with (
+        patch.dict("os.environ", swiftshader.environment(tmp_path)),
+        running(device, command=DAEMON),
+    ):
+        status = device.wait(lambda status: serving(status) and offer(status))
+        assert offer(status)["mb_per_s"] < status["node"]["members"][0]["kernel_mb_per_s"]
+        text, on_gpu = answer(device)
+        assert on_gpu
+        device.wait(lambda status: status["engine"]["gpu"]["resident_bytes"])
+        (worker,) = psutil.Process(status["engine"]["pid"]).children()
+        worker.kill()
+        assert answer(device) == (text, False)
+        status = device.wait(lambda status: not offer(status))
+        assert (status["engine"]["gpu"]["state"], status["engine"]["restarts"]) == ("failed", 0)
+        assert "the GPU is left out after a failure" in device.log
+        device.wait(offer)
+        children = device.children()
+        code, took_s = device.stop()
+        assert (code, took_s < 2, len(children)) == (0, True, 2)
+        _gone, left = psutil.wait_procs(children, 2)
+        assert all(each.status() == psutil.STATUS_ZOMBIE for each in left)
+
+
+def test_a_daemon_without_a_driver_answers_and_says_why(tmp_path, tiny_store) -> None:
+    device = daemon(tmp_path, tiny_store, "auto")
+    no_driver = {"VK_DRIVER_FILES": str(tmp_path / "none.json"), "CUDA_VISIBLE_DEVICES": ""}
+    with patch.dict("os.environ", no_driver), running(device, command=DAEMON):
+        status = device.wait(serving)
+        assert (status["engine"]["gpu"]["state"], offer(status)) == ("unavailable", None)
+        assert not answer(device)[1]
+        assert "the GPU is not available: " in device.log

@@ -1,0 +1,100 @@
+"""A GPU's speed and memory, from the engine's report to the placement."""
+
+from collections import Counter
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from coeld.agent.checks import machine
+from coeld.common.facts import GpuOffer, ModelDemand, Resources
+from coeld.common.host.gpu import GpuSensor
+from coeld.common.host.sensors import Sensors
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.records import Record
+from coeld.common.settings.config import parse
+from coeld.engine.gpu.speeds import GpuStatus
+from coeld.swarm.deployment.fleet import facts_of
+from coeld.swarm.deployment.placing import fresh
+from coeld.swarm.perception.telling import resources_told
+from coeld.ui.doctor_command import _suggest_gpu
+
+GB = 10**9
+DEMAND = ModelDemand(ModelHash("5e" * 32), "m", 8, 4, GB // 8, 0, top_k=2, hidden=1024)
+PLAIN = Record(
+    NodeId("a" * 16), 1, 1, memory_budget_bytes=4 * GB, kernel_mb_per_s=10_000, row_mb_per_s=50_000
+)
+
+
+def offer(memory_bytes: int) -> GpuOffer:
+    return GpuOffer(memory_bytes, 40_000, 500_000, 100_000)
+
+
+@pytest.mark.parametrize(
+    ("gpu_bytes", "budget_bytes", "speeds"),
+    [
+        (8 * GB, 4 * GB, (40_000, 500_000)),
+        (2 * GB, 4 * GB, (16_000, 166_666)),
+        (0, 4 * GB, (10_000, 100_000)),  # shared, and the weights have all of it
+        (0, 6 * GB, (16_000, 166_666)),
+    ],
+)
+def test_a_gpu_adds_speed_for_what_it_can_keep_and_no_room(gpu_bytes, budget_bytes, speeds) -> None:
+    plain = replace(PLAIN, memory_budget_bytes=budget_bytes)
+    (device,) = facts_of(DEMAND, [replace(plain, gpu=offer(gpu_bytes))]).devices
+    assert (device.mb_per_s, device.row_mb_per_s) == speeds
+    assert device.memory_bytes == facts_of(DEMAND, [plain]).devices[0].memory_bytes
+
+
+@pytest.mark.parametrize("faster", [0, 1])
+def test_of_two_equal_devices_the_one_with_a_gpu_gets_more_lots(faster: int) -> None:
+    records = [replace(PLAIN, origin=NodeId(c * 16), memory_budget_bytes=3 * GB) for c in "ab"]
+    records[faster] = replace(records[faster], gpu=offer(8 * GB))
+    owners = Counter(fresh(facts_of(DEMAND, records)).owners.values())
+    assert owners[records[faster].origin] > owners[records[1 - faster].origin]
+
+
+def test_an_offer_is_gossiped_in_steps_and_withdrawn_after_a_failure() -> None:
+    def told(record: Record, gpu: GpuOffer | None) -> Record:
+        measured = Resources(4 * GB, GB, 0, 10_000, gpu=gpu)
+        return replace(record, **resources_told(record, measured, 4 * GB))
+
+    status = GpuStatus("active", dedicated_bytes=8 * GB, decode_speedup=4, prefill_speedup=10)
+    first = told(PLAIN, measured := status.offer(10_000, 50_000))
+    assert first.gpu == pytest.approx((8 * GB, 40_000, 500_000, 1), rel=0.25)
+    assert told(first, measured.slowed(0.9)).gpu == first.gpu
+    assert told(first, None).gpu is None
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert([0, 0, 1, 1], GpuOffer)
+
+
+def test_copies_in_shared_memory_do_not_shrink_the_budget(tmp_path) -> None:
+    def budget(available_kb: int, gpu_bytes: int) -> int:
+        sensors = Sensors(0, 0, tmp_path, tmp_path)
+        meminfo.write_text(f"MemTotal: 8000000 kB\nMemAvailable: {available_kb} kB\n")
+        return sensors.sample(gpu_bytes=gpu_bytes).memory_budget_bytes
+
+    (meminfo := tmp_path / "proc/meminfo").parent.mkdir()
+    meminfo.write_text("MemTotal: 8000000 kB\nMemAvailable: 6000000 kB\n")
+    assert budget(6_000_000, 0) == budget(4_000_000, 2_000_000 * 1024)
+
+
+def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_path) -> None:
+    files = {
+        "renderD128/device/vendor": "0x8086",
+        "renderD129/device/vendor": "0x1002",
+        "renderD129/device/mem_info_vram_total": 8 * GB,
+        "renderD129/device/mem_info_vram_used": GB,
+        "renderD130/device/vendor": "0x1af4",
+    }
+    for name, value in files.items():
+        (path := tmp_path / "sys/class/drm" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"{value}\n")
+    found = [(gpu.name, gpu.memory_free_bytes) for gpu in GpuSensor(tmp_path).read()]
+    assert found == [("Intel GPU", None), ("AMD GPU", 7 * GB)]
+    sensors = Sensors(0, 0, tmp_path, tmp_path).status()
+    (suggestion,) = _suggest_gpu(parse(""), sensors)
+    assert ('engine.gpu = "auto"' in suggestion.found, suggestion.advice) == (True, "")
+    assert not [*_suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
+    *_, check = machine(sensors, {"state": "failed", "reason": "it has not answered for 30 s"})
+    assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
