@@ -20,7 +20,7 @@ from coeld.common.store import slices
 from coeld.common.store.store import Store
 from coeld.engine.bench.gpu import force_gpu
 from coeld.engine.bench.measure import compare, logits_of
-from coeld.engine.gpu import accelerator, units
+from coeld.engine.gpu import accelerator, executor, units
 from coeld.engine.gpu.client import Client
 from coeld.engine.open_model import OpenModel
 from coeld.importing.importer import Precision
@@ -234,6 +234,27 @@ def test_narrow_weights_give_the_logits_of_the_cpu(tmp_path, bits, narrow) -> No
     source, store = write_folder(tmp_path / "m", "gpt_oss"), Store(tmp_path / "store")
     manifest = import_file(store, source, "m", precision=Precision(bits=bits))
     assert_like_the_cpu(opened(manifest, store, narrow))
+
+
+@pytest.mark.slow
+def test_large_matrices_and_many_experts_take_several_runs(tmp_path, monkeypatch) -> None:
+    """The head is split, slices stay apart, and the experts of a layer exceed one run."""
+    monkeypatch.setattr(units, "UNIT_WEIGHTS_MAX", 128 * 256)
+    monkeypatch.setattr(executor, "EXPERTS_PER_RUN_MAX", 3)
+    source, store = write_granite(tmp_path / "m.gguf", ["Q8_0"], width=256), Store(tmp_path)
+    model = opened(import_file(store, source, "m", precision=Precision(slices=2)), store)
+    assert_like_the_cpu(model)
+    assert model.manifest.shape.vocab > 128
+    assert model.gpu.traffic.runs >= 5 * model.manifest.shape.layers + 2
+
+
+@pytest.mark.slow
+def test_experts_on_disk_stay_on_the_cpu_beside_those_on_the_gpu(moe) -> None:
+    model = OpenModel(*moe)
+    with closing(model.offloader):
+        model.hold_everything(budget_bytes=moe[0].weights_bytes * 3 // 4)
+        assert_like_the_cpu(model)
+        assert model.offloader.status()["misses"]
 
 
 @pytest.mark.slow

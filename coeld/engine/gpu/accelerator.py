@@ -28,7 +28,7 @@ from coeld.engine.native import structs
 
 START_S: Final = 15.0
 CALIBRATION_S: Final = 40.0
-"""With `START_S`, less than an agent waits for its engine to open a model."""
+"""Opening a model waits for both."""
 RETRY_S: Final = (30.0, 3600.0)
 """After the first failure, and at most; it doubles each time."""
 DEDICATED_RESERVE_BYTES: Final = 750_000_000
@@ -171,13 +171,17 @@ class Accelerator:
             if self._idle_runs == self.traffic.runs:
                 executor.client.release_buffers()
             self._idle_runs = self.traffic.runs
-            if self._short:  # drivers keep the memory of what is dropped until the process ends
-                self._stop("restarting", "its memory was needed for something else")
+            self._free_if_short()
         elif self._status.state in ("failed", "restarting") and time.monotonic() >= self._retry_s:
             self._starting = self._starting or Client()
             if self._starting.readable():
                 self._connect(self._starting, self.traffic)
                 self._activate()
+
+    def _free_if_short(self) -> None:
+        """Drivers keep the memory of dropped weights until their process ends."""
+        if self._short and self.executor is not None:
+            self._stop("restarting", "its memory was needed for something else")
 
     def _linear(self, address: int) -> None:
         job = GpuLinear.from_address(address)
@@ -187,12 +191,14 @@ class Accelerator:
 
     def _experts(self, address: int) -> None:
         job = GpuExperts.from_address(address)
-        if self.layers is None or job.table_row // (job.count + job.shared) < self.layers:
+        layer = job.table_row // (job.count + self._manifest.shared_slices)
+        if self.layers is None or layer < self.layers:
             self._attempt(Executor.experts, job)
 
     def _attempt(self, compute: Callable[[Executor, Any], None], job: Any) -> None:
         with self._lock:
             try:
+                self._free_if_short()
                 if self.executor is not None:
                     compute(self.executor, job)
             except GpuError as exc:

@@ -46,10 +46,10 @@ class Executor:
             return
         k, shards = units[0].matrices[0].k, job.shards if job.summed else 1
         x = view(job.x, np.float32, shards, job.rows, k // shards).swapaxes(0, 1).reshape(-1, k)
-        program = [Program(each.unit.matrices, job.rows >= INT8_ROWS_MIN) for each in taken]
+        int8 = job.rows >= INT8_ROWS_MIN
         outputs = [
-            self._run(job.team, each, [one], {"x": x}).copy()
-            for each, one in zip(program, taken, strict=True)
+            self._run(job.team, Program(each.unit.matrices, int8), [each], {"x": x}).copy()
+            for each in taken
         ]
         if len(taken) == len(units):
             y = np.hstack(outputs).reshape(job.rows, job.shards // shards, -1).swapaxes(0, 1)
@@ -140,9 +140,8 @@ def routing(gates: Rows) -> tuple[dict[str, NDArray[Any]], tuple[int, ...]]:
 def _gates(job: GpuExperts, parts: Sequence[int]) -> Rows:
     gates = view(job.gates, np.float32, job.rows, job.routed)[:, np.mod(parts, job.routed)]
     if job.shared:
-        gates[:, np.greater_equal(parts, job.count)] = view(
-            job.shared_gates, np.float32, job.rows, 1
-        )
+        shared = np.greater_equal(parts, job.count)
+        gates[:, shared] = view(job.shared_gates, np.float32, job.rows, 1)
     return gates
 
 
