@@ -146,10 +146,11 @@ def test_lazy_lots_answer_at_once_and_become_resident(store) -> None:
     model, expected = OpenModel(manifest_of(store), store), logits(opened(store))
     model.offloader.budget_bytes = UNLIMITED
     model.load(lots := model.manifest.demand().lots(), lazy=True)
-    assert model.experts.held.offloaded.keys() == {*lots}
+    assert model.experts.held.offloaded.keys() == model.experts.lots == {*lots}
     assert np.array_equal(logits(model), expected)
     model.measure_memory()
     model.offloader.settle()
+    model.measure_memory()
     assert (model.experts.held.offloaded, model.offloader.pool.bytes) == ({}, 0)
     assert np.array_equal(logits(model), expected)
 

@@ -97,7 +97,7 @@ class Offloader:
         self._unreadable -= self._experts.lots
         self.trouble = self.trouble if self._unreadable else ""
         self.offloading = self.budget_bytes > 0 and not self._fits()
-        self.pool.trim()
+        self.pool.trim(empty=not self._experts.held.offloaded)
         with self._lock:
             if self._mover is None and (self.offloading or self._experts.held.offloaded):
                 self._mover = threading.Thread(target=self._move, name="offload.move", daemon=True)

@@ -97,10 +97,10 @@ class ExpertPool:
                 users[part] -= 1
                 barred[part] = np.inf if users[part] else 0
 
-    def trim(self) -> None:
-        """Evict what exceeds the room."""
+    def trim(self, empty: bool = False) -> None:
+        """Evict what exceeds the room, or all that is not in use."""
         with self._lock:
-            self._evict(0)
+            self._evict(self.room() if empty else 0)
 
     def discard(self, lots: Iterable[Lot]) -> None:
         """Evict the parts of these lots that are not in use."""
