@@ -78,7 +78,7 @@ class Device(demo.Device):
     def command(self, *words: str | Path) -> list[str | Path]:
         return self.limits.command(COELD, *words)
 
-    def offload(self) -> dict:
+    def traffic(self) -> dict:
         return self.status()["engine"]["stats"]["offload"]
 
 
@@ -146,25 +146,28 @@ def disk_mb_per_s(model: str) -> float:
 def decode(device: Device, topic: str, tokens: int) -> tuple[Answer, float, float]:
     """An essay, the megabytes read for each of its tokens, and the hit rate."""
     before: dict = {}
-    answer = essay(device, topic, tokens, then=lambda _: before or before.update(device.offload()))
-    hits, misses, size = (device.offload()[k] - before[k] for k in ("hits", "misses", "read_bytes"))
+    answer = essay(device, topic, tokens, then=lambda _: before or before.update(device.traffic()))
+    hits, misses, size = (device.traffic()[k] - before[k] for k in ("hits", "misses", "read_bytes"))
     return answer, size / (tokens - 1) / 1e6, hits / max(1, hits + misses)
 
 
 def prefill(device: Device, tokens: int) -> float:
-    usage = chat(device, prose(tokens), 1, cache_prompt=False).usage
-    return usage["x_coeld"]["prefill_tokens_per_s"]
+    return prefill_speed(chat(device, prose(tokens), 1, cache_prompt=False))
+
+
+def prefill_speed(answer: Answer) -> float:
+    return answer.usage["prompt_tokens"] / answer.usage["x_coeld"]["prefill_s"]
 
 
 def small(arguments: argparse.Namespace) -> None:
-    with daemon(GRANITE) as roomy, daemon(GRANITE, SMALL_BYTES) as tight:
+    with daemon(GRANITE, SMALL_BYTES) as tight, daemon(GRANITE) as roomy:
         pairs = [(prefill(tight, 1024), prefill(roomy, 1024)) for _ in range(ROUNDS)]
         runs, disks, alone = [], [], []
         for topic in TOPICS[:ROUNDS]:
             runs.append(decode(tight, topic, 128))
             disks.append(disk_mb_per_s(GRANITE))
             alone.append(essay(roomy, topic, 128))
-        share = tight.offload()["in_memory_bytes"] / tight.offload()["expert_bytes"]
+        share = tight.traffic()["in_memory_bytes"] / tight.traffic()["expert_bytes"]
     answers, read_mb, hits = zip(*runs, strict=True)
     speed, same = median(a.tokens_per_s for a in answers), [a.text for a in alone]
     limit = median(disk / size for disk, size in zip(disks, read_mb, strict=True))
@@ -241,10 +244,10 @@ def large(arguments: argparse.Namespace) -> None:
         with daemon(arguments.model, size) as device:
             chat(device, text[:200], 8, model=arguments.model)
             answer = chat(device, text[200:700], 32, model=arguments.model)
-            offload, usage = device.offload(), answer.usage
+            offload, usage = device.traffic(), answer.usage
         figure = (
             f"prefill of {usage['prompt_tokens']} tokens "
-            f"{usage['x_coeld']['prefill_tokens_per_s']:.1f}, decode {answer.tokens_per_s:.1f} "
+            f"{prefill_speed(answer):.1f}, decode {answer.tokens_per_s:.1f} "
             f"tok/s; {offload['in_memory_bytes'] / offload['expert_bytes']:.0%} in memory, "
             f"{offload['hit_rate']:.0%} hits"
         )

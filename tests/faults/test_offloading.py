@@ -94,9 +94,10 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
         device.start()
         settled([device])
         expected = ask_granite(device)
-        for limit_mb in range(1650, 1000, -100):  # below what is used, the kernel kills at once
+        for limit_mb in range(1700, 1100, -50):  # below what is in use, the kernel kills at once
+            poll(lambda mb=limit_mb: in_use_bytes(group) < (mb - 60) * 1e6)
             group.limit(0, limit_mb * 10**6)
-            poll(lambda mb=limit_mb: offload(device)["in_memory_bytes"] < (mb - 330) * 1e6)
+        assert offload(device)["lots"]
         assert ask_granite(device) == expected
         group.limit(0, 0)
         poll(lambda: not offload(device)["lots"])
@@ -109,3 +110,8 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
 
 def ask_granite(device: demo.Device) -> str:
     return demo.ask(device, "Name the largest planet.").text
+
+
+def in_use_bytes(group: cgroups.Group) -> int:
+    stat = dict(map(str.split, (group.memory / "memory.stat").read_text().splitlines()))
+    return int(stat.get("rss") or stat["anon"])
