@@ -5,11 +5,17 @@ checkpoint must be used, none may be missing. With --check nothing is written; t
 compared with new ones, and the checkpoint is saved once more by transformers, in small shards, and
 read back through coeld's own reader.
 
+Families whose layers differ (tests/harness/tiny_hybrids.py) also go through llama.cpp's converter:
+LLAMA_CPP names its source folder.
+
 `trained` is Granite 3.1 as released (a 2.7 GB download, 6 GB of memory): tests/golden/granite.npz
 holds its most likely next tokens and their log-probabilities at each position of a text.
 """
 
 import argparse
+import json
+import os
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -20,13 +26,27 @@ import numpy as np
 import torch
 import transformers
 
-from tests.harness.tiny_checkpoints import FAMILIES, digest, golden_tokens, write_folder
+from tests.harness import hybrid_gguf, tiny_hybrids
+from tests.harness.tiny_checkpoints import (
+    FAMILIES,
+    digest,
+    golden_tokens,
+    write_folder,
+    write_shards,
+)
 
 FOLDER = Path(__file__).parent.parent / "tests/golden/families"
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
 GRANITE_TOKENS, GRANITE_TOP = 256, 32
 TOLERANCE = 1e-4
 """Largest difference, relative to the largest logit: versions of torch sum in different orders."""
+CONVERT = """
+import logging, convert_hf_to_gguf, conversion.base
+logging.disable(logging.WARNING)
+conversion.base.TextModel.prepare_metadata = conversion.base.ModelBase.prepare_metadata
+convert_hf_to_gguf.main()
+"""
+"""Without the vocabulary: the converter refuses tokenizers that it does not know."""
 
 
 def load(folder: Path | str) -> transformers.PreTrainedModel:
@@ -70,9 +90,54 @@ def granite(source: str, check: bool) -> float:
     return 0.0
 
 
+def converted(folder: Path) -> dict[str, np.ndarray | str]:
+    """What tests/harness/hybrid_gguf.py needs of the GGUF file that llama.cpp makes of a folder."""
+    from coeld.importing.gguf import GgufFile
+
+    path = folder / "converted.gguf"
+    words = [sys.executable, "-c", CONVERT, folder, "--outtype", "f32", "--outfile", path]
+    subprocess.run(words, cwd=os.environ["LLAMA_CPP"], check=True)
+    file = GgufFile(path)
+    tensors = {name: file.read(name) for name in file.tensors}
+    small = {f"gguf/{name}": w for name, w in tensors.items() if hybrid_gguf.is_small(w)}
+    metadata = json.dumps(file.config)
+    return small | {"gguf_metadata": metadata, "gguf_digest": hybrid_gguf.digest(tensors)}
+
+
+def hybrid(name: str, check: bool) -> float:
+    """Write a family's golden values, or return their relative difference from new ones."""
+    path = FOLDER / f"{name}.npz"
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = tiny_hybrids.write_hybrid(Path(scratch) / name, name)
+        values = {"digest": digest(folder)} | ({} if check else converted(folder))
+        found = logits(load(text_only(folder, name)), tiny_hybrids.golden_tokens()[None])
+    found = found[0, tiny_hybrids.ROWS]
+    if check:
+        error = float(np.abs(found - np.load(path)["logits"]).max() / np.abs(found).max())
+        print(f"{name}: relative difference {error:.1e}")
+        return error
+    np.savez_compressed(path, logits=found, **values)
+    print(f"{name}: {path.stat().st_size} bytes")
+    return 0.0
+
+
+def text_only(folder: Path, name: str) -> Path:
+    """The same folder as a language model's, for the tiny ones have no whole vision tower."""
+    (folder / "config.json").write_text(json.dumps(tiny_hybrids.text_of(name)))
+    tensors = tiny_hybrids.tensors_of(name).items()
+    own = {key: w for key, w in tensors if key not in tiny_hybrids.SKIPPED.values()}
+    write_shards(folder, {key.replace("language_model.", ""): ("F32", w) for key, w in own.items()})
+    return folder
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("families", nargs="*", default=[*FAMILIES, "trained"], metavar="FAMILY")
+    parser.add_argument(
+        "families",
+        nargs="*",
+        default=[*FAMILIES, *tiny_hybrids.HYBRIDS, "trained"],
+        metavar="FAMILY",
+    )
     parser.add_argument("--granite", default=GRANITE, metavar="FOLDER", help="a local copy")
     parser.add_argument("--check", action="store_true", help="compare, write nothing")
     args = parser.parse_args()
@@ -83,6 +148,9 @@ def main() -> int:
     for name in args.families:
         if name == "trained":
             worst = max(worst, granite(args.granite, args.check))
+            continue
+        if name in tiny_hybrids.HYBRIDS:
+            worst = max(worst, hybrid(name, args.check))
             continue
         with tempfile.TemporaryDirectory() as scratch:
             folder = write_folder(Path(scratch) / name, name)

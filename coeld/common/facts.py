@@ -12,6 +12,9 @@ from msgspec import Meta
 
 from coeld.common.ids import Lot, ModelHash
 
+STATES_PER_REQUEST: Final = 2
+"""Of recurrent layers: the live state and its latest checkpoint."""
+
 
 def buffer_bytes(hidden: int) -> int:
     """What an engine needs beside weights and KV cache: activations and all-reduce buffers of the
@@ -117,6 +120,8 @@ class ModelDemand:
     """Parts of different experts that make up a lot (coeld.common.store.slices)."""
     saved_input_bytes: int = 0
     """That every rank of a tensor-parallel group keeps for each token and layer."""
+    state_bytes: int = 0
+    """Of one sequence in all recurrent layers."""
     expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
         default=(), hash=False, repr=False
     )

@@ -4,7 +4,7 @@ A *key* is a token id with a tag in its upper bits. KV pages are found by their 
 share pages only if their tags agree too: see `Request.keys`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final, NamedTuple, Protocol
 
@@ -31,6 +31,8 @@ class Segment(NamedTuple):
     keys: Annotated[list[Natural], Meta(min_length=1)]
     outputs: Natural
     """How many of its last tokens have their output returned by the last stage."""
+    draft: Natural = 0
+    """How many of its last tokens the next segment may replace."""
 
 
 class Batch(NamedTuple):
@@ -53,6 +55,19 @@ class Opening(NamedTuple):
     kv_bits: int = 16
     lean: bool = False
     """Memory is short: drop the saved layer inputs, and save no more."""
+    limits: tuple[Natural, ...] = ()
+    """The sequences are open already: look them up again, for at most so many tokens each."""
+
+
+def agreed(open_all: Callable[[Opening], list[list[int]]], opening: Opening) -> list[list[int]]:
+    """For a model with recurrent layers, which can resume only at some positions: open until all
+    stages or ranks have the same. `open_all` gives, for each sequence, what each has cached."""
+    found = open_all(opening)
+    while any(min(each) < max(each) for each in found):
+        limits = tuple(map(min, found))
+        again = zip(open_all(opening._replace(limits=limits)), limits, strict=True)
+        found = [[min(cached, limit) for cached in each] for each, limit in again]
+    return found
 
 
 @dataclass(slots=True)
@@ -86,7 +101,8 @@ class Stage(Protocol):
     """
 
     def open(self, opening: Opening) -> list[int]:
-        """How many tokens of each sequence are cached. A segment may begin at any of those."""
+        """How many tokens of each sequence are cached. A segment may begin at any of those;
+        with recurrent layers only after the last."""
         ...
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:

@@ -23,8 +23,8 @@ from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.gpu.accelerator import Accelerator
 from coeld.engine.memory.budget import share_memory
+from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.heap import give_memory_back
-from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.runner import Runner
 from coeld.engine.offload.offloader import UNLIMITED, Offloader
@@ -57,7 +57,7 @@ class OpenModel:
         store.verify(manifest.text_blobs())
         self.text = Text(manifest, store)
         give_memory_back()  # reading a vocabulary takes three times what it leaves
-        self.runner, self.kv = Runner(manifest, store), KVCache(manifest)
+        self.runner, self.kv = Runner(manifest, store), cache_for(manifest)
         self.kv_setting_bytes = 0
         """engine.kv_cache_mb."""
         self.experts = ExpertSet(manifest, store, self.is_answering)

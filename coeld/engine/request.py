@@ -140,7 +140,7 @@ class Request:
         keys = [self.tag | token for token in self.tokens[first:stop] + draft]
         self.keys[first:stop], self.scheduled = keys[:count], stop
         outputs = max(0, stop - max(first, self.first_output)) + len(draft)
-        return Segment(self.sequence, first, keys, outputs)
+        return Segment(self.sequence, first, keys, outputs, len(draft))
 
     def draft(self, token_cost: float) -> list[int]:
         """What followed the last tokens where they occurred before (prompt lookup decoding), as far

@@ -44,6 +44,7 @@ class Allocation:
         self, blueprint: Blueprint, trunk_bits: int, statistics: Statistics, widths: Sequence[int]
     ) -> None:
         self._statistics, self._columns = statistics, blueprint.shape.experts
+        self._dense = blueprint.shape.dense_layers
         self._rest = trunk_bytes(blueprint, trunk_bits)
         self.sizes = {bits: expert_bytes(blueprint, bits) for bits in widths}
 
@@ -53,6 +54,8 @@ class Allocation:
         rest = [Choice(0, self._rest, 0.0)]
         experts = [
             [Choice(bits, size, errors[bits][layer][e]) for bits, size in self.sizes.items()]
+            if layer >= self._dense
+            else [Choice(min(self.sizes), 0, 0.0)]
             for layer in range(len(self._statistics.popularity))
             for e in range(self._columns)
         ]
@@ -65,7 +68,7 @@ class Allocation:
         """All experts alike."""
         layers = len(self._statistics.popularity)
         error = sum(map(sum, self._statistics.errors[bits]))
-        size = self._rest + layers * self._columns * self.sizes[bits]
+        size = self._rest + (layers - self._dense) * self._columns * self.sizes[bits]
         return Plan(((bits,) * self._columns,) * layers, size, error)
 
     def curve(self) -> list[Plan]:
@@ -90,8 +93,10 @@ def trunk_bytes(blueprint: Blueprint, trunk_bits: int) -> int:
     head = head_form(shape.hidden, trunk_bits)
     copies = 1 if blueprint.tied else 2
     total = copies * matrix_bytes(shape.vocab, shape.hidden, head) + 4 * shape.hidden
-    matrices = {name: matrix_bytes(n, k, form) for name, n, k in trunk_matrices(shape)}
-    for name, sources in blueprint.trunk_sources.items():
-        count = sum(prod(source.shape) for source in sources)
-        total += shape.layers * matrices.get(name, 4 * count)
+    for layer, trunk in enumerate(blueprint.trunk_sources):
+        sizes = {
+            name: matrix_bytes(n, k, form) for name, n, k in trunk_matrices(shape, False, layer)
+        }
+        for name, sources in trunk.items():
+            total += sizes.get(name, 4 * sum(prod(source.shape) for source in sources))
     return total

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from coeld.common.errors import UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, Kind, unusable
+from coeld.importing.families.settings import text_config
 from coeld.importing.files import LOCAL, Files
 from coeld.importing.folder import CONFIG, Folder, read_config
 from coeld.importing.hf_vocabulary import read_vocabulary
@@ -55,13 +56,17 @@ class HfFolder(Checkpoint, Folder):
         return found[1] if head.startswith("---") and found else "unknown"
 
     def vocabulary(self, rows: int) -> Vocabulary | None:
-        return read_vocabulary(self, self.config, rows)
+        return read_vocabulary(self, text_config(self.config), rows)
 
 
 def check_quantization(config: Mapping[str, Any], source: str) -> None:
     """Refuse FP8, AWQ, GPTQ and the like. Raises UnsupportedModel."""
     packing = config.get("quantization_config")
-    method = packing.get("quant_method") if isinstance(packing, dict) else packing
+    method = packing
+    if isinstance(packing, dict):
+        method = " ".join(
+            str(packing[key]) for key in ("quant_method", "quant_algo") if packing.get(key)
+        )
     if packing is not None and method != "mxfp4":
         raise UnsupportedModel(
             f"{source} has a quantization_config ({str(method or packing)[:40]!r}) that coeld "

@@ -37,9 +37,9 @@ from coeld.importing.calibration import (
     Floats,
     Weights,
     feed,
+    logits_of,
     neurons,
     rms_norm,
-    times,
 )
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importer import Progress
@@ -124,7 +124,7 @@ class _Run:
         gates = np.tile(exact.gates.T, (plan.slices, 1))
         squared = np.zeros((shape.parts, len(WIDTHS), len(exact.rows)))
         probe = np.zeros((min(PROBE_TOKENS, len(exact.rows)), shape.hidden))
-        for number in range(len(plan.expert_sources)):
+        for number in plan.experts_of(index):
             weights = plan.expert(index, number)
             smoothed = exact.expert(number, dict(weights))
             for states in copies:
@@ -176,12 +176,12 @@ class _Run:
         ]
         totals = [np.full(len(finals[0]), -np.inf) for _ in finals]
         for _, piece in plan.rows(plan.head):
-            totals[0] = np.logaddexp(totals[0], _log_sum(times(finals[0], piece)))
+            totals[0] = np.logaddexp(totals[0], _log_sum(logits_of(shape, finals[0], piece)))
         expected = np.zeros((len(finals), len(finals[0])))
         for _, piece in plan.rows(plan.head):
-            chances = np.exp(times(finals[0], piece) - totals[0][:, None])
+            chances = np.exp(logits_of(shape, finals[0], piece) - totals[0][:, None])
             for place, rows in enumerate(finals):
-                logits = times(rows, piece)
+                logits = logits_of(shape, rows, piece)
                 expected[place] += (chances * logits).sum(axis=1)
                 if place:
                     totals[place] = np.logaddexp(totals[place], _log_sum(logits))

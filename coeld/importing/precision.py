@@ -72,7 +72,7 @@ def _down_block(plan: Blueprint) -> int:
 
 def _kinds(plan: Blueprint, part: str) -> set[str]:
     """The quantization types of one matrix of the experts, in all layers."""
-    source, layers = plan.expert_sources[0][part], range(plan.shape.layers)
+    source, layers = plan.expert_sources[0][part], range(plan.shape.dense_layers, plan.shape.layers)
     return {source.kind(plan.checkpoint, plan.prefix(layer)) for layer in layers} - {""}
 
 

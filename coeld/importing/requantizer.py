@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from coeld.common.store.onnx_blobs import FLOAT_BITS, Blob, linear_blob
 from coeld.common.store.shape import (
     PAGE,
+    Attention,
     Form,
     Shape,
     expert_matrices,
@@ -58,10 +59,10 @@ class Requantizer:
         """The trunk, then the lots in `built_order`."""
         plan, several = self._plan, self._weights(layer)
         form = Form(self._trunk_bits, plan.block)
-        trunk = trunk_weights(next(several), plan.shape, form)
+        trunk = trunk_weights(next(several), plan.shape, form, layer)
         yield linear_blob("trunk", with_small_router(trunk, plan.shape), form)
         del trunk
-        yield from lot_blobs(plan, self._parts(layer, several))
+        yield from lot_blobs(plan, layer, self._parts(layer, several))
 
     def _parts(self, layer: int, experts: Iterator[dict[str, Floats]]) -> Iterator[Weights]:
         plan = self._plan
@@ -73,7 +74,8 @@ class Requantizer:
                 yield expert_weights(part, form, *carried)
 
     def weights_bytes(self) -> int:
-        experts = sum(expert_bytes(self._plan, bits) for row in self._bits for bits in row)
+        routed = self._bits[self._plan.shape.dense_layers :]
+        experts = sum(expert_bytes(self._plan, bits) for row in routed for bits in row)
         return experts + trunk_bytes(self._plan, self._trunk_bits)
 
     def padding_bytes(self) -> int:
@@ -95,7 +97,7 @@ class Requantizer:
         """A layer's trunk, then its experts (or dense block), smoothed, as float32."""
         plan, calibration = self._plan, self.calibration
         yield calibration.trunk(plan.trunk(layer)) if calibration else plan.trunk(layer)
-        for index in range(len(plan.expert_sources)):
+        for index in plan.experts_of(layer):
             expert = plan.expert(layer, index)
             yield calibration.expert(index, expert) if calibration else expert
 
@@ -132,20 +134,21 @@ def matrix(
     return {f"{name}.w": w.reshape(*s.shape, -1), f"{name}.s": s}
 
 
-def trunk_weights(layer: dict[str, Floats], shape: Shape, form: Form) -> Weights:
+def trunk_weights(layer: dict[str, Floats], shape: Shape, form: Form, at: int = 0) -> Weights:
     """A layer without its routed experts, quantised, under the names of the manifest."""
     tiled = bool(trunk_layout(form.bits))
-    layer = _unfused(layer, shape) if tiled else layer
-    matrices = {name for name, _, _ in trunk_matrices(shape, tiled)}
+    if tiled and isinstance(mixer := shape.mixer(at), Attention):
+        layer = _unfused(layer, mixer)
+    matrices = {name for name, _, _ in trunk_matrices(shape, tiled, at)}
     weights: Weights = {}
     for name, value in layer.items():
         weights |= matrix(value, name, form) if name in matrices else {name: value}
     return weights
 
 
-def _unfused(layer: dict[str, Floats], shape: Shape) -> dict[str, Floats]:
+def _unfused(layer: dict[str, Floats], mixer: Attention) -> dict[str, Floats]:
     """With q, k and v apart."""
-    ends = [shape.heads * shape.head_dim, (shape.heads + shape.kv_heads) * shape.head_dim]
+    ends = np.cumsum(mixer.projections[:-1])
     return {
         name.replace("qkv", part): rows
         for name, value in layer.items()

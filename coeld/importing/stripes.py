@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from coeld.common.store.onnx_blobs import Blob, Weights, expert_blob
+from coeld.common.store.onnx_blobs import Blob, Weights, empty_blobs, expert_blob
 from coeld.common.store.shape import DOWN_BIASES, Shape
 from coeld.common.store.slices import biased_stripe
 from coeld.common.store.tiles import Tiled
@@ -15,9 +15,12 @@ NEURON_AXES: Final = {"gate": 0, "up": 0, "down": 1, "fc1": 1, "fc2": 2}
 """Of the tensors of each matrix."""
 
 
-def lot_blobs(plan: Blueprint, parts: Iterable[Weights]) -> Iterator[Blob]:
+def lot_blobs(plan: Blueprint, layer: int, parts: Iterable[Weights]) -> Iterator[Blob]:
     """A layer's lots in `built_order`, of the slices or stripes of one expert after the other."""
     shape, waiting = plan.shape, dict[int, Weights]()
+    if layer < shape.dense_layers:
+        yield from empty_blobs(shape, layer)
+        return
     for place, part in zip(_places(plan), parts, strict=True):
         waiting[place], lot = part, place // shape.stripes
         places = range(lot * shape.stripes, (lot + 1) * shape.stripes)
@@ -41,7 +44,7 @@ def with_whole_bias(part: Weights, expert: Weights, shape: Shape) -> dict[str, A
 def with_small_router(trunk: Weights, shape: Shape) -> Weights:
     """The router of a striped model in bfloat16, if that is exact: every rank reads all of it for
     every token. Other models keep float32, and with it their hash."""
-    if shape.stripes == 1:
+    if shape.stripes == 1 or "router.w" not in trunk:
         return trunk
     bits = np.ascontiguousarray(trunk["router.w"], np.float32).view(np.uint32)
     if (bits & 0xFFFF).any():

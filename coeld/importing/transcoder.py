@@ -36,7 +36,6 @@ class Transcoder:
     def __init__(self, plan: Blueprint, trunk_bits: int | None) -> None:
         self._plan, self._checkpoint, self._trunk_bits = plan, plan.checkpoint, trunk_bits
         self._float32 = Requantizer(plan, (), FLOAT_BITS) if trunk_bits == FLOAT_BITS else None
-        self._matrices = {name: (n, k) for name, n, k in trunk_matrices(plan.shape, tiled=True)}
 
     def vocabulary_blob(self, name: str) -> Blob:
         """For the head or the embedding."""
@@ -53,8 +52,8 @@ class Transcoder:
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
         """The trunk, then the lots in `built_order`."""
         plan, prefix = self._plan, self._plan.prefix(layer)
-        yield next(self._float32.layer_blobs(layer)) if self._float32 else self._trunk(prefix)
-        yield from lot_blobs(plan, self._parts(prefix))
+        yield next(self._float32.layer_blobs(layer)) if self._float32 else self._trunk(layer)
+        yield from lot_blobs(plan, layer, self._parts(prefix))
 
     def _parts(self, prefix: str) -> Iterator[Weights]:
         plan = self._plan
@@ -67,27 +66,31 @@ class Transcoder:
     def weights_bytes(self) -> int:
         plan = self._plan
         prefixes = [plan.prefix(layer) for layer in range(plan.shape.layers)]
-        one = sum(self._bytes(plan.expert_sources[0], self._expert_matrices(), p) for p in prefixes)
+        routed = prefixes[plan.shape.dense_layers :]
+        one = sum(self._bytes(plan.expert_sources[0], self._expert_matrices(), p) for p in routed)
         experts = one * len(plan.expert_sources)
         if self._float32:
             return experts + trunk_bytes(plan, FLOAT_BITS)
-        sources, bits = self._trunk_sources(), self._trunk_bits
-        trunk = sum(self._bytes(sources, self._matrices, prefix, bits) for prefix in prefixes)
+        trunk = sum(self._bytes(*self._of_trunk(layer)) for layer in range(plan.shape.layers))
         ends = {"head": plan.head} | ({} if plan.tied else {"embedding": plan.embedding})
         sizes = dict.fromkeys(ends, (plan.shape.vocab, plan.shape.hidden))
         return experts + trunk + self._bytes(ends | {"norm": plan.norm}, sizes, "")
 
-    def _trunk(self, prefix: str) -> Blob:
-        weights = self._read(self._trunk_sources(), self._matrices, prefix, self._trunk_bits)
+    def _trunk(self, layer: int) -> Blob:
+        weights = self._read(*self._of_trunk(layer))
         return linear_blob("trunk", with_small_router(weights, self._plan.shape))
 
-    def _trunk_sources(self) -> dict[str, Source]:
-        """With q, k and v apart."""
-        return {
+    def _of_trunk(
+        self, layer: int
+    ) -> tuple[dict[str, Source], dict[str, tuple[int, int]], str, int | None]:
+        """The arguments of `_read` and `_bytes`, with q, k and v apart."""
+        sources = {
             name.replace("qkv", part): source
-            for name, sources in self._plan.trunk_sources.items()
+            for name, sources in self._plan.trunk_sources[layer].items()
             for part, source in zip("qkv", sources, strict=False)
         }
+        matrices = {name: (n, k) for name, n, k in trunk_matrices(self._plan.shape, True, layer)}
+        return sources, matrices, self._plan.prefix(layer), self._trunk_bits
 
     def _expert_matrices(self) -> dict[str, tuple[int, int]]:
         """Of an expert before it is sliced."""

@@ -203,7 +203,7 @@ def _routed(plan: Forecast, model: CostModel) -> Forecast:
     return _timed(plan, ways, way) if plan.fits or plan.resident else plan
 
 
-def _with_memories(plan: Forecast, per_token: Sequence[tuple[int, int]]) -> Forecast:
+def _with_memories(plan: Forecast, per_token: Sequence[tuple[int, ...]]) -> Forecast:
     demand, tokens = plan.demand, plan.usage.context_tokens
     sizes = ((demand.size(lot, lot.layer in plan.narrow) for lot in lots) for lots in plan.held)
     weights = [demand.trunk_bytes + sum(each) for each in sizes]

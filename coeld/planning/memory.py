@@ -9,7 +9,7 @@ are dropped first when memory is short. See coeld.engine.memory.budget.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from coeld.common.facts import ModelDemand, buffer_bytes
+from coeld.common.facts import STATES_PER_REQUEST, ModelDemand, buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES, RESERVE_PERCENT
 from coeld.common.shares import carriers, dealt
 from coeld.planning.fleet import Machine
@@ -33,6 +33,8 @@ class DeviceMemory(NamedTuple):
     buffers: int
     kv_per_token: int = 0
     saved_per_token: int = 0
+    state: int = 0
+    """Of a request in recurrent layers; it counts as KV cache."""
 
     @property
     def spare(self) -> int:
@@ -40,7 +42,7 @@ class DeviceMemory(NamedTuple):
         return self.available - self.weights - self.buffers
 
     def kv(self, tokens: int) -> int:
-        return self.kv_per_token * _paged(tokens)
+        return self.state + self.kv_per_token * _paged(tokens)
 
     def saved(self, tokens: int) -> int:
         """0 if they do not fit beside the KV cache."""
@@ -63,7 +65,7 @@ def device_memories(
     demand: ModelDemand,
     machines: Sequence[Machine],
     weights: Sequence[int],
-    per_token: Sequence[tuple[int, int]] = (),
+    per_token: Sequence[tuple[int, ...]] = (),
 ) -> tuple[DeviceMemory, ...]:
     """`per_token`: of `token_bytes`; empty while nothing is placed."""
     each = zip(machines, weights, per_token or [(0, 0)] * len(machines), strict=True)
@@ -71,8 +73,9 @@ def device_memories(
     return tuple(DeviceMemory(available_bytes(m), size, buffers, *kept) for m, size, kept in each)
 
 
-def token_bytes(ways: Ways, way: Way) -> list[tuple[int, int]]:
-    """KV cache and saved inputs that each device keeps for a token that takes this way."""
+def token_bytes(ways: Ways, way: Way) -> list[tuple[int, int, int]]:
+    """KV cache and saved inputs that each device keeps for a token that takes this way, and its
+    part of a request's recurrent state."""
     demand, works = ways.model.demand, ways.model.works
     shards, saved = [0] * len(works), [0] * len(works)
     for span, (group, torn) in zip(way.route, ways.stepping(way), strict=True):
@@ -86,13 +89,14 @@ def token_bytes(ways: Ways, way: Way) -> list[tuple[int, int]]:
                 shards[device] += 1
         for device in group:
             saved[device] += len(span.layers) * demand.saved_input_bytes
-    shard_bytes = demand.kv_bytes_per_token // (demand.layers * demand.shards)
-    return [(count * shard_bytes, size) for count, size in zip(shards, saved, strict=True)]
+    wholes = demand.kv_bytes_per_token, STATES_PER_REQUEST * demand.state_bytes
+    kv, state = (size // (demand.layers * demand.shards) for size in wholes)
+    return [(count * kv, size, count * state) for count, size in zip(shards, saved, strict=True)]
 
 
 def cached_tokens(memories: Sequence[DeviceMemory], saving: bool = False) -> int:
     """That the KV caches hold, of all requests together; `saving`: with their saved inputs."""
-    sizes = ((m.spare, m.kv_per_token + saving * m.saved_per_token) for m in memories)
+    sizes = ((m.spare - m.state, m.kv_per_token + saving * m.saved_per_token) for m in memories)
     tokens = min((max(0, spare) // size for spare, size in sizes if size), default=0)
     return tokens // PAGE_TOKENS * PAGE_TOKENS
 
@@ -100,7 +104,8 @@ def cached_tokens(memories: Sequence[DeviceMemory], saving: bool = False) -> int
 def request_tokens(demand: ModelDemand, asker: Machine) -> int:
     """The default of engine.context_tokens, unless the model's own limit is lower."""
     memory_bytes = max(asker.total_bytes, available_bytes(asker))
-    fitting = int(memory_bytes * REQUEST_SHARE) // max(1, demand.kv_bytes_per_token)
+    room = int(memory_bytes * REQUEST_SHARE) - STATES_PER_REQUEST * demand.state_bytes
+    fitting = room // max(1, demand.kv_bytes_per_token)
     return min(max(fitting, REQUEST_TOKENS[0]), REQUEST_TOKENS[1])
 
 

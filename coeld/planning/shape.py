@@ -7,26 +7,33 @@ them (blocks with float32 scales; embedding and head in 8 bits; routers in float
 in the quantization type of a GGUF file.
 """
 
-from math import prod
+from collections import Counter
+from math import ceil, prod
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from coeld.common.errors import ModelError, UnsupportedModel
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import ModelHash
-from coeld.common.shares import shard_count
 from coeld.common.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
 from coeld.common.store.shape import (
     BLOCKS,
     NARROW_BITS,
     STORED_BITS,
+    Attention,
+    DeltaNet,
     Form,
+    Mixer,
     activation_bytes,
+    cached_values,
     head_form,
     matrix_bytes,
+    mixer_matrices,
+    mixer_shards,
+    state_bytes,
     trunk_layout,
 )
 from coeld.common.store.slices import slice_count, stripe_count
@@ -42,6 +49,11 @@ Count = Annotated[int, Meta(ge=1, le=4096)]
 WIDTHS: Final = (8, 4)
 """Tried in this order where nobody asks for one; fewer bits cost quality, so they are asked for."""
 HUB: Final = "hf:"
+SIZES: Final = (
+    *("layers", "hidden", "heads", "kv_heads", "head_dim", "vocab"),
+    *("experts", "top_k", "expert_width", "shared_width", "dense_layers", "dense_width"),
+)
+"""What a shape here has in common with that of a stored model."""
 
 
 class Published(Struct, frozen=True, forbid_unknown_fields=True):
@@ -50,6 +62,13 @@ class Published(Struct, frozen=True, forbid_unknown_fields=True):
     what: Text
     tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)]
     source: Text
+
+
+class Layers(Struct, frozen=True, forbid_unknown_fields=True):
+    """So many layers with one kind of mixer."""
+
+    count: Count
+    mixer: Mixer
 
 
 class _Storage(NamedTuple):
@@ -86,6 +105,11 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     tied: bool = False
     heads_normed_together: bool = False
     """One norm over all queries, and one over all keys: such attention is not shared."""
+    mixers: tuple[Layers, ...] = ()
+    """Of all layers, where they differ."""
+    dense_layers: Annotated[int, Meta(ge=0, le=1024)] = 0
+    """The first ones, with a block of `dense_width` neurons in place of experts."""
+    dense_width: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
     source: Text = ""
 
@@ -119,42 +143,68 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         return self._demand(_Storage(size, narrow, size, head, size, block, RUN, True), slices)
 
     def _demand(self, storage: _Storage, asked: int | None) -> ModelDemand:
-        h, q, kv = self.hidden, self.heads * self.head_dim, self.kv_heads * self.head_dim
+        h, mixers, routed = self.hidden, self._mixers, self.layers - self.dense_layers
         slices = slice_count(self, max(self._block, storage.block), asked)
         stripes = 1 if asked else stripe_count(self, storage.block)
         router_bytes = 2 if stripes > 1 and storage.exact_router else 4
         router = router_bytes * h * self.experts if self.experts > 1 else 0
         weights, block = 3 * h * (self.expert_width // slices), storage.activation_block
+        dense = ceil(3 * h * self.dense_width * storage.trunk / (self.experts * slices))
+        stored, narrow = (
+            (dense,) * self.dense_layers + (int(weights * size),) * routed
+            for size in (storage.experts, storage.narrow or storage.experts)
+        )
+        by_layer = tuple(
+            tuple((size,) * self.experts * slices for size in each) for each in (stored, narrow)
+        )
+        mixing = sum(n * k for mixer in mixers for _name, n, k in mixer_matrices(mixer, h))
+        small = sum(_unsharded_bytes(mixer, h, storage.trunk) for mixer in mixers)
         return ModelDemand(
             model=ModelHash("0" * 64),
             name=self.name,
             layers=self.layers,
             experts=self.experts * slices,
-            lot_bytes=int(weights * storage.experts),
-            trunk_bytes=(router + 8 * h) * self.layers,
+            lot_bytes=ceil(sum(stored) / self.layers),
+            trunk_bytes=router * routed + 8 * h * self.layers + small,
             top_k=self.top_k * slices,
             hidden=h,
             embedding_bytes=0 if self.tied else int(self.vocab * h * storage.embedding),
             head_bytes=int(self.vocab * h * storage.head),
-            kv_bytes_per_token=(4 if block else 8) * self.layers * kv,
+            kv_bytes_per_token=(2 if block else 4) * sum(map(cached_values, mixers)),
             narrow_lot_bytes=int(weights * storage.narrow),
-            attention_bytes=int(h * (2 * q + 2 * kv + 3 * self.shared_width) * storage.trunk),
+            attention_bytes=int((mixing / self.layers + 3 * h * self.shared_width) * storage.trunk),
             shards=1
             if self.heads_normed_together
-            else shard_count(self.kv_heads, q, storage.block),
+            else max(mixer_shards(mixer, storage.block) for mixer in mixers),
             slices=slices if self.experts > 1 else 1,
             stripes=stripes,
             saved_input_bytes=activation_bytes(h, block),
+            state_bytes=sum(map(state_bytes, mixers)),
+            expert_sizes=by_layer if self.dense_layers else (),
         ).carrying()
 
     @property
+    def _mixers(self) -> list[Mixer]:
+        plain = Layers(self.layers, Attention(self.heads, self.kv_heads, self.head_dim, 0))
+        return [each.mixer for each in self.mixers or [plain] for _ in range(each.count)]
+
+    @property
     def _widths(self) -> tuple[int, ...]:
-        return self.hidden, self.heads * self.head_dim, self.expert_width, self.shared_width
+        outputs = (mixer_matrices(mixer, self.hidden)[-1][2] for mixer in self._mixers)
+        return self.hidden, *outputs, self.expert_width, self.shared_width, self.dense_width
 
     @property
     def _block(self) -> int:
         sizes = self._widths
         return next((b for b in sorted(BLOCKS, reverse=True) if not any(s % b for s in sizes)), 32)
+
+
+def _unsharded_bytes(mixer: Mixer, hidden: int, bytes_per_weight: float) -> int:
+    """Of a recurrent mixer, on every device: its convolution and a delta net's rates."""
+    if isinstance(mixer, Attention):
+        return 0
+    rates = 2 * mixer.value_heads * hidden if isinstance(mixer, DeltaNet) else 0
+    return 4 * mixer.taps * mixer.channels + int(rates * bytes_per_weight)
 
 
 def _bytes_per_weight(bits: int, block: int) -> float:
@@ -170,36 +220,33 @@ def parse_shape(text: str, source: str) -> Shape:
     found = parse(text, Shape, source)
     if found.top_k > found.experts:
         raise mistake(text, source, "top_k", f"expected at most experts = {found.experts}")
+    if found.mixers and sum(each.count for each in found.mixers) != found.layers:
+        raise mistake(text, source, "layers", "expected the sum of the counts of [[mixers]]")
+    if found.dense_layers >= found.layers:
+        raise mistake(text, source, "dense_layers", f"expected less than layers = {found.layers}")
     return found
 
 
 def from_config(config: "Mapping[str, Any]", source: str) -> Shape:
     """The shape a config.json of Hugging Face describes. Raises BadModelFile, UnsupportedModel."""
     from coeld.importing.families import check_family  # numpy
+    from coeld.importing.families.drawing import read_shape
     from coeld.importing.families.settings import Settings
 
     family = check_family("huggingface", config, source)
+    config = {"max_position_embeddings": 1, **config}  # a plan does not need it
     # Of the checkpoint only the configuration is there: enough for a family to read it.
     known = SimpleNamespace(kind="huggingface", config=config, source=source, tensors={})
     settings = Settings(known, family.architecture)  # type: ignore[arg-type]
-    traits = family.read(settings)
-    hidden = settings.count("hidden_size", "")
-    heads = settings.count("num_attention_heads", "")
-    routed = traits.routing is not None
+    settings.count("vocab_size", "")
+    read = read_shape(settings, family, family.read(settings))
+    sizes = (structs.replace(m, rope=None) if isinstance(m, Attention) else m for m in read.mixers)
     return Shape(
         name=source.removeprefix(HUB).split("@")[0].split("/")[-1],
-        layers=settings.count("num_hidden_layers", ""),
-        hidden=hidden,
-        heads=heads,
-        kv_heads=settings.count("num_key_value_heads", "", heads),
-        head_dim=settings.count("head_dim", "", max(1, hidden // heads)),
-        experts=traits.experts if routed else 1,
-        top_k=traits.top_k if routed else 1,
-        expert_width=traits.width,
-        shared_width=traits.shared_width,
-        vocab=settings.count("vocab_size", ""),
         tied=settings.flag("tie_word_embeddings", "", default=True),
-        heads_normed_together=traits.qk_norm == "all",
+        heads_normed_together=read.qk_norm == "all",
+        mixers=tuple(Layers(count, mixer) for mixer, count in Counter(sizes).items()),
+        **{name: getattr(read, name) for name in SIZES},
     )
 
 

@@ -21,7 +21,7 @@ def write_gguf(
             writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
     for name, tensor in checkpoint.tensors.items():
         value = np.ascontiguousarray(tensor, np.float32)
-        if value.ndim > 1 and kind is not Type.F32:
+        if value.ndim > 1 and value.shape[-1] >= 32 and "_inp" not in name and kind is not Type.F32:
             writer.add_tensor(name, gguf.quants.quantize(value, kind), raw_dtype=kind)
         else:
             writer.add_tensor(name, value)

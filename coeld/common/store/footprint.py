@@ -33,7 +33,7 @@ def footprint(manifest: Manifest) -> list[Part]:
         parts.insert(0, _part("embedding", [manifest.embedding], Fraction(1, shape.vocab)))
     parts.append(_part("trunk layers", manifest.trunk))
     widths: dict[str, list[BlobRef]] = defaultdict(list)
-    for ref in manifest.expert_blobs():
+    for ref in (ref for ref in manifest.expert_blobs() if not ref.empty):
         names = {form_name(ref, *matrix) for matrix in expert_matrices(shape, ref.tiled)}
         widths[" and ".join(sorted(names))].append(ref)
     used = Fraction(shape.top_k, shape.experts)
@@ -48,4 +48,4 @@ def _part(name: str, refs: Sequence[BlobRef], read: Fraction = Fraction(1)) -> P
 def token_bytes(manifest: Manifest, cached_tokens: int) -> int:
     """Bytes that one token of decode reads, with so many tokens in its KV cache."""
     cache = manifest.cached_token_bytes * cached_tokens
-    return cache + sum(part.read_bytes for part in footprint(manifest))
+    return cache + manifest.state_bytes + sum(part.read_bytes for part in footprint(manifest))

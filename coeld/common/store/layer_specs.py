@@ -1,23 +1,11 @@
 """What each layer consists of: its token mixer, its feed-forward block and its experts' sizes.
 
-Format 3 manifests list one spec per layer. Specs are tagged by type, so a new kind of mixer or a
-model whose layers differ needs no new format: a release that cannot run it refuses it by its specs.
+Manifests of format 3 and later list one spec per layer, tagged by type.
 """
 
 from typing import Literal
 
-from coeld.common.store.shape import Count, Record, Shape, Size
-
-
-class Attention(Record, frozen=True):
-    """Grouped-query attention."""
-
-    type: Literal["gqa"]
-    heads: Count
-    kv_heads: Count
-    head_dim: Count
-    window: Size
-    """Tokens; 0: all."""
+from coeld.common.store.shape import Count, Mixer, Record, Shape, Size
 
 
 class FeedForward(Record, frozen=True):
@@ -31,17 +19,15 @@ class FeedForward(Record, frozen=True):
 
 
 class LayerSpec(Record, frozen=True):
-    mixer: Attention
+    mixer: Mixer
     ffn: FeedForward
     expert_bytes: tuple[Count, ...]
     """In memory, for each expert."""
 
 
 def layer_spec(shape: Shape, layer: int, expert_bytes: tuple[int, ...] = ()) -> LayerSpec:
-    window = shape.windows[layer] if shape.windows else 0
     sizes = shape.experts, shape.top_k, shape.expert_width, shape.shared_width
-    return LayerSpec(
-        Attention("gqa", shape.heads, shape.kv_heads, shape.head_dim, window),
-        FeedForward("moe" if shape.routing else "dense", *sizes),
-        expert_bytes,
-    )
+    if layer < shape.dense_layers:
+        sizes = 1, 1, shape.dense_width, 0
+    ffn = FeedForward("moe" if shape.routes(layer) else "dense", *sizes)
+    return LayerSpec(shape.mixer(layer), ffn, expert_bytes)

@@ -29,6 +29,7 @@ from coeld.common.shares import SHARDS_MAX, shard_count
 from coeld.common.store.layer_specs import LayerSpec, layer_spec
 from coeld.common.store.shape import (
     NARROW_BITS,
+    SHARED,
     BlobRef,
     Record,
     Shape,
@@ -38,44 +39,39 @@ from coeld.common.store.shape import (
     activation_form,
     attention_bytes,
     cache_dtype,
-    expert_matrices,
+    cached_values,
     matrix_form,
+    mixer_matrices,
+    mixer_shards,
     narrow_ref,
+    shared_matrices,
+    state_bytes,
     tensor_bytes,
     trunk_matrices,
 )
 from coeld.common.store.statistics import Statistics
+from coeld.common.store.tensors import check_ends, check_expert, check_places, check_trunk, runs
 
-FORMATS: Final = (2, 3, 4)
-"""Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers.
-A model is written in the lowest format that holds it, so that its hash stays the same and older
-releases open it."""
+FORMATS: Final = (2, 3, 4, 5)
+"""Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers,
+format 5 layers that differ. A model is written in the lowest format that holds it, so that its hash
+stays the same and older releases open it."""
+LATER_KEYS: Final[dict[str, object]] = {
+    "slices": 1,
+    "stripes": 1,
+    "mixers": (),
+    "dense_layers": 0,
+    "dense_width": 0,
+    "post_norms": False,
+    "logit_cap": 0,
+    "cubic": 0,
+    "epsilon": 0,
+}
+"""Of the shape and its parts, with the values at which a manifest leaves them out."""
 
 
 class Manifest(Record, frozen=True, dict=True):
-    """One imported model.
-
-    Tensor names, with H hidden, Q heads*head_dim, KV kv_heads*head_dim, I expert_width, S
-    shared_width, V vocab, E routed; (N, K) are matrices in any form; what is in [ ] may be
-    absent and then does not apply:
-
-    - embedding: `embedding` (V, H).
-    - head: `head` (V, H), `norm` float32 (H,). With tied embeddings, head and embedding are the
-      same blob, whose one matrix is called `head`, and `tied` is true.
-    - trunk[l]: `attention_norm`, `ffn_norm` float32 (H,); `qkv` (Q+2*KV, H), rows of q and k
-      ordered for half-rotated rotary embedding, [`qkv.b` (Q+2*KV,)]; `o` (H, Q), [`o.b` (H,)];
-      with qk_norm `q_norm`, `k_norm` float32, (head_dim,) each, or (Q,) and (KV,);
-      [`sinks` float32 (heads,): logits of a key that is always there and has no value];
-      with routing `router.w` float32 or bfloat16 (E, H), [`router.b` (E,)],
-      [`router.correction` (E,)];
-      with a shared expert `shared_gate`, `shared_up` (S, H), `shared_down` (H, S),
-      [`shared_score` float32 (1, H): its output is times sigmoid(x @ shared_score)].
-    - experts[l][e]: `fc1` (2*I, H), rows of gate and up alternating (gate 0, up 0, gate 1, ...),
-      [`fc1.b` float32 (1, 2*I)]; `fc2` (H, I), [`fc2.b` float32 (1, H)].
-
-    Tiled blobs fuse nothing, because each matrix has its own layout: they have `q`, `k`, `v` in
-    place of `qkv`, and `gate`, `up`, `down` in place of `fc1` and `fc2`; all biases are (N,).
-    """
+    """One imported model. coeld.common.store.tensors lists the tensors of its blobs."""
 
     name: str
     source: str
@@ -117,15 +113,18 @@ class Manifest(Record, frozen=True, dict=True):
             del value["version"]
         if not self.sampling:
             del value["sampling"]
-        for key in "slices", "stripes":
-            if value["shape"][key] == 1:
-                del value["shape"][key]
+        shape = value["shape"]
+        for part in shape, shape["activation"], shape["routing"] or {}:
+            for key in [key for key in LATER_KEYS if part.get(key) == LATER_KEYS[key]]:
+                del part[key]
         if self.format > 2:
             value["layers"] = to_builtins(self.layers)
         return value | {"format": self.format}
 
     @cached_property
     def format(self) -> int:
+        if self.shape.mixers:
+            return 5
         if self.shape.stripes > 1:
             return 4
         return 3 if any(ref.tiled for ref in self.trunk_blobs() + self.kinds_of_experts()) else 2
@@ -190,41 +189,62 @@ class Manifest(Record, frozen=True, dict=True):
     @cached_property
     def saved_input_bytes(self) -> int:
         """Of the input of one layer's attention for one token."""
-        shape = self.shape
-        forms = (activation_form(ref, *trunk_matrices(shape, ref.tiled)[0]) for ref in self.trunk)
-        return max(activation_bytes(shape.hidden, form.block) for form in forms)
+        forms = (
+            activation_form(ref, *trunk_matrices(self.shape, ref.tiled, layer)[0])
+            for layer, ref in enumerate(self.trunk)
+        )
+        return max(activation_bytes(self.shape.hidden, form.block) for form in forms)
 
     @property
     def cached_token_bytes(self) -> int:
         """Of keys and values of all layers."""
-        numbers = 2 * self.shape.layers * self.shape.kv_heads * self.shape.head_dim
-        return numbers * self.kv_bits // 8
+        return sum(cached_values(layer.mixer) for layer in self.layers) * self.kv_bits // 8
+
+    @property
+    def state_bytes(self) -> int:
+        """Of one sequence in all recurrent layers."""
+        return sum(map(state_bytes, self.shape.mixers))
 
     @cached_property
+    def layer_shards(self) -> tuple[int, ...]:
+        """Of each layer's mixer (coeld.common.shares)."""
+        shape, mixers = self.shape, [layer.mixer for layer in self.layers]
+        outputs = (mixer_matrices(mixer, shape.hidden)[-1] for mixer in mixers)
+        block = max(matrix_form(ref, *o).block for ref, o in zip(self.trunk, outputs, strict=True))
+        return tuple(1 if shape.qk_norm == "all" else mixer_shards(m, block or 1) for m in mixers)
+
+    @cached_property
+    def layer_shared_slices(self) -> tuple[int, ...]:
+        """Of each layer's shared expert; 0: it has none."""
+        downs = [shared_matrices(self.shape, layer)[-1:] for layer in range(self.shape.layers)]
+        forms = (matrix_form(ref, *d[0]) for ref, d in zip(self.trunk, downs, strict=True) if d)
+        block = max((form.block for form in forms), default=0) or 1
+        widths = map(self.shape.shared_width_of, range(self.shape.layers))
+        return tuple(width and shard_count(width, width, block) for width in widths)
+
+    @property
     def shards(self) -> int:
-        """Of each layer's attention (coeld.common.shares)."""
-        shape, (_qkv, o, *_) = self.shape, trunk_matrices(self.shape)
-        block = max(1, *(matrix_form(ref, *o).block for ref in self.trunk))
-        normed_together = shape.qk_norm == "all"
-        return 1 if normed_together else shard_count(shape.kv_heads, o[2], block)
+        """The most that a layer has."""
+        return max(self.layer_shards)
 
-    @cached_property
+    @property
     def shared_slices(self) -> int:
-        """Of each layer's shared expert; 0: there is none."""
-        if not self.shape.shared_width:
-            return 0
-        down = trunk_matrices(self.shape)[-1]
-        block = max(1, *(matrix_form(ref, *down).block for ref in self.trunk))
-        return shard_count(self.shape.shared_width, down[2], block)
+        """The most that a layer has."""
+        return max(self.layer_shared_slices)
 
     def demand(self) -> ModelDemand:
-        """What the market has to know of a model, the narrow form of its experts included."""
-        stored = tuple(layer.expert_bytes for layer in self.layers)
-        narrow = tuple(self._of_each_expert(lambda ref: tensor_bytes(narrow_ref(self.shape, ref))))
+        """What the market has to know of a model, the narrow form of its experts included. The
+        lots of a dense layer count as equal parts of its feed-forward block."""
+        dense = [attention_bytes(ref, SHARED) for ref in self.trunk[: self.shape.dense_layers]]
+        leading = tuple((ceil(size / self.shape.experts),) * self.shape.experts for size in dense)
+        narrowed = self._of_each_expert(lambda ref: tensor_bytes(narrow_ref(self.shape, ref)))
+        stored = *leading, *(layer.expert_bytes for layer in self.layers[len(dense) :])
+        narrow = *leading, *narrowed[len(dense) :]
         lot_bytes = ceil(sum(map(sum, stored)) / (self.shape.layers * self.shape.experts))
         narrow_bytes = ceil(max(map(sum, narrow)) / self.shape.experts)
         narrows = narrow_bytes < lot_bytes
         attention = [attention_bytes(ref) for ref in self.trunk]
+        mean = ceil((sum(attention) - sum(dense)) / self.shape.layers)
         return ModelDemand(
             model=self.hash,
             name=self.name,
@@ -240,11 +260,12 @@ class Manifest(Record, frozen=True, dict=True):
             kv_bytes_per_token=self.cached_token_bytes,
             narrow_lot_bytes=narrow_bytes if narrows else 0,
             narrow_first=narrow_first(self) if narrows else (),
-            attention_bytes=max(attention),
+            attention_bytes=mean if self.shape.mixers else max(attention),
             shards=self.shards,
             slices=self.shape.slices,
             stripes=self.shape.stripes,
             saved_input_bytes=self.saved_input_bytes,
+            state_bytes=self.state_bytes,
             expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
         ).carrying()
 
@@ -324,7 +345,16 @@ def _check(manifest: Manifest) -> None:
         "stripes": shape.stripes == 1
         or (routed and shape.slices == 1 and shape.stripes <= min(SHARDS_MAX, shape.experts)),
         "kv_heads": shape.heads % shape.kv_heads == 0,
-        "rope": 2 * len(shape.rope.inverse_frequencies) == shape.head_dim,
+        "rope": shape.mixers or 2 * len(shape.rope.inverse_frequencies) == shape.head_dim,
+        "mixers": len(shape.mixers) in (0, layers) and all(runs(shape, m) for m in shape.mixers),
+        "dense_layers": (shape.dense_width > 0 and routed) or not shape.dense_layers,
+        "empty lots": all(
+            ref.empty == (layer < shape.dense_layers)
+            for layer, refs in enumerate(manifest.experts)
+            for ref in refs
+        ),
+        "post_norms": (routed and shape.shared_width and not shape.dense_layers)
+        or not shape.post_norms,
         "windows": len(shape.windows) in (0, layers),
         "layers": len(manifest.trunk) == len(manifest.experts) == layers,
         "experts": experts == {shape.experts},
@@ -335,78 +365,10 @@ def _check(manifest: Manifest) -> None:
     }.items():
         if not good:
             raise ValueError(f"{what}: contradicts the rest")
-    _check_blobs(manifest)
+    check_ends(shape, manifest.head, None if manifest.tied else manifest.embedding)
+    for layer, ref in enumerate(manifest.trunk):
+        check_trunk(shape, layer, ref)
+    for ref in manifest.kinds_of_experts():
+        check_expert(shape, ref)
     for ref in manifest.text_blobs():
-        _check_places(ref)
-
-
-def _check_blobs(manifest: Manifest) -> None:
-    shape = manifest.shape
-    vocabulary = shape.vocab, shape.hidden
-    _check_blob(manifest.head, [("head", *vocabulary)], {"norm": (shape.hidden,)})
-    if not manifest.tied:
-        _check_blob(manifest.embedding, [("embedding", *vocabulary)], {})
-    needed, optional = _trunk_floats(shape)
-    for blob in manifest.trunk:
-        matrices = trunk_matrices(shape, blob.tiled)
-        biases: Floats = {f"{name}.b": (n,) for name, n, _k in matrices}
-        halved = ("router.w",) if shape.stripes > 1 else ()
-        _check_blob(blob, matrices, needed, optional | biases, halved)
-    for blob in manifest.kinds_of_experts():
-        matrices = expert_matrices(shape, blob.tiled)
-        biases = {f"{name}.b": (n,) if blob.tiled else (1, n) for name, n, _k in matrices}
-        _check_blob(blob, matrices, {}, biases)
-        if shape.expert_width % (shape.stripes * (matrix_form(blob, *matrices[-1]).block or 1)):
-            raise ValueError("stripes: they cut the blocks of an expert")
-
-
-Floats = dict[str, tuple[int, ...]]
-"""Shapes of float32 tensors."""
-
-
-def _trunk_floats(shape: Shape) -> tuple[Floats, Floats]:
-    """Those that a layer's trunk has, and those it may have."""
-    h, d = shape.hidden, shape.head_dim
-    needed: Floats = {"attention_norm": (h,), "ffn_norm": (h,)}
-    if shape.qk_norm != "none":
-        wide = shape.qk_norm == "all"
-        needed["q_norm"] = (d * shape.heads if wide else d,)
-        needed["k_norm"] = (d * shape.kv_heads if wide else d,)
-    if shape.routing is not None:
-        needed["router.w"] = (shape.routed, h)
-    return needed, {
-        "sinks": (shape.heads,),
-        "shared_score": (1, h),
-        "router.b": (shape.routed,),
-        "router.correction": (shape.routed,),
-    }
-
-
-def _check_blob(
-    blob: BlobRef,
-    matrices: Iterable[tuple[str, int, int]],
-    needed: Floats,
-    optional: Floats | None = None,
-    halved: Collection[str] = (),
-) -> None:
-    """All matrices of a blob are there, tiled or in one width; other tensors have their shapes.
-    Those that are `halved` may be bfloat16."""
-    _check_places(blob)
-    widths = {f"{name}.w": matrix_form(blob, name, n, k).bits for name, n, k in matrices}
-    tiled = {name for name, tensor in blob.tensors.items() if tensor.layout}
-    if tiled and tiled != widths.keys():
-        raise ValueError("a blob mixes tiled and other matrices")
-    if not tiled and len({*widths.values()}) > 1:
-        raise ValueError("matrices of one blob have two widths")
-    present = {name: want for name, want in (optional or {}).items() if name in blob.tensors}
-    for name, want in (needed | present).items():
-        tensor = blob.tensors.get(name)
-        dtypes = ("float32", "bfloat16") if name in halved else ("float32",)
-        if tensor is None or tensor.shape != want or tensor.dtype not in dtypes:
-            raise ValueError(f"{name} has not the shape the model says")
-
-
-def _check_places(blob: BlobRef) -> None:
-    for name, tensor in blob.tensors.items():
-        if tensor.offset + tensor.bytes > blob.bytes:
-            raise ValueError(f"tensor {name} lies outside its blob")
+        check_places(ref)

@@ -60,7 +60,7 @@ class Blob:
 def expert_blob(weights: Weights, shape: Shape) -> Blob:
     """x (n, H) and gate (n, 1) to y (n, H), the expert's output times the gate."""
     stripes, tiled = shape.stripes, "fc1.w" not in weights
-    if tiled:
+    if tiled or shape.activation.cubic:  # QMoE has no GeGLU
         model = _tiled_expert_model(shape, tuple(_refs(weights).items()))
     else:
         model = _expert_model(shape, _expert_nodes(weights, shape), {}, _refs(weights))
@@ -73,6 +73,12 @@ def expert_blob(weights: Weights, shape: Shape) -> Blob:
 def by_stripe(down: NDArray[Any], tiled: bool, stripes: int) -> NDArray[Any]:
     """A view (stripes, rows, columns) of a tensor in DOWN."""
     return down.reshape(down.shape[0 if tiled else 1], stripes, -1).swapaxes(0, 1)
+
+
+def empty_blobs(shape: Shape, layer: int) -> list[Blob]:
+    """The lots of one of `Shape.dense_layers`. Each holds its number, so that no two are alike."""
+    numbers = range(layer * shape.experts, (layer + 1) * shape.experts)
+    return [linear_blob("empty", {"empty": np.array([n], np.float32)}) for n in numbers]
 
 
 def _refs(weights: Weights) -> dict[str, TensorRef]:

@@ -25,13 +25,22 @@ class TiledGraph:
         self._names: dict[tuple[object, ...], str] = {}
 
     def expert(self, x: str, gate_weight: str, activation: Activation, out: str) -> str:
-        gate, up = self.linear(x, "gate"), self.linear(x, "up")
+        if tiled := "gate.w" in self._tensors:
+            gate, up = self.linear(x, "gate"), self.linear(x, "up")
+        else:
+            both, end = self._row_major(x, "fc1"), [self._tensors["fc1.w"].shape[1]]
+            gate, up = (self._op("Slice", both, [first], end, [1], [2]) for first in (0, 1))
         if limit := np.float32(activation.limit):
             gate, up = self._op("Min", gate, limit), self._op("Clip", up, -limit, limit)
-        sigmoid = self._op("Sigmoid", self._op("Mul", gate, np.float32(activation.alpha)))
+        argument = self._op("Mul", gate, np.float32(activation.alpha))
+        if activation.cubic:
+            square = self._op("Mul", self._op("Mul", gate, gate), np.float32(activation.cubic))
+            argument = self._op("Mul", argument, self._op("Add", square, np.float32(1)))
+        sigmoid = self._op("Sigmoid", argument)
         up = self._op("Add", up, np.float32(activation.beta))
         hidden = self._op("Mul", self._op("Mul", gate, sigmoid), up)
-        return self._op("Mul", self.linear(hidden, "down"), gate_weight, out=out)
+        y = self.linear(hidden, "down") if tiled else self._row_major(hidden, "fc2")
+        return self._op("Mul", y, gate_weight, out=out)
 
     def linear(self, x: str, name: str, out: str = "") -> str:
         """x @ W.T + b, including the zero rows that pad the last tile."""
@@ -42,6 +51,37 @@ class TiledGraph:
         alpha = float(layout.unit * matrix.multiplier)
         weight = self._op("Reshape", weight, [matrix.shape[0] * TILE_ROWS, -1])
         return self._op("Gemm", x, weight, *bias, out=out, transB=1, alpha=alpha)
+
+    def _row_major(self, x: str, name: str) -> str:
+        """x @ W.T of an expert's matrix that is not tiled."""
+        weight, (_, n, row_bytes) = f"{name}.w", self._tensors[f"{name}.w"].shape
+        if scales := self._tensors.get(f"{name}.s"):
+            other = self._tensors["fc2.w" if name == "fc1" else "fc1.w"].shape[1]
+            bits = 8 * row_bytes // (other if name == "fc1" else other // 2)
+            levels = self._op("Cast", self._levels(weight, bits), to=FLOAT)
+            levels = self._op("Sub", levels, np.float32(1 << bits - 1))
+            blocks = self._op("Reshape", levels, [n, scales.shape[-1], -1])
+            weight = self._op("Mul", blocks, self._op("Reshape", f"{name}.s", [n, -1, 1]))
+            x = self._in_int8(x, scales.shape[-1])
+        return self._op("Gemm", x, self._op("Reshape", weight, [n, -1]), transB=1)
+
+    def _in_int8(self, x: str, blocks: int) -> str:
+        """Activations rounded block by block, as QMoE does."""
+        x = self._op("Reshape", x, [0, blocks, -1])
+        step = self._op("Div", self._op("ReduceMax", self._op("Abs", x), [2]), np.float32(127))
+        step = self._op("Max", step, np.float32(1e-30))
+        rounded = self._op("Mul", self._op("Round", self._op("Div", x, step)), step)
+        return self._op("Reshape", rounded, [0, -1])
+
+    def _levels(self, packed: str, bits: int) -> str:
+        """uint8 (levels / 8, 8), of a stream that has the lowest bit first."""
+        groups = self._op("Reshape", packed, [-1, bits])
+        byte, bit = np.divmod(np.arange(8) * bits, 8)
+        low = self._op("Gather", groups, byte, axis=1)
+        low = self._op("BitShift", low, bit.astype(np.uint8), direction="RIGHT")
+        high = self._op("Gather", groups, np.minimum(byte + 1, bits - 1), axis=1)
+        high = self._op("Mul", high, (256 >> bit).astype(np.uint8))
+        return self._op("BitwiseAnd", self._op("BitwiseOr", low, high), np.uint8((1 << bits) - 1))
 
     def _dequantize(self, data: str, layout: Layout) -> str:
         """(tiles, rows, blocks, groups, quads, 4)."""

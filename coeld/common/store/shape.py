@@ -24,6 +24,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from coeld.common.shares import shard_count
 from coeld.common.store.layouts import COLUMNS_MAX, LAYOUTS, RUN
 
 ALIGN: Final = 64
@@ -53,12 +54,19 @@ STORED_BITS: Final = 8
 NARROW_BITS: Final = 4
 """Of that form."""
 
-SHARDED: Final = ("qkv.", "q.", "k.", "v.", "o.", "shared_gate.", "shared_up.", "shared_down.")
+SHARED: Final = "shared_gate.", "shared_up.", "shared_down."
+SHARDED: Final = "qkv.", "q.", "k.", "v.", "in.", "z.", "o.", *SHARED
 """How the names of those tensors of a trunk layer begin that lots carry (coeld.common.shares)."""
 
 DOWN: Final = "down.w", "fc2.w", "fc2.s"
 """Tensors of an expert whose columns are its neurons."""
 DOWN_BIASES: Final = "down.b", "fc2.b"
+RATES: Final = "alpha", "beta"
+"""The small matrices of a delta net, which every device holds whole."""
+STATE_COLUMNS: Final = 32
+"""A delta net's heads are a multiple of this wide; as in delta_net.c."""
+TAPS_MAX: Final = 16
+"""Of a convolution."""
 
 BYTES_PER_DTYPE: Final = {"uint8": 1, "bfloat16": 2, "float32": 4}
 
@@ -111,24 +119,31 @@ class BlobRef(Record, frozen=True):
         """Whether its quantized matrices are tiled: either all are, or none."""
         return any(tensor.layout for tensor in self.tensors.values())
 
+    @property
+    def empty(self) -> bool:
+        """Whether it only stands in for an expert, in one of `Shape.dense_layers`."""
+        return "empty" in self.tensors
+
 
 class Routing(Record, frozen=True):
     """How a router's logits become the chosen experts and their gate weights.
 
     scores = `score`(logits + bias); the `top_k` experts with the largest scores (plus the layer's
     `router.correction`, where it has one) are chosen; their weights are their scores, divided by
-    their sum if `renormalise`, times `scale`. Softmax with `renormalise` is the same as a softmax
-    over the chosen logits alone.
+    their sum plus `epsilon` if `renormalise`, times `scale`. Softmax with `renormalise` is the same
+    as a softmax over the chosen logits alone.
     """
 
     score: Literal["softmax", "sigmoid"]
     renormalise: bool
     scale: Factor = 1.0
+    epsilon: Amount = 0.0
 
 
 class Rope(Record, frozen=True):
     """Rotary position embedding, half-rotated ("neox"): pair (i, i + d/2) at position p turns by
-    p * inverse_frequencies[i]; cos and sin are multiplied by `scale` (YaRN's attention factor)."""
+    p * inverse_frequencies[i]; cos and sin are multiplied by `scale` (YaRN's attention factor).
+    d is twice the number of frequencies; the rest of a wider head is not rotated."""
 
     inverse_frequencies: tuple[Amount, ...]
     scale: Amount = 1.0
@@ -136,11 +151,67 @@ class Rope(Record, frozen=True):
 
 class Activation(Record, frozen=True):
     """SwiGLU: g = min(gate, limit), u = clamp(up, -limit, limit);
-    g * sigmoid(alpha * g) * (u + beta). `limit` 0: none."""
+    g * sigmoid(alpha * g * (1 + cubic * g²)) * (u + beta). `limit` 0: none. With `cubic` it is
+    GeGLU, in the tanh approximation."""
 
     alpha: Amount = 1.0
     beta: Amount = 0.0
     limit: Amount = 0.0
+    cubic: Amount = 0.0
+
+
+class Attention(Record, frozen=True, tag="gqa", omit_defaults=True):
+    """Grouped-query attention."""
+
+    heads: Count
+    kv_heads: Count
+    head_dim: Count
+    window: Size
+    """Tokens; 0: all."""
+    rope: Rope | None = None
+    """None: the model's."""
+    gated: bool = False
+    """Each head's query is followed by as many gates, whose sigmoid multiplies its output."""
+    value_norm: bool = False
+    """RMSNorm of each value head, without a weight."""
+    keys_as_values: bool = False
+    """There is no v matrix: values are the keys before their norm and rotation."""
+
+    @property
+    def projections(self) -> tuple[int, ...]:
+        """Rows of q, k and v."""
+        q, kv = self.heads * self.head_dim * (1 + self.gated), self.kv_heads * self.head_dim
+        return (q, kv) if self.keys_as_values else (q, kv, kv)
+
+
+class DeltaNet(Record, frozen=True, tag="gated_delta_net"):
+    """Gated DeltaNet (Yang et al., arXiv 2412.06464); see coeld/engine/native/delta_net.c.
+
+    Value head j reads key head j % key_heads, as in GGUF files."""
+
+    key_heads: Count
+    value_heads: Count
+    head_dim: Count
+    taps: Annotated[int, Meta(ge=2, le=TAPS_MAX)]
+
+    @property
+    def channels(self) -> int:
+        """Of the convolution: queries, keys and values."""
+        return (2 * self.key_heads + self.value_heads) * self.head_dim
+
+
+class ShortConv(Record, frozen=True, tag="short_conv"):
+    """LFM2's gated convolution; see coeld/engine/native/short_conv.c."""
+
+    channels: Count
+    taps: Annotated[int, Meta(ge=2, le=TAPS_MAX)]
+
+
+Mixer = Attention | DeltaNet | ShortConv
+"""What exchanges information between tokens. The last two are recurrent: in place of keys and
+values they keep a state of constant size."""
+Matrices = tuple[tuple[str, int, int], ...]
+"""(name, N, K)."""
 
 
 class Shape(Record, frozen=True):
@@ -183,6 +254,36 @@ class Shape(Record, frozen=True):
     stripes: Count = 1
     """Slices that are no lots of their own: each of `experts` then consists of so many stripes of
     different experts (coeld.common.store.slices)."""
+    mixers: tuple[Mixer, ...] = ()
+    """Per layer. Empty: all are attention with the sizes above, which are otherwise those of the
+    first attention layer."""
+    dense_layers: Size = 0
+    """Leading layers without routed experts. Their feed-forward block is stored and divided like a
+    shared expert, and their lots are `BlobRef.empty`."""
+    dense_width: Size = 0
+    post_norms: bool = False
+    """As in Gemma 4: the outputs of attention, of the shared expert, of the routed experts and of
+    these two together are normed, and each has an input norm of its own, as has the router."""
+    logit_cap: Amount = 0.0
+    """Logits become cap * tanh(logits / cap); 0: they stay."""
+
+    def mixer(self, layer: int) -> Mixer:
+        if self.mixers:
+            return self.mixers[layer]
+        window = self.windows[layer] if self.windows else 0
+        return Attention(self.heads, self.kv_heads, self.head_dim, window)
+
+    def shared_width_of(self, layer: int) -> int:
+        return self.dense_width if layer < self.dense_layers else self.shared_width
+
+    def routes(self, layer: int) -> bool:
+        return self.routing is not None and layer >= self.dense_layers
+
+    @property
+    def ropes(self) -> tuple[Rope, ...]:
+        """Each that a layer uses, once."""
+        own = (mixer.rope for mixer in self.mixers if isinstance(mixer, Attention) and mixer.rope)
+        return tuple(dict.fromkeys((self.rope, *own)))
 
     @property
     def routed(self) -> int:
@@ -273,9 +374,9 @@ def tensor_bytes(ref: BlobRef) -> int:
     return sum(tensor.bytes for tensor in ref.tensors.values())
 
 
-def attention_bytes(trunk_layer: BlobRef) -> int:
-    """Of the matrices that are shared out: with those of a shared expert."""
-    return sum(t.bytes for name, t in trunk_layer.tensors.items() if name.startswith(SHARDED))
+def attention_bytes(trunk_layer: BlobRef, prefixes: tuple[str, ...] = SHARDED) -> int:
+    """Of the matrices that are shared out: the mixer's and those of a shared expert."""
+    return sum(t.bytes for name, t in trunk_layer.tensors.items() if name.startswith(prefixes))
 
 
 def head_form(hidden: int, trunk_bits: int) -> Form:
@@ -285,27 +386,65 @@ def head_form(hidden: int, trunk_bits: int) -> Form:
     return Form(8, BLOCKS[-1] if hidden >= WIDE and hidden % BLOCKS[-1] == 0 else HEAD_BLOCK)
 
 
-def expert_matrices(shape: Shape, tiled: bool = False) -> tuple[tuple[str, int, int], ...]:
-    """(name, N, K) of the matrices of one expert."""
+def expert_matrices(shape: Shape, tiled: bool = False) -> Matrices:
+    """Of one expert."""
     h, width = shape.hidden, shape.expert_width
     if tiled:
         return ("gate", width, h), ("up", width, h), ("down", h, width)
     return ("fc1", 2 * width, h), ("fc2", h, width)
 
 
-def trunk_matrices(shape: Shape, tiled: bool = False) -> tuple[tuple[str, int, int], ...]:
-    """(name, N, K) of the matrices of one trunk layer that may be quantised."""
-    h, q, kv = shape.hidden, shape.heads * shape.head_dim, shape.kv_heads * shape.head_dim
-    first = [("q", q, h), ("k", kv, h), ("v", kv, h)] if tiled else [("qkv", q + 2 * kv, h)]
-    attention = *first, ("o", h, q)
-    if not (shared := shape.shared_width):
-        return attention
-    up, down = ("shared_up", shared, h), ("shared_down", h, shared)
-    return (*attention, ("shared_gate", shared, h), up, down)
+def trunk_matrices(shape: Shape, tiled: bool = False, layer: int = 0) -> Matrices:
+    """Those of a trunk layer that may be quantised; the first reads the layer's input."""
+    h, mixer = shape.hidden, shape.mixer(layer)
+    rates = [(n, mixer.value_heads, h) for n in RATES] if isinstance(mixer, DeltaNet) else []
+    return *mixer_matrices(mixer, h, tiled), *shared_matrices(shape, layer), *rates
+
+
+def mixer_matrices(mixer: Mixer, h: int, tiled: bool = False) -> Matrices:
+    """Those that are cut into shards: the input projections, then the output projection."""
+    if isinstance(mixer, ShortConv):
+        return ("in", 3 * mixer.channels, h), ("o", h, mixer.channels)
+    if isinstance(mixer, DeltaNet):
+        values = mixer.value_heads * mixer.head_dim
+        return ("in", mixer.channels, h), ("z", values, h), ("o", h, values)
+    apart = [(name, n, h) for name, n in zip("qkv", mixer.projections, strict=False)]
+    first = apart if tiled else [("qkv", sum(mixer.projections), h)]
+    return *first, ("o", h, mixer.heads * mixer.head_dim)
+
+
+def shared_matrices(shape: Shape, layer: int) -> Matrices:
+    h, width = shape.hidden, shape.shared_width_of(layer)
+    all_three = ("shared_gate", width, h), ("shared_up", width, h), ("shared_down", h, width)
+    return all_three if width else ()
+
+
+def mixer_shards(mixer: Mixer, block: int) -> int:
+    """`block`: columns of the output projection that cannot be split."""
+    if isinstance(mixer, ShortConv):
+        return shard_count(mixer.channels, mixer.channels, max(block, BLOCKS[0]))
+    if isinstance(mixer, DeltaNet):
+        return shard_count(mixer.key_heads, mixer.key_heads * mixer.head_dim, block)
+    return shard_count(mixer.kv_heads, mixer.heads * mixer.head_dim, block)
+
+
+def cached_values(mixer: Mixer) -> int:
+    """Keys and values of one token."""
+    return 2 * mixer.kv_heads * mixer.head_dim if isinstance(mixer, Attention) else 0
+
+
+def state_bytes(mixer: Mixer) -> int:
+    """Of one sequence, in float32: the convolution's last inputs, and a delta net's matrices."""
+    if isinstance(mixer, Attention):
+        return 0
+    matrices = mixer.value_heads * mixer.head_dim**2 if isinstance(mixer, DeltaNet) else 0
+    return 4 * ((mixer.taps - 1) * mixer.channels + matrices)
 
 
 def narrow_ref(shape: Shape, ref: BlobRef) -> BlobRef:
     """The narrow form of a stored expert, which is in no file; the expert itself if it has none."""
+    if ref.empty:
+        return ref
     tensors = dict(ref.tensors)
     for name, n, k in expert_matrices(shape, ref.tiled):
         if matrix_form(ref, name, n, k).bits != STORED_BITS:

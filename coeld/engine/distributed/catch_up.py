@@ -41,7 +41,7 @@ def take_inputs(kv: KVCache, table: BlockTable, sent: frames.Inputs) -> int:
         raise FrameError("saved inputs of another size, or for a sequence that is under way")
     if sent.kernels != native.in_use():
         return table.length
-    kv.extend(table, sent.position, sent.keys)
+    kv.receive(table, sent.position, sent.keys)
     for at, layer in enumerate(layers):
         if table.last.filled[layer, -1] < count:
             _inputs(table.last, range(layer, layer + 1))[:] = sent.data[at * size : (at + 1) * size]

@@ -18,7 +18,7 @@ from coeld.common.compression.rows import Rows, kl_of_all_reduces, kl_of_thinnin
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, Regroup
 from coeld.common.routes import Group
 from coeld.common.shares import layer_bits
-from coeld.engine.batch import Batch, Opening, Usage
+from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import send_inputs
 from coeld.engine.distributed.client import Peer
@@ -43,6 +43,10 @@ class GroupStage:
             opened.pop_all()
 
     def open(self, opening: Opening) -> list[int]:
+        recurrent = self._local.runner.manifest.state_bytes
+        return [*map(min, agreed(self._open, opening) if recurrent else self._open(opening))]
+
+    def _open(self, opening: Opening) -> list[list[int]]:
         with self._blaming():
             self._ask(frames.Open(opening))
             found = [self._rank.open(opening)]
@@ -52,7 +56,7 @@ class GroupStage:
                 tables = (self._rank.tables[number] for number, _keys in opening.sequences)
                 both = zip(tables, reply.cached, strict=True)
                 found.append([send_inputs(self._local.peers, peer, *each) for each in both])
-        return [min(lengths) for lengths in zip(*found, strict=True)]
+        return [[*lengths] for lengths in zip(*found, strict=True)]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         if self._outdated(batch):

@@ -101,7 +101,8 @@ class Mesh:
         self.shards = self._holders[1] == 1 << plan.rank
         works = [each.work * bool(bits) for each, bits in zip(plan.ranks, self.held, strict=True)]
         self.vocabulary = [range(*ends) for ends in pairwise(borders(shape.vocab, works))]
-        room = 9 * BATCH_TOKENS_MAX * (shape.hidden + TILE_MAX)
+        rows = BATCH_TOKENS_MAX * (2 if shape.post_norms else 1)
+        room = 9 * rows * (shape.hidden + TILE_MAX)
         self._buffers = sparse_array((count, room), np.uint8)
         self.group = structs.Group(plan.rank, count, room, exchange=plan.group)
         self.members = self.group.members[:count]
@@ -196,10 +197,15 @@ def _holders(plan: Plan, manifest: Manifest) -> tuple[Table, Table]:
         of_experts |= held.reshape(of_experts.shape).astype(np.int64) << rank
     of_shards, works = np.zeros((shape.layers, shards), np.int64), [r.work for r in plan.ranks]
     for layer in np.flatnonzero(of_experts.all(axis=1)).tolist():
-        holders = of_experts[layer, carriers(layer, shape.experts, shards)].tolist()
-        of_shards[layer] = [1 << rank for rank in dealt(holders, works)]
-    rows = enumerate(of_experts)
-    of_shared = [row[carriers(at, shape.experts, manifest.shared_slices)] for at, row in rows]
+        own = carriers(layer, shape.experts, manifest.layer_shards[layer])
+        of_shards[layer, : len(own)] = [
+            1 << r for r in dealt(of_experts[layer, own].tolist(), works)
+        ]
+    of_shared = of_experts[:, :1].repeat(
+        manifest.shared_slices, axis=1
+    )  # unused rows are held, too
+    for layer, count in enumerate(manifest.layer_shared_slices):
+        of_shared[layer, :count] = of_experts[layer, carriers(layer, shape.experts, count)]
     return np.hstack([of_experts.repeat(shape.stripes, axis=1), of_shared]), of_shards
 
 

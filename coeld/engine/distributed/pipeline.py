@@ -15,7 +15,7 @@ from coeld.common.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
 from coeld.common.errors import CacheFull, Interrupted, PeerError, PeerRefused
 from coeld.common.ids import NodeId
 from coeld.common.routes import Route, RouteTable, Span
-from coeld.engine.batch import Batch, Opening, Stage, Usage
+from coeld.engine.batch import Batch, Opening, Stage, Usage, agreed
 from coeld.engine.distributed.group import GroupStage
 from coeld.engine.distributed.partners import LOST_S, Partners
 from coeld.engine.distributed.rank import Local, Rank
@@ -117,6 +117,11 @@ class Pipeline:
 
     def open(self, opening: Opening) -> list[list[int]]:
         """For each sequence, how many tokens each stage has cached. Raises PeerError."""
+        if self._local.runner.manifest.state_bytes:
+            return agreed(self._open, opening)
+        return self._open(opening)
+
+    def _open(self, opening: Opening) -> list[list[int]]:
         found = _results(self._on_all(lambda at: self.stages[at].open(opening)))
         return [[*cached] for cached in zip(*found, strict=True)]
 

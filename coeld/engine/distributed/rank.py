@@ -8,6 +8,7 @@ import contextlib
 import time
 import traceback
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -48,12 +49,14 @@ class Rank:
 
     def open(self, opening: Opening) -> list[int]:
         kv, share = self._local.kv, self._share(opening)
-        for number, keys in opening.sequences:
-            table = kv.open(number, share, keys, self._guest)
+        for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
+            table = kv.open(number, share, keys, self._guest, limit)
             if opening.lean:
                 kv.drop_saved(table)
-                table, found = kv.open(number, share, keys, self._guest), table
+                table, found = kv.open(number, share, keys, self._guest, limit), table
                 kv.release(found)
+            if number in self.tables:
+                kv.release(self.tables[number])
             self.tables[number] = table
             self._fresh.add(number)
         return [self.tables[number].length for number, _keys in opening.sequences]
@@ -137,10 +140,10 @@ class Rank:
     def _extend(self, segment: Segment) -> tuple[int, ...]:
         """A Segment of layers.h."""
         table = self.tables[segment.sequence]
-        self._local.kv.extend(table, segment.position, segment.keys)
+        self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
         rebuild, table.rebuild = table.rebuild, False
-        pages = table.addresses.ctypes.data
-        return pages, segment.position, len(segment.keys), rebuild, bool(table.share.saved)
+        tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)
+        return *tokens, rebuild, bool(table.share.saved), segment.draft, *table.recurrent
 
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:

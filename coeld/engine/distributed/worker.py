@@ -96,14 +96,17 @@ class Worker:
         return Reply()
 
     def _open(self, stage: Stage, opening: Opening) -> Reply:
-        numbers = [*self._lengths, *(number for number, _keys in opening.sequences)]
+        new = [number for number, _keys in opening.sequences]
+        numbers = [*(n for n in self._lengths if not opening.limits or n not in new), *new]
+        if len(opening.limits) not in (0, len(new)):
+            raise FrameError("limits of other sequences")
         self._kv_bits = self._kv_bits or opening.kv_bits
         if not len(numbers) == len({*numbers}) <= SEQUENCES_MAX:
             raise FrameError("too many sequences, or one twice")
         if opening.kv_bits != self._kv_bits or opening.kv_bits not in self._local.kv.layouts:
             raise FrameError(f"a KV cache of {opening.kv_bits} bits")
         cached = stage.open(opening)
-        self._lengths.update(zip(numbers[len(self._lengths) :], cached, strict=True))
+        self._lengths.update(zip(new, cached, strict=True))
         return Reply(cached=tuple(cached))
 
     def _take_inputs(self, sent: frames.Inputs) -> Reply:
@@ -142,8 +145,8 @@ class Worker:
             or (batch.error and distinct > 1)
         ):
             raise FrameError(f"a batch that cannot be: {tokens} tokens of {distinct} sequences")
-        for number, position, keys, outputs in batch.segments:
-            fits = position <= self._lengths.get(number, -1) and outputs <= len(keys)
+        for number, position, keys, outputs, draft in batch.segments:
+            fits = position <= self._lengths.get(number, -1) and outputs <= len(keys) > draft
             known = max(key & TOKEN_MASK for key in keys) < runner.shape.vocab
             if not fits or not known or position + len(keys) > runner.positions:
                 raise FrameError(f"a segment that cannot be, at position {position}")

@@ -7,10 +7,10 @@ it may take up to half of their pool.
 
 from typing import Final
 
-from coeld.common.facts import buffer_bytes
+from coeld.common.facts import STATES_PER_REQUEST, buffer_bytes
 from coeld.common.host.memory import read_memory
 from coeld.common.store.manifest import Manifest
-from coeld.engine.memory.kv_cache import KVCache
+from coeld.engine.memory.kv_cache import KVCache, PageLayout
 from coeld.engine.offload.offloader import Offloader
 from coeld.engine.text.tokenizer import Context
 
@@ -31,10 +31,16 @@ def share_memory(
     memory = read_memory()
     spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape.hidden)
     shared = kv.bytes + offloader.bytes + spare
-    limit = max(shared - offloader.limit(shared), PAGES_MIN * kv.layouts[16].saved)
+    limit = max(shared - offloader.limit(shared), _least_bytes(kv.layouts[16]))
     kv.limit_bytes = min(limit, setting_bytes or limit)
     kv.cached_bytes_max = setting_bytes or int(memory.total_bytes * CACHE_SHARE)
     kv.trim()
+
+
+def _least_bytes(layout: PageLayout) -> int:
+    """With recurrent layers also one state, and the saved inputs of those pages."""
+    state = layout.saved - layout.states
+    return state + PAGES_MIN * (layout.bytes - state if state else layout.states)
 
 
 def context_of(manifest: Manifest, setting: int, memory_bytes: int, kv_bits: int = 16) -> Context:
@@ -44,7 +50,8 @@ def context_of(manifest: Manifest, setting: int, memory_bytes: int, kv_bits: int
         if setting
         else min(manifest.shape.context_max, SHARED_TOKENS_MAX)
     )
-    fitting = int(memory_bytes * CACHE_SHARE) * 16 // kv_bits // manifest.cached_token_bytes
+    room = int(memory_bytes * CACHE_SHARE) - STATES_PER_REQUEST * manifest.state_bytes
+    fitting = room * 16 // kv_bits // manifest.cached_token_bytes
     if setting and setting < most:
         return Context(
             setting,

@@ -87,17 +87,18 @@ class DiskCache:
         digest, mask = self._digest(page), page.resident
         path, head = self._folder / digest.hex(), mask.to_bytes(_mask_bytes(page.layout), "little")
         size = len(digest) + len(head) + mask.bit_count() * OS_PAGE + CRC_BYTES
-        if path.exists() and path.stat().st_size == size:
+        stored = path.stat().st_size if path.exists() else 0
+        if stored == size or (stored > size and page.layout.state_mask):  # it has a checkpoint
             return path
         if size > self._allowance:
             return None
         filled = page.filled.copy()  # before the data: others may be adding layers
-        data = digest + head + page.memory[os_pages(mask)].tobytes()
+        body = page.memory[os_pages(mask)].reshape(-1).data
         if mask != page.resident or (filled != page.filled).any():
             return None
         self._allowance -= size
         with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.writelines((data, _crc(data)))
+            file.writelines((digest + head, body, _crc(body, zlib.crc32(digest + head))))
         return path
 
     def _digest(self, page: Page) -> bytes:
@@ -123,5 +124,5 @@ def _mask_bytes(layout: PageLayout) -> int:
     return layout.bytes // OS_PAGE // 8 + 1
 
 
-def _crc(data: bytes | memoryview) -> bytes:
-    return zlib.crc32(data).to_bytes(CRC_BYTES, "little")
+def _crc(data: bytes | memoryview, before: int = 0) -> bytes:
+    return zlib.crc32(data, before).to_bytes(CRC_BYTES, "little")

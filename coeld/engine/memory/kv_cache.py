@@ -12,8 +12,11 @@ import contextlib
 import mmap
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import reduce
+from itertools import accumulate
 from math import prod
+from operator import or_
 from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
@@ -21,6 +24,7 @@ from numpy.typing import NDArray
 
 from coeld.common.errors import CacheFull
 from coeld.common.store.manifest import Manifest
+from coeld.common.store.shape import Attention, Mixer, state_bytes
 from coeld.engine.batch import PRIVATE
 
 PAGE_TOKENS: Final = 64
@@ -36,23 +40,50 @@ class PageLayout:
     """Byte offsets in a page: PageLayout in layers.h. Sets of OS pages are bit masks."""
 
     def __init__(self, manifest: Manifest, bits: int) -> None:
-        shape, shards = manifest.shape, manifest.shards
-        self.bits, self.slots = bits, (shape.layers, shards + 1)
-        block_bytes = 2 * PAGE_TOKENS * (shape.head_dim * bits // 8 + 4 * (bits == 8))
-        self._shard_bytes = shape.kv_heads // shards * block_bytes
+        shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
+        self.bits, self.slots = bits, (shape.layers, manifest.shards + 1)
+        self.recurrent = np.array([not isinstance(mixer, Attention) for mixer in mixers])
+        self._shards = np.array(manifest.layer_shards)
         self.saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
         self._blocks = _whole_pages(4 * prod(self.slots))
-        self.saved = self._blocks + _whole_pages(shape.layers * shards * self._shard_bytes)
+        self._kv_at = [*accumulate((_kv_bytes(m, bits) for m in mixers), initial=self._blocks)]
+        self.states = _whole_pages(self._kv_at[-1])
+        self._state_at = [*accumulate(map(state_bytes, mixers), initial=self.states)]
+        self.saved = _whole_pages(self._state_at[-1])
         self.bytes = self.saved + _whole_pages(shape.layers * self.saved_bytes)
-        self.for_kernels = bits, self._blocks, self.saved, self.saved_bytes
+        self.state_mask = _mask(self.states, self.saved - self.states)
+        self.saved_mask = _mask(self.saved, self.bytes - self.saved)
+        self.for_kernels: tuple[int, ...] = bits, self._blocks, self.saved, self.saved_bytes
+        if self.state_mask:
+            self.for_kernels += (self.states,)
 
     def share(self, shards: NDArray[np.bool_], saved: range) -> "Share":
         """Of a rank that computes `shards` (layers, shards) and saves the inputs of some layers."""
-        kv = _mask(0, self._blocks)
-        for index in np.flatnonzero(shards).tolist():
-            kv |= _mask(self._blocks + index * self._shard_bytes, self._shard_bytes)
-        first = self.saved + saved.start * self.saved_bytes
-        return Share(self, shards, kv, _mask(first, len(saved) * self.saved_bytes), saved)
+        shards = shards & (np.arange(shards.shape[1]) < self._shards[:, None])
+        attention, recurrent = shards & ~self.recurrent[:, None], shards & self.recurrent[:, None]
+        kv, state = (
+            self._of_shards(attention, self._kv_at),
+            self._of_shards(recurrent, self._state_at),
+        )
+        replayed = self._of_inputs(np.flatnonzero(recurrent.any(axis=1)).tolist())
+        return Share(self, attention, kv, self._of_inputs(saved), saved, recurrent, state, replayed)
+
+    def _of_shards(self, shards: NDArray[np.bool_], starts: list[int]) -> int:
+        """With the page's counts."""
+        mask = _mask(0, self._blocks)
+        for layer, shard in np.argwhere(shards).tolist():
+            size = (starts[layer + 1] - starts[layer]) // int(self._shards[layer])
+            mask |= _mask(starts[layer] + shard * size, size)
+        return mask
+
+    def _of_inputs(self, layers: Iterable[int]) -> int:
+        size = self.saved_bytes
+        return reduce(or_, (_mask(self.saved + layer * size, size) for layer in layers), 0)
+
+
+def _kv_bytes(mixer: Mixer, bits: int) -> int:
+    heads, dim = (mixer.kv_heads, mixer.head_dim) if isinstance(mixer, Attention) else (0, 0)
+    return heads * 2 * PAGE_TOKENS * (dim * bits // 8 + 4 * (bits == 8))
 
 
 class Share(NamedTuple):
@@ -60,9 +91,14 @@ class Share(NamedTuple):
 
     layout: PageLayout
     shards: NDArray[np.bool_]
+    """Of attention."""
     kv: int
     saved: int
     saved_layers: range
+    recurrent: NDArray[np.bool_]
+    """Its other shards; of some pages it also writes their state, and their layers' inputs."""
+    state: int
+    replayed: int
 
 
 class Page:
@@ -106,6 +142,8 @@ class BlockTable:
         self.length = 0
         self.rebuild = True
         """No pass has yet rebuilt the keys and values that exist only as saved inputs."""
+        self.recurrent = 0, 0
+        """The addresses `live` and `keep` of a Segment in layers.h."""
 
     @property
     def last(self) -> Page:
@@ -135,8 +173,11 @@ class KVCache:
         """Since when, oldest first. Children come before their parent, so the first is a leaf."""
         self._lock = threading.RLock()
 
-    def open(self, number: int, share: Share, keys: list[int], guest: bool) -> BlockTable:
-        """Pin the longest cached prefix of `keys`."""
+    def open(
+        self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
+    ) -> BlockTable:
+        """Pin the longest cached prefix of `keys`, of at most `limit` tokens."""
+        keys = keys[:limit]
         with self._lock:
             if share.layout not in self._roots:
                 self._roots[share.layout] = Page(share.layout, None, [])
@@ -149,8 +190,9 @@ class KVCache:
                 break
         return table
 
-    def extend(self, table: BlockTable, position: int, keys: list[int]) -> None:
-        """Make room for tokens from `position` on, in place of any there. Raises CacheFull."""
+    def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
+        """Make room for tokens from `position` on, in place of any there. The last `draft` ones may
+        be replaced by the next call. Raises CacheFull."""
         assert position <= table.length
         with self._lock:
             self._shorten(table, -(-position // PAGE_TOKENS))
@@ -165,15 +207,16 @@ class KVCache:
                 table.length += len(some)
             table.addresses = np.array([page.address for page in table.pages], np.int64)
 
+    def receive(self, table: BlockTable, position: int, keys: list[int]) -> None:
+        """The same for tokens whose saved inputs another rank sends, before the first pass."""
+        self.extend(table, position, keys)
+
     def drop_saved(self, table: BlockTable) -> None:
         """Free the saved inputs that no other sequence may need."""
         with self._lock:
             for page in (page for page in table.pages if {*page.users} == {table.number}):
                 page.filled[:, -1] = 0
-                page.mapping.madvise(mmap.MADV_DONTNEED, page.layout.saved)
-                self.bytes -= page.bytes
-                page.resident &= _mask(0, page.layout.saved)
-                self.bytes += page.bytes
+                self._free(page, page.layout.saved, page.layout.bytes)
 
     def release(self, table: BlockTable, ended: bool = False) -> None:
         """Unpin its pages. Private ones go if the sequence has `ended`."""
@@ -188,8 +231,8 @@ class KVCache:
         """Evict until so many bytes are free within the limits, or all pages are pinned."""
         with self._lock:
             most = min(self.limit_bytes, self.cached_bytes_max) - spare_bytes
-            while self.bytes > most and self._unpinned:
-                self._remove(next(iter(self._unpinned)))
+            while self.bytes > most and self._evict():
+                pass
 
     def expire(self) -> None:
         """Drop the private pages of requests that have not come back."""
@@ -209,10 +252,22 @@ class KVCache:
             tables = (table for table in self._tables if table.guest or not guests_only)
             return sum(page.bytes for page in {page for table in tables for page in table.pages})
 
+    def _evict(self) -> bool:
+        """Free what was used least recently. False: all is in use."""
+        if oldest := next(iter(self._unpinned), None):
+            self._remove(oldest)
+        return oldest is not None
+
+    def _free(self, page: Page, first: int, stop: int) -> None:
+        page.mapping.madvise(mmap.MADV_DONTNEED, first, stop - first)
+        self.bytes -= page.bytes
+        page.resident &= ~_mask(first, stop - first)
+        self.bytes += page.bytes
+
     def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
         with self._lock:
             found = [(page.usable(table.share, keys), page) for page in table.last.children]
-            tokens, page = max(found, key=lambda each: each[0], default=(0, None))
+            tokens, page = max(found, key=_preference, default=(0, None))
             if page is None or not tokens:
                 return False
             self._pin(table, page)
@@ -255,10 +310,11 @@ class KVCache:
         page = old = table.last
         if old.creator != table.number or {*old.users} != {table.number} or old.children:
             assert old.parent is not None
-            self._reserve(old.bytes)
+            copied = old.resident & ~old.layout.state_mask
+            self._reserve(copied.bit_count() * OS_PAGE)
             page = self._new_page(table, old.parent, old.keys[:offset])
-            self._populate(page, old.resident)
-            for index in os_pages(old.resident):
+            self._populate(page, copied)
+            for index in os_pages(copied):
                 page.memory[index] = old.memory[index]
             self._unpin(table)
             self._pin(table, page)
@@ -311,6 +367,12 @@ class KVCache:
         del self._unpinned[page]
         page.parent.children.remove(page)
         self.bytes -= page.bytes
+
+
+def _preference(found: tuple[int, Page]) -> tuple[int, int]:
+    """Of pages with equally many usable tokens, the one whose recurrent layers can replay most."""
+    tokens, page = found
+    return tokens, int(page.filled[:, -1].max(initial=0, where=page.layout.recurrent))
 
 
 def common_prefix(one: Sequence[int], other: Sequence[int]) -> int:

@@ -94,6 +94,8 @@ class ExpertSet:
         self._counted, self._counting = weakref.WeakSet[Weights](), threading.RLock()
         self._narrow: frozenset[Lot] = frozenset()
         """What is here in fewer bits than it is stored in."""
+        self._empty = {Lot(*at) for at in np.ndindex(shape.dense_layers, shape.experts)}
+        """Always resident."""
         self._change = threading.Lock()
         """Held while the set changes; running takes no lock."""
 
@@ -108,7 +110,7 @@ class ExpertSet:
     @property
     def evictable(self) -> list[Lot]:
         """Resident lots that can be read from disk as they are."""
-        return sorted(self.held.resident.keys() - self._narrow)
+        return sorted(self.held.resident.keys() - self._narrow - self._empty)
 
     def stored_bytes(self, lots: Iterable[Lot]) -> int:
         """Of their experts."""
@@ -131,7 +133,7 @@ class ExpertSet:
         """
         with self._change:
             there = self._narrow if narrow else self.lots - self._narrow
-            wanted = sorted(frozenset(lots) - there)
+            wanted, offloaded = sorted(frozenset(lots) - there), {*offloaded} - self._empty
             found = self._read(wanted, narrow, offloaded)
             self._put(found, offloaded)
             self._narrow = self._narrow.union(found) if narrow else self._narrow.difference(found)

@@ -17,17 +17,22 @@ from numpy.typing import NDArray
 
 from coeld.common.compression.rows import Rows
 from coeld.common.store import onnx_messages
-from coeld.common.store.layer_specs import layer_spec
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.onnx_messages import FLOAT, INT64, Node, Value
 from coeld.common.store.shape import (
+    RATES,
+    Attention,
+    DeltaNet,
     Routing,
     Shape,
     activation_form,
     expert_matrices,
+    mixer_matrices,
+    state_bytes,
     trunk_matrices,
 )
 from coeld.common.store.slices import biased_stripe
+from coeld.common.store.tensors import PARALLEL_NORMS
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import library, structs
 
@@ -37,7 +42,9 @@ STEP: Final = 2.0**-11
 """Of sums (coeld/engine/native/layers.h): it errs a tenth as much as activations in int8 do."""
 STEP_FLOAT32: Final = 2.0**-26
 """Of a model in float32: below its last bit."""
-DOMAINS: Final = dict.fromkeys(("Attention", "Experts", "FeedForward", "Linear"), "coeld")
+DOMAINS: Final = dict.fromkeys(
+    ("Attention", "DeltaNet", "ShortConv", "Experts", "FeedForward", "Linear"), "coeld"
+)
 """Of operators that are not ONNX's own."""
 OPSETS: Final = {"": 21, "coeld": 1}
 ARENA: Final = {
@@ -88,7 +95,7 @@ class Graph:
     def matmul(self, x: str, out: str, weights: Weights, name: str, n: int, k: int) -> str:
         """out = x @ W.T + b, of such a matrix."""
         inputs = [x, "", "", self.matrix(f"{out}.", weights, name, n, k)]
-        return self.add("Linear", inputs, [out], N=n, epsilon=0.0)
+        return self.add("Linear", inputs, [out], N=n, epsilon=0.0, cap=0.0)
 
 
 # ---- graphs ---------------------------------------------------------------------------------
@@ -103,10 +110,13 @@ def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) ->
     x = graph.take("x", F32, ["n", shape.hidden])
     graph.take("pass", I64, [1])
     for layer in layers:
-        x = attention(graph, shape, manifest.shards, layer, trunk[layer], x)
+        mixer = attention if isinstance(shape.mixer(layer), Attention) else _recurrent
+        x = mixer(
+            graph, shape, manifest.layer_shards[layer], layer, trunk[layer], x, manifest.shards
+        )
         x = _picked(graph, x) if layer == shape.layers - 1 else x
         out = "y" if layer == layers[-1] else f"l{layer}.y"
-        x = _feed_forward(graph, shape, manifest.shared_slices, layer, trunk[layer], x, out)
+        x = _feed_forward(graph, manifest, layer, trunk[layer], x, out)
     graph.give("y", F32, ["m", shape.hidden])
     return graph
 
@@ -117,7 +127,14 @@ def head_graph(shape: Shape, last: Weights) -> Graph:
     x, told = graph.take("x", F32, ["n", shape.hidden]), graph.take("pass", I64, [1])
     matrix = graph.matrix("", last, "head", shape.vocab, shape.hidden)
     inputs = [x, *graph.optional("", last, "norm"), told, matrix]
-    graph.add("Linear", inputs, ["y"], N=shape.vocab, epsilon=float(shape.norm_epsilon))
+    graph.add(
+        "Linear",
+        inputs,
+        ["y"],
+        N=shape.vocab,
+        epsilon=float(shape.norm_epsilon),
+        cap=float(shape.logit_cap),
+    )
     graph.give("y", F32, ["n", "v"])
     return graph
 
@@ -157,6 +174,8 @@ def part_row(
 
 def expert_rows(shape: Shape, expert: Weights, lot: int) -> list[list[int]]:
     """One for each stripe of that lot of a layer. Only one of them adds the down matrix's bias."""
+    if expert.ref.empty:
+        return [[0] * structs.PART_FIELDS] * shape.stripes
     matrices = expert_matrices(shape, expert.ref.tiled)
     rows = [part_row(expert, matrices, stripe, shape.stripes) for stripe in range(shape.stripes)]
     bias, biased = rows[0][structs.LAST_BIAS], biased_stripe(lot, shape.experts, shape.stripes)
@@ -168,25 +187,64 @@ def expert_rows(shape: Shape, expert: Weights, lot: int) -> list[list[int]]:
 # ---- parts of a layer -----------------------------------------------------------------------
 
 
-def attention(graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str) -> str:
-    """The residual stream after it."""
-    p, mixer = f"l{layer}.", layer_spec(shape, layer).mixer
-    norm, *others = graph.optional(p, trunk, "attention_norm", "q_norm", "k_norm", "sinks")
+def attention(
+    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str, slots: int = 1
+) -> str:
+    """The residual stream after it. `slots`: the most shards that a layer has."""
+    p, mixer, ropes = f"l{layer}.", shape.mixer(layer), shape.ropes
+    assert isinstance(mixer, Attention)
+    names = "attention_norm", "q_norm", "k_norm", "sinks", "attention_post_norm"
+    norm, *others = graph.optional(p, trunk, *names)
+    before = [each for each in map(shape.mixer, range(layer)) if isinstance(each, Attention)]
+    halves, own = (
+        [len(rope.inverse_frequencies) for rope in ropes],
+        ropes.index(mixer.rope or shape.rope),
+    )
     return graph.add(
         "Attention",
         [x, norm, "pass", *others],
-        [p + "attended"],
-        layer=layer,
-        shards=shards,
+        [p + "mixed"],
         heads=mixer.heads // shards,
         kv_heads=mixer.kv_heads // shards,
         dim=mixer.head_dim,
         window=mixer.window,
+        heads_before=sum(each.kv_heads for each in before),
+        values_before=sum(each.kv_heads * each.head_dim for each in before),
+        rope_first=sum(halves[:own]),
+        rope_half=halves[own],
+        rope_all=sum(halves),
+        gated=mixer.gated,
+        value_norm=mixer.value_norm,
+        keys_as_values=mixer.keys_as_values,
         normed_together=shape.qk_norm == "all",
         scale=float(shape.attention_scale),
-        epsilon=float(shape.norm_epsilon),
-        **activation_form(trunk.ref, *trunk_matrices(shape, trunk.ref.tiled)[0])._asdict(),
+        **_of_mixers(shape, shards, layer, trunk, slots),
     )
+
+
+def _recurrent(
+    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str, slots: int
+) -> str:
+    p, mixer = f"l{layer}.", shape.mixer(layer)
+    assert not isinstance(mixer, Attention)
+    (_in, width, _h), *_z, (_o, _h, inner) = mixer_matrices(mixer, shape.hidden)
+    norm, taps = graph.optional(p, trunk, "attention_norm", "taps")
+    inputs, sizes = [x, norm, "pass", taps], _of_mixers(shape, shards, layer, trunk, slots)
+    sizes |= {"width": width // shards, "inner": inner // shards, "taps": mixer.taps}
+    sizes["state"] = sum(map(state_bytes, shape.mixers[:layer]))
+    if isinstance(mixer, DeltaNet):
+        inputs += [graph.matrix(p, trunk, name, mixer.value_heads, shape.hidden) for name in RATES]
+        inputs += graph.optional(p, trunk, "decay", "decay_bias", "head_norm")
+        sizes |= {"gate_width": inner // shards, "heads": mixer.value_heads, "dim": mixer.head_dim}
+    return graph.add(type(mixer).__name__, inputs, [p + "mixed"], **sizes)
+
+
+def _of_mixers(
+    shape: Shape, shards: int, layer: int, trunk: Weights, slots: int
+) -> dict[str, float]:
+    form = activation_form(trunk.ref, *trunk_matrices(shape, trunk.ref.tiled, layer)[0])
+    place = {"layer": layer, "shards": shards, "slots": slots}
+    return {**place, **form._asdict(), "epsilon": float(shape.norm_epsilon)}
 
 
 def _picked(graph: Graph, x: str) -> str:
@@ -194,23 +252,29 @@ def _picked(graph: Graph, x: str) -> str:
 
 
 def _feed_forward(
-    graph: Graph, shape: Shape, shared: int, layer: int, trunk: Weights, x: str, out: str
+    graph: Graph, manifest: Manifest, layer: int, trunk: Weights, x: str, out: str
 ) -> str:
-    """Router and experts, whatever their widths, and the `shared` slices of a shared expert. Slices
-    have the same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
+    """Router and experts, whatever their widths, and the slices of a shared expert. Slices have the
+    same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
+    shape, shared, tensors = manifest.shape, manifest.layer_shared_slices[layer], trunk.tensors
     p, routing = f"l{layer}.", shape.routing or Routing("softmax", False)
-    norm, *others = graph.optional(p, trunk, "ffn_norm", "router.correction", "shared_score")
-    router = graph.matrix(p, trunk, "router", shape.routed, shape.hidden) if shape.routing else ""
+    names = "ffn_norm", "router.correction", "shared_score", "router.scale"
+    norm, *others = graph.optional(p, trunk, *names)
+    router = shape.routes(layer) and graph.matrix(p, trunk, "router", shape.routed, shape.hidden)
+    if shape.post_norms:
+        others.append(graph.constant(p + "norms", np.stack([tensors[n] for n in PARALLEL_NORMS])))
     return graph.add(
         "FeedForward",
-        [x, norm, "pass", router, *others],
+        [x, norm, "pass", router or "", *others],
         [out],
-        layer=layer,
+        first_part=layer * (shape.parts + manifest.shared_slices),
         count=shape.parts,
         shared=shared,
-        shared_width=shared and shape.shared_width // shared,
+        shared_width=shared and shape.shared_width_of(layer) // shared,
         routed=shape.routed,
-        chosen=shape.top_k // shape.slices,
+        chosen=0 if layer < shape.dense_layers else shape.top_k // shape.slices,
+        layer_scale=float(tensors["layer_scale"][0]) if shape.post_norms else 1.0,
+        router_epsilon=float(routing.epsilon),
         sigmoid=routing.score == "sigmoid",
         renormalise=routing.renormalise,
         scale=float(routing.scale),

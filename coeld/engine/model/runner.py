@@ -53,7 +53,7 @@ class Runner:
         self.positions = min(self.shape.context_max, POSITION_MAX)
         """The longest context of any device's."""
         self._step = STEP_FLOAT32 if manifest.kv_bits == 32 else STEP
-        room = self.positions, len(self.shape.rope.inverse_frequencies)
+        room = self.positions, sum(len(rope.inverse_frequencies) for rope in self.shape.ropes)
         self._turns = sparse_array(room, F32), sparse_array(room, F32)
         self._turned = 0
         """Positions whose angles are known."""
@@ -147,16 +147,17 @@ class Runner:
 
     def _reach(self, tokens: int) -> None:
         """Know the angles of rotary position embedding (Su et al., 2021) for so many tokens: their
-        cos and sin (context, head_dim / 2) are in memory as far as there were requests."""
+        cos and sin (context, frequencies) are in memory as far as there were requests."""
         with self._turning:
-            rope, first = self.shape.rope, self._turned
+            ropes, first = self.shape.ropes, self._turned
             assert tokens <= self.positions
             if tokens <= first:
                 return
             stop = min(-(-tokens // TURNED) * TURNED, self.positions)
-            angles = np.outer(np.arange(first, stop), rope.inverse_frequencies)
+            angles = [np.outer(np.arange(first, stop), r.inverse_frequencies) for r in ropes]
             for turns, function in zip(self._turns, (np.cos, np.sin), strict=True):
-                turns[first:stop] = function(angles) * rope.scale
+                scaled = [function(a) * rope.scale for a, rope in zip(angles, ropes, strict=True)]
+                turns[first:stop] = np.hstack(scaled)
             self._turned = stop
 
 

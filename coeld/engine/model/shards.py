@@ -1,6 +1,6 @@
 """What lots carry (coeld.common.shares), cut out of stored trunk layers bit for bit."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -10,73 +10,90 @@ from coeld.common.ids import Lot
 from coeld.common.shares import carriers
 from coeld.common.store.layouts import TILE_ROWS
 from coeld.common.store.manifest import Manifest
-from coeld.common.store.shape import BlobRef, Shape, trunk_matrices
+from coeld.common.store.shape import (
+    Attention,
+    BlobRef,
+    DeltaNet,
+    Matrices,
+    Mixer,
+    Shape,
+    mixer_matrices,
+    shared_matrices,
+)
 from coeld.engine.model.weights import Array, Cut
 
-Matrices = tuple[tuple[str, int, int], ...]
-"""(name, N, K) of the input projections, then of the output projection."""
 Tensors = Mapping[str, Array]
 
 
 class Carried(NamedTuple):
-    """A shard of attention, or a slice of the shared expert."""
+    """A shard of a mixer, or a slice of the shared expert."""
 
     attends: bool
     place: int
     """Among the layer's shards, or its experts."""
     matrices: Matrices
+    """The input projections, then the output projection."""
     cut: Cut
 
 
 def carried_by(manifest: Manifest) -> dict[Lot, list[Carried]]:
     found: dict[Lot, list[Carried]] = {}
     for layer, source in enumerate(manifest.trunk):
-        for make, count in (_shard, manifest.shards), (_shared_slice, manifest.shared_slices):
+        counts = manifest.layer_shards[layer], manifest.layer_shared_slices[layer]
+        for make, count in zip((_shard, _shared_slice), counts, strict=True):
             for index, expert in enumerate(carriers(layer, manifest.shape.experts, count)):
-                carried = make(manifest.shape, source, index, count)
+                carried = make(manifest.shape, layer, source, index, count)
                 found.setdefault(Lot(layer, expert), []).append(carried)
     return found
 
 
-def _shard(shape: Shape, source: BlobRef, index: int, count: int) -> Carried:
-    """Its rows of queries, of keys and of values."""
-    if source.tiled:
-        return Carried(True, index, *_tiled(source, trunk_matrices(shape, True)[:4], index, count))
-    (_qkv, rows, hidden), (_o, _hidden, queries), *_ = trunk_matrices(shape)
+def _shard(shape: Shape, layer: int, source: BlobRef, index: int, count: int) -> Carried:
+    """Its heads or channels: of each kind of row that a matrix has, and of the output's columns."""
+    mixer = shape.mixer(layer)
+    whole, groups = mixer_matrices(mixer, shape.hidden, source.tiled), _groups(mixer)
 
-    def first(name: str, whole: Tensors) -> Array:
-        three = np.split(whole[name], [queries, (queries + rows) // 2])
-        return np.concatenate([np.split(each, count)[index] for each in three])
+    def rows(name: str, tensors: Tensors) -> Array:
+        matrix, tensor = name.partition(".")[0], tensors[name]
+        if matrix == "qkv" and isinstance(mixer, Attention):
+            return _part(np.split(tensor, np.cumsum(mixer.projections[:-1])), index, count, 0)
+        return _part(np.split(tensor, groups.get(matrix, 1)), index, count, 0)
 
-    matrices = ("qkv", rows // count, hidden), ("o", hidden, queries // count)
-    return Carried(True, index, matrices, _cut(source, matrices, index, count, first))
+    matrices = _divided(whole, count)
+    cut = _cut(source, matrices, index, count, rows, groups.get("o", 1))
+    return Carried(True, index, matrices, cut)
 
 
-def _shared_slice(shape: Shape, source: BlobRef, index: int, count: int) -> Carried:
-    """Its rows of gate and up, by turns as in every expert, under the name of the former."""
-    if source.tiled:
-        part = _tiled(source, trunk_matrices(shape)[2:], index, count)
-        return Carried(False, shape.parts + index, *part)
+def _groups(mixer: Mixer) -> dict[str, int]:
+    """Of matrices that list the heads or channels several times over, how often."""
+    if isinstance(mixer, DeltaNet):
+        values = mixer.value_heads // mixer.key_heads
+        return {"in": 2 + values, "z": values, "o": values}
+    return {"in": 3}
 
-    def first(name: str, whole: Tensors) -> Array:
+
+def _part(groups: Sequence[Array], index: int, count: int, axis: int) -> Array:
+    return np.concatenate([np.split(each, count, axis)[index] for each in groups], axis)
+
+
+def _divided(whole: Matrices, count: int) -> Matrices:
+    *first, (last, hidden, width) = whole
+    return *((name, n // count, k) for name, n, k in first), (last, hidden, width // count)
+
+
+def _shared_slice(shape: Shape, layer: int, source: BlobRef, index: int, count: int) -> Carried:
+    """Its rows of gate and up; unless tiled, by turns as in an expert, under gate's name."""
+    matrices = _divided(shared_matrices(shape, layer), count)
+    if not source.tiled:
+        (gate, width, hidden), _up, down = matrices
+        matrices = (gate, 2 * width, hidden), down
+
+    def rows(name: str, whole: Tensors) -> Array:
+        if source.tiled:
+            return np.split(whole[name], count)[index]
         both = [np.split(whole[each], count)[index] for each in (name, name.replace("gate", "up"))]
         return np.stack(both, 1).reshape(-1, *both[0].shape[1:])
 
-    width = shape.shared_width // count
-    matrices = ("shared_gate", 2 * width, shape.hidden), ("shared_down", shape.hidden, width)
-    cut = _cut(source, matrices, index, count, first)
-    return Carried(False, shape.parts + index, matrices, cut)
-
-
-def _tiled(source: BlobRef, whole: Matrices, index: int, count: int) -> tuple[Matrices, Cut]:
-    """Tiled matrices are not fused, so each is split by itself."""
-    *first, (last, hidden, width) = whole
-    matrices = *((name, n // count, k) for name, n, k in first), (last, hidden, width // count)
-
-    def rows(name: str, tensors: Tensors) -> Array:
-        return np.split(tensors[name], count)[index]
-
-    return matrices, _cut(source, matrices, index, count, rows)
+    return Carried(False, shape.parts + index, matrices, _cut(source, matrices, index, count, rows))
 
 
 def _cut(
@@ -85,6 +102,7 @@ def _cut(
     index: int,
     count: int,
     rows: Callable[[str, Tensors], Array],
+    column_groups: int = 1,
 ) -> Cut:
     """Some `rows` of the first matrices, and its part of the columns of the last, whose bias is
     with the first part."""
@@ -102,6 +120,8 @@ def _cut(
     def take(name: str, whole: Tensors) -> Array:
         if not name.startswith(f"{last}."):
             return rows(name, whole)
-        return whole[name] if name.endswith(".b") else np.split(whole[name], count, axis=1)[index]
+        if name.endswith(".b"):
+            return whole[name]
+        return _part(np.split(whole[name], column_groups, axis=1), index, count, 1)
 
     return Cut(BlobRef(f"{source.sha256}/{last}/{index}", 0, tensors), source, take)

@@ -14,6 +14,7 @@ from coeld.common.store.layouts import TILE_ROWS
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.onnx_blobs import linear_blob
 from coeld.common.store.shape import (
+    RATES,
     BlobRef,
     Shape,
     expert_matrices,
@@ -37,15 +38,17 @@ def trunk_probes(manifest: Manifest, store: Store) -> Iterator[tuple[str, Probe]
     """For the matrices of the head and of all layers' trunks, by the name of their layout."""
     shape = manifest.shape
     yield _matrix_probe(store, manifest.head, "head", shape.vocab, shape.hidden)
-    for ref in manifest.trunk:
-        yield from (_matrix_probe(store, ref, *each) for each in trunk_matrices(shape, ref.tiled))
+    for layer, ref in enumerate(manifest.trunk):
+        for matrix in trunk_matrices(shape, ref.tiled, layer):
+            if matrix[0] not in RATES:  # too few rows to tell
+                yield _matrix_probe(store, ref, *matrix)
 
 
 def expert_probes(shape: Shape, store: Store, expert: Weights) -> Iterator[tuple[str, Probe]]:
     ref, matrices = expert.ref, expert_matrices(shape, expert.ref.tiled)
     if ref.tiled:
         yield from (_matrix_probe(store, ref, *each) for each in matrices)
-    else:
+    elif not ref.empty:
         yield f"experts, {_key(ref, *matrices[0])}", partial(_expert_error, shape, store, expert)
 
 

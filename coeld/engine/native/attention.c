@@ -1,5 +1,6 @@
 /* The attention of a layer for a batch: projections, writing the KV cache, and dividing the work among threads. */
 #include "gpu.h"
+#include "pages.h"
 #include "step.h"
 
 #define LOG2_E 1.44269504f
@@ -16,55 +17,19 @@ typedef struct {
     const Segment *segments;
     int64_t segment_count, rows;
     Rows x;
-    int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with keys and values */
+    int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with their gates, keys and values */
     float *qkv, *y;         /* (count, rows, width) and (count, rows, q_width) */
     struct Task *tasks;
     const float *input; /* `x` before rounding; NULL when saved inputs are projected */
     Term on_gpu;        /* the output projection, if the GPU has computed it */
 } Attention;
 
-/* ---- pages ------------------------------------------------------------------------------- */
-
-/* `slot`: a shard, or the number of shards for the saved inputs. */
-static int32_t *filled(const Attention *job, char *page, int64_t slot)
-{
-    return (int32_t *)page + job->shape->layer * (job->shape->shards + 1) + slot;
-}
-
 static char *block_of(const Attention *job, char *page, int64_t shard, int64_t head)
 {
     const AttentionShape *shape = job->shape;
-    const int64_t index = (shape->layer * shape->shards + job->which[shard]) * shape->kv_heads + head;
-    return page + job->pass->page.blocks + index * block_bytes(job->pass->page.bits, shape->dim);
-}
-
-static Rows saved_rows(const Attention *job, char *page)
-{
-    char *at = page + job->pass->page.saved + job->shape->layer * job->pass->page.saved_bytes;
-    return rows_at(at, &job->shape->form, job->x.k, PAGE_TOKENS);
-}
-
-/* Count a segment's tokens as present, unless that leaves a gap. Other threads may be writing the same. */
-static void mark_filled(const Attention *job, const Segment *segment, int64_t slot)
-{
-    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n) {
-        const int32_t first = (int32_t)(at % PAGE_TOKENS);
-        n = fewer(stop - at, PAGE_TOKENS - first);
-        int32_t *count = filled(job, segment->pages[at / PAGE_TOKENS], slot), old = first;
-        while (old >= first && old < first + n &&
-               !__atomic_compare_exchange_n(count, &old, first + n, 0, __ATOMIC_RELEASE, __ATOMIC_RELAXED))
-            ;
-    }
-}
-
-static void save_inputs(const Attention *job, const Segment *segment, int64_t row)
-{
-    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n, row += n) {
-        const Rows page = saved_rows(job, segment->pages[at / PAGE_TOKENS]);
-        n = fewer(stop - at, PAGE_TOKENS - at % PAGE_TOKENS);
-        rows_copy(rows_from(&page, at % PAGE_TOKENS), rows_from(&job->x, row), n);
-    }
-    mark_filled(job, segment, job->shape->shards);
+    const int64_t bits = job->pass->page.bits, index = job->which[shard] * shape->kv_heads + head;
+    const int64_t earlier = 2 * keys_bytes(bits, shape->values_before) + shape->heads_before * block_bytes(bits, 0);
+    return page + job->pass->page.blocks + earlier + index * block_bytes(bits, shape->dim);
 }
 
 /* ---- queries, keys and values ------------------------------------------------------------ */
@@ -74,12 +39,17 @@ typedef struct {
     int64_t row, rows;
 } Projection;
 
+/* From one projected query to the next. */
+static int64_t query_stride(const AttentionShape *shape) { return shape->dim << shape->gated; }
+
+static int64_t kv_outputs(const AttentionShape *shape) { return (2 - shape->keys_as_values) * shape->kv_heads * shape->dim; }
+
 /* The matrix and row that give one of a shard's outputs, counted through q, k and v. */
 static Projection projection(const AttentionShape *shape, const Part *shard, int64_t output)
 {
-    const int64_t q = shape->heads * shape->dim, kv = shape->kv_heads * shape->dim;
+    const int64_t q = shape->heads * query_stride(shape), kv = shape->kv_heads * shape->dim;
     if (shard->first->layout == NULL)
-        return (Projection){shard->first, output, q + 2 * kv};
+        return (Projection){shard->first, output, q + kv_outputs(shape)};
     if (output < q)
         return (Projection){shard->first, output, q};
     return (Projection){&shard->first[1 + (output - q) / kv], (output - q) % kv, kv};
@@ -90,7 +60,7 @@ static void project_tile(void *data, size_t task)
 {
     const Attention *job = data;
     const int64_t width = job->width, all = job->count * width, stop = fewer(all, ((int64_t)task + 1) * tile_of(all));
-    const int64_t skipped = job->shape->heads * job->shape->dim - job->q_width;
+    const int64_t skipped = job->q_width ? 0 : job->shape->heads * query_stride(job->shape);
     for (int64_t at = (int64_t)task * tile_of(all), n; at < stop; at += n) {
         const int64_t shard = at / width, first = at % width;
         const Projection from = projection(job->shape, &job->shards[job->which[shard]], skipped + first);
@@ -128,15 +98,16 @@ static int output_on_gpu(Attention *job)
     return job->on_gpu.count > 0;
 }
 
-/* Norm and RoPE of the heads in `n` values of one row. */
-static void apply_rope(const Attention *job, float *x, int64_t n, const float *norm, int64_t position)
+/* Norm and RoPE of some heads of one row, `stride` apart. */
+static void apply_rope(const Attention *job, float *x, int64_t heads, int64_t stride, const float *norm, int64_t position)
 {
     const Processor *with = job->team->with;
-    const int64_t dim = job->shape->dim, half = dim / 2, width = job->shape->normed_together ? n : dim;
-    for (int64_t i = 0; norm != NULL && i < n; i += width)
-        with->norm(x + i, width, norm, job->shape->epsilon);
-    for (int64_t i = 0; i < n; i += dim)
-        with->rotate(x + i, job->pass->cosine + position * half, job->pass->sine + position * half, half);
+    const AttentionShape *shape = job->shape;
+    const int64_t together = shape->normed_together ? heads : 1, angles = position * shape->rope_all + shape->rope_first;
+    for (int64_t i = 0; norm != NULL && i < heads; i += together)
+        with->norm(x + i * stride, together * shape->dim, norm, shape->epsilon);
+    for (int64_t i = 0; i < heads; i++)
+        with->rotate(x + i * stride, job->pass->cosine + angles, job->pass->sine + angles, shape->rope_half);
 }
 
 static void store_some(void *data, size_t task)
@@ -150,14 +121,18 @@ static void store_some(void *data, size_t task)
         for (; at >= segment->count; segment++)
             at -= segment->count;
         at += segment->position;
-        float *q = job->qkv + i * job->width, *k = q + job->q_width;
-        apply_rope(job, q, job->q_width, shape->q_norm, at);
-        apply_rope(job, k, kv_width, shape->k_norm, at);
-        for (int64_t head = 0; head < shape->kv_heads; head++)
+        float *q = job->qkv + i * job->width, *k = q + (job->q_width << shape->gated), raw_keys[kv_width];
+        float *v = shape->keys_as_values ? memcpy(raw_keys, k, sizeof raw_keys) : k + kv_width;
+        apply_rope(job, q, job->q_width / dim, query_stride(shape), shape->q_norm, at);
+        apply_rope(job, k, shape->kv_heads, dim, shape->k_norm, at);
+        for (int64_t head = 0; head < shape->kv_heads; head++) {
+            char *block = block_of(job, segment->pages[at / PAGE_TOKENS], i / job->rows, head);
+            if (shape->value_norm)
+                job->team->with->norm(v + head * dim, dim, NULL, shape->epsilon);
             for (int values = 0; values < 2; values++)
-                job->team->with->store_cached(block_of(job, segment->pages[at / PAGE_TOKENS], i / job->rows, head),
-                                              job->pass->page.bits, dim, values, at % PAGE_TOKENS,
-                                              k + values * kv_width + head * dim);
+                job->team->with->store_cached(block, job->pass->page.bits, dim, values, at % PAGE_TOKENS,
+                                              (values ? v : k) + head * dim);
+        }
     }
 }
 
@@ -165,7 +140,7 @@ static void store_some(void *data, size_t task)
 static int project(Attention *job)
 {
     const int64_t all = job->count * job->rows;
-    job->width = job->q_width + 2 * job->shape->kv_heads * job->shape->dim;
+    job->width = (job->q_width << job->shape->gated) + kv_outputs(job->shape);
     job->qkv = aligned_alloc(ALIGNED, aligned((size_t)(all * (job->width + job->q_width)) * sizeof(float)));
     if (job->qkv == NULL)
         return 0;
@@ -174,7 +149,7 @@ static int project(Attention *job)
         job->team->share(job->team, project_tile, tiles(job->count * job->width), job);
     job->team->share(job->team, store_some, row_groups(all), job);
     for (int64_t i = 0; i < job->count * job->segment_count; i++)
-        mark_filled(job, &job->segments[i / job->count], job->which[i % job->count]);
+        mark_filled(&job->shape->place, &job->segments[i / job->count], job->which[i % job->count]);
     return 1;
 }
 
@@ -185,9 +160,9 @@ static int rebuild(const Attention *of, const Segment *segment)
         char *page = segment->pages[at / PAGE_TOKENS];
         const int64_t count = fewer(segment->position - at, PAGE_TOKENS);
         Attention job = {of->team, of->shape, of->pass, of->shards, .segment_count = 1, .rows = count};
-        job.segments = &(Segment){segment->pages, at, count}, job.x = saved_rows(of, page);
+        job.segments = &(Segment){segment->pages, at, count}, job.x = saved_rows(of->pass, &of->shape->place, page, of->x.k);
         for (int64_t i = 0; i < of->count; i++)
-            if (*filled(of, page, of->which[i]) < count)
+            if (*filled(&of->shape->place, page, of->which[i]) < count)
                 job.which[job.count++] = of->which[i];
         if (job.count > 0 && !project(&job))
             return 0;
@@ -221,11 +196,16 @@ static int64_t head_of(const Attention *job, const Task *task, int64_t i)
     return task->head * group_size(job) + (task->query + i) % group_size(job);
 }
 
-/* Query `i` of a task in an array (shards, rows, width). */
-static float *query_in(const Attention *job, const Task *task, int64_t i, float *array, int64_t width)
+/* Query `i` of a task in an array (shards, rows, width) whose heads are `stride` apart. */
+static float *query_in(const Attention *job, const Task *task, int64_t i, float *array, int64_t width, int64_t stride)
 {
     const int64_t row = task->shard * job->rows + task->row + (task->query + i) / group_size(job);
-    return array + row * width + head_of(job, task, i) * job->shape->dim;
+    return array + row * width + head_of(job, task, i) * stride;
+}
+
+static float *projected_query(const Attention *job, const Task *task, int64_t i)
+{
+    return query_in(job, task, i, job->qkv, job->width, query_stride(job->shape));
 }
 
 static int64_t window_start(const Attention *job, int64_t position)
@@ -248,6 +228,16 @@ static void attend_partition(const Attention *job, const Task *task, const float
     job->team->with->attend(&part, partial);
 }
 
+/* y *= sigmoid(gates), which are overwritten. */
+static void apply_gates(const Processor *with, float *y, float *gates, int64_t n)
+{
+    for (int64_t i = 0; i < n; i++)
+        gates[i] = -gates[i];
+    with->exponentials(gates, n);
+    for (int64_t i = 0; i < n; i++)
+        y[i] /= 1 + gates[i];
+}
+
 /* Normalize the merged results. A sink is a key without a value. */
 static void finish(const Attention *job, const Task *task, float *merged)
 {
@@ -261,9 +251,11 @@ static void finish(const Attention *job, const Task *task, float *merged)
             sink[dim + WEIGHT] = 1;
             job->team->with->merge(merged, sink, 1, dim);
         }
-        float *y = query_in(job, task, i, job->y, job->q_width), factor = 1 / merged[dim + WEIGHT];
+        float *y = query_in(job, task, i, job->y, job->q_width, dim), factor = 1 / merged[dim + WEIGHT];
         for (int64_t j = 0; j < dim; j++)
             y[j] = merged[j] * factor;
+        if (shape->gated)
+            apply_gates(job->team->with, y, projected_query(job, task, i) + dim, dim);
     }
 }
 
@@ -275,7 +267,7 @@ static void attend_task(void *data, size_t index)
     const int64_t dim = job->shape->dim, size = task->count * (dim + PARTIAL_EXTRA), parts = task->stop - task->first;
     _Alignas(ALIGNED) float q[task->count * dim], own[2 * size];
     for (int64_t i = 0; i < task->count; i++)
-        with->scale_query(query_in(job, task, i, job->qkv, job->width), dim, job->shape->scale * LOG2_E,
+        with->scale_query(projected_query(job, task, i), dim, job->shape->scale * LOG2_E,
                           job->pass->page.bits, q + i * dim);
     if (task->part < 0) {
         attend_partition(job, task, q, task->first, own);
@@ -355,25 +347,34 @@ static int attend(Attention *job, Rows *attended)
     return done;
 }
 
+int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t weights, int64_t *which,
+                         uint64_t *working)
+{
+    int32_t asking[SHARDS_MAX];
+    int64_t count = 0;
+    for (int64_t shard = 0; shard < place->shards; shard++)
+        asking[shard] = (int32_t)stream->rows;
+    *working = coeld_deal(stream->pass->group, shards, place->shards, weights, asking);
+    for (int64_t shard = 0; shard < place->shards; shard++)
+        if (asking[shard])
+            which[count++] = shard;
+    return count;
+}
+
 int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream)
 {
     const Pass *pass = stream->pass;
     const int64_t rows = stream->rows, weights = 2 * (shape->heads + shape->kv_heads) * shape->dim * stream->hidden;
     Attention job = {team, shape, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
                      .rows = rows, .q_width = shape->heads * shape->dim, .input = stream->x};
-    if (!rows_of(team, &job.x, &shape->form, stream->hidden, stream->x, rows))
+    if (!rows_of(team, &job.x, &shape->place.form, stream->hidden, stream->x, rows))
         return 0;
     const int failed = pass->group != NULL && pass->group->fault; /* then the rows are garbage */
     for (int64_t i = 0, row = 0; !failed && i < job.segment_count; row += job.segments[i++].count)
         if (job.segments[i].save)
-            save_inputs(&job, &job.segments[i], row);
-    int32_t asking[SHARDS_MAX];
-    for (int64_t shard = 0; shard < shape->shards; shard++)
-        asking[shard] = (int32_t)rows;
-    const uint64_t working = coeld_deal(pass->group, shards, shape->shards, weights, asking);
-    for (int64_t shard = 0; shard < shape->shards; shard++)
-        if (asking[shard])
-            job.which[job.count++] = shard;
+            save_inputs(pass, &shape->place, &job.segments[i], rows_from(&job.x, row));
+    uint64_t working;
+    job.count = coeld_own_shards(stream, &shape->place, shards, weights, job.which, &working);
     Rows attended = {0};
     int done = job.count == 0 || attend(&job, &attended);
     const int offloaded = job.on_gpu.count > 0;

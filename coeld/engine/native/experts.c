@@ -54,7 +54,7 @@ static void inner_tile(void *data, size_t task)
         const int64_t some = fewer(term->count - row, AT_ONCE);
         gate_and_up(with, asked, some, term->which + row, first, n, pairs);
         for (int64_t i = 0; i < some; i++) {
-            with->swiglu(pairs + i * 2 * n, n, job->shape->alpha, job->shape->beta, job->shape->limit, out);
+            with->swiglu(pairs + i * 2 * n, n, job->shape->activation, out);
             rows_put(with, &term->inner, term->matrix, row + i, first, out, n);
         }
     }

@@ -35,11 +35,10 @@ static inline float exponential(float x)
     return p * power;
 }
 
-static void swiglu(const float *pairs, int64_t n, float alpha, float beta, float limit, float *out)
+static void swiglu(const float *pairs, int64_t n, Activation activation, float *out)
 {
     float gates[SWIGLU_MAX], ups[SWIGLU_MAX];
-    if (limit <= 0)
-        limit = INFINITY;
+    const float limit = activation.limit > 0 ? activation.limit : INFINITY, beta = activation.beta;
     for (int64_t i = 0; i < n; i++) {
         gates[i] = pairs[2 * i];
         ups[i] = pairs[2 * i + 1];
@@ -49,7 +48,12 @@ static void swiglu(const float *pairs, int64_t n, float alpha, float beta, float
         ups[i] = most(least(ups[i], limit), -limit) + beta;
     }
     for (int64_t i = 0; i < n; i++)
-        out[i] = exponential(most(least(-alpha * gates[i], 87), -87));
+        out[i] = -activation.alpha * gates[i];
+    if (activation.cubic != 0)
+        for (int64_t i = 0; i < n; i++)
+            out[i] *= 1 + activation.cubic * gates[i] * gates[i];
+    for (int64_t i = 0; i < n; i++)
+        out[i] = exponential(most(least(out[i], 87), -87));
     for (int64_t i = 0; i < n; i++)
         out[i] = gates[i] / (1 + out[i]) * ups[i];
 }
@@ -140,12 +144,12 @@ static void multiply_floats(const Matrix *m, int64_t first, int64_t count, const
         float_products(m->w + first * rows->k * 4, 0, count, rows, n, which, out, stride);
 }
 
-/* Root mean square normalisation (Zhang and Sennrich, 2019), times `weight`. */
+/* Root mean square normalisation (Zhang and Sennrich, 2019), times `weight` unless that is NULL. */
 static void norm_floats(float *x, int64_t n, const float *weight, float epsilon)
 {
     const float scale = 1 / sqrtf(dot_floats(x, x, n) / (float)n + epsilon);
     for (int64_t i = 0; i < n; i++)
-        x[i] *= scale * weight[i];
+        x[i] *= weight ? scale * weight[i] : scale;
 }
 
 static void exponentials(float *x, int64_t n)

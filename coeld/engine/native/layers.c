@@ -150,7 +150,7 @@ static void route_one(const Processor *with, const Router *router, const float *
         order[e] = among ? logits[e] : scores[e] + (correction ? correction[e] : 0);
         gates[e] = 0;
     }
-    sum = 0;
+    sum = router->epsilon;
     for (int64_t i = 0; i < router->chosen; i++) { /* of equals the first */
         int64_t best = -1;
         for (int64_t e = 0; e < experts; e++)
@@ -161,6 +161,8 @@ static void route_one(const Processor *with, const Router *router, const float *
     }
     for (int64_t e = 0; e < experts; e++)
         gates[e] = (router->renormalise ? gates[e] / sum : gates[e]) * router->scale;
+    for (int64_t e = 0; router->scales != NULL && e < experts; e++)
+        gates[e] *= router->scales[e];
 }
 
 static float shared_gate(const Processor *with, const float *score, const float *x, int64_t n)
@@ -177,7 +179,7 @@ int coeld_route(const Team *team, const Router *router, const Stream *stream, co
         gates->shared[row] = router->score ? shared_gate(team->with, router->score, stream->x + row * k, k) : 1;
     if (router->matrix == NULL) {
         for (int64_t i = 0; i < rows * n; i++)
-            gates->routed[i] = 1;
+            gates->routed[i] = router->chosen > 0;
         return 1;
     }
     float *scores = malloc((size_t)((2 + rows) * n) * sizeof *scores);

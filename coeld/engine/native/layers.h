@@ -24,12 +24,19 @@ typedef struct {
 enum { SHARDS_MAX = 8 }; /* as in coeld/common/shares.py */
 
 /* Byte offsets in a page of the KV cache (coeld/engine/memory/kv_cache.py). A page begins with int32 (layers,
- * shards + 1): how many tokens it has of each shard, and of the saved inputs. */
+ * slots + 1): how many tokens it has of each shard, and of the saved inputs. */
 typedef struct {
     int64_t bits;               /* of keys and values */
     int64_t blocks;             /* (layers, KV heads) blocks, see flash.h */
     int64_t saved, saved_bytes; /* for each layer the quantized inputs of attention, and their size */
+    int64_t states;             /* of the recurrent layers, see recurrent.h */
 } PageLayout;
+
+/* Where a layer's mixer is in the table of shards and in a page. */
+typedef struct {
+    int64_t layer, shards, slots; /* `slots`: the most shards that any layer has */
+    Matrix form;                  /* bits and block of the first matrices */
+} Place;
 
 /* Consecutive tokens of one sequence in a batch. */
 typedef struct {
@@ -37,6 +44,10 @@ typedef struct {
     int64_t position, count;
     int64_t rebuild; /* earlier pages may have saved inputs in place of keys and values */
     int64_t save;    /* keep the inputs, so that this rank can take over the shards of another */
+    /* Only for recurrent layers, see recurrent.h: */
+    int64_t draft;       /* so many of the last tokens may be rejected */
+    char *live;          /* the sequence's own state */
+    const uint8_t *keep; /* for each page, KEEP_STATE and KEEP_INPUTS */
 } Segment;
 
 /* Squared relative errors: of an average row at most, and the sum of those that were made, by so many. */
@@ -61,7 +72,7 @@ typedef struct {
     struct Group *group;          /* NULL: this device computes all */
     Pager *pager;                 /* NULL: all experts are in memory */
     struct Gpu *gpu;              /* see gpu.h; may be NULL */
-    const float *cosine, *sine;   /* (positions, dim / 2) */
+    const float *cosine, *sine;   /* (positions, frequencies of all ropes) */
     const Segment *segments;
     int64_t segment_count;
     int64_t first_logit, logits; /* this rank's part of the vocabulary */
@@ -81,6 +92,7 @@ typedef struct {
     const float *x, *residual;
     float *y;
     int64_t rows, hidden;
+    float unit; /* without a residual: what stands in for its magnitude */
 } Stream;
 
 /* y (rows, n) = x (rows, k) @ W.T + b. All return 0 if there is no memory. */
@@ -94,10 +106,11 @@ void coeld_norm(const Team *team, const float *x, const float *weight, float eps
 /* Which experts rows ask: see Routing in coeld/common/store/shape.py. */
 typedef struct {
     int64_t experts, chosen, sigmoid, renormalise;
-    float scale;
-    const Matrix *matrix;    /* NULL: all, with a weight of 1 */
+    float scale, epsilon;
+    const Matrix *matrix;    /* NULL: all, with a weight of 1; or none, if none are `chosen` */
     const float *correction; /* (experts), or NULL: counts for who is chosen */
     const float *score;      /* (hidden): of the shared expert; NULL: its weight is 1 */
+    const float *scales;     /* (experts), or NULL: of each one's weight */
 } Router;
 
 /* Weights of experts in rows; 0 where one is not asked. */
@@ -119,7 +132,7 @@ int coeld_head(const Team *team, const Matrix *matrix, int64_t first, int64_t n,
 typedef struct {
     int64_t count, width;
     int64_t shared, shared_width; /* slices of the shared expert, which follow the others */
-    float alpha, beta, limit;     /* of SwiGLU */
+    Activation activation;
 } ExpertShape;
 
 /* Adds gate * expert(x) of each. Experts that are `gates->count` apart are slices or stripes of one. Where
@@ -128,10 +141,12 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
                   const Gates *gates);
 
 typedef struct {
-    int64_t shards, heads, kv_heads; /* heads of each shard */
-    int64_t dim, window;             /* 0: no window */
-    int64_t layer;
-    Matrix form;                     /* bits and block of the first matrices */
+    Place place;
+    int64_t heads, kv_heads;                   /* of each shard */
+    int64_t dim, window;                       /* 0: no window */
+    int64_t heads_before, values_before;       /* KV heads of the earlier layers, and the sum of their `dim` */
+    int64_t rope_first, rope_half, rope_all;   /* its frequencies, among those of a position in the pass's tables */
+    int64_t gated, value_norm, keys_as_values; /* see Attention in coeld/common/store/shape.py */
     float scale, epsilon;
     const float *q_norm, *k_norm; /* NULL: none */
     int64_t normed_together;      /* whether these are of all heads, not of each */
@@ -140,5 +155,25 @@ typedef struct {
 
 /* Writes the segments' keys and values to their pages, and adds what each shard attends to. */
 int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream);
+
+/* ---- blocks whose output is normed before it is added: post_norms.c ------------------------- */
+
+/* The same stream, giving its sums alone. */
+Stream coeld_unadded(const Stream *stream, float epsilon);
+
+/* y = residual + norm(y). */
+void coeld_add_normed(const Team *team, const Stream *stream, const float *weight, float epsilon);
+
+typedef struct {
+    const float *shared, *router, *after_routed, *after_shared, *after_both;
+    float epsilon, scale; /* `scale`: of the layer's output */
+} ParallelNorms;
+
+/* Routed experts on the stream's x, and beside them the shared expert, each with norms of its own. */
+int coeld_parallel_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Router *router,
+                           const ParallelNorms *norms, const Stream *stream);
+
+/* x = cap * tanh(x / cap) */
+void coeld_cap(const Team *team, float *x, int64_t n, float cap);
 
 #endif

@@ -1,11 +1,14 @@
 /* Operators for ONNX Runtime, domain "coeld", over weights that lie where they are mapped.
  *
- *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?) -> (n, H)
- *   FeedForward(x (n, H), norm (H)?, pass (1), router (6)?, correction (E)?, score (H)?) -> (n, H)
+ *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?, post_norm (H)?) -> (n, H)
+ *   DeltaNet(x (n, H), norm (H)?, pass (1), taps, alpha (6), beta (6), decay, decay_bias, head_norm) -> (n, H)
+ *   ShortConv(x (n, H), norm (H)?, pass (1), taps) -> (n, H)
+ *   FeedForward(x (n, H), norm (H)?, pass (1), router (6)?, correction (E)?, score (H)?, scales (E)?,
+ *               parallel norms (5, H)?) -> (n, H)
  *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (6)) -> (n, N)         with a pass: that rank's logits
  *   Experts(x (n, H), norm (H)?, pass (1), residual (n, H), gates (n, E)) -> (n, H)
  *
- * Each begins by normalising x, if it is given a `norm`; the first two add their result to x. A layer is only two
+ * Each begins by normalising x, if it is given a `norm`; the first four add their result to x. A layer is only two
  * nodes because each finds ONNX Runtime's caches cold, and all devices of a group pay for that alike.
  *
  * Their attributes are listed in `operators`. `matrix` and `router` are a Matrix and `pass` the address of a Pass
@@ -16,6 +19,7 @@
 
 #include "gpu.h"
 #include "ort.h"
+#include "recurrent.h"
 
 static const Processor *chosen;
 
@@ -30,7 +34,7 @@ const char *coeld_use(const char *name)
 
 const char *coeld_in_use(void) { return chosen ? chosen->name : coeld_use(NULL); }
 
-enum { X, NORM, PASS, OWN, INPUTS_MAX = 6 };
+enum { X, NORM, PASS, OWN, INPUTS_MAX = 9 };
 
 /* Of an operator, with the inputs that are its own; returns 0 if there is no memory. */
 struct Kernel;
@@ -41,8 +45,10 @@ typedef struct Kernel {
     const Api *api;
     Run *run;
     const char *inputs; /* as of its operator */
-    int64_t n, layer;
-    float epsilon;
+    int64_t n, first_part;
+    float epsilon, cap, layer_scale;
+    Place place;
+    Recurrent recurrent;
     ExpertShape experts;
     AttentionShape attention;
     Router router;
@@ -104,27 +110,64 @@ static int linear(const Kernel *self, const Team *team, Stream *stream, void *co
     if (pass == NULL)
         return coeld_linear(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->y);
     const MatrixRows head = {*(const Matrix *)own[0], pass->first_logit, pass->logits, stream->hidden};
-    if (coeld_gpu_linear(team, pass, (GpuLinear){0, 0, &head, 1, 1, 0, stream->rows, stream->x, stream->y}))
-        return 1;
-    return coeld_head(team, own[0], pass->first_logit, pass->logits, stream->hidden, stream->x, stream->rows, stream->y);
+    const int done = coeld_gpu_linear(team, pass, (GpuLinear){0, 0, &head, 1, 1, 0, stream->rows, stream->x, stream->y}) ||
+                     coeld_head(team, own[0], head.first, head.n, stream->hidden, stream->x, stream->rows, stream->y);
+    if (done && self->cap > 0)
+        coeld_cap(team, stream->y, stream->rows * head.n, self->cap);
+    return done;
+}
+
+static const Part *shards_of(const Kernel *self, const Stream *stream)
+{
+    return stream->pass->shards + self->place.layer * self->place.slots;
 }
 
 static int attention(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
     AttentionShape shape = self->attention;
     shape.epsilon = self->epsilon, shape.q_norm = own[0], shape.k_norm = own[1], shape.sinks = own[2];
-    return coeld_attention(team, &shape, stream->pass->shards + shape.layer * shape.shards, stream);
+    shape.place = self->place;
+    const Stream bare = coeld_unadded(stream, self->epsilon);
+    const int done = coeld_attention(team, &shape, shards_of(self, stream), own[3] ? &bare : stream);
+    if (done && own[3] != NULL)
+        coeld_add_normed(team, stream, own[3], self->epsilon);
+    return done;
+}
+
+static Recurrent recurrent(const Kernel *self, void *const *own)
+{
+    Recurrent mixer = self->recurrent;
+    mixer.place = self->place, mixer.epsilon = self->epsilon, mixer.tap_weights = own[0];
+    mixer.rates[0] = own[1], mixer.rates[1] = own[2];
+    mixer.decay = own[3], mixer.decay_bias = own[4], mixer.norm = own[5];
+    return mixer;
+}
+
+static int delta_net(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+{
+    return coeld_delta_net(team, recurrent(self, own), shards_of(self, stream), stream);
+}
+
+static int short_conv(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+{
+    return coeld_short_conv(team, recurrent(self, own), shards_of(self, stream), stream);
 }
 
 static int feed_forward(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
     Router router = self->router;
-    router.matrix = own[0], router.correction = own[1], router.score = own[2];
+    router.matrix = own[0], router.correction = own[1], router.score = own[2], router.scales = own[3];
+    const Part *parts = stream->pass->experts + self->first_part;
+    if (own[4] != NULL) {
+        const float *w = own[4];
+        const int64_t h = stream->hidden;
+        const ParallelNorms norms = {w, w + h, w + 2 * h, w + 3 * h, w + 4 * h, self->epsilon, self->layer_scale};
+        return coeld_parallel_experts(team, &self->experts, parts, &router, &norms, stream);
+    }
     float *room = malloc((size_t)(stream->rows * (router.experts + 1)) * sizeof *room);
     if (room == NULL)
         return 0;
     const Gates gates = {router.experts, room + stream->rows, room};
-    const Part *parts = stream->pass->experts + self->layer * (self->experts.count + self->experts.shared);
     const int done = coeld_route(team, &router, stream, &gates) &&
                      coeld_experts(team, &self->experts, parts, stream, &gates);
     free(room);
@@ -183,7 +226,7 @@ typedef struct {
     const char *name;
     Run *run;
     const char *inputs; /* a letter each: float32 or int64 (long); capitals may be absent */
-    Attribute attributes[16];
+    Attribute attributes[24];
 } Operator;
 
 static Status *create(const CustomOp *op, const Api *api, const KernelInfo *info, void **out)
@@ -236,20 +279,29 @@ static int newest(const CustomOp *op) { return (void)op, INT32_MAX; }
     }
 
 #define OF_EXPERTS                                                                              \
-    COUNT("count", experts.count), COUNT("width", experts.width), REAL("alpha", experts.alpha), \
-        REAL("beta", experts.beta), REAL("limit", experts.limit)
+    COUNT("count", experts.count), COUNT("width", experts.width),                               \
+        REAL("alpha", experts.activation.alpha), REAL("beta", experts.activation.beta),         \
+        REAL("limit", experts.activation.limit), REAL("cubic", experts.activation.cubic)
+#define OF_MIXERS                                                                               \
+    COUNT("layer", place.layer), COUNT("shards", place.shards), COUNT("slots", place.slots),    \
+        COUNT("bits", place.form.bits), COUNT("block", place.form.block), REAL("epsilon", epsilon)
+#define ATTENTION(member) COUNT(#member, attention.member)
+#define RECURRENT(member) COUNT(#member, recurrent.member)
+#define OF_RECURRENT OF_MIXERS, RECURRENT(state), RECURRENT(width), RECURRENT(inner), RECURRENT(taps)
 
 static const Operator operators[] = {
-    {ASKED, "Attention", attention, "fFlFFF",
-     {COUNT("layer", attention.layer), COUNT("shards", attention.shards), COUNT("heads", attention.heads),
-      COUNT("kv_heads", attention.kv_heads), COUNT("dim", attention.dim), COUNT("window", attention.window),
-      COUNT("bits", attention.form.bits), COUNT("block", attention.form.block),
-      COUNT("normed_together", attention.normed_together), REAL("scale", attention.scale), REAL("epsilon", epsilon)}},
-    {ASKED, "FeedForward", feed_forward, "fFlLFF",
-     {OF_EXPERTS, COUNT("layer", layer), COUNT("shared", experts.shared), COUNT("shared_width", experts.shared_width),
-      COUNT("routed", router.experts), COUNT("chosen", router.chosen), COUNT("sigmoid", router.sigmoid),
-      COUNT("renormalise", router.renormalise), REAL("scale", router.scale), REAL("epsilon", epsilon)}},
-    {ASKED, "Linear", linear, "fFLl", {COUNT("N", n), REAL("epsilon", epsilon)}},
+    {ASKED, "Attention", attention, "fFlFFFF",
+     {OF_MIXERS, ATTENTION(heads), ATTENTION(kv_heads), ATTENTION(dim), ATTENTION(window), ATTENTION(heads_before),
+      ATTENTION(values_before), ATTENTION(rope_first), ATTENTION(rope_half), ATTENTION(rope_all), ATTENTION(gated),
+      ATTENTION(value_norm), ATTENTION(keys_as_values), ATTENTION(normed_together), REAL("scale", attention.scale)}},
+    {ASKED, "DeltaNet", delta_net, "fFlfllfff", {OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim)}},
+    {ASKED, "ShortConv", short_conv, "fFlf", {OF_RECURRENT}},
+    {ASKED, "FeedForward", feed_forward, "fFlLFFFF",
+     {OF_EXPERTS, COUNT("first_part", first_part), COUNT("shared", experts.shared),
+      COUNT("shared_width", experts.shared_width), COUNT("routed", router.experts), COUNT("chosen", router.chosen),
+      COUNT("sigmoid", router.sigmoid), COUNT("renormalise", router.renormalise), REAL("scale", router.scale),
+      REAL("router_epsilon", router.epsilon), REAL("epsilon", epsilon), REAL("layer_scale", layer_scale)}},
+    {ASKED, "Linear", linear, "fFLl", {COUNT("N", n), REAL("epsilon", epsilon), REAL("cap", cap)}},
     {ASKED, "Experts", experts, "fFlff", {OF_EXPERTS}},
 };
 

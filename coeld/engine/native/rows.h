@@ -45,6 +45,11 @@ typedef struct {
     const float *x;            /* (rows, k) */
 } Rows;
 
+/* See Activation in coeld/common/store/shape.py. */
+typedef struct {
+    float alpha, beta, limit, cubic;
+} Activation;
+
 /* One processor's way to do it. */
 typedef struct {
     const char *name;
@@ -61,7 +66,7 @@ typedef struct {
     /* See floats.inc. */
     void (*add_whole)(double *sums, const float *x, float factor, int64_t n);
     float (*dot)(const float *a, const float *b, int64_t n);
-    void (*swiglu)(const float *pairs, int64_t n, float alpha, float beta, float limit, float *out);
+    void (*swiglu)(const float *pairs, int64_t n, Activation activation, float *out);
     void (*norm)(float *x, int64_t n, const float *weight, float epsilon);
     void (*exponentials)(float *x, int64_t n);
     void (*rotate)(float *x, const float *cosine, const float *sine, int64_t half);

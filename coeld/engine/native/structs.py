@@ -60,7 +60,7 @@ class Pass(Structure):
     _fields_ = (
         *_numbers("experts shards group pager gpu cosine sine segments segment_count"),
         *_numbers("first_logit logits"),
-        ("page", c_int64 * 4),
+        ("page", c_int64 * 5),
         ("pruning", Loss),
         ("fusion", Loss),
         ("step", c_float),

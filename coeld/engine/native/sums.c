@@ -42,7 +42,8 @@ static void find_steps(const Sums *job)
     const int64_t rows = job->stream->rows, hidden = job->stream->hidden;
     float inverses = 0;
     for (int64_t row = 0; row < rows; row++) {
-        const float loudness = fmaxf(magnitude(job->stream->residual + row * hidden, hidden), QUIETEST);
+        const float *residual = job->stream->residual;
+        const float loudness = residual ? fmaxf(magnitude(residual + row * hidden, hidden), QUIETEST) : job->stream->unit;
         inverses += 1 / (job->steps[row] = job->stream->pass->step * loudness);
     }
     for (int64_t row = 0; job->coarser > 1 && row < rows; row++)
@@ -86,10 +87,10 @@ static void finish_some(void *data, size_t task)
         const float step = job->steps[from] * job->coarser;
         for (int64_t at = 0; at < hidden; at += job->tile) {
             const double *sums = job->sums + at * rows + from * job->tile;
-            const float *residual = job->stream->residual + row * hidden + at;
+            const float *residual = job->stream->residual ? job->stream->residual + row * hidden + at : NULL;
             float *y = job->stream->y + row * hidden + at;
             for (int64_t j = 0, n = fewer(hidden - at, job->tile); j < n; j++)
-                y[j] = residual[j] + (float)sums[j] * step;
+                y[j] = residual ? residual[j] + (float)sums[j] * step : (float)sums[j] * step;
         }
     }
 }

@@ -9,9 +9,11 @@ from typing import Any, Final
 from coeld.common.errors import UnsupportedModel
 from coeld.importing.checkpoint import Checkpoint, Kind
 from coeld.importing.families import (
+    gemma4,
     gpt_oss,
     granite,
     granite_moe,
+    lfm2,
     llama,
     mistral,
     mixtral,
@@ -19,6 +21,7 @@ from coeld.importing.families import (
     qwen2,
     qwen2_moe,
     qwen3,
+    qwen3_5,
     qwen3_moe,
 )
 from coeld.importing.families.drawing import Blueprint, draw
@@ -28,6 +31,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     llama.FAMILY,
     mistral.FAMILY,
     granite.FAMILY,
+    granite.FOURTH,
     qwen2.FAMILY,
     qwen3.FAMILY,
     mixtral.FAMILY,
@@ -37,6 +41,11 @@ FAMILIES: Final[tuple[Family, ...]] = (
     granite_moe.FAMILY,
     granite_moe.SHARED,
     gpt_oss.FAMILY,
+    qwen3_5.FAMILY,
+    qwen3_5.MOE,
+    lfm2.FAMILY,
+    lfm2.MOE,
+    gemma4.FAMILY,
 )
 
 
@@ -61,6 +70,8 @@ def check_family(kind: Kind, config: Mapping[str, Any], source: str) -> Family:
         key = "model_type"
         known = {family.name: family for family in FAMILIES}
     found = config.get(key)
+    if isinstance(found, str) and kind != "gguf":  # the language model of a multimodal one, alone
+        found = found.removesuffix("_text")
     if not isinstance(found, str) or found not in known:
         raise UnsupportedModel(
             f"{source} is a model of the family {str(found)[:80]!r} ({key}). coeld runs "

@@ -19,8 +19,9 @@ import numpy as np
 from msgspec import structs
 
 from coeld.common.errors import BadModelFile, UnsupportedModel
-from coeld.common.store.shape import HEAD_BLOCK, Shape
+from coeld.common.store.shape import HEAD_BLOCK, STATE_COLUMNS, Attention, Shape, trunk_matrices
 from coeld.common.store.slices import slice_count, stripe_count
+from coeld.common.store.tensors import HEAD_DIM_STEP, runs
 from coeld.importing.checkpoint import Checkpoint
 from coeld.importing.families.family import (
     PARTS,
@@ -30,7 +31,10 @@ from coeld.importing.families.family import (
     Source,
     Traits,
     Trunk,
+    as_shared,
     feed_forward,
+    read_attention,
+    tensor,
 )
 from coeld.importing.families.rope import FACTORS, read_rope
 from coeld.importing.families.settings import Settings
@@ -39,8 +43,8 @@ BLOCKS_WANTED: Final = (128, 64, 32, 16)
 """Weights that share one scale in layers: the largest that divides all widths."""
 ROWS: Final = 4096
 """Of embedding and head, at a time."""
-HEAD_DIM_STEP: Final = 16
-"""Of the attention kernel."""
+MULTIMODAL: Final = "model.language_model."
+"""In such Hugging Face folders, in place of "model."."""
 JOINED: Final = "ffn_gate_up_exps."
 """How the tensors of a layer are called that hold two parts of its experts."""
 IGNORED: Final = (".rotary_emb.inv_freq", ".attn_rot_embd")
@@ -49,8 +53,7 @@ IGNORED: Final = (".rotary_emb.inv_freq", ".attn_rot_embd")
 
 @dataclass(frozen=True, slots=True)
 class Blueprint:
-    """A checked checkpoint: every tensor named here is in it, with that shape. All layers have the
-    same, each under names of its own."""
+    """A checked checkpoint: every tensor named here is in it, with that shape."""
 
     checkpoint: Checkpoint
     shape: Shape
@@ -58,11 +61,18 @@ class Blueprint:
     embedding: Source
     head: Source
     norm: Source
-    trunk_sources: Trunk
+    trunk_sources: tuple[Trunk, ...]
+    """Of each layer."""
     expert_sources: tuple[Expert, ...]
-    """In a dense model one, with the whole feed-forward block, to be sliced."""
+    """The same in all layers that have any. In a dense model one, with the whole feed-forward
+    block, to be sliced."""
     block: int
     """Weights that share one scale in the layers."""
+    layers_prefix: str
+
+    def experts_of(self, layer: int) -> range:
+        """Which of `expert_sources` a layer has."""
+        return range(0 if layer < self.shape.dense_layers else len(self.expert_sources))
 
     @property
     def slices(self) -> int:
@@ -80,7 +90,7 @@ class Blueprint:
 
     def prefix(self, layer: int) -> str:
         """What the names of a layer's tensors begin with."""
-        return f"blk.{layer}." if self.checkpoint.kind == "gguf" else f"model.layers.{layer}."
+        return f"{self.layers_prefix}{layer}."
 
     def rows(self, source: Source) -> Iterator[tuple[int, Floats]]:
         """Embedding or head, some rows at a time, each time with the number of the first: as
@@ -93,7 +103,7 @@ class Blueprint:
         prefix = self.prefix(layer)
         return {
             name: np.concatenate([source.read(self.checkpoint, prefix) for source in sources])
-            for name, sources in self.trunk_sources.items()
+            for name, sources in self.trunk_sources[layer].items()
         }
 
     def expert(self, layer: int, index: int) -> dict[str, Floats]:
@@ -106,24 +116,21 @@ def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprin
     """Read the configuration and check all tensors. Raises BadModelFile or UnsupportedModel."""
     settings = Settings(checkpoint, family.architecture)
     traits = family.read(settings)
-    shape = _shape(settings, family, traits)
+    shape = read_shape(settings, family, traits)
     block, gguf, h = _block(shape), settings.gguf, shape.hidden
-    embedding = Source(_embedding(gguf), (shape.vocab, h))
+    root = "" if gguf else _root(settings)
+    embedding = Source(_embedding(settings), (shape.vocab, h))
     head = Source("output.weight" if gguf else "lm_head.weight", embedding.shape)
     tied = settings.flag("tie_word_embeddings", "", default=not settings.has(head.name))
-    norm = Source("output_norm.weight" if gguf else "model.norm.weight", (h,))
-    trunk = _trunk(settings, shape, traits)
-    if traits.shared_width:
-        shared = _gguf_shared(settings, h, traits) if gguf else family.shared(h, traits)
-        trunk |= {f"shared_{name}": (source,) for name, source in shared.items()}
-    joined = settings.has(f"blk.0.{JOINED}weight")
+    norm = _norm(settings, traits, root + traits.final_norm[0], traits.final_norm[1], h)
+    joined = settings.has(f"blk.{shape.dense_layers}.{JOINED}weight")
     feed = partial(_gguf_expert, joined) if gguf else family.expert
     experts = [feed(h, traits, expert) for expert in range(traits.experts)]
-    for name in trunk.keys() & {"o", "o.b", "shared_down"}:
-        trunk[name] = tuple(source.scaled(traits.residual_scale) for source in trunk[name])
     for expert in experts:
         for name in expert.keys() & {"down", "down.b"}:
             expert[name] = expert[name].scaled(traits.residual_scale)
+    if shape.layers > len(checkpoint.tensors):
+        settings.bad("num_hidden_layers", "block_count", shape.layers)
     blueprint = Blueprint(
         checkpoint=checkpoint,
         shape=_sliced(shape, block, slices),
@@ -131,68 +138,94 @@ def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprin
         embedding=embedding,
         head=embedding if tied else head,
         norm=norm.scaled(traits.logits_scale),
-        trunk_sources=trunk,
+        trunk_sources=tuple(
+            _trunk(settings, family, traits, shape, at) for at in range(shape.layers)
+        ),
         expert_sources=tuple(experts),
         block=block,
+        layers_prefix="blk." if gguf else f"{root}layers.",
     )
     settings.refuse_what_nobody_asked_for()
-    _check(blueprint)
+    _check(blueprint, traits.skipped)
     return blueprint if slices else blueprint.striped(block)
 
 
-def _embedding(gguf: bool) -> str:
-    return "token_embd.weight" if gguf else "model.embed_tokens.weight"
+def _root(settings: Settings) -> str:
+    return MULTIMODAL if settings.has(f"{MULTIMODAL}embed_tokens.weight") else "model."
 
 
-def _shape(settings: Settings, family: Family, traits: Traits) -> Shape:
-    """In a dense model as if the feed-forward block were one expert."""
-    hidden = settings.count("hidden_size", "embedding_length")
-    heads = settings.count("num_attention_heads", "attention.head_count")
-    kv_heads = settings.count("num_key_value_heads", "attention.head_count_kv", heads)
-    head_dim = settings.count("head_dim", "attention.key_length", max(1, hidden // heads))
-    for name in ("attention.value_length", "rope.dimension_count"):
-        if settings.gguf and settings.count("", name, head_dim) != head_dim:
-            settings.refuse(name, settings.value("", name))
+def _embedding(settings: Settings) -> str:
+    return "token_embd.weight" if settings.gguf else f"{_root(settings)}embed_tokens.weight"
+
+
+def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
+    """In a dense model as if the feed-forward block were one expert. Needs no tensors."""
+    first = _first_attention(settings, traits)
     if traits.top_k > traits.experts:
         settings.bad("num_experts_per_tok", "expert_used_count", traits.top_k)
-    if heads % kv_heads or head_dim % HEAD_DIM_STEP:
-        raise UnsupportedModel(
-            f"{heads} heads of {head_dim} values over {kv_heads} key-value heads: coeld needs a "
-            f"whole number of heads for each, and a multiple of {HEAD_DIM_STEP} values per head."
-        )
-    rows = (settings.shape(_embedding(settings.gguf)) or (1,))[0]  # `_check` misses it
+    rows = (settings.shape(_embedding(settings)) or (1,))[0]  # `_check` misses it
     epsilon = None if settings.gguf else traits.norm_epsilon
-    return Shape(
+    shape = Shape(
         family=family.name,
-        layers=settings.count("num_hidden_layers", "block_count"),
-        hidden=hidden,
-        heads=heads,
-        kv_heads=kv_heads,
-        head_dim=head_dim,
+        layers=len(traits.mixers) or settings.count("num_hidden_layers", "block_count"),
+        hidden=settings.count("hidden_size", "embedding_length"),
+        heads=first.heads,
+        kv_heads=first.kv_heads,
+        head_dim=first.head_dim,
         experts=traits.experts,
         top_k=traits.top_k,
         expert_width=traits.width,
         vocab=settings.count("vocab_size", "vocab_size", rows),
         context_max=settings.count("max_position_embeddings", "context_length"),
-        norm_epsilon=settings.number("rms_norm_eps", "attention.layer_norm_rms_epsilon", epsilon),
-        rope=read_rope(settings, head_dim, traits.theta, traits.yarn_truncate),
-        attention_scale=traits.attention_scale or head_dim**-0.5,
+        norm_epsilon=settings.number(
+            traits.epsilon_key, "attention.layer_norm_rms_epsilon", epsilon
+        ),
+        rope=traits.rope or read_rope(settings, first.head_dim, traits.theta, traits.yarn_truncate),
+        attention_scale=traits.attention_scale or first.head_dim**-0.5,
         routing=traits.routing,
         activation=traits.activation,
         qk_norm=traits.qk_norm,
         windows=traits.windows,
         shared_width=traits.shared_width,
         embedding_scale=traits.embedding_scale,
+        mixers=traits.mixers,
+        dense_layers=traits.dense_layers,
+        dense_width=traits.dense_width,
+        post_norms=traits.post_norms,
+        logit_cap=traits.logit_cap,
     )
+    if odd := next((mixer for mixer in shape.mixers if not runs(shape, mixer)), None):
+        raise UnsupportedModel(
+            f"{settings.checkpoint.source} has a layer {str(odd)[:100]}: coeld needs whole groups "
+            f"of heads, of a multiple of {HEAD_DIM_STEP} values ({STATE_COLUMNS} in a delta net)."
+        )
+    return shape
+
+
+def _first_attention(settings: Settings, traits: Traits) -> Attention:
+    if traits.mixers:
+        found = next((mixer for mixer in traits.mixers if isinstance(mixer, Attention)), None)
+        return found or settings.refuse("layer_types", "no attention")
+    found = read_attention(settings)
+    settings.require("", "rope.dimension_count", found.head_dim)
+    if found.heads % found.kv_heads or found.head_dim % HEAD_DIM_STEP:
+        raise UnsupportedModel(
+            f"{found.heads} heads of {found.head_dim} values over {found.kv_heads} key-value "
+            "heads: coeld needs a whole number of heads for each, and a multiple of "
+            f"{HEAD_DIM_STEP} values per head."
+        )
+    return found
 
 
 def _block(shape: Shape) -> int:
-    widths = (shape.hidden, shape.heads * shape.head_dim, shape.expert_width, shape.shared_width)
+    layers = range(len(shape.mixers) or 1)
+    columns = (k for layer in layers for _name, _n, k in trunk_matrices(shape, layer=layer))
+    widths = tuple(dict.fromkeys((*columns, shape.expert_width)))
     for block in BLOCKS_WANTED:
         if all(width % block == 0 for width in widths) and shape.hidden % HEAD_BLOCK == 0:
             return block
     raise UnsupportedModel(
-        f"widths {widths} (embedding, attention, feed-forward, shared expert) are not all "
+        f"widths {widths} (embedding, attention, feed-forward) are not all "
         f"multiples of {BLOCKS_WANTED[-1]} (the first: of {HEAD_BLOCK}); coeld stores weights in "
         "blocks of that many."
     )
@@ -210,48 +243,67 @@ def _sliced(shape: Shape, block: int, asked: int | None) -> Shape:
     )
 
 
-def _trunk(settings: Settings, shape: Shape, traits: Traits) -> Trunk:
-    """Attention, norms and router: what all families call alike."""
-    h, d, gguf = shape.hidden, shape.head_dim, settings.gguf
-    q, kv = shape.heads * d, shape.kv_heads * d
-    post, ffn = traits.ffn_norm
-
-    def one(in_folder: str, in_gguf: str, *want: int) -> tuple[Source, ...]:
-        return (Source(in_gguf if gguf else in_folder, want),)
-
-    trunk: Trunk = {  # in the order in which blobs hold them
-        "attention_norm": one("input_layernorm.weight", "attn_norm.weight", h),
-        "ffn_norm": one(f"{post}.weight", f"{ffn}.weight", h),
-        "qkv": _qkv(shape, gguf, traits.permuted, "weight", h),
-        "o": one("self_attn.o_proj.weight", "attn_output.weight", h, q),
+def _trunk(settings: Settings, family: Family, traits: Traits, shape: Shape, layer: int) -> Trunk:
+    """In the order in which blobs hold the tensors."""
+    h, mixer, (post, ffn) = shape.hidden, shape.mixer(layer), traits.ffn_norm
+    own, router = family.layer(settings, shape, layer), traits.router
+    trunk: Trunk = {
+        "attention_norm": (_norm(settings, traits, "input_layernorm", "attn_norm", h),),
+        "ffn_norm": (_norm(settings, traits, post, ffn, h),),
     }
-    qkv_bias, o_bias = traits.biases
-    if qkv_bias:
-        trunk["qkv.b"] = _qkv(shape, gguf, traits.permuted, "bias")
-    if o_bias:
-        trunk["o.b"] = one("self_attn.o_proj.bias", "attn_output.bias", h)
-    if traits.qk_norm != "none":
-        wide = traits.qk_norm == "all"
-        trunk["q_norm"] = one("self_attn.q_norm.weight", "attn_q_norm.weight", q if wide else d)
-        trunk["k_norm"] = one("self_attn.k_norm.weight", "attn_k_norm.weight", kv if wide else d)
-    if traits.sinks:
-        trunk["sinks"] = one("self_attn.sinks", "attn_sinks.weight", shape.heads)
-    if traits.routing is not None:
-        router, experts = traits.router, traits.experts
-        trunk["router.w"] = one(f"{router}.weight", "ffn_gate_inp.weight", experts, h)
-        if traits.router_bias:
-            trunk["router.b"] = one(f"{router}.bias", "ffn_gate_inp.bias", experts)
+    if isinstance(mixer, Attention):
+        trunk |= _attention(settings, traits, mixer, h)
+    rest: dict[str, Source] = {}
+    if shape.routes(layer):
+        weight = tensor(settings, f"{router}.weight", "ffn_gate_inp.weight", traits.experts, h)
+        bias = tensor(settings, f"{router}.bias", "ffn_gate_inp.bias", traits.experts)
+        rest = {"router.w": weight} | ({"router.b": bias} if traits.router_bias else {})
+    if traits.shared_width and "shared_gate" not in own:
+        gguf = settings.gguf
+        rest |= as_shared(_gguf_shared(settings, h, traits) if gguf else family.shared(h, traits))
+    trunk |= {name: (source,) for name, source in (rest | own).items()}
+    for name in trunk.keys() & {"o", "o.b", "shared_down"}:
+        trunk[name] = tuple(source.scaled(traits.residual_scale) for source in trunk[name])
     return trunk
 
 
-def _qkv(shape: Shape, gguf: bool, permuted: bool, end: str, *columns: int) -> tuple[Source, ...]:
-    def part(name: str, heads: int) -> Source:
-        full = f"attn_{name}.{end}" if gguf else f"self_attn.{name}_proj.{end}"
-        turned = gguf and permuted and name != "v"
-        source = Source(full, (heads * shape.head_dim, *columns))
+def _norm(settings: Settings, traits: Traits, in_folder: str, in_gguf: str, size: int) -> Source:
+    source, offset = (
+        tensor(settings, f"{in_folder}.weight", f"{in_gguf}.weight", size),
+        traits.norm_offset,
+    )
+    return source.then(lambda w: w + np.float32(offset)) if offset and not settings.gguf else source
+
+
+def _attention(settings: Settings, traits: Traits, mixer: Attention, h: int) -> Trunk:
+    d, (qkv_bias, o_bias) = mixer.head_dim, traits.biases
+    q, kv, one = mixer.heads * d, mixer.kv_heads * d, partial(tensor, settings)
+    trunk: Trunk = {
+        "qkv": _qkv(settings, mixer, traits.permuted, "weight", h),
+        "o": (one("self_attn.o_proj.weight", "attn_output.weight", h, q),),
+    }
+    if qkv_bias:
+        trunk["qkv.b"] = _qkv(settings, mixer, traits.permuted, "bias")
+    if o_bias:
+        trunk["o.b"] = (one("self_attn.o_proj.bias", "attn_output.bias", h),)
+    for name, width in {"q_norm": q, "k_norm": kv}.items() if traits.qk_norm != "none" else ():
+        size = width if traits.qk_norm == "all" else d
+        trunk[name] = (_norm(settings, traits, f"self_attn.{name}", f"attn_{name}", size),)
+    if traits.sinks:
+        trunk["sinks"] = (one("self_attn.sinks", "attn_sinks.weight", mixer.heads),)
+    return trunk
+
+
+def _qkv(
+    settings: Settings, mixer: Attention, permuted: bool, end: str, *columns: int
+) -> tuple[Source, ...]:
+    def part(name: str, rows: int) -> Source:
+        names = f"self_attn.{name}_proj.{end}", f"attn_{name}.{end}"
+        source, heads = tensor(settings, *names, rows, *columns), rows // mixer.head_dim
+        turned = settings.gguf and permuted and name != "v"
         return source.then(partial(half_rotated, heads=heads)) if turned else source
 
-    return part("q", shape.heads), part("k", shape.kv_heads), part("v", shape.kv_heads)
+    return tuple(map(part, "qkv", mixer.projections))
 
 
 def half_rotated(weight: Floats, heads: int) -> Floats:
@@ -296,16 +348,16 @@ def _tensors(blueprint: Blueprint) -> Iterator[tuple[str, tuple[int, ...]]]:
     """Names and shapes of all tensors that are needed, some of them several times."""
     for source in (blueprint.embedding, blueprint.head, blueprint.norm):
         yield source.name, source.shape
-    in_layers = [source for sources in blueprint.trunk_sources.values() for source in sources]
-    in_layers += [source for expert in blueprint.expert_sources for source in expert.values()]
-    in_layers += [source.beside for source in in_layers if source.beside is not None]
-    shapes = {source.name: source.shape for source in in_layers}
-    for layer in range(blueprint.shape.layers):
-        for name, shape in shapes.items():
+    experts = [source for expert in blueprint.expert_sources for source in expert.values()]
+    experts += [source.beside for source in experts if source.beside is not None]
+    of_experts = {source.name: source.shape for source in experts}
+    for layer, trunk in enumerate(blueprint.trunk_sources):
+        shapes = {source.name: source.shape for sources in trunk.values() for source in sources}
+        for name, shape in (shapes | (of_experts if blueprint.experts_of(layer) else {})).items():
             yield blueprint.prefix(layer) + name, shape
 
 
-def _check(blueprint: Blueprint) -> None:
+def _check(blueprint: Blueprint, skipped: tuple[str, ...]) -> None:
     """Every tensor that is needed is there with its shape, and no other is."""
     checkpoint, known = blueprint.checkpoint, set()
     tensors = checkpoint.tensors
@@ -322,7 +374,7 @@ def _check(blueprint: Blueprint) -> None:
     if checkpoint.kind == "gguf":
         known.add(FACTORS)
     for name in sorted(tensors.keys() - known):
-        if not name.endswith(IGNORED):
+        if not name.endswith(IGNORED) and not name.startswith(skipped):
             raise UnsupportedModel(
                 f"{checkpoint.source} has a tensor {name!r} that models of the family "
                 f"{blueprint.shape.family!r} do not have here: coeld would compute something else."

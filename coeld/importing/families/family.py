@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.common.store.shape import Activation, Routing
+from coeld.common.store.shape import Activation, Attention, Mixer, Rope, Routing, Shape
 from coeld.importing import mxfp4
 from coeld.importing.checkpoint import Checkpoint, finite
 from coeld.importing.families.settings import Settings
@@ -124,6 +124,20 @@ class Traits:
     router_bias: bool = False
     packed: bool = False
     """Hugging Face: the experts' matrices are packed, in a way their family knows."""
+    mixers: tuple[Mixer, ...] = ()
+    """Of each layer, where they differ; this and the following are as in `Shape`."""
+    rope: Rope | None = None
+    """None: over whole heads, as the configuration says."""
+    dense_layers: int = 0
+    dense_width: int = 0
+    post_norms: bool = False
+    logit_cap: float = 0.0
+    epsilon_key: str = "rms_norm_eps"
+    final_norm: tuple[str, str] = ("norm", "output_norm")
+    norm_offset: float = 0.0
+    """Hugging Face: added to the weights of the norms that all families have."""
+    skipped: tuple[str, ...] = ()
+    """Prefixes of tensors that are not imported: vision towers, draft heads."""
 
 
 Feed = Callable[[int, Traits, int], Expert]
@@ -144,6 +158,26 @@ class Family:
     """For Hugging Face folders; GGUF files name them alike in all families."""
     shared: Callable[[int, Traits], Expert] = lambda _hidden, _traits: {}
     """For Hugging Face folders: the shared expert, where there is one, and its `score`."""
+    layer: Callable[[Settings, Shape, int], dict[str, Source]] = lambda _settings, _shape, _at: {}
+    """The tensors of a layer's trunk that other families lack or name differently."""
+
+
+def tensor(settings: Settings, in_folder: str, in_gguf: str, *shape: int) -> Source:
+    return Source(in_gguf if settings.gguf else in_folder, shape)
+
+
+def as_shared(block: Expert) -> dict[str, Source]:
+    return {f"shared_{name}": source for name, source in block.items()}
+
+
+def read_attention(settings: Settings, kv_heads: int | None = None) -> Attention:
+    """Without a window. Raises BadModelFile."""
+    hidden = settings.count("hidden_size", "embedding_length")
+    heads = settings.count("num_attention_heads", "attention.head_count")
+    kv_heads = kv_heads or settings.count("num_key_value_heads", "attention.head_count_kv", heads)
+    head_dim = settings.count("head_dim", "attention.key_length", max(1, hidden // heads))
+    settings.require("", "attention.value_length", head_dim)
+    return Attention(heads, kv_heads, head_dim, 0)
 
 
 def feed_forward(names: str, h: int, width: int, called: Sequence[str] = PARTS) -> Expert:
@@ -158,6 +192,21 @@ def named_experts(names: str, called: Sequence[str] = PARTS) -> Feed:
     return lambda h, traits, index: feed_forward(
         names.replace("#", str(index)), h, traits.width, called
     )
+
+
+def fused_experts(prefix: str) -> Feed:
+    """All experts of a layer in two tensors; the rows of up follow those of gate."""
+
+    def expert(h: int, traits: Traits, index: int) -> Expert:
+        width = traits.width
+        both = Source(f"{prefix}gate_up_proj", (traits.experts, 2 * width, h), index)
+        return {
+            "gate": both.then(lambda rows: rows[:width]),
+            "up": both.then(lambda rows: rows[width:]),
+            "down": Source(f"{prefix}down_proj", (traits.experts, h, width), index),
+        }
+
+    return expert
 
 
 DENSE: Final = named_experts("mlp.{}_proj.weight")

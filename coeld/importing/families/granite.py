@@ -1,10 +1,17 @@
 """Granite, dense: Llama with four multipliers.
 
-Those of the residual and of the logits are folded into weights.
+Those of the residual and of the logits are folded into weights. Granite 4.0 without Mamba layers is
+the same model, with the configuration and the names of its hybrid siblings.
 """
 
-from coeld.importing.families.family import DENSE, Family, Traits
+from dataclasses import replace
+
+from coeld.importing.families.family import DENSE, Expert, Family, Source, Traits
 from coeld.importing.families.settings import Settings
+
+MAMBA = """mamba_chunk_size mamba_conv_bias mamba_d_conv mamba_d_head mamba_d_state mamba_expand
+mamba_n_groups mamba_n_heads mamba_proj_bias time_step_limit time_step_min time_step_max init_method
+ssm.conv_kernel ssm.state_size ssm.group_count ssm.inner_size ssm.time_step_rank"""
 
 
 def read(settings: Settings) -> Traits:
@@ -22,4 +29,38 @@ def read(settings: Settings) -> Traits:
     )
 
 
-FAMILY = Family("granite", "granite", read, DENSE)
+def read_dense(settings: Settings) -> Traits:
+    settings.ignore(MAMBA + " expert_shared_feed_forward_length")
+    settings.require("num_local_experts", "expert_count", 0)
+    settings.require("num_experts_per_tok", "expert_used_count", 0)
+    return read(settings)
+
+
+def read_fourth(settings: Settings) -> Traits:
+    layers = settings.count("num_hidden_layers", "")
+    types = settings.per_layer("layer_types", "", layers, str) or ["mamba"]
+    if others := sorted({*types} - {"attention", "full_attention"}):
+        settings.refuse("layer_types", others[0])
+    settings.require("position_embedding_type", "", "rope", default="nope")
+    settings.require("normalization_function", "", "rmsnorm")
+    return replace(read_dense(settings), width=settings.count("shared_intermediate_size", ""))
+
+
+def fused_block(
+    name: str, h: int, width: int, experts: tuple[int, ...] = (), index: int | None = None
+) -> Expert:
+    """Gate and up in one tensor, gate's rows first."""
+    both = (f"{name}.input_linear.weight", (*experts, 2 * width, h), index)
+    return {
+        "gate": Source(*both, lambda rows: rows[:width]),
+        "up": Source(*both, lambda rows: rows[width:]),
+        "down": Source(f"{name}.output_linear.weight", (*experts, h, width), index),
+    }
+
+
+def _shared_mlp(h: int, traits: Traits, _index: int) -> Expert:
+    return fused_block("shared_mlp", h, traits.width)
+
+
+FAMILY = Family("granite", "granite", read_dense, DENSE)
+FOURTH = Family("granitemoehybrid", "granite", read_fourth, _shared_mlp)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from coeld.common.store.shape import Routing
 from coeld.importing.families import granite
-from coeld.importing.families.family import Expert, Family, Source, Traits
+from coeld.importing.families.family import Expert, Family, Traits
 from coeld.importing.families.settings import Settings
 
 
@@ -27,22 +27,11 @@ def read(settings: Settings) -> Traits:
 
 
 def expert(h: int, traits: Traits, index: int) -> Expert:
-    return _block("block_sparse_moe", h, traits.width, (traits.experts,), index)
+    return granite.fused_block("block_sparse_moe", h, traits.width, (traits.experts,), index)
 
 
 def shared(h: int, traits: Traits) -> Expert:
-    return _block("shared_mlp", h, traits.shared_width)
-
-
-def _block(
-    name: str, h: int, width: int, experts: tuple[int, ...] = (), index: int | None = None
-) -> Expert:
-    both = (f"{name}.input_linear.weight", (*experts, 2 * width, h), index)
-    return {
-        "gate": Source(*both, lambda rows: rows[:width]),
-        "up": Source(*both, lambda rows: rows[width:]),
-        "down": Source(f"{name}.output_linear.weight", (*experts, h, width), index),
-    }
+    return granite.fused_block("shared_mlp", h, traits.shared_width)
 
 
 FAMILY = Family("granitemoe", "granitemoe", read, expert, shared)

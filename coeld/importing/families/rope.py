@@ -7,6 +7,7 @@ ramp's ends rounded outwards) and its tensor `rope_freqs.weight`, which divides 
 YaRN: Peng et al., arXiv 2309.00071.
 """
 
+from collections.abc import Set
 from math import ceil, floor, log, pi
 from typing import Any, Final, cast
 
@@ -33,17 +34,24 @@ KNOWN: Final = {
 Doubles = NDArray[np.float64]
 
 
-def read_rope(settings: Settings, head_dim: int, theta: float, truncate: bool = True) -> Rope:
+def read_rope(
+    settings: Settings,
+    head_dim: int,
+    theta: float,
+    truncate: bool = True,
+    read: Set[str] = frozenset(),
+) -> Rope:
     """Raises BadModelFile or UnsupportedModel.
 
     `theta`: the base where the configuration names none; `truncate`: whether YaRN's ramp begins
-    and ends at whole frequencies where the configuration does not say.
+    and ends at whole frequencies where the configuration does not say; `read`: parameters that the
+    family takes care of.
     """
-    parameters = _gguf(settings, theta) if settings.gguf else _huggingface(settings, theta)
+    parameters = _gguf(settings, theta) if settings.gguf else _huggingface(settings, theta, read)
     base = _number(settings, parameters, "rope_theta")
     if base <= 1:
         settings.bad("rope_theta", "rope.freq_base", base)
-    plain = base ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
+    plain = plain_frequencies(base, head_dim)
     scale = 1.0
     match parameters["rope_type"]:
         case "none" | "default":
@@ -55,15 +63,28 @@ def read_rope(settings: Settings, head_dim: int, theta: float, truncate: bool = 
         case _:
             frequencies, scale = _yarn(settings, parameters, plain, truncate)
     if settings.gguf and settings.has(FACTORS):
-        factors = settings.checkpoint.read(FACTORS)
-        if factors.shape != (head_dim // 2,) or factors.min() <= 0:
-            raise BadModelFile(
-                f"tensor {FACTORS!r} of {settings.checkpoint.source}: {factors.shape}, expected "
-                f"{(head_dim // 2,)} positive numbers. The file is damaged; get it again."
-            )
-        frequencies = frequencies / factors
-    # As float32, so that the last bit of a machine's pow does not reach the model's hash.
+        frequencies = frequencies / read_factors(settings, head_dim)
+    return rounded_rope(frequencies, scale)
+
+
+def plain_frequencies(base: float, head_dim: int) -> Doubles:
+    return base ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
+
+
+def rounded_rope(frequencies: Doubles, scale: float = 1.0) -> Rope:
+    """As float32, so that the last bit of a machine's pow does not reach the model's hash."""
     return Rope(tuple(frequencies.astype(np.float32).tolist()), float(np.float32(scale)))
+
+
+def read_factors(settings: Settings, head_dim: int) -> NDArray[np.float32]:
+    """Raises BadModelFile."""
+    factors = settings.checkpoint.read(FACTORS)
+    if factors.shape != (head_dim // 2,) or factors.min() <= 0:
+        raise BadModelFile(
+            f"tensor {FACTORS!r} of {settings.checkpoint.source}: {factors.shape}, expected "
+            f"{(head_dim // 2,)} positive numbers. The file is damaged; get it again."
+        )
+    return factors
 
 
 def _gguf(settings: Settings, theta: float) -> dict[str, Any]:
@@ -86,7 +107,7 @@ def _gguf(settings: Settings, theta: float) -> dict[str, Any]:
     }
 
 
-def _huggingface(settings: Settings, theta: float) -> dict[str, Any]:
+def _huggingface(settings: Settings, theta: float, read: Set[str]) -> dict[str, Any]:
     """transformers 5 writes `rope_parameters`; before, `rope_scaling` beside `rope_theta`."""
     base = settings.value("rope_theta", "")
     new = settings.value("rope_parameters", "")
@@ -99,7 +120,7 @@ def _huggingface(settings: Settings, theta: float) -> dict[str, Any]:
         settings.refuse("rope_type", kind)
     parameters = {key: value for key, value in given.items() if value is not None}
     neutral = {"partial_rotary_factor"} if parameters.get("partial_rotary_factor") == 1 else set()
-    known = KNOWN[kind] | neutral | {"rope_type", "type", "rope_theta"}
+    known = KNOWN[kind] | neutral | read | {"rope_type", "type", "rope_theta"}
     for key in sorted(parameters.keys() - known):
         settings.refuse(f"rope_parameters.{key}", parameters[key])
     parameters.setdefault("rope_theta", theta if base is None else base)

@@ -6,7 +6,7 @@ so it is the other way round: every key that is not asked for here by the family
 nothing about the computation, or set to the one value that changes nothing, is refused.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 from coeld.common.errors import UnsupportedModel
@@ -80,6 +80,14 @@ def is_number(value: Any) -> bool:
     return type(value) in (int, float) and 0 < value < NUMBER_MAX
 
 
+def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Of a multimodal model the language model's part, with the outer keys that concern it."""
+    if not isinstance(inner := config.get("text_config"), dict):
+        return config
+    outer = ("tie_word_embeddings", "bos_token_id", "eos_token_id", "quantization_config")
+    return inner | {key: config[key] for key in outer if config.get(key) is not None}
+
+
 class Settings:
     """One checkpoint's configuration. Every key is given as (Hugging Face's name, GGUF's name).
 
@@ -90,6 +98,7 @@ class Settings:
         """`architecture`: what GGUF's keys begin with."""
         self.checkpoint = checkpoint
         self.gguf = checkpoint.kind == "gguf"
+        self._config = text_config(checkpoint.config)
         self._prefix = architecture + "." if self.gguf else ""
         self._asked: set[str] = set()
 
@@ -97,7 +106,34 @@ class Settings:
         """The value as it is, None when the key is absent."""
         key = gguf if self.gguf else huggingface
         self._asked.add(key)
-        return self.checkpoint.config.get(self._prefix + key) if key else None
+        return self._config.get(self._prefix + key) if key else None
+
+    def ignore(self, keys: str) -> None:
+        """These keys, separated by spaces, say nothing about the computation in this family."""
+        self._asked.update(keys.split())
+
+    def require(self, huggingface: str, gguf: str, wanted: Any, default: Any = None) -> None:
+        """Refuse any other value. An absent key means `default`; None: `wanted`."""
+        found = self.value(huggingface, gguf)
+        if (found := default if found is None else found) not in (None, wanted):
+            self.refuse(gguf if self.gguf else huggingface, found)
+
+    def per_layer(self, huggingface: str, gguf: str, layers: int, kind: type[T]) -> list[T] | None:
+        """A list of `layers` values; one value stands for all. Raises BadModelFile."""
+        if (found := self.value(huggingface, gguf)) is None:
+            return None
+        values = found if isinstance(found, list) else [found] * layers
+        if len(values) != layers or any(type(value) is not kind for value in values):
+            self.bad(huggingface, gguf, found)
+        return values
+
+    def layers_of_type(self, wanted: str, other: str) -> list[bool] | None:
+        """Which layers config.json's `layer_types` calls `wanted`, and not `other`."""
+        layers = self.count("num_hidden_layers", "block_count")
+        types = self.per_layer("layer_types", "", layers, str)
+        if unknown := sorted({*(types or ())} - {wanted, other}):
+            self.refuse("layer_types", unknown[0])
+        return None if types is None else [kind == wanted for kind in types]
 
     def count(self, huggingface: str, gguf: str, default: int | None = None) -> int:
         """A whole number, 1 to COUNT_MAX. Raises BadModelFile."""
@@ -117,6 +153,8 @@ class Settings:
         self, huggingface: str, gguf: str, default: T | None, good: Callable[[Any], bool]
     ) -> T:
         found = self.value(huggingface, gguf)
+        if self.gguf and isinstance(found, list) and found and found == found[:1] * len(found):
+            found = found[0]  # the same for each layer
         found = default if found is None else found
         if not good(found):
             self.bad(huggingface, gguf, found)
@@ -183,7 +221,7 @@ class Settings:
 
     def refuse_what_nobody_asked_for(self) -> None:
         """Call last. Raises UnsupportedModel."""
-        for key, value in self.checkpoint.config.items():
+        for key, value in self._config.items():
             if not key.startswith(self._prefix):
                 continue
             name = key.removeprefix(self._prefix)

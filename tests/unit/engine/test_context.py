@@ -10,7 +10,7 @@ from coeld.engine.memory.budget import SHARED_TOKENS_MAX, context_of
 
 def model(context_max: int, token_bytes: int = 1000) -> SimpleNamespace:
     shape = SimpleNamespace(context_max=context_max)
-    return SimpleNamespace(shape=shape, cached_token_bytes=token_bytes)
+    return SimpleNamespace(shape=shape, cached_token_bytes=token_bytes, state_bytes=0)
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from tests.fakes.memory_checkpoint import (
 )
 from tests.harness.importing import quiet
 from tests.harness.tiny_checkpoints import golden_tokens
+from tests.harness.tiny_hybrids import HYBRIDS
 
 GOLDEN = Path(__file__).parents[2] / "golden/families"
 NAMES = sorted(ARCHITECTURES)
@@ -51,7 +52,7 @@ def test_the_logits_are_those_of_transformers(name: str, spelling: Any) -> None:
 
 
 def test_every_family_is_tested() -> None:
-    untested = {"granitemoeshared"}  # below
+    untested = {"granitemoeshared", "granitemoehybrid", *HYBRIDS}  # below, and in test_hybrids.py
     assert {family.name for family in FAMILIES} == set(NAMES) | untested
 
 

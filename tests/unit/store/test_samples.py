@@ -5,6 +5,7 @@ anew: "dense" in two versions, and "routed", a gpt-oss whose experts have widths
 calibration text chose. `format-2-sliced` is from commit afa80b9, and `format-3` holds the same Q5_1
 file with its values unchanged. `format-4` is a Q4_0 file with four experts in three stripes, and a
 bfloat16 router.
+`format-5` has models whose layers differ.
 """
 
 import json
@@ -116,4 +117,21 @@ def test_a_striped_model_keeps_its_hash_and_logits(tmp_path: Path) -> None:
     model = OpenModel(manifest, store)
     model.hold_everything()
     logits = [-0.0665, -0.1783, -0.1859, -0.0101]
+    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("name", "hash_start", "logits"),
+    [
+        ("qwen3_5_moe", "f54954c0d93ca982", [-0.676, -1.906, -0.586, 0.37]),
+        ("lfm2_moe", "d782cb19a78133c5", [-1.031, 0.727, -0.082, -0.583]),
+        ("gemma4", "125ce6cc2d34944a", [-0.575, -1.199, -0.645, -1.512]),
+    ],
+)
+def test_models_whose_layers_differ_keep_their_hash_and_logits(tmp_path, name, hash_start, logits):
+    store = Store(shutil.copytree(SAMPLE.with_name("format-5"), tmp_path / "store"))
+    manifest = store.manifest(name)
+    assert (manifest.hash[:16], manifest.format) == (hash_start, 5)
+    model = OpenModel(manifest, store)
+    model.hold_everything()
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)

@@ -1,0 +1,261 @@
+"""The KV cache of a model with recurrent layers, whose state cannot be cut back.
+
+A running sequence has a *live* state of its own. A page may hold a *checkpoint*, the state after
+its last token, and the *saved inputs* of the recurrent layers, which the kernels replay at a
+fraction of the cost of a prefill (coeld/engine/native/recurrent.h). A sequence can resume wherever
+a checkpoint is followed by saved inputs without a gap. Checkpoints are taken
+
+- before the prompt's last tokens, which chat templates rewrite in the next turn;
+- where the prompt leaves a cached prefix, such as a system prompt that others share;
+- at intervals, as far as they take at most half as much memory as keys and values;
+- at the latest full page, replacing the one before: for the next turn, and for failures.
+
+Those that no sequence needs are evicted like pages, least recently used first.
+"""
+
+import contextlib
+import time
+import weakref
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.common.errors import CacheFull, FrameError
+from coeld.common.store.manifest import Manifest
+from coeld.engine.batch import PRIVATE
+from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache, Page, Share
+
+KEEP_STATE: Final = 1
+KEEP_INPUTS: Final = 2
+"""As in recurrent.h."""
+REWRITTEN_TOKENS: Final = 16
+"""Of a prompt's end, at most: such as the tag that opens the reasoning."""
+PROMPT_PAGES: Final = 8
+"""Within a prompt the latest checkpoint moves on in steps of so many pages."""
+
+
+@dataclass(slots=True)
+class _Sequence:
+    """Pages are named by their index in the block table."""
+
+    live: Page
+    position: int
+    """Of the live state, or of the checkpoint that it will start from."""
+    floor: int
+    """No segment may begin earlier."""
+    tail: int
+    """From this page on, it stays resumable at every token."""
+    lasting: dict[int, int]
+    """What pages keep after the sequence has moved on."""
+    checkpoint: int
+    """Its latest; -1: there is none."""
+    held: set[Page] = field(default_factory=set)
+    temporary: dict[Page, int] = field(default_factory=dict)
+    """What it has added to pages, and frees when it moves on."""
+    keep: NDArray[np.uint8] | None = None
+    """For the kernels; None before the first pass."""
+
+
+def cache_for(manifest: Manifest) -> KVCache:
+    return CheckpointCache(manifest) if manifest.state_bytes else KVCache(manifest)
+
+
+class CheckpointCache(KVCache):
+    """See the module."""
+
+    def __init__(self, manifest: Manifest) -> None:
+        super().__init__(manifest)
+        self._interval = -(-2 * manifest.state_bytes // (PAGE_TOKENS * manifest.cached_token_bytes))
+        self._sequences: dict[BlockTable, _Sequence] = {}
+        self._holders = Counter[Page]()
+        self._idle: dict[Page, float] = {}
+        """Pages with a checkpoint or saved inputs that no sequence holds: since when."""
+        self._in_groups = weakref.WeakSet[Page]()
+        """Pages whose saved inputs stay, for a rank that takes over another's shards."""
+
+    def open(
+        self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
+    ) -> BlockTable:
+        table = super().open(number, share, keys, guest)
+        with self._lock:
+            matched = table.length
+            self._in_groups.update(table.pages if share.saved else ())
+            for page in table.pages:  # some may have come from disk
+                if page not in self._idle:
+                    self._rest(page)
+            table.length, source = _resumable(
+                table, matched if limit is None else min(matched, limit)
+            )
+            self._shorten(table, -(-table.length // PAGE_TOKENS))
+            tail = max(0, len(keys) + 1 - REWRITTEN_TOKENS) // PAGE_TOKENS
+            lasting = _resumable_within(tail, len(keys) // PAGE_TOKENS)
+            branch = matched // PAGE_TOKENS
+            if matched < len(keys) and (table.length < matched or branch > source + 2):
+                lasting += _resumable_within(branch, branch)
+            position, live = (source + 1) * PAGE_TOKENS, Page(share.layout, None, [])
+            sequence = _Sequence(live, position, table.length, tail, _merged(lasting), source)
+            self._sequences[table] = sequence
+            self._hold(table, range(source, len(table.pages)))
+        return table
+
+    def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
+        """Raises FrameError too."""
+        sequence, committed = self._sequences[table], position + len(keys) - draft
+        if position < sequence.floor:
+            raise FrameError(f"a segment at {position}, before the state at {sequence.floor}")
+        with self._lock:
+            lasting = self._lasting(sequence, committed, private=bool(keys[0] & PRIVATE))
+            wanted = _wanted(sequence, lasting, position, committed, draft)
+            states = [index for index, what in wanted.items() if what & KEEP_STATE]
+            replaced = states and sequence.keep is not None
+            replayed = range(sequence.position // PAGE_TOKENS, -(-position // PAGE_TOKENS))
+            needed = {*replayed, *wanted, *([] if replaced else [sequence.checkpoint])}
+            self._hold(table, needed & {*range(-(-position // PAGE_TOKENS))})
+            super().extend(table, position, keys)
+            self._in_groups.update(
+                table.pages[position // PAGE_TOKENS :] if table.share.saved else ()
+            )
+            self._hold(table, needed)
+            self._populate(sequence.live, table.share.state)
+            sequence.keep = self._prepare(table, wanted, lasting)
+            sequence.checkpoint = max(states, default=sequence.checkpoint)
+            sequence.position = sequence.floor = committed
+            table.recurrent = sequence.live.address, sequence.keep.ctypes.data
+
+    def receive(self, table: BlockTable, position: int, keys: list[int]) -> None:
+        with self._lock:
+            super().extend(table, position, keys)
+            self._in_groups.add(table.last)
+            self._sequences[table].floor = table.length
+
+    def release(self, table: BlockTable, ended: bool = False) -> None:
+        with self._lock:
+            if sequence := self._sequences.get(table):
+                sequence.temporary.clear()
+                self._hold(table, ())
+                self.bytes -= self._sequences.pop(table).live.bytes
+            super().release(table, ended)
+
+    def pinned_bytes(self, guests_only: bool = False) -> int:
+        with self._lock:
+            own = (
+                each for table, each in self._sequences.items() if table.guest or not guests_only
+            )
+            return super().pinned_bytes(guests_only) + sum(each.live.bytes for each in own)
+
+    def _lasting(self, sequence: _Sequence, committed: int, private: bool) -> dict[int, int]:
+        passed = range(sequence.position // PAGE_TOKENS, committed // PAGE_TOKENS)
+        regular = [(index, KEEP_STATE) for index in passed if (index + 1) % self._interval == 0]
+        return {} if private else _merged([*sequence.lasting.items(), *regular])
+
+    def _prepare(
+        self, table: BlockTable, wanted: dict[int, int], lasting: dict[int, int]
+    ) -> NDArray[np.uint8]:
+        """Memory for what the pass keeps; checkpoints only if they fit. Raises CacheFull."""
+        sequence, share = self._sequences[table], table.share
+        keep = np.zeros(len(table.pages), np.uint8)
+        for what, mask in (KEEP_INPUTS, share.replayed), (KEEP_STATE, share.state):
+            for index in sorted((i for i in wanted if wanted[i] & what), reverse=True):
+                page = table.pages[index]
+                is_new = mask & ~page.resident and not lasting.get(index, 0) & what
+                with contextlib.suppress(*[CacheFull] * (what == KEEP_STATE)):
+                    self._populate(page, mask)
+                    keep[index] |= what
+                    if is_new:
+                        sequence.temporary[page] = sequence.temporary.get(page, 0) | what
+        return keep
+
+    def _hold(self, table: BlockTable, indices: Iterable[int]) -> None:
+        """Protect what these pages keep, and let go of the sequence's others."""
+        sequence = self._sequences[table]
+        pages = {table.pages[index] for index in indices if 0 <= index < len(table.pages)}
+        for page in pages - sequence.held:
+            self._holders[page] += 1
+            self._idle.pop(page, None)
+        for page in sequence.held - pages:
+            temporary = sequence.temporary.pop(page, 0)
+            if self._holders[page] > 1:
+                self._holders[page] -= 1
+            elif self._holders.pop(page, 0):  # else it has been removed
+                self._discard(page, temporary)
+                self._rest(page)
+        sequence.held = pages
+
+    def _rest(self, page: Page) -> None:
+        inputs = 0 if page in self._in_groups else page.layout.saved_mask
+        if page not in self._holders and page.resident & (page.layout.state_mask | inputs):
+            self._idle[page] = time.monotonic()
+
+    def _discard(self, page: Page, what: int) -> None:
+        layout = page.layout
+        if what & KEEP_STATE:
+            page.filled[layout.recurrent, :-1] = 0
+            self._free(page, layout.states, layout.saved)
+        if what & KEEP_INPUTS and page not in self._in_groups:
+            page.filled[:, -1] = 0
+            self._free(page, layout.saved, layout.bytes)
+
+    def _evict(self) -> bool:
+        page = next(iter(self._idle), None)
+        if page is None or self._idle[page] > next(iter(self._unpinned.values()), float("inf")):
+            return super()._evict()
+        del self._idle[page]
+        self._discard(page, KEEP_STATE | KEEP_INPUTS)
+        return True
+
+    def _remove(self, page: Page) -> None:
+        self._idle.pop(page, None)
+        self._holders.pop(page, None)
+        super()._remove(page)
+
+
+def _resumable(table: BlockTable, tokens: int) -> tuple[int, int]:
+    """The most of so many tokens after which the state can be restored, and the last page before
+    them that has a checkpoint of all shards (-1: none)."""
+    own, best, source = table.share.recurrent, (0, -1), -1
+    missing = np.zeros_like(own)  # shards whose state before the page cannot be restored
+    for index, page in enumerate(table.pages[: -(-tokens // PAGE_TOKENS)]):
+        count, inputs = min(PAGE_TOKENS, tokens - index * PAGE_TOKENS), page.filled[:, -1:]
+        if not missing.any():
+            best = (
+                index * PAGE_TOKENS
+                + int(inputs.min(initial=count, where=own.any(1, keepdims=True))),
+                source,
+            )
+        if count == PAGE_TOKENS:
+            unsaved = own & (page.filled[:, :-1] != PAGE_TOKENS)
+            missing = unsaved & (missing | (inputs < PAGE_TOKENS))
+            source = source if unsaved.any() else index
+            best = best if missing.any() else ((index + 1) * PAGE_TOKENS, source)
+    return best
+
+
+def _resumable_within(first: int, last: int) -> list[tuple[int, int]]:
+    """What has to be kept to resume at any token of these pages."""
+    return [(first - 1, KEEP_STATE), *((index, KEEP_INPUTS) for index in range(first, last + 1))]
+
+
+def _merged(kept: Iterable[tuple[int, int]]) -> dict[int, int]:
+    found: dict[int, int] = {}
+    for index, what in kept:
+        found[index] = found.get(index, 0) | what
+    return found
+
+
+def _wanted(
+    sequence: _Sequence, lasting: dict[int, int], position: int, committed: int, draft: int
+) -> dict[int, int]:
+    """What a pass writes into which pages, besides keys and values."""
+    passed = range(sequence.position // PAGE_TOKENS, committed // PAGE_TOKENS)
+    written = range(position // PAGE_TOKENS, -(-(committed + draft) // PAGE_TOKENS))
+    latest = [i for i in passed if i + 1 >= sequence.tail or (i + 1) % PROMPT_PAGES == 0][-1:]
+    open_pages = (i for i in written if i >= passed.stop and (draft or i >= sequence.tail))
+    return _merged([
+        *((i, KEEP_STATE) for i in passed if i in latest or lasting.get(i, 0) & KEEP_STATE),
+        *((i, KEEP_INPUTS) for i in written if lasting.get(i, 0) & KEEP_INPUTS),
+        *((i, KEEP_INPUTS) for i in open_pages),
+    ])  # fmt: skip

@@ -1,0 +1,121 @@
+/* Gated DeltaNet (Yang, Kautz and Hatamizadeh, arXiv 2412.06464), as in Qwen3.5. For each token and value head:
+ *
+ *   q, k, v = silu(convolution(projections)), q and k with a length of 1
+ *   S = kept * S;   S += k (beta * (v - S'k))';   y = norm(S'q / sqrt(dim)) * silu(z)
+ *
+ * A unit is a key head with its value heads. A shard's row is its queries, its keys, then the first value head of
+ * each key head, the second of each, and so on; z and y are in the order of the values. */
+#include "recurrent.h"
+
+/* S is stored in strips of so many columns, which do not depend on each other. A strip stays in the first-level
+ * cache for all tokens, and a vector lane is a column. */
+enum { STRIP = 32 };
+
+INLINE void silu(const Processor *with, float *x, int64_t n)
+{
+    float powers[n];
+    for (int64_t i = 0; i < n; i++)
+        powers[i] = -x[i];
+    with->exponentials(powers, n);
+    for (int64_t i = 0; i < n; i++)
+        x[i] /= 1 + powers[i];
+}
+
+INLINE void to_length(const Processor *with, float *x, int64_t n, float length)
+{
+    const float scale = length / sqrtf(with->dot(x, x, n) + 1e-6f);
+    for (int64_t i = 0; i < n; i++)
+        x[i] *= scale;
+}
+
+/* log(1 + u) for u in 0..1, by the series of 2 atanh(u / (2 + u)): the C library's bits vary. */
+INLINE float log_1_plus(float u)
+{
+    const float s = u / (2 + u), square = s * s;
+    float sum = 0;
+    for (int i = 15; i > 0; i -= 2)
+        sum = sum * square + 2.0f / (float)i;
+    return sum * s;
+}
+
+/* Of each token: kept = exp(decay * softplus(a + bias)) and beta = sigmoid(b). */
+INLINE void find_rates(const Processor *with, const Recurrent *mixer, const Tokens *tokens, int64_t head, float *kept,
+                       float *beta)
+{
+    const int64_t count = tokens->count;
+    float a[PAGE_TOKENS];
+    for (int64_t t = 0; t < count; t++) {
+        const float *rates = tokens->rates + t * 2 * mixer->heads + head;
+        a[t] = rates[0] + mixer->decay_bias[head];
+        kept[t] = -fabsf(a[t]), beta[t] = -rates[mixer->heads];
+    }
+    with->exponentials(kept, count), with->exponentials(beta, count);
+    for (int64_t t = 0; t < count; t++)
+        kept[t] = mixer->decay[head] * ((a[t] > 0 ? a[t] : 0) + log_1_plus(kept[t]));
+    with->exponentials(kept, count);
+    for (int64_t t = 0; t < count; t++) { /* subnormal products would be slow */
+        kept[t] = kept[t] < 1e-20f ? 0 : kept[t];
+        beta[t] = beta[t] > 1e20f ? 0 : 1 / (1 + beta[t]);
+    }
+}
+
+/* One token on one strip s (dim, STRIP). Even and odd rows are summed apart, to hide the latency of additions. */
+INLINE void update_strip(float *restrict s, int64_t dim, const float *restrict q, const float *restrict k,
+                         const float *restrict v, float kept, float beta, float *restrict y)
+{
+    float even[STRIP] = {0}, odd[STRIP] = {0}, delta[STRIP];
+    for (int64_t i = 0; i < dim; i += 2)
+        for (int j = 0; j < STRIP; j++) {
+            even[j] += k[i] * s[i * STRIP + j];
+            odd[j] += k[i + 1] * s[(i + 1) * STRIP + j];
+        }
+    float out[STRIP] = {0};
+    for (int j = 0; j < STRIP; j++)
+        delta[j] = beta * (v[j] - kept * (even[j] + odd[j]));
+    for (int64_t i = 0; i < dim; i++, s += STRIP)
+        for (int j = 0; j < STRIP; j++) {
+            s[j] = kept * s[j] + k[i] * delta[j];
+            out[j] += q[i] * s[j];
+        }
+    memcpy(y, out, sizeof out);
+}
+
+INLINE void advance(const Processor *with, const Recurrent *mixer, const Tokens *tokens)
+{
+    const int64_t dim = mixer->dim, stride = mixer->width + mixer->gate_width, apart = mixer->units * dim;
+    const int64_t groups = mixer->width / apart, shards = mixer->place.shards, count = tokens->count;
+    const int64_t key_head = tokens->shard * mixer->units + tokens->unit;
+    float *const q = tokens->rows + tokens->unit * dim, *state = tokens->state;
+    for (int64_t group = 0; group < groups; group++, state += (mixer->taps - 1) * dim)
+        for (float *x = q + group * apart; x < q + count * stride; x += stride) {
+            convolve(mixer, shards * mixer->width, group * shards * apart + key_head * dim, dim, state, x);
+            silu(with, x, dim);
+            if (group < 2)
+                to_length(with, x, dim, group == 0 ? 1 / sqrtf((float)dim) : 1);
+        }
+    for (int64_t own = 0; own < groups - 2; own++) {
+        float kept[PAGE_TOKENS], beta[PAGE_TOKENS], unwanted[STRIP], *v = q + (2 + own) * apart;
+        float *y = tokens->y ? tokens->y + own * apart + tokens->unit * dim : NULL;
+        find_rates(with, mixer, tokens, own * shards * mixer->units + key_head, kept, beta);
+        for (int64_t column = 0; column < dim; column += STRIP, state += dim * STRIP)
+            for (int64_t t = 0, at = 0; t < count; t++, at += stride)
+                update_strip(state, dim, q + at, q + apart + at, v + at + column, kept[t], beta[t],
+                             y ? y + t * mixer->inner + column : unwanted);
+        for (int64_t t = 0; y != NULL && t < count; t++, y += mixer->inner) {
+            float *z = q + t * stride + mixer->width + own * apart;
+            with->norm(y, dim, mixer->norm, mixer->epsilon);
+            silu(with, z, dim);
+            for (int64_t i = 0; i < dim; i++)
+                y[i] *= z[i];
+        }
+    }
+}
+VECTORIZE_ADVANCE
+
+int coeld_delta_net(const Team *team, Recurrent mixer, const Part *shards, const Stream *stream)
+{
+    mixer.units = (mixer.width - mixer.inner) / (2 * mixer.dim);
+    mixer.unit_values = ((mixer.taps - 1) * mixer.width + mixer.inner * mixer.dim) / mixer.units;
+    mixer.advance = best_advance(team->with);
+    return coeld_recurrent(team, &mixer, shards, stream);
+}

@@ -1,0 +1,46 @@
+/* What all mixers keep in a page of the KV cache: how many tokens it has, and the saved inputs. */
+#ifndef COELD_PAGES_H
+#define COELD_PAGES_H
+
+#include "tiles.h"
+
+/* `slot`: a shard, or `slots` for the saved inputs. */
+static inline int32_t *filled(const Place *place, char *page, int64_t slot)
+{
+    return (int32_t *)page + place->layer * (place->slots + 1) + slot;
+}
+
+static inline Rows saved_rows(const Pass *pass, const Place *place, char *page, int64_t k)
+{
+    return rows_at(page + pass->page.saved + place->layer * pass->page.saved_bytes, &place->form, k, PAGE_TOKENS);
+}
+
+/* Count a segment's tokens as present, unless that leaves a gap. Other threads may be writing the same. */
+static inline void mark_filled(const Place *place, const Segment *segment, int64_t slot)
+{
+    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n) {
+        const int32_t first = (int32_t)(at % PAGE_TOKENS);
+        n = fewer(stop - at, PAGE_TOKENS - first);
+        int32_t *count = filled(place, segment->pages[at / PAGE_TOKENS], slot), old = first;
+        while (old >= first && old < first + n &&
+               !__atomic_compare_exchange_n(count, &old, first + n, 0, __ATOMIC_RELEASE, __ATOMIC_RELAXED))
+            ;
+    }
+}
+
+/* `x` begins with the segment's rows. */
+static inline void save_inputs(const Pass *pass, const Place *place, const Segment *segment, Rows x)
+{
+    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n) {
+        const Rows page = saved_rows(pass, place, segment->pages[at / PAGE_TOKENS], x.k);
+        n = fewer(stop - at, PAGE_TOKENS - at % PAGE_TOKENS);
+        rows_copy(rows_from(&page, at % PAGE_TOKENS), rows_from(&x, at - segment->position), n);
+    }
+    mark_filled(place, segment, place->slots);
+}
+
+/* The shards that this rank computes, and their number. `working`: the ranks that have any. */
+int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t weights, int64_t *which,
+                         uint64_t *working);
+
+#endif

@@ -1,0 +1,194 @@
+/* A recurrent layer for a batch: projections, checkpoints, replay of saved inputs, and tasks for threads. */
+#include "recurrent.h"
+#include "step.h"
+
+/* Some shards of one layer, for some segments. */
+typedef struct {
+    const Team *team;
+    const Recurrent *mixer;
+    const Pass *pass;
+    const Part *shards;
+    int64_t count, which[SHARDS_MAX];
+    const Segment *segments;
+    int64_t segment_count, rows;
+    Rows x;
+    int replay;                   /* no outputs are wanted */
+    float *projected, *rates, *y; /* (count, rows, width + gate_width), (rows, 2 * heads), (count, rows, inner) */
+} Job;
+
+static int64_t shard_values(const Recurrent *mixer) { return mixer->units * mixer->unit_values; }
+
+static float *state_in(const Job *job, char *page, int64_t shard)
+{
+    return (float *)(page + job->pass->page.states + job->mixer->state) + shard * shard_values(job->mixer);
+}
+
+static int64_t stride_of(const Job *job) { return job->mixer->width + job->mixer->gate_width; }
+
+static int64_t outputs_of(const Job *job) { return job->replay ? job->mixer->width : stride_of(job); }
+
+static int64_t rate_tasks(const Job *job) { return job->mixer->rates[0] ? 2 : 0; }
+
+/* One of the rates, or some outputs of the first matrices, as if these were one. */
+static void project_tile(void *data, size_t task)
+{
+    const Job *job = data;
+    const Recurrent *mixer = job->mixer;
+    const int64_t outputs = outputs_of(job), all = job->count * outputs, tile = (int64_t)task - rate_tasks(job);
+    if (tile < 0) {
+        rows_times(job->team->with, &job->x, job->rows, NULL, mixer->rates[task], 0, mixer->heads,
+                   job->rates + (int64_t)task * mixer->heads, 2 * mixer->heads);
+        return;
+    }
+    for (int64_t at = tile * tile_of(all), stop = fewer(all, at + tile_of(all)), n; at < stop; at += n) {
+        const int64_t shard = at / outputs, first = at % outputs, gates = first >= mixer->width;
+        n = fewer(stop - at, (gates ? outputs : mixer->width) - first);
+        rows_times(job->team->with, &job->x, job->rows, NULL, &job->shards[job->which[shard]].first[gates],
+                   first - gates * mixer->width, n, job->projected + shard * job->rows * stride_of(job) + first,
+                   stride_of(job));
+    }
+}
+
+static int64_t committed(const Segment *segment) { return segment->position + segment->count - segment->draft; }
+
+static int keeps_state(const Segment *segment, int64_t position)
+{
+    return position % PAGE_TOKENS == 0 && segment->keep[position / PAGE_TOKENS - 1] & KEEP_STATE;
+}
+
+/* One unit of one shard through one segment. */
+static void advance_unit(void *data, size_t task)
+{
+    const Job *job = data;
+    const Recurrent *mixer = job->mixer;
+    const int64_t unit = (int64_t)task % mixer->units, shard = (int64_t)task / mixer->units % job->count;
+    const int64_t offset = unit * mixer->unit_values;
+    const Segment *segment = job->segments;
+    int64_t row = 0;
+    for (int64_t i = (int64_t)task / mixer->units / job->count; i > 0; i--)
+        row += segment++->count;
+    _Alignas(ALIGNED) float scratch[segment->draft ? mixer->unit_values : 1];
+    Tokens some = {job->which[shard], unit, .state = state_in(job, segment->live, job->which[shard]) + offset};
+    for (int64_t at = segment->position, stop = at + segment->count; at < stop; row += some.count) {
+        if (at == committed(segment))
+            some.state = memcpy(scratch, some.state, sizeof scratch);
+        some.count = fewer((at < committed(segment) ? committed(segment) : stop) - at, PAGE_TOKENS - at % PAGE_TOKENS);
+        some.rows = job->projected + (shard * job->rows + row) * stride_of(job);
+        some.rates = job->rates + row * 2 * mixer->heads;
+        some.y = job->replay ? NULL : job->y + (shard * job->rows + row) * mixer->inner;
+        mixer->advance(job->team->with, mixer, &some);
+        at += some.count;
+        if (at <= committed(segment) && keeps_state(segment, at))
+            memcpy(state_in(job, segment->pages[at / PAGE_TOKENS - 1], some.shard) + offset, some.state,
+                   (size_t)mixer->unit_values * sizeof(float));
+    }
+}
+
+static void mark_advanced(const Job *job, const Segment *segment, int64_t shard)
+{
+    const Place *place = &job->mixer->place;
+    *filled(place, segment->live, shard) = (int32_t)committed(segment);
+    for (int64_t page = segment->position / PAGE_TOKENS; page < committed(segment) / PAGE_TOKENS; page++)
+        if (segment->keep[page] & KEEP_STATE)
+            __atomic_store_n(filled(place, segment->pages[page], shard), PAGE_TOKENS, __ATOMIC_RELEASE);
+}
+
+/* Its `projected` is to be freed; 0: there is no memory. */
+static int advance_all(Job *job)
+{
+    const Recurrent *mixer = job->mixer;
+    const int64_t all = job->count * job->rows, values = all * (stride_of(job) + mixer->inner);
+    job->projected = aligned_alloc(ALIGNED, aligned((size_t)(values + job->rows * 2 * mixer->heads) * sizeof(float)));
+    if (job->projected == NULL)
+        return 0;
+    job->y = job->projected + all * stride_of(job), job->rates = job->projected + values;
+    job->team->share(job->team, project_tile, (size_t)rate_tasks(job) + tiles(job->count * outputs_of(job)), job);
+    job->team->share(job->team, advance_unit, (size_t)(job->segment_count * job->count * mixer->units), job);
+    for (int64_t i = 0; i < job->count * job->segment_count; i++)
+        mark_advanced(job, &job->segments[i / job->count], job->which[i % job->count]);
+    return 1;
+}
+
+/* Take the latest checkpoint between a shard's live state and the segment, if there is one. */
+static void restore(const Job *job, const Segment *segment, int64_t shard)
+{
+    int32_t *position = filled(&job->mixer->place, segment->live, shard);
+    for (int64_t page = segment->position / PAGE_TOKENS - 1; page >= *position / PAGE_TOKENS; page--)
+        if (__atomic_load_n(filled(&job->mixer->place, segment->pages[page], shard), __ATOMIC_ACQUIRE) == PAGE_TOKENS) {
+            memcpy(state_in(job, segment->live, shard), state_in(job, segment->pages[page], shard),
+                   (size_t)shard_values(job->mixer) * sizeof(float));
+            *position = (int32_t)((page + 1) * PAGE_TOKENS);
+        }
+}
+
+/* Bring the live state of all the job's shards to the segment's first token, a page at a time. */
+static int catch_up(const Job *of, const Segment *segment)
+{
+    const Place *place = &of->mixer->place;
+    int64_t at = segment->position;
+    for (int64_t i = 0; i < of->count; i++) {
+        restore(of, segment, of->which[i]);
+        at = fewer(at, *filled(place, segment->live, of->which[i]));
+    }
+    for (Segment missed = *segment; at < segment->position; at += missed.count) {
+        missed.position = at, missed.draft = 0;
+        missed.count = fewer(segment->position - at, PAGE_TOKENS - at % PAGE_TOKENS);
+        const Rows saved = saved_rows(of->pass, place, segment->pages[at / PAGE_TOKENS], of->x.k);
+        Job job = {of->team, of->mixer, of->pass, of->shards, .segments = &missed, .segment_count = 1,
+                   .rows = missed.count, .x = rows_from(&saved, at % PAGE_TOKENS), .replay = 1};
+        for (int64_t i = 0; i < of->count; i++)
+            if (*filled(place, segment->live, of->which[i]) == at)
+                job.which[job.count++] = of->which[i];
+        if (!advance_all(&job))
+            return 0;
+        free(job.projected);
+    }
+    return 1;
+}
+
+static void save_wanted(const Job *job, const Segment *segment, int64_t row)
+{
+    Segment some = *segment;
+    for (const int64_t stop = some.position + some.count; some.position < stop; some.position += some.count) {
+        some.count = fewer(stop - some.position, PAGE_TOKENS - some.position % PAGE_TOKENS);
+        if (segment->save || (job->count > 0 && segment->keep[some.position / PAGE_TOKENS] & KEEP_INPUTS))
+            save_inputs(job->pass, &job->mixer->place, &some, rows_from(&job->x, row));
+        row += some.count;
+    }
+}
+
+/* The outputs of all the job's shards, one after the other, as their last matrices want them. */
+static int mix(Job *job, Rows *mixed)
+{
+    for (int64_t i = 0; i < job->segment_count; i++)
+        if (!catch_up(job, &job->segments[i]))
+            return 0;
+    const Matrix *last = &job->shards[job->which[0]].last;
+    const int done = advance_all(job) &&
+                     rows_of(job->team, mixed, last, job->mixer->inner, job->y, job->count * job->rows);
+    free(job->projected);
+    return done;
+}
+
+int coeld_recurrent(const Team *team, const Recurrent *mixer, const Part *shards, const Stream *stream)
+{
+    const Pass *pass = stream->pass;
+    const int64_t rows = stream->rows, weights = (mixer->width + mixer->gate_width + mixer->inner) * stream->hidden;
+    Job job = {team, mixer, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count, .rows = rows};
+    if (!rows_of(team, &job.x, &mixer->place.form, stream->hidden, stream->x, rows))
+        return 0;
+    uint64_t working;
+    job.count = coeld_own_shards(stream, &mixer->place, shards, weights, job.which, &working);
+    const int failed = pass->group != NULL && pass->group->fault; /* then the rows are garbage */
+    for (int64_t i = 0, row = 0; !failed && i < job.segment_count; row += job.segments[i++].count)
+        save_wanted(&job, &job.segments[i], row);
+    Rows mixed = {0};
+    int done = job.count == 0 || mix(&job, &mixed);
+    Term terms[SHARDS_MAX];
+    for (int64_t i = 0; done && i < job.count; i++)
+        terms[i] = (Term){&shards[job.which[i]].last, rows_from(&mixed, i * rows), rows, NULL, NULL};
+    done = done && coeld_add_terms(team, stream, terms, job.count, working, NULL);
+    rows_free(&mixed);
+    rows_free(&job.x);
+    return done;
+}

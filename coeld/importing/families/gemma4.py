@@ -1,0 +1,165 @@
+"""Gemma 4 with experts (26B-A4B): GeGLU, norms before and after every block, capped logits.
+
+Window layers and full layers have different heads and RoPE; in the latter only the highest
+frequencies turn ("proportional"), and the keys serve as values. A dense block runs beside the
+routed experts, as a shared expert. E2B and E4B (per-layer embeddings, shared KV) are refused.
+"""
+
+from functools import partial
+from math import pi, sqrt
+from typing import Any
+
+import numpy as np
+
+from coeld.common.store.shape import Activation, Attention, Rope, Routing, Shape
+from coeld.importing.families.family import (
+    Family,
+    Source,
+    Traits,
+    as_shared,
+    feed_forward,
+    fused_experts,
+    tensor,
+)
+from coeld.importing.families.rope import plain_frequencies, read_factors, rounded_rope
+from coeld.importing.families.settings import COUNT_MAX, Settings, is_number
+
+GEGLU = Activation(alpha=2 * sqrt(2 / pi), cubic=0.044715)
+NORMS = {
+    "attention_post_norm": ("post_attention_layernorm", "post_attention_norm"),
+    "shared_norm": ("pre_feedforward_layernorm", "ffn_norm"),
+    "shared_post_norm": ("post_feedforward_layernorm_1", "post_ffw_norm_1"),
+    "routed_post_norm": ("post_feedforward_layernorm_2", "post_ffw_norm_2"),
+    "ffn_post_norm": ("post_feedforward_layernorm", "post_ffw_norm"),
+}
+TOWERS = "vision_tower", "embed_vision", "audio_tower", "embed_audio"
+
+
+def read(settings: Settings) -> Traits:
+    settings.ignore("vocab_size_per_layer_input use_double_wide_mlp")  # only with the next two
+    settings.require(
+        "hidden_size_per_layer_input",
+        "embedding_length_per_layer_input",
+        0,
+        0 if settings.gguf else 256,
+    )
+    settings.require("num_kv_shared_layers", "attention.shared_kv_layers", 0)
+    settings.require("enable_moe_block", "", True, default=settings.gguf)
+    settings.require("use_bidirectional_attention", "", "vision")
+    settings.require("hidden_activation", "", "gelu_pytorch_tanh")
+    settings.require("attention_bias", "", False)
+    if settings.gguf and not settings.value("", "expert_count"):
+        settings.refuse("expert_count", 0)
+    capping = "final_logit_softcapping", "final_logit_softcapping"
+    window_dim = settings.count("head_dim", "attention.key_length_swa")
+    return Traits(
+        mixers=_mixers(settings, window_dim),
+        rope=_rope(settings, window_dim, full=False),
+        qk_norm="head",
+        attention_scale=1.0,
+        embedding_scale=sqrt(settings.count("hidden_size", "embedding_length")),
+        activation=GEGLU,
+        width=settings.count("moe_intermediate_size", "expert_feed_forward_length"),
+        routing=Routing("softmax", renormalise=True),
+        experts=settings.count("num_experts", "expert_count"),
+        top_k=settings.count("top_k_experts", "expert_used_count"),
+        shared_width=settings.count("intermediate_size", "feed_forward_length"),
+        post_norms=True,
+        logit_cap=settings.number(*capping) if settings.value(*capping) else 0.0,
+        ffn_norm=("pre_feedforward_layernorm_2", "pre_ffw_norm_2"),
+        router="router.proj",
+        skipped=tuple(f"model.{tower}." for tower in TOWERS),
+    )
+
+
+def _mixers(settings: Settings, window_dim: int) -> tuple[Attention, ...]:
+    layers = settings.count("num_hidden_layers", "block_count")
+    slides = (
+        settings.layers_of_type("sliding_attention", "full_attention")
+        or settings.per_layer("", "attention.sliding_window_pattern", layers, bool)
+        or [(at + 1) % 6 > 0 for at in range(layers)]
+    )
+    slides[-1] &= settings.gguf  # as transformers does
+    heads = settings.count("num_attention_heads", "attention.head_count")
+    window = settings.count("sliding_window", "attention.sliding_window")
+    keys = "num_key_value_heads", "attention.head_count_kv"
+    counts = settings.per_layer(*keys, layers, int)
+    if counts is None or not all(0 < count <= COUNT_MAX for count in counts):
+        settings.bad(*keys, counts)
+    for key in "attention.value_length_swa", "rope.dimension_count_swa":
+        settings.require("", key, window_dim)
+    return tuple(
+        Attention(heads, count, window_dim, window, value_norm=True)
+        if slides[at]
+        else _full(settings, at, heads, count)
+        for at, count in enumerate(counts)
+    )
+
+
+def _full(settings: Settings, at: int, heads: int, kv_heads: int) -> Attention:
+    absent = settings.gguf and not settings.has(f"blk.{at}.attn_v.weight")
+    same = settings.flag("attention_k_eq_v", "", default=absent)
+    dim = settings.count("global_head_dim", "attention.key_length", 512)
+    fewer = settings.count("num_global_key_value_heads", "", kv_heads)
+    sizes = {"head_dim": dim, "num_key_value_heads": fewer if same else kv_heads}
+    if (listed := settings.value("per_layer_config", "")) is not None:  # as transformers 5 saves it
+        sizes = _listed(
+            settings,
+            listed,
+            at,
+            {"head_dim": settings.count("head_dim", ""), "num_key_value_heads": kv_heads},
+        )
+    dim, kv_heads = sizes.values()
+    for key in "attention.value_length", "rope.dimension_count":
+        settings.require("", key, dim)
+    rope = _rope(settings, dim, full=True)
+    return Attention(heads, kv_heads, dim, 0, rope, value_norm=True, keys_as_values=same)
+
+
+def _listed(settings: Settings, listed: Any, at: int, usual: dict[str, int]) -> dict[str, int]:
+    entries = listed.items() if isinstance(listed, dict) else [(at, None)]
+    own: Any = next(
+        (entry for key, entry in entries if str(key).lstrip("0") == str(at).lstrip("0")), {}
+    )
+    if (
+        not isinstance(own, dict)
+        or own.keys() - usual.keys()
+        or not all(type(n) is int and 0 < n <= COUNT_MAX for n in own.values())
+    ):
+        settings.refuse("per_layer_config", listed)
+    return usual | own
+
+
+def _rope(settings: Settings, dim: int, full: bool) -> Rope:
+    if settings.gguf:
+        key, theta = ("rope.freq_base", 1e6) if full else ("rope.freq_base_swa", 1e4)
+        plain = plain_frequencies(settings.number("", key, theta), dim)
+        return rounded_rope(plain / read_factors(settings, dim) if full else plain)
+    both = settings.value("rope_parameters", "")
+    own = (
+        both.get("full_attention" if full else "sliding_attention")
+        if isinstance(both, dict)
+        else None
+    )
+    rest = dict(own) if isinstance(own, dict) else {}
+    theta, part = rest.pop("rope_theta", None), rest.pop("partial_rotary_factor", 1) if full else 1
+    if rest != {"rope_type": "proportional" if full else "default"} or not (
+        is_number(theta) and is_number(part)
+    ):
+        settings.refuse("rope_parameters", own)
+    return rounded_rope(plain_frequencies(theta, dim) * (np.arange(dim // 2) < part * dim // 2))
+
+
+def layer(settings: Settings, shape: Shape, _at: int) -> dict[str, Source]:
+    h, one = shape.hidden, partial(tensor, settings)
+    dense = "ffn_{}.weight" if settings.gguf else "mlp.{}_proj.weight"
+    return {
+        **{name: one(f"{a}.weight", f"{b}.weight", h) for name, (a, b) in NORMS.items()},
+        **as_shared(feed_forward(dense, h, shape.shared_width)),
+        "router_norm": one("router.scale", "ffn_gate_inp.scale", h).scaled(h**-0.5),
+        "router.scale": one("router.per_expert_scale", "ffn_down_exps.scale", shape.experts),
+        "layer_scale": one("layer_scalar", "layer_output_scale.weight", 1),
+    }
+
+
+FAMILY = Family("gemma4", "gemma4", read, fused_experts("experts."), layer=layer)

@@ -1,0 +1,144 @@
+"""Families whose layers differ: the logits of transformers, and the same bits however they run."""
+
+from functools import cache
+from pathlib import Path
+
+import gguf
+import numpy as np
+import pytest
+
+from coeld.common.store.store import Store
+from coeld.engine import native
+from coeld.engine.bench.measure import logits_of
+from coeld.engine.open_model import OpenModel
+from coeld.importing.calibration import Calibration, rms_norm
+from coeld.importing.calibration import logits_of as exact_logits
+from coeld.importing.families import blueprint
+from coeld.importing.hf_folder import HfFolder
+from coeld.importing.importer import Precision
+from tests.golden.test_families import log_softmax
+from tests.golden.test_offloading import opened
+from tests.harness.hybrid_gguf import GOLDEN, converted
+from tests.harness.importing import import_file
+from tests.harness.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
+from tests.harness.tiny_checkpoints import digest
+from tests.harness.tiny_files import write_gguf
+from tests.harness.tiny_hybrids import HYBRIDS, ROWS, golden_tokens, write_hybrid
+
+TOKENS = golden_tokens().tolist()
+FIRST = range(56)
+pytestmark = pytest.mark.parametrize("name", HYBRIDS)
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    return cache(lambda name: write_hybrid(tmp_path_factory.mktemp(name), name))
+
+
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory, folders):
+    """With the default precision."""
+
+    @cache
+    def store(name: str) -> Store:
+        import_file(made := Store(tmp_path_factory.mktemp("store")), folders(name), "tiny")
+        return made
+
+    return store
+
+
+def imported(root: Path, source: Path, precision: Precision) -> OpenModel:
+    import_file(store := Store(root / "store"), source, "tiny", precision=precision)
+    return opened(store)
+
+
+def difference(name: str, found: np.ndarray) -> float:
+    expected = np.load(GOLDEN / f"{name}.npz")["logits"]
+    return float(np.abs(found - expected[: len(found)]).max() / np.abs(expected).max())
+
+
+def divergence(name: str, found: np.ndarray) -> float:
+    expected = log_softmax(np.load(GOLDEN / f"{name}.npz")["logits"][: len(found)])
+    return float((np.exp(expected) * (expected - log_softmax(found))).sum(-1).mean())
+
+
+def test_float32_logits_are_those_of_transformers_over_2000_tokens(folders, tmp_path, name) -> None:
+    assert digest(folders(name)) == str(np.load(GOLDEN / f"{name}.npz")["digest"])
+    model = imported(tmp_path, folders(name), Precision(32, 32))
+    print(worst := difference(name, logits_of(model, TOKENS, ROWS.tolist())))
+    assert worst < 1e-3
+
+
+def test_the_gguf_file_of_llama_cpp_gives_the_same_logits(tmp_path, name) -> None:
+    model = imported(tmp_path, write_gguf(tmp_path / "m.gguf", converted(name)), Precision(32, 32))
+    assert difference(name, logits_of(model, TOKENS[:56], FIRST)) < 1e-4
+
+
+def test_a_quantized_file_keeps_its_values(tmp_path, name) -> None:
+    file = write_gguf(tmp_path / "m.gguf", converted(name), gguf.GGMLQuantizationType.Q8_0)
+    model = imported(tmp_path, file, Precision())
+    assert all(ref.tiled for ref in model.manifest.trunk)
+    print(kl := divergence(name, logits_of(model, TOKENS[:56], FIRST)))
+    assert kl <= 0.01
+
+
+def test_smoothed_int8_weights_stay_close(stores, name) -> None:
+    model = opened(stores(name))
+    print(kl := divergence(name, logits_of(model, TOKENS, ROWS.tolist())))
+    assert kl <= 0.01
+    assert all(probe() < 1e-3 for probe in model.experts.probes().values())
+
+
+def test_the_calibration_computes_the_same_with_smoothed_weights(folders, name) -> None:
+    plan = blueprint(HfFolder(folders(name)))
+    first, second = Calibration(plan, TOKENS[:56]), Calibration(plan, TOKENS[:56])
+    for layer in range(plan.shape.layers):
+        second.trunk(first.trunk(plan.trunk(layer)))
+        for index in plan.experts_of(layer):
+            second.expert(index, first.expert(index, plan.expert(layer, index)))
+    norm, head = plan.norm.read(plan.checkpoint), plan.head.read(plan.checkpoint)
+    for states in first.states, second.states:
+        normed = rms_norm(states, norm, plan.shape.norm_epsilon)
+        assert difference(name, exact_logits(plan.shape, normed, head)) < 1e-4
+
+
+def test_all_kernels_of_this_processor_give_the_same_bits(stores, name) -> None:
+    model = opened(stores(name))
+    try:
+        usable = filter(native.use, ("plain", "avx2", "avx512", "vnni", "neon", "dotprod"))
+        assert len({logits_of(model, TOKENS[:70], [0, 69]).tobytes() for _ in usable}) == 1
+    finally:
+        native.use(None)
+
+
+def test_experts_from_disk_give_the_same_bits(stores, name) -> None:
+    whole, offloading = opened(stores(name)), opened(stores(name), 0.3)
+    try:
+        assert offloading.experts.held.offloaded
+        both = (logits_of(each, TOKENS[:56], FIRST) for each in (whole, offloading))
+        assert np.array_equal(*both)
+    finally:
+        offloading.offloader.close()
+
+
+@pytest.mark.parametrize("way", ["four ranks", "three stages"])
+def test_several_devices_give_the_same_bits_also_in_one_batch(stores, name, way) -> None:
+    manifest = (store := stores(name)).manifest("tiny")
+    lots, alone = manifest.demand().lots(), Device(manifest, store, D)
+    if way == "four ranks":
+        held = ([lot for lot in lots if lot.expert // 2 == rank] for rank in range(4))
+        devices = gathered(
+            [Device(manifest, store, *each) for each in zip((A, B, C, D), held, strict=True)]
+        )
+    else:
+        devices = routed([Device(manifest, store, node) for node in (A, B, C)], CHAIN)
+    try:
+        both = (logits_of(each.model, TOKENS[:150], range(150)) for each in (devices[0], alone))
+        assert np.array_equal(*both)
+        requests = [devices[0].submit(8, TOKENS[n : 3 * n]) for n in (2, 30, 70)]
+        devices[0].finish()
+        assert all(each.listener.tokens == alone.answer(8, each.prompt) for each in requests)
+        assert devices[0].calls()[B]
+    finally:
+        for each in (*devices, alone):
+            each.close()

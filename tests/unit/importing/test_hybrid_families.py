@@ -1,0 +1,102 @@
+"""Configurations of the families whose layers differ: what is accepted, refused and survived."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from coeld.common.errors import ModelError, UnsupportedModel
+from coeld.importing.families import blueprint
+from coeld.importing.hf_folder import check_quantization
+from tests.fakes.memory_checkpoint import MemoryCheckpoint, huggingface
+from tests.harness.hybrid_gguf import converted
+from tests.harness.tiny_hybrids import HYBRIDS, tensors_of, text_of
+
+WEIRD = None, -1, 0, 1, 1 << 70, 0.5, "", "x", True, [], [{}], [0, 0, 0], {}, {"full_attention": 1}
+
+
+def folder(name: str, **changes) -> MemoryCheckpoint:
+    """The language model alone, as transformers saves it."""
+    tensors = {key.replace("language_model.", ""): w for key, w in tensors_of(name).items()}
+    return MemoryCheckpoint("huggingface", text_of(name) | changes, tensors)
+
+
+@pytest.mark.parametrize("name", HYBRIDS)
+def test_a_language_model_alone_has_the_shape_that_it_has_beside_a_vision_tower(name) -> None:
+    nested = MemoryCheckpoint("huggingface", HYBRIDS[name], tensors_of(name))
+    assert blueprint(folder(name)).shape == blueprint(nested).shape
+
+
+@pytest.mark.parametrize("spelling", [folder, converted])
+@pytest.mark.parametrize("name", HYBRIDS)
+def test_weird_values_give_a_model_error_or_a_model(name, spelling) -> None:
+    checkpoint, refused = spelling(name), 0
+    for key in checkpoint.config:
+        for value in WEIRD:
+            try:
+                blueprint(replace(checkpoint, config=checkpoint.config | {key: value}))
+            except ModelError:
+                refused += 1
+    assert refused > 100
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "value"),
+    [
+        ("gemma4", "hidden_size_per_layer_input", 256),
+        ("gemma4", "num_kv_shared_layers", 1),
+        ("gemma4", "enable_moe_block", False),
+        ("gemma4", "use_bidirectional_attention", "all"),
+        ("lfm2", "conv_bias", True),
+        ("lfm2", "layer_types", ["conv", "sliding_attention", "conv"]),
+        ("qwen3_5", "attn_output_gate", False),
+        ("qwen3_5", "linear_value_head_dim", 32),
+        ("qwen3_5_moe", "mlp_only_layers", [0]),
+    ],
+)
+def test_what_would_be_computed_differently_is_refused_by_name(name, key, value) -> None:
+    with pytest.raises(UnsupportedModel, match=key):
+        blueprint(folder(name, **{key: value}))
+
+
+def test_nvfp4_is_refused_by_name() -> None:
+    packing = {"quant_method": "modelopt", "quant_algo": "NVFP4"}
+    with pytest.raises(UnsupportedModel, match="NVFP4"):
+        check_quantization({"quantization_config": packing}, "hf:org/name")
+
+
+def test_gemmas_heads_may_be_given_per_layer() -> None:
+    full = {"2": {"head_dim": 64, "num_key_value_heads": 1}}
+    listed = folder(
+        "gemma4", per_layer_config=full, global_head_dim=None, num_global_key_value_heads=None
+    )
+    assert blueprint(listed).shape == blueprint(folder("gemma4")).shape
+
+
+def test_qwens_experts_may_be_tensors_of_their_own() -> None:
+    fused, apart = folder("qwen3_5_moe"), folder("qwen3_5_moe")
+    for key in [key for key in apart.tensors if ".experts." in key and "mtp" not in key]:
+        prefix, _, which = key.rpartition(".")
+        parts = which.split("_")[:-1]
+        for index, expert in enumerate(apart.tensors.pop(key)):
+            for part, rows in zip(parts, np.split(expert, len(parts)), strict=True):
+                apart.tensors[f"{prefix}.{index}.{part}_proj.weight"] = rows
+    np.testing.assert_equal(blueprint(apart).expert(2, 5), blueprint(fused).expert(2, 5))
+
+
+def test_granite_4_without_mamba_layers_is_granite() -> None:
+    changes = {"model_type": "granitemoehybrid", "position_embedding_type": "rope"}
+    changes |= {"shared_intermediate_size": 256, "num_local_experts": 0, "mamba_d_state": 256}
+    fourth = huggingface("granite", layer_types=["attention"] * 3, **changes)
+    for at in (f"model.layers.{layer}." for layer in range(3)):
+        gate, up, down = (
+            fourth.tensors.pop(f"{at}mlp.{n}_proj.weight") for n in ("gate", "up", "down")
+        )
+        fourth.tensors[f"{at}shared_mlp.input_linear.weight"] = np.vstack([gate, up])
+        fourth.tensors[f"{at}shared_mlp.output_linear.weight"] = down
+    np.testing.assert_equal(
+        blueprint(fourth).expert(1, 0), blueprint(huggingface("granite")).expert(1, 0)
+    )
+    fourth.config["layer_types"][1] = "mamba"
+    with pytest.raises(UnsupportedModel, match="mamba"):
+        blueprint(fourth)
