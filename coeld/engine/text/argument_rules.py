@@ -20,6 +20,7 @@ JSON_OPTIONS: Final = {
     "item_separator": ", ?",
     "key_separator": ": ?",
     "lenient": True,
+    "json_allow_general_unicode_escapes": True,  # or a begun \u00 is forced into a control code
 }
 TERMINALS: Final = (
     r"GAP: /[ \t\n]{1,24}/",  # bounded, or a model could write whitespace for ever

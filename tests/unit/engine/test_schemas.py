@@ -1,6 +1,7 @@
 """The grammar of arguments against an independent JSON Schema validator, in each notation."""
 
 import json
+from contextlib import nullcontext
 from functools import partial
 from itertools import permutations
 from random import Random
@@ -188,6 +189,16 @@ def test_xml_parameters_get_the_type_of_their_schema(family, schema, written: st
 def test_literals_become_json(family, name: str, written: str, value) -> None:
     found = passes(family(name), object_of(v={}), {"v": value}, lambda _: written)
     assert found == (value is not Forbidden)
+
+
+@pytest.mark.parametrize(
+    ("written", "value"), [(r"\u00c4pfel \ud83d\ude42", "Äpfel 🙂"), (r"\ud83d", Forbidden)]
+)
+def test_json_strings_may_escape_any_whole_character(family, written: str, value) -> None:
+    ask = replace(ASK, tools=(Tool(name="f", parameters=object_of(v=STRING)),))
+    output = f'<tool_call>{{"name": "f", "arguments": {{"v": "{written}"}}}}'
+    with pytest.raises(Forbidden) if value is Forbidden else nullcontext():
+        assert scripted(family("qwen"), ask, output).calls == [("f", {"v": value})]
 
 
 def test_gemmas_quote_cannot_be_spelled_out_to_leave_a_string(family) -> None:
