@@ -55,10 +55,14 @@ class Sampling:
     logit_bias: Mapping[int, float] = field(default_factory=dict)
 
     @property
+    def penalties(self) -> tuple[float, float, float]:
+        """Positive ones lower the logits of tokens that were there before."""
+        return self.frequency_penalty, self.presence_penalty, self.repetition_penalty - 1
+
+    @property
     def adjusts(self) -> bool:
         """Whether logits are changed before a token is drawn."""
-        penalties = self.frequency_penalty or self.presence_penalty
-        return bool(penalties or self.logit_bias) or self.repetition_penalty != 1
+        return any(self.penalties) or bool(self.logit_bias)
 
     def generator(self) -> np.random.Generator:
         # numpy takes no negative ones
@@ -202,11 +206,14 @@ class Sampler:
 
     @property
     def top(self) -> int:
-        """How many of the largest logits decide the next token; 0: all may."""
+        """How many of the largest logits decide the next token; 0: all may. Each token whose logit
+        is lowered may let one more in. That also holds for drafts, whose tokens were all seen."""
         sampling = self._sampling
-        if self._rules is not None or self._top is not None or sampling.adjusts:
+        raises = min(sampling.penalties) < 0 or max(sampling.logit_bias.values(), default=0) > 0
+        if self._rules is not None or self._top is not None or raises:
             return 0
-        return 1 if sampling.temperature < COLD else sampling.top_k
+        kept = 1 if sampling.temperature < COLD else sampling.top_k
+        return kept and kept + len(sampling.logit_bias) + len(self._seen) * any(sampling.penalties)
 
     def choose(self, logits: NDArray[np.float32]) -> int:
         """The next token for logits (V,)."""

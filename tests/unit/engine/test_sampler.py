@@ -73,3 +73,24 @@ def test_logprobs_are_those_of_the_model_whatever_is_penalised() -> None:
     assert [one.token for one in sampler.likely] == [0, 2, 3]
     assert [one.logprob for one in sampler.likely] == pytest.approx([-total, 2 - total, 2 - total])
     assert len(likeliest(logits, 1, 0)) == 1
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_largest_logits_that_a_sampler_asks_for_give_the_same_tokens_as_all(seed) -> None:
+    rng, noise = Random(seed), np.random.default_rng(seed)
+    sampling = Sampling(
+        temperature=rng.choice((0, 0.8)),
+        top_k=rng.choice((1, 5)),
+        seed=seed,
+        repetition_penalty=rng.choice((1, 1.5, 3, 0.8)),
+        frequency_penalty=rng.choice((0, 0, 1, -1)),
+        presence_penalty=rng.choice((0, 2)),
+        logit_bias=rng.choice(({}, {199: -100, 198: -5}, {3: 9})),
+    )
+    few, every = (Sampler(sampling, prompt=range(190, 200)) for _ in range(2))
+    for _ in range(20):
+        logits = (np.linspace(-4, 4, 200) + noise.normal(0, 0.1, 200)).astype(np.float32)
+        sent = np.where(logits >= np.sort(logits)[-few.top], logits, -np.inf)
+        assert few.choose(sent) == every.choose(logits), f"{seed=}"
+    lowers = sampling.repetition_penalty >= 1 and sampling.frequency_penalty >= 0
+    assert bool(few.top) == (lowers and 3 not in sampling.logit_bias)
