@@ -16,6 +16,7 @@ from coeld.importing.calibration import logits_of as exact_logits
 from coeld.importing.families import blueprint
 from coeld.importing.hf_folder import HfFolder
 from coeld.importing.importer import Precision
+from coeld.ui.cli import main
 from tests.golden.test_families import log_softmax
 from tests.golden.test_offloading import opened
 from tests.harness.hybrid_gguf import GOLDEN, converted
@@ -100,6 +101,18 @@ def test_the_calibration_computes_the_same_with_smoothed_weights(folders, name) 
     for states in first.states, second.states:
         normed = rms_norm(states, norm, plan.shape.norm_epsilon)
         assert difference(name, exact_logits(plan.shape, normed, head)) < 1e-4
+
+
+@pytest.mark.slow
+def test_a_budget_is_kept(folders, tmp_path, name) -> None:
+    import_file(store := Store(tmp_path / "s"), folders(name), "wide", precision=Precision(8))
+    budget = int(store.manifest("wide").weights_bytes * 0.9)
+    words = ["model", "add", str(folders(name)), "--name", "mixed", "--budget", str(budget)]
+    assert (
+        main([*words, "--calibrate", str(GOLDEN.with_name("text.txt")), "--store", str(store.root)])
+        == 0
+    )
+    assert 0.95 * budget < store.manifest("mixed").weights_bytes <= budget
 
 
 def test_all_kernels_of_this_processor_give_the_same_bits(stores, name) -> None:

@@ -18,6 +18,7 @@ import coeld.engine.native
 
 SOURCES = Path(coeld.engine.native.__file__).parent
 FORMS = Path(__file__).parent / "forms.c"
+MIXERS = FORMS.with_name("mixers.c"), SOURCES / "delta_net.c", SOURCES / "short_conv.c"
 FLAGS = ["-O2", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", f"-I{SOURCES}"]
 DPBUSD = """
 #include <immintrin.h>
@@ -54,14 +55,14 @@ def objects(tmp_path_factory) -> Callable[[str, Path], Path]:
 
 
 def linked(
-    objects: Callable[[str, Path], Path], compiler: str, instead: Path | None = None
+    objects: Callable[[str, Path], Path], compiler: str, instead: Path | None = None, main=(FORMS,)
 ) -> Path:
     """The program that compares all forms of the kernels, with one source `instead` of its own."""
     names = "avx2", "avx512", "avxvnni", "dotprod", "neon", "plain", "vnni"
     sources = [
         instead if instead and instead.stem == name else SOURCES / f"{name}.c" for name in names
     ]
-    files = [objects(compiler, file) for file in (FORMS, *sources)]
+    files = [objects(compiler, file) for file in (*main, *sources)]
     program = files[0].with_suffix("")
     subprocess.run([compiler, *files, "-static", "-o", program, "-lm"], check=True)
     return program
@@ -77,6 +78,21 @@ def test_this_processor(tmp_path) -> None:
     subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
     found = run(program)
     assert platform.machine() not in ("x86_64", "aarch64") or "0 of 702 forms differ" in found
+
+
+def checksums(printed: str) -> dict[str, str]:
+    return dict(line.split() for line in printed.splitlines())
+
+
+@pytest.fixture
+def mixers_here(tmp_path) -> dict[str, str]:
+    program, kernels = tmp_path / "mixers", coeld.engine.native.library()
+    subprocess.run(["gcc", *FLAGS, *MIXERS, kernels, "-o", program, "-lm"], check=True)
+    return checksums(run(program))
+
+
+def test_recurrent_mixers_have_the_same_bits_at_every_vector_width(mixers_here) -> None:
+    assert {*mixers_here.values()} == {mixers_here["plain"]}
 
 
 @pytest.mark.slow
@@ -105,7 +121,10 @@ def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
     not (shutil.which("aarch64-linux-gnu-gcc") and shutil.which("qemu-aarch64")),
     reason="needs gcc-aarch64-linux-gnu and qemu-user",
 )
-def test_arm(objects) -> None:
+def test_arm(objects, mixers_here) -> None:
     found = run("qemu-aarch64", "-cpu", "max", linked(objects, "aarch64-linux-gnu-gcc"))
     assert "neon: 0 of 702" in found
     assert "dotprod: 0 of 702" in found
+    mixers = linked(objects, "aarch64-linux-gnu-gcc", main=MIXERS)
+    expected = dict.fromkeys(("dotprod", "neon", "plain"), mixers_here["plain"])
+    assert checksums(run("qemu-aarch64", "-cpu", "max", mixers)) == expected

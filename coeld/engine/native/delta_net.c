@@ -59,28 +59,41 @@ INLINE void find_rates(const Processor *with, const Recurrent *mixer, const Toke
     }
 }
 
-/* One token on one strip s (dim, STRIP). Even and odd rows are summed apart, to hide the latency of additions. */
-INLINE void update_strip(float *restrict s, int64_t dim, const float *restrict q, const float *restrict k,
-                         const float *restrict v, float kept, float beta, float *restrict y)
+typedef struct {
+    const float *q, *k, *v;
+    float kept, beta;
+} Token;
+
+/* One token on one strip (dim, STRIP), with vectors of so many bytes. Even and odd rows are summed apart, to hide
+ * the latency of additions. What lies `ahead` is fetched meanwhile. */
+#define EACH_VECTOR _Pragma("GCC unroll 8") for (int j = 0; j < N; j++)
+#define UPDATE_STRIP(name, bytes)                                                                                   \
+    INLINE void name(float *state, int64_t dim, const Token x, int64_t ahead, float *y)                             \
+    {                                                                                                               \
+        typedef float Lanes __attribute__((vector_size(bytes), aligned(4)));                                        \
+        enum { N = STRIP * sizeof(float) / bytes };                                                                 \
+        Lanes *s = (Lanes *)state, even[N], odd[N], delta[N], out[N];                                               \
+        EACH_VECTOR even[j] = odd[j] = out[j] = (Lanes){0};                                                         \
+        for (int64_t i = 0; i < dim; i += 2)                                                                        \
+            EACH_VECTOR even[j] += x.k[i] * s[i * N + j], odd[j] += x.k[i + 1] * s[(i + 1) * N + j];                \
+        EACH_VECTOR delta[j] = x.beta * (((const Lanes *)x.v)[j] - x.kept * (even[j] + odd[j]));                    \
+        for (int64_t i = 0; i < dim; i++, s += N) {                                                                 \
+            const float k = x.k[i], q = x.q[i];                                                                     \
+            __builtin_prefetch((float *)s + ahead, 1, 2), __builtin_prefetch((float *)s + ahead + STRIP / 2, 1, 2); \
+            EACH_VECTOR out[j] += q * (s[j] = x.kept * s[j] + k * delta[j]);                                        \
+        }                                                                                                           \
+        EACH_VECTOR((Lanes *)y)[j] = out[j];                                                                        \
+    }
+UPDATE_STRIP(update_128, 16) UPDATE_STRIP(update_256, 32) UPDATE_STRIP(update_512, 64)
+
+INLINE void update_strip(int bits, float *state, int64_t dim, Token x, int64_t ahead, float *y)
 {
-    float even[STRIP] = {0}, odd[STRIP] = {0}, delta[STRIP];
-    for (int64_t i = 0; i < dim; i += 2)
-        for (int j = 0; j < STRIP; j++) {
-            even[j] += k[i] * s[i * STRIP + j];
-            odd[j] += k[i + 1] * s[(i + 1) * STRIP + j];
-        }
-    float out[STRIP] = {0};
-    for (int j = 0; j < STRIP; j++)
-        delta[j] = beta * (v[j] - kept * (even[j] + odd[j]));
-    for (int64_t i = 0; i < dim; i++, s += STRIP)
-        for (int j = 0; j < STRIP; j++) {
-            s[j] = kept * s[j] + k[i] * delta[j];
-            out[j] += q[i] * s[j];
-        }
-    memcpy(y, out, sizeof out);
+    bits == 512   ? update_512(state, dim, x, ahead, y)
+    : bits == 256 ? update_256(state, dim, x, ahead, y)
+                  : update_128(state, dim, x, ahead, y);
 }
 
-INLINE void advance(const Processor *with, const Recurrent *mixer, const Tokens *tokens)
+INLINE void advance(int bits, const Processor *with, const Recurrent *mixer, const Tokens *tokens)
 {
     const int64_t dim = mixer->dim, stride = mixer->width + mixer->gate_width, apart = mixer->units * dim;
     const int64_t groups = mixer->width / apart, shards = mixer->place.shards, count = tokens->count;
@@ -99,8 +112,8 @@ INLINE void advance(const Processor *with, const Recurrent *mixer, const Tokens 
         find_rates(with, mixer, tokens, own * shards * mixer->units + key_head, kept, beta);
         for (int64_t column = 0; column < dim; column += STRIP, state += dim * STRIP)
             for (int64_t t = 0, at = 0; t < count; t++, at += stride)
-                update_strip(state, dim, q + at, q + apart + at, v + at + column, kept[t], beta[t],
-                             y ? y + t * mixer->inner + column : unwanted);
+                update_strip(bits, state, dim, (Token){q + at, q + apart + at, v + at + column, kept[t], beta[t]},
+                             t == count - 1 ? dim * STRIP : 0, y ? y + t * mixer->inner + column : unwanted);
         for (int64_t t = 0; y != NULL && t < count; t++, y += mixer->inner) {
             float *z = q + t * stride + mixer->width + own * apart;
             with->norm(y, dim, mixer->norm, mixer->epsilon);

@@ -60,16 +60,17 @@ INLINE void convolve(const Recurrent *mixer, int64_t channels, int64_t channel, 
 
 /* Compiles an INLINE `advance` for each vector width, and defines `best_advance`. Its loops may be vectorized but
  * not reordered, and nothing is fused, so all give the same bits. */
-#define ADVANCE_FOR(name, ...)                                                                    \
-    __attribute__((__VA_ARGS__)) static void name(const Processor *with, const Recurrent *mixer,  \
-                                                  const Tokens *tokens)                           \
+#define ADVANCE_FOR(bits, ...)                                                                    \
+    __attribute__((__VA_ARGS__)) static void advance_##bits(const Processor *with,                \
+                                                            const Recurrent *mixer,               \
+                                                            const Tokens *tokens)                 \
     {                                                                                             \
-        advance(with, mixer, tokens);                                                             \
+        advance(bits, with, mixer, tokens);                                                       \
     }
 #if defined(__x86_64__)
 #define VECTORIZE_ADVANCE                                                                         \
-    ADVANCE_FOR(advance_128, noinline) ADVANCE_FOR(advance_256, target("avx2"))                   \
-    ADVANCE_FOR(advance_512, target("avx512f,avx512vl,prefer-vector-width=512"))                  \
+    ADVANCE_FOR(128, noinline) ADVANCE_FOR(256, target("avx2"))                                   \
+    ADVANCE_FOR(512, target("avx512f,avx512vl,prefer-vector-width=512"))                          \
     static __typeof__(advance_128) *best_advance(const Processor *with)                           \
     {                                                                                             \
         const int wide = with != &coeld_avx2 && __builtin_cpu_supports("avx512vl");               \
@@ -77,7 +78,7 @@ INLINE void convolve(const Recurrent *mixer, int64_t channels, int64_t channel, 
     }
 #else
 #define VECTORIZE_ADVANCE                                                                         \
-    ADVANCE_FOR(advance_128, noinline)                                                            \
+    ADVANCE_FOR(128, noinline)                                                                    \
     static __typeof__(advance_128) *best_advance(const Processor *with) { return (void)with, advance_128; }
 #endif
 

@@ -3,7 +3,7 @@
 
 enum { UNIT_MAX = 256 };
 
-INLINE void advance(const Processor *with, const Recurrent *mixer, const Tokens *tokens)
+INLINE void advance(int bits, const Processor *with, const Recurrent *mixer, const Tokens *tokens)
 {
     const int64_t inner = mixer->inner, n = inner / mixer->units, first = tokens->unit * n;
     for (int64_t t = 0; t < tokens->count; t++) {
