@@ -128,10 +128,11 @@ def main() -> int:
     parser.add_argument("--gguf", type=Path, help="only compare engines on this file")
     parser.add_argument("--model", help="for --gguf: an installed model that coeld runs instead")
     parser.add_argument("--plot", type=Path, metavar="SVG", help="for --gguf; needs matplotlib")
+    parser.add_argument("--prompt-tokens", type=int, help="for --gguf: only this length")
     arguments = parser.parse_args()
     if arguments.gguf:
         options = arguments.model, arguments.threads, arguments.repeats, arguments.plot
-        bench_engines.compare(arguments.gguf, *options)
+        bench_engines.compare(arguments.gguf, *options, arguments.prompt_tokens)
         return 0
     demo.install(GRANITE)
     load = os.getloadavg()[0]

@@ -27,10 +27,10 @@ def output(*words: Any) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-def run_peer(program: str, gguf: Path, threads: int, ik: bool) -> Speeds:
+def run_peer(program: str, gguf: Path, threads: int, ik: bool, only: int | None) -> Speeds:
     common, found = [program, "-m", gguf, "-t", threads, "-r", 1, "-o", "json"], {}
     common += ["-rtr", 1] if ik else []
-    for length in LENGTHS:
+    for length in [only] if only else LENGTHS:
         decode = (
             ["-n", 0, "-gp", f"{length},{GEN_TOKENS}"] if ik else ["-n", GEN_TOKENS, "-d", length]
         )
@@ -40,7 +40,7 @@ def run_peer(program: str, gguf: Path, threads: int, ik: bool) -> Speeds:
         ):
             found[f"{what} {length:,}"] = json.loads(output(*common, *words))[0]["avg_ts"]
     batched = Path(program).with_name("llama-batched-bench")
-    if batched.exists():
+    if batched.exists() and not only:
         sizes = ["-npp", STREAM_PROMPT_TOKENS, "-ntg", STREAM_GEN_TOKENS, "-c", 4096]
         sizes += ["-npl", ",".join(map(str, STREAMS)), "--output-format", "jsonl"]
         lines = output(batched, "-m", gguf, "-t", threads, *sizes).splitlines()
@@ -49,28 +49,30 @@ def run_peer(program: str, gguf: Path, threads: int, ik: bool) -> Speeds:
     return found
 
 
-def run_coeld(model: list[Any], threads: int) -> Speeds:
+def run_coeld(model: list[Any], threads: int, only: int | None) -> Speeds:
     def bench(prompt: int, generated: int, streams: int) -> dict[str, Any]:
         sizes = "--prompt-tokens", prompt, "--gen-tokens", generated, "--streams", streams
         words = "bench", *model, "--threads", threads, "--repeats", 1, "--json", *sizes
         return json.loads(output(COELD, *words))
 
     found = {}
-    for length in LENGTHS:
+    for length in [only] if only else LENGTHS:
         speed = bench(length, GEN_TOKENS, 1)
         found[f"prefill of {length:,}"] = speed["prefill_tokens_per_s"]
         found[f"decode after {length:,}"] = speed["decode_tokens_per_s"]
-    for count in STREAMS:
+    for count in () if only else STREAMS:
         speed = bench(STREAM_PROMPT_TOKENS, STREAM_GEN_TOKENS, count)
         found[f"{count} streams"] = speed["decode_tokens_per_s"]
     return found
 
 
-def measure(gguf: Path, model: list[Any], threads: int, rounds: int) -> dict[str, list[Speeds]]:
-    engines: dict[str, Callable[[], Speeds]] = {"coeld": partial(run_coeld, model, threads)}
+def measure(
+    gguf: Path, model: list[Any], threads: int, rounds: int, only: int | None
+) -> dict[str, list[Speeds]]:
+    engines: dict[str, Callable[[], Speeds]] = {"coeld": partial(run_coeld, model, threads, only)}
     for name, variable in ("ik_llama.cpp", "IK_LLAMA_BENCH"), ("llama.cpp", "LLAMA_BENCH"):
         if program := os.environ.get(variable):
-            engines[name] = partial(run_peer, program, gguf, threads, name.startswith("ik"))
+            engines[name] = partial(run_peer, program, gguf, threads, name.startswith("ik"), only)
     runs = [[run() for run in engines.values()] for _ in range(rounds)]
     return dict(zip(engines, map(list, zip(*runs, strict=True)), strict=True))
 
@@ -113,13 +115,21 @@ def plot(title: str, runs: dict[str, list[Speeds]], path: Path) -> None:
     figure.savefig(path, metadata={"Date": None})
 
 
-def compare(gguf: Path, model: str | None, threads: int, rounds: int, svg: Path | None) -> None:
-    """`model`: an installed one to run in place of the file itself."""
+def compare(
+    gguf: Path,
+    model: str | None,
+    threads: int,
+    rounds: int,
+    svg: Path | None,
+    only: int | None = None,
+) -> None:
+    """`model`: an installed one to run in place of the file itself. `only`: one prompt length, and
+    one request at a time."""
     with tempfile.TemporaryDirectory(prefix="coeld-bench-store-") as store:
         words = [model] if model else ["bench", "--store", store]
         if not model:
             output(COELD, "model", "add", gguf, "--name", *words)
-        runs = measure(gguf, words, threads, rounds)
+        runs = measure(gguf, words, threads, rounds, only)
     print_table(gguf.stem, runs)
-    if svg:
+    if svg and not only:
         plot(f"{gguf.stem}, {threads} threads", runs, svg)

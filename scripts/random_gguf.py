@@ -75,19 +75,19 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape) -> np.ndar
     return raw.view(np.uint8)
 
 
-def add_vocabulary(writer: gguf.GGUFWriter) -> None:
+def add_vocabulary(writer: gguf.GGUFWriter, size: int = VOCAB) -> None:
     """A byte-level BPE of full size: all bytes, then lowercase strings of growing length."""
     alphabet = sorted(ByteLevel.alphabet())
     spellings = (itertools.product(string.ascii_lowercase, repeat=n) for n in (2, 3, 4))
-    count = VOCAB - len(alphabet) - len(SPECIAL)
+    count = size - len(alphabet) - len(SPECIAL)
     words = [*map("".join, itertools.islice(itertools.chain(*spellings), count))]
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("qwen2")
     writer.add_token_list([*alphabet, *words, *SPECIAL])
-    normal = [gguf.TokenType.NORMAL] * (VOCAB - len(SPECIAL))
+    normal = [gguf.TokenType.NORMAL] * (size - len(SPECIAL))
     writer.add_token_types(normal + [gguf.TokenType.CONTROL] * len(SPECIAL))
     writer.add_token_merges([f"{word[:-1]} {word[-1]}" for word in words])
-    writer.add_eos_token_id(EOS)
+    writer.add_eos_token_id(size - 1)
     writer.add_chat_template(TEMPLATE)
 
 
