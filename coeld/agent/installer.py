@@ -36,14 +36,15 @@ class Installation:
     stages: dict[str, tuple[int, int]] = field(default_factory=dict)
     """Completed and total bytes of each. A model is imported while it is downloaded."""
     error: CoeldError | None = None
+    """Once it has ended, None only if it succeeded."""
     listeners: int = 0
     cancelled: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def status(self) -> dict[str, Any]:
         stages = [{"stage": s, "completed": c, "total": t} for s, (c, t) in self.stages.items()]
-        error = None if self.cancelled.is_set() else self.error and str(self.error)
         running = not self.ended.is_set()
+        error = None if running or self.cancelled.is_set() else self.error and str(self.error)
         return {"name": self.name, "running": running, "stages": stages, "error": error}
 
 

@@ -173,9 +173,7 @@ class Models:
 
     @property
     def trouble(self) -> str:
-        """Why no model is open, and what to do; empty: one is."""
-        if self.shown.name:
-            return self.shown.trouble
+        """Why no slot has a model, and what to do."""
         return "the default model is being opened" if self.known(None) else self._why_absent()
 
     def context_tokens(self, model: Installed) -> int:

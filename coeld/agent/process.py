@@ -370,9 +370,9 @@ class Agent:
 
     # What the API asks
 
-    def _token(self, measured_us: int) -> dict[str, Any] | None:
+    def _token(self, index: int, measured_us: int) -> dict[str, Any] | None:
         """What a token of a lone request took here along the present routes, and should take."""
-        slot = self._node.slots[self._models.shown.index]
+        slot = self._node.slots[index]
         if slot.demand is None or (table := slot.switchover.table) is None:
             return None
         records = slot.swarm.records
@@ -381,10 +381,10 @@ class Agent:
         off = predicted_us / measured_us - 1 if predicted_us and measured_us else None
         return found | {"error_percent": None if off is None else round(100 * off, 1)}
 
-    async def status(self) -> dict[str, Any]:
-        """`node`, `engine` and `weights` describe one model: the default, if it is open."""
-        stats = await self._engine.stats(self._models.shown.index)
-        shown = self._models.shown
+    async def status(self, model: str = "") -> dict[str, Any]:
+        """`node`, `engine` and `weights` describe one model: this one, if it is open."""
+        shown = self._models.client(model) or self._models.shown
+        stats = await self._engine.stats(shown.index)
         return {
             "versions": {"coeld": __version__, "python": platform.python_version()},
             "node": self._node.status(shown.index),
@@ -392,14 +392,14 @@ class Agent:
             "engine": {
                 "pid": self._engine.pid,
                 "model": shown.model.name if shown.model else None,
-                "trouble": self._models.trouble,
+                "trouble": shown.trouble if shown.name else self._models.trouble,
                 "load_trouble": self._node.slots[shown.index].migration.trouble(self._clock()),
                 "restarts": self._engine.restarts,
                 "context_tokens": (shown.serves or ("", 0))[1],
                 "kernels": self._engine.kernels.table() if self._engine.kernels else {},
                 "gpu": msgspec.to_builtins(shown.gpu),
                 "links": [link._asdict() for link in self._engine.links],
-                "token": self._token(stats.get("token_us", 0)),
+                "token": self._token(shown.index, stats.get("token_us", 0)),
                 "stats": stats,
             },
             "sensors": self._sensors.status(),

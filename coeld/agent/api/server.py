@@ -25,7 +25,7 @@ from coeld.agent.api.responses import Conversations, Responses
 from coeld.agent.api.serve import entrance
 from coeld.agent.checks import checks
 from coeld.agent.installer import Installer
-from coeld.agent.models import Models
+from coeld.agent.models import Models, model_name
 from coeld.common.demand import Installed
 from coeld.common.errors import BadRequest, CoeldError
 
@@ -45,7 +45,7 @@ class Api:
         self,
         models: Models,
         installer: Installer,
-        status: Callable[[], Awaitable[dict[str, Any]]],
+        status: Callable[..., Awaitable[dict[str, Any]]],
         origins: Sequence[str],
         keys: Keys,
         more: Sequence[Route] = (),
@@ -104,12 +104,12 @@ class Api:
         ours = {"kind": model.kind, "state": self._models.state(model.name)}
         return model_card(*facts) | model_info(*facts) | {"x_coeld": ours}
 
-    async def _status(self, _: Request) -> Response:
-        return JSONResponse(await self._told())
+    async def _status(self, request: Request) -> Response:
+        return JSONResponse(await self._told(model_name(request.query_params.get("model", ""))))
 
-    async def _told(self) -> dict[str, Any]:
+    async def _told(self, model: str = "") -> dict[str, Any]:
         """All of /status; `advice`: what is wrong and what to do."""
-        told = await self._daemon_status()
+        told = await self._daemon_status(model)
         advice = [check._asdict() for check in checks(told) if check.advice]
         return told | {"api": dict(self._answering.counters), "advice": advice}
 

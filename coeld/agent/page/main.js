@@ -137,6 +137,7 @@ byId("new-chat").addEventListener("click", () => open(chats.begin()));
 byId("open-chats").addEventListener("click", () => document.body.classList.add("chats-open"));
 byId("close-chats").addEventListener("click", () => document.body.classList.remove("chats-open"));
 byId("show-catalogue").addEventListener("click", openCatalogue);
+model.addEventListener("change", look);
 onChange(listModels);
 byId("show-swarm").addEventListener("click", (event) => {
   const hidden = document.body.classList.toggle("no-swarm");

@@ -26,7 +26,7 @@ export async function look() {
   let swarm = null;
   if (!document.hidden) {
     try {
-      const status = await get("status");
+      const status = await get(`status?model=${encodeURIComponent(byId("model").value)}`);
       swarm = facts(status);
       show(swarm, speed(status));
     } catch (error) {
