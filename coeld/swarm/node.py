@@ -175,7 +175,10 @@ class Node:
     def _assign(self, index: int, name: str) -> None:
         if index < len(self.slots):
             self._out += self.slots[index].effects()
-        self.slots[index : index + 1] = [Slot(SlotView(self.perception, index), self.config, name)]
+        slot = Slot(SlotView(self.perception, index), self.config, name)
+        if name in self.residency.uses and len(self.perception.present()) == 1:
+            slot.join_s = 0.0  # a request waits, and there is nobody to share the work with
+        self.slots[index : index + 1] = [slot]
 
     def _tell_demand(self) -> None:
         """Wants alone are urgent only while requests wait somewhere."""

@@ -72,6 +72,7 @@ class Slot:
         self.perception, self.config, self.name = view, config, name
         self.cramped = False
         """Another model still holds some of this one's memory, so nothing may be loaded."""
+        self.join_s = JOIN_S
         self.due = NEVER
         self.asking = Asking()
         self.migration = Migration(BATCH_BYTES, LINGER_S if config.spans else 0.0)
@@ -327,7 +328,7 @@ class Slot:
         self.switchover.forget()
         demand = self.demand = event.demand
         self._bidder = Bidder()
-        self._joined_at = now + JOIN_S
+        self._joined_at = now + self.join_s
         self._missing_bytes = 0
         complaint = trunk_complaint(demand, self.perception.me.memory_budget_bytes)
         self._out += [Report(complaint)] if complaint else []

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from coeld.common.store.store import Store
@@ -33,21 +34,21 @@ def listed(device: Device) -> list[str]:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory, tiny_store: Store, tiny_next_gguf: Path) -> Iterator[list[Device]]:
-    """The first has "tiny"; the second has "other" and the embedding model "bert"."""
+    """The first has "tiny"; the second has "other" and the embedding model "mpnet"."""
     folder = tmp_path_factory.mktemp("pair")
     first, second = linked(tiny_store, folder / "s0"), Store(folder / "s1")
     with swarm_of(folder, [first.root, second.root], memory={"budget_mb": 100}) as devices:
         devices[1].wait(serving)
         import_file(second, tiny_next_gguf, "other")
-        coeld("model", "add", write_encoder(folder / "bert"), "--store", second.root)
+        coeld("model", "add", write_encoder(folder / "mpnet", "mpnet"), "--store", second.root)
         devices[0].wait(lambda status: len(status["models"]) == 3)
         yield devices
 
 
 def test_all_list_and_serve_what_one_has_installed(pair: list[Device]) -> None:
-    assert [listed(device) for device in pair] == [["tiny", "other", "bert"]] * 2
+    assert [listed(device) for device in pair] == [["tiny", "other", "mpnet"]] * 2
     tags = pair[0].request("GET", "/api/tags")[1]["models"]
-    assert [model["name"] for model in tags] == ["tiny:latest", "other:latest", "bert:latest"]
+    assert [model["name"] for model in tags] == ["tiny:latest", "other:latest", "mpnet:latest"]
     texts = {name: {complete(device, name) for device in pair} for name in ("other", "tiny", None)}
     assert texts["other"] != texts["tiny"] == texts[None]
     assert [len(each) for each in texts.values()] == [1, 1, 1]
@@ -75,24 +76,27 @@ def test_keep_alive_opens_and_closes_a_model(pair: list[Device]) -> None:
 
 
 def test_an_embedding_model_is_reached_from_both_and_runs_on_one(pair: list[Device]) -> None:
-    body = {"model": "bert", "input": ["plums", "pears " * 500]}
+    body = {"model": "mpnet", "input": ["plums", "pears " * 500]}
     here = pair[1].request("POST", "/v1/embeddings", body)[1]
     there = pair[0].request("POST", "/api/embed", body)[1]
-    assert there["embeddings"] == [row["embedding"] for row in here["data"]]
+    vectors = np.array([row["embedding"] for row in here["data"]])
+    lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
+    assert not np.allclose(lengths, 1), "this model does not normalize, but /api/embed does"
+    assert np.allclose(there["embeddings"], vectors / lengths, atol=1e-6)
     assert there["x_coeld"]["truncated"] == [1]
-    assert [states(device.status())["bert"] for device in pair] == ["closed", "open"]
+    assert [states(device.status())["mpnet"] for device in pair] == ["closed", "open"]
     status, refusal = pair[0].request("POST", "/v1/embeddings", body | {"truncate": False})
     assert (status, refusal["error"]["param"]) == (400, "input[1]")
     assert pair[0].request("POST", "/v1/embeddings", body | {"input": ["a"] * 2049})[0] == 400
-    assert pair[0].request("POST", "/api/embed", {"model": "bert", "keep_alive": 0})[0] == 200
-    assert states(pair[1].status())["bert"] == "closed"
+    assert pair[0].request("POST", "/api/embed", {"model": "mpnet", "keep_alive": 0})[0] == 200
+    assert states(pair[1].status())["mpnet"] == "closed"
 
 
 def test_wrong_models_are_refused_with_the_right_ones(pair: list[Device]) -> None:
     chat = {"messages": [{"role": "user", "content": "hi"}]}
     status, refusal = pair[0].request("POST", "/v1/chat/completions", chat | {"model": "gpt-5"})
-    assert (status, "tiny, other, bert" in refusal["error"]["message"]) == (404, True)
-    status, refusal = pair[0].request("POST", "/api/chat", chat | {"model": "bert"})
+    assert (status, "tiny, other, mpnet" in refusal["error"]["message"]) == (404, True)
+    status, refusal = pair[0].request("POST", "/api/chat", chat | {"model": "mpnet"})
     assert (status, "is an embedding model" in refusal["error"]) == (400, True)
     assert pair[0].request("POST", "/api/chat", {"model": "tiny", "keep_alive": "soon"})[0] == 400
 
@@ -103,7 +107,7 @@ def test_a_model_that_is_removed_in_mid_answer_finishes_it(pair: list[Device]) -
         answer.readline()
         with streaming(pair[1], "/api/delete", {"model": "other"}, "DELETE") as removal:
             assert removal.status == 200
-        assert [listed(device) for device in pair] == [["tiny", "bert"]] * 2
+        assert [listed(device) for device in pair] == [["tiny", "mpnet"]] * 2
         assert answer.read().endswith(b"data: [DONE]\n\n")
     for device in pair:
         store = Store(Path(device.status()["agent"]["store_dir"]))
@@ -115,7 +119,7 @@ def test_two_clients_take_turns_where_one_model_fits(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     for seed, (name, layers) in enumerate((("tiny", 24), ("other", 24), ("huge", 120))):
         import_file(store, write_tiny_llama(tmp_path / "x.gguf", layers, seed=seed), name)
-    memory = {"budget_mb": 2, "narrow": False}
+    memory = {"budget_mb": 2, "narrow": False, "offload": False}
     with swarm_of(tmp_path, [store.root, tmp_path / "empty"], memory=memory) as devices:
         texts = {name: complete(devices[0], name) for name in ("other", "tiny")}
         status, refusal = devices[1].request("POST", "/v1/completions", ASKED | {"model": "huge"})

@@ -19,10 +19,10 @@ def coeld(*words: object) -> None:
 
 @contextlib.contextmanager
 def swarm_of(folder: Path, stores: Sequence[Path], **sections: dict[str, Any]) -> Iterator[list]:
-    """A device for each store. The first has `sections` alone; the others share its memory."""
+    """A device for each store. `sections` go into every agent.toml."""
     common = {"engine": {"threads": 1}, "network": {"host": "localhost", "mqtt_port": 0}}
     devices = [
-        Device(folder / f"d{number}", store, **common | _own(sections, number))
+        Device(folder / f"d{number}", store, **common | sections)
         for number, store in enumerate(stores)
     ]
     try:
@@ -41,10 +41,6 @@ def swarm_of(folder: Path, stores: Sequence[Path], **sections: dict[str, Any]) -
         for device in devices:
             if device.process and device.process.poll() is None:
                 device.kill()
-
-
-def _own(sections: dict[str, Any], number: int) -> dict[str, Any]:
-    return {name: keys for name, keys in sections.items() if not number or name == "memory"}
 
 
 def _all_there(status: dict[str, Any], count: int) -> bool:

@@ -5,6 +5,7 @@ Vectors come from an embedding model. A chat model gives the normalized mean of 
 poor substitute.
 """
 
+import math
 from array import array
 from base64 import b64encode
 from collections.abc import AsyncIterator
@@ -116,8 +117,9 @@ class Texts:
         if said.prompt is not None:
             return _embedded(model, found, embedding=found.vectors[0])
         count = found.prompt_tokens
+        vectors = [*map(_normalized, found.vectors)]
         return _embedded(
-            model, found, model=said.model, embeddings=found.vectors, prompt_eval_count=count
+            model, found, model=said.model, embeddings=vectors, prompt_eval_count=count
         )
 
     async def _tokenize(self, body: bytes) -> Response:
@@ -181,6 +183,12 @@ def texts_of(said: EmbedBody, dimensions: int | None = None) -> list[str]:
             "input",
         )
     return texts
+
+
+def _normalized(vector: list[float]) -> list[float]:
+    """/api/embed returns vectors of length 1, as in Ollama, also where the model does not."""
+    length = math.hypot(*vector) or 1.0
+    return vector if abs(length - 1) < 1e-4 else [round(value / length, 7) for value in vector]
 
 
 def _base64(vector: list[float]) -> str:

@@ -96,9 +96,10 @@ function fitOf({ name, kind }) {
   if (!fits) return { text: "…" };
   const fit = fits[name];
   if (!fit) return null;
-  if (!fit.fits) return { text: `Needs ${size(fit.missing_bytes)} more memory`, bad: true };
-  const speed = fit.tokens_per_s && `about ${fit.tokens_per_s.toFixed(fit.tokens_per_s < 10 ? 1 : 0)} tokens a second`;
-  return { text: ["Fits", fit.requantized && "partly in 4 bits", speed].filter(Boolean).join(", ") };
+  if (!fit.fits && !fit.offloading) return { text: `Needs ${size(fit.missing_bytes)} more memory`, bad: true };
+  const how = fit.offloading ? "Runs from disk" : fit.requantized ? "Fits partly in 4 bits" : "Fits";
+  const speed = fit.tokens_per_s;
+  return { text: speed ? `${how}, about ${speed.toFixed(speed < 10 ? 1 : 0)} tokens a second` : how };
 }
 
 function row({ model, fit, mayManage, busy, running, error }) {
