@@ -94,6 +94,8 @@ class Slot:
         """The version of claims that `_quiet` knows."""
         self._bid_for: object = None
         """The versions that the present claims are made for; None: bid anew."""
+        self._waits_for: int | None = None
+        """While it waits for a device that is opening the model: the version that lacks it."""
         self._planned_for: object = None
         """The same of loads, drops and routes."""
         self._bid_at = self._joined_at = self._planned_at = self._routed_at = -NEVER
@@ -190,6 +192,8 @@ class Slot:
         if (barred := self.migration.barred(now)) != self._barred:
             self._barred, self._bid_for = barred, None
         self._heed_claims(now)
+        if self._waits_for not in (None, self._market):
+            self._bid_at, self._waits_for = min(self._bid_at, now), None
         if now < self._bid_at or self._bid_for == self._versions():
             return
         if self.perception.me.model == demand.model:
@@ -199,6 +203,7 @@ class Slot:
                 self._planned_for = None  # what there is room for may have changed
             if go_on_at is not None:
                 self._bid_at = go_on_at
+                self._waits_for = self._market if swarm.opening else None
                 self._quiet.disturb(now)
                 return
             self.perception.tell(claims=self._bidder.claims(swarm, self._barred))

@@ -55,6 +55,7 @@ class DemandWorld(World):
         self.introductions = len(budgets_mb) - 1
         self.demands = {demand.name: demand for demand in models}
         self.held: dict[str, dict[int, Held]] = {id: {} for id in self.devices}
+        self.open_s: dict[str, float] = {}
         self.requests: dict[int, Request] = {}
         self.openings = Counter[str]()
         """On the first device."""
@@ -142,7 +143,7 @@ class DemandWorld(World):
             held = self.held[device.id][slot] = Held(self.demands[name])
             self.openings[name] += device is self.all[0]
             started = events.EngineStarted(held.demand, f"{device.id}.local", 9000, slot=slot)
-            self.after(OPEN_S, self._tell, device, held, started)
+            self.after(self.open_s.get(device.id, OPEN_S), self._tell, device, held, started)
 
     def _tell(self, device: Device, held: Held, event: events.SlotEvent) -> None:
         if self.held[device.id].get(event.slot) is held:

@@ -2,6 +2,7 @@
 
 import math
 from collections import Counter
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -27,6 +28,15 @@ def test_the_default_is_open_and_another_opens_beside_it() -> None:
     world.run(20)
     assert [request.began for request in requests] == [asked] * 4
     assert [device.lots_loaded for device in world.all] == loaded
+
+
+def test_a_device_that_opens_the_model_later_is_waited_for_and_no_longer() -> None:
+    """The first could hold it alone in fewer bits."""
+    world = DemandWorld(1, ONE_FITS, A, replace(B, narrow_lot_bytes=B.lot_bytes // 2))
+    world.open_s[world.all[1].id] = 4.0
+    request = world.ask("b")
+    world.run(30)
+    assert 4.0 < request.began - request.came < 8.0
 
 
 def test_the_default_gives_way_and_returns() -> None:
