@@ -18,6 +18,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from coeld.common.host.cgroups import usable_cores
 from coeld.common.store.store import Store, default_store
+from coeld.swarm.deployment.auction import SETTLE_S
 from tests.fakes.agents import Device
 from tests.harness.several_models import states, swarm_of
 
@@ -66,12 +67,25 @@ def switching(device: Device, store: Store, rounds: int) -> None:
     print(f"switching takes {median(switches) - median(reads):+.2f} s more (medians)")
 
 
+def settle(device: Device) -> None:
+    """Until no lots have been on their way for as long as the auction needs to settle."""
+    rests_since_s = time.monotonic()
+    while time.monotonic() - rests_since_s < 2 * SETTLE_S:
+        for model in (GRANITE, SMALL):
+            status = device.request("GET", f"/status?model={model}")[1]
+            moving = any(m["serving"] != m["claimed"] for m in status["node"]["members"])
+            if moving or status["engine"]["stats"]["offload"]["lots"]:
+                rests_since_s = time.monotonic()
+        time.sleep(0.2)
+
+
 def idling(device: Device, rounds: int) -> None:
     speeds: dict[str, list[float]] = {"closed": [], "open": []}
     for _ in range(rounds):
         for state, keep_alive in (("closed", 0), ("open", -1)):
             device.request("POST", "/api/generate", {"model": SMALL, "keep_alive": keep_alive})
             device.wait(lambda status, state=state: states(status)[SMALL] == state)
+            settle(device)
             complete(device, GRANITE, 8)
             speeds[state].append(complete(device, GRANITE, 64)["decode_tokens_per_s"])
     for state, found in speeds.items():
@@ -82,7 +96,7 @@ def idling(device: Device, rounds: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--switches", type=int, default=5)
     parser.add_argument("--devices", type=int, default=1)
     args, store = parser.parse_args(), Store(default_store())

@@ -23,28 +23,32 @@ class EmbeddingClient(EngineRequests):
         self.engine_runs = False
         self.open_until: dict[str, float] = {}
         """The open models, and when each is closed (time.monotonic)."""
-        self.running = Counter[str]()
+        self._keep_alive_s: dict[str, float] = {}
+        """The latest that a request has set, of open models."""
+        self._running = Counter[str]()
 
     async def encode(
         self, name: str, texts: Sequence[str], truncate: bool, keep_alive_s: float | None
     ) -> Embedded:
         """Without texts, only open or close the model. Raises CoeldError."""
-        self.running += Counter([name])
+        self._running += Counter([name])
         try:
             if not texts and keep_alive_s == 0:
                 return Embedded([], 0)
             return await self.embed(texts, truncate, model=name)
         finally:
-            self.running -= Counter([name])
-            keep_s = KEEP_ALIVE_S if keep_alive_s is None else keep_alive_s
-            self.open_until[name] = time.monotonic() + keep_s
+            self._running -= Counter([name])
+            if keep_alive_s is not None:
+                self._keep_alive_s[name] = keep_alive_s
+            self.open_until[name] = time.monotonic() + self._keep_alive_s.get(name, KEEP_ALIVE_S)
             self.expire(self.open_until)
 
     def expire(self, installed: Collection[str]) -> None:
         """Close models whose keep-alive is over, and those that were removed."""
         for name, until_s in list(self.open_until.items()):
-            if name not in self.running and (until_s <= time.monotonic() or name not in installed):
+            if name not in self._running and (until_s <= time.monotonic() or name not in installed):
                 del self.open_until[name]
+                self._keep_alive_s.pop(name, None)
                 self._send({"op": "close", "model": name})
 
     def take(self, event: dict[str, Any]) -> None:
@@ -52,7 +56,7 @@ class EmbeddingClient(EngineRequests):
 
     def engine_gone(self, error: EngineGone) -> None:
         self.engine_runs = False
-        self.open_until.clear()
+        self.open_until, self._keep_alive_s = {}, {}
         self._fail_all(error)
 
     async def _until_admitted(self) -> None:

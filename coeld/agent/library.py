@@ -143,5 +143,6 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         disk_bytes=sum(ref.bytes for ref in manifest.blobs()),
         context_tokens=manifest.shape.context_max,
         kv_bytes_per_token=demand.kv_bytes_per_token,
+        state_bytes=demand.state_bytes,
         can_think=can_think(template),
     )

@@ -58,6 +58,8 @@ QUIET_S: Final = 5.0
 """Between two signs of life of a request that waits."""
 STALL_S: Final = 60.0
 """Without progress in loading, beyond engine.patience_s: another device may be fetching a batch."""
+OPENING_S: Final = 600.0
+"""The same while another device fetches what it needs to open the model."""
 REMOVE_S: Final = 5.0
 """How long a removal is waited for. It goes on if answers still use the model."""
 
@@ -182,7 +184,8 @@ class Models:
             return client.serves[1]
         if model.dimensions:
             return model.context_tokens
-        settings, sizes = self._settings, (model.context_tokens, model.kv_bytes_per_token)
+        settings = self._settings
+        sizes = model.context_tokens, model.kv_bytes_per_token, model.state_bytes
         return context_tokens(
             *sizes, settings.context_tokens, self._memory_bytes, settings.kv_cache_bits
         )
@@ -324,25 +327,27 @@ class Models:
         raise self.unknown(ticket.name)
 
     def _hopeless(self, ticket: Ticket) -> CoeldError | None:
-        """Why waiting longer for the model to load would not help."""
-        client, now_s = self.client(ticket.name), time.monotonic()
-        if client is None or self.state(ticket.name) != "loading":
+        """Why waiting longer for the model would not help. One that has failed is given up; one
+        that is only slow goes on loading."""
+        client, now_s = self.client(ticket.name), asyncio.get_running_loop().time()
+        if client is None or not self._residency.is_loading(ticket.name):
             ticket.progress = None
             return None
         slot, keeper = self._node.slots[client.index], self._transfers.keepers[client.index]
-        if client.failed and not keeper.fetching:
-            return client.not_ready()
         served = [len(record.serving) for record in slot.perception.present() if record.model]
         if (progress := (served, keeper.fetching)) != ticket.progress:
             ticket.progress, ticket.progressed_s = progress, now_s
-        why = keeper.trouble if client.model is None else self._load_trouble(client)
-        if now_s - ticket.progressed_s < self._settings.patience_s + (0 if why else STALL_S):
-            return None
-        why = why or client.trouble or "some of its experts have no owner"
-        return NotCovered(f"{ticket.name} could not be loaded: {why}. See coeld status.")
-
-    def _load_trouble(self, client: ModelClient) -> str:
-        return self._node.slots[client.index].migration.trouble(asyncio.get_running_loop().time())
+        stalled_s = now_s - ticket.progressed_s - self._settings.patience_s
+        why = keeper.trouble if client.model is None else slot.migration.trouble(now_s)
+        if (client.failed and not keeper.fetching) or (why and stalled_s > 0):
+            self._emit(UnloadRequested(ticket.name))
+            return (
+                NotCovered(f"{ticket.name} cannot be loaded: {why}") if why else client.not_ready()
+            )
+        if stalled_s > (OPENING_S if slot.swarm.opening else STALL_S):
+            text = f"Loading {ticket.name} makes no progress: see coeld status, and ask again."
+            return NotCovered(text)
+        return None
 
 
 def model_name(requested: str) -> str:

@@ -52,6 +52,8 @@ class Installed(Struct, frozen=True, array_like=True):
     context_tokens: Counter = 0
     """The model's own limit."""
     kv_bytes_per_token: Counter = 0
+    state_bytes: Counter = 0
+    """Of one sequence in all recurrent layers."""
     can_think: bool = False
     dimensions: Counter = 0
     """Of an embedding model's vectors; 0 for a chat model."""

@@ -57,6 +57,13 @@ def test_the_api_key_is_still_accepted() -> None:
     assert (keys.names, keys.opens(API_KEY), keys.opens(API_KEY[:-1])) == (["phone"], True, False)
 
 
+def test_only_a_key_that_was_made_for_it_manages_models() -> None:
+    assert not Keys(SAMPLE / "keys.json").manages(API_KEY)
+    keys = Keys(SAMPLE.with_name("keys-2") / "keys.json")
+    rights = [(keys.opens(key), keys.manages(key)) for key in ("coeld-plain", "coeld-admin")]
+    assert rights == [(True, False), (True, True)]
+
+
 def test_every_setting_keeps_its_value() -> None:
     loaded = json.loads(msgspec.json.encode(load(SAMPLE / "agent.toml")))
     for section, values in tomllib.loads((SAMPLE / "agent.toml").read_text()).items():

@@ -5,13 +5,17 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack
+from http.client import HTTPResponse
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from coeld.common.demand import SLOTS_MAX
 from coeld.common.store.store import Store
-from tests.fakes.agents import Device, serving
+from tests.fakes.agents import Device, running, serving
+from tests.fakes.fake_model import install
 from tests.harness.importing import import_file, linked
 from tests.harness.several_models import coeld, states, streaming, swarm_of
 from tests.harness.tiny_encoders import write_encoder
@@ -143,3 +147,32 @@ def test_two_clients_take_turns_where_one_model_fits(tmp_path: Path) -> None:
     assert answers.keys() == texts.items()
     assert 2 <= switches <= 6
     assert min(answers.values()) > 2 * switches
+
+
+@pytest.mark.slow
+def test_a_request_waits_with_signs_of_life_until_a_model_is_idle(tmp_path: Path) -> None:
+    *names, last = (install(tmp_path / "store", f"m{i}", i).name for i in range(SLOTS_MAX + 1))
+    device = Device(tmp_path / "one", tmp_path / "store", memory={"budget_mb": 100})
+
+    def asking(model: str, prompt: str) -> AbstractContextManager[HTTPResponse]:
+        return streaming(
+            device, "/v1/completions", {"model": model, "prompt": prompt, "stream": True}
+        )
+
+    def waiting(status: dict) -> int:
+        return sum(model["waiting"] for model in status["models"])
+
+    with running(device), ExitStack() as busy:
+        device.wait(serving)
+        answers = [busy.enter_context(asking(name, "silent")) for name in names[1:]]
+        with ExitStack() as first:
+            first.enter_context(asking(names[0], "silent"))
+            with asking(last, "hello") as leaves:
+                assert leaves.readline() == b": still at work\n"
+                assert waiting(device.status()) == 1
+            device.wait(lambda status: not waiting(status))
+            answers.append(busy.enter_context(asking(last, "hello")))
+        assert answers[-1].read().endswith(b"data: [DONE]\n\n")
+        assert [name for name, state in states(device.status()).items() if state == "closed"] == [
+            "m0"
+        ]

@@ -216,6 +216,10 @@ class Residency:
         self._summarize(theirs, now)
         return effects
 
+    def is_loading(self, name: str) -> bool:
+        """Whether its requests wait for nothing but its own loading."""
+        return name in self._selected and name in self.residents and not self.residents[name].loaded
+
     def shares(self, budget_bytes: int) -> dict[int, int]:
         """Of this device's budget, by slot; empty while one model has all of it."""
         if len(self.residents) < 2:
