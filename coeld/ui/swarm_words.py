@@ -27,7 +27,7 @@ def headline(status: dict[str, Any]) -> str:
             f"\nfor want of memory {routes['narrow']} of them are held in fewer bits than stored: "
             "answers are worse"
         )
-    if (offload := engine["stats"].get("offload")) and offload["lots"]:
+    if (offload := engine.get("stats", {}).get("offload")) and offload["lots"]:
         text += f"\nthis device reads experts from disk: {offloading(offload)}"
     if routes["missing_bytes"]:
         text += f"\n{routes['missing_bytes']:,} bytes of memory are missing in the swarm"
