@@ -26,10 +26,9 @@ log = logging.getLogger(__name__)
 
 
 class Library:
-    """`scan` it once, then `run` it."""
+    """Start with `run`. `configured`: model.name."""
 
     def __init__(self, root: Path, configured: str, emit: Callable[[Event], None]) -> None:
-        """`configured`: model.name."""
         self.root, self._configured, self._emit = root, configured, emit
         self.listed = StoreListed((), "", False)
         self.errors: dict[str, str] = {}
@@ -49,14 +48,14 @@ class Library:
     async def run(self, looked: Callable[[], None]) -> None:
         """Until cancelled. `looked` is called after every look at the store."""
         while True:
+            await self.scan()
+            looked()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_S):
                     await self._woken.wait()
             self._woken.clear()
             for name in list(self._doomed):
                 await self._delete(name)
-            await self.scan()
-            looked()
 
     async def scan(self) -> None:
         """Tell the node if the store has changed. Manifests are parsed in a thread."""

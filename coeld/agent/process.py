@@ -160,7 +160,6 @@ class Agent:
             self._models = Models(
                 self._engine, self._node, self._weights, config, self._deliver, self._anew.is_set
             )
-            await self._models.library.scan()
             keys, origins = Keys(folder / "keys.json"), config.api.origins
             local = self._members.routes + pausing.routes(self._pause)
             self._installer = Installer(self._models)
