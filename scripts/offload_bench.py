@@ -189,9 +189,9 @@ def sweep(arguments: argparse.Namespace) -> None:
         with daemon(GRANITE, budget_mb=round((demand.trunk_bytes + size) / 1e6)) as device:
             essay(device, "rain", 64)
             (machine,) = swarm_machines(device.status())
-            for disk, topic in zip(DISKS_MB_PER_S, TOPICS, strict=False):
+            for disk, topic in zip(DISKS_MB_PER_S, TOPICS[ROUNDS:], strict=False):
                 device.limits.throttle(disk)
-                answer, _read_mb, hits = decode(device, topic, 48 if disk > 100 else 24)
+                answer, _read_mb, hits = decode(device, topic, 48)
                 narrow = replace(demand, narrow_lot_bytes=0)
                 plan = forecast(narrow, [replace(machine, disk_mb_per_s=disk)], Usage())
                 found[disk, share] = speed, planned = answer.tokens_per_s, plan.tokens_per_s

@@ -100,12 +100,11 @@ class Device:
 def miss_permille(demand: ModelDemand, resident_permille: int, rows: int = 1) -> int:
     """Of the experts that a pass uses, the share that is not in a pool of the most popular ones.
 
-    With x of them on disk, Granite's router misses x² (3 + x) / 4 for one token. The more experts a
+    With x of them on disk, a token of Granite's chat answers misses about x². The more experts a
     pass uses, the less popularity helps: a dense model or a long prompt misses x.
     """
     x, used = PERMILLE - resident_permille, min(demand.experts, rows * demand.used)
-    popular = x * x * (3 * PERMILLE + x) // (4 * PERMILLE**2)
-    return max(popular, PERMILLE - resident_permille * demand.experts // used)
+    return max(x * x // PERMILLE, PERMILLE - resident_permille * demand.experts // used)
 
 
 def experts_ns(
