@@ -123,6 +123,12 @@ def test_experts_move_between_memory_and_pool_as_the_budget_changes(stores) -> N
     assert offloader.pool.bytes == 0
 
 
+def test_a_small_excess_leaves_most_experts_resident(stores) -> None:
+    give(model := opened(stores["sliced"]), 0.97)
+    assert 0 < len(model.experts.held.offloaded) < len(model.experts.lots) / 2
+    assert model.offloader.bytes <= 0.97 * model.experts.held.expert_bytes
+
+
 def test_passes_in_several_threads_share_the_pool(stores) -> None:
     store = stores["striped"]
     expected = logits(opened(store))

@@ -1,8 +1,8 @@
 """Decides which of a device's experts are in memory, and moves them there.
 
-While all fit, they are *resident*: at fixed addresses, and the kernels need no help. Otherwise all
-but the requantized ones are *offloaded*, and the pool caches the most used. A background thread
-takes the device from one state to the other in small steps, while it answers.
+While all fit, they are *resident*: at fixed addresses, and the kernels need no help. Otherwise they
+are *offloaded*, and the pool caches the most used. A background thread takes the device from one
+state to the other in small steps, while it answers. Requantized experts are always resident.
 """
 
 import contextlib
@@ -32,6 +32,8 @@ YIELD_S: Final = 0.1
 """After a miss, the background thread leaves the disk to the passes for so long."""
 HANDOVER_STEPS: Final = 16
 """In which resident experts are copied into the pool; each needs its memory twice."""
+CHOICE: Final = 8
+"""So many times the excess is offloaded: among that many, the pool finds enough unpopular ones."""
 MARGIN_BYTES: Final = 64_000_000
 """Of measured memory, before offloaded experts become resident again."""
 MEASURED_S: Final = 0.25
@@ -157,9 +159,17 @@ class Offloader:
         measured = self._shared_bytes - MARGIN_BYTES * self.offloading
         return needed <= min(self._expert_budget(len(more)), measured)
 
+    def _room(self) -> int:
+        """For all experts."""
+        return max(0, min(self._expert_budget(), self._shared_bytes - self._kv_bytes()))
+
     def _pool_room(self) -> int:
-        room = min(self._expert_budget(), self._shared_bytes - self._kv_bytes())
-        return max(0, room - self._experts.resident_bytes)
+        return max(0, self._room() - self._experts.resident_bytes)
+
+    def _bytes_to_offload(self) -> int:
+        held = self._experts.held
+        offloaded = held.expert_bytes - held.resident_bytes
+        return CHOICE * (held.expert_bytes - self._room()) - offloaded if self.offloading else 0
 
     def _refresh(self) -> None:
         if time.monotonic() - self._measured_s > MEASURED_S:
@@ -219,7 +229,7 @@ class Offloader:
     def _step(self) -> bool:
         """False: there is nothing left to do."""
         self._refresh()
-        if self.offloading and (resident := self._experts.evictable):
+        if self._bytes_to_offload() > 0 and (resident := self._experts.evictable):
             self._hand_over(resident)
         elif time.monotonic() - self._missed_s < YIELD_S:
             self._closed.wait(YIELD_S)
@@ -234,9 +244,8 @@ class Offloader:
         if experts.resident_bytes > held.resident_bytes:  # a pass still uses the last ones
             self._closed.wait(YIELD_S / 10)
             return
-        room = min(self._expert_budget(), self._shared_bytes - self._kv_bytes())
-        size = max(held.resident_bytes - room, 0) + max(room, 0) // HANDOVER_STEPS
-        lots = self._first(resident, size)
+        step = min(self._room() // HANDOVER_STEPS, self._bytes_to_offload())
+        lots = self._first(resident, max(held.resident_bytes - self._room(), step))
         for lot in lots:
             if buffers := self.pool.reserve(lot, range(self._manifest.shape.stripes), force=False):
                 for stripe, buffer in buffers.items():
