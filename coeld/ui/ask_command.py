@@ -34,7 +34,7 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
     add_socket_options(parser)
     parser.add_argument("--system", help="who the model shall be")
     if model:
-        parser.add_argument("--model", help="must be the one that is served")
+        parser.add_argument("--model", help="any installed one; default: the device's")
     parser.add_argument("--max-tokens", type=int, metavar="N", help="default: until it has ended")
     parser.add_argument(
         "--temperature",

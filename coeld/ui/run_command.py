@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from coeld.common.errors import BadRequest, ModelError
 from coeld.common.host.memory import given_bytes, read_memory
-from coeld.common.settings.config import Config, load
+from coeld.common.settings.config import load
 from coeld.common.store.encoders import EncoderManifest, Encoders, not_for_chat
 from coeld.common.store.store import Store, name_after, size_text
 from coeld.importing.hub_reference import SUFFIX, HubReference, is_hub_reference, parse_reference
@@ -58,16 +58,16 @@ def run(args: argparse.Namespace) -> int:
 
 def _installed(args: argparse.Namespace, store: Store, status: Status | None) -> str:
     """The model's name, once it is in the store."""
-    served = status["engine"]["model"] if status else None
+    served = _served(status)
     name: str = args.source.lower().removesuffix(":latest")
-    # The served one first: a user who may ask the service may not be able to read its store.
-    if not args.name and (name == served or name in store.names()):
+    # The served ones first: a user who may ask the service may not be able to read its store.
+    if not args.name and (name in served or name in store.names()):
         return name
     if not args.name and name in Encoders(store).names():
         raise not_for_chat(name)
     source = resolve(args.source)
     name = args.name or name_after(source.label)
-    if name == served and not os.access(store.root, os.R_OK):
+    if name in served and not os.access(store.root, os.R_OK):
         return name
     if name in store.names():
         if not (source.entry and source.entry.name == name):
@@ -77,8 +77,6 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
     embeds = name in Encoders(store).names()
     if embeds or isinstance(install(store, source, name, args), EncoderManifest):
         raise not_for_chat(name)
-    if len(store.names()) > 1 and not load(args.config).model.name:
-        _say("several models are installed now: for `coeld up`, set model.name in agent.toml")
     return name
 
 
@@ -115,11 +113,10 @@ def _warn_if_too_large(source: ModelSource, status: Status | None) -> None:
 
 @contextmanager
 def _daemon(args: argparse.Namespace, store: Store) -> Iterator[Path]:
-    """The socket of a daemon that has loaded `args.model`."""
+    """The socket of a daemon that serves `args.model`."""
     config, socket = load(args.config), socket_of(args)
     status = daemon_status(socket)
-    if status and _serves(status, config, args.model):
-        _wait_until_loaded(socket, lambda: None)
+    if status and _serves(status, args.model):
         yield socket
         return
     beside = " on this device alone, since the running daemon does not serve it" if status else ""
@@ -135,12 +132,15 @@ def _daemon(args: argparse.Namespace, store: Store) -> Iterator[Path]:
         yield socket
 
 
-def _serves(status: Status, config: Config, name: str) -> bool:
-    """Whether the daemon has the model open, or is about to open it."""
-    if served := status["engine"]["model"]:
-        return bool(served == name)
-    names = Store(Path(status["agent"]["store_dir"])).names()
-    return name in names and (config.model.name == name if config.model.name else len(names) == 1)
+def _served(status: Status | None) -> set[str]:
+    """The chat models of the daemon's swarm."""
+    models = status.get("models", ()) if status else ()
+    return {model["name"] for model in models if model["kind"] == "chat"}
+
+
+def _serves(status: Status, name: str) -> bool:
+    """The daemon may not have listed yet what was installed a moment ago."""
+    return name in _served(status) or name in Store(Path(status["agent"]["store_dir"])).names()
 
 
 def _wait_until_loaded(socket: Path, check_alive: Callable[[], None]) -> None:

@@ -56,7 +56,8 @@ class Engine(Struct, frozen=True):
 
 
 class Model(Struct, frozen=True):
-    """Which model this device serves."""
+    """Which model this device serves by default. Requests may name any other."""
 
     name: Text = ""
-    """Name of an installed model. "" = the only one that is installed."""
+    """The model for requests that name none; it is kept open. "" = the chat model that was
+    installed here first."""

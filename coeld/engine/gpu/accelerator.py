@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from coeld.common.context import CACHE_SHARE
 from coeld.common.errors import GpuError
 from coeld.common.facts import buffer_bytes
 from coeld.common.host.gpu import GpuSensor
@@ -23,7 +24,6 @@ from coeld.engine.gpu.client import DEADLINE_S, Client
 from coeld.engine.gpu.executor import Executor
 from coeld.engine.gpu.hooks import CALLBACK, GpuExperts, GpuLinear
 from coeld.engine.gpu.speeds import Curve, GpuStatus, Kind, State, Traffic
-from coeld.engine.memory.budget import CACHE_SHARE
 from coeld.engine.native import structs
 
 START_S: Final = 15.0

@@ -7,19 +7,14 @@ it may take up to half of their pool.
 
 from typing import Final
 
-from coeld.common.facts import STATES_PER_REQUEST, buffer_bytes
+from coeld.common.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_tokens
+from coeld.common.facts import buffer_bytes
 from coeld.common.host.memory import read_memory
 from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import KVCache, PageLayout
 from coeld.engine.offload.offloader import Offloader
 from coeld.engine.text.tokenizer import Context
 
-SHARED_TOKENS_MAX: Final = 1 << 17
-"""Where the setting leaves the context to the model: RoPE tables take 0.5 KB a token."""
-CACHE_SHARE: Final = 0.25
-"""Of this device's memory: for the longest request, and for prefixes that no request uses."""
-TOKENS_MIN: Final = 2048
-"""Of the context, however little memory there is."""
 PAGES_MIN: Final = 4
 """Of the KV cache, however little memory is available."""
 
@@ -45,23 +40,12 @@ def _least_bytes(layout: PageLayout) -> int:
 
 def context_of(manifest: Manifest, setting: int, memory_bytes: int, kv_bits: int = 16) -> Context:
     """`setting`: engine.context_tokens, 0 for as many as can be; `memory_bytes`: of this device."""
-    most = (
-        manifest.shape.context_max
-        if setting
-        else min(manifest.shape.context_max, SHARED_TOKENS_MAX)
-    )
-    room = int(memory_bytes * CACHE_SHARE) - STATES_PER_REQUEST * manifest.state_bytes
-    fitting = room * 16 // kv_bits // manifest.cached_token_bytes
-    if setting and setting < most:
-        return Context(
-            setting,
-            "which engine.context_tokens sets",
-            f"shorten the prompt, or raise the setting (the model's own limit is {most}).",
-        )
-    if not setting and max(fitting, TOKENS_MIN) < most:
-        return Context(
-            max(fitting, TOKENS_MIN),
-            "for which this device has memory",
-            f"shorten the prompt, or set engine.context_tokens (the model's own limit is {most}).",
-        )
+    sizes = manifest.shape.context_max, manifest.cached_token_bytes, manifest.state_bytes
+    tokens = context_tokens(*sizes, setting, memory_bytes, kv_bits)
+    most = manifest.shape.context_max if setting else min(sizes[0], SHARED_TOKENS_MAX)
+    if tokens < most:
+        why = "which engine.context_tokens sets" if setting else "for which this device has memory"
+        how = "raise the setting" if setting else "set engine.context_tokens"
+        advice = f"shorten the prompt, or {how} (the model's own limit is {most})."
+        return Context(tokens, why, advice)
     return Context(most, "the model's own limit", "shorten the prompt.")

@@ -5,9 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from coeld.common import context
 from coeld.common.facts import buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES
-from coeld.engine.memory import budget, kv_cache
+from coeld.engine.memory import kv_cache
 from coeld.planning import memory
 from coeld.planning.fleet import parse_fleet, read_fleet
 from coeld.planning.forecast import Usage, choose_width, forecast, lacking
@@ -20,8 +21,8 @@ COMMAND = ["plan", "--model", QWEN.name, "--devices", f"4x{PI5}"]
 
 
 def test_the_constants_are_the_engines() -> None:
-    assert (memory.PAGE_TOKENS, memory.REQUEST_SHARE) == (kv_cache.PAGE_TOKENS, budget.CACHE_SHARE)
-    assert memory.REQUEST_TOKENS == (budget.TOKENS_MIN, budget.SHARED_TOKENS_MAX)
+    assert (memory.PAGE_TOKENS, memory.REQUEST_SHARE) == (kv_cache.PAGE_TOKENS, context.CACHE_SHARE)
+    assert memory.REQUEST_TOKENS == (context.TOKENS_MIN, context.SHARED_TOKENS_MAX)
 
 
 def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None:

@@ -50,17 +50,17 @@ def test_one_command_downloads_installs_and_answers(tiny_gguf: Path, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_running_daemon_is_used_and_keeps_its_model(socket, tiny_gguf, tiny_next_gguf) -> None:
+def test_a_running_daemon_is_used_and_keeps_its_default(socket, tiny_gguf, tiny_next_gguf) -> None:
     with temporary_daemon(load(None), private=False) as (_, check_alive):
         while not daemon_status(socket):
             check_alive()
         first = coeld("run", tiny_gguf, *SHORT, text="Why?")
         assert first.stdout == coeld("ask", "Why?", *SHORT).stdout != "", first.stderr
         other = coeld("run", tiny_next_gguf, "Why?", "--name", "next", *SHORT)
-        assert "on this device alone" in other.stderr
+        assert "on this device alone" not in other.stderr
         assert other.stdout not in ("", first.stdout), other.stderr
         status = daemon_status(socket)
-        assert (status["engine"]["model"], status["api"]["completed"]) == ("tiny", 2)
+        assert (status["engine"]["model"], status["api"]["completed"]) == ("tiny", 3)
 
 
 @pytest.mark.slow
