@@ -22,7 +22,11 @@ def catalogue_demand(entry: Entry) -> ModelDemand:
     scale = (entry.installed_bytes - demand.trunk_bytes) / (lots * demand.lot_bytes)
     fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"
     sizes = {field: round(getattr(demand, field) * scale) for field in fields}
-    return replace(demand, name=entry.name, **sizes)
+    each = tuple(
+        tuple(tuple(round(size * scale) for size in layer) for layer in width)
+        for width in demand.expert_sizes
+    )
+    return replace(demand, name=entry.name, expert_sizes=each, **sizes)
 
 
 def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[str, Any]:

@@ -1,0 +1,13 @@
+"""The catalogue's models, as the planner sees them."""
+
+import pytest
+
+from coeld.importing.catalogue import Entry, catalogue
+from coeld.planning.fit import catalogue_demand
+
+
+@pytest.mark.parametrize("entry", [e for e in catalogue() if e.shape], ids=lambda e: e.name)
+def test_the_layers_add_up_to_the_installed_size(entry: Entry) -> None:
+    demand = catalogue_demand(entry)
+    size = demand.trunk_bytes + sum(demand.layer_bytes)
+    assert size == pytest.approx(entry.installed_bytes, rel=0.001)
