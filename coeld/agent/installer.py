@@ -143,7 +143,7 @@ async def run_job(
             progress(event)
     finally:
         await child.stop()
-    raise CoeldError("The process for this ended early, perhaps for lack of memory: see the log.")
+    raise CoeldError("A child process ended early, perhaps for lack of memory: see coeld's log.")
 
 
 def _not_a_source(source: str) -> CoeldError:

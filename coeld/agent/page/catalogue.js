@@ -50,7 +50,10 @@ async function look() {
 
 /** Takes the device some seconds, so the list is shown without waiting for it. */
 async function predict() {
-  fits = await get("catalogue/fits").catch(() => ({}));
+  fits = await get("catalogue/fits").catch((error) => {
+    complain(`Speeds cannot be predicted: ${error.message}`);
+    return {};
+  });
   if (catalogue) draw();
 }
 
