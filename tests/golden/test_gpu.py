@@ -30,6 +30,7 @@ from tests.harness.importing import import_file
 from tests.harness.quantized import write_granite
 from tests.harness.span_devices import PROMPT, A, B, Device, becomes, gathered, routed
 from tests.harness.tiny_checkpoints import FAMILIES, write_folder
+from tests.harness.tiny_hybrids import HYBRIDS, write_hybrid
 
 ROUNDING = 0.04
 """Of logits: the CPU rounds activations to int8 for each matrix, the GPU otherwise or not."""
@@ -137,7 +138,7 @@ def test_auto_declines_a_slow_adapter_and_keeps_the_bits_of_the_cpu(moe, cpu) ->
     model, children = opened(*moe), psutil.Process().children()
     model.use_gpu("auto")
     assert (model.gpu.status.state, model.gpu.status.provider) == ("declined", "WebGPU")
-    assert psutil.Process().children() == children
+    assert becomes(lambda: {*psutil.Process().children()} <= {*children})
     assert np.array_equal(logits(model), logits(cpu.model))
 
 
@@ -166,7 +167,7 @@ def test_the_cpu_goes_on_when_the_gpu_is_full_or_hangs(tmp_path, fault) -> None:
     model = opened(import_file(store, source, "m"), store)
     expected = logits(model, 8)
     with closing(model.gpu):
-        model.use_gpu("on")
+        force_gpu(model)
         client = model.gpu.executor.client
         if fault == "hung":
             client.deadline_s = 1.0
@@ -175,21 +176,22 @@ def test_the_cpu_goes_on_when_the_gpu_is_full_or_hangs(tmp_path, fault) -> None:
             limit = psutil.Process(client.process.pid).memory_info().vms
             resource.prlimit(client.process.pid, resource.RLIMIT_AS, (limit, limit))
         assert error(logits(model, 8), expected) < ROUNDING
-        assert (model.gpu.status.state, client.process.poll() is None) == ("failed", False)
+        assert model.gpu.status.state == "failed"
+        assert becomes(lambda: client.process.poll() is not None)
 
 
 @pytest.mark.slow
 def test_weights_leave_shared_memory_when_it_is_short_and_are_then_streamed(moe, cpu) -> None:
     model = opened(*moe)
     with closing(model.gpu):
-        model.use_gpu("on")
+        force_gpu(model)
         logits(model, 2)
         worker = model.gpu.executor.client.process
         assert model.gpu.status.resident_bytes > 0
         short = replace(read_memory(), available_bytes=1 << 28)
         with patch.object(accelerator, "read_memory", lambda: short):
             model.gpu.maintain()
-            assert worker.poll() is not None
+            assert becomes(lambda: worker.poll() is not None)
             assert becomes(lambda: model.gpu.maintain() or model.gpu.status.state == "active")
         assert 0 < error(logits(model, 2), logits(cpu.model, 2)) < ROUNDING
         assert (model.gpu.status.resident_bytes, model.gpu.status.failures) == (0, 0)
@@ -212,10 +214,20 @@ def assert_like_the_cpu(model: OpenModel) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(FAMILIES))
-def test_every_family_gives_the_logits_of_the_cpu(tmp_path, name) -> None:
+@pytest.mark.parametrize("name", sorted({*FAMILIES, *HYBRIDS}))
+def test_every_family_is_as_near_to_float32_as_on_the_cpu(tmp_path, name) -> None:
+    (write_hybrid if name in HYBRIDS else write_folder)(tmp_path / name, name)
     store = Store(tmp_path / "store")
-    assert_like_the_cpu(opened(import_file(store, write_folder(tmp_path / name, name), "m"), store))
+    model, exact = (
+        opened(import_file(store, tmp_path / name, f"m{each.bits}", precision=each), store)
+        for each in (Precision(bits=8), Precision(bits=32, trunk_bits=32))
+    )
+    truth, on_cpu = logits(exact, 12), logits(model, 12)
+    with closing(model.gpu):
+        model.use_gpu("on")
+        errors = error(logits(model, 12), truth), error(on_cpu, truth)
+    assert errors[0] < 1.5 * errors[1]
+    assert model.runner.gpu.calls == 3 * model.manifest.shape.layers + 1
 
 
 @pytest.mark.slow
@@ -263,7 +275,8 @@ def test_a_decoded_layer_takes_few_dispatches_and_copies_no_weights(moe) -> None
     words = "bench moe --gpu --json --prompt-tokens 2 --gen-tokens 2 --repeats 1 --threads 1"
     command = [sys.executable, "-m", "coeld", *words.split(), "--store", str(moe[1].root)]
     with patch.dict("os.environ", COELD_GPU_LOG_LEVEL="1"):
-        done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr[-1000:]
     decode = json.loads(done.stdout)["decode"]
     assert decode["cpu_tokens_per_s"] > decode["gpu_tokens_per_s"] > 0
     layer = decode["per_layer"]

@@ -7,6 +7,7 @@ import select
 import socket
 import subprocess
 import sys
+import threading
 from math import prod
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ from coeld.engine.gpu.messages import MESSAGE_BYTES_MAX, SHARED_BYTES, Array, Dr
 DEADLINE_S: Final = 30.0
 """For one reply. The first run of a graph compiles its shaders."""
 EXIT_S: Final = 0.3
-"""A killed process that is stuck in a driver may take longer; it is not waited for."""
+"""A killed process that is stuck in a driver may take longer; a thread then waits for it."""
 
 
 class Client:
@@ -106,6 +107,8 @@ class Client:
 
     def _kill(self) -> int | None:
         self.process.kill()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self.process.wait(EXIT_S)
-        return self.process.returncode
+        try:
+            return self.process.wait(EXIT_S)
+        except subprocess.TimeoutExpired:
+            threading.Thread(target=self.process.wait, name="gpu.reaper", daemon=True).start()
+            return None

@@ -121,5 +121,8 @@ def _swiglu(graph: _Builder, pairs: str, width: int, activation: Activation) -> 
         up = graph.add("Clip", up, graph.constant(-limit), graph.constant(limit))
     if activation.beta:
         up = graph.add("Add", up, graph.constant(activation.beta))
-    gate = graph.add("QuickGelu", gate, alpha=float(activation.alpha))
+    if activation.cubic:  # the calibration would notice other constants than GELU's
+        gate = graph.add("Gelu", gate, approximate="tanh")
+    else:
+        gate = graph.add("QuickGelu", gate, alpha=float(activation.alpha))
     return graph.reshape(graph.add("Mul", gate, up), -1, width)

@@ -70,14 +70,6 @@ static void project_tile(void *data, size_t task)
     }
 }
 
-static GpuLinear gpu_job(const Attention *job, const MatrixRows *matrices, int64_t count, const float *x, float *y)
-{
-    GpuLinear linear = {job->shards - job->pass->shards, 0, matrices, count, job->count, 0, job->rows, x, y};
-    for (int64_t i = 0; i < job->count; i++)
-        linear.shard_mask |= 1 << job->which[i];
-    return linear;
-}
-
 static int project_on_gpu(const Attention *job)
 {
     MatrixRows matrices[3 * SHARDS_MAX];
@@ -86,15 +78,14 @@ static int project_on_gpu(const Attention *job)
         const Projection from = projection(job->shape, &job->shards[job->which[at / job->width]], at % job->width);
         matrices[count] = (MatrixRows){*from.matrix, 0, from.rows, job->x.k};
     }
-    return coeld_gpu_linear(job->team, job->pass, gpu_job(job, matrices, count, job->input, job->qkv));
+    const OwnShards own = {job->shards, job->which, job->count};
+    return coeld_gpu_input(job->team, job->pass, own, matrices, count, job->input, job->rows, job->qkv);
 }
 
 static int output_on_gpu(Attention *job)
 {
-    MatrixRows matrices[SHARDS_MAX];
-    for (int64_t i = 0; i < job->count; i++)
-        matrices[i] = (MatrixRows){job->shards[job->which[i]].last, 0, job->x.k, job->q_width};
-    job->on_gpu = coeld_gpu_summed(job->team, job->pass, gpu_job(job, matrices, job->count, job->y, NULL));
+    const OwnShards own = {job->shards, job->which, job->count};
+    job->on_gpu = coeld_gpu_output(job->team, job->pass, own, job->x.k, job->q_width, job->y, job->rows);
     return job->on_gpu.count > 0;
 }
 

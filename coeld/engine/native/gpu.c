@@ -34,12 +34,32 @@ int coeld_gpu_linear(const Team *team, const Pass *pass, GpuLinear job)
     return count_call(pass->gpu, job.done);
 }
 
-Term coeld_gpu_summed(const Team *team, const Pass *pass, GpuLinear job)
+static int shards_linear(const Team *team, const Pass *pass, OwnShards shards, GpuLinear job)
 {
-    const int64_t n = job.matrices->n;
-    job.summed = 1;
-    job.y = takes_linear(pass, job.rows) ? malloc((size_t)(job.rows * n) * sizeof *job.y) : NULL;
-    return term_of(job.y, job.rows, n, job.y != NULL && coeld_gpu_linear(team, pass, job));
+    job.table_row = shards.layer - pass->shards, job.shards = shards.count;
+    for (int64_t i = 0; i < shards.count; i++)
+        job.shard_mask |= 1 << shards.which[i];
+    return coeld_gpu_linear(team, pass, job);
+}
+
+int coeld_gpu_input(const Team *team, const Pass *pass, OwnShards shards, const MatrixRows *matrices, int64_t count,
+                    const float *x, int64_t rows, float *y)
+{
+    const GpuLinear job = {.matrices = matrices, .count = count, .rows = rows, .x = x, .y = y};
+    return shards_linear(team, pass, shards, job);
+}
+
+Term coeld_gpu_output(const Team *team, const Pass *pass, OwnShards shards, int64_t n, int64_t k, const float *x,
+                      int64_t rows)
+{
+    if (!takes_linear(pass, rows))
+        return (Term){0};
+    MatrixRows matrices[SHARDS_MAX];
+    for (int64_t i = 0; i < shards.count; i++)
+        matrices[i] = (MatrixRows){shards.layer[shards.which[i]].last, 0, n, k};
+    float *y = malloc((size_t)(rows * n) * sizeof *y);
+    const GpuLinear job = {.matrices = matrices, .count = shards.count, .summed = 1, .rows = rows, .x = x, .y = y};
+    return term_of(y, rows, n, y != NULL && shards_linear(team, pass, shards, job));
 }
 
 Term coeld_gpu_experts(const Team *team, const ExpertShape *shape, const Part *parts, const Stream *stream,

@@ -12,7 +12,7 @@ typedef struct {
     int64_t first, n, k;
 } MatrixRows;
 
-/* x times the matrices of some attention shards, or times the head.
+/* x times the matrices of some shards, or times the head.
  *
  * Not `summed`: x (rows, k) gives y (shards, rows, n), where n counts the rows of all matrices of one shard.
  * `summed`: each shard has one matrix and its own x (shards, rows, k), and y (rows, n) is the sum of the products. */
@@ -52,8 +52,21 @@ typedef struct Gpu {
 /* Whether the GPU has computed y. */
 int coeld_gpu_linear(const Team *team, const Pass *pass, GpuLinear job);
 
-/* The same for `summed` products, as a term without a matrix. Its count is 0 if the GPU has not computed it. */
-Term coeld_gpu_summed(const Team *team, const Pass *pass, GpuLinear job);
+/* Those of a layer's shards that this device computes. */
+typedef struct {
+    const Part *layer;
+    const int64_t *which;
+    int64_t count;
+} OwnShards;
+
+/* The same for their input projections, which are these `matrices`. */
+int coeld_gpu_input(const Team *team, const Pass *pass, OwnShards shards, const MatrixRows *matrices, int64_t count,
+                    const float *x, int64_t rows, float *y);
+
+/* The sum of their output projections (n, k), as a term without a matrix. Its count is 0 if the GPU has not
+ * computed it. */
+Term coeld_gpu_output(const Team *team, const Pass *pass, OwnShards shards, int64_t n, int64_t k, const float *x,
+                      int64_t rows);
 
 /* Such a term for the experts that the GPU takes. All parts whose `asking` is not 0 must be in memory. */
 Term coeld_gpu_experts(const Team *team, const ExpertShape *shape, const Part *parts, const Stream *stream,

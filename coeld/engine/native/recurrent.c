@@ -1,5 +1,6 @@
 /* A recurrent layer for a batch: projections, checkpoints, replay of saved inputs, and tasks for threads. */
 #include "recurrent.h"
+#include "gpu.h"
 #include "step.h"
 
 /* Some shards of one layer, for some segments. */
@@ -14,6 +15,8 @@ typedef struct {
     Rows x;
     int replay;                   /* no outputs are wanted */
     float *projected, *rates, *y; /* (count, rows, width + gate_width), (rows, 2 * heads), (count, rows, inner) */
+    const float *input;           /* `x` before rounding; NULL in a replay */
+    Term on_gpu;                  /* the output projection, if the GPU has computed it */
 } Job;
 
 static int64_t shard_values(const Recurrent *mixer) { return mixer->units * mixer->unit_values; }
@@ -47,6 +50,23 @@ static void project_tile(void *data, size_t task)
                    first - gates * mixer->width, n, job->projected + shard * job->rows * stride_of(job) + first,
                    stride_of(job));
     }
+}
+
+static int project_on_gpu(const Job *job)
+{
+    const int64_t widths[2] = {job->mixer->width, job->mixer->gate_width}, each = 1 + (widths[1] > 0);
+    MatrixRows matrices[2 * SHARDS_MAX];
+    for (int64_t i = 0; i < job->count * each; i++)
+        matrices[i] = (MatrixRows){job->shards[job->which[i / each]].first[i % each], 0, widths[i % each], job->x.k};
+    const OwnShards own = {job->shards, job->which, job->count};
+    return coeld_gpu_input(job->team, job->pass, own, matrices, job->count * each, job->input, job->rows, job->projected);
+}
+
+static int output_on_gpu(Job *job)
+{
+    const OwnShards own = {job->shards, job->which, job->count};
+    job->on_gpu = coeld_gpu_output(job->team, job->pass, own, job->x.k, job->mixer->inner, job->y, job->rows);
+    return job->on_gpu.count > 0;
 }
 
 static int64_t committed(const Segment *segment) { return segment->position + segment->count - segment->draft; }
@@ -102,7 +122,8 @@ static int advance_all(Job *job)
     if (job->projected == NULL)
         return 0;
     job->y = job->projected + all * stride_of(job), job->rates = job->projected + values;
-    job->team->share(job->team, project_tile, (size_t)rate_tasks(job) + tiles(job->count * outputs_of(job)), job);
+    const size_t left = job->input != NULL && project_on_gpu(job) ? 0 : tiles(job->count * outputs_of(job));
+    job->team->share(job->team, project_tile, (size_t)rate_tasks(job) + left, job);
     job->team->share(job->team, advance_unit, (size_t)(job->segment_count * job->count * mixer->units), job);
     for (int64_t i = 0; i < job->count * job->segment_count; i++)
         mark_advanced(job, &job->segments[i / job->count], job->which[i % job->count]);
@@ -165,7 +186,8 @@ static int mix(Job *job, Rows *mixed)
             return 0;
     const Matrix *last = &job->shards[job->which[0]].last;
     const int done = advance_all(job) &&
-                     rows_of(job->team, mixed, last, job->mixer->inner, job->y, job->count * job->rows);
+                     (output_on_gpu(job) ||
+                      rows_of(job->team, mixed, last, job->mixer->inner, job->y, job->count * job->rows));
     free(job->projected);
     return done;
 }
@@ -174,7 +196,8 @@ int coeld_recurrent(const Team *team, const Recurrent *mixer, const Part *shards
 {
     const Pass *pass = stream->pass;
     const int64_t rows = stream->rows, weights = (mixer->width + mixer->gate_width + mixer->inner) * stream->hidden;
-    Job job = {team, mixer, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count, .rows = rows};
+    Job job = {team, mixer, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
+               .rows = rows, .input = stream->x};
     if (!rows_of(team, &job.x, &mixer->place.form, stream->hidden, stream->x, rows))
         return 0;
     uint64_t working;
@@ -184,10 +207,12 @@ int coeld_recurrent(const Team *team, const Recurrent *mixer, const Part *shards
         save_wanted(&job, &job.segments[i], row);
     Rows mixed = {0};
     int done = job.count == 0 || mix(&job, &mixed);
-    Term terms[SHARDS_MAX];
-    for (int64_t i = 0; done && i < job.count; i++)
+    const int offloaded = job.on_gpu.count > 0;
+    Term terms[SHARDS_MAX] = {job.on_gpu};
+    for (int64_t i = 0; done && !offloaded && i < job.count; i++)
         terms[i] = (Term){&shards[job.which[i]].last, rows_from(&mixed, i * rows), rows, NULL, NULL};
-    done = done && coeld_add_terms(team, stream, terms, job.count, working, NULL);
+    done = done && coeld_add_terms(team, stream, terms, offloaded ? 1 : job.count, working, NULL);
+    rows_free(&job.on_gpu.inner);
     rows_free(&mixed);
     rows_free(&job.x);
     return done;
