@@ -1,10 +1,13 @@
 """`coeld model`: add, list and remove the models of this device."""
 
 import argparse
+import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from coeld.common.errors import CoeldError
 from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import remove_unfinished, unfinished
@@ -12,6 +15,7 @@ from coeld.common.store.store import Store, name_after, size_text
 from coeld.importing.sources import resolve
 from coeld.ui import precision_command
 from coeld.ui.arguments import store_of, store_option
+from coeld.ui.client import POLL_S, daemon_status, socket_of
 from coeld.ui.install import install
 
 SOURCES: Final = (
@@ -47,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove.add_argument(
         "--unfinished", action="store_true", help="only what an interrupted `add` has left"
     )
-    remove.set_defaults(run=_remove)
+    remove.set_defaults(run=_remove, socket=None)
 
 
 def _add(args: argparse.Namespace) -> int:
@@ -106,6 +110,19 @@ def _remove(args: argparse.Namespace) -> int:
         print(f"removed the unfinished import of {args.name} ({size_text(remains[args.name])})")
         if args.unfinished or not installed:
             return 0
+    if _is_answering(args, store):
+        print(f"waiting for the answers of {args.name} to end", file=sys.stderr, flush=True)
+        while _is_answering(args, store):
+            time.sleep(POLL_S)
     kept.remove(args.name)
     print(f"removed {args.name} from {store.root}")
     return 0
+
+
+def _is_answering(args: argparse.Namespace, store: Store) -> bool:
+    """Whether this store's daemon runs requests for the model, which may read it from disk."""
+    with suppress(CoeldError):
+        status = daemon_status(socket_of(args))
+        if status and Path(status["agent"]["store_dir"]).resolve() == store.root.resolve():
+            return any(m["name"] == args.name and m["running"] for m in status.get("models", ()))
+    return False

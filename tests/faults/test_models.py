@@ -1,6 +1,8 @@
 """Two real daemons serve whatever either of them has installed."""
 
 import json
+import subprocess
+import sys
 import threading
 import time
 from collections import Counter
@@ -176,3 +178,17 @@ def test_a_request_waits_with_signs_of_life_until_a_model_is_idle(tmp_path: Path
         assert [name for name, state in states(device.status()).items() if state == "closed"] == [
             "m0"
         ]
+
+
+@pytest.mark.slow
+def test_coeld_model_rm_waits_for_answers(tmp_path: Path) -> None:
+    install(tmp_path / "store")
+    device, store = Device(tmp_path / "one", tmp_path / "store"), Store(tmp_path / "store")
+    command = sys.executable, "-m", "coeld", "model", "rm", "tiny", "--config", device.config
+    with running(device), ExitStack() as stack:
+        device.wait(serving)
+        with streaming(device, "/v1/completions", {"prompt": "silent", "stream": True}):
+            removal = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE))
+            assert b"waiting for the answers" in removal.stderr.readline()
+            assert store.names() == ["tiny"]
+        assert (removal.wait(20), store.names()) == (0, [])
