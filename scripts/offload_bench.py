@@ -42,6 +42,8 @@ ENTER = 'for g in $0; do echo 0 > "$g/cgroup.procs"; done && exec "$@"'
 SMALL_BYTES, LARGE_BYTES = 700_000_000, (7_000_000_000, 3_000_000_000)
 SHARES, DISKS_MB_PER_S = (0.2, 0.35, 0.5, 0.75), (800, 400, 80)
 THREADS, ROUNDS = 2, 3
+VARIED = {"temperature": 2, "seed": 1}
+"""Greedy text of random weights is one token again and again, which never misses the pool."""
 BLKIO = Path("/sys/fs/cgroup/blkio")
 
 
@@ -117,6 +119,7 @@ def llama_cpp(gguf: Path | None, memory_bytes: int, prompt: int, tokens: int) ->
         return []
     forget([gguf])
     limits, sizes = Limits(memory_bytes), f"-t {THREADS} -r 1 -p {prompt} -n {tokens} -o json"
+    sizes += " --repack 0"  # a repacked copy would not be a mapped file
     try:
         words = limits.command(os.environ["LLAMA_BENCH"], "-m", gguf, "--no-warmup", *sizes.split())
         done = subprocess.run(words, capture_output=True, check=False)
@@ -243,13 +246,13 @@ def large(arguments: argparse.Namespace) -> None:
     for size in LARGE_BYTES:
         with daemon(arguments.model, size) as device:
             chat(device, text[:200], 8, model=arguments.model)
-            answer = chat(device, text[200:700], 32, model=arguments.model)
+            answer = chat(device, text[200:700], 48, model=arguments.model, **VARIED)
             offload, usage = device.traffic(), answer.usage
         figure = (
             f"prefill of {usage['prompt_tokens']} tokens "
             f"{prefill_speed(answer):.1f}, decode {answer.tokens_per_s:.1f} "
             f"tok/s; {offload['in_memory_bytes'] / offload['expert_bytes']:.0%} in memory, "
-            f"{offload['hit_rate']:.0%} hits"
+            f"{offload['hit_rate']:.0%} hits, {offload['token_read_bytes'] / 1e6:.0f} MB per token"
         )
         row(f"{arguments.model} in {size / 1e9:g} GB", figure)
         if peer := llama_cpp(arguments.gguf, size, usage["prompt_tokens"], 16):

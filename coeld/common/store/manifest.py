@@ -200,7 +200,7 @@ class Manifest(Record, frozen=True, dict=True):
         """Of keys and values of all layers."""
         return sum(cached_values(layer.mixer) for layer in self.layers) * self.kv_bits // 8
 
-    @property
+    @cached_property
     def state_bytes(self) -> int:
         """Of one sequence in all recurrent layers."""
         return sum(map(state_bytes, self.shape.mixers))

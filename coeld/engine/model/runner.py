@@ -149,10 +149,10 @@ class Runner:
         """Know the angles of rotary position embedding (Su et al., 2021) for so many tokens: their
         cos and sin (context, frequencies) are in memory as far as there were requests."""
         with self._turning:
-            ropes, first = self.shape.ropes, self._turned
             assert tokens <= self.positions
-            if tokens <= first:
+            if tokens <= (first := self._turned):
                 return
+            ropes = self.shape.ropes
             stop = min(-(-tokens // TURNED) * TURNED, self.positions)
             angles = [np.outer(np.arange(first, stop), r.inverse_frequencies) for r in ropes]
             for turns, function in zip(self._turns, (np.cos, np.sin), strict=True):
