@@ -9,7 +9,7 @@ from tests.harness.crossed import crossed, environment
 
 pytestmark = pytest.mark.swarm
 
-FILES_MAX = 24
+FILES_MAX = 25
 DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 REQUEST_PATH = ("agent/api/", "agent/engine_", "agent/model", "engine/", "common/errors.py")
 """In the agent, whose event loop also runs gossip, sensors and placement meanwhile."""

@@ -58,11 +58,11 @@ class Offloader:
         """For all weights of the model on this device; 0: never offload."""
         self.on_lost: Callable[[Sequence[Lot], str], None] = lambda _lots, _why: None
         """Told of lots that were dropped because they could not be read."""
+        self.trouble = ""
+        """Why that last happened, until they are loaded again."""
         self.measure: Callable[[], None] = lambda: None
         """Measures the memory, and calls `limit`."""
         self._measured_s = float("-inf")
-        self.trouble = ""
-        """Why that last happened, until they are loaded again."""
         self.offloading = False
         """Whether the experts exceed the memory."""
         self.total, self.per_token = Traffic(), Traffic()
@@ -246,10 +246,10 @@ class Offloader:
             return
         step = min(self._room() // HANDOVER_STEPS, self._bytes_to_offload())
         lots = self._first(resident, max(held.resident_bytes - self._room(), step))
-        for lot in lots:
+        for lot in held.resident.keys() & lots:  # the loader may have dropped some
             if buffers := self.pool.reserve(lot, range(self._manifest.shape.stripes), force=False):
                 for stripe, buffer in buffers.items():
-                    self._layouts.of(lot)[stripe].fill(buffer, held.weights[lot][0])
+                    self._layouts.of(lot)[stripe].fill(buffer, held.resident[lot])
                 self.pool.put(lot, buffers, used=False)
         experts.offload(lots)
 
