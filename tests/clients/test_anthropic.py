@@ -49,7 +49,7 @@ def test_structured_output_is_parsed(client: Any) -> None:
 
 
 def test_the_model_is_listed(client: Any) -> None:
-    (model,) = client.models.list()
+    model, *_others = client.models.list()  # the default comes first
     assert (model.id, model.type, model.display_name) == (MODEL, "model", MODEL)
 
 

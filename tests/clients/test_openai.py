@@ -103,7 +103,7 @@ def test_a_client_that_cancels_or_times_out_leaves_the_device_free(client: Any) 
 
 
 def test_a_model_that_is_not_there_is_named_with_those_that_are(client: Any) -> None:
-    assert [model.id for model in client.models.list()] == [MODEL]
+    assert next(model.id for model in client.models.list()) == MODEL  # the default comes first
     assert client.models.retrieve(MODEL).id == MODEL
     with pytest.raises(openai.NotFoundError, match=MODEL):
         client.chat.completions.create(model="gpt-5", messages=HELLO)
