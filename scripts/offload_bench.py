@@ -41,7 +41,7 @@ from tests.netlab import cgroups
 ENTER = 'for g in $0; do echo 0 > "$g/cgroup.procs"; done && exec "$@"'
 SMALL_BYTES, LARGE_BYTES = 700_000_000, (7_000_000_000, 3_000_000_000)
 SHARES, DISKS_MB_PER_S = (0.2, 0.35, 0.5, 0.75), (800, 400, 80)
-THREADS, ROUNDS = 2, 3
+THREADS, ROUNDS, PEER_S_MAX = 2, 3, 200
 VARIED = {"temperature": 2, "seed": 1}
 """Greedy text of random weights is one token again and again, which never misses the pool."""
 BLKIO = Path("/sys/fs/cgroup/blkio")
@@ -114,7 +114,8 @@ def daemon(model: str, memory_bytes: int = 0, budget_mb: int = 0) -> Iterator[De
 
 
 def llama_cpp(gguf: Path | None, memory_bytes: int, prompt: int, tokens: int) -> list[float]:
-    """Prefill and decode speed; empty without the program or the file."""
+    """Prefill and decode speed; empty without the program or the file, zeros if it is killed or
+    takes too long."""
     if gguf is None or "LLAMA_BENCH" not in os.environ:
         return []
     forget([gguf])
@@ -122,7 +123,9 @@ def llama_cpp(gguf: Path | None, memory_bytes: int, prompt: int, tokens: int) ->
     sizes += " --repack 0"  # a repacked copy would not be a mapped file
     try:
         words = limits.command(os.environ["LLAMA_BENCH"], "-m", gguf, "--no-warmup", *sizes.split())
-        done = subprocess.run(words, capture_output=True, check=False)
+        done = subprocess.run(words, capture_output=True, check=False, timeout=PEER_S_MAX)
+    except subprocess.TimeoutExpired:
+        return [0, 0]
     finally:
         limits.close()
     return [each["avg_ts"] for each in json.loads(done.stdout)] if not done.returncode else [0, 0]
@@ -245,8 +248,8 @@ def large(arguments: argparse.Namespace) -> None:
     text = demo.ROOT.joinpath("tests/golden/text.txt").read_text()
     for size in LARGE_BYTES:
         with daemon(arguments.model, size) as device:
-            chat(device, text[:200], 8, model=arguments.model)
-            answer = chat(device, text[200:700], 48, model=arguments.model, **VARIED)
+            chat(device, text[:200], 4, model=arguments.model)
+            answer = chat(device, text[200:400], 32, model=arguments.model, **VARIED)
             offload, usage = device.traffic(), answer.usage
         figure = (
             f"prefill of {usage['prompt_tokens']} tokens "
@@ -255,7 +258,7 @@ def large(arguments: argparse.Namespace) -> None:
             f"{offload['hit_rate']:.0%} hits, {offload['token_read_bytes'] / 1e6:.0f} MB per token"
         )
         row(f"{arguments.model} in {size / 1e9:g} GB", figure)
-        if peer := llama_cpp(arguments.gguf, size, usage["prompt_tokens"], 16):
+        if peer := llama_cpp(arguments.gguf, size, usage["prompt_tokens"], 8):
             row("llama.cpp in the same", f"prefill {peer[0]:.1f}, decode {peer[1]:.2f} tok/s")
 
 

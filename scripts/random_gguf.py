@@ -19,6 +19,8 @@ from tokenizers.pre_tokenizers import ByteLevel
 LAYERS, HIDDEN, HEADS, KV_HEADS, HEAD_DIM = 48, 2048, 32, 4, 128
 EXPERTS, TOP_K, EXPERT_WIDTH, VOCAB, CONTEXT = 128, 8, 768, 151_936, 40_960
 DEVIATION = 0.02
+EMBEDDING_GAIN = 1024
+"""Otherwise all tokens end up with the same hidden state, and choose the same few experts."""
 SPECIAL = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 EOS = VOCAB - 1
 TEMPLATE = (
@@ -61,7 +63,7 @@ def weights_bytes(layers: int) -> int:
     return sum(tensor_bytes(kind, shape) for _, kind, shape in tensors(layers))
 
 
-def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape) -> np.ndarray:
+def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape, gain: int = 1) -> np.ndarray:
     if len(shape) == 1:
         return np.ones(shape, np.float32)
     if kind == Type.F32:
@@ -71,7 +73,7 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape) -> np.ndar
     column, deviation = SCALES[kind]
     scales = raw.view(np.uint16).reshape(-1, gguf.GGML_QUANT_SIZES[kind][1] // 2)[:, column]
     scales &= 0x801F  # a random sign keeps the mean at zero; the low bits vary the magnitude
-    scales |= np.float16(DEVIATION / deviation).view(np.uint16) & 0x7FE0
+    scales |= np.float16(gain * DEVIATION / deviation).view(np.uint16) & 0x7FE0
     return raw.view(np.uint8)
 
 
@@ -118,6 +120,7 @@ def write(path: Path, layers: int = LAYERS) -> None:
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()
-    for _, kind, shape in tensors(layers):
-        writer.write_tensor_data(random_tensor(rng, kind, shape))
+    for name, kind, shape in tensors(layers):
+        gain = EMBEDDING_GAIN if name == "token_embd" else 1
+        writer.write_tensor_data(random_tensor(rng, kind, shape, gain))
     writer.close()
