@@ -304,6 +304,13 @@ def lots_served(device: Device) -> int:
     return sum(member["serving"] for member in node["members"] if member["node"] == node["me"])
 
 
+def evict(paths: list[Path]) -> None:
+    """Drop these files from the page cache."""
+    for path in paths:
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def free_ports(count: int) -> list[int]:
     """None that the system gives to outgoing connections: one could take it before its device."""
     ports: list[int] = []

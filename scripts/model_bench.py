@@ -6,7 +6,6 @@ idle model with answers without it.
 """
 
 import argparse
-import os
 import sys
 import tempfile
 import time
@@ -15,6 +14,8 @@ from statistics import median
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+import demo
 
 from coeld.common.host.cgroups import usable_cores
 from coeld.common.store.store import Store, default_store
@@ -34,12 +35,6 @@ def complete(device: Device, model: str, tokens: int) -> dict[str, Any]:
     return dict(answer["usage"]["x_coeld"])
 
 
-def evict(paths: list[Path]) -> None:
-    for path in paths:
-        with path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
 def read_s(paths: list[Path]) -> float:
     started_s, piece = time.monotonic(), bytearray(PIECE_BYTES)
     for path in paths:
@@ -55,9 +50,9 @@ def switching(device: Device, store: Store, rounds: int) -> None:
     for _ in range(rounds):
         complete(device, SMALL, 1)
         assert states(device.wait(bool))[GRANITE] == "closed"
-        evict(paths)
+        demo.evict(paths)
         reads.append(read_s(paths))
-        evict(paths)
+        demo.evict(paths)
         started_s = time.monotonic()
         complete(device, GRANITE, 1)
         switches.append(time.monotonic() - started_s)

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -84,13 +84,6 @@ class Device(demo.Device):
         return self.status()["engine"]["stats"]["offload"]
 
 
-def forget(paths: Iterable[Path]) -> None:
-    """Drop these files from the page cache."""
-    for path in paths:
-        with path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
 def blobs(model: str) -> list[Path]:
     store = Store(default_store())
     return [store.blob_path(ref) for ref in store.manifest(model).blobs()]
@@ -99,7 +92,7 @@ def blobs(model: str) -> list[Path]:
 @contextmanager
 def daemon(model: str, memory_bytes: int = 0, budget_mb: int = 0) -> Iterator[Device]:
     """With default settings, once it has filled its memory."""
-    forget(blobs(model))
+    demo.evict(blobs(model))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         device, (port,) = Device(1, Path(name), model=model), demo.free_ports(1)
         device.limits = Limits(memory_bytes)
@@ -118,7 +111,7 @@ def llama_cpp(gguf: Path | None, memory_bytes: int, prompt: int, tokens: int) ->
     takes too long."""
     if gguf is None or "LLAMA_BENCH" not in os.environ:
         return []
-    forget([gguf])
+    demo.evict([gguf])
     limits, sizes = Limits(memory_bytes), f"-t {THREADS} -r 1 -p {prompt} -n {tokens} -o json"
     sizes += " --repack 0"  # a repacked copy would not be a mapped file
     try:

@@ -19,7 +19,7 @@ import msgspec
 from coeld.common.errors import BadChecksum, BadModelFile, BadRequest, ModelError, UnknownModel
 from coeld.common.store.checksums import is_sound, keep_crc32
 from coeld.common.store.shape import BlobRef, Count, Record
-from coeld.common.store.store import NAME_PATTERN, Store, check_name
+from coeld.common.store.store import NAME_PATTERN, Store, check_name, flush_directory
 
 MANIFEST: Final = "manifest.json"
 MANIFEST_BYTES_MAX: Final = 1 << 20
@@ -134,9 +134,9 @@ class Encoders:
         folder.mkdir(parents=True, exist_ok=True)
         for ref in manifest.files():
             self._staged(ref).replace(self.path(manifest, ref))
-        _sync(folder)
+        flush_directory(folder)
         self._staged(written).replace(folder / MANIFEST)
-        _sync(folder)
+        flush_directory(folder)
         current = {folder / MANIFEST, *(self.path(manifest, ref) for ref in manifest.files())}
         for path in set(folder.iterdir()) - current:
             path.unlink()
@@ -172,11 +172,3 @@ def not_for_chat(name: str) -> BadRequest:
 
 def _repair(name: str) -> str:
     return f"Remove the model and add it again: coeld model rm {name}"
-
-
-def _sync(folder: Path) -> None:
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

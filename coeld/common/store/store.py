@@ -384,13 +384,13 @@ class Store:
         damaged."""
         path = self._models / f"{check_name(manifest.name)}.json"
         with self.lock():
-            _flush_directory(self._blobs)
+            flush_directory(self._blobs)
             if path.exists() and (before := self.manifest(manifest.name)).hash != manifest.hash:
                 assert before.release < manifest.release, "an older one would replace a newer one"
                 kept = self._models / f"{manifest.name}@{before.hash}.json"
                 self._write(kept, [before.to_json().encode()], 0o644)
             self._write(path, [manifest.to_json().encode()], 0o644)
-            _flush_directory(self._models)
+            flush_directory(self._models)
 
     def remove(self, name: str) -> None:
         """Remove a model, and the blobs that no other model uses. Raises UnknownModel.
@@ -419,7 +419,7 @@ class Store:
         """Remove these manifests, and of the blobs those that no other names. Raises ModelError."""
         for path in manifests:
             path.unlink(missing_ok=True)
-        _flush_directory(self._models)
+        flush_directory(self._models)
         try:
             unused = self.unused_blobs()
         except BadModelFile as exc:
@@ -489,7 +489,7 @@ def _discard(path: Path) -> None:
         path.unlink()
 
 
-def _flush_directory(path: Path) -> None:
+def flush_directory(path: Path) -> None:
     """So that a rename or removal survives a power cut."""
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -10,23 +10,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.native import library
-from coeld.engine.native.structs import MATRIX_FIELDS
+from coeld.engine.native.structs import MATRIX_FIELDS, int64_fields
 
 ROWS_FIELDS: Final = MATRIX_FIELDS + 3
 """Of a MatrixRows."""
 CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int64)
 
 
-def _numbers(names: str) -> list[tuple[str, Any]]:
-    return [(name, ctypes.c_int64) for name in names.split()]
-
-
 class GpuLinear(ctypes.Structure):
-    _fields_ = _numbers("table_row shard_mask matrices count shards summed rows x y team done")
+    _fields_ = int64_fields("table_row shard_mask matrices count shards summed rows x y team done")
 
 
 class GpuExperts(ctypes.Structure):
-    _fields_ = _numbers(
+    _fields_ = int64_fields(
         "table_row parts asking count width shared shared_width routed gates shared_gates "
         "rows hidden x y team done"
     )

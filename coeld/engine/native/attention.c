@@ -352,6 +352,17 @@ int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *s
     return count;
 }
 
+int coeld_add_shards(const Team *team, const Stream *stream, const Part *shards, const int64_t *which, int64_t count,
+                     uint64_t working, const Rows *inner, const Term *on_gpu)
+{
+    if (on_gpu->count > 0)
+        return coeld_add_terms(team, stream, on_gpu, 1, working, NULL);
+    Term terms[SHARDS_MAX];
+    for (int64_t i = 0; i < count; i++)
+        terms[i] = (Term){&shards[which[i]].last, rows_from(inner, i * stream->rows), stream->rows, NULL, NULL};
+    return coeld_add_terms(team, stream, terms, count, working, NULL);
+}
+
 int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream)
 {
     const Pass *pass = stream->pass;
@@ -368,11 +379,7 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
     job.count = coeld_own_shards(stream, &shape->place, shards, weights, job.which, &working);
     Rows attended = {0};
     int done = job.count == 0 || attend(&job, &attended);
-    const int offloaded = job.on_gpu.count > 0;
-    Term terms[SHARDS_MAX] = {job.on_gpu};
-    for (int64_t i = 0; done && !offloaded && i < job.count; i++)
-        terms[i] = (Term){&shards[job.which[i]].last, rows_from(&attended, i * rows), rows, NULL, NULL};
-    done = done && coeld_add_terms(team, stream, terms, offloaded ? 1 : job.count, working, NULL);
+    done = done && coeld_add_shards(team, stream, shards, job.which, job.count, working, &attended, &job.on_gpu);
     rows_free(&job.on_gpu.inner);
     rows_free(&attended);
     rows_free(&job.x);

@@ -43,4 +43,8 @@ static inline void save_inputs(const Pass *pass, const Place *place, const Segme
 int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t weights, int64_t *which,
                          uint64_t *working);
 
+/* Add those shards' output projections of `inner` to the stream, or `on_gpu` if the GPU has computed them. */
+int coeld_add_shards(const Team *team, const Stream *stream, const Part *shards, const int64_t *which, int64_t count,
+                     uint64_t working, const Rows *inner, const Term *on_gpu);
+
 #endif

@@ -207,11 +207,7 @@ int coeld_recurrent(const Team *team, const Recurrent *mixer, const Part *shards
         save_wanted(&job, &job.segments[i], row);
     Rows mixed = {0};
     int done = job.count == 0 || mix(&job, &mixed);
-    const int offloaded = job.on_gpu.count > 0;
-    Term terms[SHARDS_MAX] = {job.on_gpu};
-    for (int64_t i = 0; done && !offloaded && i < job.count; i++)
-        terms[i] = (Term){&shards[job.which[i]].last, rows_from(&mixed, i * rows), rows, NULL, NULL};
-    done = done && coeld_add_terms(team, stream, terms, offloaded ? 1 : job.count, working, NULL);
+    done = done && coeld_add_shards(team, stream, shards, job.which, job.count, working, &mixed, &job.on_gpu);
     rows_free(&job.on_gpu.inner);
     rows_free(&mixed);
     rows_free(&job.x);

@@ -17,7 +17,7 @@ SILENT: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
 NEXT_WAVE: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
 
 
-def _numbers(names: str) -> list[tuple[str, Any]]:
+def int64_fields(names: str) -> list[tuple[str, Any]]:
     """Fields that are int64, or addresses."""
     return [(name, c_int64) for name in names.split()]
 
@@ -53,13 +53,13 @@ class Loss(Structure):
 
 
 class Pager(Structure):
-    _fields_ = ("next", NEXT_WAVE), *_numbers("asking wave parts")
+    _fields_ = ("next", NEXT_WAVE), *int64_fields("asking wave parts")
 
 
 class Pass(Structure):
     _fields_ = (
-        *_numbers("experts shards group pager gpu cosine sine segments segment_count"),
-        *_numbers("first_logit logits"),
+        *int64_fields("experts shards group pager gpu cosine sine segments segment_count"),
+        *int64_fields("first_logit logits"),
         ("page", c_int64 * 5),
         ("pruning", Loss),
         ("fusion", Loss),
@@ -71,17 +71,17 @@ class Pass(Structure):
 class Gpu(Structure):
     """As in gpu.h. All zero until coeld.engine.gpu fills it in."""
 
-    _fields_ = _numbers("linear experts linear_rows_min experts_rows_min calls")
+    _fields_ = int64_fields("linear experts linear_rows_min experts_rows_min calls")
 
 
 class Member(Structure):
-    _fields_ = _numbers("wire work weights busy_us buffer have sent taken")
+    _fields_ = int64_fields("wire work weights busy_us buffer have sent taken")
 
 
 class Group(Structure):
     _fields_ = (
-        *_numbers("me count room exchange fault culprit since_us"),
-        *_numbers("sent_bytes received_bytes values"),
+        *int64_fields("me count room exchange fault culprit since_us"),
+        *int64_fields("sent_bytes received_bytes values"),
         ("silent", SILENT),
         ("members", Member * GROUP_MAX),
     )
