@@ -72,12 +72,14 @@ def run(arguments: argparse.Namespace) -> int:
         f"  reads   {speed.token_bytes / 1e6:.1f} MB a token: {speed.bandwidth_share:.0%} of the "
         f"{speed.memory_mb_per_s / 1000:.1f} GB/s that memory gives"
     )
+    weights_bytes = speed.weights_bytes
     if speed.offload:
+        weights_bytes -= speed.offload["expert_bytes"] - speed.offload["in_memory_bytes"]
         print(f"  disk    {offloading(speed.offload)}; random tokens may hit more often than text")
     print(f"  load    {speed.load_s:.2f} s")
     print(
         f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, of them "
-        f"{speed.weights_bytes / 1e6:.0f} MB weights and {speed.kv_bytes / 1e6:.0f} MB KV cache"
+        f"{weights_bytes / 1e6:.0f} MB weights and {speed.kv_bytes / 1e6:.0f} MB KV cache"
     )
     for part in speed.parts:
         print(f"          {part.name}: {part.blobs} x {part.bytes / part.blobs / 1e6:.2f} MB")

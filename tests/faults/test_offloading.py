@@ -1,7 +1,9 @@
 """Real daemons with less memory than their model, and what may happen to them."""
 
 import os
+import re
 import subprocess
+import sys
 import time
 from contextlib import closing
 
@@ -33,6 +35,17 @@ def offload(device: demo.Device) -> dict:
 def settled(devices: list[demo.Device]) -> list[demo.Device]:
     demo.wait_settled(devices, len(devices), time.monotonic())
     return devices
+
+
+def test_bench_counts_only_the_weights_in_memory_as_resident() -> None:
+    program = (
+        "import functools; from coeld.engine.bench import measure; from coeld.ui.cli import main;"
+        "measure._open = functools.partial(measure._open, budget_bytes=100_000_000); main()"
+    )
+    words = f"bench {REAL_MODEL} --prompt-tokens 8 --gen-tokens 4 --repeats 1 --threads 1".split()
+    said = subprocess.check_output([sys.executable, "-c", program, *words], text=True)
+    assert "MB of experts in memory" in said
+    assert 0 < int(re.search(r"of them (\d+) MB weights", said)[1]) <= 100
 
 
 def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None:
