@@ -45,13 +45,6 @@ typedef struct {
     int64_t busy_us;
 } Tag;
 
-/* A bit for each place that sends, and where it is added. */
-typedef struct {
-    uint64_t from;
-    double *sums;
-    int64_t count;
-} Exchange;
-
 static int64_t clock_us(void)
 {
     struct timespec now;
@@ -65,7 +58,7 @@ static void fail(Group *group, const Member *culprit, int fault)
     if (group->fault)
         return;
     group->fault = fault, group->culprit = culprit - group->members;
-    if (fault == WRONG && culprit->sent == group->members[group->me].have)
+    if (fault == WRONG && culprit->sent == culprit->until)
         wire_send(culprit->wire, &(struct iovec){&(Tag){0}, sizeof(Tag)}, 1);
 }
 
@@ -90,34 +83,33 @@ static void queue_piece(Group *group, int64_t first, int64_t count, int64_t byte
 /* Send what can be without waiting; whether more is left. */
 static int hand_out(Group *group, Member *other)
 {
-    const Member *me = &group->members[group->me];
-    if (other->wire < 0 || other->sent == me->have)
+    if (other->wire < 0 || other->sent == other->until)
         return 0;
-    const struct iovec rest = {me->buffer + other->sent, (size_t)(me->have - other->sent)};
+    const struct iovec rest = {group->members[group->me].buffer + other->sent, (size_t)(other->until - other->sent)};
     const int64_t some = wire_send(other->wire, &rest, 1);
     if (some < 0)
         fail(group, other, GONE);
     else
         other->sent += some, group->sent_bytes += some;
-    return other->sent < me->have;
+    return other->sent < other->until;
 }
 
-/* Use the piece that a device's buffer begins with, of `due` values that are still to come; 0: not yet. */
-static int use_piece(Group *group, Member *other, const Exchange *what, int64_t due)
+/* Use the piece that a device's buffer begins with; 0: not yet. */
+static int use_piece(Group *group, Member *other, double *sums)
 {
     Tag tag;
     if (other->have < (int64_t)sizeof tag)
         return 0;
     memcpy(&tag, other->buffer, sizeof tag);
     const char *bytes = other->buffer + sizeof tag;
-    const int64_t size = (int64_t)sizeof tag + tag.bytes;
+    const int64_t size = (int64_t)sizeof tag + tag.bytes, due = other->due - other->taken;
     if (tag.count == 0)
         fail(group, other, REJECTED);
     if (tag.exchange != (uint32_t)group->exchange || tag.first != other->taken || tag.count > due || size > group->room)
         fail(group, other, WRONG);
     if (group->fault || other->have < size)
         return 0;
-    if (!coeld_unpack(bytes, tag.bytes, what->sums + tag.first, tag.count))
+    if (!coeld_unpack(bytes, tag.bytes, sums + tag.first, tag.count))
         fail(group, other, WRONG);
     other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
     memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
@@ -125,11 +117,10 @@ static int use_piece(Group *group, Member *other, const Exchange *what, int64_t 
 }
 
 /* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. */
-static int take_in(Group *group, Member *other, const Exchange *what)
+static int take_in(Group *group, Member *other, double *sums)
 {
-    const int64_t count = what->count;
-    while (other->wire >= 0 && other->taken < count && !group->fault) {
-        if (use_piece(group, other, what, count - other->taken))
+    while (other->wire >= 0 && other->taken < other->due && !group->fault) {
+        if (use_piece(group, other, sums))
             continue;
         const size_t room = (size_t)(group->room - other->have);
         const int64_t some = wire_receive(other->wire, other->buffer + other->have, room);
@@ -144,14 +135,14 @@ static int take_in(Group *group, Member *other, const Exchange *what)
 
 /* Everything goes out and comes in at once: two devices that only sent a long prompt would wait for each
  * other. Returns one that is waited for, and in `polled` for what of each; NULL: nobody. */
-static Member *trade(Group *group, const Exchange *what, struct pollfd *polled)
+static Member *trade(Group *group, double *sums, struct pollfd *polled)
 {
     Member *awaited = NULL;
     for (int64_t i = 0; i < group->count; i++) {
         Member *other = &group->members[i];
         if (polled[i].revents) {
             const int out = hand_out(group, other);
-            const int in = what->from >> i & 1 && take_in(group, other, what);
+            const int in = take_in(group, other, sums);
             const short wanted = (short)(out * POLLOUT | in * POLLIN);
             polled[i] = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
         }
@@ -160,35 +151,56 @@ static Member *trade(Group *group, const Exchange *what, struct pollfd *polled)
     return group->fault ? NULL : awaited;
 }
 
-static void exchange(Group *group, const Exchange *what)
+static void exchange(Group *group, double *sums)
 {
     struct pollfd polled[GROUP_MAX];
     for (int64_t i = 0; i < group->count; i++)
         polled[i] = (struct pollfd){-1, 0, !group->fault};
     group->members[group->me].busy_us += clock_us() - group->since_us;
     int64_t polls = 0;
-    for (Member *awaited; (awaited = trade(group, what, polled)) != NULL;) {
+    for (Member *awaited; (awaited = trade(group, sums, polled)) != NULL;) {
         polls = poll(polled, (nfds_t)group->count, POLL_MS) == 0 ? polls + 1 : 0;
         const int64_t failed = polls > 0 ? group->silent(polls, awaited - group->members) : -1;
         if (failed >= 0)
             fail(group, &group->members[failed], LATE);
     }
     for (int64_t i = 0; i < group->count; i++)
-        group->members[i].sent = group->members[i].taken = 0;
+        group->members[i].sent = group->members[i].until = 0;
     group->members[group->me].have = 0;
     group->exchange++;
     group->since_us = clock_us();
 }
 
-void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count, int tightly)
+void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first, int64_t stop, int tightly)
 {
-    queue_piece(group, first, count, coeld_pack(sums + first, count, next_piece(group), tightly));
-    group->values += count * (group->count - 1);
-    for (int64_t i = 1; i < group->count; i++) /* each to another one first, so that no port gets all at once */
-        hand_out(group, &group->members[(group->me + i) % group->count]);
+    const Member *me = &group->members[group->me];
+    if (first == stop)
+        return;
+    if (to != EVERY_RANK)
+        group->members[to].sent = me->have;
+    queue_piece(group, first, stop - first, coeld_pack(sums + first, stop - first, next_piece(group), tightly));
+    for (int64_t i = 1; i < group->count; i++) { /* each to another one first, so that no port gets all at once */
+        Member *other = &group->members[(group->me + i) % group->count];
+        if (to == EVERY_RANK || other == &group->members[to])
+            other->until = me->have, group->values += stop - first;
+        hand_out(group, other);
+    }
 }
 
-void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count)
+void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first, int64_t stop)
 {
-    exchange(group, &(Exchange){working, sums, count});
+    for (int64_t i = 0; i < group->count; i++)
+        group->members[i].taken = first, group->members[i].due = working >> i & 1 ? stop : first;
+    exchange(group, sums);
+}
+
+void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly)
+{
+    coeld_send_sums(group, EVERY_RANK, sums, borders[group->me], borders[group->me + 1], tightly);
+    for (int64_t i = 0; i < group->count; i++) {
+        group->members[i].taken = borders[i], group->members[i].due = borders[i + 1];
+        if (group->members[i].wire >= 0)
+            memset(sums + borders[i], 0, (size_t)(borders[i + 1] - borders[i]) * sizeof *sums);
+    }
+    exchange(group, sums);
 }

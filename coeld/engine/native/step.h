@@ -1,4 +1,4 @@
-/* Devices that compute each layer together, in step: every one its share, whose sum it sends to all others.
+/* Devices that compute each layer together, in step: every one its share, and an all-reduce adds these up.
  * Nobody asks and waits for an answer. This is all that the kernels know of the network; nothing here
  * allocates. coeld/engine/native/structs.py has the same structs. */
 #ifndef COELD_STEP_H
@@ -6,7 +6,7 @@
 
 #include "layers.h"
 
-enum { GROUP_MAX = 32, POLL_MS = 20 };
+enum { GROUP_MAX = 32, POLL_MS = 20, EVERY_RANK = -1 };
 
 /* Why a group is over. A device that has sent something WRONG is told so, and has then been REJECTED. */
 enum { SOUND, GONE, LATE, WRONG, REJECTED };
@@ -17,7 +17,9 @@ typedef struct {
     int64_t work;              /* how much it does in the same time as the others */
     int64_t weights, busy_us;  /* so far: what it was dealt, and how long it has computed by its own word */
     char *buffer;              /* of what comes from it; this device's own: of what goes out */
-    int64_t have, sent, taken; /* bytes in that; of this exchange: bytes sent to it, values taken from it */
+    int64_t have;              /* bytes in that */
+    int64_t sent, until;       /* the bytes of this device's buffer that it is still to get */
+    int64_t taken, due;        /* the values that are still to come from it */
 } Member;
 
 typedef struct Group {
@@ -38,11 +40,14 @@ typedef struct Group {
  * for each place. Without a group everything stays here. */
 uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking);
 
-/* Begin to send `count` sums from `first` on to all others. Never waits. */
-void coeld_send_sums(Group *group, const double *sums, int64_t first, int64_t count, int tightly);
+/* Begin to send sums first..stop-1 `to` one rank, once in an exchange, or to EVERY_RANK. Never waits. */
+void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first, int64_t stop, int tightly);
 
-/* End an exchange: add what the others that are `working` have sent. After a fault sums are of no use. */
-void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t count);
+/* End an exchange: add these sums of the others that are `working`. After a fault sums are of no use. */
+void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first, int64_t stop);
+
+/* All-gather: rank i has the sums from borders[i] to borders[i + 1], and afterwards every rank has all. */
+void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2
  * for each 128 that are begun. `tightly`: a bit or two fewer for each, in more time. */

@@ -75,7 +75,7 @@ class Gpu(Structure):
 
 
 class Member(Structure):
-    _fields_ = int64_fields("wire work weights busy_us buffer have sent taken")
+    _fields_ = int64_fields("wire work weights busy_us buffer have sent until taken due")
 
 
 class Group(Structure):

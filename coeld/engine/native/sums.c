@@ -15,7 +15,8 @@ typedef struct {
     const Stream *stream;
     const Term *terms;
     const int32_t *like;
-    int64_t count, tile, first; /* of terms; outputs of a tile; the tile of task 0 */
+    int64_t count, tile, tiles; /* of terms; outputs of a tile; how many there are */
+    int64_t first;              /* the tile of task 0; after the last tile comes tile 0 */
     double *sums;               /* (tiles, rows, tile) */
     float *steps;               /* (rows) */
     float coarser;              /* times these: the steps that travel */
@@ -54,7 +55,7 @@ static void find_steps(const Sums *job)
 static void add_tile(void *data, size_t task)
 {
     const Sums *job = data;
-    const int64_t first = (job->first + (int64_t)task) * job->tile, rows = job->stream->rows;
+    const int64_t first = (job->first + (int64_t)task) % job->tiles * job->tile, rows = job->stream->rows;
     const int64_t n = fewer(job->stream->hidden - first, job->tile);
     double *sums = job->sums + first * rows;
     if (job->begins)
@@ -104,8 +105,8 @@ static int pieces_of(const Stream *stream)
 static Sums sums_of(const Team *team, const Stream *stream, const Term *terms, int64_t count, double *sums)
 {
     const int64_t tile = tile_of(pieces_of(stream) > 1 ? stream->hidden / 2 : stream->hidden);
-    const int64_t values = (stream->hidden + tile - 1) / tile * tile * stream->rows;
-    Sums job = {team->with, stream, terms, .count = count, .tile = tile, .begins = sums == NULL,
+    const int64_t all = (stream->hidden + tile - 1) / tile, values = all * tile * stream->rows;
+    Sums job = {team->with, stream, terms, .count = count, .tile = tile, .tiles = all, .begins = sums == NULL,
                 .coarser = fmaxf(1, stream->pass->coarse / stream->pass->step)};
     job.sums = sums ? sums : aligned_alloc(ALIGNED, aligned((size_t)(values + stream->rows) * sizeof *sums));
     job.steps = job.sums ? (float *)(job.sums + values) : NULL;
@@ -114,11 +115,57 @@ static Sums sums_of(const Team *team, const Stream *stream, const Term *terms, i
     return job;
 }
 
+/* Compute the next piece, of the tiles before `stop`. */
+static void add_piece(const Team *team, Sums *job, int64_t stop)
+{
+    const int64_t pieces = pieces_of(job->stream), some = fewer(stop - job->first, (job->tiles + pieces - 1) / pieces);
+    team->share(team, add_tile, (size_t)some, job);
+    job->first += some;
+}
+
+/* Every rank sends all its sums to all others: one network latency. */
+static void reduce_directly(const Team *team, Sums *job, Group *group, uint64_t working)
+{
+    const int64_t values = job->stream->rows * job->tile;
+    for (int64_t first; (first = job->first) < job->tiles;) {
+        add_piece(team, job, job->tiles);
+        if (job->count > 0)
+            coeld_send_sums(group, EVERY_RANK, job->sums, first * values, job->first * values, job->coarser > 1);
+    }
+    coeld_take_sums(group, working, job->sums, 0, job->tiles * values);
+}
+
+/* The first tile that a rank adds up for all. The leader always has one, so it hears how busy each rank is. */
+static int64_t first_tile(const Sums *job, const Group *group, int64_t rank)
+{
+    return (job->tiles * rank + group->count - 1) / group->count;
+}
+
+/* Reduce-scatter, then all-gather: two latencies, but 2 / ranks of the bytes. A rank computes its own tiles last,
+ * while those of the others travel. */
+static void reduce_in_shares(const Team *team, Sums *job, Group *group, uint64_t working)
+{
+    const int64_t me = group->me, ranks = group->count, stop = first_tile(job, group, me + 1 + ranks);
+    int64_t borders[GROUP_MAX + 1];
+    for (int64_t rank = 0; rank <= ranks; rank++)
+        borders[rank] = first_tile(job, group, rank) * job->stream->rows * job->tile;
+    job->first = first_tile(job, group, me + 1);
+    for (int64_t next = me + 1; next <= me + ranks; next++) {
+        const int64_t to = next % ranks;
+        while (job->first < first_tile(job, group, next + 1))
+            add_piece(team, job, stop);
+        if (to != me && job->count > 0)
+            coeld_send_sums(group, to, job->sums, borders[to], borders[to + 1], job->coarser > 1);
+    }
+    coeld_take_sums(group, working, job->sums, borders[me], borders[me + 1]);
+    coeld_gather_sums(group, job->sums, borders, job->coarser > 1);
+}
+
 int coeld_add_early_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, double **sums)
 {
     Sums job = sums_of(team, stream, terms, count, *sums);
     if ((*sums = job.sums) != NULL)
-        team->share(team, add_tile, (size_t)((stream->hidden + job.tile - 1) / job.tile), &job);
+        team->share(team, add_tile, (size_t)job.tiles, &job);
     return *sums != NULL;
 }
 
@@ -136,17 +183,13 @@ int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *ter
         return 0;
     job.like = like, job.ends = 1;
     Group *group = stream->pass->group;
-    const int64_t rows = stream->rows, all = (stream->hidden + job.tile - 1) / job.tile, values = rows * job.tile;
-    const int64_t piece = (all + pieces_of(stream) - 1) / pieces_of(stream);
-    for (; job.first < all; job.first += piece) {
-        const int64_t some = fewer(all - job.first, piece);
-        team->share(team, add_tile, (size_t)some, &job);
-        if (group != NULL && count > 0)
-            coeld_send_sums(group, sums, job.first * values, some * values, job.coarser > 1);
-    }
-    if (group != NULL)
-        coeld_take_sums(group, working, sums, all * values);
-    team->share(team, finish_some, row_groups(rows), &job);
+    if (group == NULL)
+        add_piece(team, &job, job.tiles);
+    else if (group->count > 2 && pieces_of(stream) > 1)
+        reduce_in_shares(team, &job, group, working);
+    else
+        reduce_directly(team, &job, group, working);
+    team->share(team, finish_some, row_groups(stream->rows), &job);
     free(sums);
     return 1;
 }

@@ -240,7 +240,8 @@ class CostModel:
         request of its leader, which comes first."""
         trunk_ns = self._beside_ns(self.demand.trunk_bytes // self.demand.layers, rows)
         one, count = self.exchange(group), 2 * layers
-        unhidden = max(0, count * (rows - 1) * one.wire - sum(shared) * HIDING_PERCENT // 100)
+        wire = count * (rows - 1) * one.wire * 2 // len(group)  # reduce-scatter and all-gather
+        unhidden = max(0, wire - sum(shared) * HIDING_PERCENT // 100)
         trunk = layers * max(trunk_ns[device] for device in group)
         exchanges = count * sum(one) + unhidden
         return shared._replace(trunk=trunk, exchanges=exchanges, replies=self._ask_ns(*group))
