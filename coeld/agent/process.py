@@ -14,6 +14,7 @@ import os
 import platform
 import signal
 import socket
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
@@ -82,6 +83,9 @@ INBOX_MAX: Final = 4096
 SAMPLE_S: Final = 2.0
 TIMER_S: Final = 0.001
 """The loop rounds to this. A timer that comes before the deadline would be set again and again."""
+READING_SHARE: Final = 0.1
+"""Of the time that a decision took, left to the MQTT clients afterwards: they read only one message
+in each turn of the event loop."""
 HAND_OVER_S: Final = 3.0
 """A device that is told to stop waits this long for others to take over what it serves, and for
 their requests that have caches here to go over to another way."""
@@ -257,9 +261,18 @@ class Agent:
         return ResourcesSampled(replace(sample, sparing=sample.sparing or away))
 
     async def _drive_node(self) -> None:
+        """Messages that wait are decided on together. A slow device that decided on each would
+        fall behind without bound while a swarm reorganises."""
         while True:
-            for effect in self._node.step(await self._next_event(), self._clock()):
+            event = await self._next_event()
+            while isinstance(event, MessageReceived) and not self._inbox.empty():
+                self._node.hear(event, self._clock())
+                event = self._inbox.get_nowait()
+            began_s = time.monotonic()
+            for effect in self._node.step(event, self._clock()):
                 await self._perform(effect)
+            if (reading_s := READING_SHARE * (time.monotonic() - began_s)) >= TIMER_S:
+                await asyncio.sleep(reading_s)
 
     async def _next_event(self) -> Event:
         """The next thing that happened, or Tick when the node's deadline comes first."""

@@ -102,6 +102,11 @@ class Node:
         self._due = min(self.perception.due, self._decide_at)
         return out
 
+    def hear(self, heard: MessageReceived, now: float) -> None:
+        """Merge a message without deciding anything: a `step` has to follow at once."""
+        self._now, self._rests = max(self._now, now + self._set_back_s), False
+        self.perception.hear(heard.sender, heard.message, self._now)
+
     def leave(self) -> list[Effect]:
         """A clean goodbye; afterwards the node does nothing any more."""
         self._left = True

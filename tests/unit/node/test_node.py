@@ -437,3 +437,15 @@ def test_a_device_that_is_gone_owns_nothing_in_the_status() -> None:
     bench.pass_time(5.0)
     assert row()["status"] == "dead"
     assert (row()["serving"], row()["claimed"], row()["engine"]) == (0, 0, False)
+
+
+def test_messages_that_were_only_heard_are_decided_on_by_the_next_step() -> None:
+    bench = Bench()
+    bench.loaded()
+    bench.pass_time(1.0)
+    for node in (PEER, THIRD):
+        record = peer(Lot(0, 0), node=node)
+        message = Delta("coeld", node, record.incarnation, (record,))
+        bench.node.hear(MessageReceived(node, message), bench.now)
+    [swap] = of(SwapRoutes, bench.beat(PEER, 1))
+    assert {*swap.table.owners[Lot(0, 0)]} == {ME, PEER, THIRD}
