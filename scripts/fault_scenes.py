@@ -94,7 +94,7 @@ def in_step(folder: Path, left: str, share: float) -> Iterator[Row]:
 
     def ready(bench: Bench) -> None:
         bench.settle()
-        wait(lambda: stepping(bench.asker), "they compute in step", 120.0)
+        wait(lambda: any(map(stepping, bench.present)), "they compute in step", 120.0)
 
     with swarm(folder, [budget_mb(share)] * 4, cpu=0.3) as devices:
         yield from devices_fail(Bench(devices), left, ready)

@@ -11,12 +11,14 @@ from typing import Final, Literal
 from coeld.common.errors import PeerError
 from coeld.common.ids import Lot, NodeId
 from coeld.common.routes import RouteTable
+from coeld.common.shares import lot_bits
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
 from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
+from coeld.engine.distributed.leases import Leases
 from coeld.engine.distributed.mesh import Meetings
 from coeld.engine.distributed.partners import Partners
 from coeld.engine.distributed.rank import Local
@@ -65,9 +67,9 @@ class OpenModel:
         self.offloader.measure = self.measure_memory
         me = self.peers.introduction.node
         self.partners = Partners(me, shape.layers, shape.experts, self.board, self._failed)
-        self.local = Local(
-            self.runner, self.experts, self.kv, self.partners, self.peers, self.offloader
-        )
+        self.leases = Leases(self.experts)
+        shared = self.runner, self.experts, self.kv, self.partners, self.peers, self.offloader
+        self.local = Local(*shared, self.leases)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
         self.gpu = Accelerator(manifest, self.runner.gpu)
 
@@ -99,6 +101,13 @@ class OpenModel:
             self.offloader.load(lots)
         else:
             self.experts.load(lots, narrow)
+
+    def drop(self, lots: Collection[Lot]) -> None:
+        """Free these lots, once the groups that use them have been formed again."""
+        with self.leases.withdrawing(lot_bits(lots, self.manifest.shape.experts)):
+            self.experts.drop(lots)
+        self.offloader.pool.discard(lots)
+        self.offloader.rebalance()
 
     def hold_everything(self, narrow: Collection[int] = (), budget_bytes: int = UNLIMITED) -> None:
         """Load all experts: one device. Those of `narrow` layers are held in fewer bits.

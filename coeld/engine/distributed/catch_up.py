@@ -3,31 +3,52 @@
 The rank rebuilds its keys and values from them, as any rank does that takes over a shard.
 """
 
+from collections import deque
+from collections.abc import Iterator
+from itertools import chain, islice, repeat
+from typing import Final
+
 from coeld.common.errors import FrameError
 from coeld.engine import native
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peer, Peers
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache, Page
 
+IN_FLIGHT: Final = 3
+"""Pages: one is encrypted, one travels, one is stored."""
+
 
 def send_inputs(peers: Peers, peer: Peer, table: BlockTable, cached: int) -> int:
-    """Page by page, as far as the leader has them. Returns how many tokens the rank then has.
-    Raises PeerError."""
+    """As far as the leader has them. Returns how many tokens the rank then has. Raises
+    PeerError."""
+    pages, ends = _pages_after(table, cached), deque[int]()
+    for room in chain([1], repeat(IN_FLIGHT)):  # a rank that takes the first page takes all
+        for page in islice(pages, room - len(ends)):
+            peer.ask(page)
+            peers.flush([peer])
+            ends.append(page.position + len(page.keys))
+        if not ends or peers.replies([peer])[0].cached != (ends[0],):
+            break
+        cached = ends.popleft()
+    if len(ends) > 1:
+        raise FrameError("saved inputs were taken only in part", peer.node)
+    return cached
+
+
+def _pages_after(table: BlockTable, cached: int) -> Iterator[frames.Inputs]:
     layers = table.share.saved_layers
     for index in range(cached // PAGE_TOKENS, len(table.pages) if layers else 0):
         page, position = table.pages[index], index * PAGE_TOKENS
         count = min(table.length - position, int(page.filled[layers, -1].min()))
         inputs = _inputs(page, layers)
-        if position + count <= cached or len(inputs) > frames.CONTROL_BYTES_MAX // 8 * 7:
-            break
-        keys = page.keys[:count]
-        peer.ask(frames.Inputs(table.number, position, keys, native.in_use(), bytes(inputs)))
-        peers.flush([peer])
-        if peers.replies([peer])[0].cached != (position + count,):
-            break
-        if (cached := position + len(keys)) % PAGE_TOKENS:
-            break
-    return cached
+        if (
+            position + count <= max(cached, position)
+            or len(inputs) > frames.CONTROL_BYTES_MAX // 8 * 7
+        ):
+            return
+        yield frames.Inputs(table.number, position, page.keys[:count], native.in_use(), inputs)
+        if count < PAGE_TOKENS:
+            return
 
 
 def take_inputs(kv: KVCache, table: BlockTable, sent: frames.Inputs) -> int:

@@ -26,7 +26,7 @@ from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 9
+VERSION: Final = 10
 NUMERICS: Final = 2
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -94,7 +94,10 @@ class Lead(Message):
 
 
 class Enquiry(Message):
-    """Which lots do you hold?"""
+    """Which lots of these layers do you hold? Keep them until this connection ends."""
+
+    first: Natural
+    stop: Natural
 
 
 class Plan(Message):
@@ -128,7 +131,8 @@ class Inputs(Message):
     keys: Annotated[list[Natural], Meta(min_length=1)]
     kernels: str
     """That have written them."""
-    data: bytes
+    data: memoryview
+    """Of the connection's buffer: valid until its next frame."""
 
 
 class Forward(Message):
@@ -150,6 +154,7 @@ class Reply(Message):
     """Has the fields that its request asks for."""
 
     held: bytes = b""
+    """The lots of the layers that a rank offers, as in RankInfo; also after every pass."""
     cached: tuple[Natural, ...] = ()
     output: Activations | None = None
     indices: bytes | None = None

@@ -11,6 +11,8 @@ import time
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import reduce
+from operator import or_
 
 import numpy as np
 
@@ -24,9 +26,13 @@ from coeld.engine.distributed.catch_up import send_inputs
 from coeld.engine.distributed.client import Peer
 from coeld.engine.distributed.frames import Plan, RankInfo, Reply
 from coeld.engine.distributed.mesh import Meetings, Mesh, as_bytes
-from coeld.engine.distributed.partners import APART_S, BARRED_S, Seen
+from coeld.engine.distributed.partners import APART_S, Seen
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.model.graphs import Table
+
+KEPT_FORMINGS, KEPT_S_MAX = 4, 4.0
+"""A group works for so many times as long as forming it took, within this limit, before it follows
+a change: lots can move more often than groups can be formed."""
 
 
 class GroupStage:
@@ -34,13 +40,15 @@ class GroupStage:
 
     def __init__(self, local: Local, layers: range, group: Group, guest: bool) -> None:
         self._local, self._layers, self._group = local, layers, group
-        self._formed_for = self._holdings()
+        self._lots, began_s = layer_bits(layers, local.partners.experts), time.monotonic()
         self._others: list[Peer] = []
         with self._blaming(), contextlib.ExitStack() as opened:
             self._others = [*map(opened.enter_context, local.peers.connect(group.devices[1:]))]
             self._mesh = self._form(opened)
             self._rank = Rank(local, layers, self._mesh, guest)
-            opened.pop_all()
+            self._opened = opened.pop_all()
+        now_s = time.monotonic()
+        self._kept_until_s = now_s + min(KEPT_S_MAX, KEPT_FORMINGS * (now_s - began_s))
 
     def open(self, opening: Opening) -> list[int]:
         recurrent = self._local.runner.manifest.state_bytes
@@ -69,6 +77,7 @@ class GroupStage:
             hidden = self._hidden_states(batch, hidden)
             out, replies = self._rank.outputs(batch, hidden), self._replies()
             usage.gpu_passes += self._rank.used_gpu or any(reply.gpu for reply in replies)
+            self._note_offers(replies)
             self._compare(zlib.crc32(hidden.data), replies)
             if batch.logits and self._layers.stop == self._local.runner.shape.layers:
                 return self._gathered(out, replies, usage)
@@ -85,40 +94,36 @@ class GroupStage:
 
     def close(self) -> None:
         self._rank.close()
-        for peer in self._others:
-            peer.close()
+        self._opened.close()
 
     def _outdated(self, batch: Batch) -> bool:
         """New shares can cost KV cache, so a prefill goes on while its ranks only gain lots."""
-        holdings = self._holdings()
-        if any(then & ~now for then, now in zip(self._formed_for, holdings, strict=True)):
+        if time.monotonic() < self._kept_until_s:
+            return False
+        offered = [self._local.leases.offered & self._lots, *self._offered]
+        if any(then & ~now for then, now in zip(self._mesh.held, offered, strict=True)):
             return True
         if not all(segment.outputs for segment in batch.segments):
             return False
-        chosen = self._local.partners.group_for(self._layers, holdings[0], self._group.devices)
-        return chosen != self._group or holdings != self._formed_for
+        chosen = self._local.partners.group_for(self._layers, offered[0], self._group.devices)
+        return chosen != self._group or offered != self._mesh.held
 
-    def _holdings(self) -> list[int]:
-        """Each rank's lots of this stage's layers."""
-        partners = self._local.partners
-        held = partners.held() | {partners.me: self._local.experts.held.bits}
-        layers = layer_bits(self._layers, partners.experts)
-        return [held.get(node, 0) & layers for node in self._group.devices]
+    def _note_offers(self, replies: Sequence[Reply]) -> None:
+        self._offered = [int.from_bytes(reply.held, "little") & self._lots for reply in replies]
+        for peer, lots in zip(self._others, self._offered, strict=True):
+            self._local.partners.reported(peer.node, self._layers, lots)
 
     def _form(self, opened: contextlib.ExitStack) -> Mesh:
         local, layers, others = self._local, self._layers, self._others
-        self._ask(frames.Enquiry())
-        held = as_bytes(local.experts.held.bits), *(reply.held for reply in self._replies())
+        self._ask(frames.Enquiry(layers.start, layers.stop))
+        own = opened.enter_context(local.leases.lease(self._lots))
+        self._note_offers(self._replies())
+        held = [*map(as_bytes, (own, *self._offered))]
         addresses = ("", 0), *(local.peers.address(peer.node) for peer in others)
         ranks, number = tuple(map(RankInfo, *self._group, addresses, held)), random.getrandbits(62)
-        if not any(any(bits) for bits in held):
-            raise Interrupted("no device of the group holds anything")
-        mesh = Mesh(local.runner, Plan(number, 0, ranks, layers.start, layers.stop))
-        if not mesh.complete:
-            for info, bits, routed in zip(ranks, mesh.held, self._formed_for, strict=True):
-                if routed & ~bits:
-                    local.partners.avoid(info.node, BARRED_S)
+        if reduce(or_, self._offered, own) != self._lots:
             raise Interrupted("some are not where the routes say")
+        mesh = Mesh(local.runner, Plan(number, 0, ranks, layers.start, layers.stop))
         for rank, peer in enumerate(others, 1):
             peer.ask(Plan(number, rank, ranks, layers.start, layers.stop))
         local.peers.flush(others)

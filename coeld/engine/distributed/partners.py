@@ -25,6 +25,8 @@ LOST_S: Final = 3.0
 """And only for what nobody else has: as long as the swarm takes to name its successors."""
 APART_S, APART_S_MAX = 60.0, 3600.0
 """The same of one that holds up the others; twice as long each further time."""
+REPORTED_S: Final = 3.0
+"""What a rank has said of its lots overrides the route table, which lags, for so long."""
 JUDGED_US: Final = 2_000_000
 """Of decoding, before it is said whether shares are fair."""
 UNEVEN: Final = 1.25
@@ -39,6 +41,14 @@ class Seen(NamedTuple):
     took_us: int
     weights: Sequence[int]
     busy_us: Sequence[int]
+
+
+class Report(NamedTuple):
+    """A rank's lots, and those that the route table wrongly gave it at that time."""
+
+    has: int
+    lacks: int
+    until_s: float
 
 
 class Partners:
@@ -65,9 +75,22 @@ class Partners:
         self._seen: tuple[Group, Seen] | None = None
         """And not judged yet."""
         self._known: tuple[RouteTable | None, dict[NodeId, int]] = None, {}
+        self._reports: dict[NodeId, Report] = {}
 
     def held(self) -> dict[NodeId, int]:
-        """By the other devices that can be reached, as the table says."""
+        """By the other devices that can be reached."""
+        held, now_s = dict(self._routed()), time.monotonic()
+        for node in held.keys() & self._reports.keys():
+            if now_s < (report := self._reports[node]).until_s:
+                held[node] = held[node] & ~report.lacks | report.has
+        return held
+
+    def reported(self, node: NodeId, layers: range, lots: int) -> None:
+        """A rank has said which lots of these layers it offers."""
+        lacks = self._routed().get(node, 0) & layer_bits(layers, self.experts) & ~lots
+        self._reports[node] = Report(lots, lacks, time.monotonic() + REPORTED_S)
+
+    def _routed(self) -> dict[NodeId, int]:
         table, known = self.board.table, self._known
         if table is not None and known[0] is not table:
             lots: dict[NodeId, list[Lot]] = {n: [] for n in table.addresses if n != self.me}

@@ -75,7 +75,7 @@ def _joined(spans: Route, layers: int) -> bool:
 
 def local_stage(local: Local, layers: range, resume: bool, guest: bool = False) -> Stage:
     """The stage that this device computes or leads. Raises PeerError."""
-    partners, held, table = local.partners, local.experts.held.bits, local.partners.board.table
+    partners, held, table = local.partners, local.leases.offered, local.partners.board.table
     if local.experts.held.whole.issuperset(layers) and not (table and table.group):
         partners.recent[layers] = (partners.me,)
         return Rank(local, layers, None, guest)
@@ -147,7 +147,7 @@ class Pipeline:
 
     def lacks_ranks(self) -> bool:
         """Whether the placement now names devices for a stage here that are not in its group."""
-        partners, held = self._local.partners, self._local.experts.held.bits
+        partners, held = self._local.partners, self._local.leases.offered
         if (table := partners.board.table) is None or table.group is None:
             return False
         own = (span.layers for span in self.route if span.device == partners.me)

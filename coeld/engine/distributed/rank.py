@@ -17,6 +17,7 @@ from coeld.common.compression.rows import Rows
 from coeld.common.errors import PeerError, PeerRefused
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
 from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.leases import Leases
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.partners import Partners
 from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
@@ -34,6 +35,7 @@ class Local(NamedTuple):
     partners: Partners
     peers: Peers
     offloader: Offloader
+    leases: Leases
 
 
 class Rank:

@@ -7,6 +7,7 @@ from typing import Final
 
 from coeld.common.compression.rows import Rows, encode_for
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError
+from coeld.common.shares import layer_bits
 from coeld.engine.batch import BATCH_TOKENS_MAX, TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import take_inputs
@@ -33,14 +34,17 @@ class Worker:
         self._layers = range(0)
         self._lengths: dict[int, int] = {}
         self._kv_bits = 0
+        self._lease = contextlib.ExitStack()
 
     def handle(self, request: frames.Request) -> Reply | None:
         """Raises PeerRefused, which ends the stage; any other PeerError ends the connection."""
         match request:
             case frames.Ping():
                 return Reply()
-            case frames.Enquiry():
-                return Reply(held=as_bytes(self._local.experts.held.bits))
+            case frames.Enquiry(first, stop):
+                self._lease.close()
+                lease = self._local.leases.lease(self._lots_of(self._checked_layers(first, stop)))
+                return Reply(held=as_bytes(self._lease.enter_context(lease)))
             case frames.Meet():
                 within_s = MEET_S + self._local.peers.deadline_s
                 self._meetings.attend(request, self._connection, within_s)
@@ -59,6 +63,15 @@ class Worker:
         if self._stage is not None:
             self._stage.close()
         self._stage = self._rank = None
+        self._lease.close()
+
+    def _checked_layers(self, first: int, stop: int) -> range:
+        if self._layers or not first < stop <= self._local.runner.shape.layers:
+            raise FrameError(f"a stage that cannot be: layers {first} to {stop}")
+        return range(first, stop)
+
+    def _lots_of(self, layers: range) -> int:
+        return layer_bits(layers, self._local.runner.shape.experts)
 
     def _compute(
         self, request: frames.Lead | frames.Plan | frames.Open | frames.Inputs | frames.Forward
@@ -80,9 +93,7 @@ class Worker:
             raise
 
     def _begin(self, request: frames.Lead | frames.Plan) -> Reply:
-        local, layers = self._local, range(request.first, request.stop)
-        if self._layers or not request.first < request.stop <= local.runner.shape.layers:
-            raise FrameError(f"a stage that cannot be: layers {layers.start} to {layers.stop}")
+        local, layers = self._local, self._checked_layers(request.first, request.stop)
         self._layers = layers
         if isinstance(request, frames.Lead):
             self._stage = local_stage(local, layers, request.resume, guest=True)
@@ -129,11 +140,12 @@ class Worker:
 
     def _rank_forward(self, rank: Rank, batch: Batch, hidden: Rows | None) -> Reply:
         hidden = rank.hidden_states(batch, hidden)
-        if not batch.logits or self._layers.stop < self._local.runner.shape.layers:
-            return Reply(checksum=zlib.crc32(hidden.data), gpu=rank.used_gpu)
-        logits, indices = pack_logits(rank.outputs(batch, hidden), batch.top)
-        checksum = zlib.crc32(hidden.data)
-        return Reply(output=logits, indices=indices, checksum=checksum, gpu=rank.used_gpu)
+        reply = Reply(checksum=zlib.crc32(hidden.data))
+        if batch.logits and self._layers.stop == self._local.runner.shape.layers:
+            reply.output, reply.indices = pack_logits(rank.outputs(batch, hidden), batch.top)
+        reply.held = as_bytes(self._local.leases.offered & self._lots_of(self._layers))
+        reply.gpu = rank.used_gpu
+        return reply
 
     def _checked(self, batch: Batch, packed: frames.Activations | None) -> Rows | None:
         """The batch's hidden states. Raises FrameError."""

@@ -55,10 +55,8 @@ class Loader:
             self._say("loaded", lots=good)
 
     def drop(self, lots: Sequence[Lot]) -> None:
-        if self.model is not None:
-            self.model.experts.drop(lots)
-            self.model.offloader.pool.discard(lots)
-            self.model.offloader.rebalance()
+        if (model := self.model) is not None:
+            model.drop(lots)
         self._say("dropped", lots=lots)
 
     def _lost(self, lots: Sequence[Lot], why: str) -> None:

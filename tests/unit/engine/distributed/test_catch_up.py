@@ -21,7 +21,7 @@ def answer_with_a_replacement(device, prompts):
     return [request.listener.tokens for request in requests], again
 
 
-@pytest.mark.parametrize("lengths", [[9], [59], [60], [150, 70, 9]])
+@pytest.mark.parametrize("lengths", [[9], [59], [60], [150, 70, 9], [500]])
 def test_no_token_is_computed_again(device, lengths) -> None:
     prompts = [random_tokens(Random(length), length) for length in lengths]
     expected = [device(A).answer(20, prompt) for prompt in prompts]

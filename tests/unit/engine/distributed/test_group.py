@@ -1,5 +1,6 @@
 """Tensor parallelism: real engines on a tiny model, with real sockets."""
 
+import contextlib
 import socket
 import struct
 import threading
@@ -11,9 +12,13 @@ import numpy as np
 import pytest
 
 from coeld.common.errors import FrameError, Interrupted, PeerRefused, PeerSlow
+from coeld.common.ids import NodeId
 from coeld.common.routes import Group, Span
+from coeld.common.shares import lot_bits
+from coeld.common.store.store import Store
 from coeld.engine.batch import Batch, Opening, Segment
 from coeld.engine.bench.measure import logits_of
+from coeld.engine.distributed import group, leases
 from coeld.engine.distributed.client import Silence
 from coeld.engine.distributed.frames import Plan, RankInfo, Reply
 from coeld.engine.distributed.group import pack_logits, unpack_logits
@@ -21,8 +26,10 @@ from coeld.engine.distributed.mesh import Mesh, as_bytes
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.sampler import Sampler, Sampling
+from tests.harness.importing import import_file
 from tests.harness.span_devices import (
     DEADLINE_S,
+    EXPERTS,
     HIGH,
     LAYERS,
     LOTS,
@@ -32,12 +39,15 @@ from tests.harness.span_devices import (
     B,
     C,
     D,
+    Device,
     becomes,
     gathered,
     random_tokens,
     released,
+    routed,
     table,
 )
+from tests.reference.tiny_gguf import write_tiny_llama
 
 
 def half_way(asked, **fields):
@@ -173,6 +183,95 @@ def test_lots_move_in_mid_answer_and_nobody_is_blamed(device, expected) -> None:
     devices[0].finish()
     assert (request.listener.tokens, devices[0].failed, request.stalls_s) == (expected, [], [])
     assert request.computed_tokens == len(request.tokens) - 1
+
+
+def dropping(device, lots) -> threading.Thread:
+    """The loader's thread, once it has withdrawn these lots."""
+    thread = threading.Thread(target=device.model.drop, args=(lots,))
+    thread.start()
+    assert becomes(lambda: not device.model.leases.offered & lot_bits(lots, EXPERTS))
+    return thread
+
+
+@pytest.mark.parametrize("giver", [0, 1], ids=["leader", "other rank"])
+def test_lots_are_dropped_only_when_the_group_has_let_go_however_old_the_routes(
+    device, expected, monkeypatch, giver
+) -> None:
+    monkeypatch.setattr(group, "KEPT_S_MAX", 0)
+    devices = gathered([device(A, lots=LOW), device(B, lots=HIGH)])
+    request = devices[0].until(devices[0].submit(), 1)
+    for layer in range(LAYERS):
+        moving = [lot for lot in (LOW, HIGH)[giver][::2] if lot.layer == layer]
+        devices[1 - giver].model.load(moving)
+        devices[0].until(request, request.generated + 1)
+        thread = dropping(devices[giver], moving)
+        assert devices[giver].model.experts.lots.issuperset(moving)
+        devices[0].until(request, request.generated + 2)
+        thread.join()
+        assert devices[giver].model.experts.lots.isdisjoint(moving)
+    assert len(request.stalls_s) == 0
+    devices[0].finish()
+    assert (request.listener.tokens, devices[0].failed) == (expected, [])
+    assert request.computed_tokens == len(request.tokens) - 1
+
+
+def test_a_group_that_has_just_been_formed_goes_on_though_shares_change(
+    device, expected, monkeypatch
+) -> None:
+    monkeypatch.setattr(group, "KEPT_FORMINGS", 10**9)
+    monkeypatch.setattr(group, "KEPT_S_MAX", DEADLINE_S)
+    asked, other = gathered([device(A), device(B)])
+    request, pipeline = half_way(asked), asked.scheduler.pipeline
+    thread = dropping(other, HIGH)
+    asked.until(request, TOKENS - 1)
+    assert asked.scheduler.pipeline is pipeline
+    asked.finish()
+    thread.join()
+    assert (request.listener.tokens, other.model.experts.lots) == (expected, {*LOW})
+
+
+def test_a_leader_that_never_lets_go_does_not_keep_lots_in_memory(
+    device, expected, monkeypatch
+) -> None:
+    monkeypatch.setattr(leases, "WITHDRAW_S_MAX", 0.01)
+    asked, other = gathered([device(A), device(B)])
+    request = half_way(asked)
+    other.model.drop(HIGH)
+    assert other.model.experts.lots == {*LOW}
+    asked.finish()
+    assert (request.listener.tokens, asked.failed) == (expected, [])
+
+
+def test_a_rank_that_lacks_what_the_routes_say_is_replaced(device, expected) -> None:
+    devices = routed([device(A, lots=LOW), device(B, lots=HIGH), device(C, lots=HIGH)])
+    devices[1].model.drop(HIGH[:1])
+    assert (devices[0].answer(), devices[0].failed) == (expected, [])
+    assert devices[0].model.partners.recent[range(LAYERS)] == (A, C)
+
+
+@pytest.fixture(scope="module")
+def wide(tmp_path_factory):
+    """A model whose sums have five tiles, so that ranks add up unequal shares of them."""
+    folder = tmp_path_factory.mktemp("wide")
+    store = Store(folder / "store")
+    import_file(store, write_tiny_llama(folder / "m.gguf", 3, 320, 10, 2), "wide")
+    return store.manifest("wide"), store
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 4, 7])
+def test_a_prefill_sends_less_than_two_copies_of_its_sums_in_a_group_of_any_size(
+    wide, ranks
+) -> None:
+    tokens, lots = random_tokens(Random(ranks), 100), wide[0].demand().lots()
+    with contextlib.ExitStack() as stack:
+        alone, *devices = (
+            stack.enter_context(contextlib.closing(Device(*wide, NodeId(f"{at:016x}"), held)))
+            for at, held in enumerate([lots, *(lots[at::ranks] for at in range(ranks))])
+        )
+        found = logits_of(gathered(devices)[0].model, tokens, range(100))
+        np.testing.assert_array_equal(found, logits_of(alone.model, tokens, range(100)))
+        sent_values = devices[0].ask(1, tokens).prefill_usage.sent_bytes * 8 / 16
+    assert 0 < sent_values < 2 * len(tokens) * 320 * 2 * LAYERS
 
 
 @pytest.mark.parametrize("top_k", [1, 3, 0])

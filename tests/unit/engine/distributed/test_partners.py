@@ -11,7 +11,15 @@ from coeld.common.ids import Lot, ModelHash, NodeId
 from coeld.common.routes import Group, RouteTable
 from coeld.common.shares import GROUP_MAX, lot_bits
 from coeld.engine.distributed.board import RouteBoard
-from coeld.engine.distributed.partners import APART_S, APART_S_MAX, BARRED_S, LOST_S, Partners, Seen
+from coeld.engine.distributed.partners import (
+    APART_S,
+    APART_S_MAX,
+    BARRED_S,
+    LOST_S,
+    REPORTED_S,
+    Partners,
+    Seen,
+)
 
 ME, B, C, *MORE = (NodeId(f"{n:016x}") for n in range(GROUP_MAX + 1))
 EXPERTS = 4
@@ -79,6 +87,16 @@ def test_no_group_is_larger_than_the_kernels_have_room_for() -> None:
     partners = knowing({node: [Lot(*divmod(n, EXPERTS))] for n, node in enumerate((B, C, *MORE))})
     assert len(partners.choose((1 << GROUP_MAX - 1) - 1, None).devices) == GROUP_MAX
     assert partners.choose((1 << GROUP_MAX) - 1, None) is None
+
+
+def test_what_a_rank_reports_overrides_the_table_for_a_while_but_hides_no_later_gain(clock) -> None:
+    made, bits = knowing({B: LOTS[:2]}), lambda *at: lot_bits([LOTS[i] for i in at], EXPERTS)
+    made.reported(B, range(2), bits(1, 2))
+    assert made.held() == {B: bits(1, 2)}
+    made.board.pin(table({B: [*LOTS[:2], LOTS[5]]}))
+    assert made.held() == {B: bits(1, 2, 5)}
+    clock.now_s += REPORTED_S
+    assert made.held() == {B: bits(0, 1, 5)}
 
 
 def test_a_new_table_counts_at_once() -> None:
