@@ -95,7 +95,7 @@ class Usage:
 
 
 class Stage(Protocol):
-    """Consecutive layers on one device or on a tensor-parallel group, here or elsewhere.
+    """Consecutive layers on this device, or on a tensor-parallel group that it leads.
 
     One thread at a time, except for `abort`. After a PeerError the stage is only closed.
     """

@@ -11,10 +11,8 @@ import random
 import time
 import zlib
 from collections import deque
-from concurrent.futures import Future
 from typing import Final, NamedTuple
 
-from coeld.common.compression.rows import Rows
 from coeld.common.errors import (
     CacheFull,
     CoeldError,
@@ -27,7 +25,7 @@ from coeld.common.errors import (
 from coeld.common.routes import Route
 from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Opening, Segment, Usage
 from coeld.engine.distributed.board import not_covered
-from coeld.engine.distributed.pipeline import Pipeline, Router
+from coeld.engine.distributed.pipeline import Pending, Pipeline, Router
 from coeld.engine.distributed.rank import Local
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.request import FinishReason, Request
@@ -63,7 +61,7 @@ class Flight(NamedTuple):
     draft: list[int]
     usage: Usage
     started_s: float
-    result: Future[Rows]
+    result: Pending
 
 
 class Scheduler:
@@ -267,7 +265,7 @@ class Scheduler:
 
     def _commit(self, flight: Flight) -> None:
         """Wait for a batch, and hand its outputs to its requests. Raises PeerError."""
-        rows, segments = flight.result.result(), flight.batch.segments
+        rows, segments = flight.result(), flight.batch.segments
         now_s, tokens = time.monotonic(), sum(len(segment.keys) for segment in segments)
         self.turned_s, self._failures, row = now_s, 0, 0
         self._learn(flight, tokens, now_s - flight.started_s)

@@ -52,7 +52,8 @@ class PeerStats:
 
 
 class Peer(Connection):
-    """An outgoing connection. Nothing here blocks; errors name the peer."""
+    """An outgoing connection. Nothing here blocks; errors name the peer. One thread may send
+    requests while another waits for replies."""
 
     def __init__(self, node: NodeId, address: Address, introduction: Introduction) -> None:
         self.node, self.address, self._introduction = node, address, introduction
@@ -61,7 +62,7 @@ class Peer(Connection):
         self._redial_s, self._redial_at_s = DIAL_S, time.monotonic() + DIAL_S
         self.connected = False
         self.replies = deque[Reply | PeerRefused]()
-        self._unanswered = 0
+        self._unanswered, self._lock = 0, threading.RLock()
         self._greet()
 
     @property
@@ -76,27 +77,38 @@ class Peer(Connection):
 
     def tell(self, request: frames.Request) -> None:
         """Queue a request that is not answered."""
-        self.queue(frames.pack_message(request))
+        with self._lock:
+            self.queue(frames.pack_message(request))
 
     def ask(self, request: frames.Request, output_bytes: int = 0) -> None:
         """Queue a request whose reply has at most so many bytes of activations."""
-        self.message_bytes_max = frames.BALLAST_BYTES + output_bytes
-        self._unanswered += 1
-        self.tell(request)
+        with self._lock:
+            earlier = self.message_bytes_max if self._unanswered else 0
+            self.message_bytes_max = max(earlier, frames.BALLAST_BYTES + output_bytes)
+            self._unanswered += 1
+            self.tell(request)
+
+    def flush(self) -> None:
+        with self._lock:
+            super().flush()
 
     def pump(self) -> None:
         """Send and receive what can be without waiting. Raises PeerError."""
         try:
-            self._connect()
-            self.flush()
-            more = True
-            while more:
-                more = self.read()
-                while (frame := self.frame()) is not None:
-                    self._deliver(frame[0].kind, frame[1])
+            with self._lock:
+                self._connect()
+                self.flush()
+                self._receive()
         except PeerError as exc:
             exc.node = self.node
             raise
+
+    def _receive(self) -> None:
+        more = True
+        while more:
+            more = self.read()
+            while (frame := self.frame()) is not None:
+                self._deliver(frame[0].kind, frame[1])
 
     def _greet(self) -> None:
         self.hello: dict[str, Any] | None = None

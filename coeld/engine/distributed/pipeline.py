@@ -9,6 +9,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from coeld.common.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
@@ -24,6 +25,8 @@ from coeld.engine.distributed.remote import RemoteStage
 REFUSED_S: Final = 0.3
 """As long as news of what a device serves takes."""
 T = TypeVar("T")
+Pending = Callable[[], Rows]
+"""Waits for the outputs of a batch. Raises PeerError."""
 
 
 class Router:
@@ -125,11 +128,12 @@ class Pipeline:
         found = _results(self._on_all(lambda at: self.stages[at].open(opening)))
         return [[*cached] for cached in zip(*found, strict=True)]
 
-    def submit(self, batch: Batch, usage: Usage, stages: int) -> Future[Rows]:
+    def submit(self, batch: Batch, usage: Usage, stages: int) -> Pending:
         """Send a batch through the first so many stages."""
-        before: Future[Rows] | None = None
+        before: Pending | None = None
         for at in range(stages):
-            before = self._threads[at].submit(self._forward, at, batch, before, usage)
+            started = self._threads[at].submit(self._start, at, batch, before, usage)
+            before = partial(self._finish, at, started)
         assert before is not None
         return before
 
@@ -163,7 +167,7 @@ class Pipeline:
         for stage in self.stages:
             stage.close()
 
-    def _stage(self, span: Span[NodeId], resume: bool) -> Stage:
+    def _stage(self, span: Span[NodeId], resume: bool) -> Stage | RemoteStage:
         if span.device == self._local.partners.me:
             return local_stage(self._local, range(span.first, span.stop), resume)
         return RemoteStage(self._local, span, resume)
@@ -177,10 +181,18 @@ class Pipeline:
         wait(futures)
         return futures
 
-    def _forward(self, at: int, batch: Batch, before: Future[Rows] | None, usage: Usage) -> Rows:
-        hidden = None if before is None else before.result()
+    def _start(self, at: int, batch: Batch, before: Pending | None, usage: Usage) -> Pending:
+        hidden, stage = None if before is None else before(), self.stages[at]
         with self._naming(at):
-            return self.stages[at].forward(batch, hidden, usage)
+            if isinstance(stage, RemoteStage):
+                return stage.submit(batch, hidden, usage).result
+            out = stage.forward(batch, hidden, usage)
+            return lambda: out
+
+    def _finish(self, at: int, started: Future[Pending]) -> Rows:
+        result = started.result()
+        with self._naming(at):
+            return result()
 
     @contextlib.contextmanager
     def _naming(self, at: int) -> Iterator[None]:

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
 from coeld.common.compression.rows import Rows, encode_for, kl_of_hop
@@ -18,14 +19,17 @@ LARGE_BYTES: Final = 1 << 14
 
 
 class RemoteStage:
-    """A coeld.engine.batch.Stage. Embedding and LM head run here, so only activations travel."""
+    """As a coeld.engine.batch.Stage, but the next batch is sent before the last has come back, so
+    the device does not idle for a round trip. Embedding and LM head run here."""
 
     def __init__(self, local: Local, span: Span[NodeId], resume: bool) -> None:
         self._runner, self._peers, self._span = local.runner, local.peers, span
+        self._replied_s = 0.0
         with contextlib.ExitStack() as opened:
             self._peer = opened.enter_context(local.peers.connect([span.device])[0])
+            self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage"))
             self._call(frames.Lead(span.first, span.stop, resume))
-            opened.pop_all()
+            self._opened = opened.pop_all()
 
     def open(self, opening: Opening) -> list[int]:
         cached = self._call(frames.Open(opening)).cached
@@ -33,33 +37,14 @@ class RemoteStage:
             raise FrameError("a reply for other sequences")
         return [*cached]
 
-    def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
-        shape, segments, started_s = self._runner.shape, batch.segments, time.monotonic()
+    def submit(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Future[Rows]:
+        started_s, segments = time.monotonic(), batch.segments
         if hidden is None:
             hidden = self._runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
-        last = self._span.stop == shape.layers
-        rows = sum(segment.outputs for segment in segments) if last else len(hidden)
         coded = encode_for(self._peers.links.get(self._span.device), hidden, batch.error)
         sent = frames.pack_rows(hidden, coded)
-        reply = self._call(frames.Forward(batch._replace(logits=False), sent), 8 * hidden.size)
-        out, took_s = (
-            frames.unpack_rows(reply.output, rows, shape.hidden),
-            time.monotonic() - started_s,
-        )
-        assert reply.output is not None
-        self._peers.count_pass(self._peer, took_s, len(sent.data) >= LARGE_BYTES)
-        usage.wait_s += (computed_s := min(took_s, reply.computed_us / 1e6))
-        usage.wire_s += took_s - computed_s
-        usage.sent_bytes += len(sent.data)
-        usage.received_bytes += len(reply.output.data)
-        usage.values += hidden.size + out.size
-        usage.kl_sum += len(hidden) * kl_of_hop(sent.error, reply.output.error)
-        gpu_calls = self._runner.gpu.calls
-        if last and batch.logits:
-            out = self._runner.logits(out)
-            usage.trunk_s += time.monotonic() - started_s - took_s
-        usage.gpu_passes += reply.gpu or self._runner.gpu.calls > gpu_calls
-        return out
+        self._send(frames.Forward(batch._replace(logits=False), sent), 8 * hidden.size)
+        return self._receiver.submit(self._outputs, batch, sent, usage, started_s)
 
     def free(self, sequences: Sequence[int]) -> None:
         self._peer.tell(frames.Free([*sequences]))
@@ -70,9 +55,44 @@ class RemoteStage:
         self._peer.hang_up()
 
     def close(self) -> None:
-        self._peer.close()
+        self._opened.close()
 
-    def _call(self, request: frames.Request, output_bytes: int = 0) -> frames.Reply:
+    def _outputs(
+        self, batch: Batch, sent: frames.Activations, usage: Usage, started_s: float
+    ) -> Rows:
+        shape, reply = self._runner.shape, self._reply()
+        last = self._span.stop == shape.layers
+        rows = sum(segment.outputs for segment in batch.segments) if last else sent.rows
+        out = frames.unpack_rows(reply.output, rows, shape.hidden)
+        started_s, self._replied_s = max(started_s, self._replied_s), time.monotonic()
+        self._account(sent, reply, usage, self._replied_s - started_s)
+        gpu_calls = self._runner.gpu.calls
+        if last and batch.logits:
+            out = self._runner.logits(out)
+            usage.trunk_s += time.monotonic() - self._replied_s
+        usage.gpu_passes += reply.gpu or self._runner.gpu.calls > gpu_calls
+        return out
+
+    def _account(
+        self, sent: frames.Activations, reply: frames.Reply, usage: Usage, took_s: float
+    ) -> None:
+        assert reply.output is not None
+        self._peers.count_pass(self._peer, took_s, len(sent.data) >= LARGE_BYTES)
+        usage.wait_s += (computed_s := min(took_s, reply.computed_us / 1e6))
+        usage.wire_s += took_s - computed_s
+        usage.sent_bytes += len(sent.data)
+        usage.received_bytes += len(reply.output.data)
+        usage.values += (sent.rows + reply.output.rows) * self._runner.shape.hidden
+        usage.kl_sum += sent.rows * kl_of_hop(sent.error, reply.output.error)
+
+    def _call(self, request: frames.Request) -> frames.Reply:
+        self._send(request)
+        return self._receiver.submit(self._reply).result()
+
+    def _send(self, request: frames.Request, output_bytes: int = 0) -> None:
+        """The receiver sends what the socket does not take at once."""
         self._peer.ask(request, output_bytes)
-        self._peer.pump()
+        self._peer.flush()
+
+    def _reply(self) -> frames.Reply:
         return self._peers.replies([self._peer])[0]

@@ -10,6 +10,7 @@ from coeld.common.errors import NoModel
 from coeld.common.routes import Span
 from coeld.engine import scheduler
 from coeld.engine.distributed.rank import Rank
+from coeld.engine.distributed.remote import RemoteStage
 from tests.harness.span_devices import (
     CHAIN,
     DEADLINE_S,
@@ -64,6 +65,26 @@ def test_time_is_counted_once_and_bytes_are_those_of_the_activations(device, tin
         assert 0 < usage.trunk_s + usage.wire_s + usage.wait_s <= took_s
         assert (usage.sent_bytes, usage.received_bytes) == (sent * row_bytes, received * row_bytes)
         assert (usage.wire_s > 0) == remote
+
+
+def test_a_remote_stage_gets_its_next_batch_before_it_has_answered(device, monkeypatch) -> None:
+    asked, other = routed([device(A), device(B)], (Span(A, 0, 1), Span(B, 1, 3)))
+    prompt, submit, forward = random_tokens(Random(0), 300), RemoteStage.submit, Rank.forward
+    expected, sent, second = device(C).answer(prompt=prompt), [], threading.Event()
+
+    def submitting(self, *arguments):
+        sent.append(submit(self, *arguments))
+        if len(sent) == 2:
+            second.set()
+        return sent[-1]
+
+    def late(self, *arguments):
+        assert self._local is not other.model.local or second.wait(DEADLINE_S)
+        return forward(self, *arguments)
+
+    monkeypatch.setattr(RemoteStage, "submit", submitting)
+    monkeypatch.setattr(Rank, "forward", late)
+    assert (asked.answer(prompt=prompt), asked.failed) == (expected, [])
 
 
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 8, 19])
