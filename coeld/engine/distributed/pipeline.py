@@ -78,11 +78,11 @@ def _joined(spans: Route, layers: int) -> bool:
 
 def local_stage(local: Local, layers: range, resume: bool, guest: bool = False) -> Stage:
     """The stage that this device computes or leads. Raises PeerError."""
-    partners, held, table = local.partners, local.leases.offered, local.partners.board.table
+    partners, table = local.partners, local.partners.board.table
     if local.experts.held.whole.issuperset(layers) and not (table and table.group):
         partners.recent[layers] = (partners.me,)
         return Rank(local, layers, None, guest)
-    former = partners.recent.get(layers) if resume else None
+    held, former = local.leases.offered, partners.recent.get(layers) if resume else None
     group = partners.group_for(layers, held, former) or partners.group_for(layers, held)
     if group is None:
         raise PeerRefused(local.offloader.trouble or "some have no owner that answers")
@@ -151,9 +151,10 @@ class Pipeline:
 
     def lacks_ranks(self) -> bool:
         """Whether the placement now names devices for a stage here that are not in its group."""
-        partners, held = self._local.partners, self._local.leases.offered
+        partners = self._local.partners
         if (table := partners.board.table) is None or table.group is None:
             return False
+        held = self._local.leases.offered
         own = (span.layers for span in self.route if span.device == partners.me)
         groups = ((partners.group_for(layers, held), partners.recent[layers]) for layers in own)
         return any(group and {*group.devices} - {*now} for group, now in groups)
