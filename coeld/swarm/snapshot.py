@@ -255,6 +255,8 @@ def _wanted(facts: Facts, served: Mapping[Lot, NodeId]) -> Mapping[Lot, NodeId]:
     present = kept(facts, served, best) if best else None
     if best is None or present is None:
         return best.owners if best else served
+    if best.price_ns <= present.price_ns and served.items() <= best.owners.items():
+        return best.owners  # nothing moves, and its stages are even, which prefill gains from
     read = Counter(node for lot, node in best.owners.items() if present.owners[lot] != node)
     moved_bytes = max(read.values(), default=0) * facts.demand.lot_bytes
     return (best if worth_moving(present.price_ns, best.price_ns, moved_bytes) else present).owners

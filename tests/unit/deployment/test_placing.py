@@ -1,5 +1,6 @@
 """Where everything should be: within the rooms, in any order, and close to what is served."""
 
+from collections import Counter
 from dataclasses import replace
 from random import Random
 
@@ -11,6 +12,7 @@ from coeld.common.records import Record
 from coeld.swarm.deployment.cost import LAN, Device, Link
 from coeld.swarm.deployment.fleet import CONSIDERED_MAX, facts_of
 from coeld.swarm.deployment.placing import Facts, fresh, is_whole, kept, placement_ns
+from coeld.swarm.snapshot import _wanted
 
 WIFI = Link(4000, 30)
 
@@ -69,6 +71,13 @@ def test_layers_are_whole_unless_parts_gain_clearly() -> None:
         assert is_whole(found.owners) != torn
         assert (found.price_ns * 100 <= parts.price_ns * 115) or torn
         assert found.price_ns <= parts.price_ns * 1.15
+
+
+def test_devices_that_start_together_get_even_stages_but_nothing_moves_for_that() -> None:
+    known = facts([88] * 3, [4000] * 3, model_of(24, 8, 2), False, WIFI)
+    assert sorted(Counter(_wanted(known, {}).values()).values()) == [64] * 3
+    uneven = {lot: known.devices[lot.layer // 11].node for lot in known.demand.lots()}
+    assert _wanted(known, uneven) == uneven
 
 
 def test_layers_are_whole_over_links_that_nobody_has_measured() -> None:
