@@ -208,18 +208,23 @@ def prefixes() -> None:
 
 
 def speculation() -> None:
+    """A swarm with drafts and one without run side by side, and are asked by turns."""
+    tasks = {"edit": lambda d: chat(d, EDIT, 160), "essay": lambda d: essay(d, "bees", 128)}
     for count, profile in (3, "wifi"), (1, ""):
-        found: dict[tuple[str, str], list[Answer]] = {}
-        for setting in ("off", "ngram") * 2:
-            with swarm(count, profile, f'speculation = "{setting}"') as (device, *_):
-                for _ in range(ROUNDS):
-                    found.setdefault(("edit", setting), []).append(chat(device, EDIT, 160))
-                    found.setdefault(("essay", setting), []).append(essay(device, "bees", 128))
-        for task in "edit", "essay":
-            off, on = (median(a.tokens_per_s for a in found[task, s]) for s in ("off", "ngram"))
-            same = len({a.text for s in ("off", "ngram") for a in found[task, s]}) == 1
-            figure = f"{on:.1f} against {off:.1f} tok/s, × {on / off:.2f}, {texts(same)}"
-            row(f"speculation, {task}, {where(count, profile)}", figure)
+        with (
+            swarm(count, profile, 'speculation = "off"') as (plain, *_),
+            swarm(count, profile, 'speculation = "ngram"') as (drafting, *_),
+        ):
+            for name, ask in tasks.items():
+                pairs = [(ask(plain), ask(drafting)) for _ in range(3 * ROUNDS)]
+                row(f"speculation, {name}, {where(count, profile)}", compared(pairs))
+
+
+def compared(pairs: list[tuple[Answer, Answer]]) -> str:
+    off, on = (median(one.tokens_per_s for one in each) for each in zip(*pairs, strict=True))
+    ratio = median(after.tokens_per_s / before.tokens_per_s for before, after in pairs)
+    same = len({one.text for pair in pairs for one in pair}) == 1
+    return f"{on:.1f} against {off:.1f} tok/s, × {ratio:.2f}, {texts(same)}"
 
 
 def texts(same: bool) -> str:
