@@ -40,11 +40,8 @@ def _pages_after(table: BlockTable, cached: int) -> Iterator[frames.Inputs]:
     for index in range(cached // PAGE_TOKENS, len(table.pages) if layers else 0):
         page, position = table.pages[index], index * PAGE_TOKENS
         count = min(table.length - position, int(page.filled[layers, -1].min()))
-        inputs = _inputs(page, layers)
-        if (
-            position + count <= max(cached, position)
-            or len(inputs) > frames.CONTROL_BYTES_MAX // 8 * 7
-        ):
+        inputs, known = _inputs(page, layers), max(0, cached - position)
+        if count <= known or len(inputs) > frames.CONTROL_BYTES_MAX // 8 * 7:
             return
         yield frames.Inputs(table.number, position, page.keys[:count], native.in_use(), inputs)
         if count < PAGE_TOKENS:

@@ -94,7 +94,7 @@ class Lead(Message):
 
 
 class Enquiry(Message):
-    """Which lots of these layers do you hold? Keep them until this connection ends."""
+    """Which lots of these layers do you hold? Lease them to this connection."""
 
     first: Natural
     stop: Natural

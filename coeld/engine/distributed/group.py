@@ -69,6 +69,7 @@ class GroupStage:
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         if self._outdated(batch):
             raise Regroup("the ranks or their shares have changed")
+        self._local.leases.renew(self)
         batch = batch._replace(error=float(np.float32(batch.error)))
         outputs = sum(segment.outputs for segment in batch.segments)
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden))
@@ -116,8 +117,9 @@ class GroupStage:
     def _form(self, opened: contextlib.ExitStack) -> Mesh:
         local, layers, others = self._local, self._layers, self._others
         self._ask(frames.Enquiry(layers.start, layers.stop))
-        own = opened.enter_context(local.leases.lease(self._lots))
         self._note_offers(self._replies())
+        own = local.leases.take(self, self._lots)
+        opened.callback(local.leases.release, self)
         held = [*map(as_bytes, (own, *self._offered))]
         addresses = ("", 0), *(local.peers.address(peer.node) for peer in others)
         ranks, number = tuple(map(RankInfo, *self._group, addresses, held)), random.getrandbits(62)

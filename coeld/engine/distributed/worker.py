@@ -34,7 +34,6 @@ class Worker:
         self._layers = range(0)
         self._lengths: dict[int, int] = {}
         self._kv_bits = 0
-        self._lease = contextlib.ExitStack()
 
     def handle(self, request: frames.Request) -> Reply | None:
         """Raises PeerRefused, which ends the stage; any other PeerError ends the connection."""
@@ -42,9 +41,8 @@ class Worker:
             case frames.Ping():
                 return Reply()
             case frames.Enquiry(first, stop):
-                self._lease.close()
-                lease = self._local.leases.lease(self._lots_of(self._checked_layers(first, stop)))
-                return Reply(held=as_bytes(self._lease.enter_context(lease)))
+                wanted = self._lots_of(self._checked_layers(first, stop))
+                return Reply(held=as_bytes(self._local.leases.take(self, wanted)))
             case frames.Meet():
                 within_s = MEET_S + self._local.peers.deadline_s
                 self._meetings.attend(request, self._connection, within_s)
@@ -63,7 +61,7 @@ class Worker:
         if self._stage is not None:
             self._stage.close()
         self._stage = self._rank = None
-        self._lease.close()
+        self._local.leases.release(self)
 
     def _checked_layers(self, first: int, stop: int) -> range:
         if self._layers or not first < stop <= self._local.runner.shape.layers:
@@ -76,6 +74,7 @@ class Worker:
     def _compute(
         self, request: frames.Lead | frames.Plan | frames.Open | frames.Inputs | frames.Forward
     ) -> Reply:
+        self._local.leases.renew(self)
         try:
             if isinstance(request, frames.Lead | frames.Plan):
                 return self._begin(request)

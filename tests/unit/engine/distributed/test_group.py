@@ -198,6 +198,7 @@ def test_lots_are_dropped_only_when_the_group_has_let_go_however_old_the_routes(
     device, expected, monkeypatch, giver
 ) -> None:
     monkeypatch.setattr(group, "KEPT_S_MAX", 0)
+    monkeypatch.setattr(leases, "LEASE_S", DEADLINE_S)
     devices = gathered([device(A, lots=LOW), device(B, lots=HIGH)])
     request = devices[0].until(devices[0].submit(), 1)
     for layer in range(LAYERS):
@@ -220,6 +221,7 @@ def test_a_group_that_has_just_been_formed_goes_on_though_shares_change(
 ) -> None:
     monkeypatch.setattr(group, "KEPT_FORMINGS", 10**9)
     monkeypatch.setattr(group, "KEPT_S_MAX", DEADLINE_S)
+    monkeypatch.setattr(leases, "LEASE_S", DEADLINE_S)
     asked, other = gathered([device(A), device(B)])
     request, pipeline = half_way(asked), asked.scheduler.pipeline
     thread = dropping(other, HIGH)
@@ -230,10 +232,10 @@ def test_a_group_that_has_just_been_formed_goes_on_though_shares_change(
     assert (request.listener.tokens, other.model.experts.lots) == (expected, {*LOW})
 
 
-def test_a_leader_that_never_lets_go_does_not_keep_lots_in_memory(
+def test_a_leader_that_has_fallen_silent_does_not_keep_lots_in_memory(
     device, expected, monkeypatch
 ) -> None:
-    monkeypatch.setattr(leases, "WITHDRAW_S_MAX", 0.01)
+    monkeypatch.setattr(leases, "LEASE_S", 0.01)
     asked, other = gathered([device(A), device(B)])
     request = half_way(asked)
     other.model.drop(HIGH)
