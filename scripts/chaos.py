@@ -9,7 +9,7 @@ After each schedule everything is mended, and the swarm must
 - have given no wrong token: every text is the one of the undisturbed swarm;
 - be whole again: everybody sees everybody, every expert has an owner, all agree on the routes;
 - have leaked nothing: two processes per device, files, threads and memory of a process near what
-  they were when it was first seen at rest.
+  they were when it was first seen at rest, and no KV page pinned for another device.
 
 A seed gives the same schedule again (not the same timing). `scripts/faults --random N` runs it.
 """
@@ -226,7 +226,8 @@ class Chaos:
                 self.sizes.setdefault((device.name, part), []).extend(sizes)
 
     def _too_much(self) -> list[str]:
-        found = []
+        pinning = (device for device in self.devices if _stats(device).get("guest_kv_bytes"))
+        found = [f"{device.name} pins KV pages though nobody asks" for device in pinning]
         parts = [
             (d, part, pid) for d in self.devices for part, ps in d.pids().items() for pid in ps
         ]
@@ -244,10 +245,15 @@ class Chaos:
 
 
 def _size(device: LabDevice, part: str, pid: int) -> Size:
-    """Without the engine's weights: a device that took over experts has not leaked them."""
-    size, status = Size.of(pid), device.status() if part == "engine" else None
-    weights_bytes = status["engine"]["stats"].get("weights_bytes", 0) if status else 0
-    return replace(size, rss_bytes=size.rss_bytes - weights_bytes)
+    """Without weights and prefix cache: a device that took over experts has leaked neither."""
+    size, stats = Size.of(pid), _stats(device) if part == "engine" else {}
+    accounted = stats.get("weights_bytes", 0) + stats.get("kv_bytes", 0)
+    return replace(size, rss_bytes=size.rss_bytes - accounted)
+
+
+def _stats(device: LabDevice) -> dict:
+    status = device.status()
+    return status["engine"]["stats"] if status else {}
 
 
 def grown(sizes: Sequence[Size]) -> str:
