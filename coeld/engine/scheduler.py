@@ -40,6 +40,9 @@ MIXED_CHUNK_TOKENS: Final = 64
 """While other requests wait for their next token, or logits of all tokens are wanted."""
 GAIN: Final = 1 / 8
 """Of the moving averages of what passes take."""
+DRAFT_COST: Final = 0.3
+"""Assumed until drafts are measured. A higher estimate decays towards it: one that stops all drafts
+would otherwise never be corrected."""
 SETTLED_S: Final = 0.3
 """After a new route table, before a working pipeline is replaced: more tables may follow."""
 PAUSE_S_MAX: Final = 0.5
@@ -92,7 +95,7 @@ class Scheduler:
         """How many requests memory was last seen to hold."""
         self._failures = self._turns = 0
         self._prefill_token_s = 0.0
-        self._draft_cost = 0.3
+        self._draft_cost = DRAFT_COST
         """Of a further token in a decode pass, relative to the first."""
 
     def submit(self, request: Request) -> None:
@@ -287,6 +290,7 @@ class Scheduler:
             self._draft_cost += 2 * GAIN * (cost - self._draft_cost)
         elif tokens == 1 and lone:
             self.token_s += (GAIN / 2 if self.token_s else 1) * (took_s - self.token_s)
+            self._draft_cost -= GAIN / 4 * max(0.0, self._draft_cost - DRAFT_COST)
         elif tokens >= CHUNK_TOKENS:
             self._prefill_token_s = took_s / tokens
 

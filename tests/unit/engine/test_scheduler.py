@@ -151,6 +151,13 @@ def test_speculation_gives_the_same_tokens_in_fewer_passes(device, batches, samp
     assert drafting.ask(1, request.tokens, cache_prompt=True).reused == len(request.tokens) - 1
 
 
+def test_drafts_resume_after_slow_passes_made_them_look_too_costly(device) -> None:
+    asked = device(A)
+    asked.scheduler.speculate, asked.scheduler._draft_cost = True, 1.0
+    repeating = Sampler(Sampling(0, logit_bias={7: 100}))
+    assert asked.ask(100, [7] * 30, sampler=repeating).accepted_tokens > 0
+
+
 def test_a_draft_continues_the_longest_match_as_far_as_that_pays() -> None:
     request = Request("r", [*range(100, 140), 9, 121, 122, 123, 7, *range(100, 124)], 50, Silent())
     assert request.draft(0.05) == [*range(124, 131)]
