@@ -9,8 +9,8 @@ import pytest
 
 from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Text
 from coeld.common.errors import EngineGone
-from tests.unit.api.test_anthropic import REQUEST, begun
-from tests.unit.api.test_responses import COUNTS
+from tests.unit.agent.api.test_anthropic import REQUEST, begun
+from tests.unit.agent.api.test_responses import COUNTS
 
 CALL = (CallBegun(0, "c1", "f"), Arguments(0, '{"a": 1}'))
 

@@ -27,7 +27,7 @@ from tests.harness.span_devices import (
     routed,
 )
 from tests.harness.tiny_hybrids import write_hybrid
-from tests.unit.engine.test_kv_cache import pages_below
+from tests.unit.engine.memory.test_kv_cache import pages_below
 from tests.unit.engine.test_scheduler import Recording
 
 SYSTEM = random_tokens(Random(0), 3 * PAGE_TOKENS + 9)

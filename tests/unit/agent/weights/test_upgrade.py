@@ -14,8 +14,8 @@ from coeld.common.records import Progress, Release
 from coeld.common.store.store import Store
 from coeld.swarm.events import ReleaseFound
 from coeld.swarm.update.lots import Wanted
-from tests.unit.net.test_blobs import holding
-from tests.unit.net.test_weights import Device
+from tests.unit.agent.weights.test_blobs import holding
+from tests.unit.agent.weights.test_weights import Device
 
 LOTS = {Lot(1, 2), Lot(2, 0)}
 

@@ -9,7 +9,7 @@ import pytest
 
 from coeld.common.host.notify import notify
 
-UNITS = Path(__file__).parents[3] / "systemd"
+UNITS = Path(__file__).parents[4] / "systemd"
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd-analyze is not installed")

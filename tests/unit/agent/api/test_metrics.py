@@ -8,7 +8,7 @@ from typing import Any
 from coeld.agent.api.metrics import exposition
 from tests.harness.swarm_status import member, swarm
 
-DASHBOARD = Path(__file__).parents[3] / "docs/grafana.json"
+DASHBOARD = Path(__file__).parents[4] / "docs/grafana.json"
 SAMPLE = re.compile(
     r'(coeld_\w+)(?:\{(\w+="(?:[^"\\\n]|\\.)*"(?:,\w+="(?:[^"\\\n]|\\.)*")*)\})? (\S+)'
 )

@@ -16,7 +16,7 @@ from coeld.common.records import Release
 from coeld.common.store.store import Store
 from coeld.swarm.events import Event, LoadFailed
 from coeld.swarm.update.lots import Wanted
-from tests.unit.net.test_blobs import complete, holding
+from tests.unit.agent.weights.test_blobs import complete, holding
 
 LOTS = (Lot(0, 0), Lot(2, 1))
 

@@ -9,7 +9,7 @@ from coeld.common.settings.config import Config, example, load, parse
 from coeld.common.settings.network import Broker, broker_at, split_address
 from coeld.common.text_files import read_text
 
-EXAMPLE = Path(__file__).parents[3] / "agent.toml.example"
+EXAMPLE = Path(__file__).parents[4] / "agent.toml.example"
 
 
 def test_the_committed_example_is_the_one_the_code_generates() -> None:

@@ -22,7 +22,7 @@ from coeld.ui.cli import main
 from tests.fakes.memory_checkpoint import huggingface
 from tests.harness.importing import quiet
 
-SAMPLE = Path(__file__).parents[2] / "samples/format-2"
+SAMPLE = Path(__file__).parents[3] / "samples/format-2"
 DENSE_1 = "91d68346d9bef62c8e687b023e1b544895e119e9ffebb74f8226e485f85e771d"
 DENSE_2 = "63f105b03d0fcf10d9dc0daf4b5f8d8803375afb9241014890499456de93778d"
 ROUTED = "8241720ae28105f12e5c110ec8f82e402ea2887bc49a0442179ab42f5e3212e9"
