@@ -119,7 +119,6 @@ class Agent:
             where.store_dir,
             hours=config.device.hours,
         )
-        self._threads = config.engine.threads or usable_cores()
         self._name = (config.device.name or socket.gethostname())[:64]
 
     async def run(self) -> None:
@@ -447,7 +446,7 @@ class Agent:
             spans=swarm.spans,
             narrow=self._config.memory.narrow,
             context_tokens=self._config.engine.context_tokens or CONTEXT_TOKENS_MAX,
-            cores=core_share(self._threads),
+            cores=core_share(self._config.engine.threads or usable_cores()),
         )
         return Node(self._identity.node, self._identity.incarnation, config, self._rng)
 
@@ -462,7 +461,7 @@ class Agent:
             port=port,
             credentials=str(credentials.path) if credentials else "",
             calibration=self._where.state_dir / "calibration.json",
-            **structs.asdict(structs.replace(self._config.engine, threads=self._threads)),
+            **structs.asdict(self._config.engine),
         )
 
 

@@ -4,7 +4,9 @@ import os
 import signal
 import socket
 import sys
+from dataclasses import replace
 
+from coeld.engine.bench.threads import choose_threads
 from coeld.engine.memory.heap import use_one_heap
 from coeld.engine.process import Engine
 from coeld.engine.protocol import EngineOptions, Link
@@ -15,6 +17,9 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which says quit
     sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the scheduler's Python
     use_one_heap()
+    options = replace(
+        options, threads=options.threads or choose_threads(options.calibration.parent)
+    )
     link = Link(socket.socket(fileno=fd))
     try:
         engine = Engine(options, link)

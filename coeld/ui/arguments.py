@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from coeld.common.errors import ConfigError
-from coeld.common.host.cgroups import usable_cores
 from coeld.common.host.places import places
-from coeld.common.settings.config import load
+from coeld.common.settings.config import Config, load
 from coeld.common.store.store import Store, default_store
 
 COUNT_MAX: Final = 1 << 20
@@ -32,10 +31,17 @@ def whole(first: int = 1, last: int = COUNT_MAX) -> Callable[[str], int]:
 
 def add_measuring_options(parser: argparse.ArgumentParser) -> None:
     """What every measurement in this process can be told."""
-    parser.add_argument("--threads", type=whole(), default=usable_cores(), metavar="N")
+    parser.add_argument("--threads", type=whole(), metavar="N", help="default: automatic")
     parser.add_argument("--kv-bits", type=int, choices=(8, 16), default=16, help="of the KV cache")
     parser.add_argument("--store", type=Path, metavar="DIR")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def threads_of(args: argparse.Namespace) -> int:
+    """`--threads`, or what `engine.threads = 0` chooses. Raises StartError."""
+    from coeld.engine.bench.threads import choose_threads  # imports ONNX Runtime
+
+    return args.threads or choose_threads(places(Config()).state_dir)
 
 
 def store_of(args: argparse.Namespace) -> Store:

@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 from coeld.common.shares import GROUP_MAX
 from coeld.ui import bench_gpu
-from coeld.ui.arguments import add_measuring_options, store_of, whole
+from coeld.ui.arguments import add_measuring_options, store_of, threads_of, whole
 from coeld.ui.swarm_words import offloading
 
 
@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.model,
         arguments.prompt_tokens,
         arguments.gen_tokens,
-        arguments.threads,
+        threads_of(arguments),
         arguments.repeats,
         arguments.share,
         arguments.streams,

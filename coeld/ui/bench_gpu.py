@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from coeld.common.errors import BadRequest
-from coeld.ui.arguments import store_of
+from coeld.ui.arguments import store_of, threads_of
 
 if TYPE_CHECKING:
     from coeld.engine.bench.gpu import BothSides
@@ -24,14 +24,15 @@ def run(arguments: argparse.Namespace) -> int:
     store, tokens = store_of(arguments), (arguments.prompt_tokens, arguments.gen_tokens)
     manifest = store.manifest(arguments.model)
     measure.check_context(manifest, *tokens)
-    model = measure.open_local(store, manifest, arguments.threads, arguments.kv_bits)
+    threads = threads_of(arguments)
+    model = measure.open_local(store, manifest, threads, arguments.kv_bits)
     with closing(model.gpu):
         found = gpu.both_sides(model, *tokens, arguments.repeats)
     if arguments.json:
         report = {"model": arguments.model, **msgspec.to_builtins(found)}
         print(msgspec.json.encode(report).decode())
     else:
-        print(f"{arguments.model}, {arguments.threads} threads, median of {arguments.repeats}")
+        print(f"{arguments.model}, {threads} threads, median of {arguments.repeats}")
         print(*_speeds(found, *tokens), *_decisions(found), sep="\n")
     return 0
 

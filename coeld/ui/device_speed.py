@@ -13,7 +13,6 @@ from typing import Final
 import msgspec
 
 from coeld.common.errors import StartError
-from coeld.common.host.cgroups import usable_cores
 from coeld.common.host.child import environment
 from coeld.common.host.disk import read_mb_per_s
 from coeld.common.host.memory import given_bytes, read_memory
@@ -52,8 +51,8 @@ def _disk_mb_per_s(config: Config) -> int:
 
 def _kernels(config: Config) -> Kernels | None:
     with suppress(StartError, subprocess.SubprocessError, msgspec.DecodeError):
-        threads = config.engine.threads or usable_cores()
-        command = [sys.executable, "-m", __name__, str(places(config).state_dir), str(threads)]
+        state_dir, threads = places(config).state_dir, config.engine.threads
+        command = [sys.executable, "-m", __name__, str(state_dir), str(threads)]
         done = subprocess.run(
             command, capture_output=True, env=environment(), timeout=MEASURE_S, check=True
         )
@@ -63,10 +62,12 @@ def _kernels(config: Config) -> Kernels | None:
 
 def _main(state_dir: Path, threads: int) -> None:
     from coeld.engine.bench.calibrate import Calibration
+    from coeld.engine.bench.threads import choose_threads
     from coeld.engine.model.graphs import use_threads
 
     with suppress(OSError):
         state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    threads = threads or choose_threads(state_dir)
     use_threads(threads)
     calibration = Calibration(state_dir / "calibration.json", threads, lambda *_, **__: None)
     sys.stdout.buffer.write(msgspec.json.encode(calibration.kernels))

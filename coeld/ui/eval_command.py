@@ -12,7 +12,7 @@ from typing import Final
 
 from coeld.common.errors import BadRequest
 from coeld.common.text_files import read_text
-from coeld.ui.arguments import add_measuring_options, store_of, whole
+from coeld.ui.arguments import add_measuring_options, store_of, threads_of, whole
 
 TOKEN_BYTES: Final = 64
 """Read of a text for each token: long ones of a vocabulary, where a mean one has four."""
@@ -61,7 +61,7 @@ def run_perplexity(arguments: argparse.Namespace) -> int:
     manifest = store.manifest(arguments.model)
     if arguments.context > manifest.shape.context_max:
         raise BadRequest(f"--context: the model was trained for {manifest.shape.context_max}.")
-    model = measure.open_local(store, manifest, arguments.threads, arguments.kv_bits)
+    model = measure.open_local(store, manifest, threads_of(arguments), arguments.kv_bits)
     started = time.monotonic()
     tokens = model.text.encode(text)
     value, error, scored = measure.perplexity(model, tokens, *_windows(arguments))
@@ -88,7 +88,7 @@ def run_kl(arguments: argparse.Namespace) -> int:
     store = store_of(arguments)
     names = (arguments.model, arguments.reference)
     model, reference = measure.open_two(
-        store, names, arguments.threads, arguments.context, arguments.narrow, arguments.kv_bits
+        store, names, threads_of(arguments), arguments.context, arguments.narrow, arguments.kv_bits
     )
     tokens = model.text.encode(text)
     with closing(model.gpu):

@@ -49,8 +49,10 @@ def read_memory(root: Path = ROOT) -> MemoryReading:
 
 
 def anonymous_bytes(pid: int, root: Path = ROOT) -> int:
-    """Memory of a process that nothing else could use, file mappings excluded; 0: no process."""
-    return _fields(root / f"proc/{pid}/status").get("RssAnon", 0)
+    """Memory of a process that nothing else could use, file mappings excluded; 0: no process.
+    What was swapped out is still its own."""
+    fields = _fields(root / f"proc/{pid}/status")
+    return fields.get("RssAnon", 0) + fields.get("VmSwap", 0)
 
 
 def _fields(path: Path) -> dict[str, int]:

@@ -13,7 +13,8 @@ class Engine(Struct, frozen=True):
     """How the engine process computes."""
 
     threads: Annotated[int, Meta(ge=0, le=1024)] = 0
-    """Threads for kernels. 0 = all cores. Fewer keeps the device cool and responsive."""
+    """Threads for kernels. 0 = one per core, without Arm's little cores; hyperthreads and
+    efficiency cores only where they measure faster. Fewer keeps the device cool and responsive."""
     context_tokens: Annotated[int, Meta(ge=0, le=CONTEXT_TOKENS_MAX)] = 0
     """Tokens of prompt and answer together, at most. 0 = the model's own limit, or as many as fit a
     quarter of the memory. The key-value cache of a request grows with its tokens; a lower limit

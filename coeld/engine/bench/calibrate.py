@@ -139,8 +139,12 @@ def _known(file: Path, depends_on: dict[str, Any]) -> Kernels:
 
 
 def _remember(file: Path, depends_on: dict[str, Any], kernels: Kernels) -> None:
-    if os.getloadavg()[0] < BUSY * len(os.sched_getaffinity(0)):
+    if machine_is_quiet():
         remember(file, depends_on, kernels.to_json())
+
+
+def machine_is_quiet() -> bool:
+    return os.getloadavg()[0] < BUSY * len(os.sched_getaffinity(0))
 
 
 def conditions(threads: int, kernels: str | None = None) -> dict[str, Any]:

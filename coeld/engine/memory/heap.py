@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Final
 
 M_ARENA_MAX: Final = -8
+MLOCK_ONFAULT: Final = 1
+_mlock2 = getattr(ctypes.CDLL(None), "mlock2", None)
 
 
 def resident_bytes() -> int:
@@ -17,6 +19,13 @@ def give_memory_back() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)
+
+
+def keep_out_of_swap(address: int, size: int) -> None:
+    """Lock these pages in memory from their first use until they are unmapped. Does nothing where
+    that would exceed RLIMIT_MEMLOCK."""
+    if _mlock2 is not None:
+        _mlock2(ctypes.c_void_p(address), ctypes.c_size_t(size), MLOCK_ONFAULT)
 
 
 def use_one_heap() -> None:

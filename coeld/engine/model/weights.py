@@ -26,6 +26,7 @@ from coeld.common.store.onnx_blobs import by_stripe, describe
 from coeld.common.store.shape import ALIGN, DOWN, BlobRef, activation_form
 from coeld.common.store.store import Store
 from coeld.common.store.tiles import Tiled
+from coeld.engine.memory.heap import keep_out_of_swap
 from coeld.engine.native.structs import layout_address
 
 Array = NDArray[Any]
@@ -178,6 +179,7 @@ class Memory:
             at, size = self._base + first, end - first
             _map(at, size, mmap.PROT_READ | mmap.PROT_WRITE, _MAP_FIXED)
             _libc.madvise(at, size, _MADV_HUGEPAGE)
+            keep_out_of_swap(at, size)
 
     def _read(self, ref: BlobRef) -> list[Weights]:
         """What lies between its tensors in the file is not kept: some pages for each blob."""

@@ -13,6 +13,7 @@ from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import DOWN_BIASES, BlobRef, Shape, expert_matrices
 from coeld.common.store.slices import biased_stripe
+from coeld.engine.memory.heap import keep_out_of_swap
 from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.model.graphs import Table, part_row
 from coeld.engine.model.weights import Array, Weights
@@ -86,7 +87,9 @@ class Layouts:
 
 def new_buffer(size: int) -> mmap.mmap:
     """Aligned for direct I/O."""
-    return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    buffer = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    keep_out_of_swap(address_of(buffer), size)
+    return buffer
 
 
 def whole_blocks(size: int) -> int:

@@ -128,5 +128,8 @@ class ExpertPool:
 def _resized(buffer: mmap.mmap, size: int) -> mmap.mmap:
     """Reusing a buffer saves its page faults."""
     if len(buffer) != size:
-        buffer.resize(size)
+        try:
+            buffer.resize(size)
+        except BlockingIOError:  # it is locked, and would exceed RLIMIT_MEMLOCK
+            return new_buffer(size)
     return buffer

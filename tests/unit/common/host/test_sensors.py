@@ -148,7 +148,8 @@ def test_a_limit_makes_the_machine_smaller_and_the_worse_pressure_counts(tmp_pat
 def test_a_configured_budget_holds_while_there_is_memory_and_a_measured_one_follows_it(
     tmp_path: Path,
 ) -> None:
-    tree(tmp_path, {"proc/meminfo": MEMINFO, "proc/7/status": "RssAnon:\t 1000000 kB\n"})
+    status = "RssAnon:\t 600000 kB\nVmSwap:\t 400000 kB\n"
+    tree(tmp_path, {"proc/meminfo": MEMINFO, "proc/7/status": status})
     assert anonymous_bytes(7, tmp_path) == 1_024_000_000
     configured, measured = sensors(tmp_path, 4000), sensors(tmp_path)
     assert configured.sample().memory_budget_bytes == 4_000_000_000

@@ -1,12 +1,16 @@
 """Blobs in memory: read once, checked on the way, and given back when nobody has them."""
 
 import gc
+import os
+import resource
 import threading
+from pathlib import Path
 from random import Random
 
 import numpy as np
 import pytest
 
+from coeld.common.host.small_files import text
 from coeld.common.store.onnx_blobs import append_weights
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store
@@ -49,6 +53,23 @@ def test_what_lies_between_tensors_in_files_takes_no_memory(store) -> None:
     refs = put(store, [MB, MB])
     one, two = Memory(store, refs).load(refs)
     assert two.tensors["w"].ctypes.data - one.tensors["w"].ctypes.data == MB < refs[0].bytes
+
+
+def locked_bytes() -> int:
+    return int(text(Path("/proc/self/status")).partition("VmLck:")[2].split()[0]) * 1024
+
+
+def test_weights_are_locked_in_memory_while_they_are_held(store) -> None:
+    refs = put(store, [MB])
+    memory = Memory(store, refs)
+    gc.collect()
+    before = locked_bytes()
+    if os.geteuid() and 0 <= resource.getrlimit(resource.RLIMIT_MEMLOCK)[0] < before + MB:
+        pytest.skip("RLIMIT_MEMLOCK is used up")
+    held = memory.load(refs)
+    assert locked_bytes() == before + MB
+    del held
+    assert locked_bytes() == before
 
 
 def test_what_nobody_has_any_more_takes_no_memory(store) -> None:
