@@ -70,10 +70,14 @@ class Support(NamedTuple):
 
 
 def rendered(text: Text, ask: Ask) -> str:
-    """The prompt. Raises BadRequest."""
+    """The prompt. Only the template's own text becomes control tokens. Raises BadRequest."""
     if text.template is None:
         name = text.manifest.name
         raise BadRequest(f"{name} has no chat template: use /v1/completions.", "messages")
+    try:
+        ask = text.escaper.escaped(ask)
+    except RecursionError:
+        raise BadRequest("A schema or argument is nested too deeply. Flatten it.") from None
     support, messages = _support(text.template), ask.messages or ()
     tools, documents, instructions = offered(ask), _documents(ask), []
     if tools and not text.knows_tools:

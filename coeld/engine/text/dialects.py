@@ -68,9 +68,12 @@ SIGNS: Final = (
     ("List of tools: ", LFM),  # the older templates print no calls
 )
 """What in a template tells the dialect; the first counts."""
-MARKS: Final = frozenset(
-    (*THINKING, *THINKING.values(), "[ARGS]", "[CALL_ID]", "<|constrain|>", MESSAGE, *CHANNEL_ENDS)
-).union([GEMMA_QUOTE], *(dialect.openers + dialect.closers for _, dialect in SIGNS))
+ASSISTANT_MARKS: Final = frozenset(
+    (*THINKING, *THINKING.values(), "[ARGS]", "[CALL_ID]", GEMMA_QUOTE)
+).union(*(dialect.openers + dialect.closers for _, dialect in SIGNS))
+"""Markers of reasoning and calls, which clients may send back as part of an assistant's text. None
+of them begins or ends a turn."""
+MARKS: Final = ASSISTANT_MARKS | {"<|constrain|>", MESSAGE, *CHANNEL_ENDS}
 """Markers that the parser must see even where they are special tokens."""
 
 

@@ -6,19 +6,22 @@ before, so that it is not treated as the start of a text (sentencepiece would ad
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import secrets
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
-from tokenizers import Tokenizer
+from msgspec import Struct, structs
+from tokenizers import Tokenizer, pre_tokenizers
 from tokenizers.decoders import DecodeStream
 
+from coeld.common.asking import Message
 from coeld.common.errors import BadModelFile, BadRequest, ContextTooLong
 from coeld.common.store.chat_template import compile_template
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
 from coeld.engine.sampler import Likely
-from coeld.engine.text.dialects import CHANNEL, HARMONY, MARKS, MESSAGE, dialect_of
+from coeld.engine.text.dialects import ASSISTANT_MARKS, CHANNEL, HARMONY, MARKS, MESSAGE, dialect_of
 from coeld.engine.text.output_parser import Ending, Reader, Said, overlap
 
 EXCESS_COUNTED: Final = 8192
@@ -34,6 +37,12 @@ WORD_END: Final = re.compile(r"(?<=\w)\W")
 MISTRAL_SPACE: Final = re.compile(r"(\[/?(?:INST|AVAILABLE_TOOLS|TOOL_CALLS|TOOL_RESULTS)\]) ")
 HALF: Final = "\ufffd"
 """What half a character is decoded to."""
+BREAK: Final = str(10**13 + secrets.randbelow(9 * 10**13))
+"""Digits pass unchanged through a template's filters (tojson, upper, trim) and normalizers."""
+BRACKETED: Final = re.compile(r"[<\[][^<>\[\]]{1,64}(?:[>\]]|\Z)")
+"""The shape of nearly all control tokens. A template may supply the closing bracket."""
+LAST_WORD_END: Final = re.compile(r".*[^\W_](?=.)|.", re.DOTALL)
+"""Where BREAK goes: tokenizers split there anyway, so the text gets its usual tokens."""
 
 
 class Context(NamedTuple):
@@ -94,6 +103,8 @@ class Text:
         self.dialect = HARMONY if channels else dialect_of(self.written)
         self.knows_tools = "tools" in self.written
         self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
+        drop_breaks(self.tokenizer)
+        self.escaper = Escaper(control_spellings(self.tokenizer, self.written, manifest.eos_tokens))
 
     def encode(self, text: str, limit: int | None = None) -> list[int]:
         """Token ids of a plain prompt, with the beginning-of-text token if the model wants one.
@@ -177,6 +188,58 @@ class Text:
 
     def _token(self, token: int | None) -> str:
         return "" if token is None else self.tokenizer.id_to_token(token) or ""
+
+
+def drop_breaks(tokenizer: Tokenizer) -> None:
+    """Make the tokenizer split at BREAK and omit it."""
+    first, own = pre_tokenizers.Split(BREAK, "removed"), tokenizer.pre_tokenizer
+    steps = [first] if own is None else [first, own]
+    last = isinstance(own, pre_tokenizers.Metaspace)  # it may prepend a space to every piece
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(steps[::-1] if last else steps)
+
+
+def control_spellings(tokenizer: Tokenizer, template: str, eos_tokens: Iterable[int]) -> set[str]:
+    """Special tokens, and markers that are not flagged as such, like Qwen's <tool_response>. Other
+    added tokens are ordinary vocabulary: runs of spaces, Gemma's HTML tags."""
+    found = {tokenizer.id_to_token(token) or "" for token in eos_tokens}
+    for token in tokenizer.get_added_tokens_decoder().values():
+        text = token.content
+        marker = text in MARKS or text.startswith("<|") or text in template
+        if token.special or (marker and BRACKETED.fullmatch(text)):
+            found.add(text)
+    return {text for text in found if len(text) > 1}
+
+
+class Escaper:
+    """Keeps content from becoming control tokens, by inserting BREAK into their spellings. The
+    tokenizer then does not recognize them, omits BREAK, and encodes the rest as ordinary text."""
+
+    def __init__(self, spellings: Collection[str]) -> None:
+        others = sorted((one for one in spellings if not BRACKETED.fullmatch(one)), key=len)
+        self._pattern = re.compile("|".join([*map(re.escape, others[::-1]), BRACKETED.pattern]))
+        unclosed = (one[:-1] for one in spellings if BRACKETED.fullmatch(one))
+        self._broken = {
+            one: LAST_WORD_END.sub(rf"\g<0>{BREAK}", one, count=1)
+            for one in (*spellings, *unclosed)
+        }
+
+    def escaped(self, value: Any, keep: Collection[str] = ()) -> Any:
+        """A copy in which every string, at any depth, is plain text, but for the markers `keep`."""
+        match value:
+            case str():
+                return self._pattern.sub(
+                    lambda at: at[0] if at[0] in keep else self._broken.get(at[0], at[0]), value
+                )
+            case dict():
+                return {self.escaped(key): self.escaped(one) for key, one in value.items()}
+            case list() | tuple():
+                return type(value)(map(self.escaped, value))
+            case Message(role="assistant") if value.content:
+                rest = self.escaped(structs.replace(value, content=""))
+                return structs.replace(rest, content=self.escaped(value.content, ASSISTANT_MARKS))
+            case Struct():
+                return structs.replace(value, **self.escaped(structs.asdict(value)))
+        return value
 
 
 class Stream:
