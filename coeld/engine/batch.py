@@ -21,6 +21,33 @@ PRIVATE: Final = 1 << 62
 """Set in the tag of a request that shares nothing."""
 
 Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Bounded = Annotated[int, Meta(ge=0, le=POSITION_MAX)]
+IMAGES_MAX: Final = 1024
+"""In one sequence."""
+
+
+class ImageSpan(NamedTuple):
+    """The tokens of an image in a sequence, row by row. As in layers.h."""
+
+    start: Bounded
+    rows: Annotated[int, Meta(ge=1, le=POSITION_MAX)]
+    columns: Annotated[int, Meta(ge=1, le=POSITION_MAX)]
+    bidirectional: bool = False
+    """In layers with a sliding window, its tokens also attend to its later ones (Gemma 4)."""
+    row_frequencies: Bounded = 0
+    """Interleaved M-RoPE (Qwen3.5): so many frequencies turn by a token's row, and as many as
+    `column_frequencies` by its column. The image then takes as many positions as its longer side.
+    0: its tokens are numbered like text."""
+    column_frequencies: Bounded = 0
+
+    @property
+    def stop(self) -> int:
+        return self.start + self.rows * self.columns
+
+    @property
+    def plain(self) -> bool:
+        """Whether attention treats its tokens like text."""
+        return not self.bidirectional and not self.row_frequencies
 
 
 class Segment(NamedTuple):
@@ -33,6 +60,8 @@ class Segment(NamedTuple):
     """How many of its last tokens have their output returned by the last stage."""
     draft: Natural = 0
     """How many of its last tokens the next segment may replace."""
+    images: Annotated[tuple[ImageSpan, ...], Meta(max_length=IMAGES_MAX)] = ()
+    """Those of the whole sequence that are not `plain`, in order."""
 
 
 class Batch(NamedTuple):
@@ -107,7 +136,7 @@ class Stage(Protocol):
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         """The hidden states of all tokens; after the model's last layer, the segments' outputs.
-        `hidden`: from the stage before, None in the first."""
+        `hidden`: from the stage before; in the first, None unless the batch has images."""
         ...
 
     def free(self, sequences: Sequence[int]) -> None:

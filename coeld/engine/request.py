@@ -10,6 +10,7 @@ from typing import Final, Literal, Protocol
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import CoeldError
 from coeld.engine.batch import PRIVATE, TOKEN_BITS, Segment, Usage
+from coeld.engine.prompt_images import PromptImages
 from coeld.engine.sampler import Sampler
 
 NGRAMS: Final = (24, 12, 6, 3)
@@ -51,6 +52,7 @@ class Request:
     eos_tokens: frozenset[int] = frozenset()
     kl_budget: float = 0.0
     """Nats per token that its prompt may lose in transfers."""
+    images: PromptImages = field(default_factory=PromptImages)
     cancelled: threading.Event = field(default_factory=threading.Event)
 
     tokens: list[int] = field(default_factory=list)
@@ -65,6 +67,8 @@ class Request:
     """Tokens that each stage had when it was opened, until it is given a segment."""
     scheduled: int = 0
     """Tokens that are computed or in flight."""
+    available: int = 0
+    """Tokens that can be computed now: an image after them is still being encoded."""
     computed: int = 0
     reached: int = 0
     """The most that were ever computed; those below are replayed after a failure."""
@@ -126,7 +130,7 @@ class Request:
         self.tag = shared_tag
         if not self.cache_prompt:
             self.make_private()
-        self.keys = [self.tag | token for token in self.tokens]
+        self.keys = self.images.salted([self.tag | token for token in self.tokens], 0)
 
     def make_private(self) -> None:
         """What it computes from now on serves no other request."""
@@ -138,9 +142,10 @@ class Request:
         assert self.sequence is not None
         first, stop = self.scheduled, self.scheduled + count
         keys = [self.tag | token for token in self.tokens[first:stop] + draft]
+        keys = self.images.salted(keys, first)
         self.keys[first:stop], self.scheduled = keys[:count], stop
         outputs = max(0, stop - max(first, self.first_output)) + len(draft)
-        return Segment(self.sequence, first, keys, outputs, len(draft))
+        return Segment(self.sequence, first, keys, outputs, len(draft), self.images.spans)
 
     def draft(self, token_cost: float) -> list[int]:
         """What followed the last tokens where they occurred before (prompt lookup decoding), as far

@@ -13,6 +13,7 @@ import zlib
 from collections import deque
 from typing import Final, NamedTuple
 
+from coeld.common.compression.rows import Rows
 from coeld.common.errors import (
     CacheFull,
     CoeldError,
@@ -23,7 +24,16 @@ from coeld.common.errors import (
     Regroup,
 )
 from coeld.common.routes import Route
-from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Opening, Segment, Usage
+from coeld.engine.batch import (
+    BATCH_TOKENS_MAX,
+    PRIVATE,
+    TOKEN_BITS,
+    TOKEN_MASK,
+    Batch,
+    Opening,
+    Segment,
+    Usage,
+)
 from coeld.engine.distributed.board import not_covered
 from coeld.engine.distributed.pipeline import Pending, Pipeline, Router
 from coeld.engine.distributed.rank import Local
@@ -54,6 +64,8 @@ ATTEMPTS_MIN: Final = 4
 PATIENCES_MAX: Final = 6
 """A swarm that loads lost experts recovers step by step, and each step renews the patience."""
 SETBACKS_MAX: Final = 10
+IMAGE_POLL_S: Final = 0.05
+"""While all requests wait for their images, new ones are taken in at this interval."""
 
 
 class Flight(NamedTuple):
@@ -114,7 +126,7 @@ class Scheduler:
             self._end(request, None)
         try:
             if self.active:
-                self._advance()
+                self._advance(version)
         except PeerError as exc:
             self._recover(exc, version, began_s)
         if not self.active:
@@ -144,6 +156,7 @@ class Scheduler:
     def _end(self, request: Request, outcome: FinishReason | CoeldError | None) -> None:
         """None: it was cancelled, and nobody listens."""
         self.active.remove(request)
+        request.images.cancel()
         if self.pipeline is not None and request.sequence is not None:
             self.pipeline.free(request.sequence)
         request.sequence, self._fitting = None, self._fitting + 1
@@ -169,7 +182,7 @@ class Scheduler:
 
     # ---- one turn ---------------------------------------------------------------------------
 
-    def _advance(self) -> None:
+    def _advance(self, version: int) -> None:
         if self.pipeline is not None and self._better_pipeline(self.pipeline):
             self._close(abort=True)
             self._route, self._resume = None, False
@@ -178,10 +191,22 @@ class Scheduler:
             self.pipeline = Pipeline(self._local, self._route, self._resume)
         self._resume = True
         self._open(self.pipeline)
+        self._check_images()
         while len(self._flights) < len(self.pipeline.stages) and self._launch(self.pipeline):
             pass
-        self._commit(self._flights[0])
-        self._flights.popleft()
+        if self._flights:
+            self._commit(self._flights[0])
+            self._flights.popleft()
+        elif self.active:
+            self._board.wait(version, IMAGE_POLL_S)
+
+    def _check_images(self) -> None:
+        """Have those encoded that the prefix caches lack."""
+        for request in [each for each in self.active if each.sequence is not None]:
+            try:
+                request.available = request.images.available(request.scheduled, len(request.tokens))
+            except CoeldError as exc:
+                self._end(request, exc)
 
     def _better_pipeline(self, pipeline: Pipeline) -> bool:
         if time.monotonic() - self._board.pinned_s < SETTLED_S or self._failures:
@@ -205,8 +230,8 @@ class Scheduler:
             request.reused = request.computed if request.reused is None else request.reused
 
     def _launch(self, pipeline: Pipeline) -> bool:
-        """Put the next batch into the pipeline. False: all tokens are in flight."""
-        ready = [r for r in self.active if r.sequence is not None and r.scheduled < len(r.tokens)]
+        """Put the next batch into the pipeline. False: no tokens are ready."""
+        ready = [r for r in self.active if r.sequence is not None and r.scheduled < r.available]
         if not ready:
             return False
         first = min(ready, key=lambda request: request.turn)
@@ -226,9 +251,20 @@ class Scheduler:
         for request in counts:  # a stage that computes a segment forgets the tokens after it
             request.cached[:stages] = [0] * stages
         usage, started_s = Usage(), time.monotonic()
-        result = pipeline.submit(batch, usage, stages)
+        result = pipeline.submit(batch, usage, stages, self._embedded([*counts], segments))
         self._flights.append(Flight([*counts], batch, draft, usage, started_s, result))
         return True
+
+    def _embedded(self, requests: list[Request], segments: list[Segment]) -> Rows | None:
+        """The input of the first layer; None if the batch has no image."""
+        both = [*zip(requests, segments, strict=True)]
+        if not any(r.images.within(each.position, len(each.keys)) for r, each in both):
+            return None
+        hidden = self._local.runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
+        row = 0
+        for request, segment in both:
+            request.images.insert(hidden[row : (row := row + len(segment.keys))], segment.position)
+        return hidden
 
     def _error(self, request: Request, pipeline: Pipeline) -> float:
         """Only prompts lose anything, each in batches of its own."""
@@ -245,15 +281,16 @@ class Scheduler:
         for request in (*counts, *prefills):
             request.turn = self._turns
         budget = CHUNK_TOKENS if lossy else self._chunk_tokens(stages)
-        left = {request: len(request.tokens) - request.scheduled for request in prefills}
+        left = {request: request.available - request.scheduled for request in prefills}
         room = budget - len(counts)
         for request in sorted(prefills, key=lambda request: left[request] > budget):
             scores = request.wants_logits and request.first_output < len(request.tokens) - 1
             if scores or (left[request] > budget and (counts or decoding)):
                 room = min(room, MIXED_CHUNK_TOKENS)
-            if room > 0:
-                counts[request] = min(room, left[request])
-                room -= counts[request]
+            wanted, most = min(room, left[request]), BATCH_TOKENS_MAX - sum(counts.values())
+            if room > 0 and (count := request.images.chunk(request.scheduled, wanted, most)):
+                counts[request] = count
+                room -= count
         return counts
 
     def _chunk_tokens(self, stages: int) -> int:

@@ -192,7 +192,7 @@ def _attention() -> Callable[[int], Timing]:
     read = sum(tensor_bytes(w.ref) for w in graph.weights) + blocks.nbytes * cached // PAGE_TOKENS
 
     def run(rows: int) -> Timing:
-        segment = np.array([addresses.ctypes.data, cached, rows, 0, 0], np.int64)
+        segment = np.array([addresses.ctypes.data, cached, rows, 0, 0, 0, 0], np.int64)
         told = structs.Pass(
             0, table.ctypes.data, page=(16, pages.strides[0] - blocks.nbytes), step=STEP
         )

@@ -26,7 +26,7 @@ from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 10
+VERSION: Final = 11
 NUMERICS: Final = 2
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")

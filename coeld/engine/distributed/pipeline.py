@@ -128,9 +128,9 @@ class Pipeline:
         found = _results(self._on_all(lambda at: self.stages[at].open(opening)))
         return [[*cached] for cached in zip(*found, strict=True)]
 
-    def submit(self, batch: Batch, usage: Usage, stages: int) -> Pending:
-        """Send a batch through the first so many stages."""
-        before: Pending | None = None
+    def submit(self, batch: Batch, usage: Usage, stages: int, hidden: Rows | None) -> Pending:
+        """Send a batch through the first so many stages. `hidden`: as for Stage.forward."""
+        before: Pending | None = None if hidden is None else lambda: hidden
         for at in range(stages):
             started = self._threads[at].submit(self._start, at, batch, before, usage)
             before = partial(self._finish, at, started)

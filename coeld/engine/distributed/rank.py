@@ -22,6 +22,7 @@ from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.partners import Partners
 from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
 from coeld.engine.model.experts import ExpertSet, Held
+from coeld.engine.model.graphs import Table
 from coeld.engine.model.runner import Runner
 from coeld.engine.offload.offloader import Offloader
 
@@ -89,7 +90,8 @@ class Rank:
         self._gpu_calls = runner.gpu.calls
         self._reuses = any(each.position and each.sequence in self._fresh for each in segments)
         self._fresh.difference_update(each.sequence for each in segments)
-        described = np.array([self._extend(segment) for segment in segments], np.int64)
+        images = [np.array(segment.images, np.int64) for segment in segments]
+        described = np.array([*map(self._extend, segments, images)], np.int64)
         told = self._mesh.begin(held, batch.error) if self._mesh else None
         told = told or runner.told(held.experts, held.shards)
         told.segments, told.segment_count = described.ctypes.data, len(segments)
@@ -139,13 +141,14 @@ class Rank:
         if self._mesh.promised & ~held.bits if self._mesh else not held.whole >= {*self.layers}:
             raise PeerRefused("experts of these layers have been given away")
 
-    def _extend(self, segment: Segment) -> tuple[int, ...]:
+    def _extend(self, segment: Segment, images: Table) -> tuple[int, ...]:
         """A Segment of layers.h."""
         table = self.tables[segment.sequence]
         self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
         rebuild, table.rebuild = table.rebuild, False
         tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)
-        return *tokens, rebuild, bool(table.share.saved), segment.draft, *table.recurrent
+        saved, spans = bool(table.share.saved), (images.ctypes.data, len(images))
+        return *tokens, rebuild, saved, *spans, segment.draft, *table.recurrent
 
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:

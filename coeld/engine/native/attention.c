@@ -89,16 +89,42 @@ static int output_on_gpu(Attention *job)
     return job->on_gpu.count > 0;
 }
 
+static int64_t image_stop(const ImageSpan *image) { return image->start + image->rows * image->columns; }
+
+/* The cosines, then the sines, by which the sequence's token `at` is rotated. */
+static void rope_angles(const Attention *job, const Segment *segment, int64_t at, float *angles)
+{
+    const AttentionShape *shape = job->shape;
+    int64_t position = at, offsets[3] = {0}, counts[3] = {0}; /* of time, row and column */
+    for (int64_t i = 0; i < segment->image_count && segment->images[i].start <= at; i++) {
+        const ImageSpan *image = &segment->images[i];
+        const int64_t index = at - image->start, rows = image->rows, columns = image->columns;
+        if (image->row_frequencies == 0)
+            continue;
+        if (at >= image_stop(image)) {
+            position -= rows * columns - (rows > columns ? rows : columns);
+            continue;
+        }
+        position -= index, offsets[1] = index / columns, offsets[2] = index % columns;
+        counts[1] = image->row_frequencies, counts[2] = image->column_frequencies;
+    }
+    for (int64_t i = 0; i < shape->rope_half; i++) {
+        const int64_t own = position + (i / 3 < counts[i % 3] ? offsets[i % 3] : 0);
+        angles[i] = job->pass->cosine[own * shape->rope_all + shape->rope_first + i];
+        angles[shape->rope_half + i] = job->pass->sine[own * shape->rope_all + shape->rope_first + i];
+    }
+}
+
 /* Norm and RoPE of some heads of one row, `stride` apart. */
-static void apply_rope(const Attention *job, float *x, int64_t heads, int64_t stride, const float *norm, int64_t position)
+static void apply_rope(const Attention *job, float *x, int64_t heads, int64_t stride, const float *norm, const float *angles)
 {
     const Processor *with = job->team->with;
     const AttentionShape *shape = job->shape;
-    const int64_t together = shape->normed_together ? heads : 1, angles = position * shape->rope_all + shape->rope_first;
+    const int64_t together = shape->normed_together ? heads : 1;
     for (int64_t i = 0; norm != NULL && i < heads; i += together)
         with->norm(x + i * stride, together * shape->dim, norm, shape->epsilon);
     for (int64_t i = 0; i < heads; i++)
-        with->rotate(x + i * stride, job->pass->cosine + angles, job->pass->sine + angles, shape->rope_half);
+        with->rotate(x + i * stride, angles, angles + shape->rope_half, shape->rope_half);
 }
 
 static void store_some(void *data, size_t task)
@@ -114,8 +140,10 @@ static void store_some(void *data, size_t task)
         at += segment->position;
         float *q = job->qkv + i * job->width, *k = q + (job->q_width << shape->gated), raw_keys[kv_width];
         float *v = shape->keys_as_values ? memcpy(raw_keys, k, sizeof raw_keys) : k + kv_width;
-        apply_rope(job, q, job->q_width / dim, query_stride(shape), shape->q_norm, at);
-        apply_rope(job, k, shape->kv_heads, dim, shape->k_norm, at);
+        float angles[2 * shape->rope_half];
+        rope_angles(job, segment, at, angles);
+        apply_rope(job, q, job->q_width / dim, query_stride(shape), shape->q_norm, angles);
+        apply_rope(job, k, shape->kv_heads, dim, shape->k_norm, angles);
         for (int64_t head = 0; head < shape->kv_heads; head++) {
             char *block = block_of(job, segment->pages[at / PAGE_TOKENS], i / job->rows, head);
             if (shape->value_norm)
@@ -151,7 +179,8 @@ static int rebuild(const Attention *of, const Segment *segment)
         char *page = segment->pages[at / PAGE_TOKENS];
         const int64_t count = fewer(segment->position - at, PAGE_TOKENS);
         Attention job = {of->team, of->shape, of->pass, of->shards, .segment_count = 1, .rows = count};
-        job.segments = &(Segment){segment->pages, at, count}, job.x = saved_rows(of->pass, &of->shape->place, page, of->x.k);
+        job.segments = &(Segment){segment->pages, at, count, .images = segment->images, segment->image_count};
+        job.x = saved_rows(of->pass, &of->shape->place, page, of->x.k);
         for (int64_t i = 0; i < of->count; i++)
             if (*filled(&of->shape->place, page, of->which[i]) < count)
                 job.which[job.count++] = of->which[i];
@@ -204,6 +233,17 @@ static int64_t window_start(const Attention *job, int64_t position)
     return job->shape->window > 0 && position >= job->shape->window ? position - job->shape->window + 1 : 0;
 }
 
+/* After the last token that a query sees. */
+static int64_t window_stop(const Attention *job, const Segment *segment, int64_t position)
+{
+    for (int64_t i = 0; job->shape->window > 0 && i < segment->image_count; i++) {
+        const ImageSpan *image = &segment->images[i];
+        if (image->bidirectional && image->start <= position && position < image_stop(image))
+            return fewer(image_stop(image), segment->position + segment->count);
+    }
+    return position + 1;
+}
+
 static int32_t within_partition(int64_t token) { return (int32_t)(token < 0 ? 0 : fewer(token, PARTITION)); }
 
 static void attend_partition(const Attention *job, const Task *task, const float *q, int64_t index, float *partial)
@@ -212,7 +252,7 @@ static void attend_partition(const Attention *job, const Task *task, const float
     for (int64_t i = 0; i < task->count; i++) {
         const int64_t position = position_of(job, task, i);
         part.first[i] = within_partition(window_start(job, position) - index * PARTITION);
-        part.stop[i] = within_partition(position + 1 - index * PARTITION);
+        part.stop[i] = within_partition(window_stop(job, task->segment, position) - index * PARTITION);
     }
     for (int64_t i = 0; i * PAGE_TOKENS < part.stop[task->count - 1]; i++)
         part.blocks[i] = block_of(job, task->segment->pages[index * PARTITION_PAGES + i], task->shard, task->head);
@@ -294,7 +334,7 @@ static Totals list_tasks(const Attention *job, float *partials)
                 task.shard = head / job->shape->kv_heads, task.head = head % job->shape->kv_heads;
                 task.count = fewer(queries - task.query, QUERIES_MAX);
                 task.first = window_start(job, position_of(job, &task, 0)) / PARTITION;
-                task.stop = position_of(job, &task, task.count - 1) / PARTITION + 1;
+                task.stop = (window_stop(job, task.segment, position_of(job, &task, task.count - 1)) - 1) / PARTITION + 1;
                 const int64_t parts = task.unfinished = split ? task.stop - task.first : 1;
                 for (int64_t i = 0; job->tasks != NULL && i < parts; i++) {
                     task.part = parts > 1 ? task.first + i : -1, task.partials = partials + sum.floats;

@@ -38,12 +38,19 @@ typedef struct {
     Matrix form;                  /* bits and block of the first matrices */
 } Place;
 
+/* The tokens of an image: see ImageSpan in coeld/engine/batch.py. */
+typedef struct {
+    int64_t start, rows, columns, bidirectional, row_frequencies, column_frequencies;
+} ImageSpan;
+
 /* Consecutive tokens of one sequence in a batch. */
 typedef struct {
     char *const *pages;
     int64_t position, count;
     int64_t rebuild; /* earlier pages may have saved inputs in place of keys and values */
     int64_t save;    /* keep the inputs, so that this rank can take over the shards of another */
+    const ImageSpan *images; /* of the whole sequence, in order */
+    int64_t image_count;
     /* Only for recurrent layers, see recurrent.h: */
     int64_t draft;       /* so many of the last tokens may be rejected */
     char *live;          /* the sequence's own state */
