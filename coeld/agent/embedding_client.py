@@ -28,14 +28,19 @@ class EmbeddingClient(EngineRequests):
         self._running = Counter[str]()
 
     async def encode(
-        self, name: str, texts: Sequence[str], truncate: bool, keep_alive_s: float | None
+        self,
+        name: str,
+        texts: Sequence[str],
+        truncate: bool,
+        keep_alive_s: float | None,
+        query: str,
     ) -> Embedded:
         """Without texts, only open or close the model. Raises CoeldError."""
         self._running += Counter([name])
         try:
             if not texts and keep_alive_s == 0:
                 return Embedded([], 0)
-            return await self.embed(texts, truncate, model=name)
+            return await self.embed(texts, truncate, model=name, query=query)
         finally:
             self._running -= Counter([name])
             if keep_alive_s is not None:

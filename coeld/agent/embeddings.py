@@ -41,6 +41,8 @@ class Order(Struct, frozen=True):
     texts: Annotated[list[str], Meta(max_length=TEXTS_MAX)]
     truncate: bool = True
     keep_alive_s: float | None = None
+    query: str = ""
+    """What a reranker compares the texts with. Each vector is then one logit."""
 
 
 class Reply(Struct, frozen=True):
@@ -57,7 +59,8 @@ class Embeddings:
     async def embed(self, model: Installed, order: Order) -> Embedded:
         """By the first device with this version that can. Raises CoeldError."""
         if len(order.texts) > TEXTS_MAX:
-            raise BadRequest(f"input has more than {TEXTS_MAX} texts: send it in parts.", "input")
+            param = "documents" if model.kind == "reranker" else "input"
+            raise BadRequest(f"{param} has more than {TEXTS_MAX} texts: send it in parts.", param)
         here = [None] if model in self._node.perception.me.installed else []
         failure: CoeldError = NoModel(f"No device that has {model.name} is there: ask again later.")
         for holder in (*here, *self._transfers.holders(model)):
@@ -77,7 +80,7 @@ class Embeddings:
 
     async def _run(self, order: Order) -> Embedded:
         return await self._local.encode(
-            order.model, order.texts, order.truncate, order.keep_alive_s
+            order.model, order.texts, order.truncate, order.keep_alive_s, order.query
         )
 
     async def _forward(self, holder: Holder, model: Installed, order: Order) -> Embedded:

@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from coeld.common.asking import Ask, Said
 from coeld.common.context import context_tokens
 from coeld.common.demand import Installed
 from coeld.common.errors import (
+    BadRequest,
     CoeldError,
     ModelError,
     NoModel,
@@ -32,6 +33,7 @@ from coeld.common.errors import (
     UnknownModel,
 )
 from coeld.common.host.memory import read_memory
+from coeld.common.records import Record
 from coeld.common.settings.config import Config
 from coeld.common.store.encoders import not_for_chat
 from coeld.common.store.store import name_after
@@ -95,10 +97,25 @@ class Models:
         self._memory_bytes = read_memory().total_bytes
         self._tickets: dict[int, Ticket] = {}
         self._numbers = itertools.count(1)
+        self._holders: dict[str, tuple[Installed, Record]] = {}
+        """By model name: a device that has it, or the last one before all of them went away."""
 
     async def run(self) -> None:
         """Watch the store until cancelled."""
-        await self.library.run(lambda: self._engine.embeddings.expire(self._residency.models))
+        await self.library.run(self._looked)
+
+    def _looked(self) -> None:
+        self._engine.embeddings.expire(self._residency.models)
+        present = self._node.perception.present()
+        self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
+
+    def _away(self) -> dict[str, tuple[Installed, Record]]:
+        """The models that only devices which are asleep or switched off have."""
+        present = {record.origin for record in self._node.perception.present()}
+        unserved = self._holders.keys() - self._residency.models.keys()
+        return {
+            n: h for n, h in self._holders.items() if n in unserved and h[1].origin not in present
+        }
 
     # Which there are
 
@@ -108,9 +125,9 @@ class Models:
         return self.library.listed.default or next(iter(self._residency.residents), "")
 
     def listing(self) -> list[Installed]:
-        """The default first, then chat models, then embedding models."""
-        models, default = self._residency.models.values(), self.default
-        return sorted(models, key=lambda m: (m.name != default, m.dimensions > 0, m.name))
+        """The default first, then chat models, embedding models and rerankers."""
+        models = [*self._residency.models.values(), *(model for model, _ in self._away().values())]
+        return sorted(models, key=lambda m: (m.name != self.default, m.kind, m.name))
 
     async def refresh(self) -> None:
         """See what `coeld model add` has installed a moment ago."""
@@ -119,10 +136,22 @@ class Models:
             await asyncio.sleep(0.001)
 
     async def find(self, wanted: str | None) -> Installed:
-        """The model of that name, or the default. Raises UnknownModel, NoModel."""
+        """The model of that name, or the default, if it can be asked. Raises UnknownModel,
+        NoModel."""
+        found = await self.describe(wanted)
+        if found.name not in self._residency.models:
+            holder = self._holders[found.name][1]
+            raise NoModel(
+                f"{found.name} is on {holder.name or holder.origin}, which is asleep, switched off "
+                "or out of reach. Wake it, or install the model on another device: coeld model add."
+            )
+        return found
+
+    async def describe(self, wanted: str | None) -> Installed:
+        """As `find`, but also a model whose devices are away."""
         if (found := self.known(wanted)) is None:
             await self.refresh()
-            found = self.known(wanted)
+            found = self.listed(wanted)
         if found is not None:
             return found
         name = model_name(wanted or self.default)
@@ -139,9 +168,30 @@ class Models:
             raise not_for_chat(found.name)
         return found
 
+    async def find_for(self, kind: str, wanted: str | None) -> Installed:
+        """An "embedding" model or a "reranker"; without a name, the only one. A chat model can
+        stand in for an embedding model. Raises as `find` does, and BadRequest."""
+        if not wanted:
+            await self.refresh()
+        names = [model.name for model in self.listing() if model.kind == kind]
+        advice = f"Name one of: {', '.join(names)}." if names else "Install one: coeld model list."
+        if not wanted and len(names) > 1:  # their results cannot be compared
+            raise BadRequest(f"model is missing. {advice}", "model")
+        found = await self.find(wanted or "".join(names))
+        if (found.kind == "reranker") != (kind == "reranker"):
+            needed = "a reranker" if kind == "reranker" else "an embedding model"
+            raise BadRequest(f"{found.name} is not {needed}. {advice}", "model")
+        return found
+
     def known(self, wanted: str | None) -> Installed | None:
-        """By its name, or by what it was installed from."""
-        models = self._residency.models
+        """By its name, or by what it was installed from, if a device that is there has it."""
+        return self._among(self._residency.models, wanted)
+
+    def listed(self, wanted: str | None) -> Installed | None:
+        """As `known`, but also a model whose devices are away."""
+        return self._among({model.name: model for model in self.listing()}, wanted)
+
+    def _among(self, models: Mapping[str, Installed], wanted: str | None) -> Installed | None:
         name = model_name(wanted or self.default)
         return models.get(name) or models.get(installed_name(wanted or ""))
 
@@ -268,6 +318,7 @@ class Models:
     async def remove(self, name: str) -> None:
         """From all devices that are there. Raises ModelError if this one cannot delete it."""
         self.library.not_deleted.pop(name, None)
+        self._holders.pop(name, None)
         self._emit(RemovalRequested(name))
         until_s = time.monotonic() + REMOVE_S
         while self._lingers(name) and time.monotonic() < until_s:  # noqa: ASYNC110 - by gossip

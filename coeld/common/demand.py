@@ -56,13 +56,13 @@ class Installed(Struct, frozen=True, array_like=True):
     """Of one sequence in all recurrent layers."""
     can_think: bool = False
     dimensions: Counter = 0
-    """Of an embedding model's vectors; 0 for a chat model."""
+    """Of an embedding model's vectors; 1 for a reranker, 0 for a chat model."""
     offloaded_bytes: Counter = 0
     """Memory for its lots if their experts are read from disk."""
 
     @property
     def kind(self) -> str:
-        return "embedding" if self.dimensions else "chat"
+        return {0: "chat", 1: "reranker"}.get(self.dimensions, "embedding")
 
 
 class Priority(IntEnum):

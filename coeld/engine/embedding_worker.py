@@ -1,4 +1,4 @@
-"""Runs embedding models in a thread of their own, beside the chat models.
+"""Runs embedding models and rerankers in a thread of their own, beside the chat models.
 
 A model is opened by its first request and stays until the agent closes it. Requests take turns, one
 text each, so a search is not held up by a document that is being indexed.
@@ -63,12 +63,17 @@ class EmbeddingWorker:
         self._requests.discard(ident)
 
     def _embed(self, ident: str, encoder: Encoder, order: dict[str, Any]) -> Job:
-        count, truncated = 0, []
+        count, truncated, query = 0, [], order["query"]
         for index, text in enumerate(order["texts"]):
             if ident not in self._requests:
                 return
-            tokens, cut = encoder.tokens(text, order["truncate"], f"input[{index}]")
-            self._say("vector", id=ident, vector=encoder.embed(tokens))
+            if encoder.manifest.kind == "reranker":
+                pair, cut = encoder.pair(query, text, order["truncate"], f"documents[{index}]")
+                tokens, vector = pair.ids, [encoder.score(pair)]
+            else:
+                tokens, cut = encoder.tokens(text, order["truncate"], f"input[{index}]")
+                vector = encoder.embed(tokens)
+            self._say("vector", id=ident, vector=vector)
             count += len(tokens)
             truncated += [index] * cut
             yield

@@ -1,11 +1,11 @@
-"""An embedding model, open on this device: its tokenizer, and its graph in ONNX Runtime."""
+"""An embedding model or reranker, open here: its tokenizer and its graph in ONNX Runtime."""
 
 from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 import onnxruntime as ort
-from tokenizers import Tokenizer
+from tokenizers import Encoding, Tokenizer
 
 from coeld.common.errors import BadRequest, ContextTooLong
 from coeld.common.store.encoders import EncoderManifest, Encoders
@@ -41,16 +41,11 @@ class Encoder:
     ) -> tuple[list[int], bool]:
         """The tokens to embed, and whether the text was cut. Token ids are taken as they are.
         Raises BadRequest or ContextTooLong, naming `param`."""
-        limit = self.manifest.tokens_max
         tokens, cut = self._encoded(text) if isinstance(text, str) else self._given(text, param)
-        if not (text and tokens):
+        if not tokens:
             raise BadRequest(f"{param} is empty: there is nothing to embed.", param)
         if cut and not truncate:
-            raise ContextTooLong(
-                f"{param} is longer than the {limit} tokens that {self.manifest.name} reads: "
-                "split it, or set truncate to true (context_length_exceeded)",
-                param,
-            )
+            raise self._too_long(param)
         return tokens, cut
 
     def embed(self, tokens: Sequence[int]) -> list[float]:
@@ -58,15 +53,49 @@ class Encoder:
         (vector,) = self._session.run(None, {"tokens": np.array(tokens, np.int64)})
         return [round(value, DIGITS) for value in vector.tolist()]
 
+    def pair(
+        self, query: str, document: str, truncate: bool, param: str = "documents"
+    ) -> tuple[Encoding, bool]:
+        """What a reranker reads, and whether it was cut: the longer text first, as in transformers.
+        Raises ContextTooLong, naming `param`."""
+        room = self.manifest.tokens_max - self._tokenizer.num_special_tokens_to_add(True)
+        first, first_cut = self._head(query, self.manifest.prompt)
+        second, second_cut = self._head(document)
+        cut = first_cut or second_cut or len(first) + len(second) > room
+        if cut and not truncate:
+            raise self._too_long(param, " with the query")
+        shorter, longer = sorted((first, second), key=len)
+        _truncate(shorter, room // 2)
+        _truncate(longer, room - len(shorter))
+        return self._tokenizer.post_process(first, second), cut
+
+    def score(self, pair: Encoding) -> float:
+        """The logit of what `pair` returned. Other threads run meanwhile."""
+        inputs = {"tokens": pair.ids, "token_types": pair.type_ids}
+        (logits,) = self._session.run(None, {k: np.array(v, np.int64) for k, v in inputs.items()})
+        return float(logits[0])
+
     def _encoded(self, text: str) -> tuple[list[int], bool]:
-        limit, tokenizer = self.manifest.tokens_max, self._tokenizer
-        head = text[: limit * CHARS_PER_TOKEN_MAX]
+        room = self.manifest.tokens_max - self._tokenizer.num_special_tokens_to_add(False)
+        encoding, cut = self._head(text, self.manifest.prompt)
+        cut = cut or len(encoding) > room
+        _truncate(encoding, room)
+        return list(self._tokenizer.post_process(encoding).ids), cut
+
+    def _head(self, text: str, prompt: str = "") -> tuple[Encoding, bool]:
+        """Without special tokens, and whether the text has more than the tokenizer may see."""
+        head = text[: self.manifest.tokens_max * CHARS_PER_TOKEN_MAX]
         # Only the batch call releases the GIL.
-        (encoding,) = tokenizer.encode_batch([self.manifest.prompt + head], False, False)
-        room = limit - tokenizer.num_special_tokens_to_add(False)
-        cut = len(encoding) > room or len(head) < len(text)
-        encoding.truncate(room)
-        return list(tokenizer.post_process(encoding).ids), cut
+        (encoding,) = self._tokenizer.encode_batch([prompt + head], False, False)
+        return encoding, len(head) < len(text)
+
+    def _too_long(self, param: str, more: str = "") -> ContextTooLong:
+        return ContextTooLong(
+            f"{param}{more} is longer than the {self.manifest.tokens_max} tokens that "
+            f"{self.manifest.name} reads: split it, or set truncate to true "
+            "(context_length_exceeded)",
+            param,
+        )
 
     def _given(self, tokens: Sequence[int], param: str) -> tuple[list[int], bool]:
         kept, vocab = list(tokens[: self.manifest.tokens_max]), self.manifest.vocab
@@ -77,3 +106,10 @@ class Encoder:
                 param,
             )
         return kept, len(kept) < len(tokens)
+
+
+def _truncate(encoding: Encoding, length: int) -> None:
+    """An encoding keeps what was last cut off, in pieces, and a pair keeps every combination of
+    them. Two steps leave one piece."""
+    encoding.truncate(length + 1)
+    encoding.truncate(length)

@@ -7,7 +7,7 @@ An entry says where the bytes come from, never the weights themselves.
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import convert
 
@@ -31,9 +31,9 @@ class Entry:
     bits: int = 8
     trunk_bits: int = 8
     """Nominal bits per weight of experts and of attention, as installed."""
-    embedding: bool = False
+    kind: Literal["chat", "embedding", "reranker"] = "chat"
     memory_bytes: int = 0
-    """What an embedding model needs on the one device that runs it."""
+    """What an embedding model or reranker needs on the one device that runs it."""
     aliases: tuple[str, ...] = ()
     """What Ollama's clients call it."""
 

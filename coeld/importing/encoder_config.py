@@ -1,12 +1,13 @@
 """What the configuration files of a sentence-transformers model say, checked before any weight.
 
-Supported is a BERT-style encoder (post-norm, learned positions), one pooling mode, and optionally
-normalization. Everything else is refused by name.
+Supported is a BERT-style encoder (post-norm, learned positions) with one pooling mode and optional
+normalization, or with a classification head of one label (a reranker). Everything else is refused
+by name.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 from msgspec import Meta, Struct
@@ -44,6 +45,8 @@ class EncoderFamily:
     up: str = "intermediate.dense"
     down: str = "output.dense"
     ffn_norm: str = "output.LayerNorm"
+    head: tuple[str, str, str] = ("classifier.dense", "Tanh", "classifier.out_proj")
+    """A reranker's: a layer on the first token, its activation, and the layer that scores."""
     token_types: bool = True
     positions_after_padding: bool = False
     relative_bias: bool = False
@@ -53,7 +56,7 @@ class EncoderFamily:
 
 ROBERTA: Final = EncoderFamily(positions_after_padding=True)
 FAMILIES: Final = {
-    "bert": EncoderFamily(),
+    "bert": EncoderFamily(head=("pooler.dense", "Tanh", "classifier")),
     "roberta": ROBERTA,
     "xlm-roberta": ROBERTA,
     "camembert": ROBERTA,
@@ -73,6 +76,7 @@ FAMILIES: Final = {
         up="ffn.lin1",
         down="ffn.lin2",
         ffn_norm="output_layer_norm",
+        head=("pre_classifier", "Relu", "classifier"),
         token_types=False,
         keys={
             "dim": "hidden_size",
@@ -103,6 +107,13 @@ class Dimensions(Struct, frozen=True):
     is_decoder: bool = False
 
 
+class _Head(Struct):
+    """Of config.json. transformers leaves the labels out if there are two."""
+
+    architectures: list[str] | None = None
+    id2label: dict[str, Any] = {}
+
+
 class _Module(Struct):
     type: str
     path: Annotated[str, Meta(pattern=r"\A(\w[\w-]{0,63})?\Z")] = ""
@@ -129,7 +140,7 @@ class EncoderConfig:
     dimensions: Dimensions
     first_position: int
     tokens_max: int
-    pooling: Pooling
+    pooling: Pooling | Literal["rank"]
     normalized: bool
     lowercase: bool
     prompt: str
@@ -147,8 +158,9 @@ def refuse_gguf_encoder(checkpoint: Checkpoint) -> None:
 
 
 def pooling_folder(folder: Folder) -> str:
-    """Where the pooling module's configuration is. Raises UnsupportedModel, BadModelFile."""
-    return _modules(folder)[1].path
+    """Where the pooling module's configuration is; "" for a reranker. Raises UnsupportedModel,
+    BadModelFile."""
+    return "".join(module.path for module in _modules(folder)[1:2])
 
 
 def read_encoder_config(folder: Folder) -> EncoderConfig:
@@ -171,7 +183,7 @@ def read_encoder_config(folder: Folder) -> EncoderConfig:
         dimensions=size,
         first_position=first,
         tokens_max=int(min(wanted, size.max_position_embeddings - first, TOKENS_MAX)),
-        pooling=_pooling(folder.subfolder(modules[1].path), prompt),
+        pooling=_pooling(folder.subfolder(modules[1].path), prompt) if modules else "rank",
         normalized=len(modules) == 3,
         lowercase=length.do_lower_case,
         prompt=prompt,
@@ -179,11 +191,15 @@ def read_encoder_config(folder: Folder) -> EncoderConfig:
 
 
 def _modules(folder: Folder) -> list[_Module]:
-    if not folder.has(MODULES):
-        raise _unsupported(
-            folder.source, f"has no {MODULES}, so it is a base model, classifier or reranker"
-        )
-    modules = _read(folder, MODULES, list[_Module])
+    """Empty for a reranker."""
+    modules = _read(folder, MODULES, list[_Module]) if folder.has(MODULES) else []
+    head = _read(folder, CONFIG, _Head)
+    if len(modules) < 2 and "ForSequenceClassification" in str(head.architectures):
+        if (labels := len(head.id2label) or 2) != 1:
+            raise _unsupported(folder.source, f"is a classifier with {labels} labels")
+        return []
+    if not modules:
+        raise _unsupported(folder.source, f"has no {MODULES}, so it is a base model")
     names = [module.type.rpartition(".")[2] for module in modules]
     if names not in (["Transformer", "Pooling"], ["Transformer", "Pooling", "Normalize"]):
         raise _unsupported(folder.source, f"consists of the modules {', '.join(names)[:200]}")
@@ -233,5 +249,6 @@ def _unsupported(source: str, what: str) -> UnsupportedModel:
     return UnsupportedModel(
         f"{source} {what}. For embeddings coeld runs sentence-transformers models in safetensors, "
         f"of the families {', '.join(sorted(FAMILIES))}, with one pooling mode and optional "
-        "normalization: for example all-minilm-l6-v2 from `coeld model list`."
+        "normalization, and for reranking their cross-encoders with one label: for example "
+        "all-minilm-l6-v2 and ms-marco-minilm-l6-v2 from `coeld model list`."
     )

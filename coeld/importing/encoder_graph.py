@@ -1,5 +1,7 @@
 """The ONNX graph of an embedding model, from token ids to the pooled vector, and its weights.
 
+A reranker also takes `token_types`, and its vector has one element: the logit of a pair of texts.
+
 The graph takes one text, so there is no padding and no mask, and an embedding does not depend on
 what else was in the request. Weights are external data, which ONNX Runtime maps: of the token
 embeddings, the largest part of a multilingual model, only rows that occur are read.
@@ -53,7 +55,8 @@ class EncoderGraph:
 
     def __init__(self, checkpoint: Checkpoint, config: EncoderConfig, quantized: bool) -> None:
         self._checkpoint, self._config, self._size = checkpoint, config, config.dimensions
-        self._quantized = quantized
+        self._quantized, self._ranks = quantized, config.pooling == "rank"
+        self.dimensions = 1 if self._ranks else self._size.hidden_size
         # Checkpoints that were saved with a head prefix all names, as in "bert.embeddings".
         prefixes = (name.removesuffix(WORDS) for name in checkpoint.tensors if name.endswith(WORDS))
         self._prefix = next(prefixes, "")
@@ -76,8 +79,9 @@ class EncoderGraph:
             yield bytes(-weight.bytes % ALIGN)
 
     def serialized(self, weights_file: str) -> bytes:
-        inputs = [Value("tokens", INT64, ["n"])]
-        outputs = [Value("embedding", FLOAT, [self._size.hidden_size])]
+        names = ("tokens", "token_types") if self._ranks else ("tokens",)
+        inputs = [Value(name, INT64, ["n"]) for name in names]
+        outputs = [Value("embedding", FLOAT, [self.dimensions])]
         model = onnx_messages.model(
             "encoder", self._nodes, inputs, outputs, OPSETS, self._constants
         )
@@ -105,10 +109,16 @@ class EncoderGraph:
         rows = self._weight(table, "f4", shape, lambda: [self._checkpoint.read(table, 0, used)])
         x = self._op("Add", self._words(), self._op("Gather", rows, self._positions()))
         if self._config.family.token_types:
-            types = self._source("embeddings.token_type_embeddings.weight", None, size.hidden_size)
-            first_type = partial(self._checkpoint.read, types, 0, 1)
-            x = self._op("Add", x, self._weight(types, "f4", shape[1:], lambda: [first_type()]))
+            x = self._op("Add", x, self._token_types())
         return self._norm(self._op("Unsqueeze", x, self._ints([0])), "embeddings.LayerNorm")
+
+    def _token_types(self) -> str:
+        """Only a pair of texts has a second type, and only if the model has a row for it."""
+        hidden = self._size.hidden_size
+        name = self._source("embeddings.token_type_embeddings.weight", None, hidden)
+        if self._ranks and self._checkpoint.tensors[name].shape[0] > 1:
+            return self._op("Gather", self._floats(name), "token_types")
+        return self._weight(name, "f4", (hidden,), lambda: [self._checkpoint.read(name, 0, 1)])
 
     def _words(self) -> str:
         hidden = self._size.hidden_size
@@ -149,8 +159,16 @@ class EncoderGraph:
         return self._norm(self._op("Add", x, down), layer + family.ffn_norm)
 
     def _pooled(self, x: str) -> str:
-        """(1, n, hidden) to (1, hidden)."""
+        """(1, n, hidden) to (1, dimensions)."""
         match self._config.pooling:
+            case "rank":
+                hidden, (dense, activation, score) = (
+                    self._size.hidden_size,
+                    self._config.family.head,
+                )
+                first = self._op("Gather", x, self._ints(0), axis=1)
+                x = self._op(activation, self._linear(first, dense, hidden, hidden, exact=True))
+                x = self._linear(x, score, 1, hidden, exact=True)
             case "cls" | "lasttoken" as mode:
                 x = self._op("Gather", x, self._ints(0 if mode == "cls" else -1), axis=1)
             case "mean" | "max" as mode:
@@ -160,10 +178,10 @@ class EncoderGraph:
                 x = self._op("Div", self._op("ReduceSum", x, self._ints([1]), keepdims=0), root)
         return self._op("LpNormalization", x) if self._config.normalized else x
 
-    def _linear(self, x: str, name: str, n: int, k: int) -> str:
+    def _linear(self, x: str, name: str, n: int, k: int, exact: bool = False) -> str:
         matrix = self._source(f"{name}.weight", n, k)
         bias = self._floats(self._source(f"{name}.bias", n))
-        if self._quantizes(k):
+        if self._quantizes(k) and not exact:
             inputs = x, *self._blocks(matrix), "", "", bias
             form = {"bits": 8, "block_size": BLOCK, "accuracy_level": ACCURACY}
             return self._op("MatMulNBits", *inputs, domain=MICROSOFT, K=k, N=n, **form)
@@ -198,7 +216,8 @@ class EncoderGraph:
 
     def _source(self, name: str, *shape: int | None) -> str:
         """The full name of a tensor of that shape; None allows any length."""
-        name, source = self._prefix + name, self._checkpoint.source
+        source = self._checkpoint.source
+        name = name if name in self._checkpoint.tensors else self._prefix + name  # a head has none
         if name not in self._checkpoint.tensors:
             raise unusable(source, "model", f"it has no tensor {name}")
         found = self._checkpoint.tensors[name].shape

@@ -73,7 +73,7 @@ class EncoderImport:
             version=before.version + 1 if before else 1,
             family=config.model_type,
             layers=size.num_hidden_layers,
-            dimensions=size.hidden_size,
+            dimensions=self._graph.dimensions,
             vocab=size.vocab_size,
             tokens_max=config.tokens_max,
             pooling=config.pooling,
@@ -124,7 +124,7 @@ def _tokenizer(folder: Folder, config: EncoderConfig) -> bytes:
     if config.lowercase:
         steps = normalizers.Lowercase(), tokenizer.normalizer
         tokenizer.normalizer = normalizers.Sequence([step for step in steps if step is not None])
-    specials = tokenizer.encode("").ids
+    specials = tokenizer.encode("", "" if config.pooling == "rank" else None).ids
     if max([*tokenizer.get_vocab().values(), *specials], default=0) >= config.dimensions.vocab_size:
         raise unusable(folder.source, "model", "its tokenizer has more tokens than its weights")
     if config.tokens_max <= len(specials):

@@ -115,7 +115,8 @@ def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
 def _check_encoder(repository: Repository, folder: Folder) -> None:
     for name in (MODULES, LENGTH, PROMPTS):
         _save(repository, folder.folder, name)
-    _save(repository, folder.folder, f"{pooling_folder(folder)}/{CONFIG}")
+    if pooling := pooling_folder(folder):
+        _save(repository, folder.folder, f"{pooling}/{CONFIG}")
     read_encoder_config(folder)
 
 

@@ -59,7 +59,7 @@ def _predict(store: Store, status: dict[str, Any]) -> dict[str, Any]:
     for member in members:  # also those that have no model yet
         member["engine"] = member["kernel_mb_per_s"] > 0
     machines, narrow = swarm_machines(status), not any(m["stays_wide"] for m in members)
-    demands = {e.name: catalogue_demand(e) for e in catalogue() if not e.embedding}
+    demands = {e.name: catalogue_demand(e) for e in catalogue() if e.kind == "chat"}
     for name in store.names():
         with suppress(ModelError):
             demands[name] = store.manifest(name).demand()

@@ -66,7 +66,7 @@ def _import(
         if isinstance(checkpoint, EncoderFolder):
             if chats:
                 raise _taken(name, "a chat model")
-            encoder = EncoderImport(checkpoint, _encoder_bits(args) == 8)
+            encoder = EncoderImport(checkpoint, _encoder_bits(args, source) == 8)
             _reserve(name, encoder.installed_bytes, staging, download)
             return encoder.run(staging, name, progress)
         if embeds:
@@ -106,13 +106,13 @@ def _reserve(name: str, size: int, staging: Staging, download: "Download | None"
     (download.start if download else staging.reserve)(size)
 
 
-def _encoder_bits(args: argparse.Namespace) -> int:
+def _encoder_bits(args: argparse.Namespace, source: ModelSource) -> int:
     if args.bits not in (None, 8, 32) or args.trunk_bits or args.slices or args.budget:
         raise BadRequest(
             "an embedding model is stored in 8 bits, or in float32 with --bits 32: leave out the "
             "other precision options."
         )
-    return int(args.bits or 8)
+    return int(args.bits or (source.entry.bits if source.entry else 8))
 
 
 def _taken(name: str, kind: str, advice: str = "") -> ModelError:

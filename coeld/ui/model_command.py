@@ -60,7 +60,7 @@ def _add(args: argparse.Namespace) -> int:
     name = args.name or name_after(source.label)
     as_it_is = source.entry and not (args.name or args.update or precision_command.is_given(args))
     try:
-        kept = Encoders(store) if source.entry and source.entry.embedding else store
+        kept = Encoders(store) if source.entry and source.entry.kind != "chat" else store
         present = as_it_is and name in kept.names()
         manifest = kept.manifest(name) if present else install(store, source, name, args)
     except KeyboardInterrupt:
@@ -87,10 +87,13 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
 
 
 def _report_encoder(store: Store, manifest: EncoderManifest, seconds: float) -> None:
+    what, routes = f"{manifest.dimensions} dimensions", "/v1/embeddings or /api/embed"
+    if manifest.kind == "reranker":
+        what, routes = "a reranker", "/v1/rerank"
     print(
-        f"{manifest.name}: {size_text(manifest.bytes)} in {store.root}, {manifest.dimensions} "
-        f"dimensions, up to {manifest.tokens_max} tokens, {seconds:.1f} s\n"
-        f'use "model": "{manifest.name}" with /v1/embeddings or /api/embed'
+        f"{manifest.name}: {size_text(manifest.bytes)} in {store.root}, {what}, up to "
+        f"{manifest.tokens_max} tokens, {seconds:.1f} s\n"
+        f'use "model": "{manifest.name}" with {routes}'
     )
 
 

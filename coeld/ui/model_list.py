@@ -33,7 +33,7 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     installed = [_installed(store, name, predict) for name in names]
     installed += [_installed_encoder(encoders, name, predict) for name in encoders.names()]
     names += encoders.names()
-    entries = sorted(catalogue(), key=lambda entry: (entry.embedding, entry.installed_bytes))
+    entries = sorted(catalogue(), key=lambda entry: (entry.kind, entry.installed_bytes))
     listing: dict[str, list[Row]] = {
         "installed": installed,
         "unfinished": [{"name": name, "bytes": size} for name, size in unfinished(store).items()],
@@ -104,15 +104,15 @@ def _installed_encoder(encoders: Encoders, name: str, predict: Predict) -> Row:
     except ModelError as exc:
         return {"name": name, "error": str(exc)}
     keys = "hash", "version", "bytes", "layers", "dimensions", "source", "licence"
-    row = {"name": name, "kind": "embedding", "experts": 0, "context_tokens": manifest.tokens_max}
+    row = {"name": name, "kind": manifest.kind, "experts": 0, "context_tokens": manifest.tokens_max}
     return row | {key: getattr(manifest, key) for key in keys} | predict(manifest.memory_bytes)
 
 
 def _available(entry: Entry, predict: Predict) -> Row:
     keys = "name", "description", "licence", "source", "download_bytes", "installed_bytes"
     row = {key: getattr(entry, key) for key in keys}
-    if entry.embedding:
-        return row | {"kind": "embedding"} | predict(entry.memory_bytes)
+    if entry.kind != "chat":
+        return row | {"kind": entry.kind} | predict(entry.memory_bytes)
     return row | predict(catalogue_demand(entry))
 
 
@@ -126,7 +126,7 @@ def _print_installed(store: Store, models: list[Row]) -> None:
         shape = (
             f"embeddings of {model['dimensions']} dimensions"
             if model.get("kind") == "embedding"
-            else f"{model['layers']} layers of {model['experts']} experts"
+            else model.get("kind") or f"{model['layers']} layers of {model['experts']} experts"
         )
         print(
             f"  {model['name']}  {size_text(model['bytes'])}, {shape}, {model['licence']}, "

@@ -117,9 +117,9 @@ def _find(model: str, arguments: argparse.Namespace) -> "ModelDemand | Shape":
     from coeld.planning.shape import find_demand
 
     store, entry = store_of(arguments), lookup(model)
-    if model not in store.names() and entry and entry.embedding:
+    if model not in store.names() and entry and entry.kind != "chat":
         raise ConfigError(
-            f"{model} is an embedding model: `coeld model list` says whether it fits."
+            f"{model} is an embedding model or a reranker: `coeld model list` says whether it fits."
         )
     if entry is None or model in store.names() or model.lower() == entry.shape.lower():
         return find_demand(model, store)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack
 from http.client import HTTPResponse
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -19,8 +20,8 @@ from coeld.common.store.store import Store
 from tests.fakes.agents import Device, running, serving
 from tests.fakes.fake_model import install
 from tests.harness.importing import import_file, linked
-from tests.harness.several_models import coeld, states, streaming, swarm_of
-from tests.harness.tiny_encoders import write_encoder
+from tests.harness.several_models import DAEMON, coeld, states, streaming, swarm_of
+from tests.harness.tiny_encoders import GOLDEN, TEXTS, write_encoder, write_reranker
 from tests.reference.tiny_gguf import write_tiny_llama
 
 pytestmark = pytest.mark.swarm
@@ -98,6 +99,59 @@ def test_an_embedding_model_is_reached_from_both_and_runs_on_one(pair: list[Devi
     assert states(pair[1].status())["mpnet"] == "closed"
 
 
+def test_embeddings_without_model_empty_inputs_and_dimensions(pair: list[Device]) -> None:
+    def embed(path: str, **body: object) -> dict:
+        return pair[0].request("POST", path, body)[1]
+
+    found = embed("/api/embed", input=["plums", "", " "])
+    whole, empty, blank = found["embeddings"]
+    assert (found["model"], len(whole), empty) == ("mpnet", 32, blank)
+    assert embed("/api/embed", input=[]) == {"model": "mpnet", "embeddings": []}
+    assert embed("/api/embeddings", prompt="")["embedding"] == []
+    for model in ("mpnet", "tiny"):
+        assert embed("/v1/embeddings", model=model, input=[])["data"] == []
+        assert len(embed("/v1/embeddings", model=model, input=["a", ""])["data"]) == 2
+        for wrong in (0, 9999):
+            refusal = embed("/v1/embeddings", model=model, input="a", dimensions=wrong)
+            assert refusal["error"]["param"] == "dimensions"
+    (short,) = embed("/v1/embeddings", input="plums", dimensions=8)["data"]
+    assert np.allclose(short["embedding"], whole[:8] / np.linalg.norm(whole[:8]), atol=1e-6)
+    assert embed("/api/embed", input="plums", dimensions=8)["embeddings"] == [short["embedding"]]
+    assert embed("/v1/embeddings")["error"]["param"] == "input"
+
+
+def test_a_reranker_serves_both_formats_from_another_device(pair: list[Device], tmp_path) -> None:
+    def rerank(path: str = "/v1/rerank", **body: object) -> Any:
+        return pair[0].request("POST", path, {"query": TEXTS[1]} | body)[1]
+
+    assert "tiny is not a reranker. Install one" in rerank(documents=["a"])["error"]["message"]
+    store = pair[1].status()["agent"]["store_dir"]
+    coeld("model", "add", write_reranker(tmp_path / "ranks"), "--bits", 32, "--store", store)
+    pair[0].wait(lambda status: "ranks" in states(status))
+    with np.load(GOLDEN) as golden:
+        logits = golden["bert-reranker"][: len(TEXTS)]
+    order = np.argsort(-logits).tolist()
+    found = rerank(documents=[{"text": TEXTS[0]}, *TEXTS[1:]], top_n=3)
+    assert [(r["index"], r["document"]["text"]) for r in found["results"]] == [
+        (index, TEXTS[index]) for index in order[:3]
+    ]
+    scores = [row["relevance_score"] for row in found["results"]]
+    assert np.allclose(scores, 1 / (1 + np.exp(-logits[order[:3]])), atol=1e-5)
+    assert (found["model"], found["x_coeld"]["truncated"]) == ("ranks", [3])
+    assert rerank("/rerank", texts=TEXTS, raw_scores=True) == [
+        {"index": index, "score": pytest.approx(logits[index], abs=1e-4)} for index in order
+    ]
+    (bare,) = rerank(documents=["a"], return_documents=False)["results"]
+    assert [*bare] == ["index", "relevance_score"]
+    assert rerank(documents=[])["results"] == []
+    assert rerank(documents=TEXTS, truncate=False)["error"]["param"] == "documents[3]"
+    assert "Name one of: ranks" in rerank(documents=["a"], model="mpnet")["error"]["message"]
+    refusal = pair[0].request("POST", "/api/embed", {"model": "ranks", "input": "a"})[1]
+    assert "ranks is not an embedding model. Name one of: mpnet" in refusal["error"]
+    coeld("model", "rm", "ranks", "--store", store)
+    pair[0].wait(lambda status: "ranks" not in states(status))
+
+
 def test_wrong_models_are_refused_with_the_right_ones(pair: list[Device]) -> None:
     chat = {"messages": [{"role": "user", "content": "hi"}]}
     status, refusal = pair[0].request("POST", "/v1/chat/completions", chat | {"model": "gpt-5"})
@@ -118,6 +172,22 @@ def test_a_model_that_is_removed_in_mid_answer_finishes_it(pair: list[Device]) -
     for device in pair:
         store = Store(Path(device.status()["agent"]["store_dir"]))
         device.wait(lambda _, store=store: store.names() == ["tiny"])
+
+
+def test_the_models_of_a_device_that_is_away_stay_listed(pair: list[Device]) -> None:
+    body, name = {"model": "mpnet", "input": "plums"}, pair[1].status()["node"]["me"]
+    name = next(m["name"] for m in pair[0].status()["node"]["members"] if m["node"] == name)
+    pair[1].kill()
+    pair[0].wait(lambda status: any(not m["devices"] for m in status["models"]))
+    for asked in (body, {"input": "plums"}):
+        status, refusal = pair[0].request("POST", "/api/embed", asked)
+        assert (status, f"mpnet is on {name}, which is asleep" in refusal["error"]) == (503, True)
+    assert "mpnet" in listed(pair[0])
+    assert pair[0].request("POST", "/api/show", body)[1]["capabilities"] == ["embedding"]
+    pair[1].start(DAEMON)
+    pair[1].wait(serving)
+    pair[0].wait(lambda status: all(model["devices"] for model in status["models"]))
+    assert pair[0].request("POST", "/api/embed", body)[0] == 200
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Embeddings equal those of sentence-transformers, and a trained model finds the right note."""
+"""Embeddings and scores equal those of sentence-transformers; trained models find the note."""
 
 from pathlib import Path
 
@@ -10,20 +10,23 @@ from coeld.common.store.encoders import Encoders
 from coeld.common.store.store import Store, default_store
 from coeld.engine.encoder import Encoder
 from coeld.ui.cli import main
-from tests.harness.tiny_encoders import GOLDEN, MODELS, TEXTS, TOKENS, write_encoder
+from tests.harness.tiny_encoders import (
+    GOLDEN,
+    MODELS,
+    NOTES,
+    PAIRS,
+    RERANKERS,
+    TEXTS,
+    TOKENS,
+    write_encoder,
+    write_reranker,
+)
 
-MINILM = "all-minilm-l6-v2"
-NOTES = {
-    "when do I see the dentist?": "The check-up for your teeth is on Friday at nine.",
-    "how long do eggs cook?": "Boil them for seven minutes and cool them in cold water.",
-    "when is the rubbish collected?": "Put the bins out on Monday evening.",
-    "what do I feed the cat?": "Our kitten gets half a tin of fish twice a day.",
-    "my bike has a flat": "Patches and the pump for punctured tyres are in the shed.",
-}
+MINILM, RERANKER = "all-minilm-l6-v2", "ms-marco-minilm-l6-v2"
 
 
-def added(folder: Path, family: str, *options: str) -> Encoder:
-    store, source = Store(folder / "store"), write_encoder(folder / family, family)
+def added(folder: Path, family: str, *options: str, write=write_encoder) -> Encoder:
+    store, source = Store(folder / "store"), write(folder / family, family)
     assert main(["model", "add", str(source), "--store", str(store.root), *options]) == 0
     return opened(store, family)
 
@@ -57,6 +60,26 @@ def test_float32_equals_sentence_transformers(tmp_path, golden, family) -> None:
     np.testing.assert_allclose(found, golden[family], rtol=2e-5, atol=2e-5)
 
 
+@pytest.mark.parametrize("family", RERANKERS)
+def test_float32_logits_of_rerankers_equal_sentence_transformers(tmp_path, golden, family) -> None:
+    encoder = added(tmp_path, family, "--bits", "32", write=write_reranker)
+    found = [encoder.score(encoder.pair(*pair, truncate=True)[0]) for pair in PAIRS]
+    np.testing.assert_allclose(found, golden[f"{family}-reranker"], rtol=2e-5, atol=2e-5)
+
+
+def test_a_pair_of_long_texts_keeps_half_of_each_and_little_of_the_rest(tmp_path) -> None:
+    encoder = added(tmp_path, "bert", write=write_reranker)
+    pair, cut = encoder.pair("a " * 9000, "b " * 9000, truncate=True)
+    assert (pair.type_ids, cut) == ([0] * 60 + [1] * 60, True)
+    assert len(pair.overflowing) <= 3
+    with pytest.raises(ContextTooLong, match=r"documents\[2\] with the query is longer"):
+        encoder.pair("a " * 60, "b " * 58, False, "documents[2]")
+
+
+def test_an_empty_text_is_embedded_as_a_blank_one(bert) -> None:
+    assert bert.tokens("", truncate=False) == bert.tokens(" ", truncate=False) == ([0, 2], False)
+
+
 def test_eight_bits_stay_close(bert, golden) -> None:
     assert cosines(embedded(bert, TEXTS), golden["bert"]).min() > 0.999
 
@@ -81,7 +104,7 @@ def test_token_ids_are_taken_as_they_are(bert) -> None:
     assert bert.tokens([5] * 121, truncate=True) == ([5] * 120, True)
 
 
-@pytest.mark.parametrize("given", ["", [], [len(TOKENS)], [-1]])
+@pytest.mark.parametrize("given", [[], [len(TOKENS)], [-1]])
 def test_bad_input_is_refused_with_its_index(bert, given) -> None:
     with pytest.raises(BadRequest, match=r"input\[1\]"):
         bert.tokens(given, True, "input[1]")
@@ -95,3 +118,13 @@ def test_minilm_finds_the_note_for_each_question() -> None:
     encoder = opened(store, MINILM)
     similarity = embedded(encoder, NOTES) @ embedded(encoder, NOTES.values()).T
     assert similarity.argmax(1).tolist() == list(range(len(NOTES)))
+
+
+@pytest.mark.slow
+@pytest.mark.model
+def test_the_trained_reranker_orders_notes_as_sentence_transformers_does(tmp_path, golden) -> None:
+    assert main(["model", "add", RERANKER, "--store", str(tmp_path)]) == 0
+    encoder = opened(Store(tmp_path), RERANKER)
+    found = [[encoder.score(encoder.pair(q, n, True)[0]) for n in NOTES.values()] for q in NOTES]
+    assert np.argsort(found).tolist() == np.argsort(golden["trained-reranker"]).tolist()
+    np.testing.assert_allclose(found, golden["trained-reranker"], atol=1e-3)

@@ -1,4 +1,4 @@
-"""Seeded sentence-transformers models of each family, and their golden embeddings.
+"""Seeded sentence-transformers models of each family, and their golden embeddings and scores.
 
 `python -m tests.harness.tiny_encoders` writes tests/golden/encoders.npz anew; it needs the package
 sentence-transformers.
@@ -17,6 +17,13 @@ HIDDEN, WIDE, HEADS, LAYERS, POSITIONS = 32, 64, 4, 2, 130
 TOKENS = ["<s>", "<pad>", "</s>", "<unk>", *string.ascii_lowercase]
 TOKENS += [f"##{letter}" for letter in string.ascii_lowercase]
 TEXTS = ["a", "Plums and PEARS, 3 of each", "one <pad> two", "the quick brown fox jumps " * 20]
+NOTES = {
+    "when do I see the dentist?": "The check-up for your teeth is on Friday at nine.",
+    "how long do eggs cook?": "Boil them for seven minutes and cool them in cold water.",
+    "when is the rubbish collected?": "Put the bins out on Monday evening.",
+    "what do I feed the cat?": "Our kitten gets half a tin of fish twice a day.",
+    "my bike has a flat": "Patches and the pump for punctured tyres are in the shed.",
+}
 
 BERT = (
     "encoder.layer.{}.",
@@ -38,6 +45,14 @@ MODELS = {  # tensor names, pooling, normalized
     "mpnet": (MPNET, {"pooling_mode": "mean"}, False),
     "distilbert": (DISTILBERT, {"pooling_mode": "mean_sqrt_len_tokens"}, False),
 }
+ROBERTA_HEAD = "classifier.dense", "classifier.out_proj"
+RERANKERS = {  # the class in transformers, the prefix of the encoder's tensors, the head's layers
+    "bert": ("Bert", "bert.", "bert.pooler.dense", "classifier"),
+    "xlm-roberta": ("XLMRoberta", "roberta.", *ROBERTA_HEAD),
+    "mpnet": ("MPNet", "mpnet.", *ROBERTA_HEAD),
+    "distilbert": ("DistilBert", "", "pre_classifier", "classifier"),
+}
+PAIRS = [(query, text) for query in TEXTS[1::2] for text in (*TEXTS, "", TEXTS[3] + "far")]
 
 
 def write_encoder(folder: Path, family: str = "bert", seed: int = 0) -> Path:
@@ -64,6 +79,28 @@ def write_encoder(folder: Path, family: str = "bert", seed: int = 0) -> Path:
         (folder / name).write_text(json.dumps(value))
     _tokenizer().save(str(folder / "tokenizer.json"))
     _write_tensors(folder / "model.safetensors", _tensors(family, seed))
+    return folder
+
+
+def write_reranker(folder: Path, family: str = "bert") -> Path:
+    kind, prefix, dense, score = RERANKERS[family]
+    head = {"architectures": [f"{kind}ForSequenceClassification"], "id2label": {"0": "LABEL_0"}}
+    inputs = ["input_ids", "attention_mask", *["token_type_ids"] * (family == "bert")]
+    tokenizer = {"tokenizer_class": "PreTrainedTokenizerFast", "pad_token": "<pad>"}
+    tokenizer |= {"model_max_length": 120, "model_input_names": inputs}
+    tensors = {prefix + name: value for name, value in _tensors(family, 0).items()}
+    if family == "xlm-roberta":  # one token type, as in the published models
+        head["type_vocab_size"], types = 1, f"{prefix}embeddings.token_type_embeddings.weight"
+        tensors[types] = tensors[types][:1]
+    rng = np.random.RandomState(1)
+    for name, rows in {dense: HIDDEN, score: 1}.items():
+        tensors[f"{name}.weight"] = rng.normal(0, 0.25, (rows, HIDDEN)).astype("<f4")
+        tensors[f"{name}.bias"] = rng.normal(0, 0.25, rows).astype("<f4")
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text(json.dumps(_config(family) | head))
+    (folder / "tokenizer_config.json").write_text(json.dumps(tokenizer))
+    _tokenizer().save(str(folder / "tokenizer.json"))
+    _write_tensors(folder / "model.safetensors", tensors)
     return folder
 
 
@@ -130,5 +167,22 @@ def _golden(family: str) -> np.ndarray:
         return model.encode(TEXTS, batch_size=1)
 
 
+def _golden_logits(family: str) -> np.ndarray:
+    from sentence_transformers import CrossEncoder
+
+    with tempfile.TemporaryDirectory() as folder:
+        model = CrossEncoder(str(write_reranker(Path(folder) / family, family)), device="cpu")
+        return model.predict(PAIRS, batch_size=1, activation_fn=lambda logits: logits)
+
+
+def _trained_logits() -> np.ndarray:
+    from sentence_transformers import CrossEncoder
+
+    model = CrossEncoder("cross-encoder/ms-marco-MiniLM-L6-v2", device="cpu")
+    return np.array([model.predict([(query, note) for note in NOTES.values()]) for query in NOTES])
+
+
 if __name__ == "__main__":
-    np.savez(GOLDEN, **{family: _golden(family) for family in MODELS})
+    logits = {f"{family}-reranker": _golden_logits(family) for family in RERANKERS}
+    logits["trained-reranker"] = _trained_logits()
+    np.savez(GOLDEN, **{family: _golden(family) for family in MODELS}, **logits)

@@ -107,7 +107,7 @@ class Management:
             raise BadRequest("model is missing: the name of the model to remove.", "model")
         await self._models.refresh()
         name = model_name(wanted)
-        if found := self._models.known(wanted):
+        if found := self._models.listed(wanted):
             await self._models.remove(found.name)
         elif name and name in self._models.library.errors:
             self._models.library.delete(name)
@@ -119,7 +119,7 @@ class Management:
         await self._models.refresh()
         entries = {entry.name: entry for entry in catalogue()}
         installed = [_about(entries.pop(row["name"], None)) | row for row in self._models.status()]
-        available = sorted(entries.values(), key=lambda e: (e.embedding, e.installed_bytes))
+        available = sorted(entries.values(), key=lambda e: (e.kind, e.installed_bytes))
         latest = self._installer.latest
         return JSONResponse(
             {
@@ -154,12 +154,8 @@ def _require_right(request: Request) -> None:
 def _about(entry: Entry | None) -> dict[str, Any]:
     if entry is None:
         return {}
-    keys = "name", "description", "licence", "download_bytes"
-    kind = "embedding" if entry.embedding else "chat"
-    return {key: getattr(entry, key) for key in keys} | {
-        "kind": kind,
-        "disk_bytes": entry.installed_bytes,
-    }
+    keys = "name", "description", "licence", "download_bytes", "kind"
+    return {key: getattr(entry, key) for key in keys} | {"disk_bytes": entry.installed_bytes}
 
 
 def _progress(stage: str, completed: int, total: int) -> dict[str, Any]:

@@ -77,7 +77,8 @@ class Discovery:
         model = await self._wanted(request)
         context_tokens = self._models.context_tokens(model)
         chat = ["completion", "tools", *(["thinking"] if model.can_think else [])]
-        vectors = {"coeld.embedding_length": model.dimensions} if model.dimensions else {}
+        others = {"embedding": ["embedding"], "reranker": ["rerank"]}
+        vectors = {"coeld.embedding_length": model.dimensions} if model.kind == "embedding" else {}
         return JSONResponse(
             {
                 "modelfile": "",
@@ -90,7 +91,7 @@ class Discovery:
                     "coeld.context_length": context_tokens,
                     **vectors,
                 },
-                "capabilities": ["embedding"] if model.dimensions else chat,
+                "capabilities": others.get(model.kind, chat),
                 **_private(request, modified_at=self._began),
             }
         )
@@ -101,9 +102,9 @@ class Discovery:
     async def _wanted(self, request: Request) -> Installed:
         """The model that a body names. Raises CoeldError."""
         if ANONYMOUS not in request.scope:
-            return await self._models.find(name_in(await body_of(request)))
+            return await self._models.describe(name_in(await body_of(request)))
         name = name_in(await body_of(request, ANONYMOUS_BODY_BYTES_MAX))
-        if not name or (model := self._models.known(name)) is None:  # other errors reveal paths
+        if not name or (model := self._models.listed(name)) is None:  # other errors reveal paths
             raise UnknownModel(f"The model {name!r} is not served here. See /api/tags.")
         return model
 

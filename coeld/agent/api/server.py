@@ -13,7 +13,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from coeld.agent.api import metrics, ollama, ollama_models, page, texts
+from coeld.agent.api import metrics, ollama, ollama_models, page, rerank, texts
 from coeld.agent.api.answering import Answering, body_of
 from coeld.agent.api.anthropic_answer import Messages, model_info
 from coeld.agent.api.failures import failure, for_path, plain
@@ -73,6 +73,7 @@ class Api:
                 *ollama_models.Discovery(models).routes,
                 *Management(models, installer, self._answering, status).routes,
                 *text_api.routes,
+                *rerank.routes(models, self._answering),
                 Route("/status", self._status),
                 Route("/healthz", self._healthz),
                 Route("/keys", self._key_names),
@@ -96,7 +97,7 @@ class Api:
         return JSONResponse({"object": "list", "data": cards, "has_more": False})
 
     async def _model(self, request: Request) -> Response:
-        return JSONResponse(self._card(await self._models.find(request.path_params["name"])))
+        return JSONResponse(self._card(await self._models.describe(request.path_params["name"])))
 
     def _card(self, model: Installed) -> dict[str, Any]:
         """OpenAI's and Anthropic's clients use the same route."""

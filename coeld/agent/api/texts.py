@@ -10,10 +10,10 @@ from array import array
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 from starlette.responses import JSONResponse, Response
 
 from coeld.agent.api import anthropic
@@ -34,11 +34,12 @@ class EmbedBody(Struct, kw_only=True):
     """Of /v1/embeddings, /api/embed and /api/embeddings."""
 
     model: str | None = None
-    input: str | list[Any] = []
+    input: str | list[Any] | None = None
     prompt: str | None = None
     """What /api/embeddings calls it."""
     encoding_format: Literal["float", "base64"] = "float"
-    dimensions: int | None = None
+    dimensions: Annotated[int, Meta(ge=1)] | None = None
+    """Vectors are cut to this length and normalized."""
     truncate: bool | None = None
     """None: an embedding model truncates, a chat model does not."""
     keep_alive: float | str | None = None
@@ -80,14 +81,16 @@ class Texts:
         return Response(await self._models.embeddings.serve(body))
 
     async def _embed(self, said: EmbedBody) -> tuple[Installed, Embedded]:
-        model, keep_s = await self._models.find(said.model), keep_alive_s(said.keep_alive)
+        model = await self._models.find_for("embedding", said.model)
+        texts, keep_s = texts_of(said), keep_alive_s(said.keep_alive)
         if model.dimensions:
-            texts = texts_of(said, model.dimensions)
+            _check_dimensions(said.dimensions, model.dimensions)
             order = Order(model.name, texts, said.truncate is not False, keep_s)
-            return model, await self._models.embeddings.embed(model, order)
-        texts = texts_of(said)
-        async with self._models.using(model.name, keep_s) as client:
-            return model, await client.embed(texts, bool(said.truncate))
+            found = await self._models.embeddings.embed(model, order)
+        else:
+            async with self._models.using(model.name, keep_s) as client:
+                found = await client.embed([text or " " for text in texts], bool(said.truncate))
+        return model, found._replace(vectors=[_cut(v, said.dimensions) for v in found.vectors])
 
     @asynccontextmanager
     async def _tokenizer(self, wanted: str | None) -> AsyncIterator[ModelClient]:
@@ -108,19 +111,18 @@ class Texts:
 
     async def _ollama_embed(self, body: bytes) -> Response:
         said = read(body, EmbedBody)
-        if said.keep_alive is not None and not (said.input or said.prompt):  # to open or close it
-            await self._models.keep(
-                await self._models.find(said.model), keep_alive_s(said.keep_alive)
-            )
-            return JSONResponse({"model": said.model, "embeddings": []})
+        if not (said.input or said.prompt):  # as in Ollama, this opens or closes the model
+            model = await self._models.find_for("embedding", said.model)
+            await self._models.keep(model, keep_alive_s(said.keep_alive))
+            key = "embeddings" if said.prompt is None else "embedding"
+            return JSONResponse({"model": said.model or model.name, key: []})
         model, found = await self._embed(said)
         if said.prompt is not None:
             return _embedded(model, found, embedding=found.vectors[0])
         count = found.prompt_tokens
-        vectors = [*map(_normalized, found.vectors)]
-        return _embedded(
-            model, found, model=said.model, embeddings=vectors, prompt_eval_count=count
-        )
+        vectors = [*map(_normalized, found.vectors)]  # as in Ollama, whatever the model does
+        name = said.model or model.name
+        return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
 
     async def _tokenize(self, body: bytes) -> Response:
         """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
@@ -170,13 +172,13 @@ def _to_tokenize(said: TokenBody, fields: dict[str, Any]) -> tuple[str | Ask, bo
     raise BadRequest("prompt is missing: the text to tokenize.", "prompt")
 
 
-def texts_of(said: EmbedBody, dimensions: int | None = None) -> list[str]:
+def texts_of(said: EmbedBody) -> list[str]:
     """What is to become vectors. Raises BadRequest."""
-    if said.dimensions not in (None, dimensions):
-        raise BadRequest("dimensions is not supported here: leave it out.", "dimensions")
     found = said.input if said.prompt is None else said.prompt
+    if found is None:
+        raise BadRequest("input is missing: a text or a list of texts.", "input")
     texts = [found] if isinstance(found, str) else found
-    if not texts or not all(isinstance(one, str) for one in texts):
+    if not all(isinstance(one, str) for one in texts):
         raise BadRequest(
             "input must be a text or a list of texts. Tokens would be those of another model "
             "(LangChain sends texts with check_embedding_ctx_length=False).",
@@ -185,8 +187,17 @@ def texts_of(said: EmbedBody, dimensions: int | None = None) -> list[str]:
     return texts
 
 
+def _check_dimensions(wanted: int | None, available: int) -> None:
+    if wanted and wanted > available:
+        raise BadRequest(f"dimensions must be at most {available} for this model.", "dimensions")
+
+
+def _cut(vector: list[float], dimensions: int | None) -> list[float]:
+    _check_dimensions(dimensions, len(vector))
+    return vector if dimensions in (None, len(vector)) else _normalized(vector[:dimensions])
+
+
 def _normalized(vector: list[float]) -> list[float]:
-    """/api/embed returns vectors of length 1, as in Ollama, also where the model does not."""
     length = math.hypot(*vector) or 1.0
     return vector if abs(length - 1) < 1e-4 else [round(value / length, 7) for value in vector]
 

@@ -107,7 +107,7 @@ function fitOf({ name, kind }) {
 
 function row({ model, fit, mayManage, busy, running, error }) {
   const { name, description, licence, installed } = model;
-  const tags = [model.default && "default", model.kind === "embedding" && "embedding", installed && model.state !== "closed" && model.state];
+  const tags = [model.default && "default", model.kind !== "chat" && model.kind, installed && model.state !== "closed" && model.state];
   const about = [description, model.disk_bytes && size(model.disk_bytes),
     !installed && model.download_bytes && `${size(model.download_bytes)} to download`, licence];
   const [label, click] = installed ? ["Remove", remove] : running ? ["Cancel", discard] : ["Install", install];

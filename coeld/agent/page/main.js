@@ -104,10 +104,10 @@ async function listModels() {
   if (!data || now === listed) return;
   listed = now;
   const chosen = model.value || chat.model;
-  const embeds = (one) => one.x_coeld.kind === "embedding";
+  const noChat = (one) => one.x_coeld.kind !== "chat";
   model.replaceChildren(...data.map((one) =>
-    el("option", { value: one.id, disabled: embeds(one) }, embeds(one) ? `${one.id} (embedding)` : one.id)));
-  if (data.every(embeds)) model.prepend(el("option", { value: "", selected: true }, "no model yet"));
+    el("option", { value: one.id, disabled: noChat(one) }, noChat(one) ? `${one.id} (${one.x_coeld.kind})` : one.id)));
+  if (data.every(noChat)) model.prepend(el("option", { value: "", selected: true }, "no model yet"));
   choose(chosen);
 }
 

@@ -29,7 +29,7 @@ Pooling = Literal["mean", "cls", "max", "mean_sqrt_len_tokens", "lasttoken"]
 
 
 class EncoderManifest(Record, frozen=True, kw_only=True):
-    """One imported embedding model."""
+    """One imported embedding model or reranker."""
 
     format: Literal[1] = 1
     name: str
@@ -42,7 +42,8 @@ class EncoderManifest(Record, frozen=True, kw_only=True):
     vocab: Count
     tokens_max: Count
     """Of one text, special tokens included."""
-    pooling: Pooling
+    pooling: Pooling | Literal["rank"]
+    """A reranker has "rank": its one dimension is the logit of a query and a document."""
     normalized: bool
     prompt: str
     """Put before every text."""
@@ -55,6 +56,10 @@ class EncoderManifest(Record, frozen=True, kw_only=True):
 
     def files(self) -> tuple[BlobRef, ...]:
         return self.graph, self.weights, self.tokenizer
+
+    @property
+    def kind(self) -> str:
+        return "reranker" if self.pooling == "rank" else "embedding"
 
     @property
     def bytes(self) -> int:
@@ -164,8 +169,8 @@ class Encoders:
 
 def not_for_chat(name: str) -> BadRequest:
     return BadRequest(
-        f"{name} is an embedding model: it generates no text. Use it with /v1/embeddings or "
-        "/api/embed, and see `coeld model list` for chat models.",
+        f"{name} is an embedding model or a reranker: it generates no text. Use it with "
+        "/v1/embeddings or /v1/rerank, and see `coeld model list` for chat models.",
         "model",
     )
 

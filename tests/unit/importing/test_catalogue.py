@@ -38,7 +38,7 @@ def test_an_unknown_model_is_answered_with_the_known_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    "entry", [e for e in catalogue() if not e.embedding], ids=lambda entry: entry.name
+    "entry", [e for e in catalogue() if e.kind == "chat"], ids=lambda entry: entry.name
 )
 def test_shape_and_size_of_an_entry_agree(entry) -> None:
     shape = parse_shape(shipped("shapes")[entry.shape], entry.shape)

@@ -16,7 +16,7 @@ from coeld.engine.encoder import Encoder
 from coeld.importing import download
 from coeld.ui.cli import parser_for
 from tests.harness.hub_server import COMMIT, Hub, running_hub
-from tests.harness.tiny_encoders import write_encoder
+from tests.harness.tiny_encoders import write_encoder, write_reranker
 from tests.reference.tiny_gguf import write_tiny_llama
 
 
@@ -81,7 +81,7 @@ def test_a_model_from_the_hub_is_listed_and_removed(hub, store, folder, capsys) 
         ("config.json", {"hidden_size": "wide"}, "hidden_size"),
         ("modules.json", {"type": "models.Dense", "path": "3_Dense"}, "Normalize, Dense"),
         ("modules.json", {"type": "models.Pooling", "path": "../x"}, "modules.json.*path"),
-        ("modules.json", None, "base model, classifier or reranker"),
+        ("modules.json", None, "so it is a base model"),
         ("1_Pooling/config.json", {"pooling_mode_max_tokens": True}, r"'mean\+max'"),
     ],
 )
@@ -106,6 +106,17 @@ def test_files_that_do_not_belong_together_are_refused(store, folder, change, wo
     with pytest.raises(CoeldError, match=words):
         coeld(store, "model", "add", folder)
     assert Encoders(store).names() == []
+
+
+def test_a_reranker_comes_from_the_hub_and_a_classifier_is_refused(hub, store, tmp_path, capsys):
+    folder = hub.repositories["tiny/ranks"] = write_reranker(tmp_path / "ranks")
+    coeld(store, "model", "add", "hf:tiny/ranks")
+    assert "/v1/rerank" in capsys.readouterr().out
+    coeld(store, "model", "list")
+    assert "MB, reranker, " in capsys.readouterr().out
+    edit(folder / "config.json", {"id2label": {"0": "no", "1": "maybe", "2": "yes"}})
+    with pytest.raises(CoeldError, match="classifier with 3 labels"):
+        coeld(store, "model", "add", "hf:tiny/ranks", "--name", "labels")
 
 
 def test_an_embedding_model_in_gguf_is_refused_with_the_way_out(store, tmp_path) -> None:

@@ -1,0 +1,82 @@
+"""/v1/rerank: orders documents by their relevance to a query, with a cross-encoder.
+
+The format is Jina's and Cohere's, or with `texts` that of Text Embeddings Inference. llama.cpp
+serves the same two.
+"""
+
+import math
+from functools import partial
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from coeld.agent.api.answering import Answering
+from coeld.agent.api.keep_alive import keep_alive_s
+from coeld.agent.api.openai import read
+from coeld.agent.embeddings import Order
+from coeld.agent.models import Models
+from coeld.common.errors import BadRequest
+
+PATHS: Final = "/v1/rerank", "/v2/rerank", "/rerank", "/v1/reranking", "/reranking"
+
+
+class Document(Struct):
+    text: str
+
+
+class RerankBody(Struct, kw_only=True):
+    model: str | None = None
+    query: str
+    documents: list[str | Document] | None = None
+    texts: list[str] | None = None
+    top_n: Annotated[int, Meta(ge=0)] | None = None
+    """0: all, as in vLLM."""
+    return_documents: bool | None = None
+    """None: yes."""
+    return_text: bool = False
+    """The same for `texts`."""
+    raw_scores: bool = False
+    """Logits, not their sigmoid."""
+    truncate: bool | None = None
+    keep_alive: float | str | None = None
+
+
+def routes(models: Models, answering: Answering) -> list[Route]:
+    return [answering.post(path, partial(_rerank, models)) for path in PATHS]
+
+
+async def _rerank(models: Models, body: bytes) -> Response:
+    said = read(body, RerankBody)
+    texts, model = _texts(said), await models.find_for("reranker", said.model)
+    keep_s = keep_alive_s(said.keep_alive)
+    order = Order(model.name, texts, said.truncate is not False, keep_s, said.query)
+    found = await models.embeddings.embed(model, order)
+    ranked = _ranked([logit for (logit,) in found.vectors], said)
+    if said.documents is None:
+        rows = [{"index": i, "score": score} for i, score in ranked.items()]
+        return JSONResponse(_with(rows, "text", texts) if said.return_text else rows)
+    rows = [{"index": i, "relevance_score": score} for i, score in ranked.items()]
+    if said.return_documents is not False:
+        rows = _with(rows, "document", [{"text": text} for text in texts])
+    usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
+    head = {"model": model.name, "object": "list", "usage": usage}
+    return JSONResponse(head | {"results": rows, "x_coeld": {"truncated": found.truncated}})
+
+
+def _texts(said: RerankBody) -> list[str]:
+    documents = said.texts if said.documents is None else said.documents
+    if documents is None:
+        raise BadRequest("documents is missing: the texts to rank.", "documents")
+    return [one if isinstance(one, str) else one.text for one in documents]
+
+
+def _ranked(logits: list[float], said: RerankBody) -> dict[int, float]:
+    """Scores by index, the best first. This form of the sigmoid cannot overflow."""
+    best = sorted(range(len(logits)), key=lambda i: -logits[i])[: said.top_n or None]
+    return {i: logits[i] if said.raw_scores else (1 + math.tanh(logits[i] / 2)) / 2 for i in best}
+
+
+def _with(rows: list[dict[str, Any]], key: str, values: list[Any]) -> list[dict[str, Any]]:
+    return [row | {key: values[row["index"]]} for row in rows]
