@@ -66,6 +66,8 @@ class Ask(Struct, frozen=True, kw_only=True):
     messages: tuple[Message, ...] | None = None
     prompt: str | tuple[int, ...] | None = None
     """A text, or its tokens."""
+    suffix: str = ""
+    """The text after `prompt`: the model fills in the middle."""
     tools: tuple[Tool, ...] = ()
     """Only those that may be called now: of a tool that is named, that one, and `required`."""
     tool_choice: Literal["auto", "none", "required"] = "auto"
@@ -85,6 +87,10 @@ class Ask(Struct, frozen=True, kw_only=True):
     """`Done.context` of the answer to continue from. Empty: none yet, but return one."""
     max_tokens: int | None = None
     stop: tuple[str, ...] = ()
+    stop_token_ids: tuple[int, ...] = ()
+    ignore_eos: bool = False
+    repetition_guard: bool = True
+    """End an answer that only repeats itself."""
     temperature: float | None = None
     top_p: float | None = None
     top_k: int | None = None
@@ -94,6 +100,8 @@ class Ask(Struct, frozen=True, kw_only=True):
     """1: none."""
     frequency_penalty: float = 0.0
     presence_penalty: float = 0.0
+    penalty_window: int | None = None
+    """See coeld.engine.sampler.Sampling."""
     logit_bias: dict[int, float] = {}
     logprobs: int | None = None
     """Of each token, and of so many of the likeliest in its place."""

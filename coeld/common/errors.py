@@ -82,8 +82,12 @@ class BadRequest(RequestError):
 class ContextTooLong(RequestError):
     """The prompt does not fit into the context."""
 
-    def __init__(self, message: str, param: str | None = None) -> None:
+    def __init__(
+        self, message: str, param: str | None = None, tokens: tuple[int, int] | None = None
+    ) -> None:
+        """`tokens`: of the prompt, and of the context."""
         super().__init__(message, param, "context_length_exceeded")
+        self.tokens = tokens
 
 
 class Unavailable(CoeldError):

@@ -21,7 +21,7 @@ from coeld.engine.text.dialects import HARMONY, HERMES, Expected, thoughts_after
 from coeld.engine.text.grammars import grammar_of
 from coeld.engine.text.masks import Mask, Masking, in_lark
 from coeld.engine.text.output_parser import Reader, Said
-from coeld.engine.text.prompts import prefill_of, prompt_for
+from coeld.engine.text.prompts import FIM_ENDS, prefill_of, prompt_for
 from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, Stream, Text
 
@@ -68,12 +68,13 @@ def request_for(
     param = "prompt" if ask.messages is None else "messages"
     tokens_max = context.room(way.prompt, ask.max_tokens, param)
     text.check(ask.logit_bias, "logit_bias")
+    text.check(ask.stop_token_ids, "stop_token_ids")
     sampler = Sampler(
         sampling_of(ask, text.manifest.sampling),
         way.prompt,
         rules=way.rules,
         top=ask.logprobs,
-        endless=False,
+        endless=ask.ignore_eos or not ask.repetition_guard,
     )
     answer = Answer(ident, ask, text, way, sampler, teller)
     return Request(
@@ -83,10 +84,15 @@ def request_for(
         listener=answer,
         progress=answer.progress,
         sampler=sampler,
-        eos_tokens=frozenset(text.manifest.eos_tokens),
+        eos_tokens=_end_tokens(text, ask),
         kl_budget=kl_budget if ask.kl_budget is None else ask.kl_budget,
         cache_prompt=ask.cache_prompt,
     )
+
+
+def _end_tokens(text: Text, ask: Ask) -> frozenset[int]:
+    own = (*text.eos_tokens, *(text.ids_of(FIM_ENDS) if ask.suffix else ()))
+    return frozenset(ask.stop_token_ids).union(() if ask.ignore_eos else own)
 
 
 def sampling_of(ask: Ask, recommended: Mapping[str, float]) -> Sampling:
@@ -105,6 +111,7 @@ def sampling_of(ask: Ask, recommended: Mapping[str, float]) -> Sampling:
         repetition_penalty=value("repetition_penalty", 1),
         frequency_penalty=ask.frequency_penalty,
         presence_penalty=ask.presence_penalty,
+        penalty_window=ask.penalty_window,
         logit_bias=ask.logit_bias,
     )
 
@@ -167,7 +174,7 @@ def _mask(text: Text, expected: Expected, teller: Teller) -> Mask:
     """What keeps an answer to the form that is asked for, and calls to the schemas of their tools.
     Raises BadRequest."""
     if text.masking is None:
-        vocab, ends = text.manifest.shape.vocab, text.manifest.eos_tokens
+        vocab, ends = text.manifest.shape.vocab, text.eos_tokens
         with teller.pausing():
             text.masking = Masking(text.tokenizer, vocab, ends)
     grammar = grammar_of(expected, text.masking.marks)

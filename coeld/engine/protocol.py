@@ -79,7 +79,7 @@ nothing else comes close."""
 
 EMBEDDING_SLOT: Final = SLOTS_MAX
 """Has all embedding models: its orders `embed` and `close` name one as `model`."""
-ERROR_FIELDS: Final = ("param", "code", "missing_bytes")
+ERROR_FIELDS: Final = ("param", "code", "missing_bytes", "tokens")
 """What some errors carry besides their message."""
 ENGINE_COMMAND: Final = (sys.executable, "-m", "coeld.engine")
 

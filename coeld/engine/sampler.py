@@ -2,9 +2,10 @@
 
 Order as in vLLM and transformers: penalties, biases, what a given form forbids; temperature, then
 top-k, then top-p on what is left. Min-p compares with the likeliest token, so its place does not
-matter. The repetition penalty counts prompt and answer, the others the answer alone.
+matter.
 """
 
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
@@ -52,6 +53,9 @@ class Sampling:
     """Taken off for each time that a token is in the answer."""
     presence_penalty: float = 0.0
     """Taken off if it is there at all."""
+    penalty_window: int | None = None
+    """All three penalties count so many of the last tokens of prompt and answer, as in llama.cpp.
+    None, as in vLLM: the repetition penalty counts all of them, the others the answer alone."""
     logit_bias: Mapping[int, float] = field(default_factory=dict)
 
     @property
@@ -147,6 +151,10 @@ class Rules(Protocol):
         """It was chosen. True: the answer is complete."""
         ...
 
+    def bounds(self, passage: list[int]) -> bool:
+        """Whether the form sets a minimum or a maximum on further repetitions of these tokens."""
+        ...
+
 
 class Likely(NamedTuple):
     """A token and how likely it was, as a natural logarithm."""
@@ -172,6 +180,11 @@ class Repeats:
         self._last[0] = token
         return bool((self._runs >= _ENOUGH).any())
 
+    def passage(self) -> list[int]:
+        """The longest one that is repeated, once `add` has said so."""
+        period = np.flatnonzero(self._runs >= _ENOUGH)[-1] + 1
+        return [int(token) for token in self._last[:period][::-1]]
+
 
 _ENOUGH: Final = np.maximum(REPEATED_TOKENS, REPEATED_TIMES * np.arange(1, PERIOD_MAX + 1))
 
@@ -194,9 +207,15 @@ class Sampler:
         self._generator = self._sampling.generator()
         self._seen = np.unique(np.asarray(prompt, np.int64))
         """Tokens of prompt and answer, each once."""
-        self._counts: dict[int, int] = {}
+        self._counts: Counter[int] = Counter()
+        """Of the tokens in the penalty window; without one, of those in the answer."""
+        self._window: deque[int] = deque()
+        if self._sampling.penalty_window:
+            for token in prompt[-self._sampling.penalty_window :]:
+                self._count(token)
         self._rules, self._top = rules, top
         self._repeats = None if endless else Repeats()
+        self._unchecked_tokens, self._was_bounded = 0, False
         self.complete = False
         """Nothing may follow."""
         self.repeats = False
@@ -213,7 +232,8 @@ class Sampler:
         if self._rules is not None or self._top is not None or raises:
             return 0
         kept = 1 if sampling.temperature < COLD else sampling.top_k
-        return kept and kept + len(sampling.logit_bias) + len(self._seen) * any(sampling.penalties)
+        lowered = min(len(self._seen), sampling.penalty_window or len(self._seen))
+        return kept and kept + len(sampling.logit_bias) + lowered * any(sampling.penalties)
 
     def choose(self, logits: NDArray[np.float32]) -> int:
         """The next token for logits (V,)."""
@@ -223,11 +243,34 @@ class Sampler:
             self.likely = likeliest(logits, token, self._top)
         if token not in self._counts and not (self._seen == token).any():
             self._seen = np.append(self._seen, token)
-        self._counts[token] = self._counts.get(token, 0) + 1
-        self.repeats = self._repeats is not None and self._repeats.add(token)
+        self._count(token)
         if self._rules is not None:
             self.complete = self._rules.add(token)
+        self.repeats = not self.complete and self._loops(token)
         return token
+
+    def _count(self, token: int) -> None:
+        self._counts[token] += 1
+        if self._sampling.penalty_window is None:
+            return
+        self._window.append(token)
+        if len(self._window) > self._sampling.penalty_window:
+            oldest = self._window.popleft()
+            self._counts[oldest] -= 1
+            if not self._counts[oldest]:
+                del self._counts[oldest]
+
+    def _loops(self, token: int) -> bool:
+        """Whether the answer repeats itself with no end in sight. While the rules bound that, they
+        are asked every REPEATED_TOKENS. It takes two refusals in a row, so that a model that has
+        just reached a required length has time to go on."""
+        self._unchecked_tokens -= 1
+        if self._repeats is None or not self._repeats.add(token) or self._unchecked_tokens > 0:
+            return False
+        bounded = self._rules is not None and self._rules.bounds(self._repeats.passage())
+        loops = not (bounded or self._was_bounded)
+        self._unchecked_tokens, self._was_bounded = REPEATED_TOKENS, bounded
+        return loops
 
     def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
         sampling = self._sampling
@@ -236,8 +279,10 @@ class Sampler:
         logits = logits.copy()
         if sampling.repetition_penalty != 1:
             factor = np.float32(sampling.repetition_penalty)
-            found = logits[self._seen]
-            logits[self._seen] = np.where(found > 0, found / factor, found * factor)
+            windowed = sampling.penalty_window is not None
+            seen = np.fromiter(self._counts, np.int64) if windowed else self._seen
+            found = logits[seen]
+            logits[seen] = np.where(found > 0, found / factor, found * factor)
         if self._counts and (sampling.frequency_penalty or sampling.presence_penalty):
             counts = np.fromiter(self._counts.values(), np.float32)
             fine = counts * sampling.frequency_penalty + sampling.presence_penalty

@@ -58,5 +58,7 @@ def test_errors_have_anthropics_format(client: Any) -> None:
         client.messages.create(**REQUEST | {"model": "another"})
     body = caught.value.body
     assert (body["type"], body["error"]["type"]) == ("error", "not_found_error")
-    with pytest.raises(anthropic.BadRequestError, match="prompt is too long"):
+    with pytest.raises(
+        anthropic.BadRequestError, match=r"prompt is too long: 6\d\d tokens > 512 max"
+    ):
         client.beta.messages.create(**REQUEST | {"system": "word " * 600}, stream=True)

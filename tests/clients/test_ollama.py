@@ -1,6 +1,8 @@
 """Ollama's own client."""
 
 import json
+import urllib.error
+import urllib.request
 from typing import Any
 
 import httpx
@@ -71,3 +73,21 @@ def test_a_bad_chunk_is_named_and_a_long_one_is_cut_on_request(client: Any, url:
     body = {"input": ["one", "word " * 600], "truncate": True}
     reply = httpx.post(f"{url}/api/embed", json=body, timeout=60).json()
     assert (len(reply["embeddings"]), reply["x_coeld"]["truncated"]) == (2, [1])
+
+
+def test_a_prefilled_answer_is_continued_with_logprobs(client: Any) -> None:
+    messages = [
+        {"role": "user", "content": "Count from 1 to 10."},
+        {"role": "assistant", "content": "1, 2, 3, 4,"},
+    ]
+    options = {"temperature": 0, "num_predict": 3}
+    reply = client.chat(MODEL, messages, options=options, logprobs=True, top_logprobs=2)
+    assert reply.message.content == "".join(one.token for one in reply.logprobs) == " 5,"
+    assert len(reply.logprobs[0].top_logprobs) == 2
+
+
+def test_urllib_reads_the_refusal_of_a_body_that_it_sends_whole(url: str) -> None:
+    with pytest.raises(urllib.error.HTTPError) as caught:
+        urllib.request.urlopen(f"{url}/api/chat", b" " * (64 << 20))
+    with caught.value as response:
+        assert (response.code, b"larger than" in response.read()) == (413, True)

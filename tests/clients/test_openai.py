@@ -154,3 +154,19 @@ def test_tokens_of_any_number_of_chunks_give_the_text_back(client: Any, repeats:
     tokens = client.post("/tokenize", body={"content": text}, cast_to=object)["tokens"]
     address = str(client.base_url.join("/detokenize"))
     assert client.post(address, body={"tokens": tokens}, cast_to=object)["content"] == text
+
+
+def test_logprobs_are_streamed(client: openai.OpenAI) -> None:
+    chunks = client.chat.completions.create(
+        model=MODEL, messages=HELLO, max_tokens=3, temperature=0, logprobs=True, stream=True
+    )
+    choices = [chunk.choices[0] for chunk in chunks]
+    tokens = [one.token for choice in choices if choice.logprobs for one in choice.logprobs.content]
+    assert "".join(tokens) == "".join(choice.delta.content or "" for choice in choices) != ""
+
+
+def test_a_streamed_response_reports_an_overflow_as_an_event(client: openai.OpenAI) -> None:
+    *_, last = client.responses.create(model=MODEL, input="word " * 600, stream=True)
+    assert (last.type, last.response.error.code) == ("response.failed", "context_length_exceeded")
+    with pytest.raises(openai.BadRequestError, match="context_length_exceeded"):
+        client.responses.create(model=MODEL, input="word " * 600)

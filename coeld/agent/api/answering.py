@@ -101,7 +101,11 @@ class Answering:
             return JSONResponse(exchange.whole())
         events = self._models.ask(model.name, asked.asks, exchange.keep_alive_s)
         if asked.stream:
-            chunks = self._chunks(exchange, await anext(events), events)
+            try:
+                chunks = self._chunks(exchange, await anext(events), events)
+            except exchange.refusals_in_stream as exc:
+                self.counters["broken"] += 1
+                return Response(exchange.broken(exc), 200, STREAMED, exchange.media_type)
             return StreamingResponse(chunks, 200, STREAMED, exchange.media_type)
         async with contextlib.aclosing(events):
             async for said in events:

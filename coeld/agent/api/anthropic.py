@@ -15,9 +15,16 @@ BILLING_PREFIX: Final = "x-anthropic-billing-header:"
 """Claude Code's first system block. It varies, so it would defeat the prefix cache."""
 EFFORT_BY_BUDGET: Final[dict[int, Effort]] = {2048: "low", 16384: "medium"}
 """Up to that many `budget_tokens`; above, "high"."""
-SHARED_FIELDS: Final = ("model", "stream", "max_tokens", "temperature", "top_p", "top_k", "x_coeld")
-"""Fields with the same name and meaning in a chat request."""
+SHARED_FIELDS: Final = ("model", "stream", "max_tokens")
+"""Fields with the same name and meaning in a chat request, besides those of all protocols."""
 UNSUPPORTED: Final = ("container", "mcp_servers")
+HOSTED_BLOCKS: Final = (
+    "server_tool_use", "mcp_tool_use", "mcp_tool_result", "mcp_tool_listing",
+    "web_search_tool_result", "web_fetch_tool_result", "tool_search_tool_result",
+    "code_execution_tool_result", "bash_code_execution_tool_result", "advisor_tool_result",
+    "text_editor_code_execution_tool_result", "container_upload", "fallback",
+)  # fmt: skip
+"""What Anthropic's servers have added to a conversation that began there."""
 
 
 class Tool(Struct):
@@ -96,7 +103,28 @@ class ToolRemoval(Struct, tag="tool_removal"):
     tool: ChangedTool
 
 
-Block = Content | Thinking | RedactedThinking | ToolUse | ToolResult | ToolAddition | ToolRemoval
+class Hosted(Struct, tag="hosted"):
+    """Any of HOSTED_BLOCKS."""
+
+    name: str
+
+
+class Compaction(Struct, tag="compaction"):
+    content: str | None = None
+    """A summary of the turns before it."""
+
+
+Block = (
+    Content
+    | Thinking
+    | RedactedThinking
+    | ToolUse
+    | ToolResult
+    | ToolAddition
+    | ToolRemoval
+    | Hosted
+    | Compaction
+)
 
 
 class Turn(Struct):
@@ -145,8 +173,18 @@ def parse(raw: bytes) -> openai.Asked:
     for name in UNSUPPORTED:
         if fields.get(name):
             raise BadRequest(f"{name} is not supported here: leave it out.", name)
-    shared = {name: fields.get(name) for name in SHARED_FIELDS}
+    _tag_hosted_blocks(fields.get("messages"))
+    shared = openai.shared(fields) | {name: fields.get(name) for name in SHARED_FIELDS}
     return openai.parse("chat", shared | _chat_fields(typed(fields, Body)))
+
+
+def _tag_hosted_blocks(messages: Any) -> None:
+    """Give them all the type of `Hosted`, in place."""
+    for turn in messages if isinstance(messages, list) else ():
+        blocks = turn.get("content") if isinstance(turn, dict) else None
+        for block in blocks if isinstance(blocks, list) else ():
+            if isinstance(block, dict) and block.get("type") in HOSTED_BLOCKS:
+                block.update(type="hosted", name=block.get("name") or block["type"])
 
 
 def _chat_fields(body: Body) -> dict[str, Any]:
@@ -154,7 +192,7 @@ def _chat_fields(body: Body) -> dict[str, Any]:
     return {
         "messages": [*_messages(body)],
         "continue_final_message": body.messages[-1].role == "assistant",
-        "stop": body.stop_sequences,
+        **({"stop": body.stop_sequences} if body.stop_sequences else {}),
         "tools": [*map(_function, _available_tools(body))],
         "tool_choice": {"name": choice.name} if choice.type == "tool" else choice.type,
         "parallel_tool_calls": False if choice.disable_parallel_tool_use else None,
@@ -235,6 +273,8 @@ def _turn(role: str, blocks: Sequence[Block]) -> Iterator[dict[str, Any]]:
     """Each tool result becomes a message of its own, ahead of the rest of the turn."""
     results = [_result(block) for block in blocks if isinstance(block, ToolResult)]
     yield from results
+    if hosted := dict.fromkeys(block.name for block in blocks if isinstance(block, Hosted)):
+        yield {"role": "system", "content": openai.HOSTED_OMITTED % ", ".join(hosted)}
     calls = [_call(block) for block in blocks if isinstance(block, ToolUse)]
     thought = "\n\n".join(block.thinking for block in blocks if isinstance(block, Thinking))
     text = _text(blocks)
@@ -263,7 +303,7 @@ def _paragraphs(block: Block) -> Sequence[str | None]:
     if _is_binary(block):
         return [openai.ATTACHMENT_OMITTED]
     match block:
-        case Text(text):
+        case Text(text) | Compaction(text):
             return [text]
         case Document(source, title, context):
             return [title, context, source.data, _text(source.content)]

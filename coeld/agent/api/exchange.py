@@ -16,6 +16,8 @@ class Exchange(ABC):
 
     media_type: ClassVar = "text/event-stream"
     """Of a stream."""
+    refusals_in_stream: ClassVar[tuple[type[CoeldError], ...]] = ()
+    """Errors that a streaming client gets as an event, even before the stream has begun."""
     asked: Asked
     keep_alive_s: float | None = None
     """How long the model is to stay open afterwards, if the request says so."""

@@ -5,7 +5,14 @@ from typing import Any, Final
 
 from starlette.responses import JSONResponse
 
-from coeld.common.errors import CoeldError, NotCovered, RequestError, Unavailable, UnknownModel
+from coeld.common.errors import (
+    CoeldError,
+    ContextTooLong,
+    NotCovered,
+    RequestError,
+    Unavailable,
+    UnknownModel,
+)
 
 RETRY_AFTER_S: Final = 2
 ANTHROPIC_TYPES: Final = {
@@ -22,7 +29,9 @@ def failure(exc: CoeldError) -> JSONResponse:
     """400 for the caller's mistakes, 404 for unknown models, 503 for "not now"."""
     text = str(exc)
     if isinstance(exc, RequestError):
-        return plain(400, text, "invalid_request_error", exc.param, exc.code)
+        tokens = exc.tokens if isinstance(exc, ContextTooLong) else None
+        sizes = {"n_prompt_tokens": tokens[0], "n_ctx": tokens[1]} if tokens else {}  # as llama.cpp
+        return plain(400, text, "invalid_request_error", exc.param, exc.code, **sizes)
     if isinstance(exc, UnknownModel):
         return plain(404, text, "invalid_request_error", "model", "model_not_found")
     if isinstance(exc, Unavailable):
@@ -61,8 +70,9 @@ def as_anthropic(response: JSONResponse) -> JSONResponse:
     error = _error_of(response)
     kind = ANTHROPIC_TYPES.get(response.status_code, "invalid_request_error")
     message = error["message"]
-    if error["code"] == "context_length_exceeded":  # clients recognize it by this phrase
-        message = f"prompt is too long: {message}"
+    if "n_ctx" in error:  # clients read both numbers from this phrase
+        sizes = f"{error['n_prompt_tokens']} tokens > {error['n_ctx']} maximum"
+        message = f"prompt is too long: {sizes}. {message}"
     return _with_body(response, {"type": "error", "error": {"type": kind, "message": message}})
 
 

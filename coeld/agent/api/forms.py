@@ -5,6 +5,7 @@ send theirs.
 """
 
 import json
+from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -95,6 +96,14 @@ class Formed(Struct, kw_only=True):
     guided_grammar: str | None = None
 
 
+class Thinking(Struct, frozen=True):
+    """OpenRouter's and Ollama's `reasoning`, or DeepSeek's `thinking`."""
+
+    effort: Effort | None = None
+    enabled: bool | None = None
+    type: str | None = None
+
+
 class Tooled(Struct, kw_only=True):
     """What a chat may say besides."""
 
@@ -105,27 +114,41 @@ class Tooled(Struct, kw_only=True):
     parallel_tool_calls: bool | None = None
     reasoning_effort: Effort | None = None
     chat_template_kwargs: dict[str, Any] = {}
+    reasoning: Thinking | bool = Thinking()
+    thinking: Thinking | bool = Thinking()
+    think: Effort | bool | None = None
+    enable_thinking: bool | None = None
 
 
 def form_of(said: Formed) -> Form | None:
     """Raises BadRequest."""
+    forms = list(_forms(said))
+    if any(one.kind == "json_schema" and one.value for one in forms):
+        forms = [one for one in forms if one.value != {}]  # `json_object` beside a schema
+    if any((one.kind, one.value) != (forms[0].kind, forms[0].value) for one in forms):
+        text = "response_format: the request has several schemas or grammars. Give only one."
+        raise BadRequest(text, "response_format")
+    return forms[0] if forms else None
+
+
+def _forms(said: Formed) -> Iterator[Form]:
     form, own = said.response_format, said.structured_outputs or Structured()
     if form and form.type == "json_schema":
         if form.json_schema is None or form.json_schema.schema is None:
             where = "response_format.json_schema"
             raise BadRequest(f"{where}.schema is missing.", where)
-        return _json(form.json_schema.schema, bool(form.json_schema.strict))
+        yield _json(form.json_schema.schema, bool(form.json_schema.strict))
     if (form and form.type == "json_object") or own.json_object:
-        return _json((form and form.schema) or {})
+        yield _json((form and form.schema) or {})
     for schema in (said.json_schema, said.guided_json, own.json):
         if schema is not None:
-            return _json(schema)
-    if choice := said.guided_choice or own.choice:
-        return Form(kind="grammar", value=f"start: {' | '.join(map(json.dumps, choice))}")
-    if regex := said.regex or said.guided_regex or own.regex:
-        return Form(kind="regex", value=regex)
-    grammar = said.grammar or said.guided_grammar or own.grammar
-    return Form(kind="grammar", value=grammar) if grammar else None
+            yield _json(schema)
+    for choice in filter(None, (said.guided_choice, own.choice)):
+        yield Form(kind="grammar", value=f"start: {' | '.join(map(json.dumps, choice))}")
+    for regex in filter(None, (said.regex, said.guided_regex, own.regex)):
+        yield Form(kind="regex", value=regex)
+    for grammar in filter(None, (said.grammar, said.guided_grammar, own.grammar)):
+        yield Form(kind="grammar", value=grammar)
 
 
 def _json(schema: Schema | str, strict: bool = False) -> Form:
@@ -139,6 +162,8 @@ def _json(schema: Schema | str, strict: bool = False) -> Form:
 
 def tools_of(said: Tooled) -> dict[str, Any]:
     """Fields of an Ask: tools, and how much to think. Raises BadRequest."""
+    if said.functions and said.tools:
+        raise BadRequest("functions cannot be combined with tools: leave one out.", "functions")
     field = "functions" if said.functions else "tools"
     functions = said.functions or [tool.function for tool in said.tools]
     seen: set[str] = set()
@@ -167,9 +192,21 @@ def tools_of(said: Tooled) -> dict[str, Any]:
         "tools": tuple(tools),
         "tool_choice": choice,
         "parallel_calls": _parallel(said),
-        "effort": said.reasoning_effort,
+        "effort": _effort(said),
         "template": said.chat_template_kwargs,
     }
+
+
+def _effort(said: Tooled) -> Effort | None:
+    """Under the first of its names that is given."""
+    given = [said.reasoning_effort, said.think, said.enable_thinking]
+    for one in said.reasoning, said.thinking:
+        if isinstance(one, bool):
+            given.append(one)
+        else:
+            given += [one.effort, one.enabled, one.type != "disabled" if one.type else None]
+    found = next((one for one in given if one is not None), None)
+    return ("medium" if found else "none") if isinstance(found, bool) else found
 
 
 def _parallel(said: Tooled) -> bool | None:

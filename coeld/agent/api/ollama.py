@@ -7,23 +7,18 @@ Ollama silently cuts a conversation that exceeds the context; here that takes `t
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Final, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
-from msgspec import Struct, structs
+from msgspec import Meta, Struct, structs
 
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.keep_alive import keep_alive_s
-from coeld.agent.api.openai import Asked, parse, read
-from coeld.agent.api.openai_answer import omissions
+from coeld.agent.api.openai import MESSAGES_MAX, REPEAT_LAST_N, Asked, parse, read, shared
+from coeld.agent.api.openai_answer import logprob_json, omissions
 from coeld.common.asking import Arguments, CallBegun, Done, Reasoning, Said, Text
 from coeld.common.errors import BadRequest, CoeldError
 
-OPTIONS: Final = (
-    *("temperature", "top_p", "top_k", "min_p", "repeat_penalty", "frequency_penalty"),
-    *("presence_penalty", "seed", "stop"),
-)
-"""The others say how Ollama itself should run."""
 RENAMED: Final = {"thinking": "reasoning_content", "tool_name": "name"}
 """Fields of a message that OpenAI calls otherwise."""
 ROLES: Final = ("system", "developer", "user", "assistant", "tool", "function", "thinking")
@@ -40,12 +35,15 @@ class Body(Struct, kw_only=True):
     think: bool | Literal["low", "medium", "high", "max"] | None = None
     truncate: bool = False
     keep_alive: float | str | None = None
+    logprobs: bool = False
+    top_logprobs: int = 0
+    x_coeld: dict[str, Any] | None = None
 
 
 class ChatBody(Body, kw_only=True):
     """/api/chat."""
 
-    messages: list[dict[str, Any]] = []
+    messages: Annotated[list[dict[str, Any]], Meta(max_length=MESSAGES_MAX)] = []
     tools: list[dict[str, Any]] = []
     documents: list[Any] = []
 
@@ -82,13 +80,16 @@ class Ollama(Exchange):
             self.asked = Asked(kind, body.model, False, False, ())
             return
         said = {"model": body.model, "stream": body.stream, "truncate": body.truncate}
+        if body.logprobs:
+            top = body.top_logprobs
+            said |= {"logprobs": top if kind == "text" else True, "top_logprobs": top}
         self.asked = parse(kind, said | source | _sampling(body))
 
     def take(self, said: Said) -> bytes:
         self._said.append(said)
         match said:
-            case Text(text=text) if text:
-                return self._line(text)
+            case Text(text=text, logprobs=logprobs) if text or logprobs:
+                return json.dumps(self._chunk(text) | _logprobs([said])).encode() + b"\n"
             case Reasoning(text=text) if text:
                 return self._line("", thinking=text)
             case Done():
@@ -101,7 +102,8 @@ class Ollama(Exchange):
         text = "".join(said.text for said in self._said if isinstance(said, Text))
         thought = "".join(said.text for said in self._said if isinstance(said, Reasoning))
         more = {"thinking": thought, "tool_calls": _calls(self._said)}
-        return self._chunk(text, **{key: value for key, value in more.items() if value}) | self._end
+        chunk = self._chunk(text, **{key: value for key, value in more.items() if value})
+        return chunk | _logprobs(self._said) | self._end
 
     def alive(self) -> bytes:
         return self._line("")
@@ -125,8 +127,11 @@ class Chat(Ollama):
 
     def __init__(self, body: bytes) -> None:
         said = read(body, ChatBody)
-        source = {"tools": said.tools, "documents": said.documents}
-        self._ask(said, "chat", source | {"messages": [*_messages(said.messages)]})
+        messages = [*_messages(said.messages)]
+        source: dict[str, Any] = {"tools": said.tools, "documents": said.documents}
+        if messages and not said.format:  # a format describes a whole answer
+            source["continue_final_message"] = messages[-1].get("role") == "assistant"
+        self._ask(said, "chat", source | {"messages": messages})
 
 
 class Generate(Ollama):
@@ -134,13 +139,15 @@ class Generate(Ollama):
 
     def __init__(self, body: bytes) -> None:
         said = read(body, GenerateBody)
-        for name in ("suffix", "template"):
-            if getattr(said, name):
-                raise BadRequest(f"{name} is not supported here: use /api/chat.", name)
-        if said.raw and said.context:
-            raise BadRequest("context cannot be combined with raw: leave one out.", "context")
-        if said.raw:
-            self._ask(said, "text", {"prompt": said.prompt})
+        if said.template:
+            raise BadRequest("template is not supported here: use raw or /api/chat.", "template")
+        if said.raw or said.suffix:
+            for name in ("context", "system", "images"):
+                if getattr(said, name):
+                    other = "raw" if said.raw else "suffix"
+                    text = f"{name} cannot be combined with {other}: leave one out."
+                    raise BadRequest(text, name)
+            self._ask(said, "text", {"prompt": said.prompt, "suffix": said.suffix})
             return
         first = [{"role": "system", "content": said.system}] if said.system else []
         question = {"role": "user", "content": said.prompt, "images": said.images}
@@ -180,18 +187,23 @@ def _message(turn: dict[str, Any]) -> dict[str, Any]:
 
 
 def _sampling(body: Body) -> dict[str, Any]:
-    """What else is asked for, in OpenAI's words."""
-    found = {name: body.options.get(name) for name in OPTIONS}
+    """What else is asked for, in OpenAI's words. The other options say how Ollama should run."""
+    found = {"x_coeld": body.x_coeld, "think": body.think} | shared(body.options)
+    counts = found.get("frequency_penalty") or found.get("presence_penalty")
+    if counts and found.get("repeat_last_n") is None:
+        found["repeat_last_n"] = REPEAT_LAST_N
     most = body.options.get("num_predict")
     found["max_tokens"] = most if most not in (0, -2) else None
     if body.format:
         schema = {"name": "answer", "schema": body.format}
         named = {"type": "json_schema", "json_schema": schema}
         found["response_format"] = {"type": "json_object"} if body.format == "json" else named
-    if body.think is not None:
-        plain = "medium" if body.think else "none"
-        found["reasoning_effort"] = plain if isinstance(body.think, bool) else body.think
     return found
+
+
+def _logprobs(said: list[Said]) -> dict[str, Any]:
+    found = [logprob_json(one) for text in said if isinstance(text, Text) for one in text.logprobs]
+    return {"logprobs": found} if found else {}
 
 
 def _calls(said: list[Said]) -> list[dict[str, Any]]:

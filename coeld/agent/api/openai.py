@@ -2,19 +2,21 @@
 
 OpenAI's request is the common form: the other protocols translate theirs into it. Pure.
 
-What would change the answer is checked or refused: types, ranges, roles, and fields of OpenAI's
-that are not supported. Fields that coeld does not know are ignored, as by OpenAI. `x_coeld` in a
-request is ours (`kl_budget`), and in `usage`: how long it took, and what travelled.
+What would change the answer is checked or refused: types, ranges, roles, and the fields listed in
+unsupported.py. Fields that no server defines are ignored, as by OpenAI. `x_coeld` in a request
+holds our own options, and in `usage`: how long it took, and what travelled.
 """
 
 import json
 import re
+from itertools import islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct, field
 
 from coeld.agent.api.forms import Formed, Tooled, ToolName, form_of, tools_of
+from coeld.agent.api.unsupported import EVERYWHERE, NEUTRAL
 from coeld.common.asking import Ask, Call, Message
 from coeld.common.errors import BadRequest
 
@@ -29,21 +31,29 @@ STOPS_MAX: Final = 1024
 MESSAGES_MAX: Final = 4096
 ATTACHMENT_OMITTED: Final = "[Attachment omitted: this model reads text only.]"
 """Replaces an image or file in a tool result. A refusal would fail every later turn as well."""
+HOSTED_OMITTED: Final = "[Omitted from this conversation: %s.]"
+"""Replaces a web search or the like in a conversation that began with another provider. It is a
+system message, because models imitate what they find in an assistant's."""
+CONTAINERS_MAX: Final = 1 << 17
+"""JSON objects and arrays in a body: each takes some 200 bytes once it is parsed."""
+STRING_OR_OPENING: Final = re.compile(rb'"[^"]*"|([{\[])')
 SURROGATE: Final = re.compile("[\ud800-\udfff]")
-UNSET: Final = ("max_tokens", "max_completion_tokens", "top_k", "seed")
+UNSET: Final = ("max_tokens", "max_completion_tokens", "n_predict", "top_k", "seed")
 """Where -1 says nothing, as for llama.cpp and vLLM."""
 FORMED: Final = frozenset(Formed.__struct_fields__)
 TOOLED: Final = frozenset(Tooled.__struct_fields__)
 AS_THEY_ARE: Final = (
     *("temperature", "top_p", "top_k", "min_p", "frequency_penalty", "presence_penalty"),
-    *("logit_bias", "cache_prompt"),
+    *("logit_bias", "cache_prompt", "ignore_eos", "stop_token_ids"),
 )
 """Fields that the engine knows by the same name."""
-NEUTRAL: Final[dict[Kind, dict[str, tuple[Any, ...]]]] = {
-    "chat": {"modalities": (["text"],)},
-    "text": {"echo": (False,), "suffix": ("",), "best_of": (1,)},
-}
-"""Fields that are not supported, with the values, besides null, that change nothing."""
+SHARED: Final = frozenset((
+    *AS_THEY_ARE, *EVERYWHERE, "repetition_penalty", "repeat_penalty", "repeat_last_n", "seed",
+    "stop", "chat_template_kwargs", "x_coeld",
+))  # fmt: skip
+"""Fields that the other protocols accept, or refuse, under the same name."""
+REPEAT_LAST_N: Final = 64
+"""The default of llama.cpp and Ollama."""
 
 Count = Annotated[int, Meta(ge=1, le=1 << 24)]
 """Of tokens; larger than any context is a mistake."""
@@ -67,11 +77,27 @@ class Called(Struct):
     arguments: str | dict[str, Any] = ""
 
 
+class Custom(Struct):
+    """A call of a tool that takes free text."""
+
+    name: ToolName
+    input: str = ""
+
+
 class ToolCall(Struct):
     """In an assistant's message."""
 
-    function: Called
+    function: Called | None = None
     id: str = ""
+    custom: Custom | None = None
+
+    def called(self, where: str) -> Called:
+        """Raises BadRequest."""
+        if self.custom:
+            return Called(self.custom.name, {"input": self.custom.input})
+        if self.function is None:
+            raise BadRequest(f"{where}.function is missing.", f"{where}.function")
+        return self.function
 
 
 class Turn(Struct):
@@ -98,6 +124,7 @@ class Ours(Struct, frozen=True):
     """`x_coeld`. kl_budget: what the answer may lose on slow links; None: as configured."""
 
     kl_budget: Annotated[float, Meta(ge=0, le=KL_BUDGET_MAX)] | None = None
+    repetition_guard: bool = True
 
 
 class Body(Formed, kw_only=True):
@@ -109,17 +136,21 @@ class Body(Formed, kw_only=True):
     n: Annotated[int, Meta(ge=1, le=ANSWERS_MAX)] = 1
     max_tokens: Count | None = None
     max_completion_tokens: Count | None = None
+    n_predict: Count | None = None
     temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
     top_p: Share | None = None
     top_k: Annotated[int, Meta(ge=0, le=1 << 24)] | None = None
     min_p: Share | None = None
     repetition_penalty: Factor | None = None
     repeat_penalty: Factor | None = None
+    repeat_last_n: Annotated[int, Meta(ge=-1, le=1 << 24)] | None = None
     frequency_penalty: Penalty = 0.0
     presence_penalty: Penalty = 0.0
     logit_bias: dict[int, Annotated[float, Meta(ge=-100, le=100)]] = field(default_factory=dict)
     seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
     stop: Stop | Annotated[list[Stop], Meta(max_length=STOPS_MAX)] = field(default_factory=list)
+    stop_token_ids: Annotated[tuple[int, ...], Meta(max_length=STOPS_MAX)] = ()
+    ignore_eos: bool = False
     cache_prompt: bool = True
     x_coeld: Ours = Ours()
 
@@ -130,6 +161,7 @@ class Chat(Body, kw_only=True):
     messages: Annotated[list[Turn], Meta(min_length=1, max_length=MESSAGES_MAX)]
     documents: list[str | dict[str, Any]] = field(default_factory=list)
     continue_final_message: bool = False
+    add_generation_prompt: bool = True
     truncate: bool = False
     logprobs: bool = False
     top_logprobs: Annotated[int, Meta(ge=0, le=20)] = 0
@@ -140,6 +172,7 @@ class Text(Body, kw_only=True):
 
     prompt: str | Annotated[list[str | int | list[int]], Meta(min_length=1)]
     """Texts, or their tokens."""
+    suffix: str = ""
     logprobs: Annotated[int, Meta(ge=0, le=20)] | None = None
 
 
@@ -195,6 +228,11 @@ def parse(kind: Kind, body: bytes | dict[str, Any]) -> Asked:
     )
 
 
+def shared(fields: dict[str, Any]) -> dict[str, Any]:
+    """Those of another protocol's request that need no translation."""
+    return {name: value for name, value in fields.items() if name in SHARED}
+
+
 def _refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...]]) -> None:
     for name, harmless in neutral.items():
         found = value.get(name)
@@ -205,6 +243,9 @@ def _refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...
 
 
 def _chat(said: Chat) -> dict[str, Any]:
+    if not said.continue_final_message:
+        given = {"add_generation_prompt": said.add_generation_prompt}
+        _refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in said.documents)
     return {
         "messages": conversation(said.messages),
@@ -217,6 +258,10 @@ def _chat(said: Chat) -> dict[str, Any]:
 def _texts(said: Text) -> list[dict[str, Any]]:
     """What is to be continued."""
     prompts = [said.prompt] if isinstance(said.prompt, str) else said.prompt
+    if said.suffix:
+        if not all(isinstance(one, str) for one in prompts):
+            raise BadRequest("suffix: the prompt must be text, not tokens.", "suffix")
+        return [{"prompt": one, "suffix": said.suffix} for one in prompts]
     if all(isinstance(one, int) for one in prompts):
         return [{"prompt": tuple(prompts)}]
     return [{"prompt": _prompt(one)} for one in prompts]
@@ -236,12 +281,28 @@ def _sampling(said: Chat | Text, number: int) -> dict[str, Any]:
     else:
         logprobs = said.logprobs
     return {name: getattr(said, name) for name in AS_THEY_ARE} | {
-        "max_tokens": said.max_completion_tokens or said.max_tokens,
-        "repetition_penalty": said.repetition_penalty or said.repeat_penalty,
+        "max_tokens": said.max_completion_tokens or said.max_tokens or said.n_predict,
+        **_repetition(said),
+        "repetition_guard": said.x_coeld.repetition_guard,
         "seed": None if said.seed is None else said.seed + number,
         "stop": tuple(text for text in stop if text),
         "logprobs": logprobs,
         "kl_budget": said.x_coeld.kl_budget,
+    }
+
+
+def _repetition(said: Body) -> dict[str, Any]:
+    """vLLM's `repetition_penalty` covers all tokens, llama.cpp's `repeat_penalty` the last 64."""
+    whole, recent, window = said.repetition_penalty, said.repeat_penalty, said.repeat_last_n
+    if len({whole, recent} - {None, 1}) > 1:
+        text = "repeat_penalty and repetition_penalty differ: leave one out."
+        raise BadRequest(text, "repeat_penalty")
+    windowed = recent is not None and whole in (None, 1)
+    if windowed and window is None:
+        window = REPEAT_LAST_N
+    return {
+        "repetition_penalty": recent if windowed else whole,
+        "penalty_window": 1 << 24 if window == -1 else window,
     }
 
 
@@ -265,14 +326,11 @@ def _message(turn: Turn, index: int, where: str) -> Message:
     if turn.content is None and turn.role != "assistant":
         raise BadRequest(f"{where}.content is missing.", f"{where}.content")
     given = [ToolCall(turn.function_call)] if turn.function_call else turn.tool_calls or []
-    calls = (
-        Call(
-            id=call.id or f"call_{index}_{number}",
-            name=call.function.name,
-            arguments=_arguments(call.function.arguments),
-        )
-        for number, call in enumerate(given)
-    )
+    calls = []
+    for number, call in enumerate(given):
+        called = call.called(f"{where}.tool_calls[{number}]")
+        ident = call.id or f"call_{index}_{number}"
+        calls.append(Call(id=ident, name=called.name, arguments=_arguments(called.arguments)))
     reasoning = turn.reasoning_content or turn.reasoning
     return Message(
         role="system" if turn.role == "developer" else turn.role,  # type: ignore[arg-type]
@@ -316,6 +374,11 @@ def read(body: bytes, kind: type[T]) -> T:
 
 def json_object(body: bytes) -> dict[str, Any]:
     """Raises BadRequest."""
+    if _too_many_containers(body):
+        raise BadRequest(
+            f"The body has more than {CONTAINERS_MAX} JSON objects and arrays. Send fewer "
+            f"messages (at most {MESSAGES_MAX}), tools or inputs."
+        )
     try:
         value = loads(body)
     except UnicodeDecodeError as exc:
@@ -326,6 +389,14 @@ def json_object(body: bytes) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise BadRequest("The body must be a JSON object.")
     return value
+
+
+def _too_many_containers(body: bytes) -> bool:
+    if body.count(b"{") + body.count(b"[") <= CONTAINERS_MAX:
+        return False
+    unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    openings = (found for found in STRING_OR_OPENING.finditer(unescaped) if found.lastindex)
+    return any(islice(openings, CONTAINERS_MAX, None))
 
 
 def loads(text: str | bytes) -> Any:

@@ -67,9 +67,10 @@ class Reply:
             self._said, self._text_chars = [], 0
             if self._asked.include_usage and len(self._done) == len(self._asked.asks):
                 chunks.append(self._framed([], stream=True) | self._counts())
+        elif isinstance(said, Text) and said.logprobs:
+            chunks.append(self._chunk({"content": said.text}, None, said.logprobs))
         elif delta := self._delta(said):
-            probs = said.logprobs if isinstance(said, Text) else ()
-            chunks.append(self._chunk(delta, None, probs))
+            chunks.append(self._chunk(delta, None))
         return chunks
 
     def whole(self) -> dict[str, Any]:
@@ -147,7 +148,7 @@ class Reply:
         if not probs:
             return None
         if self._asked.kind == "chat":
-            return {"content": [_token(one) for one in probs], "refusal": None}
+            return {"content": [logprob_json(one) for one in probs], "refusal": None}
         offsets = []
         for one in probs:
             offsets.append(self._text_chars)
@@ -169,7 +170,8 @@ class Reply:
         return {"usage": usage(self._done, self._asked.prompts), "timings": timings(self._done[-1])}
 
 
-def _token(one: Logprob) -> dict[str, Any]:
+def logprob_json(one: Logprob) -> dict[str, Any]:
+    """The same in chat completions, responses and Ollama's answers."""
     plain = {"token": one.token, "logprob": one.logprob, "bytes": list(one.bytes)}
     top = [{"token": t.token, "logprob": t.logprob, "bytes": list(t.bytes)} for t in one.top]
     return plain | {"top_logprobs": top}

@@ -3,20 +3,44 @@
 import json
 from collections import OrderedDict
 from collections.abc import Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from coeld.agent.api.exchange import Exchange, named_event
-from coeld.agent.api.openai import ATTACHMENT_OMITTED, parse, read, typed
+from coeld.agent.api.openai import (
+    ATTACHMENT_OMITTED,
+    HOSTED_OMITTED,
+    MESSAGES_MAX,
+    json_object,
+    parse,
+    shared,
+    typed,
+)
 from coeld.agent.api.responses_answer import Answer, response_id
 from coeld.agent.api.responses_tools import Tools, qualified
 from coeld.common.asking import Done, Said
-from coeld.common.errors import BadRequest, CoeldError
+from coeld.common.errors import BadRequest, CoeldError, ContextTooLong
 
 KEPT_CHARS_MAX: Final = 16 << 20
 """Of conversations that may be gone on with, all together."""
+ITEMS_MAX: Final = 4 * MESSAGES_MAX
 UNSUPPORTED: Final = ("background", "conversation", "prompt")
+CLIENT_CALLS: Final = {
+    "custom_tool_call": "input",
+    "local_shell_call": "action",
+    "shell_call": "action",
+    "computer_call": "action",
+    "apply_patch_call": "operation",
+    "tool_search_call": "arguments",
+}
+"""Calls of other tools than functions that a client has run, and the field with their input."""
+HOSTED_ITEMS: Final = (
+    *("web_search_call", "file_search_call", "code_interpreter_call", "image_generation_call"),
+    *("mcp_call", "mcp_list_tools", "mcp_approval_request", "mcp_approval_response"),
+    *("compaction", "program", "program_output"),
+)
+"""What OpenAI's servers have added to a conversation that began there."""
 
 Messages = list[dict[str, Any]]
 
@@ -25,7 +49,7 @@ class Body(Struct, kw_only=True):
     """What is not passed on as it is."""
 
     model: str | None = None
-    input: str | list[dict[str, Any]]
+    input: str | Annotated[list[dict[str, Any]], Meta(max_length=ITEMS_MAX)]
     instructions: str | None = None
     previous_response_id: str | None = None
     stream: bool = False
@@ -38,6 +62,8 @@ class Body(Struct, kw_only=True):
     max_output_tokens: int | None = None
     temperature: float | None = None
     top_p: float | None = None
+    include: list[str] = []
+    top_logprobs: int = 0
     metadata: dict[str, Any] = {}
     truncation: Literal["auto", "disabled"] = "disabled"
     background: bool = False
@@ -112,17 +138,21 @@ class Conversations:
 class Responses(Exchange):
     """One request and its response."""
 
+    refusals_in_stream = (ContextTooLong,)
+    """As with OpenAI. Codex recognizes an overflow only there."""
+
     def __init__(self, conversations: Conversations, body: bytes) -> None:
-        self._conversations, self._body = conversations, read(body, Body)
+        fields = json_object(body)
+        self._conversations, self._body = conversations, typed(fields, Body)
         for name in UNSUPPORTED:
             if getattr(self._body, name):
                 raise BadRequest(f"{name} is not supported here: leave it out.", name)
         said = self._body.input
         items = [{"role": "user", "content": said}] if isinstance(said, str) else said
         items = [conversations.resolve(item, number) for number, item in enumerate(items)]
-        self._tools = Tools(self._body.tools)
+        self._tools = Tools(self._body.tools, items)
         self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
-        self.asked = parse("chat", _chat(self._body, self._messages, self._tools))
+        self.asked = parse("chat", shared(fields) | _chat(self._body, self._messages, self._tools))
 
     def begin(self, ident: str, now_s: float, model: str) -> None:
         told = self._told() | {"created_at": now_s, "model": model}
@@ -147,7 +177,8 @@ class Responses(Exchange):
         return super().alive()
 
     def broken(self, exc: CoeldError) -> bytes:
-        return named_event(self._answer.fail(str(exc)))
+        code = exc.code if isinstance(exc, ContextTooLong) else "server_error"
+        return b"".join(map(named_event, self._answer.fail(code, str(exc))))
 
     def _told(self) -> dict[str, Any]:
         """What a response repeats of its request."""
@@ -178,8 +209,9 @@ def _chat(body: Body, messages: Messages, tools: Tools) -> dict[str, Any]:
         "response_format": form,
         "reasoning_effort": body.reasoning.get("effort"),
         "max_completion_tokens": body.max_output_tokens,
-        "temperature": body.temperature,
-        "top_p": body.top_p,
+        "verbosity": body.text.get("verbosity"),
+        "logprobs": body.top_logprobs > 0 or "message.output_text.logprobs" in body.include,
+        "top_logprobs": body.top_logprobs,
     }
 
 
@@ -195,17 +227,47 @@ def turns(items: list[dict[str, Any]]) -> Messages:
                 parts = typed(item, Thought, f"input[{number}]")
                 thought = "".join(part.text for part in parts.summary or parts.content)
                 _add(found, "assistant", reasoning_content=thought)
-            case "function_call":
-                function = {"name": qualified(item), "arguments": item.get("arguments")}
-                call = {"id": item.get("call_id"), "type": "function", "function": function}
-                _add(found, "assistant", tool_calls=[call])
-            case "function_call_output":
-                result = {"role": "tool", "tool_call_id": item.get("call_id")}
-                found.append(result | {"content": _text_only(item.get("output"))})
+            case str(kind) if kind == "function_call" or kind in CLIENT_CALLS:
+                _add(found, "assistant", tool_calls=[_call(item, kind)])
+            case "function_call_output" | "custom_tool_call_output":
+                found.append(_result(item, _text_only(item.get("output"))))
+            case str(kind) if kind.endswith("_call_output") or kind == "tool_search_output":
+                found.append(_result(item, _other_output(item)))
+            case "additional_tools":
+                pass  # see Tools
+            case kind if kind in HOSTED_ITEMS:
+                answering = bool(found) and found[-1]["role"] == "assistant"
+                note = {"role": "system", "content": HOSTED_OMITTED % kind}
+                found.insert(len(found) - answering, note)
             case kind:
                 where = f"input[{number}].type"
                 raise BadRequest(f"{where}: {kind!r} is not supported here.", where)
     return found
+
+
+def _call(item: dict[str, Any], kind: str) -> dict[str, Any]:
+    """As a call of a function."""
+    field = CLIENT_CALLS.get(kind, "arguments")
+    arguments = item.get(field)
+    if kind in CLIENT_CALLS and not isinstance(arguments, dict):
+        arguments = {field: arguments}
+    name = qualified(item) if "name" in item or kind == "function_call" else kind[: -len("_call")]
+    function = {"name": name, "arguments": arguments}
+    return {"id": item.get("call_id") or "", "type": "function", "function": function}
+
+
+def _result(item: dict[str, Any], content: Any) -> dict[str, Any]:
+    return {"role": "tool", "tool_call_id": item.get("call_id"), "content": content}
+
+
+def _other_output(item: dict[str, Any]) -> str:
+    match item.get("output") or item.get("tools") or item.get("status") or "":
+        case str(text):
+            return text
+        case {"type": "computer_screenshot"}:
+            return ATTACHMENT_OMITTED
+        case output:
+            return json.dumps(output, ensure_ascii=False)
 
 
 def _text_only(output: Any) -> Any:

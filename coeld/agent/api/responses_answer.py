@@ -1,8 +1,9 @@
 """A response as it grows, and the event for each step of that. Pure."""
 
+from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
-from coeld.agent.api.openai_answer import omissions
+from coeld.agent.api.openai_answer import logprob_json, omissions
 from coeld.agent.api.responses_tools import Tools
 from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Reasoning, Said, Text
 
@@ -68,9 +69,13 @@ class Answer:
         self._tools = tools
         self._item: dict[str, Any] | None = None
         """The one that grows, the last of the output."""
+        self._logprobs: list[dict[str, Any]] = []
+        """They arrive ahead of the text of their tokens."""
 
     def take(self, said: Said) -> list[Event]:
         """What a stream tells."""
+        if isinstance(said, Text):
+            self._logprobs += map(logprob_json, said.logprobs)
         match said:
             case Admitted():
                 self._tell("response.created", response=self._copy())
@@ -94,11 +99,13 @@ class Answer:
         self._tell("response.in_progress", response=self._copy())
         return self._events.pop()
 
-    def fail(self, why: str) -> Event:
-        """The last event of a response that breaks."""
-        self.whole |= {"status": "failed", "error": {"code": "server_error", "message": why}}
+    def fail(self, code: str | None, why: str) -> list[Event]:
+        """The last events of a response that breaks."""
+        if not self._count:
+            self._tell("response.created", response=self._copy())
+        self.whole |= {"status": "failed", "error": {"code": code, "message": why}}
         self._tell("response.failed", response=self._copy())
-        return self._events.pop()
+        return self._events
 
     def _more(self, kind: str, text: str) -> None:
         """Of an answer, or of the thoughts before it."""
@@ -106,10 +113,13 @@ class Answer:
         if self._item is None or self._item["type"] != kind:
             self._begin(kind, **({"role": "assistant"} if kind == "message" else {}))
             assert self._item
-            self._item[part.field] = [dict(part.plain)]
+            self._item[part.field] = [deepcopy(part.plain)]
             self._tell_item(f"{part.events}.added", **{part.place: 0}, part=dict(part.plain))
-        self._item[part.field][0]["text"] += text
-        self._tell_part(f"{part.text_events}.delta", part, delta=text)
+        (found,), logprobs = self._item[part.field], self._logprobs
+        found["text"] += text
+        found.get("logprobs", []).extend(logprobs)  # those of reasoning are not reported
+        self._logprobs = []
+        self._tell_part(f"{part.text_events}.delta", part, logprobs, delta=text)
 
     def _begin(self, kind: str, **fields: Any) -> None:
         self._close("completed")
@@ -128,7 +138,9 @@ class Answer:
         self._item["status"] = status
         if part := PARTS.get(self._item["type"]):
             (found,) = self._item[part.field]
-            self._tell_part(f"{part.text_events}.done", part, text=found["text"])
+            self._tell_part(
+                f"{part.text_events}.done", part, found.get("logprobs"), text=found["text"]
+            )
             self._tell_item(f"{part.events}.done", **{part.place: 0}, part=found)
         else:
             said = {name: self._item[name] for name in ("name", "arguments")}
@@ -157,9 +169,9 @@ class Answer:
         """As it is now: the output grows on."""
         return self.whole | {"output": list(self.whole["output"])}
 
-    def _tell_part(self, kind: str, part: Part, **text: str) -> None:
+    def _tell_part(self, kind: str, part: Part, logprobs: Any, **text: str) -> None:
         """More or all of its text."""
-        probs: dict[str, Any] = {"logprobs": []} if "logprobs" in part.plain else {}
+        probs: dict[str, Any] = {"logprobs": logprobs} if "logprobs" in part.plain else {}
         self._tell_item(kind, **{part.place: 0}, **text, **probs)
 
     def _tell_item(self, kind: str, **fields: Any) -> None:

@@ -21,16 +21,23 @@ class Namespace(Struct):
     tools: list[dict[str, Any]]
 
 
+class Added(Struct):
+    tools: list[dict[str, Any]]
+
+
 class Tools:
     """`functions` are offered to the model; `ignored` lists the types that are not."""
 
-    def __init__(self, tools: list[dict[str, Any]]) -> None:
-        """Raises BadRequest."""
+    def __init__(self, tools: list[dict[str, Any]], items: list[dict[str, Any]]) -> None:
+        """`items`: the input, which can add tools and redefine them. Raises BadRequest."""
         self.functions: list[dict[str, Any]] = []
         self.ignored: list[str] = []
         self._names: dict[str, dict[str, str]] = {}
         for index, tool in enumerate(tools):
             self._add(tool, f"tools[{index}]")
+        for number, item in enumerate(items):
+            if item.get("type") in ("additional_tools", "tool_search_output"):
+                self._add_later(item, f"input[{number}]")
 
     def names(self, function: str) -> dict[str, str]:
         """`name`, and `namespace` if it has one, of a function that the model called."""
@@ -47,6 +54,11 @@ class Tools:
             case dict():
                 return choice | {"name": qualified(choice)}
         return choice
+
+    def _add_later(self, item: dict[str, Any], path: str) -> None:
+        for index, tool in enumerate(typed(item, Added, path).tools):
+            self._add(tool, f"{path}.tools[{index}]")
+        self.functions = [*{one["function"]["name"]: one for one in self.functions}.values()]
 
     def _add(self, tool: dict[str, Any], path: str, namespace: str = "") -> None:
         kind = typed(tool, AnyTool, path).type

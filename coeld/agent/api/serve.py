@@ -16,6 +16,7 @@ from email.utils import formatdate
 from pathlib import Path
 from typing import Final, cast
 
+import h11
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -44,6 +45,23 @@ FULL: Final = failure(Overloaded("there are too many connections. Ask again in a
 FULL.headers["Connection"] = "close"
 
 
+class _Lingering:
+    """The transport, as a response sees it. Closing a socket while the request body still arrives
+    resets the connection, and a client that sends it all before it reads never sees the refusal.
+    So only our side is closed, and the rest is discarded until the client or REQUEST_S ends it."""
+
+    def __init__(self, transport: asyncio.Transport, conn: h11.Connection) -> None:
+        self._transport, self._conn = transport, conn
+        self.write, self.is_closing = transport.write, transport.is_closing
+
+    def close(self) -> None:
+        if self._conn.our_state is h11.CLOSED and self._conn.their_state is h11.SEND_BODY:
+            with contextlib.suppress(OSError):  # the client has gone already
+                self._transport.write_eof()
+                return
+        self._transport.close()
+
+
 class _Protocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -51,9 +69,17 @@ class _Protocol(H11Protocol):
         if len(self.connections) > CONNECTIONS_MAX and not self._replaces_another():
             self.app = FULL
 
+    def data_received(self, data: bytes) -> None:
+        if self.conn.our_state is h11.CLOSED:  # see _Lingering
+            self._unset_keepalive_if_required()
+        else:
+            super().data_received(data)
+
     def handle_events(self) -> None:
         self.server_state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
         super().handle_events()
+        if self.cycle and self.cycle.transport is self.transport:
+            self.cycle.transport = cast("asyncio.Transport", _Lingering(self.transport, self.conn))
 
     def on_response_complete(self) -> None:
         self._expect_request()

@@ -31,6 +31,8 @@ LIMITS: Final = LLParserLimits(
 SLICED_VOCAB_MAX: Final = 200_000
 """llguidance's slices save a few milliseconds a token in strings of bounded length, and nothing in
 other text. For Gemma 4's vocabulary they take 90 MB."""
+LOOKAHEAD_TOKENS: Final = 8192
+"""A repetition that a grammar allows for so long counts as unbounded."""
 
 
 def in_lark(form: Form) -> Form:
@@ -90,6 +92,20 @@ class Mask:
         self._matcher.consume_token(token)
         self._check()
         return bool(self._matcher.is_stopped())
+
+    def bounds(self, passage: list[int]) -> bool:
+        """Whether the grammar limits further repetitions of `passage`, or needs more of them before
+        it allows something else."""
+        now, later = self._matcher.deep_copy(), self._matcher.deep_copy()
+        repeated = passage * (LOOKAHEAD_TOKENS // len(passage))
+        if later.try_consume_tokens(repeated) < len(repeated):
+            return True
+        for token in passage:
+            if now.compute_bitmask() != later.compute_bitmask():
+                return True
+            now.consume_token(token)
+            later.consume_token(token)
+        return False
 
     def _check(self) -> None:
         if self._matcher.is_error():

@@ -1,4 +1,5 @@
-"""Builds the prompt of a request: prefill, an earlier `context`, and truncation of old turns."""
+"""Builds the prompt of a request: prefill, an earlier `context`, truncation of old turns, and
+fill-in-the-middle."""
 
 import secrets
 from bisect import bisect_left
@@ -18,6 +19,13 @@ ANSWER_SHARE: Final = 8
 """Truncation leaves one part in so many of the context free for the answer."""
 PLACEHOLDER: Final = secrets.token_hex(16)
 """Marks a position in a rendered prompt."""
+FIM_MARKS: Final = (
+    ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),
+    ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),
+)
+"""What precedes the prefix, the suffix and the middle: Granite 4 and Qwen; Granite 3."""
+FIM_ENDS: Final = ("<|fim_pad|>", "<fim_pad>", "<|file_sep|>", "<|repo_name|>")
+"""End the middle, as the model's end tokens do."""
 
 
 class Prompt(NamedTuple):
@@ -69,7 +77,8 @@ def _around_placeholder(text: Text, ask: Ask) -> tuple[str, str]:
 def _fresh(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
     messages = ask.messages
     if messages is None:
-        return Prompt(text.prompt_tokens(ask.prompt, context, "prompt"))
+        prompt = _fill_in_the_middle(text, ask) if ask.suffix else ask.prompt
+        return Prompt(text.prompt_tokens(prompt, context, "prompt"))
     question = max((at for at, one in enumerate(messages) if one.role == "user"), default=0)
 
     def starting_at(cut: int) -> Prompt:
@@ -87,6 +96,18 @@ def _fresh(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
     cuts = list(_cuts(messages, question, max(1, context.tokens // 2)))
     first = bisect_left(cuts[:-1], True, key=lambda cut: len(starting_at(cut).tokens) <= budget)
     return starting_at(cuts[first])
+
+
+def _fill_in_the_middle(text: Text, ask: Ask) -> str:
+    marks = next((one for one in FIM_MARKS if len(text.ids_of(one)) == len(one)), None)
+    if marks is None:
+        raise BadRequest(
+            f"suffix: {text.manifest.name} has no fill-in-the-middle tokens. Leave it out, or use "
+            "a model that has them, such as granite-4.0-350m.",
+            "suffix",
+        )
+    prefix, suffix = text.escaper.escaped((ask.prompt, ask.suffix))
+    return f"{marks[0]}{prefix}{marks[1]}{suffix}{marks[2]}"
 
 
 def _cuts(messages: Sequence[Message], question: int, step_bytes: int) -> Iterator[int]:
@@ -115,7 +136,7 @@ def _continued(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
     excess = len(earlier) + len(new) - budget
     if not ask.truncate or excess <= 0:
         return Prompt([*earlier, *new], source)
-    ends = [at for at, token in enumerate(earlier) if token in text.manifest.eos_tokens]
+    ends = [at for at, token in enumerate(earlier) if token in text.eos_tokens]
     for dropped in range(2, len(ends), 2):  # in pairs, after the first (system) message
         if ends[dropped] - ends[0] >= excess:
             return Prompt([*earlier[: ends[0]], *earlier[ends[dropped] :], *new], source, dropped)

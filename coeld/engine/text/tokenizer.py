@@ -35,6 +35,8 @@ OVERLAP_TOKENS: Final = 8
 CUTS_TRIED: Final = 16
 WORD_END: Final = re.compile(r"(?<=\w)\W")
 MISTRAL_SPACE: Final = re.compile(r"(\[/?(?:INST|AVAILABLE_TOOLS|TOOL_CALLS|TOOL_RESULTS)\]) ")
+GEMMA_ENDS: Final = ("<turn|>", "<eos>", "<|tool_response>")
+"""All end Gemma 4's answer, though some GGUF files list them as ordinary tokens."""
 HALF: Final = "\ufffd"
 """What half a character is decoded to."""
 BREAK: Final = str(10**13 + secrets.randbelow(9 * 10**13))
@@ -68,6 +70,7 @@ class Context(NamedTuple):
                 f"{_subject(param)} has {many} tokens and exceeds the available context size of "
                 f"{self.tokens} tokens, {self.limit}: {self.advice} (context_length_exceeded)",
                 param,
+                (len(prompt), self.tokens),
             )
         return min(tokens_max or left, left)
 
@@ -103,8 +106,14 @@ class Text:
         self.dialect = HARMONY if channels else dialect_of(self.written)
         self.knows_tools = "tools" in self.written
         self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
+        more = self.ids_of(GEMMA_ENDS) if self.ids_of(GEMMA_ENDS[:1]) else ()
+        self.eos_tokens = tuple(dict.fromkeys((*manifest.eos_tokens, *more)))
         drop_breaks(self.tokenizer)
-        self.escaper = Escaper(control_spellings(self.tokenizer, self.written, manifest.eos_tokens))
+        self.escaper = Escaper(control_spellings(self.tokenizer, self.written, self.eos_tokens))
+
+    def ids_of(self, spellings: Iterable[str]) -> list[int]:
+        """Of those that are tokens of this model."""
+        return [one for one in map(self.tokenizer.token_to_id, spellings) if one is not None]
 
     def encode(self, text: str, limit: int | None = None) -> list[int]:
         """Token ids of a plain prompt, with the beginning-of-text token if the model wants one.

@@ -17,8 +17,10 @@ from coeld.engine.sampler import (
 
 
 def slowly(logits: list[float], sampling: Sampling, prompt: list[int], said: list[int]) -> int:
-    """The likeliest token after all penalties, by the definitions of vLLM."""
+    """The likeliest token after all penalties, as in vLLM or, with a window, llama.cpp."""
     found = list(logits)
+    if sampling.penalty_window is not None:
+        prompt, said = [], [*prompt, *said][::-1][: sampling.penalty_window]
     for token in range(len(found)):
         if token in prompt or token in said:
             factor = sampling.repetition_penalty
@@ -38,6 +40,7 @@ def test_penalties_and_biases_change_what_is_likeliest(seed: int) -> None:
         frequency_penalty=random.choice([0, 0.5, -0.5]),
         presence_penalty=random.choice([0, 1.5]),
         logit_bias=random.choice([{}, {3: 2.0, 5: -100.0}]),
+        penalty_window=[None, 0, 3, None, 8, 64][seed % 6],
     )
     prompt = random.choices(range(12), k=4)
     sampler, said = Sampler(sampling, prompt), []

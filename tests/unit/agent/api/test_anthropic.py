@@ -134,3 +134,13 @@ def test_a_refusal_names_the_field(fields: dict[str, Any], param: str) -> None:
         begun(**fields)
     assert caught.value.param == param
     assert str(caught.value).startswith(param)
+
+
+def test_an_earlier_web_search_becomes_a_note() -> None:
+    search = {"type": "server_tool_use", "id": "s", "name": "web_search", "input": {}}
+    found = {"type": "web_search_tool_result", "tool_use_id": "s", "content": []}
+    summary = {"type": "compaction", "content": "So far."}
+    messages = [HELLO, turn("assistant", summary, search, found, text("Yes.")), HELLO]
+    _, note, answer, _ = ask(messages=messages).messages
+    assert (note.role, "web_search" in note.content) == ("system", True)
+    assert answer == Message(role="assistant", content="So far.\n\nYes.")

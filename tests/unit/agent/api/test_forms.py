@@ -169,3 +169,27 @@ def test_a_tool_result_is_kept_when_its_call_was_trimmed_from_the_history() -> N
     for before in ([], [*HELLO, SAID]):
         *_, last = ask(messages=[*before, result]).messages
         assert last == Message(role="tool", content="1", call_id="gone")
+
+
+@pytest.mark.parametrize(
+    ("fields", "effort"),
+    [
+        ({"reasoning": {"effort": "low"}}, "low"),
+        ({"reasoning": {"enabled": False}}, "none"),
+        ({"thinking": {"type": "disabled"}}, "none"),
+        ({"enable_thinking": False}, "none"),
+        ({"think": True}, "medium"),
+        ({"reasoning": {}}, None),
+    ],
+)
+def test_thinking_has_the_names_of_several_servers(fields: Any, effort: str | None) -> None:
+    assert ask(**fields).effort == effort
+
+
+def test_no_form_or_list_of_tools_hides_another() -> None:
+    assert ask(response_format={"type": "json_object"}, json_schema=SCHEMA).form.value == SCHEMA
+    assert ask(guided_json=SCHEMA, json_schema=SCHEMA).form.value == SCHEMA
+    with pytest.raises(BadRequest, match="several schemas or grammars"):
+        ask(json_schema=SCHEMA, regex="a+")
+    with pytest.raises(BadRequest, match="functions"):
+        ask(tools=TOOLS, functions=[F])

@@ -7,7 +7,17 @@ import pytest
 
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama import Chat, Generate, Ollama
-from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
+from coeld.common.asking import (
+    Admitted,
+    Arguments,
+    CallBegun,
+    Done,
+    Logprob,
+    Message,
+    Reasoning,
+    Said,
+    Text,
+)
 from coeld.common.errors import BadRequest, Overloaded
 
 DONE = Done(
@@ -131,7 +141,9 @@ def test_a_request_without_a_question_is_for_loading_the_model(kind: type[Ollama
             {"messages": [{"role": "user", "content": "x"}], "options": {"top_p": 7}},
             "top_p",
         ),
-        (Generate, {"prompt": "x", "suffix": "y"}, "suffix"),
+        (Generate, {"prompt": "x", "template": "y"}, "template"),
+        (Generate, {"prompt": "x", "system": "y", "raw": True}, "system"),
+        (Generate, {"prompt": "x", "suffix": "y", "context": [1]}, "context"),
         (Generate, {"prompt": "x", "context": [1, 2], "raw": True}, "context"),
         (Generate, {"prompt": "x", "model": None}, "model"),
     ],
@@ -171,3 +183,31 @@ def test_messages_are_read_as_leniently_as_ollama_reads_them() -> None:
         Message(role="user", content="narrator: It rains."),
         Message(role="assistant", content=""),
     )
+
+
+def test_a_final_assistant_message_is_continued_unless_there_is_a_format() -> None:
+    prefilled = CHAT | {"messages": [*CHAT["messages"], {"role": "Assistant", "content": "1, 2,"}]}
+    bodies = prefilled, prefilled | {"format": "json"}, CHAT
+    continued = [begun(Chat, **body).asked.asks[0].continue_final for body in bodies]
+    assert continued == [True, False, False]
+
+
+@pytest.mark.parametrize("prompt", ["def f():", ""])
+def test_a_suffix_asks_for_the_middle(prompt: str) -> None:
+    (ask,) = begun(Generate, model="tiny", prompt=prompt, suffix="\nf()").asked.asks
+    assert (ask.messages, ask.prompt, ask.suffix) == (None, prompt, "\nf()")
+
+
+def test_all_penalties_count_the_last_64_tokens() -> None:
+    options = {}, {"presence_penalty": 1}, {"frequency_penalty": 1, "repeat_last_n": 0}
+    asks = [begun(Chat, **CHAT, options=one).asked.asks[0] for one in options]
+    assert [ask.penalty_window for ask in asks] == [None, 64, 0]
+
+
+@pytest.mark.parametrize("raw", [False, True])
+def test_logprobs_come_streamed_and_whole(raw: bool) -> None:
+    exchange = begun(Generate, model="tiny", prompt="hi", raw=raw, logprobs=True, top_logprobs=2)
+    assert exchange.asked.asks[0].logprobs == 2
+    first, *_ = lines(exchange, Text("", (Logprob("h", -0.5, (104,)),)), Text("h"), DONE)
+    expected = [{"token": "h", "logprob": -0.5, "bytes": [104], "top_logprobs": []}]
+    assert first["logprobs"] == exchange.whole()["logprobs"] == expected

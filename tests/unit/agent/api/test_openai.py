@@ -184,10 +184,13 @@ def test_a_bad_chat_body_is_refused_by_the_name_of_the_field(
 
 
 UNSUPPORTED: dict[str, list[tuple[str, Any, list[Any]]]] = {
-    "chat": [("modalities", ["text", "audio"], [None, ["text"]])],
+    "chat": [
+        ("modalities", ["text", "audio"], [None, ["text"]]),
+        ("suffix", "!", [None, ""]),
+        ("add_generation_prompt", False, [None, True]),
+    ],
     "text": [
         ("echo", True, [None, False]),
-        ("suffix", "!", [None, ""]),
         ("best_of", 2, [None, 1]),
     ],
 }
@@ -285,3 +288,26 @@ def test_documents_and_earlier_reasoning_reach_the_engine() -> None:
     (ask,) = parse("chat", chat(messages=messages, documents=documents)).asks
     assert ask.documents == ({"text": "bare"}, documents[1])
     assert ask.messages[0].reasoning == "Hm."
+
+
+def test_a_suffix_goes_with_each_text_and_not_with_tokens() -> None:
+    asks = parse("text", {"prompt": ["a", ""], "suffix": "z"}).asks
+    assert [(ask.prompt, ask.suffix) for ask in asks] == [("a", "z"), ("", "z")]
+    with pytest.raises(BadRequest, match="suffix"):
+        parse("text", {"prompt": [1], "suffix": "z"})
+
+
+def test_an_earlier_call_of_a_custom_tool_is_kept() -> None:
+    call = {"id": "c", "type": "custom", "custom": {"name": "patch", "input": "+a"}}
+    (ask,) = parse("chat", chat(messages=[{"role": "assistant", "tool_calls": [call]}])).asks
+    assert (ask.messages[0].calls[0].name, ask.messages[0].calls[0].arguments) == (
+        "patch",
+        {"input": "+a"},
+    )
+
+
+def test_too_many_objects_are_refused_unparsed_and_brackets_in_text_do_not_count() -> None:
+    with pytest.raises(BadRequest, match="objects and arrays"):
+        parse("chat", b'{"a": "\\\\", "messages": [' + b"{}," * 450_000)
+    code = [{"role": "user", "content": '"{[\\' * 100_000}]
+    assert parse("chat", chat(messages=code)).asks[0].messages[0].content == code[0]["content"]

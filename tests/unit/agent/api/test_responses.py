@@ -6,7 +6,17 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.responses import Conversations, Responses, turns
-from coeld.common.asking import Admitted, Arguments, CallBegun, Done, Message, Reasoning, Said, Text
+from coeld.common.asking import (
+    Admitted,
+    Arguments,
+    CallBegun,
+    Done,
+    Logprob,
+    Message,
+    Reasoning,
+    Said,
+    Text,
+)
 from coeld.common.errors import BadRequest, EngineGone
 
 COUNTS: dict[str, Any] = {
@@ -179,7 +189,7 @@ def test_an_answer_that_is_cut_off_or_breaks_says_so() -> None:
     [
         ({"input": 5}, "input"),
         ({"input": [{"type": "item_reference", "id": "x"}]}, "input[0].id"),
-        ({"input": [{"type": "computer_call"}]}, "input[0].type"),
+        ({"input": [{"type": "telepathy"}]}, "input[0].type"),
         ({"input": "x", "tools": [{"name": "f"}]}, "tools[0].type"),
         (
             {
@@ -235,3 +245,37 @@ def test_an_item_reference_stands_for_the_stored_item() -> None:
     references = [{"type": "item_reference", "id": thought["id"]}, {"id": text["id"]}]
     (ask,) = begun(known, "2", input=[HELLO, *references, HELLO]).asked.asks
     assert ask.messages[1] == Message(role="assistant", content="Hi.", reasoning="Hm.")
+
+
+def test_a_session_that_began_with_other_tools_goes_on() -> None:
+    items = [
+        {"type": "additional_tools", "role": "developer", "tools": [OPEN | {"description": "new"}]},
+        HELLO,
+        {"type": "reasoning", "summary": [{"text": "Hm."}]},
+        {"type": "web_search_call", "action": {"type": "search", "query": "rain"}},
+        {"type": "custom_tool_call", "call_id": "a", "name": "apply_patch", "input": "+x"},
+        {"type": "local_shell_call", "call_id": "b", "action": {"command": ["ls"]}},
+        {"type": "custom_tool_call_output", "call_id": "a", "output": "Done"},
+        {"type": "shell_call_output", "call_id": "b", "output": [{"stdout": "x"}]},
+    ]
+    (ask,) = begun(input=items, tools=[OPEN]).asked.asks
+    assert [(tool.name, tool.description) for tool in ask.tools] == [("open", "new")]
+    _, note, answer, *results = ask.messages
+    assert (note.role, "web_search_call" in note.content, answer.reasoning) == (
+        "system",
+        True,
+        "Hm.",
+    )
+    assert [call.arguments for call in answer.calls] == [{"input": "+x"}, {"command": ["ls"]}]
+    found = [(one.name, one.content) for one in results]
+    assert found == [("apply_patch", "Done"), ("local_shell", '[{"stdout": "x"}]')]
+
+
+def test_logprobs_go_with_the_text_and_not_with_reasoning() -> None:
+    exchange = begun(input="x", include=["message.output_text.logprobs"])
+    assert exchange.asked.asks[0].logprobs == 0
+    thought, word = (Text("", (Logprob(token, -1.0, (104,)),)) for token in "hi")
+    found = events(exchange, Admitted(1), thought, Reasoning("h"), word, Text("i"), DONE)
+    parts = [one for one in found if "output_text" in one["type"]]
+    parts += exchange.whole()["output"][1]["content"]
+    assert [[one["token"] for one in part["logprobs"]] for part in parts] == [["i"]] * 3

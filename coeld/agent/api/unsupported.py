@@ -1,0 +1,54 @@
+"""Request fields of other servers that would change the answer and are not implemented here.
+
+Each is listed with the values, besides null, that change nothing. Clients send those routinely;
+any other value is refused.
+"""
+
+from typing import Any, Final
+
+OFF: Final = (0, 0.0)
+ONE: Final = (1, 1.0)
+EMPTY: Final[tuple[Any, ...]] = ("", [], {})
+
+EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
+    # OpenAI
+    "audio": (),
+    "best_of": ONE,
+    "echo": (False,),
+    "modalities": (["text"],),
+    "moderation": (),
+    "verbosity": ("medium",),
+    "web_search_options": (),
+    # llama.cpp and Ollama
+    "dry_multiplier": OFF,
+    "dynatemp_range": OFF,
+    "lora": EMPTY,
+    "mirostat": OFF,
+    "n_probs": OFF,
+    "samplers": EMPTY,
+    "tfs_z": ONE,
+    "thinking_budget_tokens": (-1,),
+    "top_a": OFF,
+    "top_n_sigma": (*OFF, -1, -1.0),
+    "typical_p": ONE,
+    "xtc_probability": OFF,
+    # vLLM
+    "allowed_token_ids": (),
+    "bad_words": EMPTY,
+    "chat_template": EMPTY,
+    "include_stop_str_in_output": (False,),
+    "logits_processors": EMPTY,
+    "min_tokens": OFF,
+    "prompt_embeds": (),
+    "prompt_logprobs": (),
+    "skip_special_tokens": (True,),
+    "structural_tag": (),
+    "thinking_token_budget": (-1,),
+    "truncate_prompt_tokens": (),
+    "use_beam_search": (False,),
+}
+NEUTRAL: Final = {
+    "chat": EVERYWHERE | {"suffix": EMPTY, "add_special_tokens": (False,)},
+    "text": EVERYWHERE | {"add_special_tokens": (True,)},
+}
+"""By the kind of request."""
