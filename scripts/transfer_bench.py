@@ -18,7 +18,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import psutil
 import uvloop
 
-from coeld.agent.weights.exchange import BlobServer, Holder, fetch
+from coeld.agent.http_client import Peer
+from coeld.agent.weights.exchange import BlobServer, fetch
 from coeld.agent.weights.rate import Rate
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store
@@ -43,7 +44,7 @@ def measure(folder: Path, count: int, size: int) -> None:
     source, key = Store(folder / "source"), swarm()
     refs, gb = fill(source, count, size), count * size / 1e9
     door, client = Door("127.0.0.1", 0, member(folder, key)[1]), member(folder, key)[1]
-    holder = Holder("127.0.0.1", door.port, lambda: client.http)
+    holder = Peer("127.0.0.1", door.port, lambda: client.http)
     sender = multiprocessing.get_context("fork").Process(target=serve, args=(door, source))
     sender.start()
     try:

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from coeld.agent.embedding_client import EmbeddingClient
-from coeld.agent.weights.exchange import Holder, put
+from coeld.agent.http_client import Peer, request
 from coeld.agent.weights.transfers import Transfers
 from coeld.common.asking import Embedded
 from coeld.common.demand import Installed, ModelName
@@ -83,7 +83,7 @@ class Embeddings:
             order.model, order.texts, order.truncate, order.keep_alive_s, order.query
         )
 
-    async def _forward(self, holder: Holder, model: Installed, order: Order) -> Embedded:
+    async def _forward(self, holder: Peer, model: Installed, order: Order) -> Embedded:
         size_max = (len(order.texts) + 1) * (model.dimensions + 1024) * VALUE_BYTES
         async with asyncio.TaskGroup() as group:
             call = group.create_task(_call(holder, order, size_max), name="embed")
@@ -95,19 +95,19 @@ class Embeddings:
             raise error_from_json(reply.error)
         return reply.result
 
-    def _is_there(self, holder: Holder) -> bool:
+    def _is_there(self, holder: Peer) -> bool:
         addresses = ((r.blob_host, r.blob_port) for r in self._node.perception.present())
         return (holder.host, holder.port) in addresses
 
 
-async def _call(holder: Holder, order: Order, size_max: int) -> Reply:
+async def _call(holder: Peer, order: Order, size_max: int) -> Reply:
     try:
-        data = await put(holder, PATH, msgspec.msgpack.encode(order), size_max)
+        data = await request(holder, PATH, size_max, msgspec.msgpack.encode(order))
         return msgspec.msgpack.decode(data, type=Reply)
     except (OSError, ModelError, msgspec.DecodeError) as exc:
         return _unreachable(holder, str(exc) or type(exc).__name__)
 
 
-def _unreachable(holder: Holder, why: str) -> Reply:
+def _unreachable(holder: Peer, why: str) -> Reply:
     text = f"The device with this embedding model ({holder}) did not answer: {why}. Ask again."
     return Reply(error=error_to_json(Unavailable(text)))

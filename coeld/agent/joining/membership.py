@@ -22,8 +22,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from coeld.agent import http_client
 from coeld.agent.api.local import Act, local_route
-from coeld.common.errors import BadRequest
+from coeld.common.errors import BadRequest, FetchFailed
 from coeld.common.ids import NodeId
 from coeld.common.settings.network import Swarm, joined_address
 from coeld.common.trust import swarm_key
@@ -240,17 +241,11 @@ async def _hand(device: Device, key: SwarmKey, trusted: ssl.SSLContext) -> bool:
     """Give a device the new key, and nobody who says to be that one; whether it took it."""
     from coeld.common.trust.credentials import device_of
 
-    body = msgspec.json.encode(key)
-    head = f"PUT /key HTTP/1.1\r\nHost: {device.node}\r\nContent-Length: {len(body)}\r\n\r\n"
-    try:
+    peer = http_client.Peer(
+        device.host, device.port, lambda: trusted, lambda der: device_of(der) == device.node
+    )
+    with contextlib.suppress(OSError, FetchFailed):
         async with asyncio.timeout(HAND_S):
-            address = device.host, device.port
-            reader, writer = await asyncio.open_connection(*address, ssl=trusted)
-            with contextlib.closing(writer):
-                shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-                if device_of(shown) != device.node:
-                    return False
-                writer.write(head.encode() + body)
-                return (await reader.readline()).startswith(b"HTTP/1.1 204")
-    except OSError:  # TimeoutError and ssl.SSLError too
-        return False
+            await http_client.request(peer, "/key", 0, msgspec.json.encode(key))
+            return True
+    return False

@@ -14,7 +14,8 @@ from msgspec import structs
 
 from coeld.agent.api import serve
 from coeld.agent.bus.mqtt import ControlBus
-from coeld.agent.weights.exchange import BlobServer, listening
+from coeld.agent.weights.exchange import BlobServer
+from coeld.common.host.address import listen
 from coeld.common.ids import NodeId
 from coeld.common.settings.config import Config
 from coeld.common.settings.network import is_loopback
@@ -72,7 +73,8 @@ class Openly(Reach):
             network = structs.replace(network, host=LOOPBACK)
         self.config, self._me = structs.replace(config, network=network), me
         self.engine = network.host, network.data_port
-        self._blobs = listening(network.host, network.blob_port)
+        remedy = "Check network.host, and choose another network.blob_port, or 0 for any"
+        self._blobs = listen(network.host, network.blob_port, "blobs cannot be served", remedy)
         self.blob_port = self._blobs.getsockname()[1]
         if is_loopback(network.host):
             self.advice = (

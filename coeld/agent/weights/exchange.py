@@ -17,63 +17,41 @@ import contextlib
 import fcntl
 import os
 import re
-import socket
-import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from coeld.agent.http_client import Connection, Peer, request
 from coeld.agent.weights.rate import Rate
-from coeld.common.errors import (
-    BadModelFile,
-    DiskFull,
-    FetchFailed,
-    ModelError,
-    StartError,
-    UnknownModel,
-)
+from coeld.common.errors import BadModelFile, DiskFull, FetchFailed, ModelError, UnknownModel
 from coeld.common.ids import ModelHash
-from coeld.common.store.checksums import file_sha256, keep_crc32
+from coeld.common.store.checksums import ChecksumWriter
 from coeld.common.store.manifest import Manifest, parse_manifest
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import MANIFEST_BYTES_MAX, Store, disk_errors
 
 PIECE_BYTES: Final = 64 << 10
 """Sent at once under a rate limit: 0.5 ms of a gigabit, 2 ms of fast Wi-Fi."""
+WINDOW_BYTES: Final = 256 << 10
+"""Received at once under a rate limit, which bounds the bursts of a sender that has none."""
 CHUNK_BYTES: Final = 1 << 20
 """Read from or written to disk at once, in a thread."""
 STREAMS: Final = 3
 """Connections per holder: the link stays busy while a finished blob is hashed and synced."""
 STREAMS_MAX: Final = 12
 """In total, to bound buffer memory; but every holder gets one."""
-CONNECT_S: Final = 3.0
-IDLE_S: Final = 10.0
-"""For a piece: who takes longer holds a blob up that others could send."""
 ATTEMPTS_MAX: Final = 5
 """After a connection has failed, with a growing pause between them."""
 PAUSE_S: Final = 0.1
 """Doubles with every attempt."""
 NAME: Final = re.compile(r"[0-9a-f]{64}")
 RANGE: Final = re.compile(r"bytes=(\d{1,15})-")
-LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,15})\r\n", re.IGNORECASE)
-
-
-def listening(host: str, port: int) -> socket.socket:
-    """A socket for a BlobServer. Raises StartError when the address cannot be had."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        return socket.create_server((host, port), family=family)
-    except OSError as exc:
-        raise StartError(
-            f"blobs cannot be served on {host}:{port}: {exc.strerror or exc}. Check network.host, "
-            "and choose another network.blob_port, or 0 for any."
-        ) from exc
 
 
 class BlobServer:
@@ -116,14 +94,18 @@ class BlobServer:
         if asked:
             headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
         return StreamingResponse(
-            self._pieces(path, start), 206 if asked else 200, headers, "application/octet-stream"
+            self._pieces(path, start, size),
+            206 if asked else 200,
+            headers,
+            "application/octet-stream",
         )
 
-    async def _pieces(self, path: Path, start: int) -> AsyncIterator[bytes]:
+    async def _pieces(self, path: Path, start: int, size: int) -> AsyncIterator[bytes]:
         """The rest of a blob. Reading may wait for a slow disk: in a thread."""
         with path.open("rb") as file:
             file.seek(start)
-            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+            for _ in range(start, size, CHUNK_BYTES):
+                chunk = await asyncio.to_thread(file.read, CHUNK_BYTES)
                 step = PIECE_BYTES if self.rate.bytes_per_s else CHUNK_BYTES
                 for at in range(0, len(chunk), step):
                     piece = chunk[at : at + step]
@@ -131,132 +113,12 @@ class BlobServer:
                     yield piece
 
 
-Tls = Callable[[], ssl.SSLContext | None]
-"""By what a holder is known and shown who asks; None: nothing is encrypted."""
-
-
-def openly() -> None:
-    """For swarms without a key."""
-
-
-@dataclass(frozen=True, slots=True)
-class Holder:
-    """A device that may have blobs."""
-
-    host: str
-    port: int
-    tls: Tls = openly
-
-    def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
-
-
-class _Connection:
-    """A persistent HTTP connection to one holder, opened on demand."""
-
-    def __init__(self, holder: Holder) -> None:
-        self._holder = holder
-        self._writer: asyncio.StreamWriter | None = None
-        self._reusable = False
-        """Whether the last response was read to its end."""
-
-    async def get(self, target: str, start: int, size_max: int) -> AsyncIterator[bytes]:
-        """The body from byte `start`, at most `size_max` bytes of it.
-
-        Raises OSError (TimeoutError among them) when the connection fails, FetchFailed when this
-        holder does not have it or sends nonsense: ask another.
-        """
-        try:
-            left = await self._body_length(await self._request(target, start), start, size_max)
-            while left:
-                piece = await self._read(min(left, PIECE_BYTES))
-                left -= len(piece)
-                yield piece
-            self._reusable = True
-        except asyncio.LimitOverrunError as exc:
-            raise FetchFailed("it does not speak HTTP") from exc
-        except EOFError as exc:
-            raise ConnectionError("it closed the connection") from exc
-
-    async def put(self, target: str, body: bytes, size_max: int) -> bytes:
-        """The response's body, however long the other end computes. Raises as `get` does."""
-        await self._connect()
-        assert self._writer is not None
-        head = f"PUT {target} HTTP/1.1\r\nHost: {self._holder}\r\nContent-Length: {len(body)}"
-        self._writer.write(f"{head}\r\n\r\n".encode() + body)
-        try:
-            size = await self._body_length(await self._reader.readuntil(b"\r\n\r\n"), 0, size_max)
-            return await self._reader.readexactly(size)
-        except (asyncio.LimitOverrunError, EOFError) as exc:
-            raise ConnectionError("it closed the connection, or does not speak HTTP") from exc
-
-    def close(self) -> None:
-        if self._writer:
-            self._writer.close()
-            self._writer = None
-
-    async def _request(self, target: str, start: int) -> bytes:
-        """Send a request and return the head of its response."""
-        part = f"Range: bytes={start}-\r\n" if start else ""
-        request = f"GET {target} HTTP/1.1\r\nHost: {self._holder}\r\n{part}\r\n".encode()
-        reusable, self._reusable = self._reusable, False
-        if reusable:
-            with contextlib.suppress(EOFError, ConnectionError):  # servers close idle connections
-                return await self._send(request)
-        await self._connect()
-        return await self._send(request)
-
-    async def _connect(self) -> None:
-        self.close()
-        holder = self._holder
-        try:
-            async with asyncio.timeout(CONNECT_S):
-                self._reader, self._writer = await asyncio.open_connection(
-                    holder.host, holder.port, limit=4 * PIECE_BYTES, ssl=holder.tls()
-                )
-        except ssl.SSLCertVerificationError as exc:
-            raise OSError("it has not this swarm's key") from exc
-        except ValueError as exc:  # a label of the name is empty or endless
-            raise OSError(f"not a host name: {exc}") from exc
-
-    async def _send(self, request: bytes) -> bytes:
-        if self._writer is None or self._writer.is_closing() or self._reader.at_eof():
-            raise EOFError
-        self._writer.write(request)
-        async with asyncio.timeout(IDLE_S):
-            return await self._reader.readuntil(b"\r\n\r\n")
-
-    async def _body_length(self, head: bytes, start: int, size_max: int) -> int:
-        """Raises FetchFailed unless the response is the one that was asked for."""
-        length = LENGTH.search(head)
-        if not head.startswith(b"HTTP/1.1 %d " % (206 if start else 200)):
-            if length and int(length[1]) <= PIECE_BYTES:  # a 404 should not cost a TLS handshake
-                await self._read(int(length[1]))
-                self._reusable = True
-            raise FetchFailed(f"it answers {head[:12].decode(errors='replace')}")
-        if length is None or int(length[1]) > size_max:
-            raise FetchFailed(f"it sends more than {size_max} bytes")
-        return int(length[1])
-
-    async def _read(self, count: int) -> bytes:
-        async with asyncio.timeout(IDLE_S):
-            return await self._reader.readexactly(count)
-
-
-async def put(holder: Holder, target: str, body: bytes, size_max: int) -> bytes:
-    """A request on a connection of its own. Raises OSError, FetchFailed."""
-    with contextlib.closing(_Connection(holder)) as connection:
-        return await connection.put(target, body, size_max)
-
-
-async def fetch_manifest(model: str, holders: Sequence[Holder]) -> Manifest:
+async def fetch_manifest(model: str, holders: Sequence[Peer]) -> Manifest:
     """The manifest with that hash from the first holder that has it. Raises FetchFailed."""
     reasons = []
     for holder in holders:
         try:
-            with contextlib.closing(_Connection(holder)) as connection:
-                pieces = connection.get(f"/manifests/{model}", 0, MANIFEST_BYTES_MAX)
-                text = b"".join([piece async for piece in pieces])
+            text = await request(holder, f"/manifests/{model}", MANIFEST_BYTES_MAX)
             manifest = await asyncio.to_thread(parse_manifest, text)
             if manifest.hash == model:
                 return manifest
@@ -269,7 +131,7 @@ async def fetch_manifest(model: str, holders: Sequence[Holder]) -> Manifest:
 async def fetch(
     store: Store,
     refs: Iterable[BlobRef],
-    holders: Iterable[Holder],
+    holders: Iterable[Peer],
     rate: Rate,
     preempted: Callable[[], bool] = lambda: False,
 ) -> None:
@@ -304,11 +166,11 @@ class _Work:
     rate: Rate
     waiting: list[BlobRef]
     preempted: Callable[[], bool]
-    refused: set[tuple[Holder, str]] = field(default_factory=set)
+    refused: set[tuple[Peer, str]] = field(default_factory=set)
     """Who does not have which blob."""
-    reasons: dict[Holder, str] = field(default_factory=dict)
+    reasons: dict[Peer, str] = field(default_factory=dict)
 
-    async def run(self, holders: Sequence[Holder]) -> None:
+    async def run(self, holders: Sequence[Peer]) -> None:
         """Until no holder is left to ask, or connections have failed in ATTEMPTS_MAX rounds."""
         failures = 0
         while failures < ATTEMPTS_MAX and (able := [h for h in holders if self.next_for(h)]):
@@ -319,16 +181,16 @@ class _Work:
                 tasks = [group.create_task(self.ask(h), name=f"fetch from {h}") for h in streams]
             failures += not all(task.result() for task in tasks)
 
-    def next_for(self, holder: Holder) -> BlobRef | None:
+    def next_for(self, holder: Peer) -> BlobRef | None:
         """A blob that this holder may have."""
         if self.preempted():
             return None
         return next((r for r in self.waiting if (holder, r.sha256) not in self.refused), None)
 
-    async def ask(self, holder: Holder) -> bool:
+    async def ask(self, holder: Peer) -> bool:
         """Until nothing waits that it could send, or the connection fails (False): what is left is
         for the others, and for the next attempt."""
-        with contextlib.closing(_Connection(holder)) as connection:
+        with contextlib.closing(Connection(holder)) as connection:
             while ref := self.next_for(holder):
                 self.waiting.remove(ref)
                 try:
@@ -341,45 +203,40 @@ class _Work:
                     self.refused.add((holder, ref.sha256))
         return True
 
-    async def bring(self, ref: BlobRef, connection: _Connection) -> None:
+    async def bring(self, ref: BlobRef, connection: Connection) -> None:
         """Continue or begin one blob, check it, and give it its name."""
         if self.store.has(ref):
             return
         part = self.store.partial / f"{ref.sha256}.part"
-        with disk_errors(part), part.open("ab") as file:
+        with disk_errors(part), part.open("a+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # another daemon may share this store
             if not part.exists() or part.stat().st_ino != os.fstat(file.fileno()).st_ino:
                 raise BlockingIOError("another daemon has just finished this blob")
             begun = file.tell()  # perhaps wrongly: then all of it is asked for
             for have in (begun, 0) if 0 < begun <= ref.bytes else (0,):
                 file.truncate(file.seek(have))
+                blob = (
+                    await asyncio.to_thread(ChecksumWriter, file) if have else ChecksumWriter(file)
+                )
                 if have < ref.bytes:
-                    await self._receive(ref, have, file, connection)
-                if sound := await asyncio.to_thread(file_sha256, part) == ref.sha256:
-                    break
-            if not sound:
-                file.truncate(0)
-                raise FetchFailed(f"it sent a damaged blob {ref.sha256}")
-            await asyncio.to_thread(keep_crc32, part)
-            os.fchmod(file.fileno(), 0o444)
-            await asyncio.to_thread(os.fsync, file.fileno())
-            part.replace(self.store.blob_path(ref))
+                    await self._receive(ref, have, blob, connection)
+                if blob.sha256 == ref.sha256:
+                    await asyncio.to_thread(blob.seal)
+                    part.replace(self.store.blob_path(ref))
+                    return
+            file.truncate(0)
+            raise FetchFailed(f"it sent a damaged blob {ref.sha256}")
 
     async def _receive(
-        self, ref: BlobRef, have: int, file: BinaryIO, connection: _Connection
+        self, ref: BlobRef, have: int, blob: ChecksumWriter, connection: Connection
     ) -> None:
         """Writes in a thread: a disk that is slower than the link must not delay heartbeats."""
-        pieces: list[bytes] = []
-        try:
-            async for piece in connection.get(f"/blobs/{ref.sha256}", have, ref.bytes - have):
-                pieces.append(piece)
-                await self.rate.take(len(piece))
-                if len(pieces) * PIECE_BYTES >= CHUNK_BYTES:
-                    chunk, pieces = pieces, []
-                    await asyncio.to_thread(file.writelines, chunk)
-        finally:
-            if pieces:  # also after a failure: the next attempt continues from here
-                await asyncio.to_thread(file.writelines, pieces)
-        file.flush()
-        if file.tell() < ref.bytes:
+        await connection.request(f"/blobs/{ref.sha256}", ref.bytes - have, have)
+        while piece := await connection.read(
+            WINDOW_BYTES if self.rate.bytes_per_s else CHUNK_BYTES
+        ):
+            await asyncio.to_thread(blob.write, piece)
+            await self.rate.take(len(piece))
+            have += len(piece)
+        if have < ref.bytes:
             raise ConnectionError("its blob is shorter than it should be")

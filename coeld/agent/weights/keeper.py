@@ -26,7 +26,8 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
-from coeld.agent.weights.exchange import Holder, Tls, fetch, fetch_manifest, openly
+from coeld.agent.http_client import Peer, Tls
+from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.common.errors import CoeldError, DiskFull, FetchFailed, ModelError
 from coeld.common.facts import ModelDemand
@@ -78,7 +79,7 @@ class Keeper:
         wanted: Callable[[], Wanted],
         load: Callable[[Sequence[Lot], bool], None],
         emit: Callable[[SlotEvent], None],
-        tls: Tls = openly,
+        tls: Tls = lambda: None,
         called: Callable[[str, int], str] = lambda host, _port: host,
     ) -> None:
         """`disk_bytes`: what the store may take, 0 = no limit. `spare_bytes`: copies are fetched
@@ -240,10 +241,8 @@ class Keeper:
         finally:
             self._under_way = None
 
-    def _who_has(self, model: ModelHash) -> list[Holder]:
-        return [
-            Holder(host, port, self._tls) for has, host, port in self._holders() if has == model
-        ]
+    def _who_has(self, model: ModelHash) -> list[Peer]:
+        return [Peer(host, port, self._tls) for has, host, port in self._holders() if has == model]
 
     async def _next_order(self, model: ModelDemand) -> None:
         order = self._orders[0]

@@ -7,8 +7,9 @@ from typing import Any
 from msgspec import structs
 
 from coeld.agent.engine_client import EngineClient
+from coeld.agent.http_client import Peer, Tls
 from coeld.agent.model_client import ModelClient
-from coeld.agent.weights.exchange import BlobServer, Holder, Tls
+from coeld.agent.weights.exchange import BlobServer
 from coeld.agent.weights.keeper import Keeper
 from coeld.agent.weights.rate import rate_for
 from coeld.common.demand import Installed
@@ -52,10 +53,10 @@ class Transfers:
         for keeper in self.keepers:
             keeper.forget()
 
-    def holders(self, model: Installed) -> list[Holder]:
+    def holders(self, model: Installed) -> list[Peer]:
         """The other devices that have this version, in the same order everywhere."""
         found = sorted(self._node.holders(model.name))
-        return [Holder(host, port, self._tls) for has, host, port in found if has == model.release]
+        return [Peer(host, port, self._tls) for has, host, port in found if has == model.release]
 
     def status(self, slot: int) -> dict[str, Any]:
         return self.keepers[slot].status() | {

@@ -1,4 +1,4 @@
-"""At which address the devices of the local network reach this one.
+"""At which address the devices of the local network reach this one, and listening there.
 
 DHCP may change it, and a cable may be plugged in later, so it is asked for again and again: two
 system calls for each adapter, and nothing is sent.
@@ -12,9 +12,22 @@ from typing import Any, Final
 
 import psutil
 
+from coeld.common.errors import StartError
+
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+BACKLOG: Final = 256
 OUTSIDE: Final = ("224.0.0.251", 5353)
 """Where mDNS goes: the kernel says by which address, without a packet."""
+
+
+def listen(host: str, port: int, what: str, remedy: str) -> socket.socket:
+    """A TCP socket; an empty `host` means all addresses. Raises StartError."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host, port), family=family, backlog=BACKLOG)
+    except OSError as exc:
+        address = f"{host or 'any address'}, port {port}"
+        raise StartError(f"{what} on {address}: {exc.strerror or exc}. {remedy}.") from exc
 
 
 def own_address(root: Path = Path("/")) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from zlib_ng import zlib_ng
 
@@ -33,6 +33,37 @@ def keep_crc32(path: Path) -> None:
     """With a file whose sha256 is right and which can still be written."""
     with FileIO(path) as file, suppress(OSError):
         os.setxattr(path, ATTRIBUTE, b"%d" % _crc32(file))
+
+
+class ChecksumWriter:
+    """Appends to a file and computes both checksums from memory, so that it is not read back."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        """Reads what the file has already."""
+        self._file, self._sha256, self._crc32 = file, hashlib.sha256(), 0
+        file.seek(0)
+        while piece := file.read(PIECE_BYTES):
+            self._add(piece)
+
+    @property
+    def sha256(self) -> str:
+        return self._sha256.hexdigest()
+
+    def write(self, piece: bytes | memoryview) -> None:
+        self._add(piece)
+        self._file.write(piece)
+
+    def seal(self) -> None:
+        """Keep the crc32 with the file, make it read-only and sync it to disk."""
+        self._file.flush()
+        with suppress(OSError):
+            os.setxattr(self._file.fileno(), ATTRIBUTE, b"%d" % self._crc32)
+        os.fchmod(self._file.fileno(), 0o444)
+        os.fsync(self._file.fileno())
+
+    def _add(self, piece: bytes | memoryview) -> None:
+        self._sha256.update(piece)
+        self._crc32 = crc32(piece, self._crc32)
 
 
 def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool:

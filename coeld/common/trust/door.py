@@ -23,7 +23,8 @@ from starlette.applications import Starlette
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from coeld.common.errors import CoeldError, StartError
+from coeld.common.errors import CoeldError
+from coeld.common.host.address import listen
 from coeld.common.trust import DATA, RENEW
 from coeld.common.trust.credentials import MQTT, Credentials
 from coeld.common.trust.invitation import JOIN
@@ -47,15 +48,11 @@ class Door:
 
     def __init__(self, host: str, port: int, credentials: Credentials) -> None:
         """`host`: empty = all addresses of this machine. Raises StartError."""
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        try:
-            self._listener = socket.create_server((host, port), family=family, backlog=256)
-        except OSError as exc:
-            raise StartError(
-                f"other devices cannot reach this one on {host or 'any address'}, port {port}: "
-                f"{exc.strerror or exc}. Another program may use that port: choose another "
-                "network.mqtt_port (0 = any free one), or check network.host."
-            ) from exc
+        remedy = (
+            "Another program may use that port: choose another network.mqtt_port (0 = any free "
+            "one), or check network.host"
+        )
+        self._listener = listen(host, port, "other devices cannot reach this one", remedy)
         self._listener.setblocking(False)
         self.port = int(self._listener.getsockname()[1])
         self.engine = f"coeld-{secrets.token_hex(16)}"

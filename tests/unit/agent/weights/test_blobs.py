@@ -8,10 +8,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
+from coeld.agent import http_client
 from coeld.agent.api import serve as api_serve
 from coeld.agent.api.serve import serve
+from coeld.agent.http_client import Peer
 from coeld.agent.weights import exchange
-from coeld.agent.weights.exchange import BlobServer, Holder, fetch, fetch_manifest
+from coeld.agent.weights.exchange import BlobServer, fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.common.errors import FetchFailed
 from coeld.common.store.checksums import file_sha256
@@ -23,13 +25,13 @@ NO_LIMIT = Rate(0)
 
 
 @asynccontextmanager
-async def holding(store: Store) -> AsyncIterator[tuple[Holder, BlobServer]]:
+async def holding(store: Store) -> AsyncIterator[tuple[Peer, BlobServer]]:
     """A real server on loopback."""
     server = BlobServer(store, Rate(0))
     with socket.create_server(("127.0.0.1", 0)) as sock:
         task = asyncio.create_task(serve(server.app, [sock]), name="holder")
         try:
-            yield Holder(*sock.getsockname()), server
+            yield Peer(*sock.getsockname()), server
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -38,7 +40,7 @@ async def holding(store: Store) -> AsyncIterator[tuple[Holder, BlobServer]]:
 @asynccontextmanager
 async def misbehaving(
     how: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
-) -> AsyncIterator[Holder]:
+) -> AsyncIterator[Peer]:
     """A server that does with every connection what it is told."""
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -51,7 +53,7 @@ async def misbehaving(
 
     server = await asyncio.start_server(handle, "127.0.0.1", 0)
     try:
-        yield Holder(*server.sockets[0].getsockname())
+        yield Peer(*server.sockets[0].getsockname())
     finally:
         server.close()
 
@@ -59,7 +61,7 @@ async def misbehaving(
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch) -> None:
     monkeypatch.setattr(exchange, "PAUSE_S", 0.001)
-    monkeypatch.setattr(exchange, "IDLE_S", 0.3)
+    monkeypatch.setattr(http_client, "IDLE_S", 0.3)
 
 
 @pytest.fixture
@@ -108,10 +110,9 @@ def set_of(refs):
 
 
 def test_a_connection_that_breaks_in_the_middle_is_continued_elsewhere(
-    tiny_store, tiny, empty, monkeypatch
+    tiny_store, tiny, empty
 ) -> None:
     """The first holder sends a third of each blob and hangs up."""
-    monkeypatch.setattr(exchange, "PIECE_BYTES", 1000)
     asked = []
 
     async def third(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -240,7 +241,7 @@ def test_a_bad_holder_alone_gives_a_typed_error_and_nothing_wrong(how, tiny, emp
 def test_a_host_that_no_name_service_would_take_is_passed_over(host, tiny_store, tiny) -> None:
     async def main() -> None:
         async with holding(tiny_store) as (holder, _server):
-            found = await fetch_manifest(tiny.hash, [Holder(host, 9), holder])
+            found = await fetch_manifest(tiny.hash, [Peer(host, 9), holder])
             assert found.hash == tiny.hash
 
     asyncio.run(main())
@@ -300,7 +301,7 @@ def test_what_lies_in_partial_is_not_believed(left, tiny_store, tiny, empty) -> 
 
 
 def test_names_that_are_no_blobs_are_not_served(tiny_store, tiny) -> None:
-    async def status(holder: Holder, target: str, more: str = "") -> int:
+    async def status(holder: Peer, target: str, more: str = "") -> int:
         reader, writer = await asyncio.open_connection(holder.host, holder.port)
         writer.write(f"GET {target} HTTP/1.1\r\nHost: x\r\n{more}\r\n".encode())
         line = await reader.readline()
@@ -351,8 +352,8 @@ def test_json_of_the_manifest_is_what_the_store_has(tiny_store, tiny) -> None:
 def test_connections_are_reused_also_after_a_404(tiny_store, tiny, empty, tmp_path) -> None:
     connections = []
 
-    def counted(holder: Holder) -> Holder:
-        return Holder(holder.host, holder.port, lambda: connections.append(holder))
+    def counted(holder: Peer) -> Peer:
+        return Peer(holder.host, holder.port, lambda: connections.append(holder))
 
     async def main() -> None:
         async with holding(Store(tmp_path / "new")) as (new, _), holding(tiny_store) as (full, _):

@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 
 from coeld.common.store import checksums
-from coeld.common.store.checksums import ATTRIBUTE, file_sha256, is_sound, keep_crc32
+from coeld.common.store.checksums import (
+    ATTRIBUTE,
+    ChecksumWriter,
+    file_sha256,
+    is_sound,
+    keep_crc32,
+)
 
 DATA = bytes(range(251)) * 9000  # two pieces and a bit
 
@@ -60,3 +66,17 @@ def test_sha256_is_computed_only_once(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(checksums, "hashlib", None)
     assert is_sound(path, sha256)
     assert is_sound(path, sha256, [memoryview(bytearray(len(DATA)))])
+
+
+def test_a_writer_that_continues_a_file_keeps_the_checksums_of_all_of_it(tmp_path) -> None:
+    path, whole = tmp_path / "part", tmp_path / "whole"
+    data = bytes(range(251)) * 9000
+    path.write_bytes(data[:1_500_000])
+    with path.open("a+b") as file:
+        writer = ChecksumWriter(file)
+        writer.write(memoryview(data)[1_500_000:])
+        writer.seal()
+    whole.write_bytes(data)
+    keep_crc32(whole)
+    assert writer.sha256 == file_sha256(whole) == file_sha256(path)
+    assert os.getxattr(path, ATTRIBUTE) == os.getxattr(whole, ATTRIBUTE)

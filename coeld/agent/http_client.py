@@ -1,0 +1,193 @@
+"""The HTTP/1.1 client for requests to other devices: weights, embeddings and new keys.
+
+h11 writes and parses the headers. A response body must have a Content-Length, and is decrypted
+straight into a reused buffer: a general client copies every byte several times.
+"""
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, cast
+
+import h11
+
+from coeld.common.errors import FetchFailed
+
+CONNECT_S: Final = 3.0
+IDLE_S: Final = 10.0
+"""The time limit for the headers of a GET response, and for each PROGRESS_BYTES of a body."""
+PROGRESS_BYTES: Final = 64 << 10
+BUFFER_BYTES: Final = 1 << 20
+"""Per connection."""
+HEADERS_BYTES_MAX: Final = 16 << 10
+
+Tls = Callable[[], ssl.SSLContext | None]
+"""Returns the current TLS context; None: no encryption."""
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """The HTTP server of another device."""
+
+    host: str
+    port: int
+    tls: Tls = lambda: None
+    owns: Callable[[bytes], bool] | None = None
+    """Whether a certificate (DER) is this device's. None: any member of the swarm may answer."""
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}"
+
+
+class _Stream(asyncio.BufferedProtocol):
+    """Receives into one buffer, and only as much as is asked for."""
+
+    def __init__(self) -> None:
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._start = self._end = self._wanted = 0
+        self._closed, self._ready = False, asyncio.Event()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._closed = True
+        self._ready.set()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer[self._end : max(self._wanted, HEADERS_BYTES_MAX)]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._end += nbytes
+        if self._end >= self._wanted:
+            self.transport.pause_reading()
+            self._ready.set()
+
+    async def read(self, count: int) -> memoryview:
+        """The next `count` bytes, or fewer if the connection ends. Raises OSError."""
+        await self._fill(count, IDLE_S)
+        self._start = min(count, self._end)
+        return self._buffer[: self._start]
+
+    async def read_headers(self) -> bytes:
+        """Raises OSError, FetchFailed."""
+        data = b""
+        while (end := data.find(b"\r\n\r\n")) < 0:
+            if len(data) >= HEADERS_BYTES_MAX:
+                raise FetchFailed("it does not speak HTTP")
+            await self._fill(len(data) + 1, None)
+            if self._end == len(data):
+                raise ConnectionError("it closed the connection")
+            data = bytes(self._buffer[: self._end])
+        self._start = end + 4
+        return data[: self._start]
+
+    async def _fill(self, count: int, idle_s: float | None) -> None:
+        unread = self._buffer[self._start : self._end]
+        self._buffer[: len(unread)] = unread
+        self._start, self._end, self._wanted = 0, len(unread), count
+        while (before := self._end) < count and not self._closed:
+            self._ready.clear()
+            self.transport.resume_reading()
+            try:
+                async with asyncio.timeout(idle_s):
+                    await self._ready.wait()
+            except TimeoutError:
+                if self._end - before < PROGRESS_BYTES:
+                    raise
+        if not self._end:
+            raise ConnectionError("it closed the connection")
+
+
+class Connection:
+    """A persistent connection, opened on demand. Its methods raise OSError (TimeoutError included)
+    if it fails, and FetchFailed if the peer refuses or sends an invalid response."""
+
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._stream: _Stream | None = None
+        self._left: int | None = None
+        """Unread bytes of the response's body. At 0 the connection can be reused."""
+
+    async def request(
+        self, target: str, size_max: int, start: int = 0, body: bytes | None = None
+    ) -> None:
+        """GET at most `size_max` bytes from byte `start` on, or PUT a `body` and wait however long
+        the peer computes. Then `read` the response."""
+        try:
+            response = await self._exchange(target, start, body)
+        except h11.ProtocolError as exc:
+            raise FetchFailed("it does not speak HTTP") from exc
+        status, length = response.status_code, dict(response.headers).get(b"content-length")
+        self._left = 0 if status == 204 else int(length) if length else None
+        if status not in (204, 206 if start else 200):
+            if self._left and self._left <= PROGRESS_BYTES:  # a 404 should not cost a TLS handshake
+                await self.read()
+            raise FetchFailed(f"it answers HTTP {status}")
+        if self._left is None or self._left > size_max:
+            raise FetchFailed(f"it sends more than {size_max} bytes")
+
+    async def read(self, count: int = BUFFER_BYTES) -> memoryview:
+        """Up to `count` bytes of the body, valid until the next call. Empty at its end."""
+        if not (self._stream and self._left):
+            return memoryview(b"")
+        piece = await self._stream.read(min(count, self._left))
+        self._left -= len(piece)
+        return piece
+
+    def close(self) -> None:
+        if self._stream:
+            self._stream.transport.abort()
+
+    async def _exchange(self, target: str, start: int, body: bytes | None) -> h11.Response:
+        headers = [
+            (b"Host", str(self._peer).encode()),
+            (b"Content-Length", b"%d" % len(body or b"")),
+        ]
+        headers += [(b"Range", b"bytes=%d-" % start)] if start else []
+        method = "GET" if body is None else "PUT"
+        request = h11.Request(method=method, target=target.encode(), headers=headers)
+        reusable, self._left = self._left == 0, None
+        if reusable:
+            with contextlib.suppress(ConnectionError):  # servers close idle connections
+                return await self._send(request, body)
+        await self._connect()
+        return await self._send(request, body)
+
+    async def _connect(self) -> None:
+        self.close()
+        peer, loop = self._peer, asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                transport, self._stream = await loop.create_connection(
+                    _Stream, peer.host, peer.port, ssl=peer.tls()
+                )
+        except ssl.SSLCertVerificationError as exc:
+            raise OSError("it has not this swarm's key") from exc
+        except ValueError as exc:  # a label of the name is empty or too long
+            raise OSError(f"not a host name: {exc}") from exc
+        if peer.owns and not peer.owns(transport.get_extra_info("ssl_object").getpeercert(True)):
+            raise OSError("another device answers at its address")
+
+    async def _send(self, request: h11.Request, body: bytes | None) -> h11.Response:
+        if not (stream := self._stream) or stream.transport.is_closing():
+            raise ConnectionError("it closed the connection")
+        parser = h11.Connection(h11.CLIENT)
+        stream.transport.write(parser.send(request) + (body or b""))
+        async with asyncio.timeout(IDLE_S if body is None else None):
+            parser.receive_data(await stream.read_headers())
+        if not isinstance(response := parser.next_event(), h11.Response):
+            raise FetchFailed("it sends an interim response")
+        return response
+
+
+async def request(peer: Peer, target: str, size_max: int, body: bytes | None = None) -> bytes:
+    """GET, or PUT a `body`, on a connection of its own. Raises OSError, FetchFailed."""
+    with contextlib.closing(Connection(peer)) as connection:
+        await connection.request(target, size_max, body=body)
+        pieces = []
+        while piece := await connection.read():
+            pieces.append(bytes(piece))
+        return b"".join(pieces)
