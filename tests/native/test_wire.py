@@ -1,0 +1,86 @@
+"""wire.c loads libssl at run time and builds without its headers: compare what it copies."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+WIRE = (Path(__file__).parents[2] / "coeld/engine/native/wire.c").read_text()
+HEADERS = "".join(f"#include <openssl/{name}.h>\n" for name in ("err", "evp", "ssl", "x509"))
+CONSTANTS = {
+    "RECORD_BYTES": "SSL3_RT_MAX_PLAIN_LENGTH",
+    "PEM": "SSL_FILETYPE_PEM",
+    "TLS_1_3": "TLS1_3_VERSION",
+    "SET_MODE": "SSL_CTRL_MODE",
+    "SET_READ_AHEAD": "SSL_CTRL_SET_READ_AHEAD",
+    "SET_VERSION_MIN": "SSL_CTRL_SET_MIN_PROTO_VERSION",
+    "PARTIAL_WRITES_FROM_MOVING_MEMORY": (
+        "SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER"
+    ),
+    "OWN_ORDER_OF_CIPHERS": "SSL_OP_CIPHER_SERVER_PREFERENCE",
+    "BOTH_SHOW_CERTIFICATES": "SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT",
+    "WANT_READ": "SSL_ERROR_WANT_READ",
+    "WANT_WRITE": "SSL_ERROR_WANT_WRITE",
+}
+POINTEES = {
+    "trust": "SSL_CTX",
+    "ssl": "SSL",
+    "method": "const SSL_METHOD",
+    "stack": "OPENSSL_STACK",
+    "x509": "X509",
+    "type": "EVP_MD",
+    "callback": "__typeof__(*(SSL_verify_cb)0)",
+    "TLS_method": "const SSL_METHOD",
+    "SSL_CTX_new": "SSL_CTX",
+    "SSL_new": "SSL",
+    "SSL_get0_verified_chain": "STACK_OF(X509)",
+    "EVP_sha256": "const EVP_MD",
+}
+"""What wire.c's `void *` stand for, by the name of the parameter or of the function."""
+
+
+def errors(code: str) -> str:
+    command = ["cc", "-fsyntax-only", "-xc", "-"]
+    done = subprocess.run(command, input=HEADERS + code, capture_output=True, text=True)
+    return done.stderr if done.returncode else ""
+
+
+def mismatches(wire: str) -> str:
+    """The compiler's errors for every constant and prototype that differs from OpenSSL's."""
+    enum = re.search(r"enum \{.*?\};", wire, re.DOTALL)[0]
+    names = {*re.findall(r"(\w+) =", enum)} - {"SOCKETS_MAX"}
+    checks = [(name, f"{name} == ({CONSTANTS[name]})") for name in names]
+    functions = re.findall(r"^ +use\((.*?), (\w+), (\(.*\))\)", wire, re.MULTILINE)
+    assert len(functions) == wire.count("use(") > 20
+    for result, name, parameters in functions:
+        result = result.replace("void *", POINTEES.get(name, "void") + " *")
+        parameters = re.sub(
+            r"void \*(\w+)", lambda m: POINTEES.get(m[1], "void") + " *", parameters
+        )
+        checks += [
+            (name, f"__builtin_types_compatible_p(__typeof__({name}), {result} {parameters})")
+        ]
+    return errors(enum + "".join(f'_Static_assert({test}, "{name}");\n' for name, test in checks))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def headers() -> None:
+    if errors('_Static_assert(OPENSSL_VERSION_MAJOR >= 3, "");'):
+        pytest.skip("needs the headers of OpenSSL 3 (libssl-dev)")
+
+
+def test_constants_and_prototypes_are_those_of_openssl() -> None:
+    assert mismatches(WIRE) == ""
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "name"),
+    [
+        ("SET_MODE = 33", "SET_MODE = 32", "SET_MODE"),
+        ("void *to, int room", "void *to, size_t room", "SSL_read"),
+        ("use(long, SSL_CTX_ctrl", "use(int, SSL_CTX_ctrl", "SSL_CTX_ctrl"),
+    ],
+)
+def test_a_wrong_copy_is_found(right: str, wrong: str, name: str) -> None:
+    assert f'"{name}"' in mismatches(WIRE.replace(right, wrong))
