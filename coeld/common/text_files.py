@@ -2,7 +2,6 @@
 
 import codecs
 import re
-from collections import Counter
 from pathlib import Path
 from typing import Final
 
@@ -49,17 +48,3 @@ def read_text(path: Path, bytes_max: int = -1) -> str:
     except (OSError, ValueError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) else exc
         raise ConfigError(f"{path} cannot be read: {reason}.") from exc
-
-
-def line_of(toml: str, key: str) -> str:
-    """Where a key such as swarm.name or device[0].count stands, as ", line 3"; empty if it is
-    written in an unusual way."""
-    table, seen, found = "", Counter[str](), {}
-    for number, line in enumerate(toml.split("\n"), 1):
-        if header := re.match(r"\s*(\[?)\[\s*([\w.-]+)", line):
-            table = f"{header[2]}[{seen[header[2]]}]" if header[1] else header[2]
-            seen[header[2]] += 1
-            found[table] = number
-        elif name := re.match(r"\s*([\w.-]+)\s*=", line):
-            found[f"{table}.{name[1]}".lstrip(".")] = number
-    return f", line {found[key]}" if key in found else ""

@@ -1,16 +1,29 @@
-"""TOML written by hand or pasted from a web page: parsed, or refused with line, key and cause."""
+"""TOML that people write or paste: converted to a Struct, or refused with line, key and cause."""
 
 import re
 import tomllib
 import unicodedata
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, Final
+from types import NoneType
+from typing import Annotated, Any, Final, Literal, TypeVar, get_args, get_origin
+
+import msgspec
+from msgspec import Meta, structs
 
 from coeld.common.errors import ConfigError
 from coeld.common.text_files import read_text, size_bytes
 
+T = TypeVar("T")
+Line = Annotated[
+    str, Meta(max_length=500, pattern=r"\A[^\x00-\x1f\x7f]*\Z", title="a line of text")
+]
+
 BYTES_MAX: Final = 1 << 20
+PLAIN: Final = {bool: "true or false", int: "a whole number", float: "a number"}
 TOO_LONG: Final = "the number is too long"
 MISTAKES: Final = {
     "[\u201c\u201d\u201e\u2018\u2019]": 'a text stands between straight quotes, "like this"',
@@ -30,8 +43,96 @@ def read_toml(path: Path) -> str:
     return read_text(path, 5 * BYTES_MAX)
 
 
-def parse_toml(text: str, source: str) -> dict[str, Any]:
-    """Keys ending in _mb or _gb may have a unit, as "2 GB". Raises ConfigError, naming `source`."""
+def parse_toml(
+    text: str, kind: type[T], source: str, check: Callable[[T], None] = lambda _: None
+) -> T:
+    """Keys ending in _mb or _gb may have a unit, as "2 GB". `check` compares keys with each other,
+    and raises a ConfigError that begins with a key. Raises ConfigError, naming `source`."""
+    tables = _load(text, source)
+    nested = [f"{name}.{key}" for name, each in _keys(kind).items() for key in _keys(each)]
+    if found := next(_problems(tables, kind, "", nested), None):
+        raise ConfigError(f"{source}{_line_of(text, found[0])}: {found[1]}")
+    try:
+        check(value := msgspec.convert(tables, kind))
+    except (ConfigError, msgspec.ValidationError) as exc:
+        raise ConfigError(f"{source}{_line_of(text, str(exc).split()[0])}: {exc}") from None
+    return value
+
+
+def _problems(table: Any, kind: Any, prefix: str, nested: list[str]) -> Iterator[tuple[str, str]]:
+    """The keys of a table that are unknown, invalid or missing, each with a message."""
+    known = _keys(kind)
+    for name, value in table.items():
+        key, wanted = prefix + name, known.get(name)
+        if wanted is None and value != {}:
+            here = [prefix + one for one in known]
+            near = [one for one in nested if one.endswith(f".{name}")]
+            near = near or get_close_matches(key, [*here, *nested])
+            hint = f"Did you mean {near[0]}?" if near else f"Known here: {', '.join(here)}."
+            yield key, f"unknown key {key}. {hint}"
+        elif _keys(wanted) and isinstance(value, dict):
+            yield from _problems(value, wanted, f"{key}.", nested)
+        elif _keys(_item(wanted)) and not _error(value, list[dict[str, Any]]):
+            for index, each in enumerate(value):
+                yield from _problems(each, _item(wanted), f"{key}[{index}].", nested)
+        elif wanted and (error := _error(value, wanted)):
+            shown = re.sub("//.*@", "//…@", repr(value))[:200]  # a password is not repeated
+            yield key, f"{key} = {shown}: must be {_describe(wanted, key) or f'valid ({error})'}."
+    for field in structs.fields(kind):
+        if field.required and field.name not in table:
+            yield prefix[:-1], f"the key {prefix}{field.name} is missing."
+
+
+def _keys(kind: Any) -> dict[str, Any]:
+    """The type of each key of a table; empty for other types."""
+    is_table = hasattr(kind, "__struct_fields__")
+    return {field.name: field.type for field in structs.fields(kind)} if is_table else {}
+
+
+def _item(kind: Any) -> Any:
+    """The type of the items of a list; None for other types."""
+    kind = get_args(kind)[0] if get_origin(kind) is Annotated else kind
+    return get_args(kind)[0] if get_origin(kind) is tuple else None
+
+
+def _error(value: Any, kind: Any) -> str:
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError as exc:
+        return str(exc)
+    return ""
+
+
+def _describe(kind: Any, key: str) -> str:
+    """A type in words, as "a whole number between 0 and 65535"; empty for a choice of tables."""
+    args = get_args(kind)
+    if _keys(kind):
+        return f"a section, write it as [{key}]"
+    if item := _item(kind):
+        return f"tables, write each as [[{key}]]" if _keys(item) else "a list of texts"
+    if get_origin(kind) is Literal:
+        return " or ".join(msgspec.json.encode(choice).decode() for choice in args)
+    if get_origin(kind) is Annotated:
+        first, rules = args
+        return rules.title or f"{_describe(first, key)} between {rules.ge} and {rules.le}"
+    return _describe(args[0], key) if NoneType in args else PLAIN.get(kind, "")
+
+
+def _line_of(text: str, key: str) -> str:
+    """Where a key such as swarm.name or device[0].count stands, as ", line 3"; empty if it is
+    written in an unusual way."""
+    table, seen, found = "", Counter[str](), {}
+    for number, line in enumerate(text.split("\n"), 1):
+        if header := re.match(r"\s*(\[?)\[\s*([\w.-]+)", line):
+            table = f"{header[2]}[{seen[header[2]]}]" if header[1] else header[2]
+            seen[header[2]] += 1
+            found[table] = number
+        elif name := re.match(r"\s*([\w.-]+)\s*=", line):
+            found[f"{table}.{name[1]}".lstrip(".")] = number
+    return f", line {found[key]}" if key in found else ""
+
+
+def _load(text: str, source: str) -> dict[str, Any]:
     if len(text) > BYTES_MAX:
         raise ConfigError(f"{source} is larger than {BYTES_MAX} bytes: is it the right file?")
     try:

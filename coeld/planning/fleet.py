@@ -19,8 +19,8 @@ from coeld.common.host.memory import given_bytes
 from coeld.common.ids import NodeId
 from coeld.common.records import CUT_US_MAX, MeasuredLink
 from coeld.common.shares import GROUP_MAX
-from coeld.common.toml_text import read_toml
-from coeld.planning.toml_file import Text, mistake, parse, shipped
+from coeld.common.toml_text import Line, parse_toml, read_toml
+from coeld.planning.toml_file import shipped
 from coeld.swarm.deployment.cost import CUT_US, Link
 from coeld.swarm.deployment.fleet import both_ways
 
@@ -42,7 +42,7 @@ class Ethernet(Struct, frozen=True, forbid_unknown_fields=True):
     """As somebody measured it between devices of one kind."""
 
     rtt_us: Work
-    source: Text
+    source: Line
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,27 +102,27 @@ class Machine:
 class Profile(Struct, frozen=True, forbid_unknown_fields=True):
     """A kind of device, from a file that comes with coeld."""
 
-    title: Text
+    title: Line
     memory_gb: Gigabytes
     available_percent: Annotated[float, Meta(ge=1, le=100)]
     kernel_mb_per_s: Speed
     row_mb_per_s: Speed
     cut_us: Work
-    cut_source: Text
+    cut_source: Line
     disk_mb_per_s: Speed
     """An estimate, for the disk that such a device usually has."""
     measured: bool
     """False: its speed is an estimate."""
-    source: Text
+    source: Line
     ethernet: Ethernet | None = None
 
 
 class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     """Some of one kind; what is None is as the profile says."""
 
-    profile: Text
+    profile: Line
     count: Annotated[int, Meta(ge=1, le=DEVICES_MAX)] = 1
-    name: Text | None = None
+    name: Line | None = None
     memory_gb: Gigabytes | None = None
     budget_mb: Annotated[float, Meta(ge=1, le=10_000_000)] | None = None
     kernel_mb_per_s: MeasuredSpeed | None = None
@@ -133,7 +133,7 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     share_tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)] | None = None
     """Of `coeld bench --share 1/N` with N = `share`; counts instead of `kernel_mb_per_s`."""
     offload: bool = True
-    link: Text = "ethernet"
+    link: Line = "ethernet"
     asks: bool = True
 
 
@@ -144,7 +144,7 @@ class Fleet(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def profiles() -> dict[str, Profile]:
-    return {name: parse(text, Profile, name) for name, text in shipped("profiles").items()}
+    return {name: parse_toml(text, Profile, name) for name, text in shipped("profiles").items()}
 
 
 def read_fleet(text: str) -> tuple[Machine, ...]:
@@ -167,14 +167,7 @@ def read_fleet(text: str) -> tuple[Machine, ...]:
 def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
     """The devices of a fleet file. Raises ConfigError."""
     known, machines = profiles(), []
-    for index, some in enumerate(parse(text, Fleet, source).device):
-        for key, allowed in (("profile", known), ("link", LINKS)):
-            if getattr(some, key) not in allowed:
-                expected = f"expected one of {', '.join(allowed)}"
-                raise mistake(text, source, f"device[{index}].{key}", expected)
-        for key, other in permutations(("share", "share_tokens_per_s")):
-            if getattr(some, key) and not getattr(some, other):
-                raise mistake(text, source, f"device[{index}].{key}", f"expected {other} with it")
+    for some in parse_toml(text, Fleet, source, _check).device:
         machine = _machine(some, known[some.profile])
         names = [f"{machine.name}-{i + 1}" for i in range(some.count)]
         machines += [replace(machine, name=name) for name in names] if some.count > 1 else [machine]
@@ -183,6 +176,18 @@ def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
     if not any(machine.asks for machine in machines):
         raise ConfigError(f"{source}: no device asks. Leave `asks` out, or set it to true for one.")
     return tuple(machines)
+
+
+def _check(fleet: Fleet) -> None:
+    known = profiles()
+    for index, some in enumerate(fleet.device):
+        for key, allowed in (("profile", known), ("link", LINKS)):
+            if (value := getattr(some, key)) not in allowed:
+                names = ", ".join(allowed)
+                raise ConfigError(f"device[{index}].{key} = {value!r}: must be one of {names}.")
+        for key, other in permutations(("share", "share_tokens_per_s")):
+            if getattr(some, key) and not getattr(some, other):
+                raise ConfigError(f"device[{index}].{key} needs {other} with it.")
 
 
 def _machine(some: Devices, profile: Profile) -> Machine:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta, Struct, structs
 
-from coeld.common.errors import ModelError, UnsupportedModel
+from coeld.common.errors import ConfigError, ModelError, UnsupportedModel
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import ModelHash
 from coeld.common.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
@@ -39,7 +39,8 @@ from coeld.common.store.shape import (
 from coeld.common.store.slices import slice_count, stripe_count
 from coeld.common.store.store import Store
 from coeld.common.text_files import read_text
-from coeld.planning.toml_file import Text, mistake, parse, shipped
+from coeld.common.toml_text import Line, parse_toml
+from coeld.planning.toml_file import shipped
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -59,9 +60,9 @@ SIZES: Final = (
 class Published(Struct, frozen=True, forbid_unknown_fields=True):
     """What others measured with this model."""
 
-    what: Text
+    what: Line
     tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)]
-    source: Text
+    source: Line
 
 
 class Layers(Struct, frozen=True, forbid_unknown_fields=True):
@@ -91,7 +92,7 @@ class _Storage(NamedTuple):
 class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     """Counts. A dense model has one expert, all of it used."""
 
-    name: Text
+    name: Line
     layers: Annotated[int, Meta(ge=1, le=1024)]
     hidden: Width
     heads: Count
@@ -111,7 +112,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     """The first ones, with a block of `dense_width` neurons in place of experts."""
     dense_width: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
-    source: Text = ""
+    source: Line = ""
 
     def demand(self, bits: int, trunk_bits: int = 8, slices: int | None = None) -> ModelDemand:
         """What the market needs to know, with experts stored in `bits` per weight."""
@@ -217,14 +218,16 @@ def _tiled_bytes(kind: str) -> float:
 
 def parse_shape(text: str, source: str) -> Shape:
     """Raises ConfigError."""
-    found = parse(text, Shape, source)
-    if found.top_k > found.experts:
-        raise mistake(text, source, "top_k", f"expected at most experts = {found.experts}")
-    if found.mixers and sum(each.count for each in found.mixers) != found.layers:
-        raise mistake(text, source, "layers", "expected the sum of the counts of [[mixers]]")
-    if found.dense_layers >= found.layers:
-        raise mistake(text, source, "dense_layers", f"expected less than layers = {found.layers}")
-    return found
+    return parse_toml(text, Shape, source, _check)
+
+
+def _check(shape: Shape) -> None:
+    if shape.top_k > shape.experts:
+        raise ConfigError(f"top_k = {shape.top_k}: must be at most experts = {shape.experts}.")
+    if shape.mixers and sum(each.count for each in shape.mixers) != shape.layers:
+        raise ConfigError(f"layers = {shape.layers}: must be the sum of the counts of [[mixers]].")
+    if shape.dense_layers >= shape.layers:
+        raise ConfigError(f"dense_layers = {shape.dense_layers}: must be less than layers.")
 
 
 def from_config(config: "Mapping[str, Any]", source: str) -> Shape:

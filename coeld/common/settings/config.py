@@ -7,24 +7,19 @@ said: coeld/common/host/places.py.
 """
 
 import ast
-import difflib
 import inspect
 import itertools
-import re
 import textwrap
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, get_args
+from typing import Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Struct
 
-from coeld.common.errors import ConfigError
 from coeld.common.settings.api import Api
 from coeld.common.settings.device import Device, Memory
 from coeld.common.settings.engine import Engine, Model
 from coeld.common.settings.network import Network, Swarm, check
-from coeld.common.text_files import line_of
 from coeld.common.toml_text import parse_toml, read_toml
 
 SEARCHED: Final = (Path("agent.toml"), Path("/etc/coeld/agent.toml"))
@@ -43,17 +38,6 @@ class Config(Struct, frozen=True):
     swarm: Swarm = Swarm()
 
 
-SECTIONS: Final[dict[str, type[Struct]]] = {
-    section.name: section.type for section in msgspec.structs.fields(Config)
-}
-KEYS: Final[dict[str, Any]] = {
-    f"{name}.{field.name}": field.type
-    for name, section in SECTIONS.items()
-    for field in msgspec.structs.fields(section)
-}
-"""With the type of each."""
-
-
 def load(path: Path | None) -> Config:
     """Read the file at `path`, or the first one of SEARCHED, or take the defaults.
 
@@ -68,58 +52,7 @@ def load(path: Path | None) -> Config:
 
 def parse(text: str, source: str = "configuration") -> Config:
     """TOML to a checked Config. Raises ConfigError, naming `source` and the line."""
-    tables = parse_toml(text, source)
-    for key, value in _keys(tables):
-        if problem := _problem(key, value):
-            raise ConfigError(f"{source}{line_of(text, key)}: {problem}")
-    config = msgspec.convert(tables, Config)
-    try:
-        check(config.network, config.swarm, config.api.tcp_port)
-    except ConfigError as exc:
-        key = str(exc).partition(" ")[0]
-        raise ConfigError(f"{source}{line_of(text, key)}: {exc}") from None
-    return config
-
-
-def _keys(tables: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Every key with its section before it; a section that is none, as it is."""
-    for name, table in tables.items():
-        if isinstance(table, dict):
-            yield from ((f"{name}.{key}", value) for key, value in table.items())
-        else:
-            yield name, table
-
-
-def _problem(key: str, value: Any) -> str:
-    """What is wrong with a key alone, and what would be right; empty: nothing."""
-    section, _, name = key.partition(".")
-    if key in SECTIONS:
-        return f"{key} = {value!r}: this is a section, write it as [{key}]."
-    if key not in KEYS:
-        here = [one for one in KEYS if one.startswith(f"{section}.")]
-        elsewhere = [one for one in KEYS if one.endswith(f".{name or section}")]
-        near = elsewhere or difflib.get_close_matches(key, KEYS)
-        hint = f"Did you mean {near[0]}?" if near else f"Known here: {', '.join(here or SECTIONS)}."
-        return f"unknown key {key}. {hint}"
-    try:
-        msgspec.convert(value, KEYS[key])
-    except msgspec.ValidationError:
-        shown = re.sub("//.*@", "//…@", repr(value))  # a password is not repeated
-        return f"{key} = {shown}: must be {_wanted(KEYS[key])}."
-    return ""
-
-
-def _wanted(kind: Any) -> str:
-    """A type in words: "a whole number between 0 and 65535"."""
-    plain = {bool: "true or false", int: "a whole number", float: "a number"}
-    if kind in plain:
-        return plain[kind]
-    if choices := [one for one in get_args(kind) if isinstance(one, str | int)]:
-        return " or ".join(msgspec.json.encode(choice).decode() for choice in choices)
-    rules = next((one for one in getattr(kind, "__metadata__", ()) if isinstance(one, Meta)), None)
-    if rules is None:
-        return "a list of texts"
-    return rules.title or f"{plain[get_args(kind)[0]]} between {rules.ge} and {rules.le}"
+    return parse_toml(text, Config, source, lambda c: check(c.network, c.swarm, c.api.tcp_port))
 
 
 def example() -> str:
@@ -129,7 +62,7 @@ def example() -> str:
         "# the default. Looked for as ./agent.toml, then /etc/coeld/agent.toml, unless",
         "# `coeld up --config FILE` names another.",
     ]
-    for name, section in SECTIONS.items():
+    for name, section in Config.__annotations__.items():
         texts = _texts(section)
         lines += ["", f"# {section.__doc__}", f"[{name}]"]
         for key in msgspec.structs.fields(section):

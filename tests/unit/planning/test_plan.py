@@ -105,15 +105,22 @@ def test_a_config_json_gives_the_shipped_shape() -> None:
     [
         (
             ("layers = 4", "layers = 0"),
-            "line 3: layers = 0, expected a whole number of at least 1.",
+            "line 3: layers = 0: must be a whole number between 1 and 1024.",
         ),
         (("layers = 4", 'layers = "4"'), "layers = '4'"),
-        (("layers = 4", ""), "lacks the key 'layers'"),
+        (("layers = 4", ""), "the key layers is missing"),
         (("top_k = 2", "top_k = 9"), "at most experts = 8"),
-        (("tied = true", "tied = 1"), "tied = 1, expected true or false"),
-        (("vocab = 1000", "vocab = 1000\nvocabulary = 3"), "unknown key 'vocabulary'"),
+        (("tied = true", "tied = 1"), "tied = 1: must be true or false"),
+        (
+            ("vocab = 1000", "vocab = 1000\nvocabulary = 3"),
+            "unknown key vocabulary. Did you mean vocab?",
+        ),
         (("vocab = 1000", "vocab = = 3"), "not valid TOML"),
         (("vocab = 1000", "vocab = 1000\npublished = 3"), "published = 3"),
+        (
+            ("tied = true", "[[mixers]]\ncount = 4\nmixer = { type = 'mamba' }"),
+            "mixers[0].mixer = {'type': 'mamba'}: must be valid (Invalid value 'mamba'",
+        ),
     ],
 )
 def test_mistakes_in_a_shape_are_named(change: tuple[str, str], said: str) -> None:
@@ -126,20 +133,23 @@ def test_mistakes_in_a_shape_are_named(change: tuple[str, str], said: str) -> No
     ("text", "said"),
     [
         ("", "names 0 devices"),
-        ("[[device]]", "lacks the key 'profile'"),
-        ('[[device]]\nprofile = "pi9"', "expected one of"),
+        ("[[device]]", "line 1: the key device[0].profile is missing"),
+        ('[[device]]\nprofile = "pi9"', "must be one of"),
         (
             f'[[device]]\nprofile = "{PI5}"\ncount = 65',
-            "line 3: count = 65, expected a whole number of",
+            "line 3: device[0].count = 65: must be a whole number between 1 and 64",
         ),
-        (f'[[device]]\nprofile = "{PI5}"\nmemory_gb = -1', "memory_gb = -1"),
+        (
+            f'[[device]]\nprofile = "{PI5}"\nmemory_gb = -1',
+            "-1: must be a number between 0.1 and 4096",
+        ),
         (f'[[device]]\nprofile = "{PI5}"\nmemory_gb = nan', "memory_gb = nan"),
-        (f'[[device]]\nprofile = "{PI5}"\nlink = "carrier pigeon"', "expected one of ethernet"),
+        (f'[[device]]\nprofile = "{PI5}"\nlink = "carrier pigeon"', "must be one of ethernet"),
         (f'[[device]]\nprofile = "{PI5}"\nasks = false', "no device asks"),
-        (f'[[device]]\nprofile = "{PI5}"\nwifi = true', "line 3 has the unknown key 'wifi'"),
-        (f'[[device]]\nprofile = "{PI5}"\nshare = 4', "expected share_tokens_per_s with it"),
+        (f'[[device]]\nprofile = "{PI5}"\nwifi = true', "line 3: unknown key device[0].wifi"),
+        (f'[[device]]\nprofile = "{PI5}"\nshare = 4', "needs share_tokens_per_s with it"),
         (f'[[device]]\nprofile = "{PI5}"\ndisk_mb_per_s = 0', "disk_mb_per_s = 0"),
-        ("device = 3", "device = 3"),
+        ("device = 3", "device = 3: must be tables, write each as [[device]]"),
     ],
 )
 def test_mistakes_in_a_fleet_are_named(text: str, said: str) -> None:
