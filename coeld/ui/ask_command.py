@@ -42,6 +42,11 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
         metavar="T",
         help="how freely words are chosen, 0 to 2; 0: always the likeliest; default: the model's",
     )
+    parser.add_argument(
+        "--think",
+        action=argparse.BooleanOptionalAction,
+        help="whether a model that can reasons before it answers; default: the model's",
+    )
     parser.add_argument("--seed", type=int, metavar="N", help="the same draws again")
     parser.add_argument(
         "--kl-budget",
@@ -61,12 +66,16 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
 def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
     names = ("model", "max_tokens", "temperature", "seed")
     chosen = {name: getattr(arguments, name) for name in names}
+    if arguments.think is not None:
+        chosen["reasoning_effort"] = "medium" if arguments.think else "none"
     if arguments.kl_budget is not None:
         chosen["x_coeld"] = {"kl_budget": arguments.kl_budget}
     return {name: value for name, value in chosen.items() if value is not None}
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.raw and arguments.think is not None:
+        arguments.wrong("--think and --no-think need the chat template, which --raw leaves out")
     text = read_question(arguments.text)
     if not text.strip():
         if not arguments.text:
@@ -129,7 +138,7 @@ def show(
 ) -> None:
     """Print an answer as it comes, adding it to `pieces`, then what is to be said about it."""
     usage: dict[str, Any] = {}
-    reason = None
+    reason, thinking = None, False
     try:
         for chunk in chunks:
             usage = chunk.get("usage", usage)
@@ -137,8 +146,10 @@ def show(
                 reason = choice["finish_reason"]
                 delta = choice.get("delta", {})
                 piece = choice.get("text") or delta.get("content") or ""
+                thought = delta.get("reasoning_content")
                 pieces.append(piece)
-                if sys.stderr.isatty() and (thought := delta.get("reasoning_content")):
+                thinking = not piece and (thinking or bool(thought))
+                if thought and sys.stderr.isatty():
                     print(f"\x1b[2m{thought}\x1b[0m", end="", file=sys.stderr, flush=True)
                 print(piece, end="", flush=True)
     finally:
@@ -150,6 +161,12 @@ def show(
         print(
             "coeld: the context is full: the answer ends here, unfinished. Ask for less, or raise "
             "engine.context_tokens of the daemon.",
+            file=sys.stderr,
+        )
+    if reason == "length" and thinking:
+        print(
+            "coeld: the model was still thinking, so there is no answer. Allow more tokens, or "
+            "turn thinking off with --no-think.",
             file=sys.stderr,
         )
     if usage and (stats or sys.stderr.isatty()):

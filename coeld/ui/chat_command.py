@@ -23,6 +23,7 @@ COMMAND: Final = re.compile("/[a-z]+")
 """Whoever types that alone means a command; a path has more than one slash, or spaces follow."""
 HELP: Final = """\
 /clear   begin a new conversation
+/think   let the model reason before it answers; /nothink: answer at once
 /exit    end (also: exit, quit, Ctrl-D)
 Ctrl-C   stop the answer
 Up       earlier messages, also of earlier runs
@@ -45,6 +46,9 @@ def run(arguments: argparse.Namespace) -> int:
         if word == "/clear":
             messages[:] = system
             print("A new conversation begins.", file=sys.stderr)
+        elif word in ("/think", "/nothink"):
+            arguments.think = word == "/think"
+            print(f"Thinking is {'on' if arguments.think else 'off'}.", file=sys.stderr)
         elif word == "/help":
             print(HELP, file=sys.stderr)
         elif COMMAND.fullmatch(word):
@@ -80,7 +84,7 @@ def _talk(messages: Messages, text: str, arguments: argparse.Namespace, socket: 
             print(file=sys.stderr)
     except CoeldError as exc:
         print(f"coeld: {exc}", file=sys.stderr)
-    if pieces:
+    if any(pieces):
         messages.append({"role": "assistant", "content": "".join(pieces)})
     else:
         messages.pop()

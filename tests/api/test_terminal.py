@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from coeld.ui.ask_command import show
 from coeld.ui.cli import main
 from tests.fakes.agents import Device, running, serving
 from tests.fakes.fake_model import install
@@ -103,3 +104,28 @@ def test_the_swarm_is_watched_until_ctrl_c_and_the_terminal_is_as_before(device:
 def test_watching_needs_a_terminal(device: Device, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "--watch", "--socket", str(device.socket)]) == 1
     assert "coeld status --json" in capsys.readouterr().err
+
+
+def test_thinking_is_switched_by_option_and_in_a_chat(
+    device: Device, tmp_path: Path, capsys
+) -> None:
+    for option, effort in ("--think", "medium"), ("--no-think", "none"):
+        assert main(["ask", "--socket", str(device.socket), option, "echo"]) == 0
+        assert json.loads(capsys.readouterr().out)["effort"] == effort
+    terminal = chat(device, tmp_path)
+    terminal.type("/nothink\r")
+    terminal.until("Thinking is off.")
+    terminal.until("> ")
+    terminal.type("echo\r")
+    assert re.search(r'"effort": ?"none"', re.sub(r"[\r\n]+", "", terminal.until("}\r\n")))
+    terminal.until("> ")
+    terminal.type("\x04")
+    assert terminal.ends() == 0
+
+
+@pytest.mark.parametrize("answer", ["", "Yes"])
+def test_an_answer_that_was_cut_while_thinking_says_so(tmp_path: Path, capsys, answer: str) -> None:
+    steps = ({"reasoning_content": "Hm."}, None), ({"content": answer}, None), ({}, "length")
+    chunks = [{"choices": [{"delta": delta, "finish_reason": reason}]} for delta, reason in steps]
+    show(iter(chunks), [], tmp_path, None)
+    assert ("--no-think" in capsys.readouterr().err) == (not answer)
