@@ -147,7 +147,7 @@ def _expected(text: Text, ask: Ask, prompt: str) -> Expected:
     default = text.knows_tools or not required
     parallel = default if ask.parallel_calls is None else ask.parallel_calls
     tools = tuple(_enforceable_tool(tool, required) for tool in offered(ask))
-    thoughts = thoughts_after(prompt, prefill_of(ask), text.written, ask.effort != "none")
+    thoughts = thoughts_after(prompt, prefill_of(ask), text.written)
     return Expected(
         text.dialect, tools, required, parallel and text.dialect.parallel, form, thoughts
     )

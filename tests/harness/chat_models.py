@@ -37,6 +37,7 @@ GEMMA = (
     "{{ '<|channel>thought<channel|>' if enable_thinking is false and not messages[-1].name }}"
 )
 """Results are printed after their calls, and before the text of that message."""
+NO_THINKING = "{{ '<think></think>' if enable_thinking is false }}"
 NO_QUERY = (
     "{{ raise_exception('no query') if not messages | selectattr('role', 'eq', 'user') | list }}"
 )
@@ -61,7 +62,7 @@ FAMILIES: dict[str, tuple[str, list[Any]]] = {
         ["<|tool_call_start|>", "<|tool_call_end|>", *QWEN[2:]],
     ),
     "gemma": (GEMMA, ["<|tool_call>", "<tool_call|>", '<|"|>', "<|channel>", "<channel|>"]),
-    "plain-markers": (f"{TOOLS}<think><tool_call>{turns(ALL_CALLS)}", []),
+    "plain-markers": (f"{TOOLS}<tool_call>{turns(ALL_CALLS)}{NO_THINKING}", []),
     "mistral": (f"{TOOLS}[TOOL_CALLS]{turns(ALL_CALLS)}", ["[TOOL_CALLS]"]),
     "mistral-named": (
         f"{TOOLS}[THINK][TOOL_CALLS][ARGS]{turns(ALL_CALLS)}",

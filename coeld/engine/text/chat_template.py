@@ -20,7 +20,7 @@ from coeld.common.asking import Ask, Call, Effort, Message, Tool
 from coeld.common.errors import BadRequest
 from coeld.engine.text import history
 from coeld.engine.text.history import Messages
-from coeld.engine.text.schemas import Schema, mapped
+from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
 from coeld.engine.text.tokenizer import Text
 
 TEMPLATE_ERRORS: Final = (
@@ -50,6 +50,7 @@ The answer comes in <tool_response>. Call a tool only if it helps."""
 DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
 PROBE: Final = "coeld_probe"
 PREAMBLE: Final = "coeld_preamble"
+BARE_TOOL: Final = Tool(name="f")
 
 
 class Support(NamedTuple):
@@ -67,6 +68,8 @@ class Support(NamedTuple):
     user_after_result: bool
     results: bool
     orphan_results: bool
+    unprinted_keywords: frozenset[str]
+    """Of $ref, anyOf and the like in a tool's schema."""
 
 
 def rendered(text: Text, ask: Ask) -> str:
@@ -90,6 +93,8 @@ def rendered(text: Text, ask: Ask) -> str:
     variables = _thinking(ask.effort) | ask.template | text.special_tokens
     variables["documents"] = documents or None
     try:
+        if text.knows_tools and (keywords := support.unprinted_keywords):
+            tools = tuple(replace(t, parameters=inlined(t.parameters, keywords)) for t in tools)
         prompt = _render(text.template, _adapted(messages, support, text), tools, variables)
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
@@ -136,10 +141,10 @@ def _render(
 
 @lru_cache(maxsize=1)
 def _support(template: Template) -> Support:
-    def printed(*messages: Message, **variables: Any) -> str:
+    def printed(*messages: Message, tool: Tool = BARE_TOOL, **variables: Any) -> str:
         variables |= {"bos_token": "", "eos_token": ""}
         try:
-            return _render(template, messages, [Tool(name="f")], variables)
+            return _render(template, messages, [tool], variables)
         except TEMPLATE_ERRORS:
             return ""
 
@@ -170,7 +175,17 @@ def _support(template: Template) -> Support:
         user_after_result=bool(printed(user, calling, done, user)),
         results=prints(user, calling, result),
         orphan_results=prints(result, answer, user),
+        unprinted_keywords=frozenset(k for k in COMBINATORS if not prints(user, tool=_using(k))),
     )
+
+
+def _using(keyword: str) -> Tool:
+    """A tool in whose schema only this keyword leads to PROBE."""
+    target = {"type": "string", "enum": [PROBE]}
+    schema: Schema = {"type": "object", "properties": {"p": {keyword: [target]}}}
+    if keyword == "$ref":
+        schema |= {"properties": {"p": {keyword: "#/$defs/p"}}, "$defs": {"p": target}}
+    return Tool(name="f", parameters=schema)
 
 
 def _documents(ask: Ask) -> list[dict[str, Any]]:

@@ -32,9 +32,12 @@ class Dialect(NamedTuple):
     """Whether one turn may hold several calls."""
     forced_opening: str = ""
     """Ends the prompt when a call is required; the model continues inside the list."""
+    call_head: str | None = None
+    """What follows the first opener in a call. Together they end reasoning that the model forgot
+    to close; an opener without it is only mentioned there. None: no call ends reasoning."""
 
 
-HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",))
+HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",), call_head='\n{"name":')
 """Qwen, Hermes, Granite 4, SmolLM3."""
 GRANITE: Final = Dialect(
     "json",
@@ -44,7 +47,9 @@ GRANITE: Final = Dialect(
     forced_opening="<tool_call>[",
 )
 """Granite 3.1 does not write its documented marker, and omits calls when forced to."""
-QWEN_CODER: Final = Dialect("xml", ("<tool_call>", FUNCTION), ("</tool_call>",))
+QWEN_CODER: Final = Dialect(
+    "xml", ("<tool_call>", FUNCTION), ("</tool_call>",), call_head=f"\n{FUNCTION}"
+)
 """Also Qwen3.5 and 3.6."""
 MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",), listed=True)
 MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))
@@ -52,8 +57,8 @@ LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
 """The marker is optional."""
 HARMONY: Final = Dialect("harmony", parallel=False)
 """gpt-oss."""
-LFM: Final = Dialect("python", ("<|tool_call_start|>",), ("<|tool_call_end|>",))
-GEMMA: Final = Dialect("gemma", ("<|tool_call>",), ("<tool_call|>",))
+LFM: Final = Dialect("python", ("<|tool_call_start|>",), ("<|tool_call_end|>",), call_head="")
+GEMMA: Final = Dialect("gemma", ("<|tool_call>",), ("<tool_call|>",), call_head="")
 
 SIGNS: Final = (
     ("[ARGS]", MISTRAL_NAMED),
@@ -96,6 +101,12 @@ class Expected(NamedTuple):
     form: Form | None = None
     thoughts: Thoughts | None = None
 
+    @property
+    def call_in_reasoning(self) -> str:
+        """The start of a call, which ends reasoning; empty if none does."""
+        head = self.dialect.call_head
+        return self.dialect.openers[0] + head if self.tools and head is not None else ""
+
 
 def dialect_of(template: str) -> Dialect:
     if "tools" not in template:
@@ -103,16 +114,16 @@ def dialect_of(template: str) -> Dialect:
     return next((dialect for sign, dialect in SIGNS if sign in template), HERMES)
 
 
-def thoughts_after(prompt: str, prefill: str, template: str, wanted: bool) -> Thoughts | None:
-    """How the model may think in answer to this prompt. `wanted`: the client has not turned it
-    off. Gemma opens an empty thought after a tool result even then."""
+def thoughts_after(prompt: str, prefill: str, template: str) -> Thoughts | None:
+    """How the model may think in answer to this prompt. Only the template can turn that off, by
+    closing the thought: LFM2.5 has no switch, and Gemma opens one after every tool result."""
     prompt = prompt.rstrip()
     for begin, end in THINKING.items():
         opened = prompt.removesuffix(LABELS.get(begin, "")).endswith(begin)
         if opened or (prefill.startswith(begin) and end not in prefill):
             return Thoughts("", end)
         known = begin in template or end in template
-        if known and (wanted or begin in LABELS) and not (prefill or prompt.endswith(end)):
+        if known and not (prefill or prompt.endswith(end)):
             return Thoughts(begin, end)
     return None
 

@@ -72,7 +72,7 @@ class _Rules:
     def _plain(self) -> str:
         expected = self._expected
         if not expected.required and not expected.form:
-            return f"{self._reasoning('')} {either(self._text_or_calls())}"
+            return self._after_reasoning(either(self._text_or_calls()), free_text=True)
         if expected.required and self._dialect.forced_opening:
             return f"{self._json_call()} {self._rest_of_list()}"
         answers = [] if expected.required else ["@form"]
@@ -81,23 +81,37 @@ class _Rules:
             answers += [f"{self._mark(opener)} {self._calls(opener)}" for opener in openers]
             if self._dialect is LLAMA:
                 answers.append(self._json_call())
-        line_break = r"/\n{1,2}/?"
-        return f"{self._reasoning(line_break)} {either(answers)}"
+        return self._after_reasoning(either(answers), free_text=False)
 
-    def _reasoning(self, after: str) -> str:
+    def _after_reasoning(self, answer: str, free_text: bool) -> str:
+        """The answer, after reasoning if there is any; or reasoning that a call ends."""
         if self._expected.thoughts is None:
-            return ""
+            return answer
         begin, end = self._expected.thoughts
-        markers = (*self._dialect.openers, *self._dialect.closers, GEMMA_QUOTE)
-        mentions = [self._mark(mark) for mark in markers if mark in self._marks]
-        body = f"({TEXT} {either(mentions)})*" if mentions else ""
-        body += f" {self._text_until(end)} {after}"
+        markers = {*self._dialect.openers, *self._dialect.closers, GEMMA_QUOTE}
+        markers.discard(self._expected.call_in_reasoning)
+        mentions = [self._mark(mark) for mark in sorted(markers) if mark in self._marks]
+        answer, line_break = self._lark.rule(answer), "" if free_text else r"/\n{1,2}/?"
+        endings = [f"{self._text_until(end)} {line_break} {answer}"]
+        if self._expected.call_in_reasoning:
+            endings.append(self._call_in_reasoning())
+        body = (f"({TEXT} {either(mentions)})* " if mentions else "") + either(endings)
         if not begin:
             return body
         openers = [self._mark(begin)]
-        if not after:  # free text follows, in which the marker could be spelled out
+        if free_text:  # in which the marker could be spelled out
             openers.append(self._lark.lazy(f"/{SPACE}/ {literal(begin)}"))
-        return f"({either(openers)} {body})?"
+        return either([f"{either(openers)} {body}", answer])
+
+    def _call_in_reasoning(self) -> str:
+        opener, head = self._dialect.openers[0], self._dialect.call_head
+        if not head:
+            return f"{self._text_until(opener)} {self._calls(opener)}"
+        starts = [self._lark.lazy(f"{TEXT} {literal(opener + head)}")]
+        if opener in self._marks:
+            starts.append(f"{TEXT} {self._mark(opener)} {self._lark.lazy(literal(head))}")
+        rest = self._call(FUNCTION) if self._dialect.syntax == "xml" else f"WS? {self._named()}"
+        return f"{either(starts)} {rest} {self._after_call()}"
 
     def _text_or_calls(self) -> Iterator[str]:
         yield TEXT
@@ -172,10 +186,14 @@ class _Rules:
     def _json_call(self) -> str:
         """The name comes first. Granite would often start with the arguments, but then picks the
         wrong tool more often, or names none."""
+        typed = f'({_key("type")} {_string("function")} "," WS?)?' if self._dialect is LLAMA else ""
+        return self._lark.rule(f'"{{" {self._pad} {typed} {_key("name")} {self._named()}')
+
+    def _named(self) -> str:
+        """A JSON call from the tool's name on."""
         keys = self._lark.rule(f'"," WS? {either(map(_key, ("arguments", "parameters")))}')
         calls = (f"{_string(name)} {keys} {rule}" for name, rule in self._arguments.items())
-        typed = f'({_key("type")} {_string("function")} "," WS?)?' if self._dialect is LLAMA else ""
-        return self._lark.rule(f'"{{" {self._pad} {typed} {_key("name")} {either(calls)} WS? "}}"')
+        return self._lark.rule(f'{either(calls)} WS? "}}"')
 
     def _arguments_then_name(self) -> str:
         """Only tools that accept the arguments can be named, and the name cannot be left out."""

@@ -190,7 +190,10 @@ def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, boo
     else:
         return False
     source.turn()
-    yield from _until(source, "reasoning", [end])
+    call = expected.call_in_reasoning
+    mark = yield from _until(source, "reasoning", [end, call] if call else [end])
+    if not end.startswith(mark):
+        source.text = mark + source.text
     source.turn()
     return True
 

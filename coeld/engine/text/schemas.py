@@ -1,8 +1,8 @@
 """Turns a client's JSON schema into one that llguidance can enforce, or says why there is none."""
 
 import json
-from collections.abc import Callable, Iterator
-from functools import lru_cache
+from collections.abc import Callable, Collection, Iterator
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
 from urllib.parse import unquote
@@ -25,6 +25,9 @@ ENFORCED: Final = frozenset((
 """The keywords that constrain generation."""
 SEARCHED_MAX: Final = 500
 """Subschemas that are compiled one by one to locate an error."""
+UNQUOTED: Final = str.maketrans("", "", '"\\')
+INLINED_FACTOR: Final = 8
+"""How much larger a schema may become when its references are replaced by their targets."""
 CACHED_CHARS_MAX: Final = 2048
 _validate_cached: Final = lru_cache(maxsize=1024)(LLMatcher.validate_grammar)
 """Clients send the same tools with every request."""
@@ -102,15 +105,8 @@ def standalone(part: Schema, root: Schema) -> Schema:
 def resolved(schema: Any, root: Schema) -> Schema:
     """The constraints of a subschema, or of its target if it is only a local reference."""
     found = constraints(schema)
-    if found.keys() != {"$ref"} or not _is_pointer(found["$ref"]):
-        return found
-    target: Any = root
-    for step in unquote(found["$ref"]).split("/")[1:]:
-        key = step.replace("~1", "/").replace("~0", "~")
-        if not isinstance(target, dict) or key not in target:
-            return found
-        target = target[key]
-    return constraints(target)
+    target = _target(found["$ref"], root) if found.keys() == {"$ref"} else None
+    return found if target is None else constraints(target)
 
 
 def alternatives(schema: Any, root: Schema) -> list[Schema]:
@@ -121,6 +117,54 @@ def alternatives(schema: Any, root: Schema) -> list[Schema]:
     if isinstance(found.get("type"), list):
         return [found | {"type": kind} for kind in found["type"]]
     return [found]
+
+
+def inlined(root: Schema, keywords: Collection[str]) -> Schema:
+    """For a chat template that does not print these of the COMBINATORS: the same information
+    without them. Recursive references, and those beyond INLINED_FACTOR, leave only their type."""
+    chars_left = INLINED_FACTOR * len(json.dumps(root))
+
+    def inline(inside: tuple[str, ...], schema: Schema, _path: str) -> Schema:
+        nonlocal chars_left
+        if "$ref" in keywords and isinstance(target := _target(schema.get("$ref"), root), dict):
+            ref = schema.pop("$ref")
+            chars_left -= len(json.dumps(target)) if chars_left >= 0 else 0
+            if ref in inside or chars_left < 0:
+                target = {"type": target.get("type", "object"), "properties": {}}
+            schema = mapped(target, partial(inline, (*inside, ref))) | schema
+        for keyword in sorted(keywords):
+            if keyword != "$ref" and isinstance(schema.get(keyword), list):
+                schema = _merged(schema, keyword)
+        return schema
+
+    body = {key: one for key, one in root.items() if key not in ("$defs", "definitions")}
+    return dict(mapped(body if "$ref" in keywords else root, partial(inline, ("#",))))
+
+
+def _merged(schema: Schema, keyword: str) -> Schema:
+    """A single branch takes the place of its list; several go into the description, as JSON
+    without quotes, which would be escaped again at every level."""
+    given = [one for one in schema.pop(keyword) if isinstance(one, dict)]
+    branches = [one for one in given if one.get("type") != "null"]
+    if len(branches) < len(given):
+        schema["nullable"] = True
+    if len(branches) <= 1:
+        return dict(*branches) | schema
+    types = dict.fromkeys(str(one["type"]) for one in branches if "type" in one)
+    listed = json.dumps(branches, ensure_ascii=False).replace("\\n", " ").translate(UNQUOTED)
+    description = f"{schema.get('description', '')} {keyword}: {listed}".lstrip()
+    return {"type": "|".join(types) or "any"} | schema | {"description": description}
+
+
+def _target(ref: Any, root: Schema) -> Any:
+    """What a local reference points to; None if there is no such schema."""
+    if not _is_pointer(ref):
+        return None
+    target: Any = root
+    for step in unquote(ref).split("/")[1:]:
+        key = step.replace("~1", "/").replace("~0", "~")
+        target = target.get(key) if isinstance(target, dict) else None
+    return target
 
 
 def _is_pointer(ref: Any) -> bool:

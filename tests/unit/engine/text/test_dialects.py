@@ -40,6 +40,11 @@ PYTHON = "light(room='Küche', on=True)"
 GEMMA = '<|tool_call>call:light{on:true,room:<|"|>Küche<|"|>}<tool_call|>'
 DOCUMENTED = [
     ("qwen3.5", f"Hm.\n</think>\n\n{XML}\n{XML}"),
+    ("qwen3.5", f"Hm.\n{XML}\n{XML}"),
+    ("qwen", f"<think>\nHm.\n{HERMES}"),
+    ("plain-markers", f"<think>Hm.{HERMES}"),
+    ("lfm", f"<think>Hm.<|tool_call_start|>[{PYTHON}]<|tool_call_end|>"),
+    ("gemma", f"<|channel>thought\nHm.{GEMMA}"),
     ("lfm", f"<|tool_call_start|>[{PYTHON}, {PYTHON}]<|tool_call_end|>"),
     ("gemma", GEMMA * 2),
     ("gemma", f"<|channel>thought\nHm.\n<channel|>{GEMMA}"),
@@ -182,6 +187,8 @@ def test_markers_in_reasoning_and_in_structured_output_are_data(family) -> None:
     ask = replace(ASK, form=ANY_JSON)
     heard = scripted(family("qwen"), ask, "<think>No <tool_call> here.</think>\n\n{}")
     assert (heard.reasoning, heard.text) == ("No <tool_call> here.", "{}")
+    heard = scripted(family("qwen3.5"), ASK, f"In <tool_call>\n tags.\n{XML}")
+    assert (heard.reasoning, heard.calls) == ("In <tool_call>\n tags.", [LIGHT])
     output = '{"arguments": "<tool_call>"}'
     assert scripted(family("granite"), ask, output).text == output
     final = f'{ANALYSIS}<|channel|>final <|constrain|>json<|message|>{{"a":1}}'
@@ -229,8 +236,10 @@ def test_lfms_answer_ends_with_its_calls(family) -> None:
 def test_reasoning_is_allowed_where_the_prompt_has_not_closed_it(family) -> None:
     """LFM2.5's template names only the closing marker; Gemma's closes nothing after a result."""
     output = f"<think>Hm.</think><|tool_call_start|>[{PYTHON}]<|tool_call_end|>"
-    assert scripted(family("lfm"), ASK, output).calls == [LIGHT]
     ask, thought = replace(ASK, effort="none"), "<|channel>thought\n<channel|>Done."
+    assert scripted(family("lfm"), ask, output).calls == [LIGHT]
+    heard = scripted(family("lfm"), replace(ask, tools=(), form=ANY_JSON), "<think>Hm.</think>{}")
+    assert (heard.reasoning, heard.text) == ("Hm.", "{}")
     with pytest.raises(Forbidden):
         scripted(family("gemma"), ask, thought)
     calling = Message(role="assistant", content="", calls=(Call(id="1", name="f", arguments={}),))

@@ -1,5 +1,6 @@
 """Nothing a client sends is lost on its way into the prompt, whatever the template supports."""
 
+import json
 from copy import copy
 
 import pytest
@@ -206,3 +207,41 @@ def test_a_context_that_outgrows_the_window_loses_its_oldest_turns(family) -> No
     assert kept.startswith("<|im_start|>system\nBe kind.<|im_end|>\n<|im_start|>user\n")
     assert ("Question 0?" in kept, "Question 10?" in kept) == (False, True)
     assert done["dropped_messages"] == 2
+
+
+PROPERTIES = (
+    "{% for t in tools %}{% for name, p in t.function.parameters.properties.items() %}"
+    "{{ [name, p.type, p.enum, p.nullable, p.description] | select | join(' ') }};"
+    "{% endfor %}{% endfor %}"
+)
+"""Like Gemma 4's template, it prints only some keywords of a schema."""
+
+
+def with_schema(**schema: object) -> Ask:
+    return Ask(messages=(user("hi"),), tools=(Tool(name="f", parameters=schema),))
+
+
+def test_references_and_unions_are_inlined_where_the_template_would_drop_them(family) -> None:
+    room = {"$ref": "#/$defs/Room"}
+    properties = {
+        "a": room | {"description": "Where"},
+        "b": {"anyOf": [room, {"type": "null"}]},
+        "c": {"oneOf": [{"type": "integer"}, {"type": "boolean"}]},
+        "d": {"$ref": "#"},
+    }
+    definitions = {"$defs": {"Room": {"type": "string", "enum": ["hall"]}}}
+    ask = with_schema(type="object", properties=properties, **definitions)
+    assert prompt_of(with_template(family("gemma"), PROPERTIES), ask).split(";") == [
+        "a string ['hall'] Where",
+        "b string ['hall'] True",
+        "c integer|boolean oneOf: [{type: integer}, {type: boolean}]",
+        "d object",
+        "",
+    ]
+    assert json.dumps(ask.tools[0].parameters) in prompt_of(family("qwen"), ask)
+
+
+def test_inlining_does_not_multiply_a_schema(family) -> None:
+    levels = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 2} for n in range(40)}
+    ask = with_schema(properties={"a": {"$ref": "#/$defs/0"}}, **{"$defs": levels})
+    assert len(prompt_of(with_template(family("gemma"), PROPERTIES), ask)) < 100_000
