@@ -8,10 +8,12 @@ After each schedule everything is mended, and the swarm must
   killed; these end with an error at once, and another device gives the same answer;
 - have given no wrong token: every text is the one of the undisturbed swarm;
 - be whole again: everybody sees everybody, every expert has an owner, all agree on the routes;
+- have left no device out: each serves experts, and a tensor-parallel group is as large as at first;
 - have leaked nothing: two processes per device, files, threads and memory of a process near what
   they were when it was first seen at rest, and no KV page pinned for another device.
 
 A seed gives the same schedule again (not the same timing). `scripts/faults --random N` runs it.
+It checks correctness, so time is not dilated: the devices share the host's cores.
 """
 
 import math
@@ -32,7 +34,7 @@ from demo import Failed
 
 from coeld.common.trust.swarm_key import SwarmKey
 from tests.harness.disasters import Disaster, Havoc, schedule
-from tests.harness.lab_swarm import Heard, LabDevice, Size, Stalls, listen, swarm_in_lab
+from tests.harness.lab_swarm import Heard, LabDevice, Size, Stalls, group_size, listen, swarm_in_lab
 
 PROMPTS = ("Why is the sky blue?", "Name three colours.", "A")
 FORMING_S_MAX = 90.0
@@ -64,6 +66,7 @@ class Outcome:
     refused: int = 0
     silence_s: float = 0.0
     whole_s: float = 0.0
+    faults: int = 0
     stalls: Stalls = field(default_factory=Stalls)
 
 
@@ -80,6 +83,7 @@ class Chaos:
         """When each disaster of the schedule really began and ended."""
         demo.wait_settled(list(devices), len(devices), time.monotonic())
         self.texts = {prompt: self._undisturbed(prompt) for prompt in PROMPTS}
+        self.ranks = group_size(devices[0])
 
     def _undisturbed(self, prompt: str) -> str:
         heard = listen(self.devices[0], prompt, self.tokens)
@@ -88,7 +92,7 @@ class Chaos:
         return heard.text
 
     def run(self, disasters: Sequence[Disaster]) -> Outcome:
-        outcome, lock = Outcome(), threading.Lock()
+        outcome, lock = Outcome(faults=len(disasters)), threading.Lock()
         self.times = [[math.inf, math.inf] for _ in disasters]
         over = threading.Event()
         started = time.monotonic()
@@ -191,13 +195,22 @@ class Chaos:
             outcome.lost += 1
 
     def _whole(self, outcome: Outcome) -> None:
-        devices, since = list(self.devices), time.monotonic()
-        while not demo.settled(devices, len(devices)):
+        since = time.monotonic()
+        while lacking := self._lacking():
             outcome.whole_s = time.monotonic() - since
             if outcome.whole_s > WHOLE_S_MAX + outcome.stalls.longest_s:
-                outcome.broken.append(f"not whole again {outcome.whole_s:.0f} s later")
+                outcome.broken.append(f"{lacking} {outcome.whole_s:.0f} s later")
                 return
-            time.sleep(0.05)
+            time.sleep(0.1)
+
+    def _lacking(self) -> str:
+        """What keeps the swarm from being whole; empty: nothing."""
+        if not demo.settled(list(self.devices), len(self.devices)):
+            return "not whole again"
+        if idle := [device.name for device in self.devices if not demo.lots_served(device)]:
+            return f"{', '.join(idle)} left out"
+        ranks = group_size(self.devices[0])
+        return f"a group of {ranks} in place of {self.ranks}" if 0 < ranks < self.ranks else ""
 
     def _look(self, outcome: Outcome) -> None:
         """Does every device answer again, and was nothing left behind?"""
@@ -331,7 +344,8 @@ def report(folder: Path, seeds: range, minutes: float = 0, model: str = demo.GRA
     answers = sum(outcome.answers for _seed, outcome in outcomes)
     lost = sum(outcome.lost for _seed, outcome in outcomes)
     print(
-        f"{len(outcomes)} schedules, {answers} answers, {lost} lost with their decoder; "
+        f"{len(outcomes)} schedules, {sum(o.faults for _s, o in outcomes)} faults, "
+        f"{answers} answers, {lost} lost with their decoder; "
         f"longest silence {max(o.silence_s for _s, o in outcomes):.2f} s; "
         f"promises broken in {len(broken)}: seeds {broken}"
     )

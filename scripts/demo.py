@@ -87,6 +87,13 @@ class Device:
     def socket(self) -> Path:
         return self.folder / "api.sock"
 
+    def now(self) -> float:
+        """Seconds on the device's clock, which in a lab may be dilated."""
+        return time.monotonic()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
     def configure(self, mqtt_port: int, seed_port: int, budget_mb: int, threads: int) -> None:
         state = self.folder / "state"
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -273,29 +280,32 @@ def settled(devices: list[Device], members: int) -> bool:
 
 
 def wait_settled(devices: list[Device], members: int, since: float) -> float:
-    while time.monotonic() - since < ORGANISE_S_MAX:
+    """`since` and the result are on the devices' clock."""
+    first = devices[0]
+    while first.now() - since < ORGANISE_S_MAX:
         if settled(devices, members):
-            return time.monotonic() - since
+            return first.now() - since
         if any(device.process and device.process.poll() is not None for device in devices):
             break
-        time.sleep(0.1)
-    logs = devices[0].folder.parent / "*/log.txt"
+        first.sleep(0.1)
+    logs = first.folder.parent / "*/log.txt"
     raise Failed(f"the devices did not organise themselves: see {logs}")
 
 
 def wait_quiet(devices: Sequence[Device]) -> None:
     """Until links are measured, the placement has followed, and routes were stable for QUIET_S."""
-    deadline_s, since_s, before = time.monotonic() + QUIET_S_MAX, time.monotonic(), None
-    while time.monotonic() - since_s < QUIET_S:
-        if time.monotonic() > deadline_s:
+    first = devices[0]
+    deadline_s, since_s, before = first.now() + QUIET_S_MAX, first.now(), None
+    while first.now() - since_s < QUIET_S:
+        if first.now() > deadline_s:
             raise Failed(f"the swarm does not come to rest: {before}")
         nodes = [(device.status() or {}).get("node", {}) for device in devices]
         alive = [m for m in nodes[0].get("members", ()) if m["status"] == "alive"]
         probed = len(alive) == 1 or all(member["probed"] for member in alive)
         now = [node.get("routes") for node in nodes]
         if not probed or now != before or not settled([*devices], len(devices)):
-            since_s, before = time.monotonic(), now
-        time.sleep(0.5)  # a status request is real work for a device with a third of a core
+            since_s, before = first.now(), now
+        first.sleep(0.5)  # a status request is real work for a device with a third of a core
 
 
 def lots_served(device: Device) -> int:

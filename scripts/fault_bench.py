@@ -1,29 +1,37 @@
-"""One swarm that meets faults, and what each of them cost: used by scripts/faults."""
+"""One swarm that meets faults, and what each of them cost: used by scripts/faults.
+
+All times are virtual. The lab is fully dilated only from shortly before a fault to the end of the
+answer; everything else is fast-forwarded.
+"""
 
 import math
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise, takewhile
 from statistics import median
 
 import demo
 
 from coeld.common.store.store import Store, default_store
-from coeld.swarm.deployment.placing import cache_bytes
 from tests.harness.disasters import Disaster, Havoc
 from tests.harness.lab_swarm import Heard, LabDevice, Stalls, listen
+from tests.netlab import Clock
 
 Lots = set[tuple[int, int]]
 """Layer and expert."""
 
 PROMPT = "Write a long story about a lighthouse keeper and a young engineer."
 TOKENS, SHORT_TOKENS = 200, 40
-AT_PIECE = 20
+DILATED_AT_PIECE, AT_PIECE = 12, 20
+CACHE_TOKENS = 2048
 LASTS_S = 10.0
 SETTLE_S_MAX = 60.0
+POLL_S = 0.1
+"""A status request is work for the device."""
 SILENCE_S_MAX = {"replica": 1.5, "disk": 5.0, "decoder": 1.5}
 """By what is left when a device is gone."""
 STALL_S = 0.3
@@ -40,7 +48,9 @@ class Row:
     same_chars: int
     """How much of the text is that of the undisturbed swarm."""
     afterwards: bool
-    fault_s: float = 0.0
+    fault_s: float
+    aim_s: float | None = None
+    """For the pause, in place of the usual one."""
 
     @property
     def silence_s(self) -> float:
@@ -53,6 +63,8 @@ class Row:
 
     @property
     def allowed_s(self) -> float:
+        if self.aim_s is not None:
+            return self.aim_s
         if self.left == "moved":
             return 2 * self.median_s + 0.5
         return SILENCE_S_MAX[self.left]
@@ -70,30 +82,34 @@ class Row:
         text = "same" if self.same else f"NOT THE SAME after {self.same_chars} characters ({end})"
         if self.left == "decoder" and self.same:
             text = f'same elsewhere; here an error: "{self.heard.error[:40]}"'
+        missed = ": MISSED" if self.silence_s > self.allowed_s else ""
         return (
             f"| {self.fault} | {self.left} | {self.silence_s:.2f} s (median "
-            f"{self.median_s * 1e3:.0f} ms) | {self.whole_s:.1f} s "
-            f"| {text} | {'all answer the same' if self.afterwards else 'NOT ALL'} |"
+            f"{self.median_s * 1e3:.0f} ms) | {self.allowed_s:.2f} s{missed} "
+            f"| {self.whole_s:.1f} s | {text} "
+            f"| {'all answer the same' if self.afterwards else 'NOT ALL'} |"
         )
 
 
 class Acts(threading.Thread):
     """The fault, beside the answer: begins, lasts, ends; then the swarm is waited for."""
 
-    def __init__(self, begin: Callable[[], None], end: Callable[[], None] | None) -> None:
+    def __init__(
+        self, clock: Clock, begin: Callable[[], None], end: Callable[[], None] | None
+    ) -> None:
         super().__init__(name="acts")
-        self._begin, self._end = begin, end
+        self._clock, self._begin, self._end = clock, begin, end
         self.began_s = 0.0
         self.whole_s = 0.0
         self.error: Exception | None = None
         self.settle: Callable[[], float] = lambda: 0.0
 
     def run(self) -> None:
-        self.began_s = time.monotonic()
+        self.began_s = self._clock.now()
         try:
             self._begin()
             if self._end is not None:
-                time.sleep(max(0.0, self.began_s + LASTS_S - time.monotonic()))
+                self._clock.sleep(self.began_s + LASTS_S - self._clock.now())
                 self._end()
             self.whole_s = self.settle()
         except Exception as exc:  # it belongs to whoever joins this thread
@@ -105,14 +121,26 @@ class Bench:
 
     def __init__(self, devices: Sequence[LabDevice], tokens: int = TOKENS) -> None:
         self.devices, self.tokens = list(devices), tokens
-        self.asker = devices[0]
+        self.asker, self.lab = devices[0], devices[0].lab
         self.havoc = Havoc(devices)
         self.settle()
-        undisturbed = listen(self.asker, PROMPT, tokens)
+        self.use_prompt(PROMPT)
+        self.short = listen(self.asker, PROMPT, SHORT_TOKENS).text
+
+    def use_prompt(self, prompt: str) -> None:
+        """For the following rows. Raises demo.Failed."""
+        undisturbed = listen(self.asker, prompt, self.tokens)
         if not undisturbed.reason:
             raise demo.Failed(f"the undisturbed swarm did not answer: {undisturbed.error}")
-        self.text = undisturbed.text
-        self.short = listen(self.asker, PROMPT, SHORT_TOKENS).text
+        self.prompt, self.text = prompt, undisturbed.text
+
+    def wait(self, check: Callable[[], object], what: str, timeout_s: float = SETTLE_S_MAX) -> None:
+        """Until `check` is true. Raises demo.Failed when that takes too long."""
+        end_s = self.asker.now() + timeout_s
+        while not check():
+            if self.asker.now() > end_s:
+                raise demo.Failed(f"it did not happen within {timeout_s:.0f} s that {what}")
+            self.asker.sleep(POLL_S)
 
     @property
     def present(self) -> list[LabDevice]:
@@ -121,7 +149,7 @@ class Bench:
     def settle(self) -> float:
         """Seconds until those that run know each other and agree on who serves what."""
         present = self.present
-        return demo.wait_settled(list(present), len(present), time.monotonic())
+        return demo.wait_settled(list(present), len(present), self.asker.now())
 
     def owner(self) -> LabDevice:
         """Of the others, the one that the asked device can spare least: it alone holds most, or
@@ -192,7 +220,7 @@ class Bench:
                 sum(m["serving"] for m in node["members"]) >= 2 * node["routes"]["total"] > 0
             )
 
-        wait(served, "every lot is served twice")
+        self.wait(served, "every lot is served twice")
         self.settle()
 
     def whole_apart(self) -> None:
@@ -202,7 +230,7 @@ class Bench:
             mine, rest = self._served(self.asker)
             return len(mine) == len(rest) == self.asker.status()["node"]["routes"]["total"] > 0
 
-        wait(served, "both sides serve every lot")
+        self.wait(served, "both sides serve every lot")
         self.settle()
 
     def twice(self) -> None:
@@ -223,18 +251,21 @@ class Bench:
         left: str,
         begin: Callable[[], None],
         end: Callable[[], None] | None = None,
+        aim_s: float | None = None,
     ) -> Row:
         """One answer with the fault in it. Prints the row. Raises demo.Failed when the fault did
         not happen, or when the swarm did not become whole again."""
-        acts = Acts(begin, end)
+        acts = Acts(self.lab.clock, begin, end)
         acts.settle = self.settle
 
         def then(pieces: int) -> None:
+            if pieces == DILATED_AT_PIECE:
+                measuring.enter_context(self.lab.dilated(self.lab.dilation))
             if pieces == AT_PIECE:
                 acts.start()
 
-        with Stalls() as stalls:
-            heard = listen(self.asker, PROMPT, self.tokens, then)
+        with Stalls() as stalls, ExitStack() as measuring:
+            heard = listen(self.asker, self.prompt, self.tokens, then)
         if len(heard.at_s) < AT_PIECE:
             raise demo.Failed(f"{fault}: the answer ended before the fault: {heard.error}")
         acts.join()
@@ -248,32 +279,32 @@ class Bench:
             )
         )
         if left == "decoder":
-            retry = listen(self.devices[1], PROMPT, self.tokens)
+            retry = listen(self.devices[1], self.prompt, self.tokens)
             same = not heard.reason and retry.text == self.text
             if retry.error:
                 print(f"asked again elsewhere: {retry.error}", file=sys.stderr, flush=True)
         afterwards = all(listen(d, PROMPT, SHORT_TOKENS).text == self.short for d in self.present)
-        row = Row(fault, left, heard, acts.whole_s, same, at, afterwards, acts.began_s)
-        if stalls.longest_s > STALL_S:
-            row.fault += f" (the machine stood still for {stalls.longest_s:.1f} s)"
+        row = Row(fault, left, heard, acts.whole_s, same, at, afterwards, acts.began_s, aim_s)
+        if (stall_s := stalls.longest_s / self.lab.dilation) > STALL_S:
+            row.fault += f" (the machine stood still for {stall_s:.1f} s)"
         print(row, flush=True)
         return row
 
     def lasting(self, kind: str, victim: str, other: str = "") -> Disaster:
         return Disaster(kind, victim, other, 0.0, LASTS_S)
 
-    def disaster(self, fault: str, left: str, kind: str, victim: str, other: str = "") -> Row:
+    def disaster(
+        self,
+        fault: str,
+        left: str,
+        kind: str,
+        victim: str,
+        other: str = "",
+        aim_s: float | None = None,
+    ) -> Row:
         what = self.lasting(kind, victim, other)
-        return self.row(fault, left, lambda: self.havoc.begin(what), lambda: self.havoc.end(what))
-
-
-def wait(check: Callable[[], object], what: str, timeout_s: float = SETTLE_S_MAX) -> None:
-    """Until `check` is true. Raises demo.Failed when that takes too long."""
-    end = time.monotonic() + timeout_s
-    while not check():
-        if time.monotonic() > end:
-            raise demo.Failed(f"it did not happen within {timeout_s:.0f} s that {what}")
-        time.sleep(0.02)
+        begin, end = partial(self.havoc.begin, what), partial(self.havoc.end, what)
+        return self.row(fault, left, begin, end, aim_s)
 
 
 def budget_mb(share: float) -> int:
@@ -283,4 +314,5 @@ def budget_mb(share: float) -> int:
     demand = manifest.demand()
     layers = math.ceil(manifest.shape.layers * share)
     weights = demand.trunk_bytes + layers * manifest.shape.experts * demand.lot_bytes
-    return math.ceil((weights + cache_bytes(demand, layers, 3)) / 1e6)
+    further_caches = max(0, 3 * layers / demand.layers - 1)  # its own is not part of the budget
+    return math.ceil((weights + further_caches * demand.kv_bytes_per_token * CACHE_TOKENS) / 1e6)

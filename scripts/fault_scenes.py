@@ -4,19 +4,103 @@ import os
 import shutil
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import demo
-from fault_bench import PROMPT, Bench, Row, budget_mb, wait
+from fault_bench import PROMPT, Bench, Row, budget_mb
+from serving_bench import prose
 
 from coeld.common.store.store import Store
-from tests.harness.lab_swarm import BROKER, Heard, LabDevice, listen, start_mosquitto, swarm_in_lab
+from tests.harness.lab_swarm import (
+    BROKER,
+    Heard,
+    LabDevice,
+    group_size,
+    listen,
+    start_mosquitto,
+    swarm_in_lab,
+)
+from tests.netlab import Machine
 
 Ready = Callable[[Bench], None]
-swarm = partial(swarm_in_lab, model=demo.GRANITE, key=demo.new_key())
+CONTEXT_TOKENS = 2000
+GROUP_AIMS_S = 0.7, 1.5
+"""For the pause after a kill in a group with standby: with a short context, and a long one."""
+PIPELINE_AIM_S, PIPELINE_AIM_PREFILLS = 1.0, 0.3
+"""In a pipeline: so long, plus that share of one device's time to prefill the context."""
+
+
+@contextmanager
+def swarm(
+    folder: Path, budgets_mb: list[int], speed: float = 1.0, **options
+) -> Iterator[list[LabDevice]]:
+    """Encrypted, dilated and fast-forwarded."""
+    options |= {"machines": [Machine(speed)] * len(budgets_mb), "key": demo.new_key()}
+    with (
+        swarm_in_lab(folder, budgets_mb, model=demo.GRANITE, **options) as devices,
+        devices[0].lab.fast_forward(),
+    ):
+        yield devices
+
+
+def contexts() -> dict[str, str]:
+    """Prompts, by what the table calls them."""
+    long = f"{prose(CONTEXT_TOKENS)}\n\n{PROMPT}"
+    return {"short context": PROMPT, f"{CONTEXT_TOKENS:,} tokens": long}
+
+
+def rest(bench: Bench) -> None:
+    """Until the layout stands and every device has loaded what it is to hold."""
+
+    def loaded() -> bool:
+        members = bench.asker.status()["node"]["members"]
+        return all(member["claimed"] == member["serving"] for member in members)
+
+    bench.wait(loaded, "all devices have loaded their share", 120.0)
+    demo.wait_quiet(bench.devices)
+
+
+def group(folder: Path) -> Iterator[Row]:
+    """Four tensor-parallel ranks with room for a standby of everything."""
+    with swarm(folder, [budget_mb(0.6)] * 4) as devices:
+        bench = Bench(devices, tokens=60)
+        for (context, prompt), aim_s in zip(contexts().items(), GROUP_AIMS_S, strict=True):
+            rest(bench)
+            bench.use_prompt(prompt)
+            if (ranks := group_size(bench.asker)) < 2:
+                raise demo.Failed("the devices have formed no tensor-parallel group")
+            fault = f"a rank of {ranks} killed, {context}"
+            yield bench.disaster(fault, "standby", "kill", last_rank(bench).name, aim_s=aim_s)
+
+
+def last_rank(bench: Bench) -> LabDevice:
+    ranks = bench.asker.status()["node"]["routes"]["group"]
+    return next(d for d in bench.devices[:0:-1] if d.status()["node"]["me"] in ranks)
+
+
+def pipeline(folder: Path) -> Iterator[Row]:
+    """Three devices on Wi-Fi, any two of which hold the model."""
+    prompts = contexts()
+    with swarm(folder / "alone", [budget_mb(1.0)]) as (alone,):
+        demo.wait_settled([alone], 1, alone.now())
+        listen(alone, "Warm up.", 1)
+        with alone.lab.dilated(alone.lab.dilation):
+            firsts = [listen(alone, prompt, 1) for prompt in prompts.values()]
+    with swarm(folder, [budget_mb(0.55)] * 3, profile="wifi") as devices:
+        bench = Bench(devices, tokens=60)
+        for (context, prompt), first in zip(prompts.items(), firsts, strict=True):
+            rest(bench)
+            victim = bench.owner()
+            bench.use_prompt(prompt)
+            if group_size(bench.asker) or not first.reason:
+                raise demo.Failed(first.error or "the devices have formed no pipeline")
+            prefill_s = first.ended_s - first.began_s
+            fault = f"a stage killed, {context} (one device's prefill: {prefill_s:.2f} s)"
+            aim_s = PIPELINE_AIM_S + PIPELINE_AIM_PREFILLS * prefill_s
+            yield bench.disaster(fault, "pipeline", "kill", victim.name, aim_s=aim_s)
 
 
 def devices_fail(bench: Bench, left: str, ready: Ready) -> Iterator[Row]:
@@ -89,24 +173,15 @@ def disk_links(folder: Path) -> Iterator[Row]:
         yield from links_fail(Bench(devices), "disk", Bench.once)
 
 
-def in_step(folder: Path, left: str, share: float) -> Iterator[Row]:
-    """Devices so slow that the market has them share every layer."""
+def slow_group(folder: Path, left: str, share: float) -> Iterator[Row]:
+    """Devices so slow that they choose tensor parallelism."""
 
     def ready(bench: Bench) -> None:
-        bench.settle()
-        wait(lambda: any(map(stepping, bench.present)), "they compute in step", 120.0)
+        rest(bench)
+        bench.wait(lambda: group_size(bench.asker) > 1, "they form a group", 120.0)
 
-    with swarm(folder, [budget_mb(share)] * 4, cpu=0.3) as devices:
+    with swarm(folder, [budget_mb(share)] * 4, speed=0.3) as devices:
         yield from devices_fail(Bench(devices), left, ready)
-
-
-def stepping(device: LabDevice) -> bool:
-    """With others, and nothing is on its way?"""
-    time.sleep(0.5)  # to tell its state is work for it
-    if (status := device.status()) is None:
-        return False
-    rests = all(member["claimed"] == member["serving"] for member in status["node"]["members"])
-    return rests and len(status["node"]["routes"]["group"]) > 1
 
 
 def partition(folder: Path) -> Iterator[Row]:
@@ -214,7 +289,7 @@ def during_load(folder: Path) -> Iterator[Row]:
                 dead.extend([device for device in rest if loads(device)][:1])
                 return len(dead) > 1
 
-            wait(found, "another than the asked device loads", 10.0)
+            bench.wait(found, "another than the asked device loads", 10.0)
             dead[1].kill()
 
         def end() -> None:
@@ -241,7 +316,7 @@ def during_transfer(folder: Path) -> Iterator[Row]:
         bench.twice()
         holder = bench.owner()
         new.start()
-        wait(lambda: fetched_bytes(new) > 1e6, "weights are fetched")
+        bench.wait(lambda: fetched_bytes(new) > 1e6, "weights are fetched")
 
         def begin() -> None:
             if not weights(new)["fetching"]:
@@ -249,7 +324,7 @@ def during_transfer(folder: Path) -> Iterator[Row]:
             holder.kill()
 
         yield bench.row("holder killed while weights are fetched", "replica", begin, holder.start)
-        wait(lambda: weights(new)["missing_blobs"] == 0, "all weights are fetched", 120.0)
+        bench.wait(lambda: weights(new)["missing_blobs"] == 0, "all weights are fetched", 120.0)
         there = Store(store)
         manifest = there.manifest(demo.GRANITE)
         there.verify(manifest.blobs())
@@ -294,6 +369,8 @@ def moves(folder: Path) -> Iterator[Row]:
 
 
 SCENES = {
+    "group": group,
+    "pipeline": pipeline,
     "moves": moves,
     "replicas": replicas,
     "replicas-links": replicas_links,
@@ -301,8 +378,8 @@ SCENES = {
     "loss": loss,
     "disk": disk,
     "disk-links": disk_links,
-    "step-replicas": partial(in_step, left="replica", share=0.6),
-    "step-disk": partial(in_step, left="disk", share=0.37),
+    "step-replicas": partial(slow_group, left="replica", share=0.6),
+    "step-disk": partial(slow_group, left="disk", share=0.37),
     "partition": partition,
     "asked": asked,
     "older-state": older_state,

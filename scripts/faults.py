@@ -1,9 +1,12 @@
-"""What each fault costs: an encrypted swarm that runs Granite on an emulated wired network.
+"""What each fault costs: an encrypted swarm that runs Granite on an emulated network.
+
+Every device has one core of its own, under time dilation (tests/netlab); all times are virtual.
 
 For each fault a long greedy answer is asked of device-1; in the middle of it the fault begins, and
 ends 10 s later where it has an end. A row of the table says
 
     longest silence   between two pieces of that answer; where its own device dies, until it fails
+    aim               what that silence should not exceed
     whole again       from the end of the fault until every device sees every other one, every
                       expert has an owner and all agree on the routes
     text              whether the answer is that of the undisturbed swarm
@@ -11,12 +14,14 @@ ends 10 s later where it has an end. A row of the table says
 
 Where lots are held twice ("replica") a device that dies leaves an owner behind, else some of its
 lots have to be loaded from disk by the others. Where parts only move ("moved") the longest silence
-may be twice the median and 500 ms. Each scene is a swarm of its own. With --random, schedules of
-random faults instead (scripts/chaos.py). Exit status 1 if a promise is broken, or if a scene does
+may be twice the median and 500 ms. The scenes `group` and `pipeline` kill a device after a short
+and after a long prompt. Each scene is a swarm of its own. With --random, schedules of random faults
+instead, in real time (scripts/chaos.py). Exit status 1 if a promise is broken, or if a scene does
 not come to its end.
 """
 
 import argparse
+import signal
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -70,6 +75,7 @@ def main() -> int:
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     demo.install(demo.GRANITE)
     if arguments.cuts:
         ALWAYS["swarm"] = "spans = false"
@@ -77,8 +83,8 @@ def main() -> int:
         with scratch(arguments.keep) as folder:
             seeds = range(arguments.seed, arguments.seed + (arguments.random or 0))
             return int(not chaos.report(folder, seeds, arguments.minutes))
-    print("| fault | what is left | longest silence | whole again | text | afterwards |")
-    print("|---|---|---|---|---|---|", flush=True)
+    print("| fault | what is left | longest silence | aim | whole again | text | afterwards |")
+    print("|---|---|---|---|---|---|---|", flush=True)
     with scratch(arguments.keep) as folder:
         kept = [play(name, folder / name) for name in arguments.only]
     return int(not all(kept))

@@ -6,7 +6,8 @@
     large     any installed model (--model, --gguf) in 7 GB and in 3 GB, against llama.cpp
 
 LLAMA_BENCH names llama.cpp's llama-bench, which maps the file that --gguf names. The page cache is
-cold for both. The disk is throttled by the control group.
+cold for both. The disk is throttled by the control group. The three devices of `failover` have one
+core and an NVMe disk each, under time dilation (tests/netlab); their figures are in virtual time.
 """
 
 import argparse
@@ -35,8 +36,8 @@ from coeld.common.store.store import Store, default_store
 from coeld.engine.offload.layouts import new_buffer, whole_blocks
 from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Usage, forecast
-from tests.harness.lab_swarm import swarm_in_lab
-from tests.netlab import cgroups
+from tests.harness.lab_swarm import swarm_in_lab, wait_quiet
+from tests.netlab import Machine, cgroups
 
 ENTER = 'for g in $0; do echo 0 > "$g/cgroup.procs"; done && exec "$@"'
 SMALL_BYTES, LARGE_BYTES = 700_000_000, (7_000_000_000, 3_000_000_000)
@@ -52,7 +53,7 @@ class Limits:
 
     def __init__(self, memory_bytes: int) -> None:
         self.group = cgroups.Group(name := cgroups.lab_name(), cgroups.places())
-        self.group.limit(0, memory_bytes)
+        self.group.limit(memory_bytes)
         self._io = BLKIO / name if BLKIO.exists() else self.group.memory
         self._io.mkdir(exist_ok=True)
 
@@ -219,11 +220,12 @@ def plot(found: dict[tuple[int, float], tuple[float, float]], path: Path) -> Non
 
 def failover(_arguments: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as name:
-        lab = swarm_in_lab(Path(name), [520] * 3, "lan", GRANITE, key=demo.new_key())
-        with lab as devices:
-            demo.wait_quiet(devices)
+        options = {"machines": [Machine()] * 3, "key": demo.new_key()}
+        with swarm_in_lab(Path(name), [520] * 3, "lan", GRANITE, **options) as devices:
+            wait_quiet(devices)
             victims = dict(zip((20, 60), devices[1:], strict=True))
-            expected = essay(devices[0], "bees", 100)
+            with devices[0].lab.fast_forward():
+                expected = essay(devices[0], "bees", 100)
 
             def then(answer: Answer) -> None:
                 if victim := victims.get(len(answer.at_s)):

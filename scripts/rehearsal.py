@@ -124,7 +124,7 @@ def swarm(arguments: argparse.Namespace) -> Iterator[list[Device]]:
             stack.callback(shutil.rmtree, device.folder / "store", ignore_errors=True)
             group = cgroups.Group(f"{name}.{device.name}", cgroups.places())
             stack.callback(group.remove)
-            group.limit(0, arguments.memory_mb * 1_000_000)
+            group.limit(arguments.memory_mb * 1_000_000)
             device.set_up(group, port, disk_mb if device.number > 1 else 0, budget_mb)
         needed = size + max(size, (DEVICES - 1) * disk_mb * 1e6) + 2e9
         if shutil.disk_usage(arguments.folder).free < needed:

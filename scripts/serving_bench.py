@@ -7,13 +7,13 @@
     failover     one of three devices is killed after a 2,000-token prompt
     memory       16 growing requests in a control group with little room beside the weights
 
-One device has two threads. Several have one thread each, on an emulated network.
+One device has two threads. Several have one core each, under time dilation (tests/netlab), and
+their figures are in virtual time.
 """
 
 import argparse
 import json
 import os
-import re
 import sys
 import tempfile
 import time
@@ -32,7 +32,8 @@ from demo import GRANITE, Device
 from tokenizers import Tokenizer
 
 from coeld.common.store.store import Store
-from tests.harness.lab_swarm import swarm_in_lab
+from tests.harness.lab_swarm import group_size, swarm_in_lab, wait_quiet
+from tests.netlab import Machine
 
 TEXT = (demo.ROOT / "tests/golden/text.txt").read_text()
 TOPICS = (
@@ -63,7 +64,7 @@ ROUNDS = 3
 
 @dataclass
 class Answer:
-    asked_s: float = field(default_factory=time.monotonic)
+    asked_s: float
     text: str = ""
     at_s: list[float] = field(default_factory=list)
     usage: dict = field(default_factory=dict)
@@ -82,9 +83,9 @@ def chat(device: Device, messages, tokens: int, then=lambda _answer: None, **opt
     messages = [{"role": "user", "content": messages}] if isinstance(messages, str) else messages
     body = {"model": GRANITE, "messages": messages, "max_tokens": tokens, "temperature": 0}
     body |= {"stream": True, "stream_options": {"include_usage": True}, **options}
-    answer = Answer()
+    answer = Answer(device.now())
     with closing(demo.UnixConnection(device.socket)) as connection:
-        connection.timeout = 600
+        connection.timeout = 1800
         headers = {"Content-Type": "application/json"}
         connection.request("POST", "/v1/chat/completions", json.dumps(body), headers)
         for line in connection.getresponse():
@@ -94,7 +95,7 @@ def chat(device: Device, messages, tokens: int, then=lambda _answer: None, **opt
             answer.usage = chunk.get("usage") or answer.usage
             if piece := "".join(c["delta"].get("content") or "" for c in chunk.get("choices", ())):
                 answer.text += piece
-                answer.at_s.append(time.monotonic())
+                answer.at_s.append(device.now())
                 then(answer)
     return answer
 
@@ -128,11 +129,13 @@ def swarm(
                 budgets,
                 profile,
                 GRANITE,
+                machines=[Machine()] * count if count > 1 else (),
                 key=demo.new_key(),
                 engine=engine,
                 **sections,
             )
             devices = stack.enter_context(lab)
+            wait_quiet(devices)
         else:
             devices, (port,) = [Device(1, Path(name), model=GRANITE)], demo.free_ports(1)
             devices[0].configure(port, port, 0, threads=2)
@@ -140,7 +143,7 @@ def swarm(
             path.write_text(path.read_text().replace("[engine]", f"[engine]\n{engine}"))
             devices[0].start()
             stack.callback(demo.stop, devices)
-        demo.wait_quiet(devices)
+            demo.wait_quiet(devices)
         essay(devices[0], "rain", 16)
         yield devices
 
@@ -192,7 +195,9 @@ def prefixes() -> None:
     for count, profile in (1, ""), (2, "lan"):
         system = {"role": "system", "content": prose(3000)}
         talks, before, repeated, cached = {t: [system] for t in TOPICS[:10]}, {}, 0, 0
-        with swarm(count, profile) as (device, *_):
+        with swarm(count, profile) as (device, *_), ExitStack() as stack:
+            if profile:
+                stack.enter_context(device.lab.fast_forward())
             for question in "What is special about {}?", "Tell me more.", "And in short?":
                 for topic, talk in talks.items():
                     talk.append({"role": "user", "content": question.format(topic)})
@@ -235,18 +240,15 @@ def failover() -> None:
     """The devices choose their own placement, so each row says which it was."""
     for spans, count in ("false", 1), ("false", 8), ("true", 1):
         with swarm(3, "lan", swarm=f"spans = {spans}") as devices:
-            expected = after_prose(devices, count, kill=False)
-            ranks = re.search(r"(\d+) devices in step", steps(devices[0]))
-            mode = f"{ranks[1]} tensor-parallel ranks" if ranks else "pipeline"
+            with devices[0].lab.fast_forward():
+                expected = after_prose(devices, count, kill=False)
+            ranks = group_size(devices[0])
+            mode = f"{ranks} tensor-parallel ranks" if ranks else "pipeline"
             found = after_prose(devices, count, kill=True)
         pause_s = max(b - a for each in found for a, b in pairwise(each.at_s[8:]))
         same = [each.text for each in found] == [each.text for each in expected]
         what = f"one of three killed, {mode}, {count} stream{'s' * (count > 1)}"
         row(what, f"a pause of {pause_s:.1f} s, {texts(same)}")
-
-
-def steps(device: Device) -> str:
-    return device.status()["engine"]["stats"]["steps"]
 
 
 def after_prose(devices: list[Device], count: int, kill: bool) -> list[Answer]:
@@ -267,7 +269,7 @@ def after_prose(devices: list[Device], count: int, kill: bool) -> list[Answer]:
 
 def memory() -> None:
     with swarm(1, "lan") as (device,):
-        device.lab.limit(device.name, 0, TIGHT_BYTES)
+        device.lab.limit(device.name, TIGHT_BYTES)
         device.kill()
         device.start()
         demo.wait_quiet([device])

@@ -1,25 +1,20 @@
-"""A model over several devices in the network lab: tokens per second, and where the time goes.
+"""A model over several devices in the lab: tokens per second, and where the time goes.
 
-Each device is a real engine process with one thread in a network namespace of its own; the first
-is asked. Modes:
+Each device is an encrypted daemon with one core of its own, under time dilation (tests/netlab).
+All figures are in the devices' virtual time. The first device is asked. Modes:
 
-    spans      consecutive layers at each device, one span each
-    step       everything at each device; all compute each layer together
-    parts      the same, but each device holds only its part of every layer
-    market     whole daemons, whose memory budgets allow each only its share and a layer more: the
-               auction places, and routes go by what the cost model predicts
-    encrypted  the same with a key, as users run it (the default; the other modes are unencrypted)
+    auto      the swarm chooses its layout
+    tensor    swarm.spans = false: only tensor parallelism
+    pipeline  the swarm settles on links too slow for tensor parallelism; then they are restored
 
-With the profile `loopback`, engines that are placed by hand are on one device, without a switch.
-With `rooms`, the first half of the devices and the second are each a `lan`, with `wifi` between.
+The profile `rooms` has two halves that are each a `lan`, with `wifi` between them.
 
 The prompt is English prose. End-of-sequence tokens are suppressed, so all answers are equally long.
-Before each answer one device alone, with the cores of the first, gives the same: ratios are medians
-of these pairs.
+Before each answer, one device like the first gives the same answer alone: ratios are medians of
+these pairs.
 
-llama.cpp's RPC, where LLAMA_BENCH names a llama-bench built with it, runs in the same lab: a
-server with one thread on each device, llama-bench on the first. Rounds alternate over everything
-that is measured, so that a machine that slows down slows down all of it; figures are medians.
+If LLAMA_BENCH names a llama-bench built with RPC, llama.cpp runs --gguf in the same lab: a server
+with one thread on each device, llama-bench on the first.
 """
 
 import argparse
@@ -30,14 +25,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from dataclasses import asdict, dataclass, field, replace
-from functools import partial
-from itertools import cycle, islice, permutations
+from dataclasses import asdict, dataclass, field
+from itertools import cycle, islice, permutations, product
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -46,184 +40,113 @@ import psutil
 from msgspec import structs
 from tokenizers import Tokenizer
 
-from coeld.common.ids import Lot, NodeId
-from coeld.common.routes import Group, RouteTable, Span
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
-from coeld.common.trust.swarm_key import SwarmKey
-from tests.harness.engine import Engine
-from tests.harness.lab_swarm import LabDevice, swarm_in_lab
-from tests.netlab import PROFILES, Lab
+from tests.harness.lab_swarm import LabDevice, group_size, swarm_in_lab, wait_quiet
+from tests.netlab import DISKS, PROFILES, Lab, Machine, missing
+from tests.netlab.__main__ import speeds_of
 
-GEN_TOKENS, CONTEXT_TOKENS = 64, 2048
-WIRED = {"loopback": "lan", "rooms": "lan"}
+MODES = ("auto", "tensor", "pipeline")
+CONTEXT_TOKENS = 2048
+PIPELINE_DELAY_S = 0.005
 RPC_PORT = 50052
-READY_S = 240.0
+ANSWER_S_MAX = 240.0
+LATE_SHARE_MAX = 0.02
+"""Of an answer's time, that threads may lose to the host before a warning is printed."""
 TEXT = demo.ROOT / "tests/golden/text.txt"
 
 
-@dataclass
+@dataclass(frozen=True)
 class Answer:
-    """Tokens per second, and where a token's time went."""
-
     decode: float
+    """Tokens per second."""
     prefill: float
-    splits: list[dict[str, float]]
-
-
-Alone = Callable[[], Answer]
+    account: dict[str, float] = field(default_factory=dict)
+    """Milliseconds and kilobytes per decoded token, by name."""
 
 
 @dataclass
 class Runs:
-    """What several rounds of one setting measured."""
+    """What the rounds of one setting measured."""
 
-    decode: list[float] = field(default_factory=list)
-    prefill: list[float] = field(default_factory=list)
-    splits: list[dict[str, float]] = field(default_factory=list)
-    """Of each answer: seconds and bytes per token, by name."""
-    memory: list[tuple[int, int]] = field(default_factory=list)
-    """After each answer: see `memory_of`."""
+    answers: list[Answer] = field(default_factory=list)
     alone: list[Answer] = field(default_factory=list)
     """Of one device, before each of these answers."""
+    ranks: set[int] = field(default_factory=set)
+    memory: list[tuple[int, int]] = field(default_factory=list)
+    """After each answer: see `memory_of`."""
 
-    def add(self, answer: Answer) -> None:
-        self.decode.append(answer.decode)
-        self.prefill.append(answer.prefill)
-        self.splits += answer.splits
+    def ratio(self, phase: str) -> float:
+        pairs = zip(self.answers, self.alone, strict=True)
+        return median(getattr(many, phase) / getattr(one, phase) for many, one in pairs)
 
     def row(self, *cells: str) -> str:
-        speeds = self._speed("decode"), self._speed("prefill")
+        ranks = " or ".join(str(count or "none") for count in sorted(self.ranks))
         mb = ", ".join(f"{median(each) / 1e6:.0f}" for each in zip(*self.memory, strict=True))
-        return f"| {' | '.join([*cells, *speeds, mb, self.split()])} |"
+        speeds = self._speed("decode"), self._speed("prefill")
+        return f"| {' | '.join([*cells, ranks, *speeds, mb, self._account()])} |"
 
-    def _speed(self, name: str) -> str:
-        values = getattr(self, name)
-        ratios = [x / getattr(one, name) for x, one in zip(values, self.alone, strict=False)]
-        times = f", × {median(ratios):.2f}" if ratios else ""
+    def _speed(self, phase: str) -> str:
+        values = [getattr(answer, phase) for answer in self.answers]
+        times = f", × {self.ratio(phase):.2f}" if self.alone else ""
         return f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f}){times}"
 
-    def split(self) -> str:
-        if not self.splits:
-            return ""
-        found = {name: median(split[name] for split in self.splits) for name in self.splits[0]}
-        return ", ".join(f"{name} {value:.1f}" for name, value in found.items())
+    def _account(self) -> str:
+        accounts = [answer.account for answer in self.answers]
+        return ", ".join(f"{name} {median(a[name] for a in accounts):.1f}" for name in accounts[0])
 
 
-def nodes(count: int) -> list[NodeId]:
-    return [NodeId(letter * 16) for letter in "abcdefgh"[:count]]
-
-
-def spans_of(manifest: Manifest, count: int) -> tuple[Span, ...]:
-    layers = manifest.shape.layers
-    return tuple(
-        Span(node, index * layers // count, (index + 1) * layers // count)
-        for index, node in enumerate(nodes(count))
-    )
-
-
-def shares_of(manifest: Manifest, count: int, mode: str) -> dict[NodeId, list[Lot]]:
-    lots = manifest.demand().lots()
-    if mode == "step":
-        return dict.fromkeys(nodes(count), lots)
-    if mode == "parts":
-        devices, experts = enumerate(nodes(count)), manifest.shape.experts
-        return {n: [lot for lot in lots if lot.expert * count // experts == i] for i, n in devices}
-    return {
-        span.device: [lot for lot in lots if span.first <= lot.layer < span.stop]
-        for span in spans_of(manifest, count)
-    }
-
-
-@contextmanager
-def engines(
-    lab: Lab, names: list[str], store: Store, manifest: Manifest, mode: str, answers: int
-) -> Iterator[list[Engine]]:
-    """An engine on each of these devices of the lab, placed by hand."""
-    shares = shares_of(manifest, len(names), mode)
-    made: dict[NodeId, Engine] = {}
-    try:
-        for node, name in zip(shares, names, strict=True):
-            start = partial(lab.start, name)
-            made[node] = Engine(
-                store.root,
-                node=node,
-                context=CONTEXT_TOKENS,
-                start=start,
-                host=lab.addresses[name],
-                call_deadline_ms=5000,
-                patience_s=10.0,
-                requests_max=answers,
-            )
-            made[node].sock.settimeout(READY_S)
-        ports = {node: engine.hear("ready")["data_port"] for node, engine in made.items()}
-        owners = {
-            lot: tuple(node for node, lots in shares.items() if lot in lots)
-            for lot in manifest.demand().lots()
-        }
-        places = dict(zip(shares, map(lab.addresses.get, names), strict=True))
-        addresses = {node: (places[node], port) for node, port in ports.items()}
-        table = RouteTable(manifest.hash, 1, owners, addresses)
-        if mode == "spans" and len(names) > 1:
-            spans = spans_of(manifest, len(names))
-            table = replace(table, route=spans, spans=spans)
-        for node, engine in made.items():
-            engine.say("open", model=manifest.name, hash=manifest.hash)
-            engine.hear("opened")
-            engine.say("load", lots=shares[node], narrow=False)
-            engine.hear("loaded")
-            engine.say("routes", table=table.to_json())
-        if mode != "spans":
-            group = Group(tuple(made), (1,) * len(made))
-            made[nodes(1)[0]].say("routes", table=replace(table, group=group).to_json())
-        yield list(made.values())
-    finally:
-        for engine in made.values():
-            engine.close()
-
-
-def request_for(store: Store, manifest: Manifest, text: str, prompt_tokens: int) -> dict:
-    """The fields of every measured request. A text that is too short is repeated."""
+def request_for(
+    store: Store, manifest: Manifest, text: str, prompt_tokens: int, tokens: int
+) -> dict:
+    """The body of every measured request. A text that is too short is repeated."""
     if manifest.tokenizer is None:
         raise SystemExit(f"{manifest.name} has no tokenizer: borrow one with --vocabulary MODEL")
-    tokens = Tokenizer.from_file(str(store.blob_path(manifest.tokenizer))).encode(text).ids
+    ids = Tokenizer.from_file(str(store.blob_path(manifest.tokenizer))).encode(text).ids
     return {
-        "prompt": [*islice(cycle(tokens), prompt_tokens)],
-        "max_tokens": GEN_TOKENS,
+        "model": manifest.name,
+        "prompt": [*islice(cycle(ids), prompt_tokens)],
+        "max_tokens": tokens,
         "logit_bias": {str(token): -100 for token in manifest.eos_tokens},
         "temperature": 0,
         "cache_prompt": False,
     }
 
 
-def ask(engine: Engine, ident: str, request: dict, answers: int) -> list[dict]:
-    """How each of several answers at the same time ended."""
-    for number in range(answers):
-        engine.generate(f"{ident}-{number}", **request)
-    found = [engine.hear("done", "error") for _ in range(answers)]
-    assert all(done["ev"] == "done" for done in found), found
-    return found
+def complete(device: LabDevice, request: dict) -> dict:
+    """The usage of a completion, with the fields of its `x_coeld`."""
+    with closing(demo.UnixConnection(device.socket)) as connection:
+        connection.timeout = ANSWER_S_MAX * device.lab.dilation
+        headers = {"Content-Type": "application/json"}
+        connection.request("POST", "/v1/completions", json.dumps(request), headers)
+        answer = json.loads(connection.getresponse().read())
+    if "usage" not in answer:
+        raise demo.Failed(f"the answer failed: {answer}")
+    return answer["usage"] | answer["usage"]["x_coeld"]
 
 
-def answering(engine: Engine, arguments: argparse.Namespace) -> Callable[[], Answer]:
-    """After a first answer, which opens connections and warms caches."""
+def measure(device: LabDevice, request: dict, streams: int = 1) -> Answer:
+    """Of several streams at once: the sum of their decode speeds, and their mean prefill speed."""
+    began_s, late_s = device.now(), device.lab.clock.late_s()
+    with ThreadPoolExecutor(streams) as pool:
+        found = [*pool.map(complete, [device] * streams, [request] * streams)]
+    late_s, took_s = device.lab.clock.late_s() - late_s, device.now() - began_s
+    if late_s > LATE_SHARE_MAX * took_s:
+        warning = f"threads lost {late_s:.2f} s of {took_s:.1f} s to the host: raise --dilation"
+        print(warning, file=sys.stderr)
+    decode = sum(usage["decode_tokens_per_s"] for usage in found)
+    prefill = mean(usage["prompt_tokens"] / usage["prefill_s"] for usage in found)
+    return Answer(decode, prefill, account_of(found[0]))
 
-    def answer() -> Answer:
-        found = ask(engine, str(time.monotonic_ns()), arguments.request, arguments.answers)
-        assert all(done["completion_tokens"] == GEN_TOKENS for done in found), found
-        decode = sum((done["completion_tokens"] - 1) / done["decode_s"] for done in found)
-        prefill = sum(done["prompt_tokens"] / done["prefill_s"] for done in found) / len(found)
-        return Answer(decode, prefill, [*map(split_of, found)])
 
-    answer()
-    return answer
-
-
-def split_of(done: dict) -> dict[str, float]:
-    """Milliseconds and kilobytes per decoded token."""
-    split, steps = done["decode_split"], done["completion_tokens"] - 1
-    found = {name[:-2]: 1000 * split[name] / steps for name in split if name.endswith("_s")}
-    return found | {"KB": (split["sent_bytes"] + split["received_bytes"]) / steps / 1000}
+def account_of(usage: dict) -> dict[str, float]:
+    """A decoded token on the asked device: its own compute, waiting for the compute of others,
+    communication, and the rest, which is scheduling and sampling."""
+    split, steps = usage["decode_split"], usage["completion_tokens"] - 1
+    parts_s = {"compute": split["trunk_s"], "waiting": split["wait_s"], "network": split["wire_s"]}
+    parts_s["overhead"] = usage["decode_s"] - sum(parts_s.values())
+    account = {name: 1000 * seconds / steps for name, seconds in parts_s.items()}
+    return account | {"KB": (split["sent_bytes"] + split["received_bytes"]) / steps / 1000}
 
 
 def memory_of(lab: Lab) -> tuple[int, int]:
@@ -232,125 +155,117 @@ def memory_of(lab: Lab) -> tuple[int, int]:
     return sum(each.rss for each in found), sum(each.shared for each in found)
 
 
-def lay_out(lab: Lab, profile: str) -> None:
-    names = list(lab.addresses)
+def wire(lab: Lab, profile: str) -> None:
+    """Set every link as the profile says."""
+    lab.reset()
+    names, wifi = list(lab.addresses), PROFILES["wifi"]
     first = names[: len(names) // 2]
     for a, b in permutations(names, 2):
         if profile == "rooms" and (a in first) != (b in first):
-            wifi = PROFILES["wifi"]
             lab.link(a, b, **asdict(wifi.link) | {"rate_bps": wifi.port_bps})
 
 
-def run_market(
-    key: SwarmKey | None,
-    manifest: Manifest,
-    profile: str,
-    count: int,
-    arguments: argparse.Namespace,
-    runs: Runs,
-    alone: Alone,
-) -> None:
-    """Daemons that organise themselves; the first one is asked."""
+def budget_mb(manifest: Manifest, count: int, room: float) -> int:
+    """For the trunk, and `room` times an equal share of the layers' experts, rounded up."""
     demand = manifest.demand()
-    share = min(demand.layers, demand.layers // count + 1) * demand.experts * demand.lot_bytes
-    budget_mb = math.ceil((demand.trunk_bytes + share) / 1e6)
-    sizes, context = [budget_mb] * count, f"context_tokens = {CONTEXT_TOKENS}"
+    layers = min(demand.layers, math.ceil(room * demand.layers / count))
+    return math.ceil((demand.trunk_bytes + layers * demand.experts * demand.lot_bytes) / 1e6)
+
+
+@contextmanager
+def swarm(
+    manifest: Manifest,
+    request: dict,
+    machines: Sequence[Machine],
+    profile: str = "lan",
+    mode: str = "auto",
+    room: float = 1.15,
+    dilation: float = 0,
+) -> Iterator[LabDevice]:
+    """The first device of a swarm that has settled and answered once. Without `machines`, one
+    device in real time."""
+    count = max(1, len(machines))
     with (
         tempfile.TemporaryDirectory() as folder,
         swarm_in_lab(
             Path(folder),
-            sizes,
-            WIRED.get(profile, profile),
+            [budget_mb(manifest, count, room)] * count,
+            "lan" if profile == "rooms" else profile,
             manifest.name,
-            cpu=arguments.cpu[0],
-            key=key,
-            engine=context,
+            machines=machines,
+            dilation=dilation,
+            key=demo.new_key(),
+            engine=f"context_tokens = {CONTEXT_TOKENS}\nrequests_max = 16",
+            swarm=f"spans = {json.dumps(mode != 'tensor')}",
         ) as devices,
     ):
-        lay_out(devices[0].lab, profile)
-        demo.wait_quiet(devices)
-        complete(devices[0], arguments.request)
-        demo.wait_quiet(devices)  # links have been measured now: routes may follow
-        for _ in range(arguments.repeats):
-            runs.alone.append(alone())
-            usage = complete(devices[0], arguments.request)
-            done = usage | usage["x_coeld"]
-            prefill = done["prompt_tokens"] / done["prefill_s"]
-            runs.add(Answer(done["decode_tokens_per_s"], prefill, [split_of(done)]))
-            runs.memory.append(memory_of(devices[0].lab))
+        lab = devices[0].lab
+        wire(lab, profile)
+        for a, b in permutations(lab.addresses, 2) if mode == "pipeline" else ():
+            lab.link(a, b, delay_s=PIPELINE_DELAY_S)
+        with lab.fast_forward():
+            wait_quiet(devices)
+            complete(devices[0], request | {"max_tokens": 4})  # opens connections, warms caches
+        wire(lab, profile)
+        yield devices[0]
 
 
-def complete(device: LabDevice, request: dict) -> dict:
-    """The usage of a greedy completion."""
-    body = {"model": device.model, **request}
-    with closing(demo.UnixConnection(device.socket)) as connection:
-        connection.timeout = READY_S
-        headers = {"Content-Type": "application/json"}
-        connection.request("POST", "/v1/completions", json.dumps(body), headers)
-        answer = json.loads(connection.getresponse().read())
-    if "usage" not in answer:
-        raise SystemExit(f"the answer failed: {answer}")
-    return answer["usage"]
+def compare(device: LabDevice, alone: LabDevice, request: dict, streams: int, runs: Runs) -> None:
+    """One answer of the single device, then one of the swarm."""
+    runs.alone.append(measure(alone, request, streams))
+    runs.answers.append(measure(device, request, streams))
+    runs.ranks.add(group_size(device))
+    runs.memory.append(memory_of(device.lab))
 
 
-def run_llama(lab: Lab, program: Path, arguments: argparse.Namespace, runs: Runs) -> None:
-    """llama-bench on the first device, rpc servers on all."""
+def run_llama(lab: Lab, program: Path, arguments: argparse.Namespace) -> Answer:
+    """llama-bench on the first device, RPC servers on all."""
     folder = program.parent
     server = next(p for name in ("rpc-server", "ggml-rpc-server") if (p := folder / name).exists())
-    servers = [
-        lab.start(name, [server, "-H", ip, "-p", str(RPC_PORT), "-t", "1"],
-                  stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        for name, ip in lab.addresses.items()
-    ]  # fmt: skip
-    time.sleep(1)
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    for name, ip in lab.addresses.items():
+        lab.start(name, [server, "-H", ip, "-p", RPC_PORT, "-t", "1"], **quiet)
+    lab.clock.sleep(1)
     where = ",".join(f"{ip}:{RPC_PORT}" for ip in lab.addresses.values())
     command = [program, "-m", arguments.gguf, "-t", "1", "-p", arguments.prompt]
-    command += ["-n", GEN_TOKENS, "-r", "2", "-ngl", "99", "--rpc", where, "-o", "json"]
-    name = next(iter(lab.addresses))
-    process = lab.start(name, command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    command += ["-n", arguments.tokens, "-r", "2", "-ngl", "99", "--rpc", where, "-o", "json"]
+    process = lab.start(next(iter(lab.addresses)), command, **quiet | {"stdout": subprocess.PIPE})
     out, _ = process.communicate()
-    for each in servers:
-        each.kill()
-        each.wait()
     if process.returncode:
-        raise SystemExit(f"{program} ended with {process.returncode}")
-    for row in json.loads(out):
-        (runs.decode if row["n_gen"] else runs.prefill).append(float(row["avg_ts"]))
+        raise demo.Failed(f"{program} ended with {process.returncode}")
+    speeds = {bool(row["n_gen"]): float(row["avg_ts"]) for row in json.loads(out)}
+    return Answer(decode=speeds[True], prefill=speeds[False])
+
+
+def words(text: str) -> list[str]:
+    return text.split(",")
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--model", default=demo.GRANITE, help="a name, or its unique prefix")
-    parser.add_argument("--text", type=Path, default=TEXT, help="where the prompt is taken from")
-    parser.add_argument("--vocabulary", help="whose tokenizer to use for a model without one")
-    parser.add_argument("--gguf", type=Path, help="the same for llama.cpp")
-    parser.add_argument("--devices", default="2,3")
-    parser.add_argument("--profiles", default="lan,wifi")
-    parser.add_argument("--modes", default="encrypted")
-    parser.add_argument("--prompt", type=int, default=128, help="tokens")
-    parser.add_argument(
-        "--cpu",
-        type=lambda text: [*map(float, text.split(","))],
-        default=[0],
-        help="cores of each device (0 = no limit); placed by hand also 0.3,0.3,0.6",
-    )
-    parser.add_argument(
-        "--answers",
-        type=int,
-        default=1,
-        help="at the same time, if placed by hand: their decode speeds together",
-    )
-    parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--repeats", type=int, default=2, help="answers per round")
-    return parser.parse_args()
-
-
-def tell(key: tuple[str, ...], runs: Runs) -> None:
-    """How far it is."""
-    words = [*key, f"decode {runs.decode[-1]:.1f}, prefill {runs.prefill[-1]:.1f}", runs.split()]
-    print(*words, file=sys.stderr, flush=True)
+    add = parser.add_argument
+    add("--model", default=demo.GRANITE, help="a name, or its unique prefix")
+    add("--text", type=Path, default=TEXT, help="where the prompt is taken from")
+    add("--vocabulary", help="whose tokenizer to use for a model without one")
+    add("--gguf", type=Path, help="the same model for llama.cpp")
+    add("--devices", type=lambda text: [*map(int, words(text))], default=[2, 4])
+    add("--profiles", type=words, default=["lan"], help=f"of {', '.join(PROFILES)}, rooms")
+    add("--modes", type=words, default=["auto"], help=f"of {', '.join(MODES)}")
+    add("--speeds", type=speeds_of, default=[1.0], help="of the devices, in host cores: 1,1,0.3")
+    add("--disk", choices=DISKS, default="nvme")
+    add("--room", type=float, default=1.15, help="all budgets for experts over the model's")
+    add("--dilation", type=float, default=0, metavar="K", help="default: twice the total speed")
+    add("--prompt", type=int, default=128, help="tokens")
+    add("--tokens", type=int, default=64, help="generated")
+    add("--answers", type=int, default=1, help="at the same time; their decode speeds add up")
+    add("--rounds", type=int, default=1, help="each starts every swarm anew")
+    add("--repeats", type=int, default=3, help="answers per round")
+    arguments = parser.parse_args()
+    if unknown := {*arguments.modes} - {*MODES} | {*arguments.profiles} - {*PROFILES, "rooms"}:
+        parser.error(f"unknown mode or profile: {', '.join(sorted(unknown))}")
+    return arguments
 
 
 def resolve(store: Store, model: str) -> str:
@@ -367,83 +282,60 @@ def with_words(store: Store, model: str, vocabulary: str | None) -> Manifest:
     """An installed model, under another name with the tokenizer of another one if that is named."""
     manifest = store.manifest(model)
     if vocabulary:
-        words = store.manifest(vocabulary).tokenizer
-        manifest = structs.replace(manifest, name=f"{manifest.name}-words", tokenizer=words)
+        tokenizer = store.manifest(vocabulary).tokenizer
+        manifest = structs.replace(manifest, name=f"{manifest.name}-words", tokenizer=tokenizer)
         store.save(manifest)
     return manifest
 
 
-def settings(arguments: argparse.Namespace) -> Iterator[tuple[str, int, str]]:
-    """Profile, number of devices, mode; for one device the modes are the same, and one will do."""
-    modes = arguments.modes.split(",")
-    llama = ["llama"] if arguments.gguf and os.environ.get("LLAMA_BENCH") else []
-    for profile in arguments.profiles.split(","):
-        for count in map(int, arguments.devices.split(",")):
-            for mode in [*(modes if count > 1 else modes[:1]), *llama]:
-                yield profile, count, mode
+def machines_of(arguments: argparse.Namespace, count: int) -> list[Machine]:
+    speeds = islice(cycle(arguments.speeds), count)
+    return [Machine(speed, DISKS[arguments.disk]) for speed in speeds]
 
 
 def run(
-    mode: str,
-    profile: str,
-    count: int,
-    store: Store,
-    manifest: Manifest,
-    arguments: argparse.Namespace,
-    runs: Runs,
-    alone: Alone,
-) -> None:
-    """One setting, once."""
-    if mode in ("market", "encrypted"):
-        key = demo.new_key() if mode == "encrypted" else None
-        run_market(key, manifest, profile, count, arguments, runs, alone)
-        return
-    names = [f"d{n}" for n in range(1, count + 1)]
-    with Lab(names, PROFILES[WIRED.get(profile, profile)]) as lab:
-        lay_out(lab, profile)
-        for name, cpu in zip(names, cycle(arguments.cpu)):
-            lab.limit(name, cpu)
-        if mode == "llama":
-            run_llama(lab, Path(os.environ["LLAMA_BENCH"]), arguments, runs)
-            return
-        names = names[:1] * count if profile == "loopback" else names
-        with engines(lab, names, store, manifest, mode, arguments.answers) as made:
-            answer = answering(made[0], arguments)
-            for _ in range(arguments.repeats):
-                runs.alone.append(alone())
-                runs.add(answer())
-                runs.memory.append(memory_of(lab))
+    manifest: Manifest, request: dict, arguments: argparse.Namespace
+) -> dict[tuple[str, int, str], Runs]:
+    """By profile, number of devices and mode."""
+    llama = ["llama"] if arguments.gguf and os.environ.get("LLAMA_BENCH") else []
+    settings = product(arguments.profiles, arguments.devices, arguments.modes + llama)
+    found = {setting: Runs() for setting in settings}
+    with swarm(manifest, request, machines_of(arguments, 1)) as alone:
+        for (profile, count, mode), runs in [*found.items()] * arguments.rounds:
+            machines, dilation = machines_of(arguments, count), arguments.dilation
+            if mode == "llama":
+                names, links = [f"d{n}" for n in range(count)], PROFILES.get(profile)
+                with Lab(names, links or PROFILES["lan"], 0, machines, dilation) as lab:
+                    wire(lab, profile)
+                    runs.answers.append(run_llama(lab, Path(os.environ["LLAMA_BENCH"]), arguments))
+                continue
+            with swarm(manifest, request, machines, profile, mode, arguments.room, dilation) as one:
+                for _ in range(arguments.repeats):
+                    compare(one, alone, request, arguments.answers, runs)
+                    print(runs.row(profile, str(count), mode), file=sys.stderr, flush=True)
+    return found
 
 
-@contextmanager
-def one_device(store: Store, manifest: Manifest, arguments: argparse.Namespace) -> Iterator[Alone]:
-    with Lab(["alone"], PROFILES["lan"]) as lab:
-        lab.limit("alone", arguments.cpu[0])
-        with engines(lab, ["alone"], store, manifest, "spans", arguments.answers) as (engine,):
-            yield answering(engine, arguments)
-
-
-def main() -> None:
+def main() -> int:
     arguments = parse()
+    if reason := missing():
+        print(f"{reason}.", file=sys.stderr)
+        return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     store = Store(Path(os.environ["COELD_STORE"]))
     manifest = with_words(store, resolve(store, arguments.model), arguments.vocabulary)
-    arguments.request = request_for(store, manifest, arguments.text.read_text(), arguments.prompt)
-    found: dict[tuple[str, ...], Runs] = {}
-    with one_device(store, manifest, arguments) as alone:
-        for profile, count, mode in [*settings(arguments)] * arguments.rounds:
-            key = profile, str(count), "one device" if count == 1 and mode != "llama" else mode
-            runs = found.setdefault(key, Runs())
-            run(mode, profile, count, store, manifest, arguments, runs, alone)
-            tell(key, runs)
+    text = arguments.text.read_text()
+    request = request_for(store, manifest, text, arguments.prompt, arguments.tokens)
+    found = run(manifest, request, arguments)
     print(
-        "| model | network | devices | mode | decode tok/s | prefill tok/s | MB, of them files |",
-        "ms, KB a token |",
+        "| model | network | devices | mode | ranks | decode tok/s | prefill tok/s "
+        "| MB, of them files | ms, KB a token |"
     )
-    print("|---|---|---|---|---|---|---|---|")
-    for key in sorted(found):
-        print(found[key].row(manifest.name, *key))
+    print("|---" * 9 + "|")
+    for (profile, count, mode), runs in found.items():
+        print(runs.row(manifest.name, profile, str(count), mode))
+    return 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

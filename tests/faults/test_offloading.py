@@ -109,10 +109,10 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
         expected = ask_granite(device)
         for limit_mb in range(1700, 1100, -50):  # below what is in use, the kernel kills at once
             poll(lambda mb=limit_mb: in_use_bytes(group) < (mb - 60) * 1e6)
-            group.limit(0, limit_mb * 10**6)
+            group.limit(limit_mb * 10**6)
         assert offload(device)["lots"]
         assert ask_granite(device) == expected
-        group.limit(0, 0)
+        group.limit(0)
         poll(lambda: not offload(device)["lots"])
         assert ask_granite(device) == expected
         assert (group.oom_kills(), device.status()["engine"]["restarts"]) == (0, 0)

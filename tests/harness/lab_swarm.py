@@ -2,6 +2,7 @@
 
 `LabDevice` is the demo's device moved into a lab; it can be killed in parts and frozen. `listen`
 streams one answer and notes when each piece came and how it ended, whatever happens meanwhile.
+All times are on the lab's clock.
 """
 
 import http.client
@@ -9,11 +10,14 @@ import json
 import os
 import signal
 import subprocess
+import sys
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Self
@@ -26,14 +30,29 @@ from coeld.common.store.store import default_store
 from coeld.common.trust import swarm_key
 from coeld.common.trust.swarm_key import SwarmKey
 from tests.harness.mosquitto import MOSQUITTO
-from tests.netlab import PROFILES, Lab
+from tests.netlab import PROFILES, Lab, Machine
 
 MQTT_PORT = 1884
 BROKER = "broker"
 """The device that runs mosquitto, where a swarm has one."""
 ANSWER_S_MAX = 60.0
+STOP_S_MAX = 5.0
 ALWAYS: dict[str, str] = {}
 """Further lines of every device's agent.toml, by section."""
+
+
+@cache
+def calibration(speed: float) -> bytes:
+    """What an engine measures on a dilated device of that speed. Equal devices get the same file:
+    each measuring for itself, they would differ by the host's noise."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Lab(["device"], PROFILES["lan"], machines=[Machine(speed)]) as lab,
+    ):
+        path = Path(folder, "calibration.json")
+        if lab.start("device", [sys.executable, "-c", demo.MEASURE, path, "1"]).wait():
+            raise demo.Failed("the kernels could not be measured")
+        return path.read_bytes()
 
 
 class LabDevice(Device):
@@ -41,10 +60,18 @@ class LabDevice(Device):
 
     lab: Lab
 
+    def now(self) -> float:
+        return self.lab.clock.now()
+
+    def sleep(self, seconds: float) -> None:
+        self.lab.clock.sleep(seconds)
+
     def configure_in(self, lab: Lab, budget_mb: int, **sections: str) -> None:
         """`sections`: further lines of agent.toml, by section."""
         self.lab = lab
         self.configure(MQTT_PORT, MQTT_PORT, budget_mb, threads=1)
+        if machine := lab.machines.get(self.name):
+            (self.folder / "state" / "calibration.json").write_bytes(calibration(machine.speed))
         others = [ip for name, ip in lab.addresses.items() if name not in (self.name, BROKER)]
         neighbours = [f"{ip}:{MQTT_PORT}" for ip in others]
         host = f'host = "{lab.addresses[self.name]}"\nallow_unencrypted = true'
@@ -93,6 +120,15 @@ class LabDevice(Device):
         assert self.process is not None
         self.process.wait()
 
+    def stop(self) -> None:
+        self.terminate()
+        end_s = self.now() + STOP_S_MAX
+        while self.up and self.now() < end_s:
+            self.sleep(0.02)
+        if self.up:
+            self.kill()
+            raise demo.Failed(f"{self.name} did not stop within {STOP_S_MAX:g} s")
+
 
 @contextmanager
 def swarm_in_lab(
@@ -101,17 +137,19 @@ def swarm_in_lab(
     profile: str = "lan",
     model: str = demo.MODEL,
     mosquitto: bool = False,
-    cpu: float = 0.0,
+    machines: Sequence[Machine] = (),
+    dilation: float = 0,
     key: SwarmKey | None = None,
     **sections: str,
 ) -> Iterator[list[LabDevice]]:
-    """Devices device-1, device-2, ... started in a lab of their own, with `cpu` cores each (0: no
-    limit); `mosquitto`: round a broker on a device of its own instead of their own; `key`: that
-    they have: they are an encrypted swarm."""
+    """Devices device-1, device-2, ... started in a lab of their own. `machines`, one for each, and
+    `dilation`: see Lab. `mosquitto`: round a broker on a device of its own instead of their own;
+    `key`: that they have: they are an encrypted swarm."""
     numbers = range(1, len(budgets_mb) + 1)
     devices = [LabDevice(n, folder / f"d{n}", model=model) for n in numbers]
     names = [device.name for device in devices] + [BROKER] * mosquitto
-    with Lab(names, PROFILES[profile]) as lab:
+    machines = [*machines, Machine()] if machines and mosquitto else machines
+    with Lab(names, PROFILES[profile], machines=machines, dilation=dilation) as lab:
         if mosquitto:
             start_mosquitto(lab, folder)
             swarm = f'brokers = ["mqtt://{lab.addresses[BROKER]}:{MQTT_PORT}"]'
@@ -120,14 +158,24 @@ def swarm_in_lab(
             sections[section] = f"{more}\n{sections.get(section, '')}"
         for device, budget_mb in zip(devices, budgets_mb, strict=True):
             device.configure_in(lab, budget_mb, **sections)
-            lab.limit(device.name, cpu)
             if key:
                 swarm_key.write(device.folder / "state", key)
-            if cpu:  # what was measured without the limit does not hold
-                (device.folder / "state" / "calibration.json").unlink()
+        for device in devices:
             device.start()
         yield devices
-        demo.stop(devices)
+        with lab.fast_forward():
+            demo.stop(devices)
+
+
+def wait_quiet(devices: Sequence[LabDevice]) -> None:
+    """demo.wait_quiet with as little dilation as possible."""
+    with devices[0].lab.fast_forward():
+        demo.wait_quiet(devices)
+
+
+def group_size(device: LabDevice) -> int:
+    """The tensor-parallel ranks that compute this device's answers; 0: it uses no group."""
+    return len(demo.request(device.socket, "GET", "/status")["node"]["routes"]["group"])
 
 
 def start_mosquitto(lab: Lab, folder: Path) -> subprocess.Popen[bytes]:
@@ -169,13 +217,13 @@ class Heard:
 
 
 def listen(
-    device: Device,
+    device: LabDevice,
     prompt: str,
     tokens: int,
     then: Callable[[int], None] = lambda _pieces: None,
 ) -> Heard:
     """One greedy answer, whatever happens; `then` is called after each piece with their number."""
-    heard = Heard(began_s=time.monotonic())
+    heard = Heard(began_s=device.now())
     body = {
         "model": device.model,
         "messages": [{"role": "user", "content": prompt}],
@@ -185,7 +233,7 @@ def listen(
     }
     try:
         with closing(UnixConnection(device.socket)) as connection:
-            connection.timeout = ANSWER_S_MAX
+            connection.timeout = ANSWER_S_MAX * device.lab.dilation
             headers = {"Content-Type": "application/json"}
             connection.request("POST", "/v1/chat/completions", json.dumps(body), headers)
             response = connection.getresponse()
@@ -194,18 +242,18 @@ def listen(
                 heard.error = response.read().decode()
             else:
                 for line in response:
-                    _take(heard, line, then)
+                    _take(heard, line, device.now(), then)
                 if not heard.reason and not heard.error:
                     heard.error = "the connection was closed"
     except (ConnectionRefusedError, FileNotFoundError) as exc:
         heard.refused, heard.error = True, repr(exc)
     except (OSError, http.client.HTTPException) as exc:
         heard.error = repr(exc)
-    heard.ended_s = time.monotonic()
+    heard.ended_s = device.now()
     return heard
 
 
-def _take(heard: Heard, line: bytes, then: Callable[[int], None]) -> None:
+def _take(heard: Heard, line: bytes, now_s: float, then: Callable[[int], None]) -> None:
     if not line.startswith(b"data: ") or line.strip() == b"data: [DONE]":
         return
     chunk = json.loads(line[6:])
@@ -216,7 +264,7 @@ def _take(heard: Heard, line: bytes, then: Callable[[int], None]) -> None:
         heard.reason = choice["finish_reason"] or heard.reason
         if piece := choice["delta"].get("content"):
             heard.text += piece
-            heard.at_s.append(time.monotonic())
+            heard.at_s.append(now_s)
             then(len(heard.at_s))
 
 

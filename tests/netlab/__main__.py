@@ -7,6 +7,8 @@ COMMAND runs on every device at once. In its words {ip} is the device's address,
 commas; {{ and }} are braces. What it prints is prefixed with the device's name. The exit status is
 the first of d1, d2, ... that is not 0. Ctrl-C ends everything.
 
+With --speeds, time is dilated: each device has one core of that speed, relative to a host core.
+
 While it runs, from another terminal (one direction at a time; times in seconds):
 
     python -m tests.netlab --tell link d1 d2 loss=0.3 delay_s=0.05 rate_bps=1e6
@@ -24,8 +26,10 @@ import subprocess
 import sys
 import threading
 from collections.abc import Sequence
+from itertools import cycle, islice
 from typing import Any
 
+from tests.netlab.clock import DISKS, Machine
 from tests.netlab.lab import Lab, missing, running, tell
 from tests.netlab.links import PROFILES
 
@@ -46,6 +50,11 @@ def command_of(words: Sequence[str]) -> dict[str, Any]:
             numbers = {name: float(value) for name, value in values.items()}
             return {"do": "link", "from": a, "to": b, **numbers}
     raise ValueError(f"{' '.join(words)!r}: see python -m tests.netlab --help")
+
+
+def speeds_of(text: str) -> list[float]:
+    """Raises ValueError."""
+    return [Machine(float(word)).speed for word in text.split(",")]
 
 
 def tell_running(words: Sequence[str], lab: str | None) -> int:
@@ -87,11 +96,14 @@ def copy_lines(name: str, process: subprocess.Popen[bytes], lock: threading.Lock
 def run(arguments: argparse.Namespace) -> int:
     names = [f"d{n}" for n in range(1, arguments.devices + 1)]
     lock = threading.Lock()
-    with Lab(names, PROFILES[arguments.profile], arguments.seed) as lab:
+    speeds = islice(cycle(arguments.speeds), len(names))
+    machines = [Machine(speed, DISKS[arguments.disk]) for speed in speeds]
+    profile = PROFILES[arguments.profile]
+    with Lab(names, profile, arguments.seed, machines, arguments.dilation) as lab:
         processes: dict[str, subprocess.Popen[bytes]] = {}
         copiers = []
         for name in names:
-            lab.limit(name, arguments.cpu, arguments.memory_mb * 1_000_000)
+            lab.limit(name, arguments.memory_mb * 1_000_000)
             processes[name] = process = lab.start(
                 name,
                 filled_in(arguments.command, lab, name),
@@ -130,7 +142,9 @@ def main() -> int:
     )
     parser.add_argument("--devices", type=int, default=3, metavar="N")
     parser.add_argument("--profile", choices=sorted(PROFILES), default="lan")
-    parser.add_argument("--cpu", type=float, default=0, help="cores per device (0 = no limit)")
+    parser.add_argument("--speeds", type=speeds_of, default=[], help="such as 1 or 1,1,0.3")
+    parser.add_argument("--disk", choices=sorted(DISKS), default="nvme", help="with --speeds")
+    parser.add_argument("--dilation", type=float, default=0, metavar="K", help="with --speeds")
     parser.add_argument("--memory-mb", type=int, default=0, help="per device (0 = no limit)")
     parser.add_argument("--seed", type=int, default=0, help="which packets are lost")
     parser.add_argument("--until", metavar="NAME", help="end when this device's command ends")
@@ -148,6 +162,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         return run(arguments)
+    except ValueError as exc:
+        parser.error(str(exc))
     except KeyboardInterrupt:
         return 130
 

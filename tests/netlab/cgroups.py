@@ -13,10 +13,8 @@ from typing import Final
 
 PREFIX: Final = "coeld-netlab"
 CONTROLLERS: Final = ("cpu", "memory")
-PERIOD_US: Final = 1000
-"""Of CPU quotas: a device stalls no longer than this, where the default of 100 ms adds jitter."""
-QUOTA_US_MIN: Final = 1000
-"""The kernel's limit; shares below a fifth of a core get a longer period."""
+WEIGHT: Final = 8
+"""Of a prioritized device, relative to an ordinary group or session."""
 END_S: Final = 10.0
 """Killed processes leave their group at once unless the kernel is stuck."""
 
@@ -106,18 +104,16 @@ class Group:
         for path in self.paths:
             path.mkdir()
 
-    def limit(self, cpu: float, memory_bytes: int) -> None:
-        """CPU in cores (0 = no limit), memory with its page cache in bytes (0 = no limit)."""
-        quota_us, period_us = -1, PERIOD_US
-        if cpu:
-            period_us = max(PERIOD_US, round(QUOTA_US_MIN / cpu))
-            quota_us = max(QUOTA_US_MIN, round(cpu * period_us))
+    def prioritize(self) -> None:
+        """Other work on the host yields to this group."""
         at = self._of["cpu"]
-        if (at / "cpu.cfs_quota_us").exists():
-            (at / "cpu.cfs_period_us").write_text(str(period_us))
-            (at / "cpu.cfs_quota_us").write_text(str(quota_us))
+        if (at / "cpu.shares").exists():
+            (at / "cpu.shares").write_text(str(1024 * WEIGHT))
         else:
-            (at / "cpu.max").write_text(f"{quota_us if cpu else 'max'} {period_us}")
+            (at / "cpu.weight").write_text(str(100 * WEIGHT))
+
+    def limit(self, memory_bytes: int) -> None:
+        """Memory with its page cache (0 = no limit)."""
         at = self._of["memory"]
         if (at / "memory.limit_in_bytes").exists():
             (at / "memory.limit_in_bytes").write_text(str(memory_bytes or -1))

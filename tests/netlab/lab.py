@@ -6,6 +6,7 @@ deletes every group, whatever happened.
 
 import contextlib
 import json
+import math
 import os
 import shutil
 import socket
@@ -17,12 +18,18 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from tests.netlab import cgroups, namespaces
+from tests.netlab.build import library
+from tests.netlab.clock import DEVICES_MAX, Clock, Machine
 from tests.netlab.links import Profile
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-DEVICES_MAX: Final = 64
 SUBNET: Final = "10.77.0."
-"""Every lab uses it: namespaces of different labs cannot meet."""
+"""Every lab uses it, and native/switch.c knows it: namespaces of different labs cannot meet."""
+HEADROOM: Final = 2
+"""The default dilation factor is so many times the devices' total speed."""
+DILATED_TCP: Final = {"tcp_congestion_control": "reno", "tcp_wmem": "4096 16384 524288"}
+"""CUBIC and BBR go by the kernel's clock, Reno by round trips. A real adapter holds a sender back
+when its queue grows, and a TUN does not: the send buffer keeps a stream's queue to 4 ms on lan."""
 ENTER: Final = (
     "/bin/sh",
     "-c",
@@ -41,6 +48,8 @@ def missing() -> str | None:
         return "the network lab needs /dev/net/tun"
     if not (shutil.which("nsenter") and shutil.which("unshare")):
         return "the network lab needs nsenter and unshare (util-linux)"
+    if not shutil.which("cc"):
+        return "the network lab needs a C compiler"
     if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
         return "the network lab may not make network namespaces here"
     try:
@@ -53,10 +62,25 @@ def missing() -> str | None:
 class Lab:
     """Devices by name, addresses 10.77.0.1 upwards in that order."""
 
-    def __init__(self, names: Sequence[str], profile: Profile, seed: int = 0) -> None:
-        """`seed` decides which packets are lost. Raises OSError, cgroups.NoCgroups."""
+    def __init__(
+        self,
+        names: Sequence[str],
+        profile: Profile,
+        seed: int = 0,
+        machines: Sequence[Machine] = (),
+        dilation: float = 0,
+    ) -> None:
+        """`seed` decides which packets are lost. With `machines`, one for each name, time is
+        dilated by the factor `dilation` (0: enough for them to share one host core); without,
+        devices use the host's cores and disk in real time. Raises OSError, cgroups.NoCgroups."""
         if not 1 <= len(set(names)) == len(names) <= DEVICES_MAX:
             raise ValueError(f"a lab has 1 to {DEVICES_MAX} devices with names of their own")
+        if len(machines) not in (0, len(names)):
+            raise ValueError(f"{len(machines)} machines for {len(names)} devices")
+        if dilation and not (machines and dilation >= 1):
+            raise ValueError("a dilation factor is at least 1, and needs machines")
+        self.machines = dict(zip(names, machines, strict=False))
+        self.dilation = dilation or max(1, math.ceil(HEADROOM * self._total_speed()))
         self.addresses = {name: f"{SUBNET}{n}" for n, name in enumerate(names, 1)}
         self.name = cgroups.lab_name()
         self._processes: list[subprocess.Popen[Any]] = []
@@ -64,13 +88,65 @@ class Lab:
         self._switch: subprocess.Popen[str] | None = None
         where = cgroups.places()
         cgroups.sweep(where)
+        self._clock_file = os.fdopen(os.memfd_create("netlab-clock"), "rb")
+        self._clock_path = Path(f"/proc/{os.getpid()}/fd/{self._clock_file.fileno()}")
+        self.clock = Clock(self._clock_path)
+        self.clock.start(self.dilation, profile.port_bps)
         try:
             for name in names:
                 self._groups[name] = cgroups.Group(f"{self.name}.{name}", where)
+                self.equip(name, self.machines.get(name, Machine()))
             self._namespaces = self._start_switch(profile, seed)
+            if machines:
+                self._prepare_dilation()
         except BaseException:
             self.close()
             raise
+
+    def _total_speed(self) -> float:
+        return sum(machine.speed for machine in self.machines.values())
+
+    def _prepare_dilation(self) -> None:
+        self.prioritize()
+        for name in self.addresses:
+            with self.inside(name):
+                for key, value in DILATED_TCP.items():
+                    Path("/proc/sys/net/ipv4", key).write_text(value)
+        self.dilate(self.dilation)
+
+    def prioritize(self) -> None:
+        """Other work on the host yields to the devices, as it does in every dilated lab."""
+        for group in self._groups.values():
+            group.prioritize()
+
+    def equip(self, name: str, machine: Machine) -> None:
+        """Change the core or disk of a dilated device."""
+        self.clock.equip(list(self.addresses).index(name), machine)
+        if name in self.machines:
+            self.machines[name] = machine
+
+    def dilate(self, factor: float) -> None:
+        """Change the factor of a dilated lab. If it allows, the devices take turns on one host
+        core: on several they would slow each other down through the memory bus."""
+        if self.machines:
+            cores = sorted(os.sched_getaffinity(0))
+            fits = factor > self._total_speed()
+            self.clock.set_factor(factor, cores[os.getpid() % len(cores)] if fits else -1)
+
+    @contextlib.contextmanager
+    def dilated(self, factor: float) -> Iterator[None]:
+        """With that factor for a while. A lab without machines stays in real time."""
+        before = self.clock.factor
+        self.dilate(factor)
+        try:
+            yield
+        finally:
+            self.dilate(before)
+
+    def fast_forward(self) -> contextlib.AbstractContextManager[None]:
+        """For what is not measured, such as start-up: the least factor that the host bears."""
+        least = max(1, self._total_speed() / len(os.sched_getaffinity(0)))
+        return self.dilated(min(self.dilation, least))
 
     def _start_switch(self, profile: Profile, seed: int) -> dict[str, Path]:
         specification = {
@@ -78,6 +154,7 @@ class Lab:
             "addresses": self.addresses,
             "profile": asdict(profile),
             "seed": seed,
+            "clock": str(self._clock_path),
             "groups": [str(path) for group in self._groups.values() for path in group.paths],
         }
         self._switch = subprocess.Popen(
@@ -115,19 +192,30 @@ class Lab:
             self._switch.wait()
             self._switch.stdout.close()
             self._switch = None
+        self._clock_file.close()
 
-    def limit(self, name: str, cpu: float = 0.0, memory_bytes: int = 0) -> None:
-        """Cores (0.3 = 30 % of one) and bytes that a device may use; 0 = no limit."""
-        self._groups[name].limit(cpu, memory_bytes)
+    def limit(self, name: str, memory_bytes: int = 0) -> None:
+        """The memory that a device may use; 0 = no limit."""
+        self._groups[name].limit(memory_bytes)
 
     def start(self, name: str, argv: Sequence[str | Path], **popen: Any) -> subprocess.Popen[Any]:
         """Run a program on a device. It is killed with everything it started when the lab ends."""
         paths = self._groups[name].paths
-        script = [*ENTER, self._namespaces[name], *paths, "--", *argv]
+        script = [*ENTER, self._namespaces[name], *paths, "--", *self._preload(name), *argv]
         popen = {"stdin": subprocess.DEVNULL, "start_new_session": True} | popen
         process = subprocess.Popen([str(word) for word in script], **popen)
         self._processes.append(process)
         return process
+
+    def _preload(self, name: str) -> list[str]:
+        if not self.machines:
+            return []
+        return [
+            "env",
+            f"LD_PRELOAD={library('dilate')}",
+            f"NETLAB_CLOCK={self._clock_path}",
+            f"NETLAB_DEVICE={list(self.addresses).index(name)}",
+        ]
 
     def pids(self, name: str) -> list[int]:
         """Every process of a device, grandchildren included."""

@@ -1,19 +1,25 @@
-"""What a network does to packets: delay, jitter, loss, rate, order, partition. Pure.
+"""What a network does to packets: delay, jitter, loss, rate, order, partition.
 
 A packet from a to b waits its turn at a's port (`port_bps`, shared by everything a sends), then on
 the link (`rate_bps`), travels `delay_s` ± `jitter_s`, and arrives at b's port, which everything
 sent to b shares. Packets of one direction keep their order, except the `reorder` share that is
 held back so that later ones overtake. A queue longer than QUEUE_S drops its tail, as routers do.
+native/switch.c does the arithmetic, on the structs that are mirrored here. Times are virtual.
 """
 
-from dataclasses import dataclass, fields, replace
-from random import Random
+import ctypes
+from collections.abc import Sequence
+from ctypes import c_double, c_int, c_int64, c_uint64, c_void_p
+from dataclasses import asdict, dataclass, fields, replace
+from itertools import permutations
 from typing import Final
+
+from tests.netlab.build import library
+from tests.netlab.clock import DEVICES_MAX, Clock
 
 QUEUE_S: Final = 0.1
 """Longest wait for a turn: 12.5 MB at 1 Gb/s, 250 KB at 20 Mb/s."""
-HELD_BACK_S: Final = 0.002
-"""A reordered packet is late by this and by half its link's delay."""
+COUNTS: Final = ("packets", "bytes", "lost", "overflowed", "cut")
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +27,6 @@ class Link:
     """One direction between two devices."""
 
     delay_s: float = 0.0
-    """What the switch adds on purpose; by itself it adds about 0.05 to 0.1 ms."""
     jitter_s: float = 0.0
     """Uniform, both ways from delay_s."""
     loss: float = 0.0
@@ -48,51 +53,67 @@ class Profile:
     link: Link
     port_bps: float
     mtu: int
+    framing_bytes: int = 0
+    """What each packet takes on the wire beyond its IP bytes."""
 
 
 PROFILES: Final = {
-    "lan": Profile(Link(delay_s=0.00006), 1e9, 9000),
-    "wifi": Profile(Link(delay_s=0.0019, jitter_s=0.0005, loss=0.002), 300e6, 1500),
-    "far": Profile(Link(delay_s=0.0099, loss=0.01), 20e6, 1500),
+    "lan": Profile(Link(delay_s=0.000113), 1e9, 1500, framing_bytes=38),
+    "wifi": Profile(Link(delay_s=0.002, jitter_s=0.0005, loss=0.002), 300e6, 1500),
+    "far": Profile(Link(delay_s=0.01, loss=0.01), 20e6, 1500),
 }
-"""Round trips of 0.3 ms, 4 ± 1 ms and 20 ms, the switch's own time included. `lan` has large
-packets because a switch in Python forwards some 10 000s a second, not the 80 000 of 1 Gb/s."""
+"""Round trips of 0.226 ms (four Raspberry Pi 5 on a gigabit switch), 4 ± 1 ms and 20 ms."""
 
 
-@dataclass(slots=True)
-class Counts:
-    """What has happened to the packets of one direction."""
+class Direction(ctypes.Structure):
+    """One direction of one link: its settings, and what has happened to its packets."""
 
-    packets: int = 0
-    bytes: int = 0
-    lost: int = 0
-    overflowed: int = 0
-    cut: int = 0
+    _fields_ = (
+        *((item.name, c_double) for item in fields(Link)),
+        *((name, c_int64) for name in ("up", *COUNTS, "free_ns", "last_ns")),
+    )
+
+    @property
+    def link(self) -> Link:
+        return Link(*(getattr(self, item.name) for item in fields(Link)))
+
+    @link.setter
+    def link(self, link: Link) -> None:
+        for name, value in asdict(link).items():
+            setattr(self, name, value)
+
+    def to_json(self) -> dict[str, float]:
+        counts = {name: getattr(self, name) for name in COUNTS}
+        return {"up": bool(self.up), **asdict(self.link), **counts}
 
 
-class Direction:
-    """The state of one direction of one link."""
-
-    __slots__ = ("counts", "free_s", "last_s", "link", "up")
-
-    def __init__(self, link: Link) -> None:
-        self.link = link
-        self.up = True
-        self.counts = Counts()
-        self.free_s = 0.0
-        """When the link has sent everything that waits for it."""
-        self.last_s = 0.0
-        """When the last packet arrives: the next one must not be earlier."""
+class _Fabric(ctypes.Structure):
+    _fields_ = (
+        ("port_bps", c_double),
+        ("framing_bytes", c_int64),
+        ("random", c_uint64),
+        ("ports_free_ns", c_int64 * (2 * DEVICES_MAX)),
+        ("directions", Direction * DEVICES_MAX * DEVICES_MAX),
+    )
 
 
 class Fabric:
-    """All links between `names`, and the ports. Chance comes from `rng`."""
+    """All links between `names`, and the ports. `seed` decides which packets are lost."""
 
-    def __init__(self, names: list[str], profile: Profile, rng: Random) -> None:
-        self.names, self.profile, self._rng = names, profile, rng
-        self.directions = {(a, b): Direction(profile.link) for a in names for b in names if a != b}
-        self._out_free_s = dict.fromkeys(names, 0.0)
-        self._in_free_s = dict.fromkeys(names, 0.0)
+    def __init__(self, names: list[str], profile: Profile, seed: int) -> None:
+        self.names, self.profile = names, profile
+        self._native = ctypes.CDLL(library("switch"))
+        self._state = _Fabric(profile.port_bps, profile.framing_bytes, seed)
+        self.directions: dict[tuple[str, str], Direction] = {
+            (a, b): self._state.directions[i][j]
+            for (i, a), (j, b) in permutations(enumerate(names), 2)
+        }
+        self.reset()
+
+    def forward(self, clock: Clock, tuns: Sequence[int]) -> None:
+        """Between these descriptors, one for each name. Never returns."""
+        pointers = ctypes.byref(self._state), ctypes.byref(clock.shared)
+        self._native.forward(*pointers, (c_int * len(tuns))(*tuns), len(tuns))
 
     def change(self, a: str, b: str, **values: float) -> None:
         """Change some values of the direction a -> b. Raises ValueError, KeyError."""
@@ -126,39 +147,15 @@ class Fabric:
 
     def arrival_s(self, a: str, b: str, size_bytes: int, now_s: float) -> float | None:
         """When a packet that a sends to b now comes to b's port; None: never."""
-        direction = self.directions[a, b]
-        link, counts, rng = direction.link, direction.counts, self._rng
-        counts.packets += 1
-        counts.bytes += size_bytes
-        if not direction.up:
-            counts.cut += 1
-            return None
-        start_s = max(now_s, self._out_free_s[a])
-        port_sent_s = sent_s = start_s + size_bytes * 8 / self.profile.port_bps
-        if link.rate_bps:
-            start_s = max(start_s, direction.free_s)
-            sent_s = max(sent_s, start_s + size_bytes * 8 / link.rate_bps)
-        if start_s - now_s > QUEUE_S:
-            counts.overflowed += 1
-            return None
-        self._out_free_s[a], direction.free_s = port_sent_s, sent_s
-        if link.loss and rng.random() < link.loss:
-            counts.lost += 1
-            return None
-        arrival_s = sent_s + link.delay_s
-        if link.jitter_s:
-            arrival_s += rng.uniform(-link.jitter_s, link.jitter_s)
-        if link.reorder and rng.random() < link.reorder:
-            return arrival_s + HELD_BACK_S + link.delay_s / 2
-        direction.last_s = max(arrival_s, direction.last_s)
-        return direction.last_s
+        return self._time_s("arrival_ns", a, b, size_bytes, now_s)
 
     def admission_s(self, a: str, b: str, size_bytes: int, arrival_s: float) -> float | None:
         """When a packet that has come to b's port is through it; called in order of arrival."""
-        port_s = size_bytes * 8 / self.profile.port_bps
-        through_s = max(arrival_s, self._in_free_s[b] + port_s)
-        if through_s - arrival_s > QUEUE_S:
-            self.directions[a, b].counts.overflowed += 1
-            return None
-        self._in_free_s[b] = through_s
-        return through_s
+        return self._time_s("admission_ns", a, b, size_bytes, arrival_s)
+
+    def _time_s(self, name: str, a: str, b: str, size_bytes: int, at_s: float) -> float | None:
+        function = getattr(self._native, name)
+        function.restype, function.argtypes = c_int64, (c_void_p, c_int, c_int, c_int64, c_int64)
+        ends = self.names.index(a), self.names.index(b)
+        found_ns = function(ctypes.byref(self._state), *ends, size_bytes, round(at_s * 1e9))
+        return None if found_ns < 0 else found_ns / 1e9

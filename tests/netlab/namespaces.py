@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Final
 
 CLONE_NEWNET: Final = 0x40000000
-PR_SET_TIMERSLACK: Final = 29
 TUNSETIFF: Final = 0x400454CA
-IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
+TUNSETOFFLOAD: Final = 0x400454D0
+IFF_TUN, IFF_NO_PI, IFF_VNET_HDR = 0x0001, 0x1000, 0x4000
+TUN_F_CSUM, TUN_F_TSO4 = 0x1, 0x2
 SIOCSIFFLAGS, SIOCSIFADDR, SIOCSIFNETMASK, SIOCSIFMTU, SIOCSIFTXQLEN = (
     0x8914, 0x8916, 0x891C, 0x8922, 0x8943,
 )  # fmt: skip
@@ -34,11 +35,6 @@ def _check(result: int, what: str) -> None:
     if result:
         number = ctypes.get_errno()
         raise OSError(number, f"{what}: {os.strerror(number)}")
-
-
-def timer_slack(nanoseconds: int) -> None:
-    """How late the kernel may wake this thread (50 000 by default)."""
-    _check(_libc.prctl(PR_SET_TIMERSLACK, nanoseconds, 0, 0, 0), "prctl")
 
 
 @contextmanager
@@ -73,7 +69,9 @@ def _tun(address: str, mtu: int) -> int:
         if path.exists():
             path.write_text("1")
     tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-    fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22x", INTERFACE.encode(), IFF_TUN | IFF_NO_PI))
+    flags = IFF_TUN | IFF_NO_PI | IFF_VNET_HDR
+    fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22x", INTERFACE.encode(), flags))
+    fcntl.ioctl(tun, TUNSETOFFLOAD, TUN_F_CSUM | TUN_F_TSO4)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
 
         def change(request: int, name: str, value: bytes) -> None:

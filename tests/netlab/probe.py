@@ -3,90 +3,100 @@
     python -m tests.netlab --devices 2 --profile wifi --until d1 -- \\
         sh -c '[ {name} = d1 ] && set 10.77.0.2; exec python -m tests.netlab.probe "$@"'
 
-Without an address it serves: echoes datagrams, and reads TCP streams, answering one byte at the end
-of each. With one it measures and prints JSON.
+Without an address it serves: reads TCP streams, and answers one byte at the end of each. With one
+it pings that, sends it a stream, and prints JSON. Needs root.
 """
 
 import json
-import select
 import socket
 import statistics
+import struct
 import sys
-import threading
 import time
 
 PORT = 5999
-CHUNK = bytes(1 << 16)
+CHUNK = bytes(1 << 18)
+PINGS = 200
+LOST_AFTER_S = 1
+"""On the host's clock."""
+STREAM_S = 1.0
+ECHO_REQUEST, ECHO_REPLY = 8, 0
 
 
 def serve() -> None:
     """For ever."""
-    udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    udp.bind(("", PORT))
-    threading.Thread(target=drain, name="probe.tcp", daemon=True).start()
-    while True:
-        data, address = udp.recvfrom(65536)
-        udp.sendto(data, address)
-
-
-def drain() -> None:
+    buffer = bytearray(len(CHUNK))
     with socket.create_server(("", PORT)) as listener:
         while True:
-            connection, _address = listener.accept()
-            with connection:
-                while connection.recv(1 << 18):
+            with listener.accept()[0] as connection:
+                while connection.recv_into(buffer):
                     pass
                 connection.sendall(b".")
 
 
-def round_trips_s(host: str, count: int, size: int = 64, wait_s: float = 1.0) -> list[float]:
-    """One datagram after the other; those that do not come back are missing from the list."""
+def echo(kind: int, number: int) -> bytes:
+    """An ICMP message of 64 bytes, as ping sends."""
+    return struct.pack("!BxHxxH56x", kind, 0xFFFF - (kind << 8) - number, number)
+
+
+def round_trips_s(host: str, count: int) -> list[float]:
+    """One ping after the other; those that do not come back are missing from the list."""
     found = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.connect((host, PORT))
-        for number in range(count):
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as sock:
+        sock.connect((host, 0))
+        # Not settimeout, which would add two system calls to every round trip.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", LOST_AFTER_S, 0))
+        for number in range(1, count + 1):
+            request, reply = echo(ECHO_REQUEST, number), echo(ECHO_REPLY, number)
             sent_s = time.monotonic()
+            sock.send(request)
             try:
-                sock.send(number.to_bytes(4, "big") + bytes(size - 4))
-                while select.select([sock], [], [], max(0, sent_s + wait_s - time.monotonic()))[0]:
-                    if sock.recv(65536)[:4] == number.to_bytes(4, "big"):
-                        found.append(time.monotonic() - sent_s)
-                        break
-            except ConnectionRefusedError:  # not up yet
-                time.sleep(0.05)
+                while not sock.recv(128).endswith(reply):
+                    pass
+            except BlockingIOError:
+                continue
+            found.append(time.monotonic() - sent_s)
     return found
 
 
-def stream_s(host: str, size: int) -> float:
-    """Seconds until the other side has read `size` bytes from a new TCP connection."""
-    started_s = time.monotonic()
-    with socket.create_connection((host, PORT)) as sock:
-        left = size
-        while left > 0:
-            left -= sock.send(CHUNK[: min(left, len(CHUNK))])
+def connect(host: str) -> socket.socket:
+    """As soon as it serves."""
+    while True:
+        try:
+            return socket.create_connection((host, PORT))
+        except ConnectionRefusedError:
+            time.sleep(0.01)
+
+
+def stream(sock: socket.socket, seconds: float) -> int:
+    """Sends for so long, and closes once the other side has read it all. Returns the bytes."""
+    with sock:
+        size, end_s = 0, time.monotonic() + seconds
+        while time.monotonic() < end_s:
+            size += sock.send(CHUNK)
         sock.shutdown(socket.SHUT_WR)
         sock.recv(1)
-    return time.monotonic() - started_s
+    return size
+
+
+def rate_bps(host: str, seconds: float) -> float:
+    sock, began_s = connect(host), time.monotonic()
+    return stream(sock, seconds) * 8 / (time.monotonic() - began_s)
 
 
 def main(host: str) -> None:
-    while not round_trips_s(host, 1):
-        pass
-    trips_ms = sorted(trip * 1000 for trip in round_trips_s(host, 300))
-    size = 1 << 24
-    print(
-        json.dumps(
-            {
-                "rtt_ms": {
-                    "min": round(trips_ms[0], 3),
-                    "median": round(statistics.median(trips_ms), 3),
-                    "p99": round(trips_ms[int(len(trips_ms) * 0.99)], 3),
-                },
-                "lost": 300 - len(trips_ms),
-                "tcp_mbit_per_s": round(size * 8 / stream_s(host, size) / 1e6, 1),
-            }
-        )
-    )
+    stream(connect(host), 0)  # its start-up is over
+    trips_ms = sorted(trip * 1000 for trip in round_trips_s(host, PINGS))
+    found = {
+        "rtt_ms": {
+            "min": round(trips_ms[0], 3),
+            "median": round(statistics.median(trips_ms), 3),
+            "p99": round(trips_ms[int(len(trips_ms) * 0.99)], 3),
+        },
+        "lost": PINGS - len(trips_ms),
+        "tcp_mbit_per_s": round(rate_bps(host, STREAM_S) / 1e6, 1),
+    }
+    print(json.dumps(found))
 
 
 if __name__ == "__main__":

@@ -12,13 +12,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from tests.netlab import PROFILES, Lab, Link, Profile, cgroups, missing
 from tests.netlab.lab import ROOT, running, tell
-from tests.netlab.probe import round_trips_s, stream_s
+from tests.netlab.probe import connect, round_trips_s, stream
 
 REASON = missing()
 pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
@@ -178,46 +180,43 @@ def test_multicast_reaches_everybody_else(ends: Ends) -> None:
         sock.close()
 
 
-def serve(lab: Lab, name: str) -> None:
-    lab.start(name, [sys.executable, "-m", "tests.netlab.probe"], cwd=ROOT)
+def test_a_stream_arrives_intact_over_a_link_that_loses_and_reorders_packets() -> None:
+    """The switch cuts long segments into packets and merges them again."""
+    data = Random(0).randbytes(2_000_000)
+    with Lab(["a", "b"], PROFILES["lan"]) as lab, ThreadPoolExecutor(1) as pool:
+        lab.link("a", "b", loss=0.01, reorder=0.01)
+        with lab.inside("b"):
+            listener = socket.create_server(("", PORT))
+        with lab.inside("a"):
+            sender = socket.create_connection((lab.addresses["b"], PORT), timeout=60)
+        with listener, sender, listener.accept()[0] as receiver, receiver.makefile("rb") as file:
+            receiver.settimeout(60)
+            pool.submit(sender.sendall, data)
+            assert file.read(len(data)) == data
+        counts = lab.show()["a > b"]
+    assert counts["lost"] > 0
+    assert len(data) < counts["bytes"] <= counts["packets"] * PROFILES["lan"].mtu
 
 
 @pytest.mark.slow
-def test_a_stream_is_no_faster_than_the_rate_and_goes_on_after_a_cut(tmp_path: Path) -> None:
-    """TCP through unchanged programs in both namespaces."""
-    client = (
-        "import sys; from tests.netlab.probe import *\n"
-        "while not round_trips_s(sys.argv[1], 1): pass\n"
-        "print('ready', flush=True); print(stream_s(sys.argv[1], int(sys.argv[2])))"
-    )
-    size = 1_000_000
-    with Lab(["a", "b"], Profile(Link(), 20e6, 1500)) as lab:
-        serve(lab, "b")
-        argv = [sys.executable, "-c", client, lab.addresses["b"], str(size)]
-        process = lab.start("a", argv, cwd=ROOT, stdout=subprocess.PIPE, text=True)
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
+def test_a_stream_is_no_faster_than_the_rate_and_goes_on_after_a_cut() -> None:
+    with Lab(["a", "b"], Profile(Link(), 20e6, 1500)) as lab, ThreadPoolExecutor(1) as pool:
+        lab.start("b", [sys.executable, "-m", "tests.netlab.probe"], cwd=ROOT)
+        with lab.inside("a"):
+            assert round_trips_s(lab.addresses["b"], 3)
+            sock = connect(lab.addresses["b"])
         lab.partition(["a"], ["b"])
-        cut = lab.show()["a > b"]["cut"]
-        while lab.show()["a > b"]["cut"] == cut:  # until something has run into the cut
-            assert process.poll() is None
+        began_s, sent = time.monotonic(), pool.submit(stream, sock, 1.0)
+        while not lab.show()["a > b"]["cut"]:
+            assert not sent.done()
         lab.heal()
-        took_s = float(process.communicate()[0])
-        assert process.returncode == 0
-    assert took_s >= size * 8 / 20e6
+        assert 0 < sent.result() * 8 / (time.monotonic() - began_s) <= 20e6
 
 
 @pytest.mark.slow
-def test_a_device_gets_no_more_cpu_and_memory_than_told() -> None:
-    burn = (
-        "import time; end = time.monotonic() + 1\n"
-        "while time.monotonic() < end: pass\n"
-        "print(time.process_time())"
-    )
+def test_a_device_gets_no_more_memory_than_told() -> None:
     with Lab(["a"], FAST) as lab:
-        lab.limit("a", cpu=0.3, memory_bytes=64_000_000)
-        done = lab.start("a", [sys.executable, "-c", burn], stdout=subprocess.PIPE, text=True)
-        assert float(done.communicate()[0]) <= 0.4
+        lab.limit("a", memory_bytes=64_000_000)
         hungry = lab.start("a", [sys.executable, "-c", "x = b'x' * 200_000_000"])
         assert hungry.wait() == -signal.SIGKILL
         lab.limit("a")
@@ -344,14 +343,3 @@ def test_a_running_lab_is_told_from_outside_and_refuses_nonsense() -> None:
     process.wait()
     assert process.stdout is not None
     process.stdout.close()
-
-
-def test_the_probe_measures_what_it_is_told() -> None:
-    """In the loopback of this machine: the probe itself, without a lab."""
-    import threading
-
-    from tests.netlab import probe
-
-    threading.Thread(target=probe.serve, name="probe.serve", daemon=True).start()
-    assert len(round_trips_s("127.0.0.1", 20)) >= 19
-    assert stream_s("127.0.0.1", 1 << 20) > 0

@@ -13,7 +13,7 @@ MBIT = 1e6
 
 
 def fabric(link: Link, port_bps: float = 1e12, seed: int = 0) -> Fabric:
-    return Fabric(["a", "b", "c"], Profile(link, port_bps, 1500), Random(seed))
+    return Fabric(["a", "b", "c"], Profile(link, port_bps, 1500), seed)
 
 
 def journey(net: Fabric, a: str, b: str, size: int, now_s: float) -> float | None:
@@ -29,7 +29,7 @@ def test_jitter_stays_in_its_bounds_and_keeps_the_order(seed: int) -> None:
         now_s += rng.random() * 0.002
         arrival_s = journey(net, "a", "b", 100, now_s)
         assert arrival_s is not None
-        assert now_s + 0.006 <= arrival_s <= now_s + 0.014 + 1e-6
+        assert now_s + 0.006 - 1e-9 <= arrival_s <= now_s + 0.014 + 1e-6
         assert arrival_s >= last_s
         last_s = arrival_s
 
@@ -40,7 +40,7 @@ def test_a_rate_spaces_packets_and_a_full_queue_drops() -> None:
     passed = [arrival for arrival in arrivals if arrival is not None]
     assert passed == pytest.approx([0.01 * (n + 1) for n in range(len(passed))])
     assert len(passed) == QUEUE_S / 0.01 + 1
-    assert net.directions["a", "b"].counts.overflowed == 20 - len(passed)
+    assert net.directions["a", "b"].overflowed == 20 - len(passed)
 
 
 def test_a_slow_link_does_not_hold_up_what_goes_elsewhere() -> None:
@@ -66,7 +66,7 @@ def test_the_share_that_is_lost_is_the_one_asked_for(share: float) -> None:
     lost = sum(journey(net, "a", "b", 10, float(n)) is None for n in range(count))
     spread = (count * share * (1 - share)) ** 0.5
     assert abs(lost - count * share) < 5 * spread
-    assert net.directions["a", "b"].counts.lost == lost
+    assert net.directions["a", "b"].lost == lost
 
 
 def test_reordering_lets_later_packets_overtake() -> None:
@@ -99,8 +99,8 @@ def test_impossible_links_are_refused(wrong: dict[str, float]) -> None:
 
 
 def test_the_profiles_are_those_of_the_documentation() -> None:
-    rtt_ms = {name: 2000 * profile.link.delay_s for name, profile in PROFILES.items()}
-    assert rtt_ms["lan"] < 0.3 < rtt_ms["wifi"] < 4 < rtt_ms["far"] < 20
+    rtt_ms = [2000 * PROFILES[name].link.delay_s for name in ("lan", "wifi", "far")]
+    assert rtt_ms == pytest.approx([0.226, 4, 20])
     assert [PROFILES[name].port_bps for name in ("lan", "wifi", "far")] == [1e9, 3e8, 2e7]
     assert [PROFILES[name].link.loss for name in ("lan", "wifi", "far")] == [0, 0.002, 0.01]
 

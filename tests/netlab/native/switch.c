@@ -1,0 +1,329 @@
+/* The switch's data path: reads each packet from its sender's TUN and writes it to its receiver's
+ * when the link says so. links.py describes the model, mirrors the structs and changes the links.
+ *
+ * The TUNs offload like a network adapter: the kernel hands over long TCP segments, which cross the
+ * link as packets of the MTU, each timed and lost on its own, and arrive merged again (TSO and GRO). */
+#define _GNU_SOURCE
+#include "clock.h"
+
+#include <linux/virtio_net.h>
+#include <netinet/in.h>
+#include <netinet/ip.h>
+#include <netinet/tcp.h>
+#include <poll.h>
+#include <stdbool.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
+#include <sys/uio.h>
+#include <unistd.h>
+
+#define DROPPED INT64_C(-1)
+#define QUEUE_NS (100 * MILLISECOND)
+#define HELD_BACK_NS (2 * MILLISECOND)
+#define MERGE_NS (100 * MICROSECOND)        /* packets that arrive within this are merged */
+#define SEND_AGE_MAX_NS (100 * MICROSECOND) /* an older write is not what sent a packet */
+#define RECEIVE_MAX_NS (20 * MICROSECOND)   /* real; a longer write was preempted */
+enum { BURST = 64, PACKET_BYTES_MAX = 1 << 16 };
+
+typedef struct {
+    double delay_s, jitter_s, loss, rate_bps, reorder;
+    int64_t up;
+    int64_t packets, bytes, lost, overflowed, cut;
+    int64_t free_ns; /* when the link has sent all that waits for it */
+    int64_t last_ns; /* when its last packet arrives; the next must not be earlier */
+} Direction;
+
+typedef struct {
+    double port_bps;
+    int64_t framing_bytes;
+    uint64_t random;
+    int64_t out_free_ns[DEVICES_MAX], in_free_ns[DEVICES_MAX];
+    Direction directions[DEVICES_MAX][DEVICES_MAX];
+} Fabric;
+
+/* ---- links ------------------------------------------------------------------------------- */
+
+/* In [0, 1), by SplitMix64. */
+static double uniform(Fabric *fabric)
+{
+    uint64_t z = fabric->random += 0x9e3779b97f4a7c15;
+    z = (z ^ z >> 30) * 0xbf58476d1ce4e5b9;
+    z = (z ^ z >> 27) * 0x94d049bb133111eb;
+    return (double)((z ^ z >> 31) >> 11) / (double)(UINT64_C(1) << 53);
+}
+
+static int64_t transmission_ns(const Fabric *fabric, int64_t bytes, double bps)
+{
+    return (int64_t)((double)((bytes + fabric->framing_bytes) * 8 * SECOND) / bps);
+}
+
+/* When a packet that a sends now reaches b's port. */
+int64_t arrival_ns(Fabric *fabric, int a, int b, int64_t bytes, int64_t now_ns)
+{
+    Direction *link = &fabric->directions[a][b];
+    link->packets++, link->bytes += bytes;
+    if (!link->up)
+        return link->cut++, DROPPED;
+    int64_t start = max(now_ns, fabric->out_free_ns[a]);
+    const int64_t port_sent = start + transmission_ns(fabric, bytes, fabric->port_bps);
+    int64_t sent = port_sent;
+    const double rate_bps = link->rate_bps;
+    if (rate_bps > 0) {
+        start = max(start, link->free_ns);
+        sent = max(sent, start + transmission_ns(fabric, bytes, rate_bps));
+    }
+    if (start - now_ns > QUEUE_NS)
+        return link->overflowed++, DROPPED;
+    fabric->out_free_ns[a] = port_sent, link->free_ns = sent;
+    if (uniform(fabric) < link->loss)
+        return link->lost++, DROPPED;
+    const int64_t arrival = sent + (int64_t)((link->delay_s + (2 * uniform(fabric) - 1) * link->jitter_s) * SECOND);
+    if (uniform(fabric) < link->reorder)
+        return arrival + HELD_BACK_NS + (int64_t)(link->delay_s * SECOND / 2);
+    return link->last_ns = max(arrival, link->last_ns);
+}
+
+/* When a packet that has reached b's port is through it. Called in the order of arrival. */
+int64_t admission_ns(Fabric *fabric, int a, int b, int64_t bytes, int64_t arrival)
+{
+    const int64_t through = max(arrival, fabric->in_free_ns[b] + transmission_ns(fabric, bytes, fabric->port_bps));
+    if (through - arrival > QUEUE_NS)
+        return fabric->directions[a][b].overflowed++, DROPPED;
+    return fabric->in_free_ns[b] = through;
+}
+
+/* ---- packets in flight, in a binary heap ------------------------------------------------- */
+
+typedef struct {
+    int64_t due_ns, sequence;
+    int64_t lag_ns; /* of the thread that sent it; see dilate.c */
+    int from, to;
+    int64_t wire_bytes; /* of all its packets, with the framing between them */
+    bool admitted;
+    struct virtio_net_hdr offload;
+    _Alignas(struct iphdr) uint8_t data[];
+} Packet;
+
+typedef struct {
+    Fabric *fabric;
+    Clock *clock;
+    struct pollfd tuns[DEVICES_MAX];
+    int devices;
+    Packet *incoming, **heap;
+    int64_t count, capacity, sequence;
+} Switch;
+
+static void *checked(void *allocated)
+{
+    if (allocated == NULL)
+        abort();
+    return allocated;
+}
+
+static bool earlier(const Packet *a, const Packet *b)
+{
+    return a->due_ns != b->due_ns ? a->due_ns < b->due_ns : a->sequence < b->sequence;
+}
+
+static void push(Switch *s, Packet *packet)
+{
+    if (s->count == s->capacity)
+        s->heap = checked(realloc(s->heap, (s->capacity = 2 * s->capacity + BURST) * sizeof *s->heap));
+    packet->sequence = s->sequence++;
+    int64_t at = s->count++;
+    for (; at > 0 && earlier(packet, s->heap[(at - 1) / 2]); at = (at - 1) / 2)
+        s->heap[at] = s->heap[(at - 1) / 2];
+    s->heap[at] = packet;
+}
+
+static Packet *pop(Switch *s)
+{
+    Packet *first = s->heap[0], *last = s->heap[--s->count];
+    int64_t at = 0;
+    for (int64_t child; (child = 2 * at + 1) < s->count; at = child) {
+        child += child + 1 < s->count && earlier(s->heap[child + 1], s->heap[child]);
+        if (!earlier(s->heap[child], last))
+            break;
+        s->heap[at] = s->heap[child];
+    }
+    s->heap[at] = last;
+    return first;
+}
+
+/* ---- forwarding -------------------------------------------------------------------------- */
+
+static int64_t real_ns(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return to_ns(&now);
+}
+
+static int64_t now_ns(Switch *s) { return to_virtual(s->clock, real_ns()); }
+
+static struct iphdr *ip_of(Packet *packet) { return (struct iphdr *)packet->data; }
+static struct tcphdr *tcp_of(Packet *packet) { return (struct tcphdr *)(packet->data + 4 * ip_of(packet)->ihl); }
+static int size_of(Packet *packet) { return ntohs(ip_of(packet)->tot_len); }
+static int tcp_headers_of(Packet *packet) { return 4 * (ip_of(packet)->ihl + tcp_of(packet)->doff); }
+
+/* Device i has the address 10.77.0.(i + 1). Multicast and broadcast go to all. */
+static bool is_for(Packet *packet, int device)
+{
+    const uint32_t to = ntohl(ip_of(packet)->daddr);
+    return IN_MULTICAST(to) || (to & 255) == 255 || to == (10u << 24 | 77 << 16 | (device + 1));
+}
+
+static bool is_bare_ack(Packet *packet)
+{
+    return ip_of(packet)->protocol == IPPROTO_TCP && size_of(packet) == tcp_headers_of(packet) &&
+           !(tcp_of(packet)->th_flags & (TH_SYN | TH_FIN | TH_RST));
+}
+
+static void set_size(struct iphdr *ip, int size)
+{
+    ip->tot_len = htons(size), ip->check = 0;
+    uint32_t sum = 0;
+    for (const uint8_t *at = (uint8_t *)ip; at < (uint8_t *)ip + 4 * ip->ihl; at += 2)
+        sum += at[0] << 8 | at[1];
+    sum = (sum & 0xffff) + (sum >> 16);
+    ip->check = htons(~(sum + (sum >> 16)));
+}
+
+/* A copy with only the bytes `first` to `stop` of what follows the `headers`. The receiver verifies no
+ * TCP checksum, because `offload` says that it was never computed. */
+static Packet *slice(Packet *whole, int headers, int first, int stop)
+{
+    Packet *part = checked(malloc(sizeof *part + headers + stop - first));
+    *part = *whole;
+    memcpy(part->data, whole->data, headers);
+    memcpy(part->data + headers, whole->data + headers + first, stop - first);
+    if (headers + stop - first == size_of(whole))
+        return part;
+    set_size(ip_of(part), headers + stop - first);
+    tcp_of(part)->seq = htonl(ntohl(tcp_of(whole)->seq) + first);
+    if (headers + stop < size_of(whole))
+        tcp_of(part)->th_flags &= ~(TH_FIN | TH_PUSH);
+    if (stop - first <= whole->offload.gso_size)
+        part->offload.gso_type = VIRTIO_NET_HDR_GSO_NONE, part->offload.gso_size = 0;
+    return part;
+}
+
+/* Sends a segment over its link, packet by packet, and puts each run of merged packets in flight. */
+static void transmit(Switch *s, Packet *whole, int64_t sent_ns)
+{
+    const bool long_segment = whole->offload.gso_type != VIRTIO_NET_HDR_GSO_NONE;
+    const int headers = long_segment ? tcp_headers_of(whole) : 0, size = size_of(whole) - headers;
+    const int step = long_segment ? whole->offload.gso_size : size;
+    int first = 0;
+    int64_t first_ns = DROPPED;
+    for (int at = 0, stop;; at = stop) {
+        stop = min(size, at + step);
+        const int64_t bytes = headers + stop - at;
+        const int64_t due = at < size ? arrival_ns(s->fabric, whole->from, whole->to, bytes, sent_ns) : DROPPED;
+        if (first_ns != DROPPED && due >= whole->due_ns && due - first_ns <= MERGE_NS) {
+            whole->due_ns = due, whole->wire_bytes += s->fabric->framing_bytes + bytes;
+            continue;
+        }
+        if (first_ns != DROPPED)
+            push(s, slice(whole, headers, first, at));
+        if (at == size)
+            return;
+        first = at, first_ns = whole->due_ns = due, whole->wire_bytes = bytes;
+    }
+}
+
+typedef struct {
+    int64_t ns, lag_ns;
+} Moment;
+
+/* When a dilated program on the device last wrote; 0: there is none. */
+static Moment last_write(Switch *s, int device)
+{
+    return (Moment){s->clock->devices[device].sent_at_ns, s->clock->devices[device].sent_lag_ns};
+}
+
+/* Puts what a device has sent in flight, as of `sent`. */
+static void receive(Switch *s, int from, Moment sent)
+{
+    Packet *whole = s->incoming;
+    const struct iovec parts[] = {{&whole->offload, sizeof whole->offload}, {whole->data, PACKET_BYTES_MAX}};
+    whole->from = from, whole->lag_ns = sent.lag_ns;
+    for (int n = 0; n < BURST && readv(s->tuns[from].fd, parts, 2) > 0; n++)
+        for (whole->to = 0; whole->to < s->devices && ip_of(whole)->version == 4; whole->to++)
+            if (whole->to != from && is_for(whole, whole->to))
+                transmit(s, whole, sent.ns);
+}
+
+/* The receiver's kernel handles the packet within this write, so the device is charged for it. */
+static void hand_over(Switch *s, Packet *packet)
+{
+    const struct iovec parts[] = {{&packet->offload, sizeof packet->offload}, {packet->data, size_of(packet)}};
+    Device *device = &s->clock->devices[packet->to];
+    const int64_t began = real_ns();
+    if (!is_bare_ack(packet))
+        record_event(device, packet->due_ns - packet->lag_ns, to_virtual(s->clock, began));
+    if (writev(s->tuns[packet->to].fd, parts, 2) > 0) /* else its interface is down */
+        device->cpu_ns += (int64_t)((double)min(real_ns() - began, RECEIVE_MAX_NS) / device->speed);
+}
+
+/* Delivers what is due, and takes the kernels' replies. */
+static void deliver(Switch *s)
+{
+    Moment delivered[DEVICES_MAX] = {0};
+    for (const int64_t now = now_ns(s); s->count > 0 && s->heap[0]->due_ns <= now;) {
+        Packet *packet = pop(s);
+        if (packet->admitted) {
+            hand_over(s, packet);
+            delivered[packet->to] = (Moment){packet->due_ns, packet->lag_ns};
+        } else if ((packet->due_ns = admission_ns(s->fabric, packet->from, packet->to, packet->wire_bytes, packet->due_ns)) != DROPPED) {
+            packet->admitted = true;
+            push(s, packet);
+            continue;
+        }
+        free(packet);
+    }
+    for (int i = 0; i < s->devices; i++) {
+        const Moment written = last_write(s, i), now = {now_ns(s), 0};
+        if (delivered[i].ns)
+            receive(s, i, written.ns == 0 ? now : written.ns > delivered[i].ns ? written : delivered[i]);
+    }
+}
+
+/* A short time slice lets this thread preempt others when it wakes (Linux 6.12). */
+static void wake_promptly(void)
+{
+    struct {
+        uint32_t size, policy;
+        uint64_t flags;
+        int32_t nice;
+        uint32_t priority;
+        uint64_t runtime_ns, deadline_ns, period_ns;
+    } attributes = {.size = sizeof attributes, .nice = nice(0), .runtime_ns = 100 * MICROSECOND};
+    syscall(SYS_sched_setattr, 0, &attributes, 0);
+    prctl(PR_SET_TIMERSLACK, 1);
+}
+
+/* Forwards until the process ends. */
+void forward(Fabric *fabric, Clock *clock, const int *tuns, int devices)
+{
+    Switch s = {.fabric = fabric, .clock = clock, .devices = devices};
+    for (int i = 0; i < devices; i++)
+        s.tuns[i] = (struct pollfd){tuns[i], POLLIN, 0};
+    s.incoming = checked(calloc(1, sizeof *s.incoming + PACKET_BYTES_MAX));
+    wake_promptly();
+    for (int64_t core = -1;;) {
+        follow_core(clock, &core);
+        const int64_t wait_ns = s.count ? s.heap[0]->due_ns - now_ns(&s) : 0;
+        const struct timespec timeout = to_timespec((int64_t)((double)max(0, wait_ns) * epoch_of(clock)->factor));
+        ppoll(s.tuns, devices, s.count ? &timeout : NULL, NULL);
+        const int64_t now = now_ns(&s);
+        for (int i = 0; i < devices; i++) {
+            const Moment written = last_write(&s, i);
+            if (s.tuns[i].revents)
+                receive(&s, i, now - written.ns < SEND_AGE_MAX_NS ? written : (Moment){now, 0});
+        }
+        deliver(&s);
+    }
+}
