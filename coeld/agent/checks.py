@@ -12,6 +12,7 @@ PRESSED_PERCENT: Final = 10
 """From here on the budget shrinks as well (coeld.swarm.perception.telling)."""
 DISK_FREE_MIN: Final = 200_000_000
 """Less is named: logs and state files need some, and a full disk stops updates."""
+UNLOADED: Final = "the default model was unloaded: the next request opens it"
 
 
 class Check(NamedTuple):
@@ -24,6 +25,8 @@ class Check(NamedTuple):
 
 def checks(status: dict[str, Any]) -> Iterator[Check]:
     """In the order in which things depend on each other."""
+    if trouble := status["agent"].get("store_trouble"):
+        yield Check("store", "cannot be read", trouble)
     yield from _engine(status["engine"], status["weights"]["fetching"])
     yield from machine(status["sensors"], status["engine"].get("gpu"))
     yield from pause(status)
@@ -39,6 +42,8 @@ def checks(status: dict[str, Any]) -> Iterator[Check]:
 def _engine(engine: dict[str, Any], fetching: str) -> Iterator[Check]:
     if engine["trouble"] and fetching:
         yield Check("engine", f"fetching {fetching}", "It answers when all of that is here.")
+    elif engine["trouble"] == UNLOADED:
+        yield Check("engine", UNLOADED)
     else:
         found = "not ready" if engine["trouble"] else f"has {engine['model']}"
         yield Check("engine", found, engine["trouble"])

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from coeld.agent.engine_client import receive
 from coeld.agent.models import Models, installed_name
-from coeld.common.errors import BadRequest, CoeldError, Overloaded, UnknownModel
+from coeld.common.errors import BadRequest, CoeldError, Overloaded, Unavailable, UnknownModel
 from coeld.common.host.child import start
 from coeld.common.store.staging import remove_unfinished, unfinished
 from coeld.common.store.store import NAME_PATTERN, Store
@@ -61,6 +61,8 @@ class Installer:
         name = installed_name(source)
         if not name:
             raise _not_a_source(source)
+        if trouble := self._models.library.errors.get(""):
+            raise Unavailable(f"{name} cannot be installed: {trouble}")
         if self._models.being_removed(name):
             raise Overloaded(f"{name} is still being removed: ask again when its answers are over.")
         if (last := self.latest) and last.cancelled.is_set():

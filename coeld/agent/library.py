@@ -3,8 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
-from pathlib import Path
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec import structs
@@ -28,8 +27,9 @@ log = logging.getLogger(__name__)
 class Library:
     """Start with `run`. `configured`: model.name."""
 
-    def __init__(self, root: Path, configured: str, emit: Callable[[Event], None]) -> None:
-        self.root, self._configured, self._emit = root, configured, emit
+    def __init__(self, store: Store, configured: str, emit: Callable[[Event], None]) -> None:
+        self._store, self.root = store, store.root
+        self._configured, self._emit = configured, emit
         self.listed = StoreListed((), "", False)
         self.errors: dict[str, str] = {}
         """Why a model cannot be listed; under "", why the store cannot."""
@@ -64,28 +64,34 @@ class Library:
             self._read = {n: was for n, was in self._read.items() if times.get(n) == was[0]}
             for name in times.keys() - self._read.keys():
                 self._read[name] = times[name], await asyncio.to_thread(self._describe, name)
+                await asyncio.to_thread(self._store.record_order)  # older releases kept none
             self.errors = {n: why for n, why in self.errors.items() if not n or n in times}
             models = tuple(model for _, (_, model) in sorted(self._read.items()) if model)
-            listed = StoreListed(models, self._default(), bool(self._configured))
+            listed = StoreListed(models, self._default(times), bool(self._configured))
             if listed != self.listed:
                 self.listed = listed
                 self._emit(listed)
 
-    def _default(self) -> str:
+    def _default(self, names: Iterable[str]) -> str:
         """model.name, or else the chat model that was installed first; a damaged one last."""
-        chat = {n: (m is None, at) for n, (at, m) in self._read.items() if not (m and m.dimensions)}
-        kept = self.listed.default if self.listed.default in chat else ""
-        return self._configured or kept or min(chat, key=lambda n: (chat[n], n), default="")
+        models = {name: self._read[name][1] for name in names}
+        damaged = {n: m is None for n, m in models.items() if not (m and m.dimensions)}
+        kept = self.listed.default if self.listed.default in damaged else ""
+        return self._configured or kept or min(damaged, key=damaged.__getitem__, default="")
 
     def _installed_ns(self) -> dict[str, int]:
-        store, found = Store(self.root), {}
+        """The chat models first, in the order of their installation."""
+        store, encoders, found = self._store, Encoders(self._store), {}
         try:
-            for shelf in (store, Encoders(store)):
-                for name in shelf.names():
+            for shelf, names in ((store, store.in_order()), (encoders, encoders.names())):
+                for name in names:
                     with contextlib.suppress(FileNotFoundError):  # removed a moment ago
                         found[name] = shelf.installed_ns(name)
-            self.errors.pop("", None)
+            if self.errors.pop("", None):
+                log.info("the store %s can be read again", self.root)
         except (CoeldError, OSError) as exc:
+            if self.errors.get("") != str(exc):
+                log.error("%s", exc)
             self.errors[""] = str(exc)
         return found
 

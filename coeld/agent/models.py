@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from coeld.agent.checks import UNLOADED
 from coeld.agent.embeddings import Embeddings, Order
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.library import Library
@@ -92,7 +93,7 @@ class Models:
         self._engine, self._node, self._transfers = engine, node, transfers
         self._settings, self._emit, self._leaving = config.engine, emit, leaving
         self._residency = node.residency
-        self.library = Library(engine.store.root, config.model.name, emit)
+        self.library = Library(engine.store, config.model.name, emit)
         self.embeddings = Embeddings(engine.embeddings, node, transfers)
         self._memory_bytes = read_memory().total_bytes
         self._tickets: dict[int, Ticket] = {}
@@ -157,8 +158,8 @@ class Models:
         name = model_name(wanted or self.default)
         if name == self.default or not (self._residency.models or self.default):
             raise NoModel(f"no model can answer yet: {self._why_absent()}")
-        if name in self.library.errors:
-            raise NoModel(self.library.errors[name])
+        if why := self.library.errors.get(name) or self.library.errors.get(""):
+            raise NoModel(why)
         raise self.unknown(wanted or "")
 
     async def find_chat(self, wanted: str | None) -> Installed:
@@ -226,7 +227,9 @@ class Models:
     @property
     def trouble(self) -> str:
         """Why no slot has a model, and what to do."""
-        return "the default model is being opened" if self.known(None) else self._why_absent()
+        if not self.known(None):
+            return self._why_absent()
+        return UNLOADED if self._residency.unloaded else "the default model is being opened"
 
     def context_tokens(self, model: Installed) -> int:
         """On this device, also while the model is closed."""
@@ -310,10 +313,22 @@ class Models:
         if model.dimensions:
             await self.embeddings.embed(model, Order(model.name, [], keep_alive_s=keep_alive_s))
         elif keep_alive_s == 0:
-            self._emit(UnloadRequested(model.name))
+            self._unload(model.name)
         else:
             async with self.using(model.name, keep_alive_s):
                 pass
+
+    def _unload(self, name: str) -> None:
+        """Raises BadRequest if it is the default, and other devices keep it open."""
+        self._emit(UnloadRequested(name, default_too=True))
+        others = self._node.perception.present()[1:]
+        devices = [r.name or r.origin for r in others if any(w.name == name for w in r.wants)]
+        if devices and name == self.default and self.state(name) != "closed":
+            raise BadRequest(
+                f"{name} stays open, because other devices use it or have it as their default. "
+                f"Unload it there, too: {', '.join(devices)}.",
+                "keep_alive",
+            )
 
     async def remove(self, name: str) -> None:
         """From all devices that are there. Raises ModelError if this one cannot delete it."""

@@ -425,6 +425,7 @@ class Agent:
                 "spans": self._config.swarm.spans,
                 "state_dir": str(self._where.state_dir),
                 "store_dir": str(self._where.store_dir),
+                "store_trouble": self._models.library.errors.get("", ""),
                 "socket": str(self._where.socket),
             },
         }

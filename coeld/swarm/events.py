@@ -148,6 +148,8 @@ class UnloadRequested(ModelEvent, frozen=True):
     """This device wants the model open no longer than its present requests last."""
 
     name: str
+    default_too: bool = False
+    """Also if it is the default, until the next request for it."""
 
 
 class RemovalRequested(ModelEvent, frozen=True):

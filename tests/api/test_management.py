@@ -7,6 +7,7 @@ from pathlib import Path
 
 import httpx
 import ollama
+import psutil
 import pytest
 
 from coeld.common.store.staging import unfinished
@@ -88,6 +89,21 @@ def test_a_request_names_no_path_and_no_other_host(device: Device, hub: Hub) -> 
     assert (status, ENTRY in refusal["error"]) == (404, True)
     status, refusal = device.request("POST", "/api/pull", {"model": "org/none", "stream": False})
     assert (status, "org/none" in refusal["error"]) == (500, True)  # as in Ollama
+
+
+def test_a_model_that_the_disk_cannot_hold_is_refused_with_507(device: Device) -> None:
+    agent = psutil.Process(device.process.pid)
+    before = agent.rlimit(psutil.RLIMIT_FSIZE)
+    agent.rlimit(psutil.RLIMIT_FSIZE, (16384, before[1]))  # its children inherit that
+    try:
+        status, refusal = device.request(
+            "POST", "/api/pull", {"model": "org/bert", "stream": False}
+        )
+    finally:
+        agent.rlimit(psutil.RLIMIT_FSIZE, before)
+    assert (status, "Make room and try again" in refusal["error"]) == (507, True)
+    with streaming(device, "/api/delete", {"model": "bert"}, "DELETE"):
+        assert unfinished(store_of(device)) == {}
 
 
 def test_only_this_machine_or_a_key_made_for_it_may_change_models(device: Device) -> None:

@@ -161,6 +161,37 @@ def test_wrong_models_are_refused_with_the_right_ones(pair: list[Device]) -> Non
     assert pair[0].request("POST", "/api/chat", {"model": "tiny", "keep_alive": "soon"})[0] == 400
 
 
+def test_the_default_model_is_unloaded_until_the_next_request(pair: list[Device]) -> None:
+    def unload(device: Device) -> tuple[int, Any]:
+        return device.request("POST", "/api/generate", {"model": "tiny", "keep_alive": 0})
+
+    status, refusal = unload(pair[0])
+    assert (status, "Unload it there, too: d1" in refusal["error"]) == (400, True)
+    pair[1].wait(lambda _: unload(pair[1])[1].get("done_reason") == "unload")
+    for device in pair:
+        status = device.wait(lambda status: states(status)["tiny"] == "closed")
+        assert "engine" not in [check["name"] for check in status["advice"]]
+    assert complete(pair[1], None) == complete(pair[0], None)
+
+
+def test_nothing_is_written_where_a_store_was_unmounted(pair: list[Device]) -> None:
+    for device in pair:
+        device.request("POST", "/api/generate", {"model": "other", "keep_alive": 0})
+    status = pair[0].wait(lambda status: states(status)["other"] == "closed")
+    root = Path(status["agent"]["store_dir"])
+    disk = root.rename(root.with_name("disk"))
+    root.mkdir()
+    pair[0].wait(lambda status: "is gone" in str(status["advice"]))
+    status, refusal = pair[0].request("POST", "/api/pull", {"model": "org/name"})
+    assert (status, "is gone" in refusal["error"]) == (503, True)
+    with streaming(pair[1], "/v1/completions", ASKED | {"model": "other", "stream": True}):
+        pair[0].wait(lambda _: "stays without other for now: the store" in pair[0].log)
+    assert [*root.iterdir()] == []
+    disk.replace(root)
+    pair[0].wait(lambda status: "is gone" not in str(status["advice"]))
+    complete(pair[0], "other")
+
+
 def test_a_model_that_is_removed_in_mid_answer_finishes_it(pair: list[Device]) -> None:
     long = ASKED | {"model": "other", "max_tokens": 200, "n": 4, "temperature": 1, "stream": True}
     with streaming(pair[0], "/v1/completions", long) as answer:

@@ -80,6 +80,25 @@ def test_keep_alive_is_kept() -> None:
     assert world.open_models() == {"a"}
 
 
+def test_the_default_model_closes_when_it_is_unloaded_and_returns_with_a_request() -> None:
+    world = DemandWorld(1, ALL_FIT, A, B)
+    world.run(5)
+    for device in world.all:
+        world.feed(device, UnloadRequested("a"))  # as when loading is given up
+    world.run(5)
+    assert world.open_models() == {"a"}
+    for device in world.all:
+        world.feed(device, UnloadRequested("a", default_too=True))
+    world.run(WARM_S + 20)
+    assert world.open_models() == set()
+    world.ask("a", keep_alive_s=0)
+    world.run(30)
+    assert world.open_models() == set()
+    world.ask("a", keep_alive_s=1)
+    world.run(WARM_S + 20)
+    assert world.open_models() == {"a"}
+
+
 def test_a_model_that_cannot_fit_is_refused_and_closes_nothing() -> None:
     world = DemandWorld(1, ONE_FITS, A, HUGE)
     request = world.ask("huge", at=1)

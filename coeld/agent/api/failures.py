@@ -8,6 +8,7 @@ from starlette.responses import JSONResponse
 from coeld.common.errors import (
     CoeldError,
     ContextTooLong,
+    DiskFull,
     NotCovered,
     RequestError,
     Unavailable,
@@ -39,7 +40,7 @@ def failure(exc: CoeldError) -> JSONResponse:
         found = plain(503, text, "unavailable_error", None, _code(exc), **more)
         found.headers["Retry-After"] = str(RETRY_AFTER_S)
         return found
-    return plain(500, text, "server_error", None, _code(exc))
+    return plain(507 if isinstance(exc, DiskFull) else 500, text, "server_error", None, _code(exc))
 
 
 def plain(

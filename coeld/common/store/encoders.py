@@ -18,8 +18,9 @@ import msgspec
 
 from coeld.common.errors import BadChecksum, BadModelFile, BadRequest, ModelError, UnknownModel
 from coeld.common.store.checksums import is_sound, keep_crc32
+from coeld.common.store.folders import flush_directory
 from coeld.common.store.shape import BlobRef, Count, Record
-from coeld.common.store.store import NAME_PATTERN, Store, check_name, flush_directory
+from coeld.common.store.store import NAME_PATTERN, Store, check_name
 
 MANIFEST: Final = "manifest.json"
 MANIFEST_BYTES_MAX: Final = 1 << 20

@@ -10,13 +10,13 @@ from shutil import rmtree
 from typing import Final
 
 from coeld.common.errors import BadModelFile, UnknownModel
+from coeld.common.store.folders import tree_bytes
 from coeld.common.store.store import (
     BLOB_LIST,
     IMPORT_SUFFIX,
     Store,
     check_name,
     disk_errors,
-    tree_bytes,
 )
 
 UNNAMED: Final = "unnamed"

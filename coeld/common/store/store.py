@@ -5,6 +5,7 @@
     models/<name>@<hash>.json   an older version, until no device answers with it any more
     partial/             downloads, journals, files being written; may be deleted at any time
     partial/<name>.import/   what belongs to one unfinished import (coeld.common.store.staging)
+    order                the models' names in the order of installation: the first is the default
     lock                 held (flock) by whoever changes the store
 
 Every file appears under its final name by one rename of a complete, flushed temporary file, and the
@@ -24,7 +25,6 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
-from stat import S_ISDIR
 from typing import TYPE_CHECKING, Final, TextIO
 from unicodedata import combining, normalize
 
@@ -37,6 +37,7 @@ from coeld.common.errors import (
     UnknownModel,
 )
 from coeld.common.ids import ModelHash
+from coeld.common.store import folders
 from coeld.common.store.checksums import is_sound, keep_crc32
 from coeld.common.store.manifest import Manifest, parse_manifest
 from coeld.common.store.shape import BlobRef, TensorRef
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 SERVICE_STATE: Final = Path("/var/lib/coeld")
 """The service's state directory, where a service is installed."""
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
+ORDER: Final = "order"
 IMPORT_SUFFIX: Final = ".import"
 BLOB_LIST: Final = "blobs"
 """In the folder of an unfinished import: the names of the blobs it has stored."""
@@ -106,15 +108,17 @@ def name_after(source: str) -> str:
 
 @contextmanager
 def disk_errors(path: Path) -> Iterator[None]:
-    """Turns "no space left", "quota exceeded" and "file too large" into DiskFull."""
+    """Explains a full disk, quota or file size (DiskFull), and a rename between file systems."""
     try:
         yield
     except OSError as exc:
+        if exc.errno == errno.EXDEV:
+            raise folders.on_two_file_systems(exc) from exc
         if exc.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             raise
         raise DiskFull(
             f"the disk is full: {exc.strerror} at {path} ({free_bytes(path)} bytes are free). "
-            "Nothing was installed. Make room and run the same command again; it continues."
+            "Nothing was installed. Make room and try again; it continues where it stopped."
         ) from exc
 
 
@@ -123,15 +127,6 @@ def free_bytes(path: Path) -> int:
     while not path.exists():
         path = path.parent
     return shutil.disk_usage(path).free
-
-
-def tree_bytes(path: Path) -> int:
-    """Size of a file, or of all files below a folder. What vanishes meanwhile counts nothing."""
-    try:
-        found = path.lstat()
-        return sum(map(tree_bytes, path.iterdir())) if S_ISDIR(found.st_mode) else found.st_size
-    except FileNotFoundError:
-        return 0
 
 
 def size_text(count: int) -> str:
@@ -146,7 +141,7 @@ class Store:
         self._blobs = root / "blobs"
         self._models = root / "models"
         self.partial = root / "partial"
-        self._locked = False
+        self._locked = self._seen = False
         self._parsed: dict[Path, tuple[bytes, Manifest]] = {}
 
     # Reading
@@ -155,6 +150,7 @@ class Store:
         """Names of all installed models, sorted; their manifests may still be damaged. Raises
         ModelError."""
         try:
+            self._require_there()
             found = [path.stem for path in self._models.iterdir() if path.suffix == ".json"]
         except FileNotFoundError:
             return []
@@ -164,6 +160,29 @@ class Store:
                 "who owns it (sudo, for the service's), or choose another with COELD_STORE."
             ) from exc
         return sorted(name for name in found if NAME_PATTERN.fullmatch(name))
+
+    def _require_there(self) -> None:
+        """A store that was never made is empty; one that vanished is not made again."""
+        folders.refuse_broken_links((*self._blobs.parents, self._blobs, self._models, self.partial))
+        if self._models.exists():
+            self._seen = True
+        elif self._seen:
+            raise ModelError(
+                f"the store {self.root} is gone, and nothing is written there. Mount its disk "
+                "again. If it was deleted on purpose, restart coeld."
+            )
+
+    def in_order(self) -> list[str]:
+        """`names`, in the order of installation. File times, which an update or a copy changes,
+        decide only for models that are not recorded. Raises ModelError, OSError."""
+        times = {name: changed[1] for name in self.names() if (changed := self.changed(name))}
+        recorded = [name for name in self._recorded() if name in times]
+        return [*dict.fromkeys([*recorded, *sorted(times, key=times.__getitem__)])]
+
+    def _recorded(self) -> list[str]:
+        with suppress(OSError):
+            return (self.root / ORDER).read_text("latin-1").split()
+        return []
 
     def manifest(self, name: str) -> Manifest:
         """The newest version. Raises UnknownModel, or BadModelFile when the manifest is damaged."""
@@ -190,6 +209,7 @@ class Store:
                 data = file.read(MANIFEST_BYTES_MAX + 1)
         except FileNotFoundError:
             raise self._unknown(name) from None
+        self._seen = True
         try:
             if len(data) > MANIFEST_BYTES_MAX:
                 raise BadModelFile("it is too long.")
@@ -320,29 +340,26 @@ class Store:
                     "Wait for it to finish, then run the command again."
                 ) from None
             for path in self.partial.glob("*.tmp"):
-                _discard(path)
+                folders.discard(path)
             self._locked = True
             try:
                 yield
             finally:
                 self._locked = False
-                self._hand_over()
-
-    def _hand_over(self) -> None:
-        """What root has written belongs to the owner of the store's folder, or else of the folder
-        around it: the service, or whoever used sudo."""
-        owner = self.root.stat() if self.root.stat().st_uid else self.root.parent.stat()
-        if os.geteuid() or not owner.st_uid:
-            return
-        for path in (self.root, *self.root.rglob("*")):
-            if not path.lstat().st_uid:
-                os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+                folders.hand_over(self.root)
 
     def create(self) -> None:
-        """Make the folders; needs no lock. Raises DiskFull, OSError."""
+        """Make the folders; needs no lock. Raises ModelError, OSError."""
+        self._require_there()
         with disk_errors(self.root):
             for directory in (self._blobs, self._models, self.partial):
                 directory.mkdir(parents=True, exist_ok=True)
+
+    def record_order(self, *more: str) -> None:
+        """Of the installed models and `more`, if the store can be written. Needs no lock."""
+        with suppress(ModelError, OSError):
+            if (names := [*dict.fromkeys([*self.in_order(), *more])]) != self._recorded():
+                self._write(self.root / ORDER, [f"{name}\n".encode() for name in names], 0o644)
 
     def _lock_file(self) -> TextIO:
         try:
@@ -361,8 +378,8 @@ class Store:
         if free < wanted_bytes:
             raise DiskFull(
                 f"not enough room in {self.root}: {wanted_bytes} bytes are needed, {free} are "
-                f"free. Free {size_text(wanted_bytes - free)}, or choose another place with "
-                "--store."
+                f"free. Free {size_text(wanted_bytes - free)} by removing models or other files, "
+                "or move the store to a larger disk (device.store_dir)."
             )
 
     def put(
@@ -384,13 +401,14 @@ class Store:
         damaged."""
         path = self._models / f"{check_name(manifest.name)}.json"
         with self.lock():
-            flush_directory(self._blobs)
+            folders.flush_directory(self._blobs)
+            self.record_order(manifest.name)
             if path.exists() and (before := self.manifest(manifest.name)).hash != manifest.hash:
                 assert before.release < manifest.release, "an older one would replace a newer one"
                 kept = self._models / f"{manifest.name}@{before.hash}.json"
                 self._write(kept, [before.to_json().encode()], 0o644)
             self._write(path, [manifest.to_json().encode()], 0o644)
-            flush_directory(self._models)
+            folders.flush_directory(self._models)
 
     def remove(self, name: str) -> None:
         """Remove a model, and the blobs that no other model uses. Raises UnknownModel.
@@ -404,7 +422,7 @@ class Store:
             older = self._models.glob(f"{name}@*.json")
             self._forget([*older, path], {path.name for path in self._blobs.iterdir()})
             for left in set(self.partial.iterdir()) - set(self.imports()):
-                _discard(left)
+                folders.discard(left)
 
     def retire(self, name: str) -> bool:
         """Remove all versions but the newest, with what only they need: other blobs may be those of
@@ -419,7 +437,7 @@ class Store:
         """Remove these manifests, and of the blobs those that no other names. Raises ModelError."""
         for path in manifests:
             path.unlink(missing_ok=True)
-        flush_directory(self._models)
+        folders.flush_directory(self._models)
         try:
             unused = self.unused_blobs()
         except BadModelFile as exc:
@@ -480,19 +498,3 @@ class Store:
             except BaseException:
                 Path(temporary).unlink(missing_ok=True)
                 raise
-
-
-def _discard(path: Path) -> None:
-    if path.is_dir():
-        shutil.rmtree(path)
-    else:
-        path.unlink()
-
-
-def flush_directory(path: Path) -> None:
-    """So that a rename or removal survives a power cut."""
-    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

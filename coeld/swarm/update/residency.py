@@ -166,6 +166,8 @@ class Residency:
         """The newest version of every model that some device has and none is removing."""
         self.residents: dict[str, Resident] = {}
         self.uses: dict[str, Use] = {}
+        self.unloaded = ""
+        """The default model, if it is to stay closed until the next request for it."""
         self.gossip: dict[str, Any] = {}
         self.due = NEVER
         """When time alone changes something."""
@@ -184,17 +186,24 @@ class Residency:
                 use.waiting.append(request)
                 if keep_alive_s is not None or not use.keep_alive_s:
                     use.keep_alive_s = keep_alive_s
+                self._unload(name, keep_alive_s == 0)
             case RequestEnded(request, name) if name in self.uses:
                 use = self.uses[name]
                 use.waiting = [other for other in use.waiting if other != request]
                 use.running.discard(request)
                 use.used_at = now
-            case UnloadRequested(name) if name in self.uses:
-                self.uses[name].release()
+            case UnloadRequested(name, default_too):
+                self.uses.get(name, Use()).release()
+                if default_too:
+                    self._unload(name, True)
             case RemovalRequested(name):
                 self._removals[name] = now + REMOVAL_S
             case ModelDeleted(name):
                 self.doomed.pop(name, None)
+
+    def _unload(self, name: str, unloaded: bool) -> None:
+        if self.store and name == self.store.default:
+            self.unloaded = name if unloaded else ""
 
     def step(self, records: Sequence[Record], ready: Collection[int], now: float) -> list[Effect]:
         """`records`: of all present devices, this one first. `ready`: the slots whose model can
@@ -337,7 +346,7 @@ class Residency:
             return Priority.BUSY if contested else Priority.WARM
         if name in self.residents and now < use.warm_until:
             return Priority.WARM
-        if name == self.store.default:
+        if name == self.store.default != self.unloaded:
             return Priority.DEFAULT if self.store.configured else Priority.IMPLIED
         return Priority.IDLE if name in self.residents and use.keep_alive_s is None else None
 

@@ -20,9 +20,10 @@ from coeld.common.errors import (
     UnsupportedModel,
 )
 from coeld.common.store import store as store_module
+from coeld.common.store.folders import tree_bytes
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import unfinished
-from coeld.common.store.store import Store, tree_bytes
+from coeld.common.store.store import Store
 from coeld.importing import chunked_file, download, hub_client
 from coeld.importing.hub import fetch_config
 from coeld.ui.cli import parser_for

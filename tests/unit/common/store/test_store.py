@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ from coeld.common.errors import BadChecksum, BadModelFile, DiskFull, ModelError,
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store, default_store, free_bytes
+from tests.fakes.fake_model import install
 
 Imported = tuple[Store, Manifest]
 
@@ -204,6 +206,59 @@ def test_a_store_that_cannot_be_written_says_so(tmp_path: Path) -> None:
         Store(tmp_path / "file").lock(),
     ):
         pass
+
+
+def test_the_order_of_installation_survives_updates_and_copies(tmp_path: Path) -> None:
+    store = Store(tmp_path / "store")
+    manifests = {name: install(store.root, name) for name in ("m", "z", "a")}
+    store.save(replace(manifests["m"], version=2))
+    shutil.copytree(store.root, tmp_path / "copy", copy_function=shutil.copy)
+    assert store.in_order() == Store(tmp_path / "copy").in_order() == ["m", "z", "a"]
+    store.remove("m")
+    install(store.root, "m")
+    assert store.in_order() == ["z", "a", "m"]
+
+
+def test_a_store_without_an_order_keeps_that_of_its_file_times(tmp_path: Path) -> None:
+    store, first = Store(tmp_path), install(tmp_path, "z")
+    install(tmp_path, "a")
+    (tmp_path / "order").unlink()
+    os.utime(tmp_path / "models" / "z.json", (1, 1))
+    store.save(replace(first, version=2))
+    assert store.in_order() == ["z", "a"]
+
+
+def test_a_store_that_vanishes_is_not_made_again(copy: Imported) -> None:
+    store, manifest = copy
+    store.manifest(manifest.name)
+    away = store.root.rename(store.root.with_name("away"))
+    store.root.mkdir()
+    for action in (store.names, store.create, lambda: store.save(manifest)):
+        with pytest.raises(ModelError, match=r"is gone.*Mount its disk"):
+            action()
+    store.remove_damaged(manifest.blobs())
+    assert [*store.root.iterdir()] == []
+    away.replace(store.root)
+    assert store.names() == [manifest.name]
+
+
+@pytest.mark.parametrize("link", ["disk", "disk/store", "disk/store/blobs"])
+def test_a_link_that_leads_nowhere_is_named(tmp_path: Path, link: str) -> None:
+    (tmp_path / link).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / link).symlink_to(tmp_path / "missing")
+    store = Store(tmp_path / "disk" / "store")
+    for action in (store.names, lambda: install(store.root)):
+        with pytest.raises(ModelError, match=f"{link} is a link to .*missing, which does not"):
+            action()
+
+
+def test_blobs_on_another_file_system_are_named_as_the_cause(tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
+        if Path(other).stat().st_dev == tmp_path.stat().st_dev:
+            pytest.skip("needs two file systems")
+        (tmp_path / "blobs").symlink_to(other)
+        with pytest.raises(ModelError, match=r"blobs are on different file systems.*whole store"):
+            install(tmp_path)
 
 
 def test_the_default_place_follows_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
