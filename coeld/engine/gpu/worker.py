@@ -43,6 +43,7 @@ WEBGPU: Final = {
     "storageBufferCacheMode": "lazyRelease",  # the default rounds weights up, to twice their size
 }
 NO_PLUGIN: Final = "no execution provider is installed: pip install 'coeld[gpu]'"
+NO_CUDA: Final = "CUDA needs NVIDIA's driver, and: pip install 'onnxruntime-gpu[cuda,cudnn]'"
 NO_DRIVER: Final = (
     "WebGPU finds no GPU: install the Vulkan loader (libvulkan1) and the GPU's Vulkan driver, and "
     "let this user open the GPU; for the service: sudo coeld service install"
@@ -59,10 +60,19 @@ class Provider(NamedTuple):
 def open_provider() -> tuple[Provider, ort.InferenceSession]:
     """CUDA if it is installed and works, else WebGPU; and a session that keeps its device open.
     Raises GpuError."""
-    if CUDA in ort.get_available_providers():
-        with contextlib.suppress(Exception):  # its libraries or its GPU may be missing
-            cuda = Provider("CUDA", "cuda", lambda options: options.add_provider(CUDA, {}))
-            return cuda, open_session(cuda, build(SMALLEST))
+    if CUDA not in ort.get_available_providers():
+        return _open_webgpu()
+    try:
+        ort.preload_dlls()  # else CUDA and cuDNN from pip are not found
+        cuda = Provider("CUDA", "cuda", lambda options: options.add_provider(CUDA, {}))
+        return cuda, open_session(cuda, build(SMALLEST))
+    except Exception as exc:  # its libraries or its GPU may be missing
+        with contextlib.suppress(GpuError):
+            return _open_webgpu()
+        raise GpuError(f"{exc} {NO_CUDA}") from exc
+
+
+def _open_webgpu() -> tuple[Provider, ort.InferenceSession]:
     try:
         import onnxruntime_ep_webgpu as plugin
     except ImportError as exc:
