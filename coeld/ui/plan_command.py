@@ -8,18 +8,16 @@ import argparse
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from coeld.common.errors import ConfigError
-from coeld.common.store.layouts import LAYOUTS
+from coeld.planning import quants
 from coeld.ui.arguments import store_of, whole
 from coeld.ui.client import add_socket_options, get_json, socket_of
 
 if TYPE_CHECKING:
     from coeld.common.facts import ModelDemand
     from coeld.planning.shape import Shape
-
-QUANTS: Final = "Q8_0", "Q6_K", "Q5_K", "Q5_0", "Q4_K", "Q4_0", "IQ4_XS", "Q3_K", "Q2_K"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -46,10 +44,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--quant",
-        type=str.upper,
-        choices=QUANTS,
+        type=_quant,
         metavar="TYPE",
-        help=f"plan a GGUF file of this type instead of --bits: {', '.join(QUANTS)}",
+        help="plan a GGUF file of this type instead of --bits: Q4_K_M, UD-Q4_K_XL, Q8_0, ...",
     )
     parser.add_argument("--slices", type=whole(), metavar="N", help="of each expert (by size)")
     parser.add_argument(
@@ -68,6 +65,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--store", type=Path, metavar="DIR")
     parser.add_argument("--json", action="store_true", help="one JSON object")
     parser.set_defaults(run=run)
+
+
+def _quant(text: str) -> str:
+    if quants.tensor_type(text.upper()) is None:
+        raise argparse.ArgumentTypeError(
+            f"invalid choice: {text!r} (choose from {', '.join(quants.TYPES)}; K types also with "
+            "_S, _M, _L or _XL, and UD- before them)"
+        )
+    return text.upper()
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -93,8 +99,8 @@ def run(arguments: argparse.Namespace) -> int:
     found = _find(arguments.model or _running(status), arguments)
     context, trunk_bits, bits, shape = arguments.context_tokens, arguments.trunk_bits, None, None
     if isinstance(found, Shape) and arguments.quant:
-        shape, bits = found, LAYOUTS[arguments.quant].bits
-        found = found.quantized_demand(arguments.quant, arguments.slices)
+        shape, bits = found, quants.bits(arguments.quant)
+        found = quants.demand(found, arguments.quant, arguments.slices)
     elif isinstance(found, Shape):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
         found = found.demand(bits, trunk_bits, arguments.slices)

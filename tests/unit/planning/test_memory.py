@@ -9,7 +9,8 @@ from coeld.common import context
 from coeld.common.facts import buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES
 from coeld.engine.memory import kv_cache
-from coeld.planning import memory
+from coeld.importing.catalogue import lookup
+from coeld.planning import memory, quants
 from coeld.planning.fleet import parse_fleet, read_fleet
 from coeld.planning.forecast import Usage, choose_width, forecast, lacking
 from coeld.ui.cli import main
@@ -93,6 +94,27 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     assert "saved inputs" in said
     assert "the weights do" in said
     assert main([*long, "--budget-mb", "5000"]) == 0
+
+
+@pytest.mark.parametrize(
+    "name", ["qwen3-30b-a3b", "llama-3.2-3b-instruct", "olmoe-1b-7b", "qwen3-4b-instruct-2507"]
+)
+def test_a_q4_k_m_file_is_planned_with_its_size(capsys, tmp_path, name) -> None:
+    where = "--devices", f"4x{PI5}", "--store", str(tmp_path), "--json"
+    assert main(["plan", "--model", name, "--quant", "Q4_K_M", *where]) == 0
+    planned = json.loads(capsys.readouterr().out)["weights_bytes"]
+    assert planned == pytest.approx(lookup(name).installed_bytes, rel=0.04)
+
+
+def test_the_types_in_the_names_of_files_are_ordered_by_size(capsys) -> None:
+    names = "q3_k_s", "Q3_K_M", "Q4_K_S", "ud-q4_k_xl", "Q5_K_S", "Q5_K_M", "Q6_K"
+    sizes = [quants.demand(QWEN, name.upper(), None).lot_bytes for name in names]
+    assert sizes == sorted(set(sizes))
+    assert main(["plan", "--model", "Llama-3.2-3B", "--devices", PI5, "--quant", "ud-q4_k_xl"]) == 0
+    assert "UD-Q4_K_XL" in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        main([*COMMAND, "--quant", "Q4_0_M"])
+    assert "choose from Q8_0" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

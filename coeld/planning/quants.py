@@ -1,0 +1,54 @@
+"""The types in the names of GGUF files, such as Q4_K_M: a tensor type, and some wider matrices."""
+
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from coeld.common.store.layouts import LAYOUTS
+
+if TYPE_CHECKING:
+    from coeld.common.facts import ModelDemand
+    from coeld.planning.shape import Shape
+
+TYPES: Final = "Q8_0", "Q6_K", "Q5_K", "Q5_0", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "Q3_K", "Q2_K"
+MIXED: Final = re.compile(r"(?<=_K)_(S|M|L|XL)\Z")
+WIDER: Final = {
+    "Q3_K_M": ("Q4_K", 1 / 2),
+    "Q3_K_L": ("Q5_K", 1 / 2),
+    "Q4_K_M": ("Q6_K", 1 / 6),
+    "Q5_K_M": ("Q6_K", 1 / 6),
+}
+"""About what share of the weights llama.cpp keeps in which type. L and XL files, whose makers
+choose tensor by tensor, count as the next smaller one here."""
+
+
+def tensor_type(quant: str) -> str | None:
+    """Of most matrices; None if it is not known."""
+    kind = MIXED.sub("", quant.removeprefix("UD-"))
+    return kind if kind in TYPES else None
+
+
+def bits(quant: str) -> int:
+    return LAYOUTS[str(tensor_type(quant))].bits
+
+
+def demand(shape: "Shape", quant: str, slices: int | None) -> "ModelDemand":
+    """Raises UnsupportedModel."""
+    name = quant.removeprefix("UD-")
+    plain = shape.quantized_demand(str(tensor_type(name)), slices)
+    if not (wider := WIDER.get(name) or WIDER.get(re.sub("_X?L$", "_M", name))):
+        return plain
+    kind, share = wider
+    scale = 1 + share * (shape.quantized_demand(kind, slices).lot_bytes / plain.lot_bytes - 1)
+    return scaled(plain, scale)
+
+
+def scaled(demand: "ModelDemand", scale: float) -> "ModelDemand":
+    """With all matrices larger by that factor."""
+    fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"
+    sizes = {field: round(getattr(demand, field) * scale) for field in fields}
+    each = tuple(
+        tuple(tuple(round(size * scale) for size in layer) for layer in width)
+        for width in demand.expert_sizes
+    )
+    return replace(demand, expert_sizes=each, **sizes)
