@@ -193,7 +193,7 @@ class Models:
         return self._among({model.name: model for model in self.listing()}, wanted)
 
     def _among(self, models: Mapping[str, Installed], wanted: str | None) -> Installed | None:
-        name = model_name(wanted or self.default)
+        name = model_name(wanted or self.default).replace(":", "-")  # as imported from Ollama
         return models.get(name) or models.get(installed_name(wanted or ""))
 
     def unknown(self, wanted: str) -> UnknownModel:

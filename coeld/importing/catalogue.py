@@ -5,7 +5,8 @@ An entry says where the bytes come from, never the weights themselves.
 """
 
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
@@ -35,13 +36,23 @@ class Entry:
     memory_bytes: int = 0
     """What an embedding model or reranker needs on the one device that runs it."""
     aliases: tuple[str, ...] = ()
-    """What Ollama's clients call it."""
+    """What Ollama calls the same model, in lower case."""
+    sampling: dict[str, float] = field(default_factory=dict)
+    """What its maker recommends, for a GGUF file: those rarely say it themselves."""
 
 
-def catalogue() -> list[Entry]:
+@cache
+def catalogue() -> tuple[Entry, ...]:
     """All known models, sorted by name. A malformed entry is a programming mistake."""
     paths = sorted(FOLDER.glob("*.toml"), key=lambda path: path.stem)
-    return [convert({**tomllib.loads(p.read_text()), "name": p.stem}, Entry) for p in paths]
+    return tuple(convert({**tomllib.loads(p.read_text()), "name": p.stem}, Entry) for p in paths)
+
+
+def sampling_for(source: str) -> dict[str, float]:
+    """For any file of an entry's repository; `source` is hf:ORG/NAME@COMMIT:FILE."""
+    entries = {entry.source.partition("@")[0].lower(): entry for entry in catalogue()}
+    entry = entries.get(source.partition("@")[0].lower())
+    return entry.sampling if entry else {}
 
 
 def lookup(name: str) -> Entry | None:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from coeld.common.errors import BadModelFile, UnsupportedModel
 from coeld.common.store.chat_template import checked
+from coeld.importing.catalogue import sampling_for
 from coeld.importing.checkpoint import Checkpoint, expect
 from coeld.importing.vocabulary import Vocabulary, compiled, end_tokens, recommended
 
@@ -164,13 +165,14 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
     named = (eos, _token(file, "eot", vocab), _token(file, "eom", vocab))
     template = expect(file, "tokenizer.chat_template", str, lambda _: True, "")
     add_bos = expect(file, "tokenizer.ggml.add_bos_token", bool, lambda _: True, begins)
+    sampling = {name: file.config.get(key) for name, key in SAMPLING.items()}
     return Vocabulary(
         json=compiled(parts, file.source)[0],
         bos_token=bos,
         eos_tokens=end_tokens(named, control, eos),
         add_bos=add_bos or kind == GEMMA,  # whatever its file says, as in llama.cpp
         chat_template=checked(template, _others(file, tokens), file.source) or None,
-        sampling=recommended({name: file.config.get(key) for name, key in SAMPLING.items()}),
+        sampling=recommended(sampling | sampling_for(file.source)),
     )
 
 

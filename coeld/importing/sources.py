@@ -1,6 +1,7 @@
 """Resolves what a user typed as a model to a local path or a hub reference, without any network.
 
 In order: an existing path, the catalogue, a model that Ollama has here, a hub repository.
+Ollama's name for a chat model of the catalogue means its own copy, if it has one here.
 """
 
 import os
@@ -35,10 +36,12 @@ def resolve(text: str) -> ModelSource:
             _from_ollama(path) if ollama.is_manifest(path) else ModelSource(Path(text), path.name)
         )
     text = text.strip()
-    if entry := lookup(text):
-        return ModelSource(parse_reference(entry.source), entry.name, entry)
-    if manifest := ollama.manifests().get(ollama.canonical(text)):
+    entry, name = lookup(text), ollama.canonical(text)
+    may_be_ollamas = entry is None or (entry.kind == "chat" and name in entry.aliases)
+    if may_be_ollamas and (manifest := ollama.manifests().get(name)):
         return _from_ollama(manifest)
+    if entry:
+        return ModelSource(parse_reference(entry.source), entry.name, entry)
     if is_hub_reference(text) or _is_repository(text):
         reference = parse_reference(text)
         return ModelSource(reference, reference.label)

@@ -80,6 +80,17 @@ def test_ollamas_client_pulls_uses_and_deletes_a_model(device: Device) -> None:
         assert refusal.value.status_code == 404
 
 
+def test_installed_models_answer_to_their_names_in_ollama(device: Device) -> None:
+    store = store_of(device)
+    for name, ollamas in ((ENTRY, "smollm2:135m"), ("mine-3b", "mine:3b")):
+        install(store.root, name)
+        with ollama.Client(URL) as client:
+            assert client.pull(ollamas).status == "success"
+            assert client.generate(ollamas, "hi").response == "you said: hi "
+            assert client.delete(ollamas).status == "success"
+    device.wait(lambda _: store.names() == ["tiny"])
+
+
 def test_a_request_names_no_path_and_no_other_host(device: Device, hub: Hub) -> None:
     folder = hub.repositories["org/Small"]
     for source in (str(folder), f"file://{folder}", "../store", f"{hub.elsewhere}/org/Small"):
@@ -96,9 +107,8 @@ def test_a_model_that_the_disk_cannot_hold_is_refused_with_507(device: Device) -
     before = agent.rlimit(psutil.RLIMIT_FSIZE)
     agent.rlimit(psutil.RLIMIT_FSIZE, (16384, before[1]))  # its children inherit that
     try:
-        status, refusal = device.request(
-            "POST", "/api/pull", {"model": "org/bert", "stream": False}
-        )
+        with streaming(device, "/api/pull", {"model": "org/bert", "stream": False}) as response:
+            status, refusal = response.status, json.load(response)
     finally:
         agent.rlimit(psutil.RLIMIT_FSIZE, before)
     assert (status, "Make room and try again" in refusal["error"]) == (507, True)

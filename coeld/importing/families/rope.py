@@ -100,6 +100,7 @@ def _gguf(settings: Settings, theta: float) -> dict[str, Any]:
         "factor": factor,
         "beta_fast": settings.value("", "rope.scaling.yarn_beta_fast"),
         "beta_slow": settings.value("", "rope.scaling.yarn_beta_slow"),
+        "truncate": settings.value("", "rope.scaling.yarn_truncate"),
         "original_max_position_embeddings": settings.value(
             "", "rope.scaling.original_context_length"
         )

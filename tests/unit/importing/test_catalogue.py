@@ -1,16 +1,19 @@
 """The catalogue is complete, installed with the package, and holds no weights."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 import coeld
+from coeld.agent.models import installed_name
 from coeld.common.errors import UnknownModel
 from coeld.common.store.store import check_name
 from coeld.importing.catalogue import catalogue, lookup
 from coeld.importing.hub_reference import parse_reference
 from coeld.importing.sources import resolve
+from coeld.importing.vocabulary import recommended
 from coeld.planning.fit import catalogue_demand
 from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
@@ -24,8 +27,26 @@ def test_every_entry_is_well_formed() -> None:
     assert [entry.name for entry in entries] == sorted(p.stem for p in ROOT.glob("models/*.toml"))
     for entry in entries:
         check_name(entry.name)
-        assert parse_reference(entry.source)
+        assert re.fullmatch("[0-9a-f]{40}", parse_reference(entry.source).revision), entry.name
         assert entry.licence
+        assert recommended(entry.sampling) == entry.sampling
+        assert parse_reference(entry.source).selector or not entry.sampling, "only for GGUF"
+        assert all(lookup(alias.upper()) is entry for alias in entry.aliases), entry.name
+
+
+@pytest.mark.parametrize(
+    ("ollamas", "ours"),
+    [
+        ("smollm2:135m", "smollm2-135m-instruct"),
+        ("gpt-oss:20b", "gpt-oss-20b"),
+        ("llama3.2:3b", "llama-3.2-3b-instruct"),
+        ("llama3.2:latest", "llama-3.2-3b-instruct"),
+        ("all-minilm:l6-v2", "all-minilm-l6-v2"),
+    ],
+)
+def test_an_entry_answers_to_its_name_in_ollama(tmp_path, monkeypatch, ollamas, ours) -> None:
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    assert resolve(ollamas).label == installed_name(ollamas) == ours
 
 
 def test_the_folder_of_the_repository_is_the_one_that_is_packaged() -> None:

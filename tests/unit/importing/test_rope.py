@@ -104,6 +104,14 @@ def test_yarn_blends_between_two_numbers_of_turns(truncate: bool, fast: int, slo
         same(found, wanted, scale)
 
 
+@pytest.mark.parametrize("truncate", [True, False])
+def test_a_gguf_file_says_whether_yarn_is_truncated(truncate: bool) -> None:
+    found = gguf(
+        rope__scaling__type="yarn", rope__scaling__factor=4.0, rope__scaling__yarn_truncate=truncate
+    )
+    assert found == huggingface(rope_scaling={"type": "yarn", "factor": 4, "truncate": truncate})
+
+
 def test_frequencies_are_float32_so_that_no_last_bit_reaches_the_hash() -> None:
     rope = huggingface(rope_theta=12345.678)
     assert all(value == float(np.float32(value)) for value in rope.inverse_frequencies)

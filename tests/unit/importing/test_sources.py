@@ -128,6 +128,14 @@ def test_ollamas_models_are_found(ollama: Path, where: str, text: str) -> None:
     assert resolve(text).location.read_bytes() == b"weights"
 
 
+def test_ollamas_copy_of_a_chat_model_comes_before_the_catalogues(ollama: Path) -> None:
+    assert resolve("llama3.2:3b").entry.name == "llama-3.2-3b-instruct"
+    for where in ("llama3.2/3b", "all-minilm/latest"):
+        pull(ollama, f"{LIBRARY}/{where}", model=b"weights")
+    assert resolve("llama3.2:3b").location.read_bytes() == b"weights"
+    assert resolve("all-minilm").entry.name == "all-minilm-l6-v2", "its GGUF file cannot run"
+
+
 def test_a_model_behind_a_manifest_list_is_installed(ollama: Path, tiny_gguf: Path) -> None:
     path = pull(ollama, f"{LIBRARY}/tiny/1b", model=tiny_gguf.read_bytes())
     absent = {"runner": "mlx", "digest": "sha256:" + "0" * 64}
