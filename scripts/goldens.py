@@ -25,8 +25,9 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import numpy as np
 import torch
 import transformers
+from goldens_vision import vision
 
-from tests.harness import hybrid_gguf, tiny_hybrids
+from tests.harness import hybrid_gguf, tiny_hybrids, tiny_vision
 from tests.harness.tiny_checkpoints import (
     FAMILIES,
     digest,
@@ -135,7 +136,7 @@ def main() -> int:
     parser.add_argument(
         "families",
         nargs="*",
-        default=[*FAMILIES, *tiny_hybrids.HYBRIDS, "trained"],
+        default=[*FAMILIES, *tiny_hybrids.HYBRIDS, "vision", "trained"],
         metavar="FAMILY",
     )
     parser.add_argument("--granite", default=GRANITE, metavar="FOLDER", help="a local copy")
@@ -148,6 +149,9 @@ def main() -> int:
     for name in args.families:
         if name == "trained":
             worst = max(worst, granite(args.granite, args.check))
+            continue
+        if name == "vision":
+            worst = max(worst, *(vision(family, args.check) for family in tiny_vision.SPECIAL))
             continue
         if name in tiny_hybrids.HYBRIDS:
             worst = max(worst, hybrid(name, args.check))

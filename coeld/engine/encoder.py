@@ -1,6 +1,7 @@
 """An embedding model or reranker, open here: its tokenizer and its graph in ONNX Runtime."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -18,6 +19,17 @@ CHARS_PER_TOKEN_MAX: Final = 64
 """The tokenizer sees no more of a text than this for each token that the model reads."""
 
 
+def open_graph(path: Path, prepack: bool = True) -> ort.InferenceSession:
+    """After `graphs.use_threads`. Without `prepack`, weights are used where they are mapped."""
+    options = ort.SessionOptions()
+    options.use_per_session_threads = False
+    options.log_severity_level = 3
+    options.enable_cpu_mem_arena = False  # it would keep the longest input's activations
+    options.enable_mem_pattern = False  # one would be cached for each length
+    options.add_session_config_entry("session.disable_prepacking", str(int(not prepack)))
+    return ort.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
+
+
 class Encoder:
     """Memory is bounded by `manifest.memory_bytes` as long as one text is embedded at a time."""
 
@@ -27,13 +39,7 @@ class Encoder:
         encoders.verify(manifest)
         self._tokenizer = Tokenizer.from_file(str(encoders.path(manifest, manifest.tokenizer)))
         give_memory_back()
-        options = ort.SessionOptions()
-        options.use_per_session_threads = False
-        options.log_severity_level = 3
-        options.enable_cpu_mem_arena = False  # it would keep the longest text's activations
-        options.enable_mem_pattern = False  # one would be cached for each length
-        graph = str(encoders.path(manifest, manifest.graph))
-        self._session = ort.InferenceSession(graph, options, providers=["CPUExecutionProvider"])
+        self._session = open_graph(encoders.path(manifest, manifest.graph))
         give_memory_back()
 
     def tokens(

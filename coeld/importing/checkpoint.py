@@ -60,8 +60,14 @@ class Checkpoint(ABC):
         self.tensors: dict[str, Tensor] = {}
         self.bytes = 0
         """Size of all files with tensors."""
+        self.projector: Checkpoint | None = None
+        """Of a GGUF file: the mmproj file beside it on the hub."""
         self._files: list[Path] = []
         """All on which an import depends."""
+
+    @property
+    def files(self) -> list[Path]:
+        return [*self._files]
 
     @abstractmethod
     def vocabulary(self, rows: int) -> Vocabulary | None:

@@ -10,7 +10,7 @@ import io
 import shutil
 import threading
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -47,6 +47,10 @@ class Download(Files):
         else:
             self._remote[path] = ChunkedFile(self._repository, file, self.folder.parent)
         return path
+
+    def keep(self, paths: Collection[Path]) -> None:
+        """Before `start`: the other files will not be read."""
+        self._remote = {path: file for path, file in self._remote.items() if path in paths}
 
     def missing_bytes(self) -> int:
         return sum(file.missing_bytes() for file in self._remote.values())

@@ -7,21 +7,18 @@ what else was in the request. Weights are external data, which ONNX Runtime maps
 embeddings, the largest part of a multilingual model, only rows that occur are read.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from functools import partial
-from math import prod
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.common.store import onnx_messages
-from coeld.common.store.onnx_blobs import ACCURACY, MICROSOFT, OPSETS
-from coeld.common.store.onnx_messages import FLOAT, INT64, Node, Value, member, members
-from coeld.common.store.shape import ALIGN
+from coeld.common.store.onnx_blobs import ACCURACY, MICROSOFT
+from coeld.common.store.onnx_messages import FLOAT, INT64, Node, Value
 from coeld.importing.checkpoint import Checkpoint, unusable
 from coeld.importing.encoder_config import ACTIVATIONS, EncoderConfig
+from coeld.importing.graph_builder import GraphBuilder
 from coeld.importing.quantizer import quantize
 
 BLOCK: Final = 32
@@ -32,61 +29,28 @@ WORDS: Final = "embeddings.word_embeddings.weight"
 BUCKET_STARTS: Final = (*range(1, 9), 12, 16, 23, 32, 46, 64, 91)
 """MPNet's relative attention: the distances at which the 16 buckets of one direction begin."""
 
-Arrays = Callable[[], Iterable[NDArray[Any]]]
 
-
-@dataclass(frozen=True, slots=True)
-class Weight:
-    """An initializer. Its values are read only when the weights file is written."""
-
-    name: str
-    dtype: np.dtype[Any]
-    shape: tuple[int, ...]
-    offset: int
-    arrays: Arrays
-
-    @property
-    def bytes(self) -> int:
-        return prod(self.shape) * self.dtype.itemsize
-
-
-class EncoderGraph:
+class EncoderGraph(GraphBuilder):
     """Building it checks all tensors' shapes and reads no values. Raises BadModelFile."""
 
     def __init__(self, checkpoint: Checkpoint, config: EncoderConfig, quantized: bool) -> None:
+        super().__init__()
         self._checkpoint, self._config, self._size = checkpoint, config, config.dimensions
         self._quantized, self._ranks = quantized, config.pooling == "rank"
         self.dimensions = 1 if self._ranks else self._size.hidden_size
         # Checkpoints that were saved with a head prefix all names, as in "bert.embeddings".
         prefixes = (name.removesuffix(WORDS) for name in checkpoint.tensors if name.endswith(WORDS))
         self._prefix = next(prefixes, "")
-        self._nodes: list[Node] = []
-        self._constants: dict[str, NDArray[Any]] = {}
-        self._weights: list[Weight] = []
-        self.weights_bytes = 0
         x = self._embeddings()
         bias = self._relative_bias() if config.family.relative_bias else ""
         for index in range(self._size.num_hidden_layers):
             x = self._layer(x, bias, config.family.layer.format(index))
         self._nodes.append(Node("Squeeze", [self._pooled(x), self._ints([0])], ["embedding"]))
 
-    def weight_pieces(self) -> Iterator[bytes]:
-        """The weights file. Raises BadModelFile, ModelError."""
-        for weight in self._weights:
-            yield from (
-                array.astype(weight.dtype, copy=False).tobytes() for array in weight.arrays()
-            )
-            yield bytes(-weight.bytes % ALIGN)
-
     def serialized(self, weights_file: str) -> bytes:
         names = ("tokens", "token_types") if self._ranks else ("tokens",)
         inputs = [Value(name, INT64, ["n"]) for name in names]
-        outputs = [Value("embedding", FLOAT, [self.dimensions])]
-        model = onnx_messages.model(
-            "encoder", self._nodes, inputs, outputs, OPSETS, self._constants
-        )
-        initializers = [_external(weight, weights_file) for weight in self._weights]
-        return model + member(7, members(5, initializers))  # protobuf merges the two graphs
+        return self._model(inputs, Value("embedding", FLOAT, [self.dimensions]), [weights_file])
 
     def _indices(self) -> str:
         return self._op("Range", self._ints(0), self._op("Size", "tokens"), self._ints(1))
@@ -224,30 +188,3 @@ class EncoderGraph:
         if found != (shape[0] or found[0], *shape[1:]):
             raise unusable(source, "model", f"tensor {name} has the shape {found}, not {shape}")
         return name
-
-    def _weight(self, name: str, dtype: str, shape: tuple[int, ...], arrays: Arrays) -> str:
-        weight = Weight(name, np.dtype(dtype), shape, self.weights_bytes, arrays)
-        self._weights.append(weight)
-        self.weights_bytes += weight.bytes + -weight.bytes % ALIGN
-        return name
-
-    def _ints(self, value: int | list[int]) -> str:
-        return self._constant(np.array(value, np.int64))
-
-    def _constant(self, value: NDArray[Any]) -> str:
-        name = f"constant.{len(self._constants)}"
-        self._constants[name] = value
-        return name
-
-    def _op(self, op: str, *inputs: str, domain: str = "", **attributes: Any) -> str:
-        output = f"{op}.{len(self._nodes)}"
-        self._nodes.append(Node(op, list(inputs), [output], domain, attributes))
-        return output
-
-
-def _external(weight: Weight, file: str) -> bytes:
-    """A TensorProto with `external_data` (field 13) and `data_location` EXTERNAL (field 14)."""
-    place = {"location": file, "offset": str(weight.offset), "length": str(weight.bytes)}
-    entries = [member(1, key) + member(2, value) for key, value in place.items()]
-    head = onnx_messages.tensor(weight.name, weight.dtype, weight.shape)
-    return head + members(13, entries) + member(14, 1)

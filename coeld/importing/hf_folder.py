@@ -26,6 +26,8 @@ TEXTS: Final = (
     "chat_template.jinja",
 )
 """Beside the configuration, what an import depends on; each may be absent."""
+PROCESSORS: Final = ("preprocessor_config.json", "processor_config.json")
+"""Either says how images are scaled."""
 CARD: Final = "README.md"
 """Says the licence."""
 

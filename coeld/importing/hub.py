@@ -30,6 +30,7 @@ from coeld.importing.gguf import GgufFile
 from coeld.importing.hf_folder import (
     CARD,
     INDEX,
+    PROCESSORS,
     TEXTS,
     WHOLE,
     HfFolder,
@@ -38,6 +39,7 @@ from coeld.importing.hf_folder import (
 )
 from coeld.importing.hub_client import Repository, new_session
 from coeld.importing.hub_reference import SUFFIX, HubReference, parse_reference, select_gguf
+from coeld.importing.vision_import import choose_projector
 
 
 @contextmanager
@@ -87,6 +89,8 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
     checkpoint = GgufFile(paths[0], download)
     checkpoint.source = f"{repository.title}:{names[0]}"
     refuse_gguf_encoder(checkpoint)
+    if projector := choose_projector(names[0], repository.files):
+        checkpoint.projector = GgufFile(download.add(repository.files[projector]), download)
     return checkpoint
 
 
@@ -107,7 +111,7 @@ def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
         if name not in files:
             raise repository.offline or unusable(title, "model", f"{name[:200]!r} is missing")
         download.add(files[name])
-    for name in (CARD, *TEXTS):
+    for name in (CARD, *TEXTS, *PROCESSORS):
         _save(repository, folder, name)
     return (EncoderFolder if embeds else HfFolder)(folder, title, download)
 

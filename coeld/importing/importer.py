@@ -27,6 +27,7 @@ from coeld.importing.precision import Precision as Precision
 from coeld.importing.precision import plan_import
 from coeld.importing.requantizer import Requantizer
 from coeld.importing.stripes import built_order
+from coeld.importing.vision_import import VisionImport
 from coeld.importing.vocabulary import Vocabulary
 
 Progress = Callable[[int, int, str], None]
@@ -46,6 +47,7 @@ def import_checkpoint(
     *,
     precision: Precision | None = None,
     update: bool = False,
+    vision: VisionImport | None = None,
 ) -> Manifest:
     """Install a checkpoint under `name`; with `update`, as the next version of the model of that
     name, if there is one.
@@ -55,7 +57,8 @@ def import_checkpoint(
     """
     with store.lock():
         before = require_new(store, name, update)
-        return _Import(store, checkpoint, name, precision or Precision(), progress, before).run()
+        precision = precision or Precision()
+        return _Import(store, checkpoint, name, precision, progress, before, vision).run()
 
 
 def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:
@@ -92,6 +95,7 @@ class _Import:
     _precision: Precision
     _progress: Progress
     _before: Manifest | None
+    _vision: VisionImport | None
 
     def __post_init__(self) -> None:
         self._blueprint, self._builder = plan_import(self._checkpoint, self._precision)
@@ -105,8 +109,9 @@ class _Import:
         journal = Journal(self._store, self._key())
         self._store.require_free(self._wanted_bytes(journal.parts))
         self._write_parts(journal)
+        vision = self._vision.run(self._store, self._progress) if self._vision else None
         self._checkpoint.verify()
-        manifest = self._manifest(journal.parts)
+        manifest = structs.replace(self._manifest(journal.parts), vision=vision)
         before = self._before
         if before and structs.replace(manifest, version=before.version).hash == before.hash:
             journal.remove()

@@ -8,7 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coeld.common.errors import BadRequest, ModelError
+from msgspec import structs
+
+from coeld.common.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import Staging, staged, unfinished
@@ -21,6 +23,7 @@ from coeld.ui.progress import Report, show_progress
 if TYPE_CHECKING:
     from coeld.importing.checkpoint import Checkpoint
     from coeld.importing.download import Download
+    from coeld.importing.vision_import import VisionImport
 
 
 def install(
@@ -57,6 +60,8 @@ def _import(
     from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
     from coeld.importing.precision import Precision
 
+    if getattr(args, "vision", False):
+        return _add_vision(staging, source, staging.manifest(name), args, progress)
     chats, embeds = require_new(staging, name, args.update), name in Encoders(staging).names()
     if embeds and not args.update:
         raise _taken(name, "an embedding model", "replace it with --update, ")
@@ -75,10 +80,67 @@ def _import(
         choose = partial(precision_command.choose, args, checkpoint, name, progress)
         precision = Precision(8, args.trunk_bits, slices=args.slices) if args.budget else choose()
         size = min(installed_bytes(checkpoint, precision), args.budget or sys.maxsize)
-        _reserve(name, size, staging, download)
+        vision = _vision_if_any(checkpoint, source, args)
+        if download and checkpoint.projector and not vision:
+            download.keep(checkpoint.files)
+        _reserve(name, size + (vision.installed_bytes if vision else 0), staging, download)
         precision = choose() if args.budget else precision
-        options = {"precision": precision, "update": args.update}
+        options = {"precision": precision, "update": args.update, "vision": vision}
         return import_checkpoint(staging, checkpoint, name, progress, **options)
+
+
+def _vision_if_any(
+    checkpoint: "Checkpoint", source: ModelSource, args: argparse.Namespace
+) -> "VisionImport | None":
+    """A model whose encoder cannot be used is installed for text."""
+    from coeld.importing.families import blueprint
+    from coeld.importing.vision_config import family_of
+    from coeld.importing.vision_import import VisionImport
+
+    try:
+        found = _vision_source(checkpoint, source)
+        if found is checkpoint and not family_of(checkpoint):
+            return None
+        shape = blueprint(checkpoint).shape
+        words = checkpoint.vocabulary(shape.vocab)
+        return VisionImport(found, shape, words.json if words else b"", args.bits != 32)
+    except (BadModelFile, UnsupportedModel) as exc:
+        print(f"installing it for text only: {exc}", file=sys.stderr)
+        return None
+
+
+def _add_vision(
+    staging: Staging,
+    source: ModelSource,
+    manifest: Manifest,
+    args: argparse.Namespace,
+    progress: Report,
+) -> Manifest:
+    from coeld.importing.vision_import import VisionImport
+
+    if manifest.vision is not None:
+        raise ModelError(f"{manifest.name} has its vision encoder already.")
+    tokenizer = staging.blob_path(manifest.tokenizer).read_bytes() if manifest.tokenizer else b""
+    with _opened(source, staging, progress) as (checkpoint, download):
+        found = _vision_source(checkpoint, source)
+        vision = VisionImport(found, manifest.shape, tokenizer, args.bits != 32)
+        if download:
+            download.keep(vision.paths)
+        _reserve(manifest.name, vision.installed_bytes, staging, download)
+        staging.save(seeing := structs.replace(manifest, vision=vision.run(staging, progress)))
+        return seeing
+
+
+def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint":
+    """The mmproj file beside a GGUF file; else the checkpoint itself."""
+    from coeld.importing.vision_import import local_projector
+
+    if (
+        isinstance(source.location, Path)
+        and checkpoint.config.get("general.architecture") != "clip"
+    ):
+        return local_projector(source.location) or checkpoint
+    return checkpoint.projector or checkpoint
 
 
 @contextmanager

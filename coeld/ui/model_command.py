@@ -40,6 +40,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--update", action="store_true",
         help="make it the next version of the model of that name; running devices go over to it",
     )  # fmt: skip
+    add.add_argument(
+        "--vision", action="store_true",
+        help="only add its vision encoder to the installed model of that name, for images",
+    )  # fmt: skip
     precision_command.add_arguments(add)
     add.set_defaults(run=_add)
     listing = commands.add_parser("list", parents=[store], help="show installed and known models")
@@ -58,7 +62,9 @@ def _add(args: argparse.Namespace) -> int:
     precision_command.check(args)
     store, source, start = store_of(args), resolve(args.model), time.monotonic()
     name = args.name or name_after(source.label)
-    as_it_is = source.entry and not (args.name or args.update or precision_command.is_given(args))
+    as_it_is = source.entry and not (
+        args.name or args.update or args.vision or precision_command.is_given(args)
+    )
     try:
         kept = Encoders(store) if source.entry and source.entry.kind != "chat" else store
         present = as_it_is and name in kept.names()
@@ -78,6 +84,7 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     shape, size = manifest.shape, sum(ref.bytes for ref in manifest.blobs())
     cut = f" in {shape.slices} slices each" if shape.slices > 1 else ""
     cut += f" in {shape.stripes} stripes each" if shape.stripes > 1 else ""
+    cut += ", with a vision encoder" if manifest.vision else ""
     if manifest.version > 1:
         print(f"version {manifest.version}: running devices go over to it, see coeld status")
     print(

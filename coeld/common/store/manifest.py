@@ -51,6 +51,7 @@ from coeld.common.store.shape import (
 )
 from coeld.common.store.statistics import Statistics
 from coeld.common.store.tensors import check_ends, check_expert, check_places, check_trunk, runs
+from coeld.common.store.vision import Vision
 
 FORMATS: Final = (2, 3, 4, 5)
 """Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers,
@@ -97,6 +98,8 @@ class Manifest(Record, frozen=True, dict=True):
     """One above what it replaced when it was imported."""
     sampling: dict[str, float] = field(default_factory=dict)
     """What its maker recommends: temperature, top_k, top_p, min_p, repetition_penalty."""
+    vision: Vision | None = None
+    """No part of the hash: it can be added later, and only the device that encodes needs it."""
 
     def to_json(self) -> str:
         return format_json(json.dumps(self._value(), sort_keys=True), indent=1)
@@ -113,6 +116,8 @@ class Manifest(Record, frozen=True, dict=True):
             del value["version"]
         if not self.sampling:
             del value["sampling"]
+        if not self.vision:
+            del value["vision"]
         shape = value["shape"]
         for part in shape, shape["activation"], shape["routing"] or {}:
             for key in [key for key in LATER_KEYS if part.get(key) == LATER_KEYS[key]]:
@@ -144,6 +149,7 @@ class Manifest(Record, frozen=True, dict=True):
         value = {**self._value(), "eos_tokens": sorted(self.eos_tokens)}
         del value["name"], value["source"], value["licence"], value["statistics"]
         value.pop("sampling", None)
+        value.pop("vision", None)
         if prior := self.statistics and self.statistics.levels():
             value["prior"] = [row.hex() for row in prior]
         text = json.dumps(value, sort_keys=True)
@@ -170,7 +176,8 @@ class Manifest(Record, frozen=True, dict=True):
 
     def blobs(self) -> list[BlobRef]:
         """Every blob once."""
-        return _once([*self.trunk_blobs(), *self.expert_blobs(), *self.text_blobs()])
+        vision = self.vision.blobs() if self.vision else []
+        return _once([*self.trunk_blobs(), *self.expert_blobs(), *self.text_blobs(), *vision])
 
     @property
     def trunk_bytes(self) -> int:

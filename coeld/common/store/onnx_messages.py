@@ -12,11 +12,12 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-FLOAT, UINT8, INT32, INT64, FLOAT16, BFLOAT16 = 1, 2, 6, 7, 10, 16
+FLOAT, UINT8, INT8, INT32, INT64, FLOAT16, BFLOAT16 = 1, 2, 3, 6, 7, 10, 16
 """Of TensorProto.DataType."""
 DTYPES: Final = {
     np.dtype(np.float32): FLOAT,
     np.dtype(np.uint8): UINT8,
+    np.dtype(np.int8): INT8,
     np.dtype(np.int32): INT32,
     np.dtype(np.int64): INT64,
     np.dtype(np.float16): FLOAT16,

@@ -13,6 +13,7 @@ from coeld.importing.families import (
     gpt_oss,
     granite,
     granite_moe,
+    idefics3,
     lfm2,
     llama,
     mistral,
@@ -46,6 +47,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     lfm2.FAMILY,
     lfm2.MOE,
     gemma4.FAMILY,
+    idefics3.FAMILY,
 )
 
 

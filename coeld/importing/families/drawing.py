@@ -43,7 +43,7 @@ BLOCKS_WANTED: Final = (128, 64, 32, 16)
 """Weights that share one scale in layers: the largest that divides all widths."""
 ROWS: Final = 4096
 """Of embedding and head, at a time."""
-MULTIMODAL: Final = "model.language_model."
+MULTIMODAL: Final = ("model.language_model.", "model.text_model.")
 """In such Hugging Face folders, in place of "model."."""
 JOINED: Final = "ffn_gate_up_exps."
 """How the tensors of a layer are called that hold two parts of its experts."""
@@ -151,7 +151,8 @@ def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprin
 
 
 def _root(settings: Settings) -> str:
-    return MULTIMODAL if settings.has(f"{MULTIMODAL}embed_tokens.weight") else "model."
+    found = (root for root in MULTIMODAL if settings.has(f"{root}embed_tokens.weight"))
+    return next(found, "model.")
 
 
 def _embedding(settings: Settings) -> str:
