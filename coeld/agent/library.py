@@ -150,4 +150,5 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         kv_bytes_per_token=demand.kv_bytes_per_token,
         state_bytes=demand.state_bytes,
         can_think=can_think(template),
+        can_see=manifest.vision is not None,
     )

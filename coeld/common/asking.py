@@ -64,6 +64,8 @@ class Ask(Struct, frozen=True, kw_only=True):
     default, or none."""
 
     messages: tuple[Message, ...] | None = None
+    images: dict[str, bytes] = {}
+    """Files, by their marks in the messages: see coeld.common.images."""
     prompt: str | tuple[int, ...] | None = None
     """A text, or its tokens."""
     suffix: str = ""

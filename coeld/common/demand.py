@@ -59,6 +59,8 @@ class Installed(Struct, frozen=True, array_like=True):
     """Of an embedding model's vectors; 1 for a reranker, 0 for a chat model."""
     offloaded_bytes: Counter = 0
     """Memory for its lots if their experts are read from disk."""
+    can_see: bool = False
+    """It has a vision encoder."""
 
     @property
     def kind(self) -> str:

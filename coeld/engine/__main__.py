@@ -10,6 +10,7 @@ from coeld.engine.bench.threads import choose_threads
 from coeld.engine.memory.heap import use_one_heap
 from coeld.engine.process import Engine
 from coeld.engine.protocol import EngineOptions, Link
+from coeld.engine.vision.images import Images
 
 
 def main() -> int:
@@ -17,6 +18,7 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which says quit
     sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the scheduler's Python
     use_one_heap()
+    Images.pixels_max = options.image_pixels_max
     options = replace(
         options, threads=options.threads or choose_threads(options.calibration.parent)
     )

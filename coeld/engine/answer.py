@@ -12,6 +12,7 @@ from coeld.common.asking import Ask, Form, Tool
 from coeld.common.errors import BadRequest, CoeldError
 from coeld.common.store.shape import NARROW_BITS
 from coeld.engine.batch import Usage
+from coeld.engine.prompt_images import PromptImages
 from coeld.engine.protocol import error_to_json
 from coeld.engine.request import FinishReason, Request
 from coeld.engine.sampler import Rules, Sampler, Sampling
@@ -59,6 +60,7 @@ class Way(NamedTuple):
     stream: Stream
     rules: Rules | None
     dropped_messages: int
+    images: PromptImages | None = None
 
 
 def request_for(
@@ -87,6 +89,7 @@ def request_for(
         eos_tokens=_end_tokens(text, ask),
         kl_budget=kl_budget if ask.kl_budget is None else ask.kl_budget,
         cache_prompt=ask.cache_prompt,
+        images=way.images or PromptImages(),
     )
 
 
@@ -127,7 +130,8 @@ def way_of(text: Text, ask: Ask, context: Context, teller: Teller) -> Way:
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
     reader = None if ask.messages is None else Reader(expected)
     before = prompt.tokens if reader is None or prefill_of(ask) else ()
-    return Way(prompt.tokens, text.stream(ask.stop, reader, before), rules, prompt.dropped_messages)
+    stream = text.stream(ask.stop, reader, before)
+    return Way(prompt.tokens, stream, rules, prompt.dropped_messages, prompt.images)
 
 
 def _expected(text: Text, ask: Ask, prompt: str) -> Expected:
@@ -230,7 +234,7 @@ class Answer:
             stop_sequence=stop if reason == "stop" else None,
             incomplete_call=ending.incomplete_call,
             dropped_messages=self._dropped_messages,
-            context=request.tokens if self._wants_context else (),
+            context=request.images.text_of(request.tokens) if self._wants_context else (),
             repeats=self._sampler.repeats,
             prompt_tokens=len(request.prompt),
             cached_tokens=request.reused or 0,

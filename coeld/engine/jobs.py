@@ -10,6 +10,7 @@ from coeld.common.asking import Ask
 from coeld.common.errors import BadRequest
 from coeld.engine.text.prompts import prompt_of
 from coeld.engine.text.tokenizer import CHUNK_TOKENS, Context, Text, decoded, encoded
+from coeld.engine.vision.images import expanded
 
 DECODED_CHARS_MAX: Final = 16 << 20
 
@@ -37,9 +38,9 @@ def embedding_inputs(text: Text, order: dict[str, Any], context: Context) -> Job
 def tokenize(text: Text, value: Any, special: bool) -> Job:
     """Of a text, or of the prompt of an Ask. Raises BadRequest."""
     if not isinstance(value, str):
-        ask = convert(value, Ask, str_keys=True)
+        ask, files = text.images.read(convert(value, Ask, str_keys=True))
         special = ask.messages is None
-        value = str(ask.prompt) if special else prompt_of(text, ask)
+        value = str(ask.prompt) if special else expanded(prompt_of(text, ask), files)
     first = text.encode("")  # refuses a model without a tokenizer
     chunks = encoded(text.tokenizer, value)
     tokens = (first if special else []) + next(chunks, [])

@@ -73,9 +73,9 @@ from coeld.common.demand import SLOTS_MAX
 from coeld.common.errors import CoeldError, FrameError
 from coeld.common.ids import NodeId
 
-LINE_BYTES_MAX: Final = 16 << 20
-"""A prompt may be long, up to 1.5 times the body of an API request (that in UTF-16, this in UTF-8);
-nothing else comes close."""
+LINE_BYTES_MAX: Final = 96 << 20
+"""A prompt may be long: the images of an API request and of a stored response, and up to 1.5 times
+their text (that in UTF-16, this in UTF-8). Nothing else comes close."""
 
 EMBEDDING_SLOT: Final = SLOTS_MAX
 """Has all embedding models: its orders `embed` and `close` name one as `model`."""
@@ -103,6 +103,7 @@ class EngineOptions:
     kv_cache_bits: int = 16
     kv_cache_mb: int = 0
     prefix_cache_disk_mb: int = 0
+    image_pixels_max: int = 1 << 22
     speculation: str = "ngram"
     gpu: str = "off"
     gpu_memory_mb: int = 0

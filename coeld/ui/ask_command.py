@@ -5,7 +5,8 @@ import os
 import select
 import stat
 import sys
-from collections.abc import Iterator
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +16,8 @@ from coeld.ui.client import add_socket_options, get_json, patiently, socket_of, 
 
 SEED: Final = 0
 """The same question gets the same answer, unless --seed says otherwise."""
+IMAGE_BYTES_MAX: Final = 35 << 20
+"""As base64, it fits the body of a request."""
 SILENCE_S: Final = 2.0
 """Of standard input, before somebody who waits is told what for."""
 
@@ -24,6 +27,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "text", nargs="*", help="what to ask; a text that is piped in follows it (or where - is)"
     )
     add_asking_options(parser)
+    parser.add_argument(
+        "--image", type=Path, action="append", default=[], metavar="FILE",
+        help="show the model a JPEG, PNG, WebP or GIF file; may be repeated",
+    )  # fmt: skip
     parser.add_argument("--raw", action="store_true", help="continue the text, without a template")
     parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")
     parser.set_defaults(run=run, wrong=parser.error)
@@ -76,15 +83,30 @@ def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
 def run(arguments: argparse.Namespace) -> int:
     if arguments.raw and arguments.think is not None:
         arguments.wrong("--think and --no-think need the chat template, which --raw leaves out")
+    if arguments.raw and arguments.image:
+        arguments.wrong("--image needs the chat template, which --raw leaves out")
+    images = [*map(_image_part, arguments.image)]
     text = read_question(arguments.text)
     if not text.strip():
         if not arguments.text:
             arguments.wrong("what is the question?")
         raise BadRequest("There is no question.")
-    return ask(text, arguments)
+    return ask(text, arguments, images)
 
 
-def ask(text: str, arguments: argparse.Namespace) -> int:
+def _image_part(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            data = file.read(IMAGE_BYTES_MAX + 1)
+    except OSError as exc:
+        raise BadRequest(f"cannot read {path}: {exc.strerror}.") from exc
+    if not 0 < len(data) <= IMAGE_BYTES_MAX:
+        raise BadRequest(f"{path} is empty, or larger than {IMAGE_BYTES_MAX >> 20} MiB.")
+    url = f"data:application/octet-stream;base64,{b64encode(data).decode()}"
+    return {"type": "image_url", "image_url": {"url": url}}
+
+
+def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any]] = ()) -> int:
     body = {"seed": SEED, "stream_options": {"include_usage": True}} | sampling(arguments)
     if arguments.raw:
         url = "/v1/completions"
@@ -92,7 +114,8 @@ def ask(text: str, arguments: argparse.Namespace) -> int:
     else:
         url = "/v1/chat/completions"
         system = [{"role": "system", "content": arguments.system}] if arguments.system else []
-        body["messages"] = [*system, {"role": "user", "content": text}]
+        content = [*images, {"type": "text", "text": text}] if images else text
+        body["messages"] = [*system, {"role": "user", "content": content}]
     socket = socket_of(arguments)
     chunks = patiently(lambda: stream(socket, url, body), arguments.wait)
     show(chunks, [], socket, arguments.max_tokens, arguments.stats)

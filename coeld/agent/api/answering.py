@@ -6,11 +6,13 @@ half way says so in the stream and ends without what would make it look finished
 
 import asyncio
 import contextlib
+import re
 import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from starlette.exceptions import HTTPException
@@ -19,13 +21,20 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import Message
 
+from coeld.agent.api.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.models import Models
-from coeld.common.asking import Said
-from coeld.common.errors import CoeldError
+from coeld.common.asking import Ask, Said
+from coeld.common.demand import Installed
+from coeld.common.errors import BadRequest, CoeldError
+from coeld.common.images import new_marks, without
 
 BODY_BYTES_MAX: Final = 8 << 20
 """Far more text than any context holds."""
+IMAGES_BODY_BYTES_MAX: Final = 48 << 20
+"""With images in base64: a phone's largest photo takes 35 MB."""
+IMAGE_DATA: Final = re.compile(rb'(?:base64,|"(?:\\?/9j|_9j|iVBOR|UklGR|R0lGO|AAAA))[\w+/=\\-]*')
+"""In a data URL, or bare from the signature of a JPEG, PNG, WebP, GIF or HEIC file on."""
 BODY_S: Final = 60.0
 """For all of it to arrive."""
 ALIVE_S: Final = 10.0
@@ -45,13 +54,17 @@ class Answering:
 
     def at(self, path: str, kind: Callable[[bytes], Exchange]) -> Route:
         """Where requests are answered; `kind` makes an exchange from a body."""
-        return self.post(path, partial(self._respond, kind))
+        return self.post(path, partial(self._respond, kind), images=True)
 
-    def post(self, path: str, handler: Handler, method: str = "POST") -> Route:
+    def post(
+        self, path: str, handler: Handler, method: str = "POST", images: bool = False
+    ) -> Route:
         """A route whose handler gets the body and is cancelled if the client disconnects."""
 
         async def endpoint(request: Request) -> Response:
-            return await self.while_connected(request, handler(await body_of(request)))
+            body = await body_of(request, IMAGES_BODY_BYTES_MAX if images else BODY_BYTES_MAX)
+            _check_text(body)
+            return await self.while_connected(request, handler(body))
 
         return Route(path, endpoint, methods=[method])
 
@@ -93,13 +106,14 @@ class Answering:
         exchange = kind(body)
         asked = exchange.asked
         model = await (self._models.find_chat if asked.asks else self._models.find)(asked.model)
+        asks = tuple(for_model(ask, model, self._models) for ask in asked.asks)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
             await self._models.keep(model, exchange.keep_alive_s)
             self.counters["completed"] += 1
             return JSONResponse(exchange.whole())
-        events = self._models.ask(model.name, asked.asks, exchange.keep_alive_s)
+        events = self._models.ask(model.name, asks, exchange.keep_alive_s)
         if asked.stream:
             try:
                 chunks = self._chunks(exchange, await anext(events), events)
@@ -141,6 +155,20 @@ class Answering:
             self.counters[end] += 1
 
 
+def for_model(ask: Ask, model: Installed, models: Models) -> Ask:
+    """Raises BadRequest if the model cannot see a new image."""
+    if model.can_see:
+        return ask
+    if not new_marks(ask.messages, ask.images):
+        return without(ask, ask.images)
+    able = ", ".join(sorted(one.name for one in models.listing() if one.can_see))
+    advice = (
+        "No installed model does: see `coeld model list`, or `coeld model add --help` (--vision)."
+    )
+    advice = f"Installed models that do: {able}." if able else advice
+    raise BadRequest(f"{model.name} does not accept images. {advice}", "messages")
+
+
 async def _response_or_error(work: Awaitable[Response]) -> Response | CoeldError:
     """Return the error instead of raising it, so that no task group wraps it."""
     try:
@@ -166,6 +194,15 @@ async def body_of(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
     if too_large:
         raise HTTPException(413, f"the body is larger than {bytes_max} bytes")
     return bytes(body)
+
+
+def _check_text(body: bytes) -> None:
+    """Before it is parsed, which can take many times its size. Raises HTTPException."""
+    if (excess := len(body) - BODY_BYTES_MAX) <= 0:
+        return
+    images = islice(IMAGE_DATA.finditer(body), ATTACHMENTS_MAX)
+    if excess > sum(found.end() - found.start() for found in images):
+        raise HTTPException(413, f"the body is larger than {BODY_BYTES_MAX} bytes without images")
 
 
 async def _disconnect(receive: Callable[[], Awaitable[Message]]) -> None:

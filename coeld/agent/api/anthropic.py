@@ -1,6 +1,7 @@
 """Translates requests of Anthropic's Messages API into chat requests. Pure."""
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
@@ -41,14 +42,14 @@ class Text(Struct, tag="text"):
     text: str
 
 
-class Image(Struct, tag="image"):
-    pass
-
-
 class Source(Struct):
     type: str
     data: str = ""
     content: str | list[Text] = ""
+
+
+class Image(Struct, tag="image"):
+    source: Source
 
 
 class Document(Struct, tag="document"):
@@ -246,27 +247,12 @@ def _messages(body: Body) -> Iterator[dict[str, Any]]:
     blocks = [Text(body.system)] if isinstance(body.system, str) else body.system
     if system := _text([*map(_without_billing, blocks)]):
         yield {"role": "system", "content": system}
-    for index, turn in enumerate(body.messages):
-        _require_text(_blocks(turn.content), f"messages[{index}].content")
+    for turn in body.messages:
         yield from _turn(turn.role, _blocks(turn.content))
 
 
 def _without_billing(block: Text) -> Text:
     return Text(block.text.partition("\n")[2]) if block.text.startswith(BILLING_PREFIX) else block
-
-
-def _require_text(blocks: Sequence[Block], path: str) -> None:
-    for index, block in enumerate(blocks):
-        if _is_binary(block):
-            where = f"{path}[{index}]"
-            text = "images and PDF files are not supported here. Send their text instead."
-            raise BadRequest(f"{where}: {text}", where)
-
-
-def _is_binary(block: Block) -> bool:
-    if isinstance(block, Document):
-        return block.source.type not in ("text", "content")
-    return isinstance(block, Image)
 
 
 def _turn(role: str, blocks: Sequence[Block]) -> Iterator[dict[str, Any]]:
@@ -277,9 +263,9 @@ def _turn(role: str, blocks: Sequence[Block]) -> Iterator[dict[str, Any]]:
         yield {"role": "system", "content": openai.HOSTED_OMITTED % ", ".join(hosted)}
     calls = [_call(block) for block in blocks if isinstance(block, ToolUse)]
     thought = "\n\n".join(block.thinking for block in blocks if isinstance(block, Thinking))
-    text = _text(blocks)
-    if text or calls or thought or (role == "user" and not results):
-        yield {"role": role, "content": text, "reasoning_content": thought, "tool_calls": calls}
+    parts = _parts(blocks)
+    if parts or calls or thought or (role == "user" and not results):
+        yield {"role": role, "content": parts, "reasoning_content": thought, "tool_calls": calls}
 
 
 def _call(block: ToolUse) -> dict[str, Any]:
@@ -287,12 +273,33 @@ def _call(block: ToolUse) -> dict[str, Any]:
 
 
 def _result(block: ToolResult) -> dict[str, Any]:
-    text = ("Error: " if block.is_error else "") + _text(block.content)
-    return {"role": "tool", "tool_call_id": block.tool_use_id, "content": text}
+    parts = [{"type": "text", "text": "Error: "}] * bool(block.is_error) + _parts(block.content)
+    return {"role": "tool", "tool_call_id": block.tool_use_id, "content": parts}
 
 
 def _blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
     return [Text(content)] if isinstance(content, str) else content or ()
+
+
+def _parts(content: str | Sequence[Block] | None) -> list[dict[str, str]]:
+    """Attachments, and the texts between them."""
+    parts: list[dict[str, str]] = []
+    for attached, blocks in groupby(_blocks(content), lambda block: bool(_attachment(block))):
+        if attached:
+            parts += map(_attachment, blocks)
+        elif text := _text([*blocks]):
+            parts.append({"type": "text", "text": text})
+    return parts
+
+
+def _attachment(block: Block) -> dict[str, str]:
+    """Empty for a block that is text."""
+    match block:
+        case Image(source):
+            return {"type": "image_url", "image_url": source.data}
+        case Document(source) if source.type not in ("text", "content"):
+            return {"type": "file"}
+    return {}
 
 
 def _text(content: str | Sequence[Block] | None) -> str:
@@ -300,8 +307,6 @@ def _text(content: str | Sequence[Block] | None) -> str:
 
 
 def _paragraphs(block: Block) -> Sequence[str | None]:
-    if _is_binary(block):
-        return [openai.ATTACHMENT_OMITTED]
     match block:
         case Text(text) | Compaction(text):
             return [text]

@@ -151,7 +151,8 @@ class Generate(Ollama):
             return
         first = [{"role": "system", "content": said.system}] if said.system else []
         question = {"role": "user", "content": said.prompt, "images": said.images}
-        self._ask(said, "chat", {"messages": [*first, _message(question)] if said.prompt else []})
+        messages = [*first, _message(question)] if said.prompt or said.images else []
+        self._ask(said, "chat", {"messages": messages})
         asks = (structs.replace(ask, context=tuple(said.context)) for ask in self.asked.asks)
         self.asked = self.asked._replace(asks=tuple(asks))
 
@@ -180,9 +181,11 @@ def _message(turn: dict[str, Any]) -> dict[str, Any]:
         message["role"] = role.lower()
         if role.lower() not in ROLES and isinstance(content, str):  # Ollama accepts any role
             message |= {"role": "user", "content": f"{role}: {content}"}
-    if pictures := message.pop("images", None):
-        parts = [{"type": "image_url", "image_url": {"url": one}} for one in pictures]
-        message["content"] = [{"type": "text", "text": content}, *parts]
+    if images := message.pop("images", None):
+        if not isinstance(images, list) or not all(isinstance(one, str) for one in images):
+            raise BadRequest("images must be a list of base64 strings.", "images")
+        parts = [{"type": "image_url", "image_url": one} for one in images]
+        message["content"] = [*parts, {"type": "text", "text": message["content"]}]
     return message
 
 

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec import Meta, Struct, field
 
+from coeld.agent.api.attachments import Attachments
 from coeld.agent.api.forms import Formed, Tooled, ToolName, form_of, tools_of
 from coeld.agent.api.unsupported import EVERYWHERE, NEUTRAL
 from coeld.common.asking import Ask, Call, Message
@@ -29,8 +30,6 @@ ANSWERS_MAX: Final = 128
 """Of one request."""
 STOPS_MAX: Final = 1024
 MESSAGES_MAX: Final = 4096
-ATTACHMENT_OMITTED: Final = "[Attachment omitted: this model reads text only.]"
-"""Replaces an image or file in a tool result. A refusal would fail every later turn as well."""
 HOSTED_OMITTED: Final = "[Omitted from this conversation: %s.]"
 """Replaces a web search or the like in a conversation that began with another provider. It is a
 system message, because models imitate what they find in an assistant's."""
@@ -63,11 +62,32 @@ Factor = Annotated[float, Meta(ge=0.1, le=10)]
 Share = Annotated[float, Meta(ge=0, le=1)]
 
 
+class ImageUrl(Struct):
+    url: str = ""
+
+
 class Part(Struct):
     """A piece of a message."""
 
-    type: Literal["text", "input_text", "output_text"]
-    text: str
+    type: Literal[
+        "text", "input_text", "output_text", "image_url", "input_image",
+        "file", "input_file", "input_audio", "audio_url", "video_url",
+    ]  # fmt: skip
+    text: str | None = None
+    image_url: str | ImageUrl | None = None
+
+    def __post_init__(self) -> None:
+        if self.text is None and self.type.endswith("text"):
+            raise ValueError("Object missing required field `text`")
+
+    def content(self, attachments: Attachments) -> str:
+        """Its text, or its mark."""
+        if self.type.endswith("text"):
+            return self.text or ""
+        if "image" not in self.type:
+            return attachments.refused("PDF and other files, audio and video are not supported.")
+        url = self.image_url
+        return attachments.image(url.url if isinstance(url, ImageUrl) else url or "")
 
 
 class Called(Struct):
@@ -247,8 +267,11 @@ def _chat(said: Chat) -> dict[str, Any]:
         given = {"add_generation_prompt": said.add_generation_prompt}
         _refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in said.documents)
+    attachments = Attachments()
+    messages, images = attachments.settled(conversation(said.messages, attachments))
     return {
-        "messages": conversation(said.messages),
+        "messages": messages,
+        "images": images,
         "documents": tuple(documents),
         "continue_final": said.continue_final_message,
         "truncate": said.truncate,
@@ -306,23 +329,23 @@ def _repetition(said: Body) -> dict[str, Any]:
     }
 
 
-def conversation(turns: list[Turn]) -> tuple[Message, ...]:
+def conversation(turns: list[Turn], attachments: Attachments) -> tuple[Message, ...]:
     """As the engine takes it. Raises BadRequest, naming the field."""
     open_calls: list[Call] = []
     """Without a result yet."""
     messages = []
     for index, turn in enumerate(turns):
-        where = f"messages[{index}]"
+        where, text = f"messages[{index}]", _text(turn, attachments)
         if turn.role in ("tool", "function"):
-            messages.append(_result(turn, open_calls))
+            messages.append(_result(turn, text, open_calls))
             continue
-        message = _message(turn, index, where)
+        message = _message(turn, text, index, where)
         open_calls = list(message.calls) or open_calls
         messages.append(message)
     return tuple(messages)
 
 
-def _message(turn: Turn, index: int, where: str) -> Message:
+def _message(turn: Turn, text: str, index: int, where: str) -> Message:
     if turn.content is None and turn.role != "assistant":
         raise BadRequest(f"{where}.content is missing.", f"{where}.content")
     given = [ToolCall(turn.function_call)] if turn.function_call else turn.tool_calls or []
@@ -334,15 +357,16 @@ def _message(turn: Turn, index: int, where: str) -> Message:
     reasoning = turn.reasoning_content or turn.reasoning
     return Message(
         role="system" if turn.role == "developer" else turn.role,  # type: ignore[arg-type]
-        content=_text(turn),
+        content=text,
         reasoning=reasoning if isinstance(reasoning, str) else "",
         calls=tuple(calls) if turn.role == "assistant" else (),
     )
 
 
-def _text(turn: Turn) -> str:
-    content = turn.content
-    return content if isinstance(content, str) else "".join(part.text for part in content or ())
+def _text(turn: Turn, attachments: Attachments) -> str:
+    if isinstance(turn.content, str):
+        return turn.content
+    return "".join(part.content(attachments) for part in turn.content or ())
 
 
 def _arguments(given: str | dict[str, Any]) -> dict[str, Any] | str:
@@ -355,7 +379,7 @@ def _arguments(given: str | dict[str, Any]) -> dict[str, Any] | str:
     return value if isinstance(value, dict) else given
 
 
-def _result(turn: Turn, open_calls: list[Call]) -> Message:
+def _result(turn: Turn, text: str, open_calls: list[Call]) -> Message:
     """Match a tool result to its call by id, else by name, else by order. There may be none:
     clients that trim their history can drop a call and keep its result."""
     ident, name = turn.tool_call_id or "", turn.name or ""
@@ -364,7 +388,7 @@ def _result(turn: Turn, open_calls: list[Call]) -> Message:
             open_calls.remove(call)
             ident, name = call.id, call.name
             break
-    return Message(role="tool", content=_text(turn), call_id=ident, name=name)
+    return Message(role="tool", content=text, call_id=ident, name=name)
 
 
 def read(body: bytes, kind: type[T]) -> T:

@@ -16,7 +16,7 @@ FILES: Final = {path.name: path for path in (Path(__file__).parents[1] / "page")
 HEADERS: Final = {
     "Cache-Control": "no-cache",  # a new version is there with the next look
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
-    "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+    "img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'; require-trusted-types-for 'script'",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",

@@ -9,7 +9,6 @@ from msgspec import Meta, Struct
 
 from coeld.agent.api.exchange import Exchange, named_event
 from coeld.agent.api.openai import (
-    ATTACHMENT_OMITTED,
     HOSTED_OMITTED,
     MESSAGES_MAX,
     json_object,
@@ -102,6 +101,8 @@ class Conversations:
     def keep(self, ident: str, messages: Messages, output: Sequence[dict[str, Any]] = ()) -> None:
         """Without instructions, which hold for one response."""
         chars = len(json.dumps([messages, output]))
+        if chars > KEPT_CHARS_MAX:
+            return
         self._kept[ident] = Stored(messages, output, chars)
         self._chars += chars
         while self._chars > KEPT_CHARS_MAX:
@@ -230,7 +231,7 @@ def turns(items: list[dict[str, Any]]) -> Messages:
             case str(kind) if kind == "function_call" or kind in CLIENT_CALLS:
                 _add(found, "assistant", tool_calls=[_call(item, kind)])
             case "function_call_output" | "custom_tool_call_output":
-                found.append(_result(item, _text_only(item.get("output"))))
+                found.append(_result(item, item.get("output")))
             case str(kind) if kind.endswith("_call_output") or kind == "tool_search_output":
                 found.append(_result(item, _other_output(item)))
             case "additional_tools":
@@ -260,23 +261,14 @@ def _result(item: dict[str, Any], content: Any) -> dict[str, Any]:
     return {"role": "tool", "tool_call_id": item.get("call_id"), "content": content}
 
 
-def _other_output(item: dict[str, Any]) -> str:
+def _other_output(item: dict[str, Any]) -> str | list[dict[str, Any]]:
     match item.get("output") or item.get("tools") or item.get("status") or "":
         case str(text):
             return text
-        case {"type": "computer_screenshot"}:
-            return ATTACHMENT_OMITTED
+        case {"type": "computer_screenshot", **screenshot}:
+            return [{"type": "input_image", "image_url": screenshot.get("image_url")}]
         case output:
             return json.dumps(output, ensure_ascii=False)
-
-
-def _text_only(output: Any) -> Any:
-    match output:
-        case list():
-            return [*map(_text_only, output)]
-        case {"type": "input_image" | "input_file"}:
-            return {"type": "input_text", "text": ATTACHMENT_OMITTED}
-    return output
 
 
 def _add(found: Messages, role: str, **said: Any) -> None:

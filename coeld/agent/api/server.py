@@ -103,7 +103,8 @@ class Api:
         """OpenAI's and Anthropic's clients use the same route."""
         facts = model.name, self._started_s, self._models.context_tokens(model)
         ours = {"kind": model.kind, "state": self._models.state(model.name)}
-        return model_card(*facts) | model_info(*facts) | {"x_coeld": ours}
+        inputs = {"architecture": {"input_modalities": ["text", *["image"] * model.can_see]}}
+        return model_card(*facts) | model_info(*facts) | inputs | {"x_coeld": ours}
 
     async def _status(self, request: Request) -> Response:
         return JSONResponse(await self._told(model_name(request.query_params.get("model", ""))))

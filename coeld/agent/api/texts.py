@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from starlette.responses import JSONResponse, Response
 
 from coeld.agent.api import anthropic
-from coeld.agent.api.answering import Answering
+from coeld.agent.api.answering import Answering, for_model
 from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import json_object, parse, read, typed
 from coeld.agent.embeddings import PATH, Order
@@ -72,7 +72,7 @@ class Texts:
             answering.post("/tokenize", self._tokenize),
             answering.post("/v1/tokenize", self._tokenize),
             answering.post("/detokenize", self._detokenize),
-            answering.post("/v1/messages/count_tokens", self._count_tokens),
+            answering.post("/v1/messages/count_tokens", self._count_tokens, images=True),
         ]
         self.for_devices = answering.post(PATH, self._forwarded, "PUT")
         """For the port at which weights are served. No web page can send a PUT there."""
@@ -149,9 +149,10 @@ class Texts:
 
     async def _count_tokens(self, body: bytes) -> Response:
         asked = anthropic.parse(body)
+        ask = for_model(asked.asks[0], await self._models.find_chat(asked.model), self._models)
         async with (
             self._tokenizer(asked.model) as client,
-            aclosing(client.token_chunks(asked.asks[0])) as chunks,
+            aclosing(client.token_chunks(ask)) as chunks,
         ):
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
 

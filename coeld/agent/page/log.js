@@ -19,7 +19,9 @@ export function draw(log, chat, busy, again) {
   if (follows) log.scrollTop = log.scrollHeight;
 }
 
-const question = (message) => el("article", { class: "question" }, el("p", {}, message.content));
+const question = ({ content, images = [] }) =>
+  el("article", { class: "question" },
+    images.map((src, at) => el("img", { src, alt: `Image ${at + 1}` })), content ? el("p", {}, content) : null);
 
 const reply = () =>
   el("article", { class: "reply" },

@@ -4,6 +4,7 @@ import { get } from "./api.js";
 import { onChange, openCatalogue } from "./catalogue.js";
 import * as chats from "./chats.js";
 import { byId, el } from "./dom.js";
+import { take } from "./images.js";
 import { draw } from "./log.js";
 import { look, setBusy } from "./swarm.js";
 import { answer, anyRunning, isRunning, stop } from "./talk.js";
@@ -77,11 +78,12 @@ async function ask(one) {
   refresh();
 }
 
-function submit() {
-  const said = text.value.trim();
-  if (isRunning(chat) || !said) return;
-  chat.title ||= said.split("\n")[0].slice(0, 60);
-  chat.messages.push({ role: "user", content: said });
+async function submit() {
+  if (isRunning(chat)) return;
+  const images = await take(), said = text.value.trim();
+  if (!said && !images.length) return;
+  chat.title ||= said.split("\n")[0].slice(0, 60) || "Image";
+  chat.messages.push({ role: "user", content: said, ...(images.length && { images }) });
   text.value = "";
   ask(chat);
 }

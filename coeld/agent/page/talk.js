@@ -1,6 +1,7 @@
 // Asking: one running answer a chat at most. What comes is put into the chat's last message.
 
 import { Refusal, stream } from "./api.js";
+import { withImages } from "./images.js";
 
 const PATIENCE_MS = 120_000; // for a swarm that starts or organises itself
 const AGAIN_MS = 1000;
@@ -9,6 +10,8 @@ const running = new Map();
 export const isRunning = (chat) => running.has(chat.id);
 export const anyRunning = () => running.size > 0;
 export const stop = (chat) => running.get(chat.id)?.abort();
+
+const isSaid = (message) => message.content || message.images;
 
 const pause = (signal) =>
   new Promise((resolve, reject) => {
@@ -19,7 +22,7 @@ const pause = (signal) =>
 /** Answer the chat's last message; `changed` is called whenever there is something to show. */
 export async function answer(chat, model, changed) {
   const control = new AbortController();
-  const sent = chat.messages.filter((one) => one.content).map(({ role, content }) => ({ role, content }));
+  const sent = chat.messages.filter(isSaid).map(withImages);
   const reply = { role: "assistant", content: "" };
   chat.messages.push(reply);
   running.set(chat.id, control);
@@ -47,7 +50,7 @@ async function insist(chat, sent, model, reply, signal, changed) {
     } catch (error) {
       const fresh = !reply.content && !reply.reasoning;
       if (fresh && error.code === "context_length_exceeded" && forgetTurn(sent)) {
-        reply.forgotten = chat.messages.filter((one) => one.content).length - sent.length;
+        reply.forgotten = chat.messages.filter(isSaid).length - sent.length;
       } else if (fresh && error.passing && Date.now() < ends) {
         reply.waiting = error.message;
         changed();

@@ -32,6 +32,9 @@ class Engine(Struct, frozen=True):
     prefix_cache_disk_mb: Megabytes = 0
     """Megabytes (10^6 bytes) in the state directory for prompt prefixes that were used twice, so
     that they survive a restart. At most as many are written per day and start. 0 = none."""
+    image_pixels_max: Annotated[int, Meta(ge=10_000, le=1 << 22)] = 400_000
+    """Images in requests to this device are scaled down to about so many pixels. More shows smaller
+    text in screenshots, and takes longer to encode and to read."""
     speculation: Literal["ngram", "off"] = "ngram"
     """With "ngram", verify several tokens in one pass where an answer repeats its prompt or itself,
     while that is faster. The text is the same."""

@@ -8,9 +8,10 @@ rewritten first (coeld.engine.text.history).
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
-from functools import lru_cache
-from itertools import product
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from itertools import chain, product
 from typing import Any, Final, NamedTuple
 
 from jinja2 import Template, TemplateError
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from coeld.common.asking import Ask, Call, Effort, Message, Tool
 from coeld.common.errors import BadRequest
+from coeld.common.images import marks_in, split
 from coeld.engine.text import history
 from coeld.engine.text.history import Messages
 from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
@@ -95,11 +97,30 @@ def rendered(text: Text, ask: Ask) -> str:
     try:
         if text.knows_tools and (keywords := support.unprinted_keywords):
             tools = tuple(replace(t, parameters=inlined(t.parameters, keywords)) for t in tools)
-        prompt = _render(text.template, _adapted(messages, support, text), tools, variables)
+        adapted = _adapted(messages, support, text)
+        render = partial(_render, text.template, adapted, tools, variables)
+        prompt = _with_image_parts(render, adapted, ask.images, text.images.placeholder) or render()
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
     prompt = text.without_implied_spaces(prompt)
     return prompt + (text.dialect.forced_opening if tools and ask.tool_choice == "required" else "")
+
+
+def _with_image_parts(
+    render: Callable[[Collection[str]], str],
+    messages: Messages,
+    marks: Collection[str],
+    placeholder: str,
+) -> str:
+    """The prompt as the template writes it for users' images as parts of their messages, with the
+    marks put back. "" if it knows no such parts: the marks then pass through it as text."""
+    shown = [
+        mark for one in messages if one.role == "user" for mark in marks_in(one.content, marks)
+    ]
+    with suppress(*TEMPLATE_ERRORS):
+        if shown and len(pieces := render(marks).split(placeholder)) == len(shown) + 1:
+            return "".join(chain(*zip(pieces, [*shown, ""], strict=True)))
+    return ""
 
 
 def _adapted(messages: Messages, support: Support, text: Text) -> Messages:
@@ -122,7 +143,11 @@ def _adapted(messages: Messages, support: Support, text: Text) -> Messages:
 
 
 def _render(
-    template: Template, messages: Messages, tools: Sequence[Tool], variables: Mapping[str, Any]
+    template: Template,
+    messages: Messages,
+    tools: Sequence[Tool],
+    variables: Mapping[str, Any],
+    marks: Collection[str] = (),
 ) -> str:
     """Some templates concatenate arguments or schema defaults, and need them as JSON text."""
     errors = []
@@ -130,7 +155,7 @@ def _render(
         try:
             return template.render(
                 variables,
-                messages=[_message(one, text_arguments) for one in messages],
+                messages=[_message(one, text_arguments, marks) for one in messages],
                 tools=[_tool(one, text_defaults) for one in tools] or None,
                 add_generation_prompt=True,
             )
@@ -237,9 +262,14 @@ def _text_default(schema: Schema, _path: str) -> Schema:
     return schema
 
 
-def _message(message: Message, as_text: bool) -> dict[str, Any]:
+def _message(message: Message, as_text: bool, marks: Collection[str]) -> dict[str, Any]:
     """`as_text`: arguments of calls are JSON, not objects."""
     found: dict[str, Any] = {"role": message.role, "content": message.content}
+    if message.role == "user" and len(pieces := split(message.content, marks)) > 1:
+        found["content"] = [
+            {"type": "image"} if piece in marks else {"type": "text", "text": piece}
+            for piece in filter(None, pieces)
+        ]
     if message.reasoning:
         found["reasoning_content"] = found["thinking"] = message.reasoning
     if message.calls:

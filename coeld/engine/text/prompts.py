@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from coeld.common.asking import Ask, Message
 from coeld.common.errors import BadRequest
+from coeld.engine.prompt_images import PromptImages
 from coeld.engine.text.chat_template import rendered
 from coeld.engine.text.history import system_as_user
 from coeld.engine.text.tokenizer import Context, Text
+from coeld.engine.vision.images import Files, expanded
 
 ANSWER_SHARE: Final = 8
 """Truncation leaves one part in so many of the context free for the answer."""
@@ -35,15 +37,17 @@ class Prompt(NamedTuple):
     source: str = ""
     """The rendered conversation."""
     dropped_messages: int = 0
+    images: PromptImages | None = None
 
 
 def prompt_for(text: Text, ask: Ask, context: Context) -> Prompt:
     """Raises BadRequest, ContextTooLong."""
     budget = context.tokens - min(ask.max_tokens or context.tokens, context.tokens // ANSWER_SHARE)
     build = _continued if ask.context else _fresh
-    prompt = build(text, ask, context, budget)
+    ask, files = text.images.read(ask)
+    prompt = build(text, ask, files, context, budget)
     context.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
-    return prompt
+    return prompt._replace(images=text.images.placed(files, prompt.source, prompt.tokens))
 
 
 def prefill_of(ask: Ask) -> str:
@@ -74,7 +78,7 @@ def _around_placeholder(text: Text, ask: Ask) -> tuple[str, str]:
     return before, after
 
 
-def _fresh(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
+def _fresh(text: Text, ask: Ask, files: Files, context: Context, budget: int) -> Prompt:
     messages = ask.messages
     if messages is None:
         prompt = _fill_in_the_middle(text, ask) if ask.suffix else ask.prompt
@@ -88,7 +92,8 @@ def _fresh(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
             if at >= cut or at == question or one.role == "system"
         )
         source = prompt_of(text, replace(ask, messages=kept))
-        return Prompt(text.tokens(source, context.counted), source, len(messages) - len(kept))
+        tokens = text.tokens(expanded(source, files), context.counted)
+        return Prompt(tokens, source, len(messages) - len(kept))
 
     whole = starting_at(0)
     if not ask.truncate or len(whole.tokens) <= budget:
@@ -127,12 +132,12 @@ def _cuts(messages: Sequence[Message], question: int, step_bytes: int) -> Iterat
     yield last
 
 
-def _continued(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
+def _continued(text: Text, ask: Ask, files: Files, context: Context, budget: int) -> Prompt:
     """Ollama's `context`: the tokens of earlier turns, followed by the new one."""
     earlier = ask.context or ()
     text.check(earlier, "context")
     source = _next_turn(text, ask, text.decode(earlier[: context.tokens]))
-    new = text.tokens(source, context.counted)
+    new = text.tokens(expanded(source, files), context.counted)
     excess = len(earlier) + len(new) - budget
     if not ask.truncate or excess <= 0:
         return Prompt([*earlier, *new], source)
@@ -140,7 +145,7 @@ def _continued(text: Text, ask: Ask, context: Context, budget: int) -> Prompt:
     for dropped in range(2, len(ends), 2):  # in pairs, after the first (system) message
         if ends[dropped] - ends[0] >= excess:
             return Prompt([*earlier[: ends[0]], *earlier[ends[dropped] :], *new], source, dropped)
-    return _fresh(text, ask, context, budget)._replace(dropped_messages=max(1, len(ends)))
+    return _fresh(text, ask, files, context, budget)._replace(dropped_messages=max(1, len(ends)))
 
 
 def _next_turn(text: Text, ask: Ask, earlier: str) -> str:

@@ -23,6 +23,7 @@ from coeld.common.store.store import Store
 from coeld.engine.sampler import Likely
 from coeld.engine.text.dialects import ASSISTANT_MARKS, CHANNEL, HARMONY, MARKS, MESSAGE, dialect_of
 from coeld.engine.text.output_parser import Ending, Reader, Said, overlap
+from coeld.engine.vision.images import Images
 
 EXCESS_COUNTED: Final = 8192
 """Tokens beyond the context after which an overlong prompt is refused without counting on."""
@@ -108,6 +109,7 @@ class Text:
         self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
         more = self.ids_of(GEMMA_ENDS) if self.ids_of(GEMMA_ENDS[:1]) else ()
         self.eos_tokens = tuple(dict.fromkeys((*manifest.eos_tokens, *more)))
+        self.images = Images(manifest, store, self.tokenizer)
         drop_breaks(self.tokenizer)
         self.escaper = Escaper(control_spellings(self.tokenizer, self.written, self.eos_tokens))
 

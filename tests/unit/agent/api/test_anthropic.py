@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.anthropic_answer import Messages
-from coeld.agent.api.openai import ATTACHMENT_OMITTED
 from coeld.common.asking import Ask, Call, Message, Reasoning
 from coeld.common.errors import BadRequest
+from coeld.common.images import OMITTED
 
 HELLO = {"role": "user", "content": "Hello"}
 REQUEST = {"model": "tiny", "max_tokens": 9, "messages": [HELLO]}
@@ -56,7 +56,7 @@ def test_a_conversation_in_the_style_of_claude_code_is_translated() -> None:
         Message(role="user", content="Hello"),
         Message(role="system", content="It is Monday."),
         Message(role="assistant", content="", reasoning="Hm.", calls=calls),
-        Message(role="tool", content=f"2\n\n{ATTACHMENT_OMITTED}", call_id="c1", name="f"),
+        Message(role="tool", content=f"2\n\n{OMITTED}", call_id="c1", name="f"),
         Message(role="tool", content="Error: gone", call_id="c2", name="f"),
         Message(role="user", content="Go on."),
     )
@@ -119,8 +119,8 @@ def test_thinking_is_off_unless_requested() -> None:
     ("fields", "param"),
     [
         ({"messages": []}, "messages"),
-        ({"messages": [turn("user", text("x"), IMAGE)]}, "messages[0].content[1]"),
-        ({"messages": [turn("user", IMAGE | {"type": "document"})]}, "messages[0].content[0]"),
+        ({"messages": [turn("user", text("x"), IMAGE)]}, "messages"),
+        ({"messages": [turn("user", IMAGE | {"type": "document"})]}, "messages"),
         ({"messages": [turn("user", {"type": "text"})]}, "messages[0].content[0].text"),
         ({"max_tokens": 0}, "max_tokens"),
         ({"stop_sequences": [1]}, "stop_sequences[0]"),

@@ -130,7 +130,7 @@ def test_sampling_has_the_names_of_several_servers() -> None:
         (chat(messages=[{"role": "user", "content": 5}]), "messages[0].content"),
         (chat(messages=[{"role": "user", "content": ["x"]}]), "messages[0].content[0]"),
         (
-            chat(messages=[{"role": "user", "content": [{"type": "image_url"}]}]),
+            chat(messages=[{"role": "user", "content": [{"type": "hologram"}]}]),
             "messages[0].content[0].type",
         ),
         (

@@ -1,0 +1,67 @@
+"""Takes images and files out of messages (coeld.common.images). Pure: nothing is fetched."""
+
+import base64
+import re
+import secrets
+from collections.abc import Sequence
+from typing import Final
+
+from coeld.common.asking import Message
+from coeld.common.errors import BadRequest
+from coeld.common.images import IMAGES_MAX, marks_in, new_marks, with_notes
+
+ATTACHMENTS_MAX: Final = 1024
+"""In one conversation."""
+DATA_URL: Final = re.compile(r"\s*data:[^,]{0,256},", re.IGNORECASE)
+URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
+SEND_DATA: Final = (
+    "an image must be sent as base64 data, such as data:image/jpeg;base64,/9j/4AAQ…: coeld fetches "
+    "no URL and opens no file."
+)
+
+
+class Attachments:
+    """Those of one request. The methods that add one return its mark."""
+
+    def __init__(self) -> None:
+        self._images: dict[str, bytes] = {}
+        self._refusals: dict[str, str] = {}
+
+    def image(self, source: str) -> str:
+        """`source`: a data URL of any media type, or bare base64."""
+        if not (data := _decoded(source)):
+            return self.refused(SEND_DATA)
+        self._images[mark := self._mark()] = data
+        return mark
+
+    def refused(self, why: str) -> str:
+        self._refusals[mark := self._mark()] = why
+        return mark
+
+    def settled(self, messages: Sequence[Message]) -> tuple[tuple[Message, ...], dict[str, bytes]]:
+        """The messages, with notes for what cannot be shown, and the images. Raises BadRequest."""
+        if refused := new_marks(messages, self._refusals):
+            raise BadRequest(f"messages: {self._refusals[refused[0]]}", "messages")
+        if (count := len(new_marks(messages, self._images))) > IMAGES_MAX:
+            text = f"messages: {count} images in one message. Send at most {IMAGES_MAX}."
+            raise BadRequest(text, "messages")
+        theirs = (one.content for one in messages if one.role in ("user", "tool"))
+        shown = [mark for text in theirs for mark in marks_in(text, self._images)][-IMAGES_MAX:]
+        omitted = {*self._refusals, *self._images} - {*shown}
+        return with_notes(messages, omitted), {mark: self._images[mark] for mark in shown}
+
+    def _mark(self) -> str:
+        if len(self._images) + len(self._refusals) >= ATTACHMENTS_MAX:
+            text = f"messages: more than {ATTACHMENTS_MAX} images and files. Leave out old ones."
+            raise BadRequest(text, "messages")
+        return str(10**23 + secrets.randbelow(9 * 10**23))
+
+
+def _decoded(source: str) -> bytes:
+    """Empty if it is not base64. Line breaks, the URL-safe alphabet and no padding are fine."""
+    start = prefix.end() if (prefix := DATA_URL.match(source)) else 0
+    letters = source[start:].encode().translate(URL_SAFE, b" \t\r\n=")
+    try:
+        return base64.b64decode(letters + b"=" * (-len(letters) % 4), validate=True)
+    except ValueError:
+        return b""

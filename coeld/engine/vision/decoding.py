@@ -1,0 +1,125 @@
+"""Decodes image files that nobody vouches for to upright RGB, in at most about 300 MB."""
+
+import io
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+import numpy as np
+from PIL import ExifTags, Image, UnidentifiedImageError
+
+from coeld.common.errors import BadRequest
+
+Size = tuple[int, int]
+"""Width and height."""
+
+PIXELS_MAX: Final = {"JPEG": 110_000_000, "PNG": 51_000_000, "GIF": 51_000_000, "WEBP": 17_000_000}
+"""By what their decoders hold for each pixel. A progressive JPEG counts as a PNG."""
+ASPECT_MAX: Final = 200
+REDUCING_GAP: Final = 2
+"""Cheap scaling stops at this multiple of the wanted size."""
+STRIP_ROWS: Final = 64
+TRANSPOSES: Final = {
+    2: Image.Transpose.FLIP_LEFT_RIGHT,
+    3: Image.Transpose.ROTATE_180,
+    4: Image.Transpose.FLIP_TOP_BOTTOM,
+    5: Image.Transpose.TRANSPOSE,
+    6: Image.Transpose.ROTATE_270,
+    7: Image.Transpose.TRANSVERSE,
+    8: Image.Transpose.ROTATE_90,
+}
+"""By EXIF orientation. From 5 on, width and height change places."""
+DAMAGE: Final = (OSError, ValueError, SyntaxError, EOFError, IndexError)
+"""What Pillow raises about a file."""
+CONVERT: Final = "Send it as JPEG, PNG, WebP or GIF."
+
+Image.MAX_IMAGE_PIXELS = PIXELS_MAX["JPEG"]
+
+
+def measure(data: bytes) -> Size:
+    """From the header alone. Raises BadRequest."""
+    with _opened(data) as image:
+        return _turned(image.size, _orientation(image))
+
+
+def decode(data: bytes, wanted: Size) -> Image.Image:
+    """The first frame, on white. One that is much larger than `wanted` is reduced on the way.
+    Raises BadRequest."""
+    with _opened(data) as image:
+        orientation = _orientation(image)
+        width, height = (REDUCING_GAP * side for side in _turned(wanted, orientation))
+        image.draft(None, (width, height))
+        factor = max(1, min(image.width // width, image.height // height))
+        rgb = _reduced(image, factor)
+    return rgb.transpose(TRANSPOSES[orientation]) if orientation in TRANSPOSES else rgb
+
+
+@contextmanager
+def _opened(data: bytes) -> Iterator[Image.Image]:
+    try:
+        with Image.open(io.BytesIO(data), formats=[*PIXELS_MAX]) as image:
+            _check_size(image)
+            yield image
+    except UnidentifiedImageError:
+        raise BadRequest(f"{_unreadable(data)}. {CONVERT}") from None
+    except (Image.DecompressionBombError, Image.DecompressionBombWarning):
+        raise _too_large("more than 110 million", PIXELS_MAX["JPEG"]) from None
+    except MemoryError:
+        raise BadRequest("there is not enough memory to decode it. Send it smaller.") from None
+    except DAMAGE as exc:
+        raise BadRequest(f"the file is damaged or incomplete ({exc}). Send it again.") from exc
+
+
+def _unreadable(data: bytes) -> str:
+    if data[4:8] == b"ftyp":
+        return f"{'AVIF' if data[8:11] == b'avi' else 'HEIC'} files are not supported"
+    return "the data is damaged, or in a format that is not supported"
+
+
+def _check_size(image: Image.Image) -> None:
+    kind = "PNG" if image.info.get("progressive") else image.format
+    most, size = PIXELS_MAX.get(kind or "", PIXELS_MAX["JPEG"]), "{} × {}".format(*image.size)
+    if image.width * image.height > most:
+        raise _too_large(size, most)
+    if max(image.size) > ASPECT_MAX * min(image.size):
+        raise BadRequest(
+            f"at {size} pixels, one side is over {ASPECT_MAX} times the other. Crop it."
+        )
+
+
+def _too_large(size: str, most: int) -> BadRequest:
+    return BadRequest(
+        f"it has {size} pixels, and the limit for such a file is {most // 10**6} million. "
+        "Scale it down."
+    )
+
+
+def _orientation(image: Image.Image) -> int:
+    """The method of PNG files would decode the image."""
+    with suppress(*DAMAGE):
+        found = Image.Image.getexif(image).get(ExifTags.Base.Orientation)
+        return found if type(found) is int and found in TRANSPOSES else 1
+    return 1
+
+
+def _turned(size: Size, orientation: int) -> Size:
+    return (size[1], size[0]) if orientation >= 5 else size
+
+
+def _reduced(image: Image.Image, factor: int) -> Image.Image:
+    """Strip by strip: converting a whole image would take several copies of it."""
+    rgb = Image.new("RGB", (-(-image.width // factor), -(-image.height // factor)))
+    for top in range(0, rgb.height, STRIP_ROWS):
+        bottom = min(image.height, (top + STRIP_ROWS) * factor)
+        strip = image.crop((0, top * factor, image.width, bottom))
+        rgb.paste(_on_white(strip).reduce(factor), (0, top))
+    return rgb
+
+
+def _on_white(image: Image.Image) -> Image.Image:
+    if image.mode.startswith("I"):  # 16 bits of grey, which `convert` would clip
+        image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+    if image.has_transparency_data:
+        white = Image.new("RGBA", image.size, "white")
+        image = Image.alpha_composite(white, image.convert("RGBA"))
+    return image.convert("RGB")

@@ -1,0 +1,74 @@
+"""The vision encoder on this device. The first image opens it.
+
+Its weights are used where they are mapped, so the system may page them out between images.
+"""
+
+import threading
+
+import numpy as np
+import onnxruntime as ort
+from numpy.typing import NDArray
+
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import BadChecksum, ModelError, Overloaded
+from coeld.common.host.memory import read_memory
+from coeld.common.store.store import Store, size_text
+from coeld.common.store.vision import Tower, Vision
+from coeld.engine.bench.calibrate import UNABLE
+from coeld.engine.encoder import open_graph
+from coeld.engine.vision.layouts import Pixels
+
+
+class VisionEncoder:
+    """Any thread. One tile is encoded at a time, which bounds the memory."""
+
+    def __init__(self, store: Store) -> None:
+        self._store, self._lock = store, threading.Lock()
+        self._open: tuple[Vision, ort.InferenceSession] | None = None
+
+    def encode(self, vision: Vision, pixels: Pixels) -> Rows:
+        """The embeddings of a tile. Raises CoeldError."""
+        inputs = _inputs(vision.tower, pixels)
+        with self._lock:
+            self.require(vision, len(inputs["patches"]))
+            try:
+                rows: Rows = self._session(vision).run(None, inputs)[0]
+            except (*UNABLE, OSError, MemoryError) as exc:
+                raise ModelError(f"The vision encoder has failed: {exc}") from exc
+        if not np.isfinite(rows).all():
+            raise ModelError("The vision encoder has given infinities: add the model again.")
+        return rows
+
+    def require(self, vision: Vision, patches: int) -> None:
+        """Raises CoeldError if a tile of so many patches cannot be encoded here."""
+        if missing := [ref for ref in vision.blobs() if not self._store.has(ref)]:
+            raise BadChecksum(self._store.complaint(missing))
+        needed = activation_bytes(vision.tower, patches)
+        if needed > read_memory().available_bytes:
+            raise Overloaded(
+                f"No device has {size_text(needed)} of memory free to encode an image. Lower "
+                "engine.image_pixels_max, or memory.budget_mb."
+            )
+
+    def _session(self, vision: Vision) -> ort.InferenceSession:
+        if (opened := self._open) is None or opened[0] != vision:
+            self._store.verify(vision.blobs())
+            path = self._store.blob_path(vision.graph)
+            opened = self._open = vision, open_graph(path, prepack=False)
+        return opened[1]
+
+
+def activation_bytes(tower: Tower, patches: int) -> int:
+    """An upper estimate."""
+    return (32 << 20) + 4 * patches * (8 * tower.hidden + 4 * tower.width)
+
+
+def _inputs(tower: Tower, pixels: Pixels) -> dict[str, NDArray[np.generic]]:
+    rows, columns = (side // tower.step for side in pixels.shape[:2])
+    merge, patch = tower.merge, tower.patch
+    patches = pixels.reshape(rows, merge, patch, columns, merge, 3 * patch)
+    positions = np.indices((rows * merge, columns * merge)).reshape(2, rows, merge, columns, merge)
+    return {
+        "patches": patches.transpose(0, 3, 1, 4, 2, 5).reshape(-1, 3 * patch**2),
+        "positions": positions.transpose(1, 3, 2, 4, 0).reshape(-1, 2).astype(np.int64),
+    }

@@ -1,0 +1,134 @@
+"""From the image files of a request to what the prompt and the scheduler need of them."""
+
+import hashlib
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from itertools import accumulate
+from math import prod
+from typing import Final
+
+from tokenizers import Tokenizer
+
+from coeld.common.asking import Ask
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import BadRequest, ModelError
+from coeld.common.images import marks_in, new_marks, split, without
+from coeld.common.store.manifest import Manifest
+from coeld.common.store.store import Store
+from coeld.common.store.vision import IMAGE_TOKEN, Vision
+from coeld.engine.batch import ImageSpan
+from coeld.engine.prompt_images import PlacedImage, PromptImages
+from coeld.engine.vision.decoding import decode, measure
+from coeld.engine.vision.encoder import VisionEncoder
+from coeld.engine.vision.layouts import PLACEHOLDER, Pixels, cut, layout_of
+
+SOUND_MAX: Final = 1024
+"""Hashes of files that have decoded without error, so that the next turn need not try."""
+_DECODING: Final = threading.Lock()
+"""One file at a time, which bounds the memory."""
+
+
+class ImageFile:
+    """Decoded when its pixels are first needed. Raises BadRequest."""
+
+    def __init__(self, data: bytes, vision: Vision, pixels_max: int) -> None:
+        self._data, self.vision = data, vision
+        self.layout = layout_of(vision.tower, measure(data), pixels_max)
+        scaled = f"{vision.graph.sha256} {self.layout.sizes}".encode()
+        self.digest = hashlib.sha256(data).digest() + scaled
+        self._tiles: list[Pixels] = []
+
+    def tile(self, index: int) -> Pixels:
+        """Any thread."""
+        with _DECODING:
+            if not self._tiles:
+                image = decode(self._data, self.layout.sizes[0])
+                self._tiles, self._data = cut(self.vision.tower, self.layout, image), b""
+        return self._tiles[index]
+
+
+Files = Mapping[str, ImageFile]
+"""By mark."""
+
+
+def expanded(source: str, files: Files) -> str:
+    """A rendered prompt with the tokens of each image in place of its mark."""
+    return "".join(files[p].layout.markup if p in files else p for p in split(source, files))
+
+
+class Images:
+    """The image processor of one open model."""
+
+    pixels_max = 1 << 22
+    """engine.image_pixels_max, which the process sets for all models."""
+
+    def __init__(self, manifest: Manifest, store: Store, tokenizer: Tokenizer) -> None:
+        self._manifest, self._store, self._tokenizer = manifest, store, tokenizer
+        self._vision, self.encoder = manifest.vision, VisionEncoder(store)
+        self._sound: dict[bytes, None] = {}
+        self._worker = ThreadPoolExecutor(1, "vision")
+
+    @property
+    def vision(self) -> Vision | None:
+        """It may have been added since the model was opened."""
+        if self._vision is None:
+            with suppress(ModelError, OSError):
+                self._vision = self._store.version(self._manifest.name, self._manifest.hash).vision
+        return self._vision
+
+    @property
+    def placeholder(self) -> str:
+        """What the chat template writes for an image."""
+        return PLACEHOLDER[self._vision.tower.family] if self._vision else ""
+
+    def read(self, ask: Ask) -> tuple[Ask, Files]:
+        """Check the files. An older image that cannot be shown becomes a note. Raises BadRequest
+        for a new one."""
+        new, files = new_marks(ask.messages, ask.images), {}
+        for mark, data in ask.images.items():
+            try:
+                files[mark] = self._checked(data)
+            except BadRequest as exc:
+                if mark in new:
+                    which = f"image {new.index(mark) + 1}" if len(new) > 1 else "the image"
+                    raise BadRequest(
+                        f"messages: {which} cannot be used: {exc}", "messages"
+                    ) from exc
+        return without(ask, ask.images.keys() - files.keys()), files
+
+    def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages:
+        """`source`: the rendered prompt, with marks. Raises BadRequest."""
+        shown = [files[mark] for mark in marks_in(source, files)]
+        if not shown:
+            return PromptImages()
+        tiles = [(file, index) for file in shown for index in range(file.layout.tiles)]
+        tower, placed = shown[0].vision.tower, []
+        token = self._tokenizer.token_to_id(IMAGE_TOKEN[tower.family])
+        found = [at for at, each in enumerate(prompt) if each == token]
+        grids = [[side // tower.step for side in file.layout.tile] for file, _ in tiles]
+        if len(found) != sum(map(prod, grids)):
+            raise BadRequest("The prompt has image tokens that belong to no image.", "messages")
+        starts = accumulate(map(prod, grids), initial=0)
+        for (file, index), (columns, rows), first in zip(tiles, grids, starts, strict=False):
+            span = ImageSpan(found[first], rows, columns, tower.bidirectional, *tower.rope_sections)
+            placed.append(PlacedImage(span, file.digest + bytes([index])))
+        return PromptImages(placed, lambda indices: self._encode([tiles[i] for i in indices]))
+
+    def _checked(self, data: bytes) -> ImageFile:
+        if (vision := self.vision) is None:
+            raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
+        file = ImageFile(data, vision, self.pixels_max)
+        if file.digest not in self._sound:
+            file.tile(0)
+            self._sound[file.digest] = None
+            if len(self._sound) > SOUND_MAX:
+                del self._sound[next(iter(self._sound))]
+        return file
+
+    def _encode(self, tiles: Sequence[tuple[ImageFile, int]]) -> list[Future[Rows]]:
+        def encode(file: ImageFile, index: int) -> Rows:
+            return self.encoder.encode(file.vision, file.tile(index))
+
+        return [self._worker.submit(encode, *tile) for tile in tiles]

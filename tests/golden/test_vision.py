@@ -1,0 +1,116 @@
+"""Images in a prompt: the tokens and logits of transformers with its own processor."""
+
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from coeld.common.asking import Ask, Message
+from coeld.common.store.store import Store
+from coeld.engine.bench.measure import Silent, finish
+from coeld.engine.open_model import OpenModel
+from coeld.engine.request import Request, Scoring
+from coeld.engine.sampler import Sampler
+from coeld.engine.text.prompts import prompt_for
+from coeld.engine.text.tokenizer import Context
+from coeld.engine.vision.encoder import VisionEncoder
+from coeld.engine.vision.images import ImageFile
+from coeld.importing.families import blueprint
+from coeld.importing.hf_folder import HfFolder
+from coeld.importing.vision_import import VisionImport
+from coeld.ui.cli import main
+from tests.golden.test_offloading import opened
+from tests.harness.importing import quiet
+from tests.harness.tiny_checkpoints import digest
+from tests.harness.tiny_vision import IMAGES, PIXELS_MAX, SPECIAL, TEXTS, write_seeing
+
+GOLDEN = Path(__file__).with_name("vision")
+MARKS = "1" * 24, "2" * 24
+FLOAT32 = "--bits", "32", "--trunk-bits", "32"
+STRIDE = 4
+pytestmark = pytest.mark.parametrize("family", SPECIAL)
+
+
+class Recording(Sampler):
+    """Greedy."""
+
+    top = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.logits = []
+
+    def choose(self, logits) -> int:
+        self.logits.append(logits.copy())
+        return int(logits.argmax())
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    return cache(lambda family: write_seeing(tmp_path_factory.mktemp(family), family))
+
+
+def add(store: Store, source: Path, *options: str) -> None:
+    assert (
+        main(["model", "add", str(source), "--name", "tiny", "--store", str(store.root), *options])
+        == 0
+    )
+
+
+def prompt_of(model: OpenModel):
+    content = TEXTS[0] + MARKS[0] + TEXTS[1] + MARKS[1] + TEXTS[2]
+    ask = Ask(
+        messages=(Message(role="user", content=content),),
+        images=dict(zip(MARKS, IMAGES, strict=True)),
+    )
+    return prompt_for(model.text, ask, Context(4096, "", ""))
+
+
+def logits_of(model: OpenModel) -> np.ndarray:
+    prompt, chunks = prompt_of(model), []
+    finish(
+        model, Scoring("s", prompt.tokens, 0, Silent(), images=prompt.images, take=chunks.append)
+    )
+    return np.concatenate(chunks)[::STRIDE]
+
+
+def difference(found: np.ndarray, expected: np.ndarray) -> float:
+    return float(np.abs(found - expected).max() / np.abs(expected).max())
+
+
+def test_float32_logits_are_those_of_transformers_also_in_decode(folders, tmp_path, family) -> None:
+    golden = np.load(GOLDEN / f"{family}.npz")
+    assert digest(folders(family)) == str(golden["digest"])
+    add(store := Store(tmp_path), folders(family), *FLOAT32)
+    prompt = prompt_of(model := opened(store))
+    assert prompt.tokens == golden["prompt"].tolist()
+    assert difference(logits_of(model), golden["logits"]) < 1e-4
+    sampler = Recording()
+    finish(model, Request("r", prompt.tokens, 8, Silent(), sampler=sampler, images=prompt.images))
+    assert difference(np.array(sampler.logits), golden["decoded"]) < 1e-4
+
+
+def test_an_mmproj_file_is_added_to_an_open_model_which_keeps_its_hash(tmp_path, family) -> None:
+    golden, store = np.load(GOLDEN / f"{family}.npz"), Store(tmp_path / "store")
+    add(store, write_seeing(tmp_path / "text", family, encoder=False), *FLOAT32)
+    model, file = opened(store), tmp_path / "mmproj-f32.gguf"
+    assert model.manifest.vision is None
+    file.write_bytes(golden["mmproj"].tobytes())
+    add(store, file, "--vision", "--bits", "32")
+    assert store.manifest("tiny").hash == model.manifest.hash
+    model.text.images.pixels_max = PIXELS_MAX[family]
+    assert difference(logits_of(model), golden["logits"]) < 1e-4
+
+
+def test_int8_embeddings_are_close_to_those_in_float32(folders, tmp_path, family) -> None:
+    source, store, found = HfFolder(folders(family)), Store(tmp_path), []
+    shape, tokenizer = blueprint(source).shape, source.text("tokenizer.json")
+    for quantized in (False, True):
+        with store.lock():
+            vision = VisionImport(source, shape, tokenizer, quantized).run(store, quiet)
+        found.append(
+            VisionEncoder(store).encode(vision, ImageFile(IMAGES[0], vision, 10**6).tile(0))
+        )
+    print(error := np.linalg.norm(found[1] - found[0]) / np.linalg.norm(found[0]))
+    assert error < 0.04
