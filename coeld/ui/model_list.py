@@ -15,7 +15,9 @@ from coeld.common.store.staging import unfinished
 from coeld.common.store.store import Store, size_text
 from coeld.importing.catalogue import Entry, catalogue
 from coeld.planning.fit import catalogue_demand, fit
-from coeld.planning.fleet import Machine, swarm_machines
+from coeld.planning.fleet import DEVICES_MAX, Machine, swarm_machines
+from coeld.planning.forecast import Usage
+from coeld.planning.needs import devices_needed
 from coeld.ui.arguments import store_option
 from coeld.ui.client import get_json, socket_of
 from coeld.ui.device_speed import this_machine
@@ -63,6 +65,9 @@ def _predictor(args: argparse.Namespace) -> Predict:
     return lambda demand: {
         "device": _fit(demand, device, narrow),
         "swarm": _fit(demand, swarm, narrow) if len(swarm) > len(own) else None,
+        "devices_needed": devices_needed(demand, device[0], Usage().context_tokens)
+        if isinstance(demand, ModelDemand)
+        else 1,
     }
 
 
@@ -146,14 +151,16 @@ def _print_available(models: list[Row]) -> None:
     if not models:
         return
     print("\navailable (coeld run NAME, or coeld model add NAME); speeds are predictions:")
-    rows = [["name", "download", "size", *_fits(models[0]), "licence", ""]]
+    rows = [["name", "download", "size", "devices", *_fits(models[0]), "licence", ""]]
     for model in models:
         sizes = size_text(model["download_bytes"]), size_text(model["installed_bytes"])
         about = model["licence"], model["description"]
-        rows.append([model["name"], *sizes, *_fits(model).values(), *about])
+        needed = str(model["devices_needed"] or f">{DEVICES_MAX}")
+        rows.append([model["name"], *sizes, needed, *_fits(model).values(), *about])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
+    print("devices: how many like this one hold it in memory; fewer read experts from disk.")
 
 
 def _fits(model: Row) -> dict[str, str]:

@@ -79,6 +79,7 @@ def _quant(text: str) -> str:
 def run(arguments: argparse.Namespace) -> int:
     from coeld.planning.fleet import read_fleet, swarm_machines  # the market: only when planning
     from coeld.planning.forecast import Usage, choose_width, forecast
+    from coeld.planning.needs import devices_needed
     from coeld.planning.shape import Shape
     from coeld.ui.plan_tables import as_json, show, show_known
 
@@ -109,10 +110,15 @@ def run(arguments: argparse.Namespace) -> int:
     spans = status is None or status["agent"].get("spans", True)
     usage = Usage(arguments.prompt_tokens, context, arguments.split, spans)
     plan = forecast(found, machines, usage)
+    largest = max(machines, key=lambda machine: machine.budget_bytes)
+    needed = devices_needed(found, largest, context)
     if arguments.json:
-        print(json.dumps(as_json(plan, shape, bits, arguments.quant), indent=1))
+        report = as_json(plan, shape, bits, arguments.quant) | {"devices_needed": needed}
+        print(json.dumps(report, indent=1))
     else:
         show(plan, shape, bits, arguments)
+        if needed and needed > len(machines):
+            print(f"{needed} devices like {largest.name} would hold all of it in memory.")
     return 0 if plan.fits else 3
 
 
