@@ -60,7 +60,7 @@ def socket_of(arguments: argparse.Namespace) -> Path:
 
 
 @contextmanager
-def request(
+def _request(
     path: Path, method: str, url: str, body: Any = None, answer_s: float = ANSWER_S
 ) -> Iterator[http.client.HTTPResponse]:
     """One exchange. Raises CoeldError when nobody answers, or with what the daemon says. No silence
@@ -79,7 +79,16 @@ def request(
 
 def get_json(path: Path, url: str, answer_s: float = ANSWER_S) -> dict[str, Any]:
     """Raises CoeldError."""
-    with request(path, "GET", url, answer_s=answer_s) as response:
+    return _json(path, "GET", url, None, answer_s)
+
+
+def post_json(path: Path, url: str, body: Any = None) -> dict[str, Any]:
+    """Raises CoeldError."""
+    return _json(path, "POST", url, body, ANSWER_S)
+
+
+def _json(path: Path, method: str, url: str, body: Any, answer_s: float) -> dict[str, Any]:
+    with _request(path, method, url, body, answer_s) as response:
         try:
             value: dict[str, Any] = json.loads(response.read())
         except (OSError, http.client.HTTPException) as exc:
@@ -99,7 +108,7 @@ def daemon_status(path: Path) -> dict[str, Any] | None:
 
 def stream(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """The chunks of a streamed answer. Raises CoeldError, also when it breaks half way."""
-    with request(path, "POST", url, body | {"stream": True}) as response:
+    with _request(path, "POST", url, body | {"stream": True}) as response:
         try:
             for line in response:
                 if line.startswith(b"data: {"):

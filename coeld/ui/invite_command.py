@@ -3,7 +3,7 @@
 import argparse
 import json
 
-from coeld.ui.client import add_socket_options, request, socket_of
+from coeld.ui.client import add_socket_options, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -13,8 +13,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    with request(socket_of(arguments), "POST", "/invite") as response:
-        invited = json.loads(response.read())
+    invited = post_json(socket_of(arguments), "/invite")
     if arguments.json:
         print(json.dumps(invited))
         return 0

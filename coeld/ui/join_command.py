@@ -5,13 +5,12 @@ A daemon that runs does it itself, and goes over at once. Without one the key is
 """
 
 import argparse
-import json
 import socket
 
 from coeld.common.errors import BadRequest
 from coeld.common.host.places import places
 from coeld.common.settings.config import Config, load
-from coeld.ui.client import add_socket_options, request, socket_of
+from coeld.ui.client import add_socket_options, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -28,8 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     code, path = " ".join(arguments.code), socket_of(arguments)
     if answers(path):
-        with request(path, "POST", "/join", {"code": code, "at": arguments.at}) as response:
-            swarm = json.loads(response.read())["swarm"]
+        swarm = post_json(path, "/join", {"code": code, "at": arguments.at})["swarm"]
         print(f"This device is in the swarm {swarm!r} now. `coeld status` shows it coming.")
         return 0
     swarm = join_alone(load(arguments.config), code, arguments.at)

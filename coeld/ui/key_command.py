@@ -1,10 +1,9 @@
 """`coeld key`: let programs on other machines, in containers and on web pages ask this device."""
 
 import argparse
-import json
 import sys
 
-from coeld.ui.client import add_socket_options, get_json, request, socket_of
+from coeld.ui.client import add_socket_options, get_json, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -25,17 +24,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_add(arguments: argparse.Namespace) -> int:
-    path = socket_of(arguments)
     right = {"manage_models": True} if arguments.manage_models else {}
-    with request(path, "POST", "/keys", {"add": arguments.name} | right) as response:
-        print(json.loads(response.read())["key"])
+    print(post_json(socket_of(arguments), "/keys", {"add": arguments.name} | right)["key"])
     print("Give it to the program as its API key. It is not shown again.", file=sys.stderr)
     return 0
 
 
 def run_remove(arguments: argparse.Namespace) -> int:
-    with request(socket_of(arguments), "POST", "/keys", {"remove": arguments.name}):
-        return 0
+    post_json(socket_of(arguments), "/keys", {"remove": arguments.name})
+    return 0
 
 
 def run_list(arguments: argparse.Namespace) -> int:

@@ -1,12 +1,11 @@
 """`coeld leave`: this device is on its own again."""
 
 import argparse
-import json
 
 from coeld.common.errors import BadRequest
 from coeld.common.host.places import places
 from coeld.common.settings.config import load
-from coeld.ui.client import add_socket_options, request, socket_of
+from coeld.ui.client import add_socket_options, post_json, socket_of
 from coeld.ui.join_command import answers
 
 
@@ -17,11 +16,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     path = socket_of(arguments)
-    if answers(path):
-        with request(path, "POST", "/leave") as response:
-            swarm = json.loads(response.read())["swarm"]
-    else:
-        swarm = leave_alone(arguments)
+    swarm = post_json(path, "/leave")["swarm"] if answers(path) else leave_alone(arguments)
     print(f"This device has left the swarm {swarm!r}, and has its key no more.")
     return 0
 

@@ -4,7 +4,7 @@ import argparse
 
 from coeld.common.host.pause import MINUTES_MAX
 from coeld.ui.arguments import whole
-from coeld.ui.client import add_socket_options, request, socket_of
+from coeld.ui.client import add_socket_options, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -16,8 +16,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    with request(socket_of(arguments), "POST", "/pause", {"minutes": arguments.minutes}):
-        limit = f"for {arguments.minutes} min, or " if arguments.minutes else ""
+    post_json(socket_of(arguments), "/pause", {"minutes": arguments.minutes})
+    limit = f"for {arguments.minutes} min, or " if arguments.minutes else ""
     print(f"This device is paused {limit}until `coeld resume`.")
     print("It keeps only what no other device can hold, and can still be asked.")
     return 0

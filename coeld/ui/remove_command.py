@@ -3,7 +3,7 @@
 import argparse
 import json
 
-from coeld.ui.client import add_socket_options, request, socket_of
+from coeld.ui.client import add_socket_options, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -18,8 +18,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     body = {"device": arguments.device, "gone": arguments.gone}
-    with request(socket_of(arguments), "POST", "/remove", body) as response:
-        done = json.loads(response.read())
+    done = post_json(socket_of(arguments), "/remove", body)
     if arguments.json:
         print(json.dumps(done))
         return 0

@@ -2,7 +2,7 @@
 
 import argparse
 
-from coeld.ui.client import add_socket_options, request, socket_of
+from coeld.ui.client import add_socket_options, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -11,6 +11,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    with request(socket_of(arguments), "POST", "/resume"):
-        print("This device is not paused any more.")
+    post_json(socket_of(arguments), "/resume")
+    print("This device is not paused any more.")
     return 0

@@ -23,11 +23,11 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coeld.agent.api.failures import failure
 from coeld.common.errors import Overloaded, StartError
+from coeld.common.host.address import BACKLOG, listen
 
 PATH_BYTES_MAX: Final = 107
 """sun_path of Linux holds 108 bytes with its terminating zero."""
 MODE: Final = 0o660
-BACKLOG: Final = 128
 FIRST_INHERITED_FD: Final = 3
 """SD_LISTEN_FDS_START."""
 V1_ROUTES: Final = ("chat", "completions", "embeddings", "messages", "models", "responses")
@@ -241,12 +241,8 @@ def _clear_stale(path: Path) -> None:
 
 def open_tcp(port: int, host: str = "127.0.0.1") -> socket.socket:
     """Listen there. Raises StartError when the port is taken or the address is not ours."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        return socket.create_server((host, port), family=family, backlog=BACKLOG)
-    except OSError as exc:
-        raise StartError(
-            f"the API cannot listen on {host}, port {port}: {exc.strerror}. Choose another "
-            "api.tcp_port, or 0 to serve the unix socket alone; api.listen takes addresses of this "
-            "device, without a port."
-        ) from exc
+    remedy = (
+        "Choose another api.tcp_port, or 0 to serve the unix socket alone; api.listen takes "
+        "addresses of this device, without a port"
+    )
+    return listen(host, port, "the API cannot listen", remedy)
