@@ -1,5 +1,5 @@
 /* The AVX-512 form of the tiled kernels on a processor with AVX2: SIMDe supplies most intrinsics. */
-#pragma GCC target("avx2,f16c")
+#pragma GCC target("avx2,f16c,fma")
 #include "rows.h"
 #include "floats.inc"
 
@@ -13,6 +13,13 @@ EMULATED __m512 cvtph_ps(__m256i halves)
     for (int i = 0; i < 16; i++)
         out[i] = _cvtsh_ss(((__v16hu)halves)[i]);
     return out;
+}
+
+EMULATED __m512 fmadd_ps(__m512 a, __m512 b, __m512 c)
+{
+    for (int i = 0; i < 16; i++)
+        c[i] = fmaf(a[i], b[i], c[i]);
+    return c;
 }
 
 EMULATED __m512i dpbusd(__m512i sum, __m512i a, __m512i b)
@@ -36,6 +43,7 @@ EMULATED __m512i dpbusd(__m512i sum, __m512i a, __m512i b)
 #define _mm512_shuffle_epi8 simde_mm512_shuffle_epi8
 #define _mm512_slli_epi16 simde_mm512_slli_epi16
 #define _mm512_srli_epi16 simde_mm512_srli_epi16
+#define _mm512_fmadd_ps fmadd_ps
 #define _mm512_cvtph_ps cvtph_ps
 #define _mm512_cvtepi8_epi32(x) __builtin_convertvector((__v16qs)(x), __v16si)
 #define __AVX512BW__ 1

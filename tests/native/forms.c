@@ -9,7 +9,7 @@
 
 #include "rows.h"
 
-enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, K_MAX = 128 * 11, DIM_MAX = 144, TOKENS = 70 };
+enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, BATCH_MAX = 67, K_MAX = 128 * 11, DIM_MAX = 144, TOKENS = 70 };
 
 /* A copy behind which nothing may be read, as behind the last lot that a device holds. */
 static void *at_an_end(int which, const void *from, int64_t bytes)
@@ -26,9 +26,9 @@ static void *at_an_end(int which, const void *from, int64_t bytes)
 static void product(const Processor *with, const Matrix *m, const float *x, int64_t k, int64_t rows,
                     float *out)
 {
-    static int8_t q[ROWS_MAX * K_MAX] __attribute__((aligned(64)));
-    static float scale[ROWS_MAX * 96];
-    static int32_t zero[ROWS_MAX * 96];
+    static int8_t q[BATCH_MAX * K_MAX] __attribute__((aligned(64)));
+    static float scale[BATCH_MAX * 96];
+    static int32_t zero[BATCH_MAX * 96];
     const int64_t blocks = k / m->block, padded = (blocks + 7) / 8 * 8;
     memset(scale, 0, sizeof scale);
     memset(zero, 0, sizeof zero);
@@ -46,22 +46,25 @@ static int tiled_differs(const Processor *with, Geometry g, int64_t rows, int ex
 {
     enum { K = 512, TILES = 3 };
     static uint8_t w[TILES * TILE_ROWS * K * 2];
-    static float x[ROWS_MAX * K], out[2][WEIGHT_ROWS * ROWS_MAX];
+    static float x[BATCH_MAX * K], out[2][WEIGHT_ROWS * BATCH_MAX];
     const Record size = record_of(g);
-    const int bytes = TILES * K / RUN / size.runs * size.bytes, largest = value_bits(g) == 8 ? 128 : 255;
-    Layout layout = {g, g.minimums ? 0 : 3, 0.22f};
+    const int k = size.runs == 1 ? 11 * RUN : K;
+    const int bytes = TILES * k / RUN / size.runs * size.bytes, largest = value_bits(g) == 8 ? 128 : 255;
+    Layout layout = {g, g.minimums ? 0 : 4, 0.22f};
     for (int i = 0; i < 16; i++)
         layout.table[i] = (uint8_t)((extreme ? largest : rand() >> 7) % (1 << value_bits(g)));
     for (int i = 0; i < bytes; i++) {
         const int at = i % size.bytes, any = rand() >> 7;
         const int scale = g.scales == SCALE_E8M0 ? 120 + any % 16 : at < size.scales && at % 2 ? any & 0xbf : any;
         w[i] = (uint8_t)(at < size.codes ? scale : extreme ? largest : any);
+        if (has_integer_scales(g) && !g.minimums && at >= size.scales && at < size.codes)
+            w[i] = (uint8_t)(any % 64 - 32); /* Q3_K's scales have 6 bits */
     }
-    for (int i = 0; i < ROWS_MAX * K; i++)
+    for (int i = 0; i < rows * k; i++)
         x[i] = extreme ? (i / RUN % 2 ? 1 : -2) : (float)(rand() % 2001 - 1000) / 300;
     const Matrix m = {8, RUN, at_an_end(0, w, bytes), .layout = &layout};
-    product(&coeld_plain, &m, x, K, rows, out[0]);
-    product(with, &m, x, K, rows, out[1]);
+    product(&coeld_plain, &m, x, k, rows, out[0]);
+    product(with, &m, x, k, rows, out[1]);
     return memcmp(out[0], out[1], (size_t)(rows * WEIGHT_ROWS) * sizeof(float)) != 0;
 }
 
@@ -143,7 +146,7 @@ int main(void)
             differ += memcmp(out[0], out[1], (size_t)(rows * WEIGHT_ROWS) * sizeof(float)) != 0;
         }
         for (size_t i = 0; i < 6 * sizeof geometries / sizeof *geometries; i++, tried++)
-            differ += tiled_differs(*all, geometries[i / 6], 1 + i % 3 * 4, i % 2);
+            differ += tiled_differs(*all, geometries[i / 6], (int[]){1, 1, 7, 12, BATCH_MAX, 13}[i % 6], i % 2);
         for (int i = 0; i < 32; i++, tried++)
             differ += attention_differs(*all, 1 + i * i % QUERIES_MAX, 8 << i % 3, (int[]){16, 48, 64, DIM_MAX}[i % 4]);
         for (int i = 0; i < 40; i++, tried++)

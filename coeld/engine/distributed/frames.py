@@ -27,7 +27,7 @@ from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 11
-NUMERICS: Final = 2
+NUMERICS: Final = 3
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
 TEXT_BYTES_MAX: Final = 4096

@@ -34,7 +34,7 @@ from coeld.common.store.shape import (
 from coeld.common.store.slices import biased_stripe
 from coeld.common.store.tensors import PARALLEL_NORMS
 from coeld.engine.model.weights import Weights
-from coeld.engine.native import library, structs
+from coeld.engine.native import library, set_threads, structs
 
 F32, I64 = FLOAT, INT64
 Table = NDArray[np.int64]
@@ -306,6 +306,7 @@ def use_threads(count: int) -> None:
     """
     ort.set_default_logger_severity(3)
     ort.set_global_thread_pool_sizes(count, 1)
+    set_threads(count)
     memory = ort.OrtMemoryInfo(
         "Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT
     )

@@ -36,6 +36,11 @@ def use(name: str | None) -> str | None:
     return found.decode() if found else None
 
 
+def set_threads(count: int) -> None:
+    """Tell the kernels how many threads share their tasks."""
+    ctypes.CDLL(library()).coeld_set_threads(count)
+
+
 def in_use() -> str:
     """The name of the kernels that compute now."""
     name = ctypes.CDLL(library()).coeld_in_use

@@ -24,7 +24,7 @@ ALWAYS int8x16_t small_levels(uint8x16_t stream, int first, int bits)
 }
 
 /* 32 levels of one row, from the i-th on (a multiple of 32): of 4 bits first the even ones. */
-ALWAYS int8x16x2_t levels(const uint8_t *row, int64_t i, int bits)
+ALWAYS int8x16x2_t levels(const uint8_t *row, uint64_t i, int bits)
 {
     int8x16x2_t out;
     if (bits == 8) {
@@ -51,8 +51,8 @@ ALWAYS int32x4_t block_sum(const uint8_t *w, const int8_t *q, int64_t b, int bit
     int32x4_t even = vdupq_n_s32(0), odd = even;
 #pragma GCC unroll 4
     for (int i = 0; i < block; i += 32) {
-        const int64_t at = b * block + i;
-        if (at * bits % 512 < 32 * bits)
+        const uint64_t at = (uint64_t)(b * block + i); /* signed divisions cost a third of the speed */
+        if (at * bits % 512 < 32u * bits)
             __builtin_prefetch(w + at * bits / 8 + AHEAD);
         const int8x16x2_t some = levels(w, at, bits);
         even = DOT(even, some.val[0], vld1q_s8(q + at));
@@ -219,10 +219,28 @@ static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *
 #undef FORM
 }
 
+/* One block, to the same bits as in plain.c, which compilers do not vectorize. Returns its scale. */
+ALWAYS float round_block(const float *x, int64_t n, int8_t *q)
+{
+    float32x4_t tops = vdupq_n_f32(0);
+    for (int64_t i = 0; i < n; i += 8)
+        tops = vmaxnmq_f32(tops, vmaxnmq_f32(vabsq_f32(vld1q_f32(x + i)), vabsq_f32(vld1q_f32(x + i + 4))));
+    const float top = vmaxnmvq_f32(tops), inverse = top > 1e-30f ? 127.0f / top : 0.0f;
+    for (int64_t i = 0; i < n; i += 16) {
+        uint8x16x4_t wide;
+        for (int v = 0; v < 4; v++) /* adding 1.5 * 2^23 leaves the rounded value in the low byte */
+            wide.val[v] = (uint8x16_t)(vld1q_f32(x + i + 4 * v) * inverse + 0x1.8p23f);
+        const uint8x16_t low = vuzp1q_u8(wide.val[0], wide.val[1]), high = vuzp1q_u8(wide.val[2], wide.val[3]);
+        vst1q_u8((uint8_t *)q + i, vuzp1q_u8(low, high));
+    }
+    return top / 127.0f;
+}
+
 static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, int8_t *q,
                       float *scale, int32_t *zero)
 {
-    coeld_plain.round(x, k, bits, block, q, scale, zero);
+    for (int64_t b = 0; b < k / block; b++)
+        scale[b] = round_block(x + b * block, block, q + b * block), zero[b] = 0;
     if (bits == 4 && block % 32 == 0)
         for (int64_t i = 0; i < k; i += 32) {
             const int8x16x2_t halves = vld2q_s8(q + i); /* even and odd ones */

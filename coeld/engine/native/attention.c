@@ -59,9 +59,9 @@ static Projection projection(const AttentionShape *shape, const Part *shard, int
 static void project_tile(void *data, size_t task)
 {
     const Attention *job = data;
-    const int64_t width = job->width, all = job->count * width, stop = fewer(all, ((int64_t)task + 1) * tile_of(all));
+    const int64_t width = job->width, all = job->count * width, size = tile_for(job->team, job->rows, all);
     const int64_t skipped = job->q_width ? 0 : job->shape->heads * query_stride(job->shape);
-    for (int64_t at = (int64_t)task * tile_of(all), n; at < stop; at += n) {
+    for (int64_t at = (int64_t)task * size, stop = fewer(all, at + size), n; at < stop; at += n) {
         const int64_t shard = at / width, first = at % width;
         const Projection from = projection(job->shape, &job->shards[job->which[shard]], skipped + first);
         n = fewer(stop - at, from.rows - from.row);
@@ -164,8 +164,9 @@ static int project(Attention *job)
     if (job->qkv == NULL)
         return 0;
     job->y = job->qkv + all * job->width;
+    const int64_t outputs = job->count * job->width, tasks = tasks_of(outputs, tile_for(job->team, job->rows, outputs));
     if (job->input == NULL || !project_on_gpu(job))
-        job->team->share(job->team, project_tile, tiles(job->count * job->width), job);
+        job->team->share(job->team, project_tile, (size_t)tasks, job);
     job->team->share(job->team, store_some, row_groups(all), job);
     for (int64_t i = 0; i < job->count * job->segment_count; i++)
         mark_filled(&job->shape->place, &job->segments[i / job->count], job->which[i % job->count]);

@@ -1,5 +1,5 @@
 /* The kernels of flash.h, for any vector width. The including file supplies the types Floats and Ints, with
- * load_halves, load_int8, multiply_add and larger.
+ * splat, load_halves, load_field, multiply_add and larger.
  *
  * A vector lane is a token (keys) or a channel (values), so the width cannot change a result. */
 #include "flash.h"
@@ -13,15 +13,13 @@ enum {
 typedef Floats Unaligned __attribute__((aligned(4)));
 #define LANES_AT(address) (*(Unaligned *)(address))
 
-ALWAYS Floats splat(float x) { return x - (Floats){0}; }
-
 ALWAYS Floats in_13_bits(Floats x) { return (Floats)(((Ints)x + 0x400) & ~0x7ff); }
 
 ALWAYS Floats load_cached(const char *at, int64_t i, int bits)
 {
     return bits == 32   ? LANES_AT((const float *)at + i)
            : bits == 16 ? load_halves((const uint8_t *)at + 2 * i)
-                        : __builtin_convertvector(load_int8((const uint8_t *)at + i), Floats);
+                        : load_field((const uint8_t *)at + i, 0, 8);
 }
 
 /* 2^x for x <= 0, within 2e-7; 0 below 2^-40. */
@@ -43,21 +41,50 @@ typedef struct {
     int add;
 } Product;
 
+#ifdef MULTIPLY_ADD_LANE
+enum { BY_LANE = 1 };
+
+/* Add the products of depths k to k + 3, with one load from each row of a. */
+ALWAYS void add_four_depths(const Product *p, const float *a, int64_t k, int64_t column, int rows, int vectors, int bits,
+                            Floats (*sums)[8])
+{
+    Floats lanes[8];
+#pragma GCC unroll 8
+    for (int r = 0; r < rows; r++)
+        lanes[r] = LANES_AT(a + r * p->a_stride + k);
+#define DEPTH(lane)                                                                             \
+    _Pragma("GCC unroll 4") for (int v = 0; v < vectors; v++) {                                 \
+        const Floats b = load_cached(p->b, (k + lane) * p->n + column + v * WIDTH, bits);       \
+        _Pragma("GCC unroll 8") for (int r = 0; r < rows; r++)                                  \
+            MULTIPLY_ADD_LANE(sums[r][v], b, lanes[r], lane);                                   \
+    }
+    DEPTH(0) DEPTH(1) DEPTH(2) DEPTH(3)
+#undef DEPTH
+}
+#else
+enum { BY_LANE = 0 };
+#endif
+
 ALWAYS void product_tile(const Product *p, int64_t row, int64_t column, int rows, int vectors, int bits, int exact)
 {
     const float *a = p->a + row * p->a_stride;
     float *c = p->c + row * p->c_stride + column;
-    Floats sums[6][8], b[8];
-#pragma GCC unroll 6
+    Floats sums[8][8], b[8];
+#pragma GCC unroll 8
     for (int r = 0; r < rows; r++)
 #pragma GCC unroll 8
         for (int v = 0; v < vectors; v++)
             sums[r][v] = p->add ? LANES_AT(c + r * p->c_stride + v * WIDTH) : (Floats){0};
-    for (int64_t k = 0; k < p->depth; k++) {
+    int64_t k = 0;
+#ifdef MULTIPLY_ADD_LANE
+    for (; exact && rows >= 4 && k + 4 <= p->depth; k += 4)
+        add_four_depths(p, a, k, column, rows, vectors, bits, sums);
+#endif
+    for (; k < p->depth; k++) {
 #pragma GCC unroll 8
         for (int v = 0; v < vectors; v++)
             b[v] = load_cached(p->b, k * p->n + column + v * WIDTH, bits);
-#pragma GCC unroll 6
+#pragma GCC unroll 8
         for (int r = 0; r < rows; r++) {
             const Floats x = splat(a[r * p->a_stride + k]);
 #pragma GCC unroll 8
@@ -65,7 +92,7 @@ ALWAYS void product_tile(const Product *p, int64_t row, int64_t column, int rows
                 sums[r][v] = exact ? multiply_add(x, b[v], sums[r][v]) : x * b[v] + sums[r][v];
         }
     }
-#pragma GCC unroll 6
+#pragma GCC unroll 8
     for (int r = 0; r < rows; r++)
 #pragma GCC unroll 8
         for (int v = 0; v < vectors; v++)
@@ -75,7 +102,7 @@ ALWAYS void product_tile(const Product *p, int64_t row, int64_t column, int rows
 /* As many columns at a time as the registers hold. */
 ALWAYS void product_rows(const Product *p, int64_t row, int rows, int bits, int exact)
 {
-    const int vectors = WIDTH == 16 ? 4 : rows <= 2 ? 2 * PER_16 : PER_16;
+    const int vectors = WIDTH == 16 ? 4 : rows == 8 ? 2 : rows <= 2 ? 2 * PER_16 : PER_16;
     int64_t column = 0;
     for (; column + vectors * WIDTH <= p->n; column += vectors * WIDTH)
         product_tile(p, row, column, rows, vectors, bits, exact);
@@ -83,11 +110,14 @@ ALWAYS void product_rows(const Product *p, int64_t row, int rows, int bits, int 
         product_tile(p, row, column, rows, PER_16, bits, exact);
 }
 
-/* `exact`: no product is rounded, so it may be fused with its addition. Six rows would spill NEON's registers. */
+/* `exact`: no product is rounded, so it may be fused with its addition. Six rows would spill NEON's registers; eight
+ * rows of two vectors do not, and convert each key and value only once for eight queries. */
 #define PRODUCT(name, bits, exact)                                                              \
     static __attribute__((noinline)) void name(const Product p)                                 \
     {                                                                                           \
         int64_t row = 0;                                                                        \
+        for (; BY_LANE && bits < 32 && p.rows - row >= 8; row += 8)                             \
+            product_rows(&p, row, 8, bits, exact);                                              \
         for (; WIDTH > 4 && p.rows - row >= 6 && p.rows - row != 8; row += 6)                   \
             product_rows(&p, row, 6, bits, exact);                                              \
         for (; p.rows - row >= 4; row += 4)                                                     \
@@ -98,6 +128,17 @@ ALWAYS void product_rows(const Product *p, int64_t row, int rows, int bits, int 
             product_rows(&p, row, 1, bits, exact);                                              \
     }
 PRODUCT(product_8, 8, 1) PRODUCT(product_16, 16, 1) PRODUCT(product_widened, 32, 1) PRODUCT(product_32, 32, 0)
+
+/* `size` is a multiple of 16. */
+ALWAYS void widen_block(const char *from, int64_t size, int bits, const char *next, Floats *to)
+{
+    for (int64_t i = 0; i < size; i += 16, next += 2 * bits) {
+        __builtin_prefetch(next, 0, 2);
+#pragma GCC unroll 4
+        for (int v = 0; v < PER_16; v++)
+            *to++ = load_cached(from, i + v * WIDTH, bits);
+    }
+}
 
 /* `next` is the block that is read after this one. */
 static void cached_product(Product p, int64_t bits, const char *next)
@@ -110,10 +151,7 @@ static void cached_product(Product p, int64_t bits, const char *next)
         return;
     }
     Floats widened[size / WIDTH];
-    for (int64_t i = 0; i < size; i += WIDTH) {
-        __builtin_prefetch(next + i * bits / 8, 0, 2);
-        widened[i / WIDTH] = bits == 16 ? load_cached(p.b, i, 16) : load_cached(p.b, i, 8);
-    }
+    bits == 16 ? widen_block(p.b, size, 16, next, widened) : widen_block(p.b, size, 8, next, widened);
     p.b = (const char *)widened;
     product_widened(p);
 }

@@ -85,15 +85,33 @@ ALWAYS float one_of(const void *values, int halved, int64_t at)
     return (union { uint32_t bits; float value; }){(uint32_t)((const uint16_t *)values)[at] << 16}.value;
 }
 
-/* out[r] = the product of `b` and row r of `a`, rows `stride` apart. */
-ALWAYS void dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
+/* As `dots`, for a multiple of 16 values. */
+#ifdef __aarch64__ /* where GCC would keep vectors of eight floats in memory */
+ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
+{
+    float32x4_t sums[4][4] = {0};
+    for (int64_t i = 0; i < n; i += 16)
+#pragma GCC unroll 16
+        for (int j = 0; j < 4 * rows; j++) {
+            const int64_t column = i + j % 4 * 4, at = j / 4 * stride + column;
+            const float32x4_t values = halved ? (float32x4_t)vshll_n_u16(vld1_u16((const uint16_t *)a + at), 16)
+                                              : vld1q_f32((const float *)a + at);
+            sums[j / 4][j % 4] += values * vld1q_f32(b + column);
+        }
+#pragma GCC unroll 4
+    for (int r = 0; r < rows; r++) { /* in the order of `total` */
+        const float32x4_t four = (sums[r][0] + sums[r][2]) + (sums[r][1] + sums[r][3]);
+        out[r] = (four[0] + four[2]) + (four[1] + four[3]);
+    }
+}
+#else
+ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
 {
     Eight even[4], odd[4];
-    int64_t i = 0;
 #pragma GCC unroll 4
     for (int r = 0; r < rows; r++)
         even[r] = odd[r] = (Eight){0};
-    for (; i + 16 <= n; i += 16) {
+    for (int64_t i = 0; i < n; i += 16) {
         const Eight first = AT(b + i), second = AT(b + i + 8);
 #pragma GCC unroll 4
         for (int r = 0; r < rows; r++) {
@@ -104,7 +122,14 @@ ALWAYS void dots(int rows, const void *a, int halved, int64_t stride, const floa
 #pragma GCC unroll 4
     for (int r = 0; r < rows; r++)
         out[r] = total(even[r], odd[r]);
-    for (; i < n; i++)
+}
+#endif
+
+/* out[r] = the product of `b` and row r of `a`, rows `stride` apart. */
+ALWAYS void dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
+{
+    whole_dots(rows, a, halved, stride, b, n & ~15, out);
+    for (int64_t i = n & ~15; i < n; i++)
         for (int r = 0; r < rows; r++)
             out[r] += one_of(a, halved, r * stride + i) * b[i];
 }

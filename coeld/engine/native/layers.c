@@ -36,7 +36,7 @@ static void fine_tile(const Linear *job, int64_t first, int64_t n, float *y)
 /* Outputs of a task. A router has few, and all threads are to read a part of it. */
 static int64_t task_outputs(const Linear *job)
 {
-    return job->matrix->bits == 32 && job->n <= TILE_MAX ? 16 : tile_of(job->n);
+    return job->matrix->bits == 32 && job->n <= TILE_MAX ? 16 : tile_for(job->team, job->count, job->n);
 }
 
 static void linear_tile(void *data, size_t task)

@@ -11,6 +11,7 @@ typedef struct Team {
     void (*share)(const struct Team *, void (*work)(void *, size_t), size_t count, void *data);
     const void *api;
     void *context; /* ONNX Runtime's, for `share` */
+    int64_t threads;
 } Team;
 
 /* An expert, or a shard of attention. Rows of the first matrix are gate and up by turns, or queries, then keys,

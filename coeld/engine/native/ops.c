@@ -22,6 +22,10 @@
 #include "recurrent.h"
 
 static const Processor *chosen;
+static int64_t threads = 1;
+
+/* ONNX Runtime does not tell an operator the size of its thread pool. */
+void coeld_set_threads(int count) { threads = count; }
 
 /* Use the processor's best kernels, or those called `name`. What is used, NULL if it cannot be. */
 const char *coeld_use(const char *name)
@@ -206,7 +210,7 @@ static Status *compute(void *kernel, KernelContext *context)
     if (status != NULL || (status = give(self, context, shape[0], columns, &y)) != NULL)
         return status;
     Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
-    const int done = run_normed(self, &(Team){chosen, share, self->api, context}, &stream, in);
+    const int done = run_normed(self, &(Team){chosen, share, self->api, context, threads}, &stream, in);
     return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
 }
 

@@ -6,9 +6,15 @@
 typedef int32_t Ints __attribute__((vector_size(16)));
 typedef float Floats __attribute__((vector_size(16)));
 
+ALWAYS Floats splat(float x) { return x - (Floats){0}; }
 ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return a * b + c; }
 ALWAYS Floats larger(Floats a, Floats b) { return (Floats)(((a > b) & (Ints)a) | (~(a > b) & (Ints)b)); }
-ALWAYS Ints load_int8(const uint8_t *at) { return (Ints){(int8_t)at[0], (int8_t)at[1], (int8_t)at[2], (int8_t)at[3]}; }
+
+/* flash.inc asks only for whole bytes. */
+ALWAYS Floats load_field(const uint8_t *at, int from, int width)
+{
+    return __builtin_convertvector((Ints){(int8_t)at[0], (int8_t)at[1], (int8_t)at[2], (int8_t)at[3]}, Floats);
+}
 
 /* Finite ones: move exponent and fraction to their places, and correct the exponent's bias. */
 ALWAYS Floats load_halves(const uint8_t *at)

@@ -43,7 +43,8 @@ static void project_tile(void *data, size_t task)
                    job->rates + (int64_t)task * mixer->heads, 2 * mixer->heads);
         return;
     }
-    for (int64_t at = tile * tile_of(all), stop = fewer(all, at + tile_of(all)), n; at < stop; at += n) {
+    const int64_t size = tile_for(job->team, job->rows, all);
+    for (int64_t at = tile * size, stop = fewer(all, at + size), n; at < stop; at += n) {
         const int64_t shard = at / outputs, first = at % outputs, gates = first >= mixer->width;
         n = fewer(stop - at, (gates ? outputs : mixer->width) - first);
         rows_times(job->team->with, &job->x, job->rows, NULL, &job->shards[job->which[shard]].first[gates],
@@ -122,7 +123,8 @@ static int advance_all(Job *job)
     if (job->projected == NULL)
         return 0;
     job->y = job->projected + all * stride_of(job), job->rates = job->projected + values;
-    const size_t left = job->input != NULL && project_on_gpu(job) ? 0 : tiles(job->count * outputs_of(job));
+    const int64_t outputs = job->count * outputs_of(job), size = tile_for(job->team, job->rows, outputs);
+    const size_t left = job->input != NULL && project_on_gpu(job) ? 0 : (size_t)tasks_of(outputs, size);
     job->team->share(job->team, project_tile, (size_t)rate_tasks(job) + left, job);
     job->team->share(job->team, advance_unit, (size_t)(job->segment_count * job->count * mixer->units), job);
     for (int64_t i = 0; i < job->count * job->segment_count; i++)

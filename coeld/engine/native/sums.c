@@ -2,10 +2,7 @@
 #include "step.h"
 #include "tiles.h"
 
-enum {
-    PIECES = 4,     /* of a prompt's sums: one is on its way to other devices while the next is computed */
-    PROMPT_MIN = 16 /* rows */
-};
+enum { PIECES = 4 }; /* of a prompt's sums: one is on its way to other devices while the next is computed */
 
 #define LOUD_MAX 1.25f /* see find_steps */
 #define QUIETEST 1e-6f /* that a row counts as: one of zeros has steps, too */
@@ -17,6 +14,7 @@ typedef struct {
     const int32_t *like;
     int64_t count, tile, tiles; /* of terms; outputs of a tile; how many there are */
     int64_t first;              /* the tile of task 0; after the last tile comes tile 0 */
+    int64_t size;               /* outputs of a task: a tile, which is the same on all ranks, or a part of one */
     double *sums;               /* (tiles, rows, tile) */
     float *steps;               /* (rows) */
     float coarser;              /* times these: the steps that travel */
@@ -55,13 +53,14 @@ static void find_steps(const Sums *job)
 static void add_tile(void *data, size_t task)
 {
     const Sums *job = data;
-    const int64_t first = (job->first + (int64_t)task) % job->tiles * job->tile, rows = job->stream->rows;
-    const int64_t n = fewer(job->stream->hidden - first, job->tile);
-    double *sums = job->sums + first * rows;
-    if (job->begins)
-        memset(sums, 0, (size_t)(rows * job->tile) * sizeof *sums);
+    const int64_t parts = tasks_of(job->tile, job->size), tile = (job->first + (int64_t)task / parts) % job->tiles;
+    const int64_t offset = (int64_t)task % parts * job->size, first = tile * job->tile + offset, rows = job->stream->rows;
+    const int64_t width = fewer(job->tile - offset, job->size), n = fewer(job->stream->hidden - first, width);
+    double *sums = job->sums + tile * job->tile * rows + offset;
+    for (int64_t row = 0; job->begins && row < rows; row++)
+        memset(sums + row * job->tile, 0, (size_t)width * sizeof *sums);
     float part[AT_ONCE * TILE_MAX];
-    for (const Term *term = job->terms; term < job->terms + job->count; term++)
+    for (const Term *term = job->terms; n > 0 && term < job->terms + job->count; term++)
         for (int64_t at = 0; at < term->count; at += AT_ONCE) {
             const int64_t some = fewer(term->count - at, AT_ONCE);
             const Rows inner = rows_from(&term->inner, at);
@@ -75,8 +74,16 @@ static void add_tile(void *data, size_t task)
             }
         }
     const double shrunk = 1 / job->coarser;
-    for (int64_t i = 0; job->ends && job->coarser > 1 && i < rows * job->tile; i++)
-        sums[i] = (sums[i] * shrunk + WHOLE) - WHOLE;
+    for (int64_t row = 0; job->ends && job->coarser > 1 && row < rows; row++, sums += job->tile)
+        for (int64_t i = 0; i < width; i++)
+            sums[i] = (sums[i] * shrunk + WHOLE) - WHOLE;
+}
+
+static void add_tiles(const Team *team, Sums *job, int64_t count)
+{
+    job->size = task_size(team, job->stream->rows, job->tile, job->tile, count);
+    team->share(team, add_tile, (size_t)(count * tasks_of(job->tile, job->size)), job);
+    job->first += count;
 }
 
 static void finish_some(void *data, size_t task)
@@ -119,8 +126,7 @@ static Sums sums_of(const Team *team, const Stream *stream, const Term *terms, i
 static void add_piece(const Team *team, Sums *job, int64_t stop)
 {
     const int64_t pieces = pieces_of(job->stream), some = fewer(stop - job->first, (job->tiles + pieces - 1) / pieces);
-    team->share(team, add_tile, (size_t)some, job);
-    job->first += some;
+    add_tiles(team, job, some);
 }
 
 /* Every rank sends all its sums to all others: one network latency. */
@@ -165,7 +171,7 @@ int coeld_add_early_terms(const Team *team, const Stream *stream, const Term *te
 {
     Sums job = sums_of(team, stream, terms, count, *sums);
     if ((*sums = job.sums) != NULL)
-        team->share(team, add_tile, (size_t)job.tiles, &job);
+        add_tiles(team, &job, job.tiles);
     return *sums != NULL;
 }
 

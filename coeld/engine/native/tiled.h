@@ -1,11 +1,14 @@
 /* The tiled weight format; coeld/common/store/layouts.py describes it and lists its layouts.
  *
  * Activations are int8 in natural order, with one scale per run of 32. The product of a token and a weight row
- * is defined to the last bit. For each group in order, with integer sums and float32 rounding at every step:
+ * is defined to the last bit. For each run in order, with integer sums, and float32 rounding after every product and
+ * fused multiply-add:
  *
- *   total += (sum(value * q) * group scale + sum(q) * group minimum) * activation scale
+ *   for each group:  total = fma(sum(value * q) * group scale, activation scale, total)
+ *   for each group:  total = fma(group minimum, sum(q) * activation scale, total)
  *
- * Layouts without minimums omit that term. The result is total * multiplier. */
+ * Layouts without minimums omit the second line. With `has_integer_scales`, the first is done once for the run, with
+ * sum(value * stored group scale * q) * block scale. The result is total * multiplier. */
 #ifndef COELD_TILED_H
 #define COELD_TILED_H
 
@@ -58,6 +61,11 @@ static inline __attribute__((always_inline)) Record record_of(Geometry g)
 /* Width of the first bit plane; the second has the remaining bits. */
 static inline int low_bits(int bits) { return bits == 8 ? 8 : bits >= 4 ? 4 : 2; }
 
+static inline int groups_per_run(Geometry g) { return RUN / g.group; }
+
 static inline int value_bits(Geometry g) { return g.table_bits ? g.table_bits : g.bits; }
+
+/* Q2_K and Q3_K: a value times its group's stored scale is a byte, so a run can be a single integer sum. */
+static inline int has_integer_scales(Geometry g) { return g.bits <= 3 && !g.table_bits; }
 
 #endif

@@ -12,8 +12,7 @@ enum {
     VECTORS = LINE / sizeof(Bytes), /* per line */
     VECTOR_ROWS = TILE_ROWS / VECTORS,
     PAIRED = VECTORS == 1, /* two tiles fit in the registers, and share the loads of activations */
-    TOTALS = VECTORS << PAIRED,
-    BATCH_MAX = 32
+    TOTALS = VECTORS << PAIRED
 };
 
 /* One run of one token. */
@@ -21,14 +20,15 @@ typedef struct {
     _Alignas(16) int8_t q[RUN];
     float scale;
     union {
-        float sum;    /* of q, in layouts with minimums */
+        float sum;    /* of q, times the scale, in layouts with minimums */
         int32_t bias; /* in all others: cancels the zero point */
     } group[2];
 } Activations;
 
+/* One run of a vector of rows. With integer scales, `scale` is as stored and `block_scale` is apart. */
 typedef struct {
     Bytes quads[RUN / 4];
-    Floats scale, minimum;
+    Floats scale[2], minimum[2], block_scale;
 } Decoded;
 
 ALWAYS Bytes plane(const uint8_t *lines, int quad, int width, int to_bit)
@@ -48,18 +48,17 @@ ALWAYS Bytes decode_quad(Geometry g, const uint8_t *lines, int quad, Bytes table
     return g.table_bits ? look_up(table, codes) : codes;
 }
 
-ALWAYS Floats to_floats(Ints x) { return __builtin_convertvector(x, Floats); }
-
 ALWAYS Floats group_scale(Geometry g, const uint8_t *record, int group, int row)
 {
+    const uint8_t *own = record + record_of(g).scales + group * TILE_ROWS + row;
     if (g.scales == SCALE_F16)
         return load_halves(record + 2 * row);
-    const Ints stored = load_int8(record + record_of(g).scales + group * TILE_ROWS + row);
     if (g.scales == SCALE_E8M0)
-        return (Floats)((stored & 255) << 23);
+        return (Floats)((load_int8(own) & 255) << 23);
     if (g.scales == SCALE_E4M3)
-        return (Floats)((stored & 127) << 20) * 0x1p120f;
-    return load_halves(record + 2 * row) * to_floats(g.scales == SCALE_UINT4 ? stored & 15 : stored);
+        return (Floats)((load_int8(own) & 127) << 20) * 0x1p120f;
+    const Floats stored = load_field(own, 0, g.scales == SCALE_UINT4 ? 4 : 8);
+    return has_integer_scales(g) ? stored : load_halves(record + 2 * row) * stored;
 }
 
 ALWAYS Floats group_minimum(Geometry g, const uint8_t *record, int group, int row)
@@ -69,51 +68,93 @@ ALWAYS Floats group_minimum(Geometry g, const uint8_t *record, int group, int ro
     if (g.scales == SCALE_F16)
         return block;
     if (g.scales == SCALE_UINT4)
-        return block * to_floats(load_int8(own + record_of(g).scales) >> 4 & 15);
-    return block * to_floats(load_int8(own + record_of(g).minimums));
+        return block * load_field(own + record_of(g).scales, 4, 4);
+    return block * load_field(own + record_of(g).minimums, 0, 8);
 }
 
-/* Group `part` of a run, for the rows from `row` on. */
-ALWAYS void decode_group(Geometry g, const uint8_t *record, int run, int part, int row, Bytes table, Decoded *w)
+/* The values of one group of a run, for the rows from `row` on. */
+ALWAYS void decode_values(Geometry g, const uint8_t *record, int run, int group, int row, Bytes table, Decoded *w)
 {
     const uint8_t *lines = record + record_of(g).codes + run * g.bits * LINE + 4 * row;
-    const int group = run * (RUN / g.group) + part;
 #pragma GCC unroll 8
     for (int i = 0; i < g.group / 4; i++)
-        w->quads[i] = decode_quad(g, lines, part * 4 + i, table);
-    w->scale = group_scale(g, record, group, row);
-    if (g.minimums)
-        w->minimum = group_minimum(g, record, group, row);
+        w->quads[4 * group + i] = decode_quad(g, lines, 4 * group + i, table);
 }
 
-ALWAYS Floats group_product(Geometry g, const Decoded *w, const Activations *x, int part)
+ALWAYS void decode_scales(Geometry g, const uint8_t *record, int run, int row, Decoded *w)
 {
-    const Ints start = (Ints){0} + (g.minimums ? 0 : x->group[part].bias);
-    const Ints sum = dot_quads(start, w->quads, x->q + part * g.group, g.group / 4, value_bits(g));
-    const Floats scaled = to_floats(sum) * w->scale;
-    return (g.minimums ? scaled + w->minimum * x->group[part].sum : scaled) * x->scale;
-}
-
-/* One group of as many vectors as fit in registers, from `vector` on, times all tokens. A `paired` tile is
- * `apart` bytes behind the first. */
-ALWAYS void add_group(Geometry g, const uint8_t *record, int paired, int64_t apart, int run, int part, int vector,
-                      Bytes table, const Activations *x, int64_t tokens, Floats (*totals)[TOTALS])
-{
-    Decoded w[2];
 #pragma GCC unroll 2
-    for (int v = 0; v < IN_REGISTERS << paired; v++)
-        decode_group(g, record + paired * v * apart, run, part, paired ? 0 : (vector + v) * VECTOR_ROWS, table, &w[v]);
+    for (int i = 0; i < groups_per_run(g); i++)
+        w->scale[i] = group_scale(g, record, run * groups_per_run(g) + i, row);
+    if (has_integer_scales(g))
+        w->block_scale = load_halves(record + 2 * row);
+}
+
+ALWAYS void decode_minimums(Geometry g, const uint8_t *record, int run, int row, Decoded *w)
+{
+#pragma GCC unroll 2
+    for (int i = 0; i < g.minimums * groups_per_run(g); i++)
+        w->minimum[i] = group_minimum(g, record, run * groups_per_run(g) + i, row);
+}
+
+ALWAYS Floats group_sum(Geometry g, const Decoded *w, const Activations *x, int group)
+{
+    const Ints start = g.minimums ? sum_start() : (Ints){0} + x->group[group].bias;
+    return sum_to_floats(dot_quads(start, w->quads + 4 * group, x->q + group * g.group, g.group / 4, value_bits(g)));
+}
+
+/* The definition in tiled.h, given each group's sum. */
+ALWAYS Floats add_run(Geometry g, const Decoded *w, const Floats *sums, const Activations *x, Floats total)
+{
+    Floats scaled = sums[0] * w->scale[0];
+    if (has_integer_scales(g)) /* the sum is an integer below 2^24, and so exact */
+        scaled = multiply_add(sums[1], w->scale[1], scaled) * w->block_scale;
+    total = multiply_add(scaled, splat(x->scale), total);
+    if (g.group < RUN && !has_integer_scales(g))
+        total = multiply_add(sums[1] * w->scale[1], splat(x->scale), total);
+#pragma GCC unroll 2
+    for (int i = 0; i < g.minimums * groups_per_run(g); i++)
+        total = multiply_add(w->minimum[i], splat(x->group[i].sum), total);
+    return total;
+}
+
+/* One run of as many vectors as fit in registers, from `vector` on, times all tokens. A `paired` tile is
+ * `apart` bytes behind the first. */
+ALWAYS void add_vectors(Geometry g, const uint8_t *record, int paired, int64_t apart, int run, int vector, Bytes table,
+                        const Activations *x, int64_t tokens, Floats (*totals)[TOTALS])
+{
+    const int single = __builtin_constant_p(tokens); /* then each group is used at once, which needs fewer registers */
+    Decoded w[2];
+    Floats sums[2][2];
+#pragma GCC unroll 2
+    for (int v = 0; v < IN_REGISTERS << paired; v++) {
+        const uint8_t *own = record + paired * v * apart;
+        const int row = paired ? 0 : (vector + v) * VECTOR_ROWS;
+#pragma GCC unroll 2
+        for (int i = 0; i < groups_per_run(g); i++) {
+            decode_values(g, own, run, i, row, table, &w[v]);
+            if (single)
+                sums[v][i] = group_sum(g, &w[v], x, i);
+        }
+        decode_scales(g, own, run, row, &w[v]);
+        decode_minimums(g, own, run, row, &w[v]);
+    }
     for (int64_t t = 0; t < tokens; t++)
 #pragma GCC unroll 2
-        for (int v = 0; v < IN_REGISTERS << paired; v++)
-            totals[t][vector + v] += group_product(g, &w[v], x + t, part);
+        for (int v = 0; v < IN_REGISTERS << paired; v++) {
+#pragma GCC unroll 2
+            for (int i = 0; i < !single * groups_per_run(g); i++)
+                sums[v][i] = group_sum(g, &w[v], x + t, i);
+            totals[t][vector + v] = add_run(g, &w[v], sums[v], x + t, totals[t][vector + v]);
+        }
 }
 
 /* totals[token] += one tile, or two that are `paired`, times x (runs, tokens). */
-ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs, Bytes table, const Activations *x,
-                     int64_t tokens, Floats (*totals)[TOTALS])
+ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs, const Layout *layout,
+                     const Activations *x, int64_t tokens, Floats (*totals)[TOTALS])
 {
     const Record size = record_of(g);
+    const Bytes table = load_table(layout->table);
     const int64_t apart = runs / size.runs * size.bytes, ahead = paired ? 2 * apart : PREFETCH_BYTES;
     for (; runs > 0; runs -= size.runs, record += size.bytes)
 #pragma GCC unroll 1
@@ -123,15 +164,25 @@ ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs
                 for (int tile = 0; tile <= paired; tile++)
                     __builtin_prefetch(record + tile * apart + run * (size.bytes / size.runs) + i + ahead, 0, LOCALITY);
 #pragma GCC unroll 2
-            for (int part = 0; part < RUN / g.group; part++)
-#pragma GCC unroll 2
-                for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS)
-                    add_group(g, record, paired, apart, run, part, vector, table, x, tokens, totals);
+            for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS)
+                add_vectors(g, record, paired, apart, run, vector, table, x, tokens, totals);
         }
 }
 
+#ifdef __ARM_FEATURE_DOTPROD
+#include "tiled_batch_arm.inc"
+#else
+enum { CENTRED_BATCHES = 0, SPARE_TOTALS = 0 };
+
+ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const Layout *layout, const Activations *x,
+                           int64_t tokens, Floats (*totals)[TOTALS])
+{
+    add_tile(g, tile, 0, runs, layout, x, tokens, totals);
+}
+#endif
+
 #define TILE_ARGUMENTS                                                                          \
-    const uint8_t *restrict tile, int paired, int64_t runs, Bytes table,                        \
+    const uint8_t *restrict tile, int paired, int64_t runs, const Layout *layout,               \
         const Activations *restrict x, int64_t tokens, Floats(*restrict totals)[TOTALS]
 typedef void TileKernel(TILE_ARGUMENTS);
 
@@ -140,11 +191,11 @@ typedef void TileKernel(TILE_ARGUMENTS);
     {                                                                                           \
         const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                 \
         if (tokens == 1) /* its totals stay in registers */                                     \
-            add_tile(g, tile, 0, runs, table, x, 1, totals);                                    \
+            add_tile(g, tile, 0, runs, layout, x, 1, totals);                                   \
         else if (PAIRED && paired)                                                              \
-            add_tile(g, tile, 1, runs, table, x, tokens, totals);                               \
+            add_tile(g, tile, 1, runs, layout, x, tokens, totals);                              \
         else                                                                                    \
-            add_tile(g, tile, 0, runs, table, x, tokens, totals);                               \
+            add_tile_batch(g, tile, runs, layout, x, tokens, totals);                           \
     }
 GEOMETRIES(SPECIALIZE)
 
@@ -164,13 +215,15 @@ static void gather_token(const Layout *layout, const Rows *rows, int64_t row, Ac
     const int32_t zero = value_bits(g) == 8 ? SIGNED_ZERO : layout->zero;
     const int8_t *q = rows->q + row * rows->k;
     for (int64_t run = 0; run < rows->blocks; run++, to += tokens, q += RUN) {
-        const int32_t second = sum_16(q + 16), first = sum_16(q) + (g.group == RUN ? second : 0);
         memcpy(to->q, q, RUN);
         to->scale = rows->scale[row * rows->padded + run];
+        if (CENTRED_BATCHES && tokens > 1 && !g.minimums)
+            continue;
+        const int32_t second = sum_16(q + 16), first = sum_16(q) + (g.group == RUN ? second : 0);
         if (g.minimums)
-            to->group[0].sum = (float)first, to->group[1].sum = (float)second;
+            to->group[0].sum = (float)first * to->scale, to->group[1].sum = (float)second * to->scale;
         else
-            to->group[0].bias = -zero * first, to->group[1].bias = -zero * second;
+            to->group[0].bias = SUM_START - zero * first, to->group[1].bias = SUM_START - zero * second;
     }
 }
 
@@ -201,13 +254,13 @@ static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const 
     for (int64_t done = 0; done < n; done += batch) {
         const int64_t tokens = n - done < batch ? n - done : batch;
         Activations x[runs * tokens];
-        Floats totals[tokens][TOTALS];
+        Floats totals[tokens + SPARE_TOTALS][TOTALS];
         memset(totals, 0, sizeof totals);
         for (int64_t t = 0; t < tokens; t++)
             gather_token(layout, rows, which ? which[done + t] : done + t, x + t, tokens);
         for (int64_t row = first / TILE_ROWS * TILE_ROWS; row < first + count;) {
             const int paired = PAIRED && tokens > 1 && row + TILE_ROWS < first + count;
-            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, load_table(layout->table), x, tokens, totals);
+            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, layout, x, tokens, totals);
             for (int tile = 0; tile <= paired; tile++, row += TILE_ROWS)
                 for (int64_t t = 0; t < tokens; t++)
                     store_tile(totals[t] + tile, layout->multiplier, row - first, count, out + (done + t) * stride);

@@ -27,13 +27,19 @@ static float half_at(const uint8_t *at)
     return from_bits((at[1] & 128u) << 24 | (at[1] & 127u) << 21 | (uint32_t)at[0] << 13) * 0x1p112f;
 }
 
-static float group_scale(Geometry g, const uint8_t *record, int group, int row)
+/* A group's scale as an integer multiple of the block's. */
+static int stored_scale(Geometry g, const uint8_t *record, int group, int row)
 {
     const uint8_t stored = record[record_of(g).scales + group * TILE_ROWS + row];
+    return g.scales == SCALE_F16 ? 1 : g.scales == SCALE_UINT4 ? stored & 15 : (int8_t)stored;
+}
+
+static float group_scale(Geometry g, const uint8_t *record, int group, int row)
+{
+    const uint32_t stored = (uint8_t)stored_scale(g, record, group, row);
     if (g.scales >= SCALE_E8M0)
-        return g.scales == SCALE_E8M0 ? from_bits((uint32_t)stored << 23) : from_bits((stored & 127u) << 20) * 0x1p120f;
-    const int factor = g.scales == SCALE_F16 ? 1 : g.scales == SCALE_UINT4 ? stored & 15 : (int8_t)stored;
-    return half_at(record + 2 * row) * (float)factor;
+        return g.scales == SCALE_E8M0 ? from_bits(stored << 23) : from_bits((stored & 127) << 20) * 0x1p120f;
+    return half_at(record + 2 * row) * (float)stored_scale(g, record, group, row);
 }
 
 static float group_minimum(Geometry g, const uint8_t *record, int group, int row)
@@ -45,24 +51,48 @@ static float group_minimum(Geometry g, const uint8_t *record, int group, int row
     return half_at(record + 2 * (TILE_ROWS + row)) * (float)factor;
 }
 
+/* fmaf, which is slow on processors without the instruction. The product is exact in float64, and rounding the sum
+ * twice is harmless unless it lands halfway between two floats or is subnormal. */
+static float fused(float a, float b, float c)
+{
+    const double sum = (double)a * b + c;
+    uint64_t bits;
+    memcpy(&bits, &sum, sizeof bits);
+    return (bits & 0x1fffffff) == 0x10000000 || fabs(sum) < 0x1p-126 ? fmaf(a, b, c) : (float)sum;
+}
+
+static float add_run(const Layout *layout, const uint8_t *record, int run, int row, const int8_t *q, float scale,
+                     float total)
+{
+    const Geometry g = layout->geometry;
+    const uint8_t *lines = record + record_of(g).codes + run * g.bits * LINE + 4 * row;
+    const int groups = groups_per_run(g), first = run * groups;
+    int32_t products[2] = {0}, sums[2] = {0};
+    for (int group = 0; group < groups; group++)
+        for (int i = group * g.group; i < (group + 1) * g.group; i++)
+            products[group] += tiled_value(layout, lines, i) * q[i], sums[group] += q[i];
+    if (has_integer_scales(g)) {
+        const int32_t both = products[0] * stored_scale(g, record, first, row) +
+                             products[1] * stored_scale(g, record, first + 1, row);
+        total = fused((float)both * half_at(record + 2 * row), scale, total);
+    } else {
+        for (int i = 0; i < groups; i++)
+            total = fused((float)products[i] * group_scale(g, record, first + i, row), scale, total);
+    }
+    for (int i = 0; g.minimums && i < groups; i++)
+        total = fused(group_minimum(g, record, first + i, row), (float)sums[i] * scale, total);
+    return total;
+}
+
 static float tiled_product(const Matrix *m, int64_t n, const Rows *rows, int64_t token)
 {
-    const Geometry g = m->layout->geometry;
-    const Record size = record_of(g);
-    const int block = size.runs * RUN, row = (int)(n % TILE_ROWS);
+    const Record size = record_of(m->layout->geometry);
+    const int8_t *q = rows->q + token * rows->k;
     float total = 0;
-    for (int64_t at = 0; at < rows->k; at += g.group) {
-        const uint8_t *record = m->w + (n / TILE_ROWS * rows->k + at) / block * size.bytes;
-        const uint8_t *lines = record + size.codes + at % block / RUN * g.bits * LINE + 4 * row;
-        const int8_t *q = rows->q + token * rows->k + at;
-        const int group = (int)(at % block / g.group);
-        int32_t products = 0, sum = 0;
-        for (int i = 0; i < g.group; i++)
-            products += tiled_value(m->layout, lines, (int)(at % RUN) + i) * q[i], sum += q[i];
-        float term = (float)products * group_scale(g, record, group, row);
-        if (g.minimums)
-            term += (float)sum * group_minimum(g, record, group, row);
-        total += term * rows->scale[token * rows->padded + at / RUN];
+    for (int64_t run = 0; run < rows->blocks; run++) {
+        const uint8_t *record = m->w + (n / TILE_ROWS * rows->blocks + run) / size.runs * size.bytes;
+        total = add_run(m->layout, record, (int)(run % size.runs), (int)(n % TILE_ROWS), q + run * RUN,
+                        rows->scale[token * rows->padded + run], total);
     }
     return total * m->layout->multiplier;
 }

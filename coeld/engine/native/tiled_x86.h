@@ -21,13 +21,25 @@ typedef int32_t Ints __attribute__((vector_size(sizeof(Bytes))));
 typedef float Floats __attribute__((vector_size(sizeof(Bytes))));
 
 /* Weights are prefetched into the L2 cache, beyond the next page border, where the hardware stops. */
-enum { IN_REGISTERS = 1, PREFETCH_BYTES = 6144, LOCALITY = 2 };
+enum { IN_REGISTERS = 1, BATCH_MAX = 32, PREFETCH_BYTES = 6144, LOCALITY = 2 };
 
 ALWAYS Floats load_halves(const uint8_t *at) { return (Floats)MM(cvtph_ps)(half_vector(at)); }
 ALWAYS Ints load_int8(const uint8_t *at) { return (Ints)MM(cvtepi8_epi32)(quarter_vector(at)); }
+ALWAYS Floats splat(float x) { return x - (Floats){0}; }
 ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return MM(fmadd_ps)(a, b, c); }
 ALWAYS Floats larger(Floats a, Floats b) { return MM(max_ps)(a, b); }
 ALWAYS Bytes look_up(Bytes table, Bytes codes) { return MM(shuffle_epi8)(table, codes); }
+
+/* Integer sums begin with SUM_START, which `sum_to_floats` takes off again. */
+enum { SUM_START = 0 };
+ALWAYS Ints sum_start(void) { return (Ints){0}; }
+ALWAYS Floats sum_to_floats(Ints sum) { return __builtin_convertvector(sum, Floats); }
+
+/* Of one byte for each lane, `width` bits from bit `from` on; all eight are signed. */
+ALWAYS Floats load_field(const uint8_t *at, int from, int width)
+{
+    return sum_to_floats(width == 8 ? load_int8(at) : load_int8(at) >> from & ((1 << width) - 1));
+}
 
 /* In each byte, move `width` bits from bit `from` to bit `to` and clear the others. */
 ALWAYS Bytes bit_field(Bytes x, int from, int width, int to)

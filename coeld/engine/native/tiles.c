@@ -1,5 +1,22 @@
-/* Rows of activations, rounded as a matrix wants them. */
+/* The size of tasks, and rows of activations, rounded as a matrix wants them. */
 #include "tiles.h"
+
+/* In outputs. Starting a task costs about as much as TILE_ROWS of them. */
+static int64_t duration(const Team *team, int64_t size, int64_t n, int64_t count)
+{
+    return tasks_of(count * tasks_of(n, size), team->threads) * (size + TILE_ROWS);
+}
+
+int64_t task_size(const Team *team, int64_t rows, int64_t widest, int64_t n, int64_t count)
+{
+    int64_t best = widest;
+    if (rows < PROMPT_MIN || team->threads < 2)
+        return best;
+    for (int64_t size = widest / TILE_ROWS * TILE_ROWS; size >= 2 * TILE_ROWS; size -= TILE_ROWS)
+        if (duration(team, size, n, count) < duration(team, best, n, count))
+            best = size;
+    return best;
+}
 
 static int64_t padded(const Matrix *m, int64_t k) { return (k / m->block + 7) / 8 * 8; }
 

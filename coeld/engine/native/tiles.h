@@ -13,7 +13,8 @@ enum {
     ALIGNED = 64,
     TILE_MAX = 256, /* outputs of a task */
     AT_ONCE = 64,   /* rows of activations that a task has on its stack */
-    SOME_ROWS = 8   /* of a task */
+    SOME_ROWS = 8,  /* of a task */
+    PROMPT_MIN = 16 /* rows */
 };
 
 static inline int64_t fewer(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -31,7 +32,14 @@ static inline int64_t tile_of(int64_t n)
     return eighth < TILE_MAX / 4 ? TILE_MAX / 4 : eighth > TILE_MAX ? TILE_MAX : eighth;
 }
 
-static inline size_t tiles(int64_t n) { return (size_t)((n + tile_of(n) - 1) / tile_of(n)); }
+static inline int64_t tasks_of(int64_t n, int64_t size) { return (n + size - 1) / size; }
+
+/* Outputs of a task, at most `widest`, for `count` ranges of `n` outputs and so many rows. A prompt gets narrower
+ * tasks where threads would else be idle in the last round. */
+int64_t task_size(const Team *team, int64_t rows, int64_t widest, int64_t n, int64_t count);
+
+/* The same for one range. */
+static inline int64_t tile_for(const Team *team, int64_t rows, int64_t n) { return task_size(team, rows, tile_of(n), n, 1); }
 
 /* Room for `count` rows of `k` activations as matrix `m` wants them: at `memory`, or new (0: there is none). */
 Rows rows_at(char *memory, const Matrix *m, int64_t k, int64_t count);
