@@ -11,12 +11,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 import coeld
 from coeld.agent.checks import Check, checks, is_alone, machine
 from coeld.common.errors import CoeldError
+from coeld.common.host.adapters import connected_adapters
 from coeld.common.host.places import places
 from coeld.common.host.sensors import Sensors
 from coeld.common.host.small_files import text
@@ -25,6 +27,7 @@ from coeld.common.settings.network import is_loopback
 from coeld.common.store.staging import remove_unfinished, unfinished
 from coeld.common.store.store import Store, size_text
 from coeld.ui.client import add_socket_options, get_json, socket_of
+from coeld.ui.host_tuning import suggestions
 
 __all__ = ["machine", "run"]
 
@@ -47,7 +50,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """1 if something needs to be done."""
     found = []
-    for check in examine(arguments):
+    for check in chain(examine(arguments), suggestions(connected_adapters())):
         found.append(check)
         if not arguments.json:
             print(f"{'--' if check.advice else 'ok'} {check.name}: {check.found}", flush=True)
@@ -175,7 +178,8 @@ def _swap(engine_pid: int | None) -> Iterator[Check]:
     found = re.search(r"^VmSwap:\s*(\d+) kB", text(Path(f"/proc/{engine_pid}/status")), re.M)
     swapped_bytes = int(found[1]) * 1024 if found else 0
     if swapped_bytes > SWAPPED_BYTES:
-        advice = "Each token waits for the disk: end other programs, or lower memory.budget_mb."
+        advice = "Each token waits for the disk: end other programs, or lower memory.budget_mb. "
+        advice += "Outside the service, `ulimit -l unlimited` lets coeld lock its weights."
         yield Check("swap", f"{swapped_bytes / 1e6:,.0f} MB of the engine lie there", advice)
 
 
