@@ -68,8 +68,8 @@ def group(folder: Path) -> Iterator[Row]:
     with swarm(folder, [budget_mb(0.6)] * 4) as devices:
         bench = Bench(devices, tokens=60)
         for (context, prompt), aim_s in zip(contexts().items(), GROUP_AIMS_S, strict=True):
-            rest(bench)
             bench.use_prompt(prompt)
+            rest(bench)
             if (ranks := group_size(bench.asker)) < 2:
                 raise demo.Failed("the devices have formed no tensor-parallel group")
             fault = f"a rank of {ranks} killed, {context}"
@@ -92,9 +92,9 @@ def pipeline(folder: Path) -> Iterator[Row]:
     with swarm(folder, [budget_mb(0.55)] * 3, profile="wifi") as devices:
         bench = Bench(devices, tokens=60)
         for (context, prompt), first in zip(prompts.items(), firsts, strict=True):
+            bench.use_prompt(prompt)
             rest(bench)
             victim = bench.owner()
-            bench.use_prompt(prompt)
             if group_size(bench.asker) or not first.reason:
                 raise demo.Failed(first.error or "the devices have formed no pipeline")
             prefill_s = first.ended_s - first.began_s

@@ -82,7 +82,11 @@ def main() -> int:
     if arguments.random or arguments.minutes:
         with scratch(arguments.keep) as folder:
             seeds = range(arguments.seed, arguments.seed + (arguments.random or 0))
-            return int(not chaos.report(folder, seeds, arguments.minutes))
+            try:
+                return int(not chaos.report(folder, seeds, arguments.minutes))
+            except demo.Failed as exc:
+                print(exc, file=sys.stderr)
+                return 1
     print("| fault | what is left | longest silence | aim | whole again | text | afterwards |")
     print("|---|---|---|---|---|---|---|", flush=True)
     with scratch(arguments.keep) as folder:

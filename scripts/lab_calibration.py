@@ -18,6 +18,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import cycle, islice, pairwise
 from pathlib import Path
@@ -26,16 +27,18 @@ from statistics import mean, median
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import demo
+import psutil
 from swarm_bench import TEXT, Answer, measure, request_for, swarm
 
 from coeld.common.store.store import Store
 from tests.harness.lab_swarm import LabDevice, group_size
 from tests.netlab import DISKS, PROFILES, Lab, Machine, missing
+from tests.netlab.lab import host_core
 
 K = 8
 """The default factor for four devices."""
 PHASES = ("decode", "prefill")
-PROMPT_TOKENS, TOKENS = 64, 16
+PROMPT_TOKENS, TOKENS = 32, 12
 PROBE = (sys.executable, "-m", "tests.netlab.probe")
 READ_DISK = """
 import sys
@@ -141,10 +144,19 @@ def against(phase: str, *both: tuple[Answer, ...]) -> tuple[str, float]:
     return "{:.1f} against {:.1f} tok/s".format(*speeds), ratio(phase, *both)
 
 
+def give_one_core(plain: LabDevice) -> None:
+    """The host core on which this process's dilated labs run, with their priority."""
+    plain.lab.prioritize()
+    for pid in plain.lab.pids(plain.name):
+        for thread in psutil.Process(pid).threads():
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(thread.id, {host_core()})
+
+
 def device(repeats: int) -> Iterator[Check]:
     granite = Granite()
     with granite.swarm(0) as plain, granite.swarm(1) as one:
-        plain.lab.prioritize()
+        give_one_core(plain)
         dilated, real, slow = by_turns(
             repeats,
             lambda: granite.ask(one, K),
@@ -191,7 +203,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--only", nargs="+", choices=checks, default=[*checks])
-    parser.add_argument("--repeats", type=int, default=9, help="answers of each daemon")
+    parser.add_argument("--repeats", type=int, default=15, help="answers of each daemon")
     arguments = parser.parse_args()
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)

@@ -13,8 +13,8 @@ from typing import Final
 
 PREFIX: Final = "coeld-netlab"
 CONTROLLERS: Final = ("cpu", "memory")
-WEIGHT: Final = 8
-"""Of a prioritized device, relative to an ordinary group or session."""
+WEIGHT: Final = 28
+"""Of a prioritized device, relative to an ordinary group or session: as nice -15."""
 END_S: Final = 10.0
 """Killed processes leave their group at once unless the kernel is stuck."""
 

@@ -59,6 +59,12 @@ def missing() -> str | None:
     return None
 
 
+def host_core() -> int:
+    """That the devices of this process's dilated labs share."""
+    cores = sorted(os.sched_getaffinity(0))
+    return cores[os.getpid() % len(cores)]
+
+
 class Lab:
     """Devices by name, addresses 10.77.0.1 upwards in that order."""
 
@@ -129,9 +135,8 @@ class Lab:
         """Change the factor of a dilated lab. If it allows, the devices take turns on one host
         core: on several they would slow each other down through the memory bus."""
         if self.machines:
-            cores = sorted(os.sched_getaffinity(0))
             fits = factor > self._total_speed()
-            self.clock.set_factor(factor, cores[os.getpid() % len(cores)] if fits else -1)
+            self.clock.set_factor(factor, host_core() if fits else -1)
 
     @contextlib.contextmanager
     def dilated(self, factor: float) -> Iterator[None]:

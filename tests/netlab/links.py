@@ -9,7 +9,7 @@ native/switch.c does the arithmetic, on the structs that are mirrored here. Time
 
 import ctypes
 from collections.abc import Sequence
-from ctypes import c_double, c_int, c_int64, c_uint64, c_void_p
+from ctypes import c_bool, c_double, c_int, c_int64, c_uint64
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import permutations
 from typing import Final
@@ -145,17 +145,18 @@ class Fabric:
         for direction in self.directions.values():
             direction.up, direction.link = True, self.profile.link
 
-    def arrival_s(self, a: str, b: str, size_bytes: int, now_s: float) -> float | None:
+    def arrival_s(
+        self, a: str, b: str, size_bytes: int, now_s: float, ack: bool = False
+    ) -> float | None:
         """When a packet that a sends to b now comes to b's port; None: never."""
-        return self._time_s("arrival_ns", a, b, size_bytes, now_s)
+        return self._time_s(self._native.arrival_ns, a, b, size_bytes, now_s, c_bool(ack))
 
     def admission_s(self, a: str, b: str, size_bytes: int, arrival_s: float) -> float | None:
         """When a packet that has come to b's port is through it; called in order of arrival."""
-        return self._time_s("admission_ns", a, b, size_bytes, arrival_s)
+        return self._time_s(self._native.admission_ns, a, b, size_bytes, arrival_s)
 
-    def _time_s(self, name: str, a: str, b: str, size_bytes: int, at_s: float) -> float | None:
-        function = getattr(self._native, name)
-        function.restype, function.argtypes = c_int64, (c_void_p, c_int, c_int, c_int64, c_int64)
-        ends = self.names.index(a), self.names.index(b)
-        found_ns = function(ctypes.byref(self._state), *ends, size_bytes, round(at_s * 1e9))
+    def _time_s(self, function, a: str, b: str, size: int, at_s: float, *more) -> float | None:
+        function.restype = c_int64
+        ends, at_ns = map(self.names.index, (a, b)), c_int64(round(at_s * 1e9))
+        found_ns = function(ctypes.byref(self._state), *ends, c_int64(size), at_ns, *more)
         return None if found_ns < 0 else found_ns / 1e9

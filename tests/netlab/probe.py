@@ -7,12 +7,15 @@ Without an address it serves: reads TCP streams, and answers one byte at the end
 it pings that, sends it a stream, and prints JSON. Needs root.
 """
 
+import ctypes
 import json
 import socket
 import statistics
 import struct
 import sys
 import time
+
+from tests.netlab.build import library
 
 PORT = 5999
 CHUNK = bytes(1 << 18)
@@ -41,22 +44,14 @@ def echo(kind: int, number: int) -> bytes:
 
 def round_trips_s(host: str, count: int) -> list[float]:
     """One ping after the other; those that do not come back are missing from the list."""
-    found = []
+    round_trip_ns = ctypes.CDLL(library("ping")).round_trip_ns
+    round_trip_ns.restype = ctypes.c_int64
+    pairs = [(echo(ECHO_REQUEST, n), echo(ECHO_REPLY, n)) for n in range(1, count + 1)]
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as sock:
         sock.connect((host, 0))
-        # Not settimeout, which would add two system calls to every round trip.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", LOST_AFTER_S, 0))
-        for number in range(1, count + 1):
-            request, reply = echo(ECHO_REQUEST, number), echo(ECHO_REPLY, number)
-            sent_s = time.monotonic()
-            sock.send(request)
-            try:
-                while not sock.recv(128).endswith(reply):
-                    pass
-            except BlockingIOError:
-                continue
-            found.append(time.monotonic() - sent_s)
-    return found
+        found = [round_trip_ns(sock.fileno(), *pair, len(pair[0])) for pair in pairs]
+    return [ns / 1e9 for ns in found if ns >= 0]
 
 
 def connect(host: str) -> socket.socket:

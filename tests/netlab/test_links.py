@@ -60,6 +60,13 @@ def test_a_port_is_shared_by_everything_a_device_sends_and_by_what_it_receives()
     assert journey(net, "b", "c", 1250, 0.0) == pytest.approx(0.02)
 
 
+def test_an_acknowledgement_takes_time_at_the_port_but_does_not_wait_there() -> None:
+    net = fabric(Link(), port_bps=MBIT)
+    assert net.arrival_s("a", "b", 1250, 0.0) == pytest.approx(0.01)
+    assert net.arrival_s("a", "c", 125, 0.0, ack=True) == pytest.approx(0.001)
+    assert net.arrival_s("a", "b", 1250, 0.0) == pytest.approx(0.021)
+
+
 @pytest.mark.parametrize("share", [0.002, 0.1, 0.5])
 def test_the_share_that_is_lost_is_the_one_asked_for(share: float) -> None:
     net, count = fabric(Link(loss=share)), 50_000

@@ -59,16 +59,16 @@ static int64_t transmission_ns(const Fabric *fabric, int64_t bytes, double bps)
     return (int64_t)((double)((bytes + fabric->framing_bytes) * 8 * SECOND) / bps);
 }
 
-/* When a packet that a sends now reaches b's port. */
-int64_t arrival_ns(Fabric *fabric, int a, int b, int64_t bytes, int64_t now_ns)
+/* When a packet that a sends now reaches b's port. An `ack` does not wait at a's port for data to other
+ * devices, as with Linux's fair queueing. */
+int64_t arrival_ns(Fabric *fabric, int a, int b, int64_t bytes, int64_t now_ns, bool ack)
 {
     Direction *link = &fabric->directions[a][b];
     link->packets++, link->bytes += bytes;
     if (!link->up)
         return link->cut++, DROPPED;
-    int64_t start = max(now_ns, fabric->out_free_ns[a]);
-    const int64_t port_sent = start + transmission_ns(fabric, bytes, fabric->port_bps);
-    int64_t sent = port_sent;
+    const int64_t port_free = max(now_ns, fabric->out_free_ns[a]), port_ns = transmission_ns(fabric, bytes, fabric->port_bps);
+    int64_t start = ack ? now_ns : port_free, sent = start + port_ns;
     const double rate_bps = link->rate_bps;
     if (rate_bps > 0) {
         start = max(start, link->free_ns);
@@ -76,7 +76,7 @@ int64_t arrival_ns(Fabric *fabric, int a, int b, int64_t bytes, int64_t now_ns)
     }
     if (start - now_ns > QUEUE_NS)
         return link->overflowed++, DROPPED;
-    fabric->out_free_ns[a] = port_sent, link->free_ns = sent;
+    fabric->out_free_ns[a] = port_free + port_ns, link->free_ns = sent;
     if (uniform(fabric) < link->loss)
         return link->lost++, DROPPED;
     const int64_t arrival = sent + (int64_t)((link->delay_s + (2 * uniform(fabric) - 1) * link->jitter_s) * SECOND);
@@ -221,7 +221,7 @@ static void transmit(Switch *s, Packet *whole, int64_t sent_ns)
     for (int at = 0, stop;; at = stop) {
         stop = min(size, at + step);
         const int64_t bytes = headers + stop - at;
-        const int64_t due = at < size ? arrival_ns(s->fabric, whole->from, whole->to, bytes, sent_ns) : DROPPED;
+        const int64_t due = at < size ? arrival_ns(s->fabric, whole->from, whole->to, bytes, sent_ns, is_bare_ack(whole)) : DROPPED;
         if (first_ns != DROPPED && due >= whole->due_ns && due - first_ns <= MERGE_NS) {
             whole->due_ns = due, whole->wire_bytes += s->fabric->framing_bytes + bytes;
             continue;
