@@ -60,8 +60,8 @@ class Checkpoint(ABC):
         self.tensors: dict[str, Tensor] = {}
         self.bytes = 0
         """Size of all files with tensors."""
-        self.projector: Checkpoint | None = None
-        """Of a GGUF file: the mmproj file beside it on the hub."""
+        self.open_projector: Callable[[], Checkpoint | None] = lambda: None
+        """Opens the mmproj file beside a GGUF file on the hub."""
         self._files: list[Path] = []
         """All on which an import depends."""
 

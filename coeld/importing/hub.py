@@ -90,7 +90,8 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
     checkpoint.source = f"{repository.title}:{names[0]}"
     refuse_gguf_encoder(checkpoint)
     if projector := choose_projector(names[0], repository.files):
-        checkpoint.projector = GgufFile(download.add(repository.files[projector]), download)
+        file = repository.files[projector]
+        checkpoint.open_projector = lambda: GgufFile(download.add(file), download)
     return checkpoint
 
 

@@ -81,8 +81,8 @@ def _import(
         precision = Precision(8, args.trunk_bits, slices=args.slices) if args.budget else choose()
         size = min(installed_bytes(checkpoint, precision), args.budget or sys.maxsize)
         vision = _vision_if_any(checkpoint, source, args)
-        if download and checkpoint.projector and not vision:
-            download.keep(checkpoint.files)
+        if download:
+            download.keep({*checkpoint.files, *(vision.paths if vision else ())})
         _reserve(name, size + (vision.installed_bytes if vision else 0), staging, download)
         precision = choose() if args.budget else precision
         options = {"precision": precision, "update": args.update, "vision": vision}
@@ -140,7 +140,7 @@ def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint
         and checkpoint.config.get("general.architecture") != "clip"
     ):
         return local_projector(source.location) or checkpoint
-    return checkpoint.projector or checkpoint
+    return checkpoint.open_projector() or checkpoint
 
 
 @contextmanager

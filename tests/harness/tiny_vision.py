@@ -73,7 +73,7 @@ IMAGES = image_file(150, 100), image_file(61, 130, 1)
 def config_of(family: str) -> dict[str, Any]:
     if family == "idefics3":
         vision = SIZES | LAYERS | {"image_size": 16, "layer_norm_eps": 1e-3}
-        text = tiny_checkpoints.FAMILIES["llama"].config | {"model_type": "llama"}
+        text = tiny_checkpoints.FAMILIES["llama"].config
         own = {"text_config": text, "vision_config": vision, "scale_factor": 2}
         own |= {"tie_word_embeddings": text["tie_word_embeddings"], "image_token_id": 3}
         return own | {"model_type": family, "architectures": ["Idefics3ForConditionalGeneration"]}

@@ -26,6 +26,8 @@ class Attachments:
     def __init__(self) -> None:
         self._images: dict[str, bytes] = {}
         self._refusals: dict[str, str] = {}
+        self._prefix = 10**19 + secrets.randbelow(9 * 10**19)
+        """Of all marks, so that one search finds any of them."""
 
     def image(self, source: str) -> str:
         """`source`: a data URL of any media type, or bare base64."""
@@ -51,10 +53,10 @@ class Attachments:
         return with_notes(messages, omitted), {mark: self._images[mark] for mark in shown}
 
     def _mark(self) -> str:
-        if len(self._images) + len(self._refusals) >= ATTACHMENTS_MAX:
+        if (count := len(self._images) + len(self._refusals)) >= ATTACHMENTS_MAX:
             text = f"messages: more than {ATTACHMENTS_MAX} images and files. Leave out old ones."
             raise BadRequest(text, "messages")
-        return str(10**23 + secrets.randbelow(9 * 10**23))
+        return f"{self._prefix}{count:04}"
 
 
 def _decoded(source: str) -> bytes:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 from huggingface_hub import constants
 
@@ -24,6 +25,7 @@ from coeld.common.store.folders import tree_bytes
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import unfinished
 from coeld.common.store.store import Store
+from coeld.common.store.vision import IMAGE_TOKEN
 from coeld.importing import chunked_file, download, hub_client
 from coeld.importing.hub import fetch_config
 from coeld.ui.cli import parser_for
@@ -330,3 +332,25 @@ def test_the_hubs_cache_is_used_and_left_alone(hub, store, monkeypatch, source, 
 def test_planning_fetches_only_the_config(hub) -> None:
     assert fetch_config("hf:tiny/mixtral")[0]["model_type"] == "mixtral"
     assert [name for name, *_ in hub.sent] == ["config.json"]
+
+
+def test_the_mmproj_file_beside_a_gguf_file_is_its_vision_encoder(
+    hub: Hub, tmp_path: Path, monkeypatch, capsys
+) -> None:
+    (folder := tmp_path / "repository").mkdir()
+    hub.repositories["tiny/Seeing-GGUF"], source = folder, "hf:tiny/Seeing-GGUF:Q8_0"
+    monkeypatch.setitem(IMAGE_TOKEN, "idefics3", "<|im_start|>")
+    file = write_tiny_llama(folder / "Seeing-Q8_0.gguf", hidden=128)
+    (folder / "mmproj-Other-f16.gguf").write_bytes(b"of another model")
+    text_only = add(store := Store(tmp_path / "later"), source)
+    assert (text_only.vision, "for text only" in capsys.readouterr().err) == (None, True)
+
+    golden = np.load(Path(__file__).parents[2] / "golden/vision/idefics3.npz")
+    (folder / "mmproj-Seeing-f32.gguf").write_bytes(golden["mmproj"].tobytes())
+    hub.sent.clear()
+    seeing = add(store, source, "--vision")
+    assert (seeing.hash, seeing.vision.tower.family) == (text_only.hash, "idefics3")
+    assert sum(size for name, _, size in hub.sent if name == file.name) < file.stat().st_size / 2
+    assert_clean(store)
+    for at, each in enumerate((source, str(file))):
+        assert add(Store(tmp_path / f"at-once-{at}"), each).vision == seeing.vision

@@ -1,0 +1,104 @@
+"""The trained SmolVLM against transformers, on 20 drawn images with a question each.
+
+    scripts/images_bench.py reference FOLDER OUT.npz     with torch and transformers
+    scripts/images_bench.py compare STORE OUT.npz        the default import, at the default limit
+
+Prints the mean KL divergence over the tokens of transformers' greedy answers, and how many of
+coeld's own greedy answers are the same.
+"""
+
+import io
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+from PIL import Image, ImageDraw, ImageFont
+
+MODEL, ANSWER_TOKENS, PIXELS_MAX = "smolvlm-256m-instruct", 12, 400_000
+COLOURS = "red", "green", "blue", "yellow", "purple"
+WORDS = "STOP", "Kitchen", "open 24 hours", "4711", "Platform 9"
+
+
+def cases() -> Iterator[tuple[Image.Image, str]]:
+    for at, (colour, word) in enumerate(zip(COLOURS, WORDS, strict=True)):
+        images = [Image.new("RGB", (640, 480)[:: 1 - at % 2 * 2], "white") for _ in range(4)]
+        shape, text, dots, scene = map(ImageDraw.Draw, images)
+        shape.regular_polygon((240, 240, 150), (3, 4, 60, 6, 5)[at], fill=colour)
+        text.text((30, 180), word, "black", ImageFont.load_default(64))
+        for dot in range(at + 1):
+            dots.ellipse((20 + 90 * dot, 200, 90 + 90 * dot, 270), fill=colour)
+        scene.rectangle((0, 0, 640, 330), fill=("skyblue", "navy")[at // 3])
+        scene.rectangle((0, 330, 640, 640), fill="green")
+        scene.rectangle((120, 220, 320, 380), fill=colour)
+        scene.polygon((100, 220, 220, 120, 340, 220), fill="brown")
+        scene.ellipse((380, 30, 460, 110), fill=("yellow", "white")[at // 3])
+        questions = (
+            ("What shape is this?", "What color is the shape?")[at % 2],
+            "What does the text say?",
+            "How many circles are there?",
+            ("What is in this picture?", "What color is the house?", "Is it day or night?")[at % 3],
+        )
+        yield from zip(images, questions, strict=True)
+
+
+def reference(folder: str, out: str) -> None:
+    import torch
+    import transformers
+
+    model = transformers.AutoModelForImageTextToText.from_pretrained(folder, dtype=torch.float32)
+    processor = transformers.AutoProcessor.from_pretrained(folder)
+    found = {}
+    for at, (image, question) in enumerate(cases()):
+        parts = [{"type": "image"}, {"type": "text", "text": question}]
+        turn = [{"role": "user", "content": parts}]
+        text = processor.apply_chat_template(turn, add_generation_prompt=True)
+        inputs = processor(
+            text=text, images=[image], size={"longest_edge": 512}, return_tensors="pt"
+        )
+        answer = model.generate(
+            **inputs, max_new_tokens=ANSWER_TOKENS, do_sample=False, output_logits=True,
+            return_dict_in_generate=True,
+        )  # fmt: skip
+        found[f"tokens{at}"] = answer.sequences[0].numpy()
+        found[f"logprobs{at}"] = torch.cat(answer.logits).log_softmax(-1).numpy()
+        np.savez(out, **found)
+
+
+def compare(root: str, saved: str) -> None:
+    from coeld.common.asking import Ask, Message
+    from coeld.common.store.store import Store
+    from coeld.engine.bench.measure import Silent, finish
+    from coeld.engine.model.graphs import use_threads
+    from coeld.engine.open_model import OpenModel
+    from coeld.engine.request import Scoring
+    from coeld.engine.text.prompts import prompt_for
+    from coeld.engine.text.tokenizer import Context
+
+    use_threads(1)
+    store, golden, mark, divergences, same = Store(Path(root)), np.load(saved), "7" * 24, [], 0
+    (model := OpenModel(store.manifest(MODEL), store)).hold_everything()
+    model.text.images.pixels_max = PIXELS_MAX
+    for at, (image, question) in enumerate(cases()):
+        image.save(file := io.BytesIO(), "PNG")
+        turn = Message(role="user", content=mark + question)
+        ask = Ask(messages=(turn,), images={mark: file.getvalue()})
+        prompt, tokens = prompt_for(model.text, ask, Context(4096, "", "")), golden[f"tokens{at}"]
+        first, rows = len(prompt.tokens) - 1, []
+        assert tokens[: first + 1].tolist() == prompt.tokens
+        fields = {"images": prompt.images, "take": rows.append, "first": first}
+        finish(model, Scoring("s", tokens[:-1].tolist(), 0, Silent(), **fields))
+        logits, expected = np.concatenate(rows).astype(float), golden[f"logprobs{at}"]
+        logprobs = logits - np.logaddexp.reduce(logits, -1, keepdims=True)
+        divergences += (np.exp(expected) * (expected - logprobs)).sum(-1).tolist()
+        same += (equal := (logits.argmax(-1) == tokens[first + 1 :]).all())
+        print(
+            "same " if equal else "other", question, model.text.decode(tokens[first + 1 :].tolist())
+        )
+    print(
+        f"mean KL {np.mean(divergences):.4f} over {len(divergences)} tokens; {same} of 20 the same"
+    )
+
+
+if __name__ == "__main__":
+    {"reference": reference, "compare": compare}[sys.argv[1]](*sys.argv[2:])

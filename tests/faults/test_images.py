@@ -1,0 +1,95 @@
+"""The trained SmolVLM on two daemons: official clients and the page ask twice about an image, and
+one device is killed in the second answer."""
+
+import base64
+
+import demo
+import ollama
+import openai
+import pytest
+from images_bench import MODEL, cases
+
+from coeld.common.store.store import Store, default_store
+from tests.api.test_page import ANSWERED, ask
+from tests.clients.conftest import COMMAND
+from tests.fakes.agents import Device, running, serving
+from tests.harness.browser import FOUND, Browser
+
+pytestmark = [pytest.mark.swarm, pytest.mark.slow]
+FIRST, SECOND = "What color is the house?", "Describe the picture in detail."
+WAIT_S = 300
+
+
+def shared(status) -> bool:
+    return serving(status) and sum(map(bool, status["node"]["owners"].values())) == 2
+
+
+def by_ollama(url: str, photo: bytes) -> None:
+    with ollama.Client(url) as client:
+        turns = [{"role": "user", "content": FIRST, "images": [photo]}]
+        options = {"temperature": 0, "num_predict": 24}
+        first = client.chat(MODEL, turns, options=options).message
+        turns += [first, {"role": "user", "content": SECOND}]
+        assert "red" in first.content.lower()
+        assert "house" in client.chat(MODEL, turns, options=options).message.content
+
+
+def by_page(url: str, photo, profile) -> None:
+    with Browser(profile) as browser:
+        browser.open(url)
+        browser.until(f"document.getElementById('model').value === '{MODEL}'")
+        found = browser.tell(
+            "Runtime.evaluate", expression="document.getElementById('image-files')"
+        )
+        browser.tell(
+            "DOM.setFileInputFiles", files=[str(photo)], objectId=found["result"]["objectId"]
+        )
+        for count, question in enumerate((FIRST, "Is there a sun? Answer yes or no."), 1):
+            ask(browser, question)
+            browser.until(f"document.querySelectorAll('.reply').length === {count}")
+            browser.until(ANSWERED, WAIT_S)
+        print(browser.run("document.getElementById('log').innerText"))
+        assert not browser.complaints
+
+
+def test_a_second_question_outlives_a_device(tmp_path) -> None:
+    if MODEL not in (store := Store(default_store())).names():
+        pytest.skip(f"coeld model add {MODEL}")
+    [*cases()][3][0].save(photo := tmp_path / "photo.jpg")
+    http, mqtt = demo.free_ports(2)
+    both = {"memory": {"budget_mb": 130}, "model": {"name": MODEL}}
+    both["engine"] = {"threads": 1, "call_deadline_ms": 5000}
+    one = Device(
+        tmp_path / "one", store.root, api={"tcp_port": http}, network={"mqtt_port": mqtt}, **both
+    )
+    two = Device(
+        tmp_path / "two", tmp_path / "store", swarm={"neighbours": [f"127.0.0.1:{mqtt}"]}, **both
+    )
+    url, fetched = f"http://127.0.0.1:{http}", Store(tmp_path / "store")
+    with (
+        running(one, two, command=COMMAND),
+        openai.OpenAI(base_url=f"{url}/v1", api_key="-") as client,
+    ):
+        one.wait(shared, WAIT_S)
+        two.wait(lambda _: all(map(fetched.has, store.manifest(MODEL).vision.blobs())), WAIT_S)
+        by_ollama(url, photo.read_bytes())
+        if FOUND:
+            by_page(url, photo, tmp_path / "profile")
+
+        data = f"data:image/jpeg;base64,{base64.b64encode(photo.read_bytes()).decode()}"
+        parts = [{"type": "image_url", "image_url": {"url": data}}, {"type": "text", "text": FIRST}]
+        asked = {"model": MODEL, "temperature": 0, "max_tokens": 100}
+        turns = [{"role": "user", "content": parts}]
+        first = client.chat.completions.create(messages=turns, **asked)
+        turns += [first.choices[0].message, {"role": "user", "content": SECOND}]
+        undisturbed = client.chat.completions.create(messages=turns, **asked)
+        assert undisturbed.usage.prompt_tokens_details.cached_tokens >= first.usage.prompt_tokens
+
+        text, usage = "", {"stream_options": {"include_usage": True}}
+        for chunk in client.chat.completions.create(messages=turns, stream=True, **asked, **usage):
+            text += "".join(choice.delta.content or "" for choice in chunk.choices)
+            if text and two.process.poll() is None:
+                two.kill()
+        print(text, chunk.usage.x_coeld["stalls"])
+        assert chunk.usage.x_coeld["stalls"]
+        assert text == undisturbed.choices[0].message.content
