@@ -58,6 +58,18 @@ def qwen(layers: int, vocab: int) -> Model:
     return keys, {"output_norm": (h,), "output": (vocab, h)}, each
 
 
+def qwen_next(layers: int, vocab: int) -> Model:
+    """Qwen3-Next-80B-A3B."""
+    keys, ends, each = qwen(layers, vocab)
+    del keys["rope.dimension_sections"]
+    for layer in each:
+        layer |= block("ffn_{}_exps", 2048, 512, 512)
+        if layer.pop("ssm_alpha", None):
+            del layer["ssm_beta"]
+            layer["ssm_ba"] = 64, 2048
+    return keys | routed(512, 10, 512) | {"feed_forward_length": 5120}, ends, each
+
+
 def lfm(layers: int, _vocab: int) -> Model:
     """LFM2.5-8B-A1B."""
     h, kv, dense = 2048, [8 * (at % 4 == 2) for at in range(layers)], -(-layers // 12)
@@ -96,6 +108,7 @@ def gemma(layers: int, _vocab: int) -> Model:
 
 MODELS: dict[str, tuple[Callable[[int, int], Model], int, int, int]] = {
     "qwen35moe": (qwen, 40, 2048, 248_320),
+    "qwen3next": (qwen_next, 48, 2048, 151_936),
     "lfm2moe": (lfm, 24, 2048, 128_000),
     "gemma4": (gemma, 30, 2816, 262_144),
 }

@@ -280,7 +280,8 @@ def _delta_net(mixer: DeltaNet, normed: Doubles, weights: Weights, epsilon: floa
         state += k[at].swapaxes(1, 2) * ((v[at] - k[at] @ state) * beta[at, :, None, None])
         out[at] = q[at] @ state
     z = times(normed, weights["z"])
-    return rms_norm(out.reshape(n, -1), weights["head_norm"], epsilon, d) * z * sigmoid(z)
+    y = rms_norm(out.reshape(n, -1), weights["head_norm"], epsilon, d) * z * sigmoid(z)
+    return y.reshape(n, -1, keys, d).swapaxes(1, 2).reshape(n, -1) if mixer.grouped_output else y
 
 
 def _embed(blueprint: Blueprint, tokens: list[int]) -> Doubles:

@@ -13,6 +13,7 @@ import numpy as np
 
 from tests.fakes.memory_checkpoint import NAMES, PARTS, MemoryCheckpoint
 from tests.harness.tiny_checkpoints import Arrays
+from tests.harness.tiny_configs import HIDDEN
 from tests.harness.tiny_hybrids import tensors_of, text_of
 
 GOLDEN = Path(__file__).parents[1] / "golden/families"
@@ -22,6 +23,8 @@ INSIDE = NAMES | {
     "linear_attn.in_proj_z": "attn_gate",
     "linear_attn.in_proj_a": "ssm_alpha",
     "linear_attn.in_proj_b": "ssm_beta",
+    "linear_attn.in_proj_qkvz": "ssm_in",
+    "linear_attn.in_proj_ba": "ssm_ba",
     "linear_attn.conv1d": "ssm_conv1d",
     "linear_attn.out_proj": "ssm_out",
     "self_attn.out_proj": "attn_output",
@@ -78,7 +81,14 @@ def _layer(name: str, layer: Arrays) -> Arrays:
         both = np.split(layer["mlp.experts.gate_up_proj"], 2, axis=1)
         found["ffn_gate_exps"], found["ffn_up_exps"] = both
         found["ffn_down_exps"] = layer["mlp.experts.down_proj"]
-    if "ssm_out" in found:
+    for part in ("gate", "up", "down") if "mlp.experts.0.up_proj" in layer else ():
+        experts = [layer[f"mlp.experts.{index}.{part}_proj"] for index in range(8)]
+        found[f"ffn_{part}_exps"] = np.stack(experts)
+    if "ssm_in" in found:
+        *qkv, z = np.split(found.pop("ssm_in").reshape(4, -1, HIDDEN), [64, 128, 320], axis=1)
+        found["attn_qkv"] = np.vstack([each.reshape(-1, HIDDEN) for each in qkv])
+        found["attn_gate"] = z.reshape(-1, HIDDEN)
+    elif "ssm_out" in found:
         _reorder_value_heads(found, text_of(name)["linear_num_value_heads"])
     if "ssm_out" in found and name == "qwen3_5":
         found["attn_qkv_gate"] = np.vstack([found.pop("attn_qkv"), found.pop("attn_gate")])

@@ -98,6 +98,7 @@ def _multimodal(name: str, architecture: str, text: dict[str, Any], tied: bool) 
 
 QWEN_MOE = QWEN | ROUTED | {"num_experts_per_tok": 2, "shared_expert_intermediate_size": 128}
 LFM_MOE = LFM | ROUTED | {"num_experts_per_tok": 3, "num_dense_layers": 1, "use_expert_bias": True}
+NOT_IN_NEXT = "attn_output_gate", "layer_types", "mtp_num_hidden_layers", "rope_parameters"
 HYBRIDS: dict[str, dict[str, Any]] = {
     "qwen3_5": _multimodal(
         "qwen3_5", "Qwen3_5", QWEN | {"linear_num_value_heads": 12, "intermediate_size": 1024}, True
@@ -123,6 +124,23 @@ HYBRIDS: dict[str, dict[str, Any]] = {
         "routed_scaling_factor": 1.0,
     },
     "gemma4": _multimodal("gemma4", "Gemma4", GEMMA, True),
+    "qwen3_next": {
+        **{key: value for key, value in QWEN_MOE.items() if key not in NOT_IN_NEXT},
+        "model_type": "qwen3_next",
+        "architectures": ["Qwen3NextForCausalLM"],
+        "decoder_sparse_step": 1,
+        "full_attention_interval": 2,
+        "intermediate_size": 320,
+        "linear_num_value_heads": 12,
+        "mlp_only_layers": [],
+        "norm_topk_prob": True,
+        "num_experts_per_tok": 3,
+        "partial_rotary_factor": 0.25,
+        "rope_scaling": None,
+        "rope_theta": 50000,
+        "tie_word_embeddings": False,
+        "use_sliding_window": False,
+    },
 }
 SKIPPED = {"qwen3_5": "model.visual.pos_embed.weight", "gemma4": "model.vision_tower.std_bias"}
 
@@ -192,6 +210,19 @@ def _qwen(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
     )
 
 
+def _qwen_next(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
+    """The weights are random, so their rows may be read as grouped by key head."""
+    found = _qwen(draw, config, at)
+    for packed, parts in {"qkvz": ("qkv", "z"), "ba": "ba"}.items() if at % 2 == 0 else ():
+        rows = [found.pop(f"linear_attn.in_proj_{part}.weight") for part in parts]
+        found[f"linear_attn.in_proj_{packed}.weight"] = np.vstack(rows)
+    gates, ups = np.split(found.pop("mlp.experts.gate_up_proj"), 2, axis=1)
+    experts = {"gate": gates, "up": ups, "down": found.pop("mlp.experts.down_proj")}
+    for part, matrices in experts.items():
+        found |= {f"mlp.experts.{at}.{part}_proj.weight": w for at, w in enumerate(matrices)}
+    return found
+
+
 def _lfm(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
     found, called = _norms(draw, "operator_norm ffn_norm", 1.0), ("w1", "w3", "w2")
     if at % 2:
@@ -238,7 +269,7 @@ def tensors_of(name: str) -> Arrays:
         text_of(name),
         name.removesuffix("_moe"),
     )
-    root = "model." if family == "lfm2" else "model.language_model."
+    root = "model." if config is HYBRIDS[name] else "model.language_model."
     size, embedding = HIDDEN**-0.5 if family == "gemma4" else 1.0, draw.normal(VOCAB, HIDDEN)
     found = {f"{root}embed_tokens.weight": embedding * np.float32(size)}
     norm, logits = draw.around(1.0, 0.2, HIDDEN), np.float32(LOGITS / HIDDEN**0.5 / size)
@@ -248,11 +279,11 @@ def tensors_of(name: str) -> Arrays:
     else:
         other = np.float32(0.8) * draw.normal(VOCAB, HIDDEN)
         found["lm_head.weight"] = (np.float32(0.6) * np.roll(embedding, 1, 0) + other) * logits
-    found[f"{root}{'embedding_' * (family == 'lfm2')}norm.weight"] = norm - (family == "qwen3_5")
-    layer = {"qwen3_5": _qwen, "lfm2": _lfm, "gemma4": _gemma}[family]
+    found[f"{root}{'embedding_' * (family == 'lfm2')}norm.weight"] = norm - ("qwen" in family)
+    layer = {"qwen3_5": _qwen, "qwen3_next": _qwen_next, "lfm2": _lfm, "gemma4": _gemma}[family]
     for at in range(3):
         found |= {f"{root}layers.{at}.{n}": value for n, value in layer(draw, config, at).items()}
-    if family == "qwen3_5":
+    if "qwen" in family:
         found |= {f"mtp.layers.0.{n}": value for n, value in layer(draw, config, 1).items()}
         found |= _norms(draw, "mtp.norm mtp.pre_fc_norm_hidden mtp.pre_fc_norm_embedding", 0.0)
         found["mtp.fc.weight"] = draw.matrix(HIDDEN, 2 * HIDDEN, 1.0)

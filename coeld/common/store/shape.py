@@ -184,7 +184,7 @@ class Attention(Record, frozen=True, tag="gqa", omit_defaults=True):
         return (q, kv) if self.keys_as_values else (q, kv, kv)
 
 
-class DeltaNet(Record, frozen=True, tag="gated_delta_net"):
+class DeltaNet(Record, frozen=True, tag="gated_delta_net", omit_defaults=True):
     """Gated DeltaNet (Yang et al., arXiv 2412.06464); see coeld/engine/native/delta_net.c.
 
     Value head j reads key head j % key_heads, as in GGUF files."""
@@ -193,6 +193,8 @@ class DeltaNet(Record, frozen=True, tag="gated_delta_net"):
     value_heads: Count
     head_dim: Count
     taps: Annotated[int, Meta(ge=2, le=TAPS_MAX)]
+    grouped_output: bool = False
+    """The output projection's columns list the value heads by key head instead."""
 
     @property
     def channels(self) -> int:
@@ -424,7 +426,8 @@ def mixer_shards(mixer: Mixer, block: int) -> int:
     if isinstance(mixer, ShortConv):
         return shard_count(mixer.channels, mixer.channels, max(block, BLOCKS[0]))
     if isinstance(mixer, DeltaNet):
-        return shard_count(mixer.key_heads, mixer.key_heads * mixer.head_dim, block)
+        adjacent = mixer.value_heads if mixer.grouped_output else mixer.key_heads
+        return shard_count(mixer.key_heads, adjacent * mixer.head_dim, block)
     return shard_count(mixer.kv_heads, mixer.heads * mixer.head_dim, block)
 
 

@@ -236,6 +236,7 @@ def _recurrent(
         inputs += [graph.matrix(p, trunk, name, mixer.value_heads, shape.hidden) for name in RATES]
         inputs += graph.optional(p, trunk, "decay", "decay_bias", "head_norm")
         sizes |= {"gate_width": inner // shards, "heads": mixer.value_heads, "dim": mixer.head_dim}
+        sizes["grouped"] = int(mixer.grouped_output)
     return graph.add(type(mixer).__name__, inputs, [p + "mixed"], **sizes)
 
 

@@ -67,7 +67,7 @@ def _groups(mixer: Mixer) -> dict[str, int]:
     """Of matrices that list the heads or channels several times over, how often."""
     if isinstance(mixer, DeltaNet):
         values = mixer.value_heads // mixer.key_heads
-        return {"in": 2 + values, "z": values, "o": values}
+        return {"in": 2 + values, "z": values, "o": 1 if mixer.grouped_output else values}
     return {"in": 3}
 
 

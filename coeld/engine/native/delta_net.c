@@ -4,7 +4,8 @@
  *   S = kept * S;   S += k (beta * (v - S'k))';   y = norm(S'q / sqrt(dim)) * silu(z)
  *
  * A unit is a key head with its value heads. A shard's row is its queries, its keys, then the first value head of
- * each key head, the second of each, and so on; z and y are in the order of the values. */
+ * each key head, the second of each, and so on; z is in the order of the values. So is y, unless it is
+ * `grouped` by key head. */
 #include "recurrent.h"
 
 /* S is stored in strips of so many columns, which do not depend on each other. A strip stays in the first-level
@@ -108,7 +109,8 @@ INLINE void advance(int bits, const Processor *with, const Recurrent *mixer, con
         }
     for (int64_t own = 0; own < groups - 2; own++) {
         float kept[PAGE_TOKENS], beta[PAGE_TOKENS], unwanted[STRIP], *v = q + (2 + own) * apart;
-        float *y = tokens->y ? tokens->y + own * apart + tokens->unit * dim : NULL;
+        const int64_t head = mixer->grouped ? tokens->unit * (groups - 2) + own : own * mixer->units + tokens->unit;
+        float *y = tokens->y ? tokens->y + head * dim : NULL;
         find_rates(with, mixer, tokens, own * shards * mixer->units + key_head, kept, beta);
         for (int64_t column = 0; column < dim; column += STRIP, state += dim * STRIP)
             for (int64_t t = 0, at = 0; t < count; t++, at += stride)

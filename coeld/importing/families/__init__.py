@@ -24,6 +24,7 @@ from coeld.importing.families import (
     qwen3,
     qwen3_5,
     qwen3_moe,
+    qwen3_next,
 )
 from coeld.importing.families.drawing import Blueprint, draw
 from coeld.importing.families.family import Family
@@ -44,6 +45,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     gpt_oss.FAMILY,
     qwen3_5.FAMILY,
     qwen3_5.MOE,
+    qwen3_next.FAMILY,
     lfm2.FAMILY,
     lfm2.MOE,
     gemma4.FAMILY,

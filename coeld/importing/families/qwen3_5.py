@@ -151,8 +151,8 @@ def _in_gguf(settings: Settings, mixer: DeltaNet, h: int, at: int) -> dict[str, 
 def _in_folder(mixer: DeltaNet, h: int) -> dict[str, Source]:
     heads, values = mixer.value_heads, mixer.value_heads * mixer.head_dim
     order, after_keys = (
-        partial(_reordered, mixer),
-        partial(_reordered, mixer, first=mixer.channels - values),
+        partial(reordered, mixer),
+        partial(reordered, mixer, first=mixer.channels - values),
     )
 
     def source(name: str, *shape: int) -> Source:
@@ -166,13 +166,17 @@ def _in_folder(mixer: DeltaNet, h: int) -> dict[str, Source]:
         "alpha": source("in_proj_a.weight", heads, h).then(order),
         "beta": source("in_proj_b.weight", heads, h).then(order),
         "taps": taps.then(lambda w: after_keys(w[:, 0]).T),
-        "decay": source("A_log", heads).then(lambda a: order(-np.exp(a, dtype="f8").astype("f4"))),
+        "decay": source("A_log", heads).then(decay_of).then(order),
         "decay_bias": source("dt_bias", heads).then(order),
         "head_norm": source("norm.weight", mixer.head_dim),
     }
 
 
-def _reordered(mixer: DeltaNet, rows: NDArray[Any], first: int = 0) -> NDArray[Any]:
+def decay_of(a_log: NDArray[Any]) -> NDArray[Any]:
+    return np.asarray(-np.exp(a_log, dtype="f8"), "f4")
+
+
+def reordered(mixer: DeltaNet, rows: NDArray[Any], first: int = 0) -> NDArray[Any]:
     """The value heads from row `first` on: from (key head, its value head) to the transpose."""
     heads = rows[first:].reshape(mixer.key_heads, mixer.value_heads // mixer.key_heads, -1)
     return np.concatenate([rows[:first], heads.swapaxes(0, 1).reshape(rows[first:].shape)])

@@ -52,6 +52,8 @@ def test_weird_values_give_a_model_error_or_a_model(name, spelling) -> None:
         ("qwen3_5", "attn_output_gate", False),
         ("qwen3_5", "linear_value_head_dim", 32),
         ("qwen3_5_moe", "mlp_only_layers", [0]),
+        ("qwen3_next", "norm_topk_prob", False),
+        ("qwen3_next", "use_sliding_window", True),
     ],
 )
 def test_what_would_be_computed_differently_is_refused_by_name(name, key, value) -> None:
@@ -82,6 +84,18 @@ def test_qwens_experts_may_be_tensors_of_their_own() -> None:
             for part, rows in zip(parts, np.split(expert, len(parts)), strict=True):
                 apart.tensors[f"{prefix}.{index}.{part}_proj.weight"] = rows
     np.testing.assert_equal(blueprint(apart).expert(2, 5), blueprint(fused).expert(2, 5))
+
+
+def test_older_gguf_files_of_qwen3_next_keep_q_k_v_and_z_in_one_matrix() -> None:
+    split, packed = converted("qwen3_next"), converted("qwen3_next")
+    for at in (0, 2):
+        del (
+            packed.tensors[f"blk.{at}.attn_qkv.weight"],
+            packed.tensors[f"blk.{at}.attn_gate.weight"],
+        )
+        rows = tensors_of("qwen3_next")[f"model.layers.{at}.linear_attn.in_proj_qkvz.weight"]
+        packed.tensors[f"blk.{at}.ssm_in.weight"] = rows
+    np.testing.assert_equal(blueprint(packed).trunk(2), blueprint(split).trunk(2))
 
 
 def test_granite_4_without_mamba_layers_is_granite() -> None:

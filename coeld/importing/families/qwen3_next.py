@@ -1,0 +1,76 @@
+"""Qwen3-Next and Qwen3-Coder-Next: the layers of Qwen3.5-MoE, with a delta net packed otherwise.
+
+q, k, v and z are one matrix, and so are beta and alpha, with their rows grouped by key head; newer
+GGUF files split the first. llama.cpp does not reorder the value heads of this family. Rows are
+reordered here, but the columns of the output projection stay grouped: a K-quant block spans two
+heads, and could not be split without requantizing it.
+"""
+
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from msgspec import structs
+from numpy.typing import NDArray
+
+from coeld.common.store.shape import DeltaNet, Shape
+from coeld.importing.families import qwen2_moe, qwen3_5
+from coeld.importing.families.family import Family, Source, Traits, tensor
+from coeld.importing.families.settings import Settings
+
+
+def read(settings: Settings) -> Traits:
+    settings.require("use_sliding_window", "", False)
+    traits = qwen3_5.read_moe(settings)
+    mixers = (
+        structs.replace(mixer, grouped_output=True) if isinstance(mixer, DeltaNet) else mixer
+        for mixer in traits.mixers
+    )
+    return replace(traits, mixers=tuple(mixers))
+
+
+def layer(settings: Settings, shape: Shape, at: int) -> dict[str, Source]:
+    if not isinstance(mixer := shape.mixer(at), DeltaNet):
+        return {}
+    h, heads, group = shape.hidden, mixer.value_heads, mixer.value_heads // mixer.key_heads
+    values = heads * mixer.head_dim
+    order = partial(qwen3_5.reordered, mixer)
+    after_keys = partial(order, first=mixer.channels - values)
+
+    def source(in_folder: str, in_gguf: str, *sizes: int) -> Source:
+        return tensor(settings, f"linear_attn.{in_folder}", in_gguf, *sizes)
+
+    def split(packed: Source, first: int, second: int) -> tuple[Source, Source]:
+        """Of each key head's `first + second` blocks of rows, the first ones and the others."""
+
+        def part(which: slice, rows: NDArray[Any]) -> NDArray[Any]:
+            blocks = rows.reshape(mixer.key_heads, first + second, -1)[:, which]
+            return blocks.swapaxes(0, 1).reshape(-1, rows.shape[1])
+
+        head, tail = partial(part, slice(first)), partial(part, slice(first, None))
+        return packed.then(head), packed.then(tail)
+
+    if settings.has(f"blk.{at}.attn_qkv.weight"):
+        qkv = Source("attn_qkv.weight", (mixer.channels, h)).then(after_keys)
+        z = Source("attn_gate.weight", (values, h)).then(order)
+    else:
+        packed = source("in_proj_qkvz.weight", "ssm_in.weight", mixer.channels + values, h)
+        qkv, z = split(packed, 2 + group, group)
+    beta, alpha = split(source("in_proj_ba.weight", "ssm_ba.weight", 2 * heads, h), group, group)
+    kernel = (mixer.taps,) if settings.gguf else (1, mixer.taps)
+    taps = source("conv1d.weight", "ssm_conv1d.weight", mixer.channels, *kernel)
+    decay = source("A_log", "ssm_a", heads)
+    return {
+        "in": qkv,
+        "z": z,
+        "o": source("out_proj.weight", "ssm_out.weight", h, values),
+        "alpha": alpha,
+        "beta": beta,
+        "taps": taps.then(lambda w: after_keys(w.reshape(-1, mixer.taps)).T),
+        "decay": (decay if settings.gguf else decay.then(qwen3_5.decay_of)).then(order),
+        "decay_bias": source("dt_bias", "ssm_dt.bias", heads).then(order),
+        "head_norm": source("norm.weight", "ssm_norm.weight", mixer.head_dim),
+    }
+
+
+FAMILY = Family("qwen3_next", "qwen3next", read, qwen3_5.expert, qwen2_moe.shared, layer)
