@@ -41,12 +41,15 @@ ARCHITECTURES = {  # by shape: the architecture, its rotary base, and keys of it
     "Qwen3-4B-Instruct-2507": ("qwen3", 5e6, {}),
     "Qwen3.5-4B": ("qwen35", 1e7, {}),
     "Qwen3.6-35B-A3B": ("qwen35moe", 1e7, {"nextn_predict_layers": 1}),
+    "Qwen3-Next-80B-A3B": ("qwen3next", 1e7, {"rope.dimension_count": 64}),
 }  # fmt: skip
+ARCHITECTURES["gpt-oss-120b"] = ARCHITECTURES["gpt-oss-20b"]
 FULL_ATTENTION = {  # where a hybrid has its last kind of mixer
     "gemma4": range(5, 99, 6),
     "lfm2moe": (2, 6, 10, 14, 18, 21),
     "qwen35": range(3, 99, 4),
     "qwen35moe": range(3, 99, 4),
+    "qwen3next": range(3, 99, 4),
 }
 CONTROL = "<|im_start|>", "<|im_end|>"
 
@@ -165,18 +168,23 @@ class Replica:
         sizes = mixer.taps, size, mixer.key_heads, heads, heads * size
         names = "conv_kernel", "state_size", "group_count", "time_step_rank", "inner_size"
         self.keys |= {f"ssm.{name}": value for name, value in zip(names, sizes, strict=True)}
-        self._add("attn_qkv", channels, hidden, kind=Type.Q5_K)
-        self._add("attn_gate", heads * size, hidden)
+        if self.architecture == "qwen3next":  # as in Qwen's own file; later ones split ssm_in
+            self._add("ssm_in", channels + heads * size, hidden)
+            self._add("ssm_ba", 2 * heads, hidden)
+        else:
+            self._add("attn_qkv", channels, hidden, kind=Type.Q5_K)
+            self._add("attn_gate", heads * size, hidden)
+            for name in ("ssm_alpha", "ssm_beta"):
+                self._add(name, heads, hidden, kind=Type.Q8_0)
         self._add("ssm_out", hidden, heads * size, kind=Type.Q5_K)
         self._add("ssm_conv1d", channels, mixer.taps, kind=Type.F32)
         self._add("ssm_norm", size)
         self._add("ssm_a", heads, suffix="")
         self._add("ssm_dt", heads, suffix=".bias")
-        for name in ("ssm_alpha", "ssm_beta"):
-            self._add(name, heads, hidden, kind=Type.Q8_0)
 
     def _feed_forward(self) -> None:
-        shape, after_attention = self.shape, self._qwen35 or self.architecture == "gpt-oss"
+        shape = self.shape
+        after_attention = self._qwen35 or self.architecture in ("gpt-oss", "qwen3next")
         self._norms("post_attention_norm" if after_attention else "ffn_norm")
         if shape.experts == 1 or self._layer < shape.dense_layers:
             return self._mlp("", shape.dense_width or shape.expert_width)
@@ -219,7 +227,7 @@ class Replica:
         if self._qwen35:
             self.keys |= {"rope.dimension_count": 64, "rope.dimension_sections": [11, 11, 10, 0]}
             self.keys["full_attention_interval"] = 4
-        elif self.shape.mixers:
+        elif self.architecture in ("gemma4", "lfm2moe"):
             self.keys["attention.head_count_kv"] = [getattr(m, "kv_heads", 0) for m in mixers]
         if self.shape.dense_layers:
             self.keys["leading_dense_block_count"] = self.shape.dense_layers
