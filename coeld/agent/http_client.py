@@ -133,7 +133,7 @@ class Connection:
         """Up to `count` bytes of the body, valid until the next call. Empty at its end."""
         if not (self._stream and self._left):
             return memoryview(b"")
-        piece = await self._stream.read(min(count, self._left))
+        piece = await self._stream.read(min(count, self._left, BUFFER_BYTES))
         self._left -= len(piece)
         return piece
 

@@ -232,11 +232,10 @@ class _Work:
     ) -> None:
         """Writes in a thread: a disk that is slower than the link must not delay heartbeats."""
         await connection.request(f"/blobs/{ref.sha256}", ref.bytes - have, have)
-        while piece := await connection.read(
-            WINDOW_BYTES if self.rate.bytes_per_s else CHUNK_BYTES
-        ):
+        while have < ref.bytes:
+            piece = await connection.read(WINDOW_BYTES if self.rate.bytes_per_s else CHUNK_BYTES)
+            if not piece:
+                raise ConnectionError("its blob is shorter than it should be")
             await asyncio.to_thread(blob.write, piece)
             await self.rate.take(len(piece))
             have += len(piece)
-        if have < ref.bytes:
-            raise ConnectionError("its blob is shorter than it should be")
