@@ -129,10 +129,10 @@ def test_progress_rises_from_nothing_to_everything(tiny_gguf: Path, tmp_path: Pa
     assert done[-1] == seen[-1][1] == tiny_gguf.stat().st_size
 
 
-def test_nothing_but_model_and_lock_is_left(imported: Imported) -> None:
+def test_nothing_but_model_order_and_lock_is_left(imported: Imported) -> None:
     store, manifest = imported
     blobs = {f"blobs/{ref.sha256}" for ref in manifest.blobs()}
-    assert files_in(store) == blobs | {"lock", "models/tiny.json"}
+    assert files_in(store) == blobs | {"lock", "order", "models/tiny.json"}
 
 
 def test_a_name_that_is_taken_is_refused(imported: Imported, tiny_gguf: Path) -> None:
