@@ -133,7 +133,8 @@ def _find(model: str, arguments: argparse.Namespace) -> "ModelDemand | Shape":
         raise ConfigError(
             f"{model} is an embedding model or a reranker: `coeld model list` says whether it fits."
         )
-    if entry is None or model in store.names() or model.lower() == entry.shape.lower():
+    names_shape = entry and model != entry.name and model.lower() == entry.shape.lower()
+    if entry is None or model in store.names() or names_shape:
         return find_demand(model, store)
     if arguments.bits or arguments.quant or arguments.slices or arguments.trunk_bits != 8:
         return find_demand(entry.shape, store)

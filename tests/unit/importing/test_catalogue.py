@@ -74,8 +74,10 @@ def test_an_entry_is_found_in_any_case_and_by_its_shape(name: str) -> None:
     assert lookup(name).name == "granite-3.1-1b-a400m"
 
 
-def test_an_entry_can_be_planned_before_it_is_installed(tmp_path: Path, capsys) -> None:
-    entry, where = lookup("llama-3.2-3b-instruct"), ["--devices", "n100", "--store", str(tmp_path)]
+@pytest.mark.parametrize("name", ["llama-3.2-3b-instruct", "olmoe-1b-7b"])
+def test_an_entry_can_be_planned_before_it_is_installed(tmp_path: Path, capsys, name: str) -> None:
+    """Also one that has the name of its shape."""
+    entry, where = lookup(name), ["--devices", "n100", "--store", str(tmp_path)]
     assert main(["plan", "--model", entry.name, "--json", *where]) == 0
     planned = json.loads(capsys.readouterr().out)["weights_bytes"]
     assert planned == pytest.approx(entry.installed_bytes, rel=1e-3)
