@@ -74,8 +74,10 @@ int main(int argc, char **argv)
     for (int i = 3; i < argc; i++)
         n[i - 3] = atoi(argv[i]);
     const Processor *const *with = coeld_processors;
-    while (*with != &coeld_plain && strcmp((*with)->name, argv[1]) != 0)
+    while (*with != NULL && strcmp((*with)->name, argv[1]) != 0)
         with++;
+    if (*with == NULL)
+        return 2;
     if (strcmp(argv[2], "attention") == 0)
         return attention(*with, n[0], n[1], n[2]);
     const Layout layout = {{n[3], n[4], n[5], n[6], n[7]}, n[8], 1, {1, 2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31}};
