@@ -24,7 +24,6 @@
 #define HELD_BACK_NS (2 * MILLISECOND)
 #define MERGE_NS (100 * MICROSECOND)        /* packets that arrive within this are merged */
 #define SEND_AGE_MAX_NS (100 * MICROSECOND) /* an older write is not what sent a packet */
-#define RECEIVE_MAX_NS (20 * MICROSECOND)   /* real; a longer write was preempted */
 enum { BURST = 64, PACKET_BYTES_MAX = 1 << 16 };
 
 typedef struct {
@@ -113,6 +112,7 @@ typedef struct {
     int devices;
     Packet *incoming, **heap;
     int64_t count, capacity, sequence;
+    int64_t receive_ns; /* real: the quickest write to a TUN so far */
 } Switch;
 
 static void *checked(void *allocated)
@@ -256,7 +256,8 @@ static void receive(Switch *s, int from, Moment sent)
                 transmit(s, whole, sent.ns);
 }
 
-/* The receiver's kernel handles the packet within this write, so the device is charged for it. */
+/* The receiver's kernel handles the packet within this write, so the device is charged for it, but not for
+ * the host's cold caches and preemptions: these would depend on the dilation factor. */
 static void hand_over(Switch *s, Packet *packet)
 {
     const struct iovec parts[] = {{&packet->offload, sizeof packet->offload}, {packet->data, size_of(packet)}};
@@ -264,8 +265,10 @@ static void hand_over(Switch *s, Packet *packet)
     const int64_t began = real_ns();
     if (!is_bare_ack(packet))
         record_event(device, packet->due_ns - packet->lag_ns, to_virtual(s->clock, began));
-    if (writev(s->tuns[packet->to].fd, parts, 2) > 0) /* else its interface is down */
-        device->cpu_ns += (int64_t)((double)min(real_ns() - began, RECEIVE_MAX_NS) / device->speed);
+    if (writev(s->tuns[packet->to].fd, parts, 2) < 0) /* its interface is down */
+        return;
+    s->receive_ns = min(s->receive_ns, real_ns() - began);
+    device->cpu_ns += (int64_t)((double)s->receive_ns / device->speed);
 }
 
 /* Delivers what is due, and takes the kernels' replies. */
@@ -308,7 +311,7 @@ static void wake_promptly(void)
 /* Forwards until the process ends. */
 void forward(Fabric *fabric, Clock *clock, const int *tuns, int devices)
 {
-    Switch s = {.fabric = fabric, .clock = clock, .devices = devices};
+    Switch s = {.fabric = fabric, .clock = clock, .devices = devices, .receive_ns = INT64_MAX};
     for (int i = 0; i < devices; i++)
         s.tuns[i] = (struct pollfd){tuns[i], POLLIN, 0};
     s.incoming = checked(calloc(1, sizeof *s.incoming + PACKET_BYTES_MAX));
