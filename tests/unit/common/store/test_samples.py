@@ -57,7 +57,7 @@ def test_models_are_found_with_their_hashes_and_whole_blobs(store: Store) -> Non
 def test_they_are_listed(store: Store, capsys: pytest.CaptureFixture[str]) -> None:
     main(["model", "list", "--json", "--store", str(store.root)])
     dense, routed = json.loads(capsys.readouterr().out)["installed"]
-    del dense["device"], dense["swarm"]  # predictions for this machine
+    del dense["device"], dense["swarm"], dense["devices_needed"]  # predictions for this machine
     assert dense == {
         "name": "dense",
         "hash": DENSE_2,
