@@ -26,6 +26,7 @@ def open_graph(path: Path, prepack: bool = True) -> ort.InferenceSession:
     options.log_severity_level = 3
     options.enable_cpu_mem_arena = False  # it would keep the longest input's activations
     options.enable_mem_pattern = False  # one would be cached for each length
+    options.enable_mem_reuse = False  # buffers would be held from the first layer to the last
     options.add_session_config_entry("session.disable_prepacking", str(int(not prepack)))
     return ort.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
 

@@ -29,9 +29,9 @@ def by_ollama(url: str, photo: bytes) -> None:
         turns = [{"role": "user", "content": FIRST, "images": [photo]}]
         options = {"temperature": 0, "num_predict": 24}
         first = client.chat(MODEL, turns, options=options).message
-        turns += [first, {"role": "user", "content": SECOND}]
+        turns += [first, {"role": "user", "content": "What color is the ground?"}]
         assert "red" in first.content.lower()
-        assert "house" in client.chat(MODEL, turns, options=options).message.content
+        assert "green" in client.chat(MODEL, turns, options=options).message.content.lower()
 
 
 def by_page(url: str, photo, profile) -> None:
@@ -65,6 +65,9 @@ def test_a_second_question_outlives_a_device(tmp_path) -> None:
     two = Device(
         tmp_path / "two", tmp_path / "store", swarm={"neighbours": [f"127.0.0.1:{mqtt}"]}, **both
     )
+    for each in (one, two):
+        (state := each.folder / "state").mkdir(mode=0o700)
+        (state / "calibration.json").write_bytes(demo.calibration(1))
     url, fetched = f"http://127.0.0.1:{http}", Store(tmp_path / "store")
     with (
         running(one, two, command=COMMAND),

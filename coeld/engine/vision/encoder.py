@@ -3,6 +3,7 @@
 Its weights are used where they are mapped, so the system may page them out between images.
 """
 
+import os
 import threading
 
 import numpy as np
@@ -60,7 +61,16 @@ class VisionEncoder:
 
 def activation_bytes(tower: Tower, patches: int) -> int:
     """An upper estimate."""
-    return (32 << 20) + 4 * patches * (8 * tower.hidden + 4 * tower.width)
+    scores = 0 if _tiles_attention() else tower.hidden // 64 * patches
+    return (64 << 20) + 4 * patches * (8 * tower.hidden + 4 * tower.width + scores)
+
+
+def _tiles_attention() -> bool:
+    """ONNX Runtime does only where the C library knows the size of the L2 cache."""
+    try:
+        return os.sysconf(191) > 0  # _SC_LEVEL2_CACHE_SIZE
+    except (OSError, ValueError):
+        return False
 
 
 def _inputs(tower: Tower, pixels: Pixels) -> dict[str, NDArray[np.generic]]:
