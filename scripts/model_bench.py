@@ -19,7 +19,7 @@ import demo
 
 from coeld.common.host.cgroups import usable_cores
 from coeld.common.store.store import Store, default_store
-from coeld.swarm.deployment.auction import SETTLE_S
+from coeld.swarm.deployment.auction import GATHER_S
 from tests.fakes.agents import Device
 from tests.harness.several_models import states, swarm_of
 
@@ -63,9 +63,9 @@ def switching(device: Device, store: Store, rounds: int) -> None:
 
 
 def settle(device: Device) -> None:
-    """Until no lots have been on their way for as long as the auction needs to settle."""
+    """Until no lots have been on their way for as long as a first placement round may wait."""
     rests_since_s = time.monotonic()
-    while time.monotonic() - rests_since_s < 2 * SETTLE_S:
+    while time.monotonic() - rests_since_s < GATHER_S:
         for model in (GRANITE, SMALL):
             status = device.request("GET", f"/status?model={model}")[1]
             moving = any(m["serving"] != m["claimed"] for m in status["node"]["members"])

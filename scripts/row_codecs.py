@@ -16,13 +16,13 @@ from unittest.mock import patch
 import numpy as np
 
 from coeld.common.compression.rows import LinkSpeed
-from coeld.common.routes import Span
 from coeld.common.store.store import Store, default_store
 from coeld.engine.bench.measure import Silent, finish
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request, Scoring
+from tests.harness.layouts import Span
 from tests.harness.span_devices import DEADLINE_S, A, B, C, Device, table
 
 TEXT = Path(__file__).resolve().parent.parent / "tests" / "golden" / "text.txt"

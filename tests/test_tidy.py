@@ -28,10 +28,11 @@ VOCABULARY = (
     "records",
     "facts",
     "lot_sets",
+    "layout",
     "shares",
     "demand",
 )
-CORE = (*VOCABULARY, "node", "node_status", "slot", "snapshot")
+CORE = (*VOCABULARY, "node", "node_status", "slot", "snapshot", "summary")
 PURE = (*CORE, *STAGES, "sim")
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "datetime", "glob", "http", "io", "logging",
@@ -169,7 +170,7 @@ def test_stages_do_not_know_each_other_nor_the_node() -> None:
     for path in sources():
         if part(path) not in STAGES:
             continue
-        others = {"node", "node_status", "slot", "sim", *STAGES} - {part(path)}
+        others = {"node", "node_status", "slot", "summary", "sim", *STAGES} - {part(path)}
         for module, line in imports(path):
             if part_of(module) in others:
                 found.append(f"{path}:{line}: {part(path)} imports {module}; node.py hands values")

@@ -6,7 +6,7 @@ they would wait for experts, and are then answered by the version that is there.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +24,7 @@ from coeld.common.errors import (
 )
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash
+from coeld.common.lot_sets import Form
 from coeld.common.routes import RouteTable
 from coeld.common.store.store import Store
 from coeld.engine.gpu.speeds import TROUBLES, GpuStatus
@@ -32,7 +33,6 @@ from coeld.swarm.events import (
     EngineStarted,
     Event,
     LoadFailed,
-    LotsDropped,
     LotsLoaded,
     SlotEvent,
     Used,
@@ -46,9 +46,8 @@ LOOK_S: Final = 0.05
 REOPEN_S: Final = 5.0
 """From asking the engine to open a model to asking again, if it has not."""
 
-TOLD: Final[dict[str, type[LotsLoaded | LotsDropped | LoadFailed | Used]]] = {
+TOLD: Final[dict[str, type[LotsLoaded | LoadFailed | Used]]] = {
     "loaded": LotsLoaded,
-    "dropped": LotsDropped,
     "load_failed": LoadFailed,
     "use": Used,
 }
@@ -126,14 +125,21 @@ class ModelClient(EngineRequests):
 
     # Effects
 
-    def load(self, lots: Iterable[Lot], narrow: bool = False) -> None:
-        self._send({"op": "load", "lots": list(lots), "narrow": narrow})
+    def load(self, lots: Sequence[Lot], form: Form) -> None:
+        """The keeper has the lots on disk by now, which is all that Form.STORED asks for."""
+        if form is Form.STORED:
+            self._emit(LotsLoaded(tuple(lots)))
+        else:
+            self._send({"op": "load", "lots": list(lots), "form": form})
 
     def drop(self, lots: Iterable[Lot]) -> None:
         self._send({"op": "drop", "lots": list(lots)})
 
     def routes(self, table: RouteTable) -> None:
-        self._send({"op": "routes", "table": table.to_json()})
+        self._send({"op": "routes", "table": msgspec.to_builtins(table)})
+
+    def progress(self) -> None:
+        self._send({"op": "progress"})
 
     def admit(self, refusal: str) -> None:
         """From now on begin no requests for that reason; an empty one: begin them again."""

@@ -400,17 +400,17 @@ class Models:
             ticket.progress = None
             return None
         slot, keeper = self._node.slots[client.index], self._transfers.keepers[client.index]
-        served = [len(record.serving) for record in slot.perception.present() if record.model]
+        served = [record.serving for record in slot.perception.present() if record.model]
         if (progress := (served, keeper.fetching)) != ticket.progress:
             ticket.progress, ticket.progressed_s = progress, now_s
         stalled_s = now_s - ticket.progressed_s - self._settings.patience_s
-        why = keeper.trouble if client.model is None else slot.migration.trouble(now_s)
+        why = keeper.trouble if client.model is None else slot.load_trouble(now_s)
         if (client.failed and not keeper.fetching) or (why and stalled_s > 0):
             self._emit(UnloadRequested(ticket.name))
             return (
                 NotCovered(f"{ticket.name} cannot be loaded: {why}") if why else client.not_ready()
             )
-        if stalled_s > (OPENING_S if slot.swarm.opening else STALL_S):
+        if stalled_s > (OPENING_S if slot.swarm and slot.swarm.opening else STALL_S):
             text = f"Loading {ticket.name} makes no progress: see coeld status, and ask again."
             return NotCovered(text)
         return None

@@ -46,11 +46,9 @@ from coeld.common.host.pause import Pause
 from coeld.common.host.places import Places, places
 from coeld.common.host.sensors import Sensors
 from coeld.common.settings.config import Config
-from coeld.common.settings.engine import CONTEXT_TOKENS_MAX
 from coeld.common.store.store import Store, free_bytes
 from coeld.common.trust.swarm_key import SwarmKey
 from coeld.engine.protocol import ENGINE_COMMAND, EngineOptions
-from coeld.swarm.deployment.spans import predicted_token_us
 from coeld.swarm.events import (
     Admit,
     AssignSlot,
@@ -65,7 +63,9 @@ from coeld.swarm.events import (
     EngineStopped,
     Event,
     LoadLots,
+    LoadProgress,
     MessageReceived,
+    ModelEvent,
     OpenModel,
     Publish,
     RefuseRequest,
@@ -77,6 +77,7 @@ from coeld.swarm.events import (
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
+from coeld.swarm.node_status import predicted_token_us
 
 INBOX_MAX: Final = 4096
 """Messages that wait for the node; more are dropped, gossip repeats them."""
@@ -246,6 +247,10 @@ class Agent:
         if isinstance(event, MessageReceived) and self._inbox.qsize() >= INBOX_MAX:
             self._dropped += 1
             return
+        if isinstance(event, ModelEvent):  # a request does not wait behind gossip or placement
+            for outcome in self._node.admit(event, self._clock()):
+                self._models.decided(outcome)
+            event = Tick()
         if isinstance(event, EngineStopped):
             self._weights.forget()
         if isinstance(event, EngineStarted):  # its speed comes before what it makes possible
@@ -307,11 +312,13 @@ class Agent:
     def _perform_in_slot(self, effect: SlotEffect) -> None:
         client, keeper = self._engine.slots[effect.slot], self._weights.keepers[effect.slot]
         match effect:
-            case LoadLots(lots, narrow):
+            case LoadLots(lots, form):
                 if client.model:
-                    keeper.load(client.model, lots, narrow)
+                    keeper.load(client.model, lots, form)
             case DropLots(lots):
                 client.drop(lots)
+            case LoadProgress():
+                client.progress()
             case SwapRoutes(table):
                 client.routes(table)
             case Admit(refusal):
@@ -383,13 +390,10 @@ class Agent:
 
     def _token(self, index: int, measured_us: int) -> dict[str, Any] | None:
         """What a token of a lone request took here along the present routes, and should take."""
-        slot = self._node.slots[index]
-        if slot.demand is None or (table := slot.switchover.table) is None:
+        if (predicted_us := predicted_token_us(self._node.slots[index])) is None:
             return None
-        records = slot.swarm.records
-        predicted_us = predicted_token_us(slot.demand, table, self._node.node_id, records)
         found = {"predicted_us": predicted_us, "measured_us": measured_us or None}
-        off = predicted_us / measured_us - 1 if predicted_us and measured_us else None
+        off = predicted_us / measured_us - 1 if measured_us else None
         return found | {"error_percent": None if off is None else round(100 * off, 1)}
 
     async def status(self, model: str = "") -> dict[str, Any]:
@@ -404,7 +408,7 @@ class Agent:
                 "pid": self._engine.pid,
                 "model": shown.model.name if shown.model else None,
                 "trouble": shown.trouble if shown.name else self._models.trouble,
-                "load_trouble": self._node.slots[shown.index].migration.trouble(self._clock()),
+                "load_trouble": self._node.slots[shown.index].load_trouble(self._clock()),
                 "restarts": self._engine.restarts,
                 "context_tokens": (shown.serves or ("", 0))[1],
                 "kernels": self._engine.kernels.table() if self._engine.kernels else {},
@@ -446,7 +450,6 @@ class Agent:
             suspicion_ms=swarm.suspicion_ms,
             spans=swarm.spans,
             narrow=self._config.memory.narrow,
-            context_tokens=self._config.engine.context_tokens or CONTEXT_TOKENS_MAX,
             cores=core_share(self._config.engine.threads or usable_cores()),
         )
         return Node(self._identity.node, self._identity.incarnation, config, self._rng)

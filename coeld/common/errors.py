@@ -152,11 +152,11 @@ class DiskFailed(PeerRefused):
 
 
 class Interrupted(PeerRefused):
-    """A stage has lost a rank. Another attempt on the same route forms a new group."""
+    """A group has lost the rank in `node`. The next attempt uses that rank's standby."""
 
 
 class Regroup(Interrupted):
-    """Nothing has failed, but a stage wants other ranks or shares."""
+    """A rank answers, but holds up its group or computes other results."""
 
 
 class FrameError(PeerError):

@@ -3,14 +3,17 @@
 Plain frozen values without behaviour beyond checks. Units are in the names.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from functools import cached_property, lru_cache
+from functools import cached_property
+from itertools import chain
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
 
 from coeld.common.ids import Lot, ModelHash
+from coeld.common.lot_sets import LotSet, members
 
 STATES_PER_REQUEST: Final = 2
 """Of recurrent layers: the live state and its latest checkpoint."""
@@ -133,28 +136,51 @@ class ModelDemand:
             return self.narrow_lot_bytes if narrow else self.lot_bytes
         return self.expert_sizes[narrow][lot.layer][lot.expert] + self.carried_bytes
 
-    def bytes_of(self, lots: Iterable[Lot]) -> int:
-        return sum(map(self.size, lots))
+    def bytes_of(self, lots: LotSet, requantized: LotSet = 0) -> int:
+        forms = zip(self._lots_by_size, (lots & ~requantized, lots & requantized), strict=True)
+        return sum(n * (some & part).bit_count() for sizes, part in forms for n, some in sizes)
 
     @cached_property
-    def layer_bytes(self) -> tuple[int, ...]:
-        return tuple(self.bytes_of(self.lots_of(layer)) for layer in range(self.layers))
+    def _lots_by_size(self) -> list[list[tuple[int, LotSet]]]:
+        """As stored, and requantized."""
+        if not self.expert_sizes:
+            return [[(size, self.all_lots)] for size in self.sizes]
+        found = [defaultdict[int, LotSet](int) for _ in self.expert_sizes]
+        for sizes, layers in zip(found, self.expert_sizes, strict=True):
+            for index, size in enumerate(chain(*layers)):
+                sizes[size + self.carried_bytes] |= 1 << index
+        return [[*sizes.items()] for sizes in found]
+
+    @property
+    def all_lots(self) -> LotSet:
+        return (1 << self.layers * self.experts) - 1
 
     @cached_property
     def slack_bytes(self) -> int:
         """Lots of unequal size may leave this much of a device's room unused: the largest lot."""
-        return max(map(self.size, self.lots())) if self.expert_sizes else 0
+        return max(self._lots_by_size[0])[0] if self.expert_sizes else 0
 
-    @property
-    def reserve_bytes(self) -> int:
-        """The slack, and as much again that is never claimed, so that full devices can swap."""
-        return 2 * self.slack_bytes
+    def usable_bytes(self, room_bytes: int) -> int:
+        """The part of a room that lots are sure to fill. If these add up to the model, it fits."""
+        if room_bytes >= (total := self.bytes_of(self.all_lots)):
+            return total
+        return max(0, room_bytes - (self.slack_bytes or room_bytes % max(1, self.lot_bytes)))
 
-    def lots_in(self, room_bytes: int) -> int:
-        """A room in lots of the mean size. If these add up to the model's lots, it fits."""
-        lots, size = self.layers * self.experts, max(1, self.lot_bytes)
-        sure = max(0, room_bytes - self.reserve_bytes) // size
-        return max(sure, lots) if room_bytes >= lots * size else sure
+    def missing_bytes(self, rooms_bytes: Iterable[int]) -> int:
+        """What these rooms lack for all lots as they are stored."""
+        return max(0, self.bytes_of(self.all_lots) - sum(map(self.usable_bytes, rooms_bytes)))
+
+    def servable_bytes(self, room_bytes: int, disk_bytes: int) -> int:
+        """Of lots that a device can serve with this much memory beside the trunk, if it offloads
+        experts to a store of `disk_bytes`."""
+        shared = self.trunk_bytes + self.layers * self.experts * self.carried_bytes
+        by_memory = (room_bytes - self.pool_bytes_min) // max(1, self.carried_bytes)
+        by_disk = (disk_bytes - shared) // max(1, self.expert_bytes)
+        return max(room_bytes, min(by_memory, by_disk) * self.lot_bytes)
+
+    def requantizable_bytes(self, room_bytes: int) -> int:
+        """Of lots as they are stored that fit in a room once they are requantized."""
+        return room_bytes // (self.narrow_lot_bytes or self.lot_bytes) * self.lot_bytes
 
     def carrying(self) -> "ModelDemand":
         """With `carried_bytes` added to lots that are bare experts so far."""
@@ -191,17 +217,8 @@ class ModelDemand:
         """Of a device that offloads experts: what one token needs of one layer."""
         return self.used * self.expert_bytes
 
-    def lots_of(self, layer: int) -> list[Lot]:
-        return [*_lots(layer, layer + 1, self.experts)]
-
     def lots(self) -> list[Lot]:
-        return [*_lots(0, self.layers, self.experts)]
-
-
-@lru_cache(maxsize=1024)
-def _lots(first: int, stop: int, experts: int) -> tuple[Lot, ...]:
-    """Asked for again and again, of one model or two."""
-    return tuple(Lot(layer, expert) for layer in range(first, stop) for expert in range(experts))
+        return [*members(self.all_lots, self.experts)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,20 +253,12 @@ class NodeConfig:
     forget_ms: int = 600_000
     """10 × silence_ms or more. How long the dead and the left are remembered, so that old news of
     them cannot revive them. Longer costs memory only."""
-    replicas_max: int = 2
-    """1..8 owners of a lot, where memory allows. More survives more failures at once without a
-    pause; costs memory and start-up time."""
     drain_ms: int = 60_000
     """1000 or more. How long requests may go on with the version of a model that is being
     replaced; then they fail. Longer ends more answers, and lets new requests wait longer where
     memory is for one version only."""
     spans: bool = True
-    """Serve runs of whole layers in one call where that is cheaper, and send own requests through
-    such runs. The same on all devices, or they place the model differently."""
-
-    context_tokens: int = 2048
-    """The longest request that this device runs layers for. Shorter than another device's: nobody's
-    requests go through whole layers here, for that device's might not fit."""
+    """Layouts may have several pipeline stages. If one device with the model says no, none has."""
 
     cores: CoreShare = UNSHARED
     """What this device computes with, to be told to others."""

@@ -24,7 +24,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Raw, Struct
-from msgspec.structs import asdict, fields, replace
+from msgspec.structs import replace
 
 from coeld.common.demand import COUNTER_MAX as COUNTER_MAX
 from coeld.common.demand import (
@@ -41,14 +41,13 @@ from coeld.common.demand import VERSION_MAX as VERSION_MAX
 from coeld.common.demand import Release as Release
 from coeld.common.errors import FrameError
 from coeld.common.facts import UNSHARED, CoreShare, GpuOffer
-from coeld.common.ids import Lot, NodeId
-from coeld.common.lot_sets import LOTS_PER_RECORD_MAX, Expert, Layer, Which, pack, unpack
-from coeld.common.routes import LAYERS_MAX
+from coeld.common.ids import NodeId
+from coeld.common.lot_sets import MODEL_LOTS_MAX
 
-VERSION: Final = 5
+VERSION: Final = 6
 """Also raised with the engines' protocol: a device that cannot compute must not win experts."""
-SAME_FORMAT: Final = b"\x04"
-"""The first byte of an earlier version whose messages have today's format."""
+OLDER_VERSIONS: Final = b"\x04", b"\x05"
+"""First bytes of earlier versions whose messages and records begin like today's."""
 JSON_START: Final = b'{"v":'
 """Of every message up to version 3."""
 
@@ -61,12 +60,8 @@ WANTED_MAX: Final = 256
 RECORDS_MAX: Final = 64
 PARTS_MAX: Final = 256
 """Of a view that is compared: as many as the first byte of a device's id tells apart."""
-LOTS_PER_DELTA_MAX: Final = 2 * LOTS_PER_RECORD_MAX
-"""Claimed and served: a few bytes name thousands."""
-SPANS_MAX: Final = 256
-"""Of one device. Models have fewer layers."""
-COPIES_MAX: Final = 8
-"""As many owners of a lot as a route table names."""
+LAYOUT_BYTES_MAX: Final = 8192
+"""Of one compressed layout."""
 LINKS_MAX: Final = 64
 """To other devices, that an engine measures and a record tells."""
 RTT_US_MAX: Final = 60_000_000
@@ -79,12 +74,11 @@ Port = Annotated[int, Meta(ge=0, le=65535)]
 Name = Annotated[str, Meta(max_length=64)]
 Fingerprint = Annotated[str, Meta(pattern=r"^(?:[0-9a-f]{16})?\Z")]
 Percent = Annotated[int, Meta(ge=0, le=100)]
-Copy = Annotated[int, Meta(ge=0, lt=COPIES_MAX)]
-Bid = tuple[Annotated[int, Meta(ge=0, lt=2**16)], Annotated[int, Meta(ge=0, lt=2**16)]]
-"""Only compared; the larger wins: see coeld.swarm.deployment.auction."""
 Sum = Annotated[int, Meta(ge=0, lt=2**32)]
-Layers = tuple[Layer, Annotated[int, Meta(ge=1, le=LAYERS_MAX)]]
-"""(first, stop)."""
+Lots = Annotated[bytes, Meta(max_length=MODEL_LOTS_MAX // 8)]
+"""A set of lots; see coeld.common.lot_sets."""
+Bid = Annotated[bytes, Meta(max_length=LAYOUT_BYTES_MAX)]
+"""`Layout.data`. Only devices that have the model open decode it."""
 
 
 class Status(IntEnum):
@@ -98,14 +92,6 @@ class Status(IntEnum):
 
 ALIVE, SUSPECT, DEAD, LEFT = Status
 """Asked for with every message: as attributes of their class they take five times as long."""
-
-
-class Claim(NamedTuple):
-    """One device's bid for copy `copy` of `lot` (0: the owner; above: replicas)."""
-
-    lot: Lot
-    copy: int
-    bid: tuple[int, int]
 
 
 class Progress(IntEnum):
@@ -179,7 +165,7 @@ class MeasuredLink(NamedTuple):
 
 
 class Record(Struct, frozen=True, array_like=True, dict=True):
-    """All that a device says about itself. Claims and serving are empty without an engine.
+    """All that a device says about itself.
 
     The fields in PER_MODEL describe the model in its first slot; `more` has those of the others.
     """
@@ -198,15 +184,19 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """The model its engine has open; None: no engine, or no model."""
     data_host: Host = ""
     data_port: Port = 0
-    claims: tuple[Claim, ...] = ()
-    """Sorted by lot; at most one per lot."""
-    serving: tuple[Lot, ...] = ()
-    """Sorted."""
-    spans: Annotated[tuple[Layers, ...], Meta(max_length=SPANS_MAX)] = ()
-    """(first, stop) of layers that it serves whole, in one call; ascending."""
+    bids: Annotated[tuple[Bid, ...], Meta(max_length=3)] = ()
+    """Its own bid, and the layouts in use that it passes on because their bidder is gone."""
+    serving: Lots = b""
+    requantized: Lots = b""
+    """Those of `serving` that it holds in fewer bits than stored."""
+    claimed: Counter = 0
+    """How many lots it will serve when it has finished loading."""
+    prepared: Fingerprint = ""
+    """Of a layout whose weights it has on disk, but can load only after the present ones."""
+    failing: bool = False
+    """It could not load weights that a layout gave it."""
     epoch: Counter = 0
-    fingerprint: Fingerprint = ""
-    """Of the route table it uses: 16 hex digits, or empty."""
+    """The generation of the layout that it uses."""
     blob_host: Host = ""
     blob_port: Port = 0
     """Where it serves the weights it has on disk; 0: nowhere."""
@@ -219,13 +209,8 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """How much it is asked for itself, and what that uses."""
     stays_wide: bool = False
     """It wants no lot of its model in fewer bits than stored."""
-    narrow: Annotated[tuple[Layers, ...], Meta(max_length=LAYERS_MAX // 2)] = ()
-    """(first, stop) of layers that it holds, or will hold as claimed, in fewer bits than stored;
-    ascending."""
     versions: Versions = NO_VERSIONS
     """Which version of the model it has open, and how far it is from the next."""
-    context_tokens: Counter = 0
-    """The longest request that its engine keeps keys and values for."""
     links: Annotated[tuple[MeasuredLink, ...], Meta(max_length=LINKS_MAX)] = ()
     """To other devices, as it measured them, in steps; ascending. Others are as is assumed."""
     probed: bool = False
@@ -238,13 +223,11 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     """Its user wants no spans, which is to be the same everywhere."""
     disk_mb_per_s: Counter = 0
     """How fast it reads weights from its disk; 0: not known."""
-    joins_groups: bool = False
-    """The release before does not: its whole layers are called as spans."""
     reserved_bytes: Counter = 0
     """The part of the budget that other open models have."""
     opening: bool = False
     """It is about to have the model `versions.name` open."""
-    more: "tuple[Record, ...]" = ()
+    more: "Annotated[tuple[Record, ...], Meta(max_length=SLOTS_MAX - 1)]" = ()
     installed: Annotated[tuple[Installed, ...], Meta(max_length=MODELS_MAX)] = ()
     wants: Annotated[tuple[Want, ...], Meta(max_length=MODELS_MAX)] = ()
     in_use: ModelNames = ()
@@ -271,45 +254,21 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
 
         return tuple(map(alone, (self, *self.more)))
 
-    @property
-    def lots_named(self) -> int:
-        return sum(len(slot.claims) + len(slot.serving) for slot in (self, *self.more))
-
-    @property
-    def can_step(self) -> bool:
-        """Whether others may choose to compute in step with it."""
-        return self.joins_groups and self.probed
-
     @cached_property
     def data(self) -> bytes:
         """As it travels inside a delta; made once, for it never changes and is given to many."""
-        claims = pack((lot, (copy, bid)) for lot, copy, bid in self.claims)
-        serving = pack((lot, ()) for lot in self.serving)
-        packed = {"claims": claims, "serving": serving, "more": [slot.data for slot in self.more]}
-        return _encode((*(asdict(self) | packed).values(),))
+        return _encode(self)
 
 
 PER_MODEL: Final = (
-    *("model", "claims", "serving", "spans", "narrow", "epoch", "fingerprint", "asked"),
-    *("versions", "reserved_bytes", "opening"),
+    *("model", "bids", "serving", "requantized", "claimed", "prepared", "failing", "epoch"),
+    *("asked", "versions", "reserved_bytes", "opening"),
 )
 EMPTY_SLOT: Final = Record(NodeId("0" * 16), 0, 0)
 SPEEDS: Final = "kernel_mb_per_s", "row_mb_per_s", "cut_us"
-_WISHES: Final = "sparing", "asked", "stays_wide", "offload_bytes", "offload_mb_per_s"
+_WISHES: Final = "sparing", "spans_off", "stays_wide", "offload_bytes", "offload_mb_per_s"
 OFFERED: Final = "memory_budget_bytes", *SPEEDS, "gpu", "cores", "links", "probed", *_WISHES
 """Fields that placements are made of: the rest changes more often."""
-
-_ROWS: Final[dict[str, Any]] = {
-    "claims": tuple[tuple[Layer, Expert, Which, Copy, Bid], ...],
-    "serving": tuple[tuple[Layer, Expert, Which], ...],
-    "more": Annotated[tuple[bytes, ...], Meta(max_length=SLOTS_MAX - 1)],
-}
-_FIELDS: Final[list[Any]] = [
-    (each.name, _ROWS.get(each.name, each.type), *([] if each.required else [each.default]))
-    for each in fields(Record)
-]
-_Packed: Final = msgspec.defstruct("_Packed", _FIELDS, array_like=True)
-"""A record with its lots as rows."""
 
 
 class Entry(NamedTuple):
@@ -371,7 +330,7 @@ Message = Beat | Ask | Delta
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Beat | Ask | _Parcel).decode
-_decode_record: Final = msgspec.msgpack.Decoder(_Packed).decode
+_decode_record: Final = msgspec.msgpack.Decoder(Record).decode
 
 
 def encode(message: Message) -> bytes:
@@ -385,15 +344,9 @@ def encode(message: Message) -> bytes:
     return data
 
 
-def read_record(data: bytes, nested: bool = False) -> Record:
+def read_record(data: bytes) -> Record:
     """The inverse of `Record.data`. Raises ValueError."""
-    packed: Any = _decode_record(data)
-    values: dict[str, Any] = asdict(packed)
-    values["claims"] = tuple(Claim(lot, *extra) for lot, extra in unpack(packed.claims))
-    values["serving"] = tuple(lot for lot, _ in unpack(packed.serving))
-    _require(not (nested and packed.more), "slots within a slot")
-    values["more"] = tuple(read_record(slot, nested=True) for slot in packed.more)
-    record = Record(**values)
+    record = _decode_record(data)
     _check_record(record)
     record.__dict__["data"] = data
     return record
@@ -420,20 +373,29 @@ def name_in_older(data: bytes, node: str) -> str | None:
     if data.startswith(JSON_START):
         pattern = rb'"node":"%s","inc":\d+,"seq":\d+,"name":"([ -!#-\[\]-~]{1,64})"'
         return found[1].decode() if (found := re.search(pattern % node.encode(), data)) else ""
-    if not data.startswith(SAME_FORMAT):
+    if not data.startswith(OLDER_VERSIONS):
         return None
-    message = decode(bytes((VERSION,)) + data[1:])
-    records = message.records if isinstance(message, Delta) else ()
-    return next((record.name for record in records if record.origin == node), "")
+    try:
+        said = _decode(memoryview(data)[1:])
+        records = said.records if isinstance(said, _Parcel) else ()
+        heads = [msgspec.msgpack.decode(raw, type=_RecordHead) for raw in records]
+    except (ValueError, RecursionError) as exc:
+        raise FrameError(f"malformed control message ({exc}): ignored") from exc
+    return next((h.name for h in heads if h.origin == node and h.name.isprintable()), "")
+
+
+class _RecordHead(Struct, array_like=True):
+    """The fields that records of all versions begin with."""
+
+    origin: Node
+    incarnation: Counter
+    seq: Counter
+    name: Name = ""
 
 
 def _delta(said: _Parcel, read: Callable[[bytes], Record]) -> Delta:
-    records, lots = [], 0
-    for raw in said.records:
-        records.append(read(bytes(raw)))
-        lots += records[-1].lots_named
-        _require(lots <= LOTS_PER_DELTA_MAX, f"records name more than {LOTS_PER_DELTA_MAX} lots")
-    return Delta(said.swarm, said.sender, said.incarnation, tuple(records))
+    records = tuple(read(bytes(raw)) for raw in said.records)
+    return Delta(said.swarm, said.sender, said.incarnation, records)
 
 
 # ---- what types and bounds do not say ------------------------------------------------------
@@ -454,9 +416,7 @@ def _check(message: Message) -> None:
 
 def _check_record(record: Record) -> None:
     _require(record.name.isprintable(), "a name is not printable")
-    for spans in (record.spans, record.narrow):
-        _require(all(first < stop for first, stop in spans), "a span of no layer")
-        _require(all(a[1] <= b[0] for a, b in pairwise(spans)), "spans are not ascending")
+    _require(not any(slot.more for slot in record.more), "slots within a slot")
     _ascending([link.node for link in record.links], "links")
     _require(0 <= record.cores.percent <= 100, "a share of cores above all")
     _require(all(link.rtt_us <= link.rtt_p99_us for link in record.links), "a percentile too low")

@@ -89,7 +89,7 @@ def request_for(
         eos_tokens=_end_tokens(text, ask),
         kl_budget=kl_budget if ask.kl_budget is None else ask.kl_budget,
         cache_prompt=ask.cache_prompt,
-        images=way.images or PromptImages(),
+        images=way.images,
     )
 
 
@@ -234,7 +234,7 @@ class Answer:
             stop_sequence=stop if reason == "stop" else None,
             incomplete_call=ending.incomplete_call,
             dropped_messages=self._dropped_messages,
-            context=request.images.text_of(request.tokens) if self._wants_context else (),
+            context=_text_tokens(request) if self._wants_context else (),
             repeats=self._sampler.repeats,
             prompt_tokens=len(request.prompt),
             cached_tokens=request.reused or 0,
@@ -276,3 +276,7 @@ def _wire(request: Request) -> dict[str, float]:
         "pruned_pairs": sum(u.pruned_pairs for u in both),
         "fused_rows": sum(u.fused_rows for u in both),
     }
+
+
+def _text_tokens(request: Request) -> list[int]:
+    return request.images.text_of(request.tokens) if request.images else request.tokens

@@ -10,17 +10,16 @@ from typing import Final, Literal
 
 from coeld.common.errors import PeerError
 from coeld.common.ids import Lot, NodeId
+from coeld.common.layout import ranks
+from coeld.common.lot_sets import Form
 from coeld.common.routes import RouteTable
-from coeld.common.shares import lot_bits
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
 from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
-from coeld.engine.distributed.leases import Leases
 from coeld.engine.distributed.mesh import Meetings
-from coeld.engine.distributed.partners import Partners
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.gpu.accelerator import Accelerator
@@ -52,10 +51,10 @@ class OpenModel:
         on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
     ) -> None:
         """`peers`: None for a device that is alone. `on_failure` is told who does not answer."""
-        self.manifest, shape = manifest, manifest.shape
+        self.manifest = manifest
         self.peers = peers or Peers(Introduction("", manifest.hash, ALONE), 1.0)
-        self.board, self._on_failure, self._meetings = self.peers.board, on_failure, Meetings()
-        self.board.lots = shape.layers * shape.experts
+        self.peers.on_failure = on_failure
+        self.board, self._meetings = self.peers.board, Meetings()
         store.verify(manifest.text_blobs())
         self.text = Text(manifest, store)
         give_memory_back()  # reading a vocabulary takes three times what it leaves
@@ -65,11 +64,7 @@ class OpenModel:
         self.experts = ExpertSet(manifest, store, self.is_answering)
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
         self.offloader.measure = self.measure_memory
-        me = self.peers.introduction.node
-        self.partners = Partners(me, shape.layers, shape.experts, self.board, self._failed)
-        self.leases = Leases(self.experts)
-        shared = self.runner, self.experts, self.kv, self.partners, self.peers, self.offloader
-        self.local = Local(*shared, self.leases)
+        self.local = Local(self.runner, self.experts, self.kv, self.peers, self.offloader)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
         self.gpu = Accelerator(manifest, self.runner.gpu)
 
@@ -87,25 +82,30 @@ class OpenModel:
 
     def follow(self, table: RouteTable) -> None:
         """Any thread."""
+        self.scheduler.router.follow(table)
         self.board.pin(table)
         if self.offloader.budget_bytes != table.budget_bytes:
             self.offloader.budget_bytes = table.budget_bytes
             self.measure_memory()
 
-    def load(self, lots: Collection[Lot], narrow: bool = False, lazy: bool = False) -> None:
-        """Serve these lots, from disk if they do not fit. `lazy`: from disk at first in any case.
+    def load(self, lots: Collection[Lot], form: Form = Form.RESIDENT) -> None:
+        """Serve these lots, from disk if they are cold or do not fit.
         Raises LotsDamaged, OSError."""
-        offloaded = not narrow and self.offloader.offloads(lots, lazy)
-        self.kv.trim(self.experts.bytes_to_load(lots, offloaded))  # weights come first
-        if offloaded:
+        self.experts.set_cold(lots, form is Form.COLD)
+        on_disk = form is Form.COLD or (form is Form.RESIDENT and self.offloader.offloads(lots))
+        self.kv.trim(self.experts.bytes_to_load(lots, on_disk))  # weights come first
+        if on_disk:
             self.offloader.load(lots)
         else:
-            self.experts.load(lots, narrow)
+            self.experts.load(lots, narrow=form is Form.REQUANTIZED)
+            self.experts.make_resident(lots)
+            self.offloader.pool.discard(lots)
+        if form is Form.COLD:
+            self.experts.offload(lots)
 
     def drop(self, lots: Collection[Lot]) -> None:
-        """Free these lots, once the groups that use them have been formed again."""
-        with self.leases.withdrawing(lot_bits(lots, self.manifest.shape.experts)):
-            self.experts.drop(lots)
+        """Free these lots. A stage that still uses them is refused at its next pass."""
+        self.experts.drop(lots)
         self.offloader.pool.discard(lots)
         self.offloader.rebalance()
 
@@ -113,7 +113,7 @@ class OpenModel:
         """Load all experts: one device. Those of `narrow` layers are held in fewer bits.
         Raises ModelError."""
         lots, self.offloader.budget_bytes = self.manifest.demand().lots(), budget_bytes
-        self.load([lot for lot in lots if lot.layer in narrow], narrow=True)
+        self.load([lot for lot in lots if lot.layer in narrow], Form.REQUANTIZED)
         self.measure_memory()
         self.load([lot for lot in lots if lot.layer not in narrow])
         self.measure_memory()
@@ -128,10 +128,6 @@ class OpenModel:
             self.kv, self.offloader, self.manifest, self.mapped_bytes, self.kv_setting_bytes
         )
         self.gpu.maintain()
-
-    def _failed(self, node: NodeId, error: PeerError) -> None:
-        self.peers.count_failure(node, error)
-        self._on_failure(node, error)
 
     @property
     def weights_bytes(self) -> int:
@@ -148,10 +144,8 @@ class OpenModel:
     @property
     def plan(self) -> str:
         """One line for people. A *cut* is a layer that is not all here."""
-        shape, table, graphs = self.manifest.shape, self.board.table, self.runner.graphs
-        held, cuts = self.experts.held, shape.layers - len(self.experts.held.whole)
-        leads = table is not None and not table.route
-        group = self.partners.group_for(range(shape.layers), held.bits) if leads else None
+        graphs, held = self.runner.graphs, self.experts.held
+        cuts, route = self.manifest.shape.layers - len(held.whole), self.scheduler.router.route()
         told = f"{graphs} graph{'s' * (graphs != 1)}, {cuts} cut{'s' * (cuts != 1)}"
-        ranks = len(group.devices) if group else 1
-        return f"{told}, {ranks} devices in step" if ranks > 1 else told
+        nodes = ranks(route.stages[0]) if len(route.stages) == 1 else []
+        return f"{told}, {len(nodes)} devices in step" if nodes[1:] else told

@@ -127,7 +127,7 @@ class Engine:
         return next((model.peers for model in self._models()), None)
 
     def _pause_probes(self) -> None:
-        self._server.busy = paused = any(slot.disturbs_links for slot in self._slots)
+        self._server.busy = paused = any(slot.loading for slot in self._slots)
         for model in self._models():
             model.peers.meter.paused = paused
 
@@ -170,6 +170,7 @@ class Engine:
             "asked": {name: sum(slot.asked[name] for slot in self._slots) for name in counted},
             "peers": peers,
             "refused": self._server.refused,
+            "avoided": model.scheduler.router.avoided if model else {},
             "steps": model.plan if model else "",
             "token_us": round(model.scheduler.token_s * 1e6) if model else 0,
             "idle_s": min(idle_s, default=None),

@@ -30,7 +30,7 @@ Encode = Callable[[list[int]], list[Future[Rows]]]
 class PromptImages:
     """The scheduler's thread. Embeddings are kept until the request ends, for failover."""
 
-    def __init__(self, images: Sequence[PlacedImage] = (), encode: Encode = lambda _: []) -> None:
+    def __init__(self, images: Sequence[PlacedImage], encode: Encode) -> None:
         self._spans, self._encode = [image.span for image in images], encode
         self._salts = {at: salt for image in images for at, salt in _salts(image)}
         self._embeddings: dict[int, Future[Rows]] = {}
@@ -39,8 +39,7 @@ class PromptImages:
 
     def salted(self, keys: list[int], first: int) -> list[int]:
         """Of the keys from position `first` on."""
-        salts = self._salts
-        return [key ^ salts.get(at, 0) for at, key in enumerate(keys, first)] if salts else keys
+        return [key ^ self._salts.get(at, 0) for at, key in enumerate(keys, first)]
 
     def available(self, first: int, stop: int) -> int:
         """How far the tokens from `first` on can be computed now. Starts to encode the images that

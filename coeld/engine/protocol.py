@@ -11,9 +11,9 @@ Agent to engine (`op`):
     open        {model: name, hash}           open a version of a model of the store: its trunk, its
                 tokenizer. The slot's model is let go first, with all requests and lots
     close       {}              only let it go
-    routes      {table: RouteTable.to_json()}
-    load        {lots: [[layer, expert], …], narrow: bool}    narrow: to be held in fewer bits than
-                                                              stored; what is here changes over
+    routes      {table}         a coeld.common.routes.RouteTable
+    progress    {}              the swarm is still loading the model, and has got further
+    load        {lots: [[layer, expert], …], form}            a coeld.common.lot_sets.Form
     drop        {lots}
     generate    {id, …}         what is asked: the fields of coeld.common.asking.Ask
     embed       {id, texts: [str | [token]], truncate: bool}
@@ -28,7 +28,7 @@ Engine to agent (`ev`):
     ready       {data_host, data_port, kernels: Kernels.to_json()}   first thing after start
     opened      {model: name, context_tokens, trunk_bytes, hash}
     failed      {model, type, message}                        could not open it
-    loaded      {lots}          dropped {lots}
+    loaded      {lots}
     load_failed {lots, why}
     gpu         {status}        a coeld.engine.gpu.speeds.GpuStatus, when it has changed
     admitted, progress, token, done    {id, …}                the fields of what
@@ -50,7 +50,8 @@ Engine to agent (`ev`):
     stats       {rss_bytes, weights_bytes, mapped_bytes, kv_bytes, guest_kv_bytes, kv_limit_bytes,
                  preemptions, lots, requests, waiting,
                  asked: {requests, prompt_tokens, tokens} since the start, peers:
-                 {node: {calls, failures, late, rtt_us_p50}}, steps: "…plan in one line…", token_us,
+                 {node: {calls, failures, late, rtt_us_p50}}, avoided: {node: why},
+                 steps: "…plan in one line…", token_us,
                  costs: []}   token_us: what a token of a lone answer takes
     pong        {}
     pausing     {longest_s}     for so long it may not answer pings; 0: it is over

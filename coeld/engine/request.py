@@ -52,7 +52,7 @@ class Request:
     eos_tokens: frozenset[int] = frozenset()
     kl_budget: float = 0.0
     """Nats per token that its prompt may lose in transfers."""
-    images: PromptImages = field(default_factory=PromptImages)
+    images: PromptImages | None = None
     cancelled: threading.Event = field(default_factory=threading.Event)
 
     tokens: list[int] = field(default_factory=list)
@@ -130,7 +130,11 @@ class Request:
         self.tag = shared_tag
         if not self.cache_prompt:
             self.make_private()
-        self.keys = self.images.salted([self.tag | token for token in self.tokens], 0)
+        self.keys = self._keys(self.tokens, 0)
+
+    def _keys(self, tokens: list[int], first: int) -> list[int]:
+        keys = [self.tag | token for token in tokens]
+        return self.images.salted(keys, first) if self.images else keys
 
     def make_private(self) -> None:
         """What it computes from now on serves no other request."""
@@ -141,11 +145,11 @@ class Request:
         """Its next tokens, which count as in flight from now on."""
         assert self.sequence is not None
         first, stop = self.scheduled, self.scheduled + count
-        keys = [self.tag | token for token in self.tokens[first:stop] + draft]
-        keys = self.images.salted(keys, first)
+        keys = self._keys(self.tokens[first:stop] + draft, first)
         self.keys[first:stop], self.scheduled = keys[:count], stop
         outputs = max(0, stop - max(first, self.first_output)) + len(draft)
-        return Segment(self.sequence, first, keys, outputs, len(draft), self.images.spans)
+        spans = self.images.spans if self.images else ()
+        return Segment(self.sequence, first, keys, outputs, len(draft), spans)
 
     def draft(self, token_cost: float) -> list[int]:
         """What followed the last tokens where they occurred before (prompt lookup decoding), as far

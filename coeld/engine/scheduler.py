@@ -17,13 +17,10 @@ from coeld.common.compression.rows import Rows
 from coeld.common.errors import (
     CacheFull,
     CoeldError,
-    Interrupted,
     NotCovered,
     Overloaded,
     PeerError,
-    Regroup,
 )
-from coeld.common.routes import Route
 from coeld.engine.batch import (
     BATCH_TOKENS_MAX,
     PRIVATE,
@@ -35,9 +32,11 @@ from coeld.engine.batch import (
     Usage,
 )
 from coeld.engine.distributed.board import not_covered
-from coeld.engine.distributed.pipeline import Pending, Pipeline, Router
+from coeld.engine.distributed.pipeline import Pending, Pipeline
 from coeld.engine.distributed.rank import Local
+from coeld.engine.distributed.router import Route, Router
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.engine.memory.stage_inputs import InputLayout, StageInputs
 from coeld.engine.request import FinishReason, Request
 
 WAITING_MAX: Final = 64
@@ -53,10 +52,8 @@ GAIN: Final = 1 / 8
 DRAFT_COST: Final = 0.3
 """Assumed until drafts are measured. A higher estimate decays towards it: one that stops all drafts
 would otherwise never be corrected."""
-SETTLED_S: Final = 0.3
-"""After a new route table, before a working pipeline is replaced: more tables may follow."""
 PAUSE_S_MAX: Final = 0.5
-"""If a replay takes longer, a working pipeline is kept until it is idle."""
+"""If a replay takes longer, a pipeline of the previous layout is kept as long as it works."""
 RETRY_S: Final = 0.05
 """Between attempts after failures; a new route table ends the wait."""
 ATTEMPTS_MIN: Final = 4
@@ -84,8 +81,8 @@ class Scheduler:
 
     def __init__(self, local: Local, patience_s: float, kv_bits: int = 16) -> None:
         self._local, self.patience_s, self._kv_bits = local, patience_s, kv_bits
-        self._board = local.partners.board
-        self._router = Router(local.partners, local.runner.shape.layers)
+        self._board, self._input_layout = local.peers.board, InputLayout(local.runner.manifest)
+        self.router = Router(local.me, self._board, local.experts)
         self.active: list[Request] = []
         self.waiting: deque[Request] = deque()
         self.active_max = WAITING_MAX
@@ -97,12 +94,10 @@ class Scheduler:
         """What a token of a lone request takes, smoothed; 0: none was decoded."""
         self.turned_s = float("-inf")
         """When the last batch came back."""
-        self._regrouped_s = float("-inf")
-        """Changing shares show that the swarm is at work, and renew the patience."""
         self._flights: deque[Flight] = deque()
-        self._route: Route | None = None
-        """To resume on; None: the present one."""
-        self._resume = self._lean = False
+        self._routed: tuple[object, Route] | None = None
+        """The last route, and what it was made from."""
+        self._lean = False
         self._fitting = WAITING_MAX
         """How many requests memory was last seen to hold."""
         self._failures = self._turns = 0
@@ -150,13 +145,14 @@ class Scheduler:
                 request.begin(self._shared_tag())
 
     def _shared_tag(self) -> int:
-        narrow = self._board.table.narrow if self._board.table else ()
+        narrow = self._route().requantized
         return (zlib.crc32(repr(narrow).encode()) >> 2) << TOKEN_BITS if narrow else 0
 
     def _end(self, request: Request, outcome: FinishReason | CoeldError | None) -> None:
         """None: it was cancelled, and nobody listens."""
         self.active.remove(request)
-        request.images.cancel()
+        if request.images:
+            request.images.cancel()
         if self.pipeline is not None and request.sequence is not None:
             self.pipeline.free(request.sequence)
         request.sequence, self._fitting = None, self._fitting + 1
@@ -168,9 +164,9 @@ class Scheduler:
 
     def _rest(self) -> None:
         """An idle device keeps no connections, and the next request takes the best route."""
-        self._close(abort=bool(self._flights))
-        self._route, self._resume, self._lean = None, False, False
-        self._fitting, self._failures = WAITING_MAX, 0
+        if self._flights or not (self.pipeline and self.pipeline.local):
+            self._close(abort=bool(self._flights))
+        self._fitting, self._failures, self._lean = WAITING_MAX, 0, False
 
     def _close(self, abort: bool) -> None:
         if self.pipeline is not None:
@@ -185,11 +181,8 @@ class Scheduler:
     def _advance(self, version: int) -> None:
         if self.pipeline is not None and self._better_pipeline(self.pipeline):
             self._close(abort=True)
-            self._route, self._resume = None, False
         if self.pipeline is None:
-            self._route = self._route or self._router.route()
-            self.pipeline = Pipeline(self._local, self._route, self._resume)
-        self._resume = True
+            self.pipeline = self._new_pipeline()
         self._open(self.pipeline)
         self._check_images()
         while len(self._flights) < len(self.pipeline.stages) and self._launch(self.pipeline):
@@ -203,16 +196,39 @@ class Scheduler:
     def _check_images(self) -> None:
         """Have those encoded that the prefix caches lack."""
         for request in [each for each in self.active if each.sequence is not None]:
+            images, stop = request.images, len(request.tokens)
             try:
-                request.available = request.images.available(request.scheduled, len(request.tokens))
+                request.available = images.available(request.scheduled, stop) if images else stop
             except CoeldError as exc:
                 self._end(request, exc)
 
+    def _route(self) -> Route:
+        """Needed for every token, and seldom different."""
+        held = self._local.experts.held
+        inputs = self._board.version, held.bits, held.requantized, held.cold
+        known, route = self._routed or (None, None)
+        if route is None or known != inputs or route.until_s <= time.monotonic():
+            self._routed = inputs, (route := self.router.route())
+        return route
+
+    def _new_pipeline(self) -> Pipeline:
+        """Recurrent layers resume all stages at one position, so saved inputs would not help."""
+        route, local = self._route(), self._local
+        saving = not (self._lean or local.runner.manifest.state_bytes)
+        inputs = {
+            at: StageInputs(local.kv, self._input_layout, blocks[0].first)
+            for at, blocks in enumerate(route.stages)
+            if at and saving
+        }
+        return Pipeline(local, route, inputs)
+
     def _better_pipeline(self, pipeline: Pipeline) -> bool:
-        if time.monotonic() - self._board.pinned_s < SETTLED_S or self._failures:
-            return False
+        """Within one layout, the device that comes back or its standby has most of the KV cache."""
+        route, now = self._route(), pipeline.route
+        if route.requantized != now.requantized:
+            return True
         cheap = sum(request.replay_s for request in self.active) <= PAUSE_S_MAX
-        return cheap and (self._router.route() != pipeline.route or pipeline.lacks_ranks())
+        return route.stages != now.stages and (cheap or route.generation == now.generation)
 
     def _open(self, pipeline: Pipeline) -> None:
         """Look new requests up in the prefix caches."""
@@ -236,7 +252,7 @@ class Scheduler:
             return False
         first = min(ready, key=lambda request: request.turn)
         error = self._error(first, pipeline)
-        alike = (r for r in ready if r.wants_logits == first.wants_logits)
+        alike = (r for r in ready if _batch_key(r) == _batch_key(first))
         ready = [first] if error else [r for r in alike if not self._error(r, pipeline)]
         counts = self._token_counts(ready, len(pipeline.stages), lossy=error > 0)
         lone = self.speculate and len(self.active) == 1 and _decodes(first) and first.generated > 1
@@ -247,23 +263,28 @@ class Scheduler:
         segments = [request.segment(count, draft) for request, count in counts.items()]
         tops = [r.top for r, segment in zip(counts, segments, strict=True) if segment.outputs]
         batch = Batch(segments, first.wants_logits, max(tops) if tops and all(tops) else 0, error)
-        stages = max(map(_stages_needed, counts, segments))
+        needed = [*map(_stages_needed, counts, segments)]
+        entry, hidden = pipeline.entry(batch, min(each.start for each in needed))
+        stages = range(entry, max(each.stop for each in needed))
         for request in counts:  # a stage that computes a segment forgets the tokens after it
-            request.cached[:stages] = [0] * stages
+            request.cached[stages.start : stages.stop] = [0] * len(stages)
         usage, started_s = Usage(), time.monotonic()
-        result = pipeline.submit(batch, usage, stages, self._embedded([*counts], segments))
+        hidden = hidden if entry else self._embedded([*counts], segments)
+        result = pipeline.submit(batch, usage, stages, hidden)
         self._flights.append(Flight([*counts], batch, draft, usage, started_s, result))
         return True
 
     def _embedded(self, requests: list[Request], segments: list[Segment]) -> Rows | None:
         """The input of the first layer; None if the batch has no image."""
         both = [*zip(requests, segments, strict=True)]
-        if not any(r.images.within(each.position, len(each.keys)) for r, each in both):
+        if not any(r.images and r.images.within(s.position, len(s.keys)) for r, s in both):
             return None
         hidden = self._local.runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
         row = 0
         for request, segment in both:
-            request.images.insert(hidden[row : (row := row + len(segment.keys))], segment.position)
+            rows = hidden[row : (row := row + len(segment.keys))]
+            if request.images:
+                request.images.insert(rows, segment.position)
         return hidden
 
     def _error(self, request: Request, pipeline: Pipeline) -> float:
@@ -281,21 +302,22 @@ class Scheduler:
         for request in (*counts, *prefills):
             request.turn = self._turns
         budget = CHUNK_TOKENS if lossy else self._chunk_tokens(stages)
-        left = {request: request.available - request.scheduled for request in prefills}
+        left = {request: _chunk_end(request) - request.scheduled for request in prefills}
         room = budget - len(counts)
         for request in sorted(prefills, key=lambda request: left[request] > budget):
             scores = request.wants_logits and request.first_output < len(request.tokens) - 1
             if scores or (left[request] > budget and (counts or decoding)):
                 room = min(room, MIXED_CHUNK_TOKENS)
             wanted, most = min(room, left[request]), BATCH_TOKENS_MAX - sum(counts.values())
-            if room > 0 and (count := request.images.chunk(request.scheduled, wanted, most)):
+            images = request.images
+            count = images.chunk(request.scheduled, wanted, most) if images else wanted
+            if room > 0 and count:
                 counts[request] = count
                 room -= count
         return counts
 
     def _chunk_tokens(self, stages: int) -> int:
-        table = self._board.table
-        if self._local.experts.held.offloaded or (table and table.offloading):
+        if self._local.experts.held.offloaded or self._route().offloading:
             return BATCH_TOKENS_MAX  # every chunk reads the experts anew
         if stages > 1:
             return CHUNK_TOKENS
@@ -337,23 +359,16 @@ class Scheduler:
         self._close(abort=True)
         if isinstance(error, CacheFull) and self._make_room():
             return
-        if error.node is not None:
-            self._router.failed(error.node, error)
-        if not isinstance(error, Interrupted | CacheFull):
-            self._route = None
+        self.router.failed(error)
+        self._routed = None
         self._failures, now_s = self._failures + 1, time.monotonic()
-        if isinstance(error, Regroup):
-            self._regrouped_s = now_s
-            if self._failures == 1:
-                return
         for request in list(self.active):
-            request.setbacks += request.failing_s is None and not isinstance(error, Regroup)
+            request.setbacks += request.failing_s is None
             request.stalled_s = request.stalled_s or max(request.committed_s, began_s)
             request.failing_s = request.failing_s or now_s
             if request.setbacks > SETBACKS_MAX or self._hopeless(request.failing_s, now_s):
                 self._end(request, self._outcome(request, error))
         if self._failures > 1 and self.active:
-            self._route = None
             self._board.wait(version, RETRY_S)
 
     def _make_room(self) -> bool:
@@ -369,7 +384,7 @@ class Scheduler:
         return True
 
     def _hopeless(self, since_s: float, now_s: float) -> bool:
-        renewed_s = max(since_s, self._board.moved_s, self._regrouped_s) + self.patience_s
+        renewed_s = max(since_s, self._board.progressed_s) + self.patience_s
         over = now_s >= min(renewed_s, since_s + PATIENCES_MAX * self.patience_s)
         return over and self._failures >= ATTEMPTS_MIN
 
@@ -400,10 +415,21 @@ def _leads(earlier: Request, later: Request) -> bool:
     return shares and earlier.keys[:stop] == later.keys[:stop]
 
 
-def _stages_needed(request: Request, segment: Segment) -> int:
-    """A replay stops before the stages that still have its tokens."""
+def _batch_key(request: Request) -> tuple[bool, list[bool]]:
+    """A batch goes through all stages that any request needs, so all must skip the same."""
+    return request.wants_logits, [cached > request.scheduled for cached in request.cached]
+
+
+def _chunk_end(request: Request) -> int:
+    """A chunk ends where a stage's cache does, so that the stage can skip all of it."""
+    return min([request.available, *(n for n in request.cached if n > request.scheduled)])
+
+
+def _stages_needed(request: Request, segment: Segment) -> range:
+    """A replay can skip the stages at both ends that still have its tokens."""
     stop = segment.position + len(segment.keys)
-    return 1 + max(at for at, cached in enumerate(request.cached) if cached < stop)
+    lacking = [at for at, cached in enumerate(request.cached) if cached < stop]
+    return range(lacking[0], lacking[-1] + 1)
 
 
 def _note_progress(request: Request, now_s: float) -> None:

@@ -20,6 +20,7 @@ from coeld.common.asking import Ask
 from coeld.common.errors import CoeldError, NoModel, Overloaded, PeerError
 from coeld.common.host.memory import read_memory
 from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.lot_sets import Form
 from coeld.common.routes import RouteTable
 from coeld.common.store.manifest import narrow_experts
 from coeld.common.store.store import Store
@@ -113,9 +114,12 @@ class Slot:
     def obey(self, message: dict[str, Any]) -> None:
         match message:
             case {"op": "routes", "table": dict(table)}:
-                self._route(RouteTable.from_json(table))
-            case {"op": "load", "lots": list(lots), "narrow": bool(narrow)}:
-                self._loader.jobs.put(lambda: self._loader.load(_lots(lots), narrow))
+                self._route(msgspec.convert(table, RouteTable))
+            case {"op": "progress"}:
+                if (model := self.model) is not None:
+                    model.board.progressed()
+            case {"op": "load", "lots": list(lots), "form": int(form)}:
+                self._loader.jobs.put(lambda: self._loader.load(_lots(lots), Form(form)))
             case {"op": "drop", "lots": list(lots)}:
                 self._loader.jobs.put(lambda: self._loader.drop(_lots(lots)))
             case {"op": "generate", "id": str(ident)}:
@@ -354,12 +358,6 @@ class Slot:
         """Any thread."""
         return self.loading or self._answering()
 
-    @property
-    def disturbs_links(self) -> bool:
-        """Link probes pause while lots are loaded, unless the model is still being placed."""
-        table = model.board.table if (model := self.model) else None
-        return self.loading and table is not None and len(table.owners) == self.experts
-
     def _loads(self, working: bool) -> None:
         """The loader's."""
         self.loading = working
@@ -373,7 +371,7 @@ class Slot:
     def _route(self, table: RouteTable) -> None:
         model = self.model
         if model is not None and table.model == model.manifest.hash:
-            self.narrow = narrow_experts(model.manifest, table.narrow)
+            self.narrow = narrow_experts(model.manifest, table.requantized)
             model.follow(table)
             self._shared.watch.notice(table.addresses)
 

@@ -1,19 +1,21 @@
 """Where a token's time goes: the cost model's figures, each with its arithmetic and source."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from coeld.common.ids import NodeId
+from coeld.common.layout import Stage, leader, ranks
 from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.cost import (
     CANDIDATES_BYTES,
     PEER_PERCENT,
     PERMILLE,
     SUM_VALUE_BITS,
+    CostModel,
     miss_permille,
 )
-from coeld.swarm.deployment.ways import Way, Ways
 
 NETWORK: Final = "calls to pipeline stages", "all-reduces", "requests to ranks, logits"
 DISK: Final = "experts from disk"
@@ -30,12 +32,21 @@ class Part:
 
 
 class Account:
-    """Of a token that takes a way after so many tokens of context."""
+    """Of a token on a route, after so many tokens of context."""
 
-    def __init__(self, ways: Ways, way: Way, machines: Sequence[Machine], context: int) -> None:
-        self.ways, self.way, self.machines, self.context = ways, way, machines, context
-        self.demand, self.cost = ways.model.demand, ways.token(way)
-        self.devices = sorted({device for group, _ in ways.stepping(way) for device in group})
+    def __init__(
+        self,
+        model: CostModel,
+        route: Sequence[Stage],
+        asker: NodeId,
+        machines: Mapping[NodeId, Machine],
+        context: int,
+    ) -> None:
+        self.model, self.route, self.asker = model, route, asker
+        self.machines, self.context = machines, context
+        self.demand, self.cost = model.demand, model.token(route, asker)
+        self.groups = [stage for stage in route if len(ranks(stage)) > 1]
+        self.devices = sorted({node for stage in route for node in ranks(stage)})
         """That compute layers."""
 
     def parts(self) -> tuple[Part, ...]:
@@ -44,7 +55,7 @@ class Account:
         cache = demand.kv_bytes_per_token * self.context
         weights = f"{layers} × {_mb(demand.attention_bytes)} + {_mb(cache)} of KV cache = "
         experts = f"{layers} × {demand.used} × {_mb(demand.expert_bytes)} = "
-        heads = self.ways.sharing(self.way) or [self.way.asker]
+        heads = ranks(self.route[-1]) if self.asker in ranks(self.route[-1]) else [self.asker]
         found = (
             self._read("norms and routers", cost.trunk, "", demand.trunk_bytes),
             self._read(
@@ -58,32 +69,33 @@ class Account:
 
     def slowest(self) -> str:
         """Whom the token waits for longest."""
-        if self.way.groups:
+        if self.groups:
             return "every layer waits for its busiest rank"
-        waits = Counter({self.way.asker: self.cost.head})
-        for span, cost in zip(self.way.route, self.ways.stages(self.way, 1), strict=True):
-            waits[span.device] += sum(cost) - cost.calls
+        waits = Counter({self.asker: self.cost.head})
+        for stage in self.route:
+            waits[stage[0].device] += sum(self.model.stage(stage))
         ((device, ns),) = waits.most_common(1)
         return f"a token waits {ns / 1e6:.1f} ms for {self.machines[device].name}"
 
-    def _read(self, what: str, ns: int, terms: str, size: int, at: Sequence[int] = ()) -> Part:
+    def _read(self, what: str, ns: int, terms: str, size: int, at: Sequence[NodeId] = ()) -> Part:
         machines = [self.machines[device] for device in at or self.devices]
         speeds = _each(f"{machine.kernel_mb_per_s / 1000:.1f}" for machine in machines)
         how = f"{terms}{_mb(size)} at {speeds} GB/s"
-        if self.way.groups and len(machines) > 1:
+        if self.groups and len(machines) > 1:
             alone_ns = max(1, size) * 1000 / max(machine.kernel_mb_per_s for machine in machines)
             how += f"; the busiest takes {ns / alone_ns:.0%} of the quickest alone"
         return Part(what, ns // 1000, how, _each((m.source for m in machines), "; "))
 
     def _experts(self, terms: str, size: int) -> Part:
-        devices = [self.ways.model.devices[at] for at in self.devices]
-        if not (offloading := [device for device in devices if device.disk_mb_per_s]):
+        blocks = [block for stage in self.route for block in stage]
+        resident = {b.device: self.model.resident_permille(b.device, b.size) for b in blocks}
+        if not (offloading := {n: share for n, share in resident.items() if share < PERMILLE}):
             return self._read("experts", self.cost.experts, terms, size)
         each = _each(
-            f"{device.resident_permille / PERMILLE:.0%} in memory, "
-            f"{miss_permille(self.demand, device.resident_permille) / PERMILLE:.0%} missed at "
-            f"{device.disk_mb_per_s} MB/s"
-            for device in offloading
+            f"{share / PERMILLE:.0%} in memory, "
+            f"{miss_permille(self.demand, share) / PERMILLE:.0%} missed at "
+            f"{self.machines[node].disk_mb_per_s} MB/s"
+            for node, share in offloading.items()
         )
         measured = all(self.machines[at].disk_measured for at in self.devices)
         speed = (
@@ -93,28 +105,27 @@ class Account:
         return Part(DISK, self.cost.experts // 1000, f"{terms}{_mb(size)}; {each}", source)
 
     def _network(self) -> list[Part]:
-        way, cost = self.way, self.cost
-        calls = sum(span.device != way.asker for span in way.route)
+        cost = self.cost
+        calls = sum(leader(stage, self.asker) != self.asker for stage in self.route)
         told = (
             f"{calls} × {cost.calls // max(1, calls) // 1000} µs: round trip, work, activations",
-            " + ".join(self._exchanges()),
+            " + ".join(self._all_reduces()),
             f"a round trip, work and {CANDIDATES_BYTES} bytes for each other rank; sampling "
             "without top-k sends all logits and takes longer",
         )
-        machines = [self.machines[device] for device in (way.asker, *self.devices)]
+        machines = [self.machines[device] for device in (self.asker, *self.devices)]
         source = _each(map(_link_source, machines), "; ")
-        found = zip(NETWORK, (cost.calls, cost.exchanges, cost.replies), told, strict=True)
+        found = zip(NETWORK, (cost.calls, cost.all_reduces, cost.replies), told, strict=True)
         return [Part(what, ns // 1000, how, source) for what, ns, how in found]
 
-    def _exchanges(self) -> Iterable[str]:
+    def _all_reduces(self) -> Iterable[str]:
         row_bytes = self.demand.hidden * SUM_VALUE_BITS // 8
-        for group, layers in self.ways.stepping(self.way):
-            if layers:
-                latency, work, wire = (round(ns / 1000) for ns in self.ways.model.exchange(group))
-                yield (
-                    f"{2 * len(layers)} × ({latency} µs one way + {work} of work + {wire} for "
-                    f"{len(group) - 1} × {row_bytes:,} bytes)"
-                )
+        for stage in self.groups:
+            latency, work, wire = (round(ns / 1000) for ns in self.model.all_reduce(ranks(stage)))
+            yield (
+                f"{2 * len(stage[0].layers)} × ({latency} µs one way + {work} of work + {wire} for "
+                f"{len(ranks(stage)) - 1} × {row_bytes:,} bytes)"
+            )
 
 
 def _link_source(machine: Machine) -> str:

@@ -37,6 +37,6 @@ def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,
         "offloading": bool(plan.resident),
-        "requantized": bool(plan.narrow),
+        "requantized": bool(plan.requantized),
         "tokens_per_s": round(plan.tokens_per_s, 2) if timed else None,
     }

@@ -21,8 +21,7 @@ from coeld.common.records import CUT_US_MAX, MeasuredLink
 from coeld.common.shares import GROUP_MAX
 from coeld.common.toml_text import Line, parse_toml, read_toml
 from coeld.planning.toml_file import shipped
-from coeld.swarm.deployment.cost import CUT_US, Link
-from coeld.swarm.deployment.fleet import both_ways
+from coeld.swarm.deployment.fleet import CUT_US, Link, both_ways
 
 DEVICES_MAX: Final = 64
 LINKS: Final = {"ethernet": Link(300, 110), "wifi": Link(4000, 30), "fast-ethernet": Link(400, 11)}

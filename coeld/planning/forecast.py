@@ -1,31 +1,28 @@
 """How a model would run on these devices: where everything goes, how fast, and what limits it.
 
-The market's own placement and price list, on figures from profiles instead of measurements. What a
+The daemon's own planner and cost model, on figures from profiles instead of measurements. What a
 change would bring is worked out by making it and placing again.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import permutations
 from typing import Final
 
-from coeld.common.facts import ModelDemand, NodeConfig, buffer_bytes
-from coeld.common.ids import Lot, NodeId
-from coeld.common.lot_sets import ranges
-from coeld.common.routes import Span
+from coeld.common.facts import ModelDemand, buffer_bytes
+from coeld.common.ids import NodeId
+from coeld.common.layout import Layout, Stage, Standing, alone, ranks, shares, stages
+from coeld.common.lot_sets import LotSet
 from coeld.planning.account import DISK, NETWORK, Account, Part
 from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_between
 from coeld.planning.memory import DeviceMemory, device_memories, token_bytes
 from coeld.planning.shape import WIDTHS, Shape
-from coeld.swarm.deployment.auction import replicas
-from coeld.swarm.deployment.cost import CostModel, Device, crowds_percent
-from coeld.swarm.deployment.offloading import with_offloading
-from coeld.swarm.deployment.placing import Facts, fresh, is_whole, whole_layers
-from coeld.swarm.deployment.routing import cheapest_route
-from coeld.swarm.deployment.takeover import takeovers_s
-from coeld.swarm.deployment.ways import Way, Ways, held_by
-from coeld.swarm.deployment.widths import must_narrow, narrow_layers
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.fleet import Device, Fleet, crowds_percent
+from coeld.swarm.deployment.planner import auction
+from coeld.swarm.deployment.standby import takeover_s
+from coeld.swarm.update.holdings import Holdings, Wish
 
-COPIES: Final = NodeConfig().replicas_max
 SSD_MB_PER_S: Final = 800
 """An NVMe SSD on one lane of PCIe 3, as on a Raspberry Pi 5."""
 
@@ -39,9 +36,9 @@ class Usage:
     context_tokens: int = 2048
     """That the KV caches must have room for, of all requests together."""
     split: bool = False
-    """Layers in parts for any gain, however small."""
+    """Tensor parallelism over all layers wherever that decodes faster, however little."""
     spans: bool = True
-    """Devices run consecutive whole layers for each other in one call."""
+    """Layouts may have several pipeline stages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,21 +49,17 @@ class Forecast:
     machines: tuple[Machine, ...]
     usage: Usage
     missing_bytes: int = 0
-    """0: it fits in memory. With `owners` but no `resident`, only the KV cache does not."""
+    """0: it fits in memory. With a `layout` but no `resident`, only the KV cache does not."""
     resident: tuple[int, ...] = ()
     """If experts are offloaded: the share of its own that each machine has in memory, in ‰."""
-    owners: Mapping[Lot, int] = field(default_factory=dict)
-    """Index of the machine that owns each lot."""
-    held: tuple[frozenset[Lot], ...] = ()
-    """By each machine, with the replicas that fit."""
-    whole: bool = False
-    narrow: frozenset[int] = frozenset()
-    """Layers that are held in fewer bits than stored, because the rest would not fit."""
+    layout: Layout | None = None
+    owned: tuple[LotSet, ...] = ()
+    """By each machine."""
+    held: tuple[LotSet, ...] = ()
+    """With the standby lots that fit in memory."""
     asker: int = 0
-    route: tuple[Span[int], ...] = ()
-    """Of a token: layers and the machine that is asked for them."""
-    groups: tuple[tuple[int, ...], ...] = ()
-    """Machines that compute each span together, their leader first; empty: that does not pay."""
+    route: tuple[Stage, ...] = ()
+    """Of the asker's requests; devices are named by `node_of`."""
     token_us: int = 0
     prefill_us: int = 0
     parts: tuple[Part, ...] = ()
@@ -85,9 +78,19 @@ class Forecast:
         return self.token_us > 0
 
     @property
-    def group(self) -> tuple[int, ...]:
-        """Machines that work in step with others."""
-        return tuple(dict.fromkeys(d for group in self.groups if group[1:] for d in group))
+    def requantized(self) -> tuple[int, ...]:
+        """Layers that are held in fewer bits than stored, because the rest would not fit."""
+        return self.layout.requantized if self.layout else ()
+
+    @property
+    def whole(self) -> bool:
+        """Whether every layer is on one device."""
+        return self.layout is not None and all(len(s) == 1 for s in stages(self.layout.primary))
+
+    def names(self, stage: Stage) -> list[str]:
+        """Of the ranks of a stage, the asker first."""
+        indices = sorted((int(node, 16) for node in ranks(stage)), key=lambda i: i != self.asker)
+        return [self.machines[index].name for index in indices]
 
     @property
     def tokens_per_s(self) -> float:
@@ -100,8 +103,17 @@ class Forecast:
     @property
     def takeovers_s(self) -> list[float | None]:
         """How long each machine reads when another is lost."""
-        disks = [machine.disk_mb_per_s for machine in self.machines]
-        return takeovers_s(self.held, disks, self.demand.lot_bytes)
+        if self.layout is None:
+            return [0.0] * len(self.machines)
+        return [
+            takeover_s(self.demand, self.layout, node_of(at), self.held[at], machine.disk_mb_per_s)
+            for at, machine in enumerate(self.machines)
+        ]
+
+
+def node_of(index: int) -> NodeId:
+    """The id that stands for a machine."""
+    return NodeId(f"{index:016x}")
 
 
 def choose_width(
@@ -121,7 +133,7 @@ def rooms_bytes(demand: ModelDemand, machines: Sequence[Machine]) -> list[int]:
 
 def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: int) -> int:
     """Bytes that are missing: in the budgets for all lots, or in memory with the KV cache."""
-    short = _lots_short_bytes(demand, machines)
+    short = demand.missing_bytes(rooms_bytes(demand, machines))
     if not all(machine.memory_known for machine in machines):
         return short
     each = demand.trunk_bytes + buffer_bytes(demand.hidden)
@@ -130,83 +142,88 @@ def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: in
     return max(short, demand.layers * demand.experts * demand.lot_bytes + cache - spare)
 
 
-def _lots_short_bytes(demand: ModelDemand, machines: Sequence[Machine]) -> int:
-    short = demand.layers * demand.experts - sum(map(demand.lots_in, rooms_bytes(demand, machines)))
-    return max(0, short) * demand.lot_bytes
-
-
 def enough_each(found: Forecast) -> int:
     """Bytes that every device would have to give, were they to share the lots equally."""
     demand = found.demand
     lots = -(-demand.layers * demand.experts // len(found.machines))
-    return demand.trunk_bytes + lots * demand.lot_bytes + demand.reserve_bytes
+    return demand.trunk_bytes + lots * demand.lot_bytes + demand.slack_bytes
 
 
 def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Forecast:
     """Place the model and say how it would run."""
     machines = [as_benched(machine, demand) for machine in machines]
-    rooms = rooms_bytes(demand, machines)
-    narrow = must_narrow(demand, rooms)
-    plan = Forecast(demand, tuple(machines), usage, held=(frozenset(),) * len(machines))
-    devices = _devices(machines, rooms)
-    disks = [(machine.offload_bytes, machine.disk_mb_per_s) for machine in machines]
-    if not narrow and _lots_short_bytes(demand, machines):
-        plan = replace(plan, missing_bytes=lacking(demand, machines, usage.context_tokens))
-    if offloading := with_offloading(demand, devices, disks, narrow):
-        devices, narrow = offloading, False
-        plan = replace(plan, resident=tuple(device.resident_permille for device in devices))
-    elif plan.missing_bytes:
+    fleet, nothing = _fleet(demand, machines, usage), (0,) * len(machines)
+    plan = Forecast(demand, tuple(machines), usage, owned=nothing, held=nothing)
+    layout = auction(fleet)
+    if layout is None or layout.offloading:
+        plan = replace(plan, missing_bytes=max(1, lacking(demand, machines, usage.context_tokens)))
+    if layout is None:
         weights = [demand.trunk_bytes] * len(machines)
         return replace(plan, memories=device_memories(demand, machines, weights))
-    links = tuple(tuple(link_between(a, b) for b in machines) for a in machines)
-    copies = 1 if narrow or offloading else COPIES
-    found = fresh(Facts(demand, devices, links, usage.split, usage.spans, narrow, copies=copies))
-    assert found is not None, "it fits"
-    model = CostModel(demand, devices, links, usage.spans, usage.prompt_tokens)
-    held = {device.node: set[Lot]() for device in devices} | replicas(model, found.owners, copies)
-    for lot, node in found.owners.items():
-        held[node].add(lot)
-    plan = replace(plan, held=tuple(map(frozenset, held.values())))
-    owners = {lot: int(node, 16) for lot, node in found.owners.items()}
-    plan = replace(plan, owners=owners, whole=is_whole(found.owners))
-    if narrow:
-        plan = replace(plan, narrow=_narrow(demand, owners, rooms))
-    return _routed(plan, model)
+    found = _placed(plan, fleet, layout)
+    if usage.split and fleet.can_group(fleet.devices) and not layout.offloading:
+        grouped = auction(replace(fleet, pipelines=False))
+        other = _placed(plan, fleet, grouped) if grouped else found
+        return other if other.runs and other.token_us < found.token_us else found
+    return found
 
 
-def _devices(machines: Sequence[Machine], rooms: Sequence[int]) -> tuple[Device, ...]:
-    crowds = crowds_percent([machine.cores for machine in machines])
-    return tuple(
-        Device(
-            NodeId(f"{index:016x}"), room, m.kernel_mb_per_s, m.row_mb_per_s, int(m.asks), m.cut_us,
-            crowd,
+def _fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Fleet:
+    crowds, rooms = crowds_percent([m.cores for m in machines]), rooms_bytes(demand, machines)
+    named = {node_of(index): machine for index, machine in enumerate(machines)}
+    devices = {
+        node: Device(
+            room, m.kernel_mb_per_s, m.row_mb_per_s, m.cut_us, crowd,
+            m.offload_bytes if m.disk_mb_per_s else 0, m.disk_mb_per_s, Standing.READY, m.asks,
         )
-        for index, (m, room, crowd) in enumerate(zip(machines, rooms, crowds, strict=True))
-    )  # fmt: skip
+        for (node, m), room, crowd in zip(named.items(), rooms, crowds, strict=True)
+    }  # fmt: skip
+    links = {(a, b): link_between(named[a], named[b]) for a, b in permutations(named, 2)}
+    return Fleet(demand, devices, links, usage.spans)
 
 
-def _narrow(demand: ModelDemand, owners: Mapping[Lot, int], rooms: Sequence[int]) -> frozenset[int]:
-    """What each device would narrow of its layers."""
-    mine = ([lot for lot, owner in owners.items() if owner == i] for i in range(len(rooms)))
-    chosen = (narrow_layers(demand, lots, room, ()) for lots, room in zip(mine, rooms, strict=True))
-    return frozenset[int]().union(*chosen)
-
-
-def _routed(plan: Forecast, model: CostModel) -> Forecast:
+def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:
     """With the memory and the times of requests at the device that answers fastest."""
-    ways = Ways(model, held_by(model, plan.held))
-    owners = {*plan.owners.values()} if model.spans else set()
-    groups = ways.groups(ways.holders, owners) if model.spans else []
-    each = [ways.best(plain, groups, owners) for plain in _routes(plan, model)]
-    way = min(each, key=lambda way: sum(ways.token(way)))
-    plan = _with_memories(plan, token_bytes(ways, way))
-    return _timed(plan, ways, way) if plan.fits or plan.resident else plan
+    demand, model = plan.demand, CostModel(fleet, layout.offloading, plan.usage.prompt_tokens)
+    owned = dict.fromkeys(fleet.devices, 0) | shares(layout.primary, demand.experts)
+    held = tuple(
+        _in_memory(demand, layout, node, d, owned[node]) for node, d in fleet.devices.items()
+    )
+    resident = tuple(model.resident_permille(n, lots.bit_count()) for n, lots in owned.items())
+    routes = {
+        node: alone(node, demand.layers, demand.experts)
+        if node in layout.replicas
+        else stages(layout.primary)
+        for node, device in fleet.devices.items()
+        if device.asks
+    }
+    asker = min(routes, key=lambda node: sum(model.token(routes[node], node)))
+    plan = replace(plan, layout=layout, owned=tuple(owned.values()), held=held)
+    plan = replace(plan, asker=int(asker, 16), route=routes[asker])
+    plan = _with_memories(replace(plan, resident=resident if layout.offloading else ()), layout)
+    return _timed(plan, model) if plan.fits or plan.resident else plan
 
 
-def _with_memories(plan: Forecast, per_token: Sequence[tuple[int, ...]]) -> Forecast:
+def _in_memory(
+    demand: ModelDemand, layout: Layout, node: NodeId, device: Device, owned: LotSet
+) -> LotSet:
+    """What the device would load, by the daemon's own rules."""
+    servable = demand.servable_bytes(device.memory_bytes, device.disk_bytes) * bool(
+        device.disk_bytes
+    )
+    standby = demand.all_lots if node in layout.replicas else layout.standby_lots(node)
+    wish = Wish(device.memory_bytes, servable, owned, layout.requantized_lots, standby=standby)
+    return Holdings(demand).allocate(wish).warm
+
+
+def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
     demand, tokens = plan.demand, plan.usage.context_tokens
-    sizes = ((demand.size(lot, lot.layer in plan.narrow) for lot in lots) for lots in plan.held)
-    weights = [demand.trunk_bytes + sum(each) for each in sizes]
+    weights = [
+        demand.trunk_bytes + demand.bytes_of(lots, layout.requantized_lots) for lots in plan.held
+    ]
+    per_token = [
+        token_bytes(demand, plan.route, node_of(at), at == plan.asker) for at in range(len(weights))
+    ]
     if plan.resident:  # the pool gives way to the KV cache
         weights = [min(n, m.budget_bytes) for n, m in zip(weights, plan.machines, strict=True)]
         return replace(plan, memories=device_memories(demand, plan.machines, weights, per_token))
@@ -216,29 +233,17 @@ def _with_memories(plan: Forecast, per_token: Sequence[tuple[int, ...]]) -> Fore
     return replace(plan, memories=memories, missing_bytes=missing)
 
 
-def _timed(plan: Forecast, ways: Ways, way: Way) -> Forecast:
-    account = Account(ways, way, plan.machines, plan.usage.prompt_tokens)
+def _timed(plan: Forecast, model: CostModel) -> Forecast:
+    asker, tokens = node_of(plan.asker), plan.usage.prompt_tokens
+    machines = {node_of(index): machine for index, machine in enumerate(plan.machines)}
+    account = Account(model, plan.route, asker, machines, tokens)
     return replace(
         plan,
-        asker=way.asker,
-        route=way.route,
-        groups=way.groups,
-        token_us=sum(ways.token(way)) // 1000,
-        prefill_us=ways.prompt_ns(way, plan.usage.prompt_tokens) // 1000,
+        token_us=sum(account.cost) // 1000,
+        prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,
         parts=account.parts(),
         slowest=account.slowest(),
     )
-
-
-def _routes(plan: Forecast, model: CostModel) -> Iterator[Way]:
-    """Of every asker. Devices serve what they hold whole, in spans that end with an owner's."""
-    whole = [whole_layers(plan.demand, lots) for lots in plan.held]
-    owner = [plan.owners[Lot(layer, 0)] for layer in range(plan.demand.layers)]
-    borders = {layer for layer, device in enumerate(owner) if device != owner[layer - 1]}
-    spans = [Span(d, *run) for d, layers in enumerate(whole) for run in ranges(layers, borders)]
-    for asker in model.askers:
-        route = cheapest_route(model, asker, whole[asker], spans if model.spans else ())
-        yield Way(asker, tuple(route))
 
 
 def limit(found: Forecast) -> str:
@@ -259,7 +264,7 @@ def changes(found: Forecast) -> list[tuple[str, Forecast]]:
     machines, usage = found.machines, found.usage
     another = replace(machines[-1], name=f"another {machines[-1].profile}", node=None, links=())
     tried = [(f"one more {another.profile}", (*machines, another), usage)]
-    short = found.resident or found.narrow or not found.owners
+    short = found.resident or found.requantized or not found.layout
     if short and any(machine.disk_mb_per_s < SSD_MB_PER_S for machine in machines):
         ssds = (replace(m, disk_mb_per_s=max(m.disk_mb_per_s, SSD_MB_PER_S)) for m in machines)
         fitted = tuple(replace(machine, offload_bytes=UNKNOWN_DISK_BYTES) for machine in ssds)

@@ -2,8 +2,9 @@
 
 Weights come first, within their budget. The buffers of a batch and the KV cache take what is left
 of the device's memory: the reserve beside the budget, and what the weights leave of the budget. The
-ranks of a tensor-parallel group also save each layer's inputs, to recover without a prefill; these
-are dropped first when memory is short. See coeld.engine.memory.budget.
+ranks of a tensor-parallel group also save each layer's inputs, and the device that is asked those
+of each pipeline stage, to recover with little or no prefill. These are dropped first when memory is
+short. See coeld.engine.memory.budget.
 """
 
 from collections.abc import Sequence
@@ -11,9 +12,10 @@ from typing import Final, NamedTuple
 
 from coeld.common.facts import STATES_PER_REQUEST, ModelDemand, buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES, RESERVE_PERCENT
-from coeld.common.shares import carriers, dealt
+from coeld.common.ids import NodeId
+from coeld.common.layout import Stage, ranks, shares
+from coeld.common.shares import carriers
 from coeld.planning.fleet import Machine
-from coeld.swarm.deployment.ways import Way, Ways
 
 PAGE_TOKENS: Final = 64
 """As in coeld.engine.memory.kv_cache."""
@@ -73,25 +75,23 @@ def device_memories(
     return tuple(DeviceMemory(available_bytes(m), size, buffers, *kept) for m, size, kept in each)
 
 
-def token_bytes(ways: Ways, way: Way) -> list[tuple[int, int, int]]:
-    """KV cache and saved inputs that each device keeps for a token that takes this way, and its
-    part of a request's recurrent state."""
-    demand, works = ways.model.demand, ways.model.works
-    shards, saved = [0] * len(works), [0] * len(works)
-    for span, (group, torn) in zip(way.route, ways.stepping(way), strict=True):
-        if not torn:
-            shards[span.device] += len(span.layers) * demand.shards
-            continue
-        members = sum(1 << device for device in group)
-        for layer in span.layers:
-            lots = carriers(layer, demand.experts, demand.shards)
-            for device in dealt([ways.held[layer][lot] & members for lot in lots], works):
-                shards[device] += 1
-        for device in group:
-            saved[device] += len(span.layers) * demand.saved_input_bytes
+def token_bytes(
+    demand: ModelDemand, route: Sequence[Stage], node: NodeId, asked: bool
+) -> tuple[int, int, int]:
+    """KV cache and saved inputs that a device keeps for a token on this route, and its part of a
+    request's recurrent state."""
+    own = shares((block for stage in route for block in stage), demand.experts).get(node, 0)
+    lots = (
+        (at, lot)
+        for at in range(demand.layers)
+        for lot in carriers(at, demand.experts, demand.shards)
+    )
+    shards = sum(own >> layer * demand.experts + lot & 1 for layer, lot in lots)
+    grouped = sum(len(stage[0].layers) for stage in route if stage[1:] and node in ranks(stage))
+    borders = len(route) - 1 if asked and not demand.state_bytes else 0
     wholes = demand.kv_bytes_per_token, STATES_PER_REQUEST * demand.state_bytes
-    kv, state = (size // (demand.layers * demand.shards) for size in wholes)
-    return [(count * kv, size, count * state) for count, size in zip(shards, saved, strict=True)]
+    kv, state = (shards * (size // (demand.layers * demand.shards)) for size in wholes)
+    return kv, grouped * demand.saved_input_bytes + borders * 4 * demand.hidden, state
 
 
 def cached_tokens(memories: Sequence[DeviceMemory], saving: bool = False) -> int:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from coeld.common.demand import Installed
 from coeld.common.facts import ModelDemand, Resources
 from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.lot_sets import Form
 from coeld.common.records import MeasuredLink, Message, Progress
 from coeld.common.routes import RouteTable
 
@@ -96,10 +97,6 @@ class LoadFailed(SlotEvent, frozen=True):
 
     lots: tuple[Lot, ...]
     why: str
-
-
-class LotsDropped(SlotEvent, frozen=True):
-    lots: tuple[Lot, ...]
 
 
 class Used(SlotEvent, frozen=True):
@@ -201,18 +198,21 @@ class Disconnect(Struct, frozen=True):
 
 
 class LoadLots(SlotEffect, frozen=True):
-    """Read these lots from disk into the engine; answered by LotsLoaded or LoadFailed. Those that
-    are in memory in the other width answer calls meanwhile."""
+    """Fetch these lots if necessary, and hold them in that form; answered by LotsLoaded or
+    LoadFailed."""
 
     lots: tuple[Lot, ...]
-    narrow: bool = False
-    """To be held in fewer bits than they are stored in."""
+    form: Form = Form.RESIDENT
 
 
 class DropLots(SlotEffect, frozen=True):
-    """Free these lots once no call is using them; answered by LotsDropped."""
+    """Free these lots, before any later LoadLots."""
 
     lots: tuple[Lot, ...]
+
+
+class LoadProgress(SlotEffect, frozen=True):
+    """The swarm is still loading the model and has got further, so requests keep waiting."""
 
 
 class SwapRoutes(SlotEffect, frozen=True):
@@ -278,6 +278,7 @@ Effect = (
     | Disconnect
     | LoadLots
     | DropLots
+    | LoadProgress
     | SwapRoutes
     | Admit
     | EndRequests

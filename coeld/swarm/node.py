@@ -13,9 +13,10 @@ from coeld.common.demand import Priority
 from coeld.common.facts import NodeConfig
 from coeld.common.ids import NodeId
 from coeld.common.records import Release
-from coeld.swarm.deployment.cost import LAN
+from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     AssignSlot,
+    BeginRequest,
     BrokersReached,
     CallFailed,
     Effect,
@@ -26,10 +27,12 @@ from coeld.swarm.events import (
     ModelEvent,
     Moved,
     NeighbourLost,
+    RefuseRequest,
     ResourcesSampled,
     SlotEvent,
     Tick,
 )
+from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.slot_view import SlotView
@@ -107,13 +110,25 @@ class Node:
         self._now, self._rests = max(self._now, now + self._set_back_s), False
         self.perception.hear(heard.sender, heard.message, self._now)
 
+    def admit(self, event: ModelEvent, now: float) -> list[BeginRequest | RefuseRequest]:
+        """Take the event ahead of gossip and placement, and return the requests that may begin or
+        are refused. A `step` has to follow, which returns all other effects."""
+        if self._left:
+            return []
+        self._now, self._rests = max(self._now, now + self._set_back_s), False
+        self._absorb(event, self._now)
+        self._reside(self._now)
+        decided = [each for each in self._out if isinstance(each, BeginRequest | RefuseRequest)]
+        self._out = [each for each in self._out if each not in decided]
+        return decided
+
     def leave(self) -> list[Effect]:
         """A clean goodbye; afterwards the node does nothing any more."""
         self._left = True
         return self.perception.leave()
 
     def still_needed(self) -> bool:
-        """For one about to leave: does nobody else serve some lot yet, though others have room?"""
+        """For one about to leave: are its standby blocks still being loaded?"""
         return any(slot.still_needed() for slot in self.slots)
 
     def holders(self, name: str) -> list[tuple[Release, str, int]]:
@@ -132,14 +147,14 @@ class Node:
 
     def status(self, slot: int = 0) -> dict[str, Any]:
         """A plain JSON value: devices, and the model, routes and owners of one slot."""
-        return self.slots[slot].status()
+        return describe(self.slots[slot])
 
     # ---- the decision ----------------------------------------------------------------------
 
-    def _versions(self) -> tuple[int, int, int, int]:
-        """Of all that is said: what bids depend on, what is served, demand, the rest."""
+    def _versions(self) -> tuple[int, int, int]:
+        """Of all that is said: what bids depend on, what is served, and demand."""
         perception = self.perception
-        return perception.market, perception.supply, perception.demand, perception.marks
+        return perception.market, perception.supply, perception.demand
 
     def _same(self, now: float) -> bool:
         """Is everything as it was when this device last decided?"""
@@ -231,9 +246,10 @@ class Node:
                 told = resources_told(self.perception.me, resources, budget_bytes)
                 self.perception.tell(urgent=False, **told)
             case LinksMeasured(links):
-                nodes = {record.origin for slot in self.slots for record in slot.swarm.records}
+                swarms = filter(None, (slot.swarm for slot in self.slots))
+                nodes = {node for swarm in swarms for node in swarm.records}
                 told = links_told(self.perception.me, links, nodes, LAN)
-                self.perception.tell(urgent=False, **told)
+                self.perception.tell(told["probed"] != self.perception.me.probed, **told)
             case EngineStopped():
                 for slot in self.slots:
                     slot.engine_stopped()

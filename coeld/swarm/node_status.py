@@ -1,53 +1,75 @@
 """What `/status` shows of the decision core: a plain JSON value, for people and tools. Pure."""
 
+import hashlib
 from typing import Any
 
 from msgspec.structs import replace
 
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import NodeId
-from coeld.common.lot_sets import lot_runs
+from coeld.common.layout import ranks
+from coeld.common.lot_sets import from_bytes, lot_runs
 from coeld.common.records import SPEEDS, Record, Status, Versions
-from coeld.common.routes import RouteTable
-from coeld.swarm.deployment.takeover import takeovers_s
+from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.perception.slot_view import SlotView
 from coeld.swarm.perception.troubles import troubles
+from coeld.swarm.slot import Placement, Slot
+from coeld.swarm.snapshot import Swarm
+from coeld.swarm.summary import predict, route_of, summary
 
 _MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", "disk_mb_per_s", *SPEEDS
 AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed", "offload_bytes"
 """Fields of records that are shown as they are."""
+NO_ROUTES: dict[str, Any] = {
+    **dict.fromkeys(("epoch", "covered", "total", "narrow", "missing_bytes"), 0),
+    **dict.fromkeys(("fingerprint", "summary", "next"), ""),
+    **dict.fromkeys(("group", "stages"), ()),
+}
 
 
-def describe(
-    view: SlotView,
-    demand: ModelDemand | None,
-    table: RouteTable | None,
-    stale_reports: int,
-) -> dict[str, Any]:
-    """Devices, model, routes, who serves what as {node: [[layer, first expert, count], …]}, and
+def describe(slot: Slot) -> dict[str, Any]:
+    """Devices, model, layout, who serves what as {node: [[layer, first expert, count], …]}, and
     what is wrong between devices."""
-    perception, records = view.device, {record.origin: record for record in view.present()}
-    serving = [record for record in records.values() if demand and record.model == demand.model]
+    view, state, swarm = slot.perception, slot.placement, slot.swarm
+    perception, demand = view.device, state.demand if state else None
+    placed = _placed(state, swarm) if state and swarm else {}
     return {
         "me": perception.me.origin,
         "incarnation": perception.me.incarnation,
-        "members": _members(view, _takeovers(demand, serving)),
+        "members": _members(view, _takeovers(state, swarm) if state and swarm else {}),
         "model": _model(demand),
-        "routes": _routes(demand, table, view.me.fingerprint),
+        "routes": NO_ROUTES | placed,
         "troubles": troubles(demand, view.present()),
-        "owners": {record.origin: lot_runs(record.serving) for record in serving},
+        "owners": _owners(swarm) if swarm else {},
         "counters": {
             **perception.counters,
             "table_full": perception.membership.ignored_full,
-            "stale_engine_reports": stale_reports,
+            "stale_engine_reports": state.holdings.stale_reports if state else 0,
+            "ignored_bids": state.auction.ignored if state else 0,
         },
     }
 
 
-def _takeovers(demand: ModelDemand | None, records: list[Record]) -> dict[NodeId, float | None]:
-    held, disks = [r.serving for r in records], [r.disk_mb_per_s for r in records]
-    found = takeovers_s(held, disks, demand.lot_bytes if demand else 0)
-    return {record.origin: seconds for record, seconds in zip(records, found, strict=True)}
+def predicted_token_us(slot: Slot) -> int | None:
+    """For a lone request at this device; None while there is no route."""
+    state, swarm = slot.placement, slot.swarm
+    if state is None or swarm is None or (layout := state.switchover.layout) is None:
+        return None
+    found = predict(swarm, layout, route_of(swarm, layout, state.switchover.failover.absent))
+    return found and found.token_us
+
+
+def _owners(swarm: Swarm) -> dict[NodeId, list[list[int]]]:
+    return {node: lot_runs(swarm.serving(node), swarm.demand.experts) for node in swarm.records}
+
+
+def _takeovers(state: Placement, swarm: Swarm) -> dict[NodeId, float | None]:
+    if (layout := state.switchover.layout) is None:
+        return {}
+    return {
+        node: takeover_s(swarm.demand, layout, node, swarm.serving(node), record.disk_mb_per_s)
+        for node, record in swarm.records.items()
+    }
 
 
 def _members(view: SlotView, takeovers: dict[NodeId, float | None]) -> list[dict[str, Any]]:
@@ -83,9 +105,9 @@ def _member(
         "cores": list(known.cores),
         "links": [list(link) for link in known.links],
         "asked_per_min": _asked(known) if here else None,
-        "serving": len(known.serving) if here else 0,
-        "narrow": _narrow(known) if here else 0,
-        "claimed": len(known.claims) if here else 0,
+        "serving": from_bytes(known.serving).bit_count() if here else 0,
+        "narrow": from_bytes(known.requantized).bit_count() if here else 0,
+        "claimed": known.claimed if here else 0,
         "engine": here and known.data_port > 0,
         "versions": _versions(known.versions) if here else None,
     }
@@ -104,14 +126,8 @@ def _versions(versions: Versions) -> dict[str, Any]:
 
 
 def _asked(record: Record) -> dict[str, float]:
-    """What it told of how much it is asked for, in steps of a factor of two."""
+    """What it told of how much it is asked for, in steps of a factor of 1.5."""
     return {name: round(rate / 60, 2) for name, rate in record.asked.rates._asdict().items()}
-
-
-def _narrow(record: Record) -> int:
-    """How many of the lots that it serves it holds in fewer bits than stored, or is about to."""
-    layers = {layer for run in record.narrow for layer in range(*run)}
-    return sum(lot.layer in layers for lot in record.serving)
 
 
 def _model(demand: ModelDemand | None) -> dict[str, Any] | None:
@@ -122,15 +138,21 @@ def _model(demand: ModelDemand | None) -> dict[str, Any] | None:
     return told | {"hash": demand.model}
 
 
-def _routes(
-    demand: ModelDemand | None, table: RouteTable | None, fingerprint: str
-) -> dict[str, Any]:
-    return {
-        "epoch": table.epoch if table else 0,
-        "fingerprint": fingerprint,
-        "covered": len(table.owners) if table else 0,
-        "total": demand.layers * demand.experts if demand else 0,
-        "narrow": len(table.narrow) * demand.experts if table and demand else 0,
-        "missing_bytes": table.missing_bytes if table else 0,
-        "group": list(table.group.devices) if table and table.group else [],
+def _placed(state: Placement, swarm: Swarm) -> dict[str, Any]:
+    demand, switchover, me = state.demand, state.switchover, swarm.me.origin
+    found = {"total": demand.layers * demand.experts, "missing_bytes": state.table.missing_bytes}
+    if (layout := switchover.layout) is None:
+        return found
+    absent, following = switchover.failover.absent, switchover.next
+    route, content = route_of(swarm, layout, absent), f"{layout.fingerprint} {sorted(absent)}"
+    own = next((nodes for nodes in map(ranks, route) if me in nodes and nodes[1:]), [])
+    return found | {
+        "epoch": layout.generation,
+        "fingerprint": hashlib.sha256(content.encode()).hexdigest()[:16],
+        "covered": switchover.served.bit_count(),
+        "narrow": layout.requantized_lots.bit_count(),
+        "group": sorted(own, key=lambda node: node != me),
+        "stages": [{"first": s[0].first, "stop": s[0].stop, "devices": ranks(s)} for s in route],
+        "summary": summary(swarm, layout, absent),
+        "next": summary(swarm, following, ()) if following else "",
     }

@@ -20,7 +20,7 @@ from coeld.common.host.places import places
 from coeld.common.settings.config import Config
 from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.planning.fleet import Machine
-from coeld.swarm.deployment.cost import CUT_US
+from coeld.swarm.deployment.fleet import CUT_US
 
 MEASURE_S: Final = 60.0
 

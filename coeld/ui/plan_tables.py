@@ -1,7 +1,6 @@
 """What `coeld plan` found, as tables for people and as JSON for programs."""
 
 import argparse
-from collections import Counter
 from dataclasses import asdict
 from typing import Any
 
@@ -9,6 +8,7 @@ from msgspec import to_builtins
 from rich.console import Console
 from rich.table import Table
 
+from coeld.common.lot_sets import lot_runs
 from coeld.planning.fleet import profiles
 from coeld.planning.forecast import Forecast, changes, enough_each, limit
 from coeld.planning.memory import DeviceMemory, cached_tokens, request_tokens
@@ -21,7 +21,7 @@ def as_json(
     plan: Forecast, shape: Shape | None, bits: int | None, quant: str | None = None
 ) -> dict[str, Any]:
     """Everything."""
-    demand, holds = plan.demand, Counter(plan.owners.values())
+    demand, holds = plan.demand, [lots.bit_count() for lots in plan.owned]
     takeovers_s = plan.takeovers_s
     return {
         "model": demand.name,
@@ -41,7 +41,7 @@ def as_json(
                 "lots": holds[index],
                 "lots_bytes": _lots_bytes(plan, index),
                 "speed_measured": machine.measured,
-                "replicas": len(plan.held[index]) - holds[index],
+                "replicas": plan.held[index].bit_count() - holds[index],
                 "disk_mb_per_s": machine.disk_mb_per_s,
                 "resident_percent": plan.resident[index] / 10 if plan.resident else 100.0,
                 "takeover_s": takeovers_s[index],
@@ -55,12 +55,12 @@ def as_json(
         "kv_cache_tokens_with_saved_inputs": cached_tokens(plan.memories, saving=True),
         "request_tokens": _request_tokens(plan),
         "whole_layers": plan.whole,
-        "narrow_experts": len(plan.narrow) * demand.routed,
+        "narrow_experts": len(plan.requantized) * demand.routed,
         "asked": plan.machines[plan.asker].name,
         "tokens_per_s": round(plan.tokens_per_s, 3),
         "token_us": plan.token_us,
-        "in_step": [plan.machines[index].name for index in plan.group],
-        "legs": [[plan.machines[device].name, first, stop] for device, first, stop in plan.route],
+        "in_step": [*dict.fromkeys(n for s in plan.route if s[1:] for n in plan.names(s))],
+        "legs": [[plan.names(stage)[0], stage[0].first, stage[0].stop] for stage in plan.route],
         "time_to_first_token_us": plan.first_token_us,
         "parts": [asdict(part) for part in plan.parts],
         "limit": limit(plan),
@@ -100,13 +100,13 @@ def show(
         f"{demand.routed} experts, {demand.used // demand.slices} used{cut}"
     )
     console.print(_devices(plan))
-    if plan.owners:
+    if plan.layout:
         _show_memory(console, plan)
     if plan.runs:
         _show_speed(console, plan, arguments.prompt_tokens)
         if len(plan.machines) > 1:
             console.print(_losses(plan))
-    elif plan.owners:
+    elif plan.layout:
         console.print(
             f"Does not fit: the weights do, but {plan.missing_bytes / 1e9:.2f} GB are missing for "
             f"buffers and a KV cache of {plan.usage.context_tokens:,} tokens. Take a shorter "
@@ -152,9 +152,9 @@ def _show_memory(console: Console, plan: Forecast) -> None:
 
 def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
     demand = plan.demand
-    if plan.narrow:
+    if plan.requantized:
         console.print(
-            f"Fits with {len(plan.narrow) * demand.routed} of {demand.layers * demand.routed}"
+            f"Fits with {len(plan.requantized) * demand.routed} of {demand.layers * demand.routed}"
             " experts in 4 bits instead of 8: answers are worse (memory.narrow)."
         )
     verdict = "Runs with experts on disk" if plan.resident else "Fits"
@@ -165,14 +165,12 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
         f"first token after {plan.first_token_us / 1e6:.1f} s, with a prefill of {prompt_tokens} "
         "tokens."
     )
-    groups = plan.groups or [(span.device,) for span in plan.route]
-    names = (" + ".join(plan.machines[device].name for device in group) for group in groups)
     way = f"{len(plan.route)} pipeline stage{'s' * (len(plan.route) > 1)}: " + ", ".join(
-        f"{who} (layers {span.first} to {span.stop - 1})"
-        for who, span in zip(names, plan.route, strict=True)
+        f"{' + '.join(plan.names(stage))} (layers {stage[0].first} to {stage[0].stop - 1})"
+        for stage in plan.route
     )
-    if len(plan.groups) == 1:
-        way = f"Tensor parallel over {len(plan.group)} devices"
+    if len(plan.route) == 1 < len(plan.route[0]):
+        way = f"Tensor parallel over {len(plan.route[0])} devices"
     console.print(f"{way}. Limited by {limit(plan)}.")
     table = table_of("time per token", "part", "ms", "how")
     sources = [*dict.fromkeys(part.source for part in plan.parts)]
@@ -187,9 +185,8 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
 
 def _losses(plan: Forecast) -> Table:
     table = table_of("when another device is lost", "device", "replicas", "disk", "reads")
-    owned = Counter(plan.owners.values())
     for index, (machine, seconds) in enumerate(zip(plan.machines, plan.takeovers_s, strict=True)):
-        copied_bytes = (len(plan.held[index]) - owned[index]) * plan.demand.lot_bytes
+        copied_bytes = plan.demand.bytes_of(plan.held[index] & ~plan.owned[index])
         disk = f"{machine.disk_mb_per_s} MB/s{'' if machine.disk_measured else ', estimated'}"
         table.add_row(
             machine.name,
@@ -207,23 +204,23 @@ def _weights_bytes(plan: Forecast) -> int:
 
 def _lots_bytes(plan: Forecast, index: int) -> int:
     """Of the lots that a device would own."""
-    mine = (lot for lot, owner in plan.owners.items() if owner == index)
-    return sum(plan.demand.size(lot, lot.layer in plan.narrow) for lot in mine)
+    return plan.demand.bytes_of(
+        plan.owned[index], plan.layout.requantized_lots if plan.layout else 0
+    )
 
 
 def _devices(plan: Forecast) -> Table:
     table = table_of("devices", "device", "budget", "owns", "holds", "speed", "link")
     for index, machine in enumerate(plan.machines):
-        held = Counter(lot.layer for lot, owner in plan.owners.items() if owner == index)
-        what = f"parts of {len(held)} layers"
-        if {*held.values()} == {plan.demand.experts}:
-            rows = [[layer, 0, count] for layer, count in sorted(held.items())]
-            what = "layers " + layers_owned(rows, plan.demand.experts)
+        runs = lot_runs(plan.owned[index], plan.demand.experts)
+        what = f"parts of {len({layer for layer, *_ in runs})} layers"
+        if {count for *_, count in runs} == {plan.demand.experts}:
+            what = "layers " + layers_owned(runs, plan.demand.experts)
         table.add_row(
             machine.name,
             f"{machine.budget_bytes / 1e9:.1f} GB",
             f"{_lots_bytes(plan, index) / 1e9:.1f} GB",
-            what if held else "nothing",
+            what if runs else "nothing",
             f"{machine.kernel_mb_per_s / 1000:.1f} GB/s{'' if machine.measured else ' *'}",
             machine.link_kind,
         )

@@ -132,7 +132,7 @@ def takeover(status: dict[str, Any]) -> str:
 
 
 def asked(status: dict[str, Any]) -> str:
-    """Who is asked for how much, in a line for each that is; rates are told in powers of two."""
+    """Who is asked for how much, in a line for each that is; rates are rounded."""
     lines = []
     for member in status["node"]["members"]:
         rates = member["asked_per_min"]

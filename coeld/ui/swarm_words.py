@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from coeld.agent.api.members import name_of
+
 
 def served(status: dict[str, Any]) -> str:
     """The model and how much of it there is, in a line."""
@@ -20,6 +22,15 @@ def headline(status: dict[str, Any]) -> str:
     text, routes = served(status), node["routes"]
     if not node["model"]:
         return text if status["weights"]["fetching"] else f"{text}: {engine['trouble']}"
+    if routes.get("summary"):
+        text += f"\n{routes['summary']}"
+    if routes.get("next"):
+        text += f"\npreparing {routes['next']}"
+    for device, why in engine.get("stats", {}).get("avoided", {}).items():
+        name = next(
+            (name_of(m, node["members"]) for m in node["members"] if m["node"] == device), device
+        )
+        text += f"\nthis device's requests avoid {name} for now: {why}"
     if fetching := status["weights"]["fetching"]:
         text += f"\nfetching {fetching}"
     if routes["narrow"]:

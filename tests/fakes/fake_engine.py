@@ -82,13 +82,15 @@ class FakeEngine:
     def op_routes(self, message: dict) -> None:
         assert message["table"]["model"]
 
+    def op_progress(self, _: dict) -> None:
+        pass
+
     def op_load(self, message: dict) -> None:
         self.lots |= {tuple(lot) for lot in message["lots"]}
         self.say("loaded", lots=message["lots"])
 
     def op_drop(self, message: dict) -> None:
         self.lots -= {tuple(lot) for lot in message["lots"]}
-        self.say("dropped", lots=message["lots"])
 
     def op_cancel(self, message: dict) -> None:
         self.cancelled.append(message["id"])

@@ -78,7 +78,7 @@ def expected(store: Store) -> list[str]:
     for manifest, tokens in zip(store.versions("tiny"), (TOKENS, FEW), strict=True):
         engine.say("open", model="tiny", hash=manifest.hash)
         engine.hear("opened")
-        engine.say("load", lots=manifest.demand().lots(), narrow=False)
+        engine.load(manifest.demand().lots())
         engine.hear("loaded")
         texts.append(engine.answer("one", prompt=PROMPT, max_tokens=tokens)[0])
     engine.close()

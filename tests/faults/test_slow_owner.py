@@ -1,6 +1,6 @@
 """A device that turns ten times slower while it answers, with a replica: real engines, one decoder.
 
-The decoder holds nothing, two owners hold every expert. They compute in step, and one
+Two devices hold every expert. They compute as a group, and the one that is not asked
 is stopped for nine tenths of the time (SIGSTOP, SIGCONT), as if another program took its processor.
 Prints what a token takes just after that and twenty seconds later, when answers alternate between
 these routes and ones that name the quick owner alone: what a slow device costs is the difference.
@@ -14,17 +14,18 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
-from coeld.common.routes import Group, RouteTable
+from coeld.common.routes import RouteTable
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import Engine, swarm_with_table
+from tests.harness.layouts import layout_of
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
 
-DECODER, FIRST, SECOND = (digit * 16 for digit in "abc")
+FIRST, SECOND = (digit * 16 for digit in "bc")
 PERIOD_S = 0.05
 SHARE = 0.1
 TOKENS = 40
@@ -70,22 +71,18 @@ def token_times(engine: Engine, ident: str, tokens: int) -> tuple[str, list[tupl
 def test_an_owner_that_turns_ten_times_slower_is_left_for_its_replica(real_store) -> None:
     manifest = real_store.manifest(REAL_MODEL)
     lots = manifest.demand().lots()
-    table, engines = swarm_with_table(
-        real_store.root, manifest, {DECODER: [], FIRST: lots, SECOND: lots}
-    )
+    table, engines = swarm_with_table(real_store.root, manifest, {SECOND: lots, FIRST: lots})
     try:
-        decoder = engines[DECODER]
-        both = replace(table, group=Group((DECODER, FIRST, SECOND), (1, 1, 1)))
-        quick = replace(table, owners=dict.fromkeys(lots, (SECOND,)))
-        epochs = itertools.count(2)
+        decoder = engines[SECOND]
+        alone = layout_of(manifest.shape, {SECOND: lots})
+        both, quick, numbers = table, replace(table, layout=alone), itertools.count()
 
         def answer(routes: RouteTable) -> list[float]:
-            decoder.say("routes", table=replace(routes, epoch=next(epochs)).to_json())
-            text, times = token_times(decoder, f"{next(epochs)}", TOKENS)
+            decoder.follow(routes)
+            text, times = token_times(decoder, f"{next(numbers)}", TOKENS)
             assert text == undisturbed
             return [seconds for _at, seconds in times]
 
-        decoder.say("routes", table=replace(both, epoch=1).to_json())
         undisturbed, _times = token_times(decoder, "first", TOKENS)
         with slowed(engines[FIRST].process.pid):
             began_s, early = time.monotonic(), []
@@ -97,7 +94,7 @@ def test_an_owner_that_turns_ten_times_slower_is_left_for_its_replica(real_store
                 ideal += answer(quick)
         answer(both)
         decoder.say("stats")
-        peers = decoder.hear("stats")["peers"]
+        stats = decoder.hear("stats")
     finally:
         for engine in engines.values():
             engine.close()
@@ -105,6 +102,7 @@ def test_an_owner_that_turns_ten_times_slower_is_left_for_its_replica(real_store
     print(
         f"\nms per token while one of two owners is slow: {1000 * statistics.mean(early):.1f} in "
         f"the first {LOOK_S:g} s ({1000 * max(early):.0f} at most), then {late_ms:.1f}; "
-        f"{ideal_ms:.1f} with the quick one alone ({late_ms / ideal_ms - 1:+.1%}); {peers}"
+        f"{ideal_ms:.1f} with the quick one alone ({late_ms / ideal_ms - 1:+.1%}); {stats['peers']}"
     )
-    assert peers[FIRST]["calls"] == asked, "it is left out"
+    assert [*stats["avoided"]] == [FIRST]
+    assert stats["peers"][FIRST]["calls"] == asked, "it is left out"

@@ -15,7 +15,6 @@ import pytest
 from demo import Device, UnixConnection
 
 from coeld.common.store.store import Store
-from coeld.swarm.deployment.widths import WIDEN_S
 from tests.conftest import REAL_MODEL
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
@@ -154,9 +153,7 @@ def test_survivors_with_just_enough_room_go_on_with_all_bits_though_one_seems_sl
 ) -> None:
     with swarm(tmp_path, [80] * 3, seems_slow=3) as devices:
         demo.wait_settled(devices, 3, time.monotonic())
-        poll(
-            lambda: at_rest_with_all_bits(devices[0]), 2 * WIDEN_S
-        )  # the first ones were short of memory
+        poll(lambda: at_rest_with_all_bits(devices[0]))
         undisturbed = answer(devices[0])[0]
         text, _reason, silence_s = answer(devices[0], 15, devices[1].kill)
         print(f"longest silence {silence_s:.2f} s")

@@ -15,7 +15,6 @@ import psutil
 import pytest
 
 from coeld.common.host.memory import read_memory
-from coeld.common.routes import Span
 from coeld.common.store import slices
 from coeld.common.store.store import Store
 from coeld.engine.bench.gpu import force_gpu
@@ -27,6 +26,7 @@ from coeld.importing.importer import Precision
 from tests.conftest import GRANITE
 from tests.harness import swiftshader
 from tests.harness.importing import import_file
+from tests.harness.layouts import Span
 from tests.harness.quantized import write_granite
 from tests.harness.span_devices import PROMPT, A, B, Device, becomes, gathered, routed
 from tests.harness.tiny_checkpoints import FAMILIES, write_folder

@@ -148,10 +148,10 @@ def test_passes_in_several_threads_share_the_pool(stores) -> None:
     assert not pool._users.any()
 
 
-def test_lazy_lots_answer_at_once_and_become_resident(store) -> None:
+def test_offloaded_lots_answer_at_once_and_become_resident(store) -> None:
     model, expected = OpenModel(manifest_of(store), store), logits(opened(store))
     model.offloader.budget_bytes = UNLIMITED
-    model.load(lots := model.manifest.demand().lots(), lazy=True)
+    model.offloader.load(lots := model.manifest.demand().lots())
     assert model.experts.held.offloaded.keys() == model.experts.lots == {*lots}
     assert np.array_equal(logits(model), expected)
     model.measure_memory()

@@ -3,16 +3,15 @@
 What may differ: weights rounded to int8, activations rounded to int8 per block.
 """
 
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from huggingface_hub import snapshot_download
+from msgspec.structs import replace
 
 from coeld.common.errors import BadRequest
 from coeld.common.ids import Lot, NodeId
-from coeld.common.routes import Span
 from coeld.engine.bench.measure import logits_of, perplexity
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
@@ -22,6 +21,7 @@ from coeld.engine.scheduler import CHUNK_TOKENS
 from coeld.importing.catalogue import lookup
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
+from tests.harness.layouts import Span, layout_of
 from tests.reference import gguf_numpy, hf_llama
 
 pytestmark = pytest.mark.model
@@ -103,9 +103,11 @@ def test_perplexity_of_too_short_a_text_says_how_many_tokens_there_are(model) ->
 
 
 def shared(lots) -> dict[NodeId, list[Lot]]:
-    """A third of the layers each, every third one."""
+    """A third of each layer's experts each."""
+    experts = 1 + max(lot.expert for lot in lots)
     return {
-        node: [lot for lot in lots if lot.layer % 3 == index] for index, node in enumerate(NODES)
+        node: [lot for lot in lots if 3 * lot.expert // experts == index]
+        for index, node in enumerate(NODES)
     }
 
 
@@ -145,10 +147,7 @@ def chain(store):
         ]
         for span, before in zip(spans, (spans[-1], *spans), strict=False)
     }
-    table, engines = swarm_with_table(store.root, manifest, shares)
-    for engine in engines.values():
-        engine.say("routes", table=replace(table, route=spans, spans=spans).to_json())
-    return engines
+    return swarm_of(store.root, manifest, shares, spans)
 
 
 @pytest.mark.slow
@@ -192,7 +191,7 @@ def decoder_of(real_store):
         opened_here.extend([pool, *started.values()])
         model = OpenModel(manifest, real_store, peers=pool)
         model.experts.load(shares[ME])
-        model.board.pin(table)
+        model.follow(replace(table, layout=layout_of(manifest.shape, shares)))
         return model
 
     yield opened
@@ -207,7 +206,7 @@ def test_logits_of_three_devices_are_those_of_one_bit_for_bit(model, decoder_of)
     alone = logits_of(model, tokens, range(64))
     whole = shared(lots)
     together = decoder_of(dict(zip([ME, *NODES[1:]], whole.values(), strict=True)))
-    assert together.plan == "4 graphs, 20 cuts, 3 devices in step"
+    assert together.plan == "4 graphs, 30 cuts, 3 devices in step"
     assert np.array_equal(logits_of(together, tokens, range(64)), alone)
 
 

@@ -12,10 +12,13 @@ from functools import cache
 from pathlib import Path
 
 import demo
+import msgspec
 
 from coeld.common.ids import Lot
+from coeld.common.lot_sets import Form
 from coeld.common.routes import RouteTable
 from coeld.common.store.manifest import Manifest
+from tests.harness.layouts import Span, layout_of
 
 NODE = "a" * 16
 
@@ -65,6 +68,12 @@ class Engine:
         self.file.write(json.dumps({"op": op, **fields}).encode() + b"\n")
         self.file.flush()
 
+    def load(self, lots: Sequence[Lot], form: Form = Form.RESIDENT) -> None:
+        self.say("load", lots=lots, form=form)
+
+    def follow(self, table: RouteTable) -> None:
+        self.say("routes", table=msgspec.to_builtins(table))
+
     def hear(self, *events: str) -> dict:
         """The next message of one of these kinds."""
         for line in self.file:
@@ -105,30 +114,23 @@ class Engine:
 
 
 def swarm_of(
-    store: Path, manifest: Manifest, shares: Mapping[str, Sequence[Lot]]
+    store: Path, manifest: Manifest, shares: Mapping[str, Sequence[Lot]], route: Sequence[Span] = ()
 ) -> dict[str, Engine]:
     """Engines, one per node of `shares`, each with its lots loaded and everybody's routes."""
-    return swarm_with_table(store, manifest, shares)[1]
+    return swarm_with_table(store, manifest, shares, route)[1]
 
 
 def swarm_with_table(
-    store: Path, manifest: Manifest, shares: Mapping[str, Sequence[Lot]]
+    store: Path, manifest: Manifest, shares: Mapping[str, Sequence[Lot]], route: Sequence[Span] = ()
 ) -> tuple[RouteTable, dict[str, Engine]]:
     engines = {node: Engine(store, node=node) for node in shares}
     ports = {node: engine.hear("ready")["data_port"] for node, engine in engines.items()}
-    owners: dict[Lot, tuple[str, ...]] = {}
-    for node, lots in shares.items():
-        owners |= {lot: (*owners.get(lot, ()), node) for lot in lots}
-    table = RouteTable(
-        manifest.hash,
-        1,
-        owners,
-        {node: ("127.0.0.1", port) for node, port in ports.items()},
-    )
+    addresses = {node: ("127.0.0.1", port) for node, port in ports.items()}
+    table = RouteTable(manifest.hash, layout_of(manifest.shape, shares, route), addresses)
     for node, engine in engines.items():
         engine.say("open", model=manifest.name, hash=manifest.hash)
         engine.hear("opened")
-        engine.say("load", lots=shares[node], narrow=False)
+        engine.load(shares[node])
         engine.hear("loaded")
-        engine.say("routes", table=table.to_json())
+        engine.follow(table)
     return table, engines

@@ -48,7 +48,7 @@ def forward_frame(x=X, factor: int = 4) -> bytes:
 
 
 def connect(peers: Peers, address, node=SERVER):
-    peers.board.pin(RouteTable(ModelHash("m"), 1, {}, {node: address}))
+    peers.board.pin(RouteTable(ModelHash("m"), None, {node: address}))
     return peers.connect([node])[0]
 
 

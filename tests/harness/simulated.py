@@ -2,14 +2,15 @@
 loads that fail, devices that leave, requests, and new versions of the model."""
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from random import Random
 from typing import Any
 
 from coeld.common.facts import ModelDemand
-from coeld.common.ids import Lot, ModelHash, NodeId
-from coeld.common.records import MeasuredLink, Message, Progress, decode, encode, read_record
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.layout import Layout, shares
+from coeld.common.lot_sets import Form, lot_set
+from coeld.common.records import Message, Progress, decode, encode, read_record
 from coeld.swarm.events import (
     Admit,
     Drained,
@@ -18,11 +19,12 @@ from coeld.swarm.events import (
     EndRequests,
     EngineStarted,
     EngineStopped,
-    LinksMeasured,
     LoadFailed,
+    LoadLots,
     OpenModel,
     ReleaseFound,
     Report,
+    ResourcesSampled,
 )
 from coeld.swarm.sim.device import Device as PlainDevice
 from coeld.swarm.sim.device import Spec
@@ -71,6 +73,7 @@ class World(PlainWorld):
         self.seeds = [self.device(number).id for number in seeds]
         self.load_failure = 0.0
         """Probability that a batch fails to load."""
+        self.broken_disks: set[NodeId] = set()
         self.reports: list[tuple[float, NodeId, str]] = []
 
     def device(self, number: int) -> Device:
@@ -96,7 +99,6 @@ class World(PlainWorld):
         device.engines += 1
         device.engine = device.engines
         demand = device.demand = device.chosen or self.demand
-        self.models[demand.model] = demand
         self.feed(device, EngineStarted(demand, f"{device.id}.local", 9000))
         for found in device.found.values():
             self.feed(device, found)
@@ -149,8 +151,7 @@ class World(PlainWorld):
             case EndRequests():
                 self._end_all(device)
             case OpenModel(_, model):
-                moving = device.loading | device.draining
-                assert not moving, f"{device.id} lets go of what is on the way"
+                assert not device.loading, f"{device.id} lets go of what is on the way"
                 device.chosen = device.found[model].demand
                 self._empty(device)
                 self.after(device.open_s, self.start_engine, device, device.life)
@@ -165,38 +166,48 @@ class World(PlainWorld):
         super()._empty(device)
         self._end_all(device)
 
-    def _loaded(self, device: Device, lots: tuple[Lot, ...]) -> None:
-        if self.rng.random() >= self.load_failure:
-            super()._loaded(device, lots)
-            return
-        device.narrow -= set(lots) & device.loading
-        device.changing -= set(lots)
-        device.loading -= set(lots)
-        self.feed(device, LoadFailed(lots, "simulated read error"))
+    def _loaded(self, device: Device, engine: int, order: LoadLots) -> None:
+        if self.rng.random() >= self.load_failure and device.id not in self.broken_disks:
+            super()._loaded(device, engine, order)
+        elif device.engine == engine:
+            lots = lot_set(order.lots, device.demand.experts)
+            device.loading &= ~lots
+            device.hold(lots, Form.STORED)
+            self.feed(device, LoadFailed(order.lots, "simulated read error"))
+
+    def resample(self, device: Device, sparing: bool = False, **changes: int) -> None:
+        """The device measures itself, perhaps with another Spec."""
+        device.spec = replace(device.spec, **changes)
+        self.feed(device, ResourcesSampled(replace(device.spec.resources(), sparing=sparing)))
+
+    @property
+    def layout(self) -> Layout:
+        """The one that all engines use."""
+        (layout,) = {device.table.layout for device in self.up() if device.spec.engine}
+        return layout
+
+    def owned(self) -> list[int]:
+        """How many primary lots each device has."""
+        lots = shares(self.layout.primary, self.demand.experts)
+        return [lots.get(node, 0).bit_count() for node in self.devices]
+
+    def placements(self, device: Device) -> list[str]:
+        """The lines on layouts in a device's log."""
+        return [
+            text
+            for _, node, text in self.reports
+            if node == device.id and text.startswith("layout ")
+        ]
 
 
 def unbroken(world: World) -> None:
-    """From now on nobody lets go of a lot that no other device serves. For swarms without faults
-    in which everything fits."""
+    """From now on no lot is dropped that no other device serves."""
 
     def kept(world: World, device: Device, effect: Effect) -> None:
         if isinstance(effect, DropLots):
-            others = {lot for other in world.up() if other is not device for lot in other.serving}
-            lost = set(effect.lots) - others
-            assert not lost, f"{device.id} lets go of {len(lost)} lots that nobody else serves"
+            lost = lot_set(effect.lots, world.demand.experts)
+            for other in world.up():
+                lost &= ~other.serving if other is not device else -1
+            assert not lost, f"{device.id} drops {lost.bit_count()} lots that nobody else serves"
 
     world.watchers.append(kept)
-
-
-def measure_links(
-    world: World, far: Device | None, far_us: int, rng: Random | None = None, others_us: int = 300
-) -> None:
-    """Every device measures its links, those of `far` as so long, ±10 % with `rng`."""
-    for device in world.up():
-        links = []
-        for other in sorted(world.up(), key=lambda other: other.id):
-            if other is not device:
-                us = far_us if far in (device, other) else others_us
-                us = int(us * rng.uniform(0.9, 1.1)) if rng else us
-                links.append(MeasuredLink(other.id, us, 3 * us, 110))
-        world.feed(device, LinksMeasured(tuple(links)))

@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash
+from coeld.common.lot_sets import Form
 from coeld.swarm import events
 from coeld.swarm.sim.device import Device, Spec
-from coeld.swarm.sim.world import DRAIN_S, World
+from coeld.swarm.sim.world import PROBE_S, World
 from coeld.swarm.update.residency import sized
 
 OPEN_S = 0.5
@@ -90,7 +91,12 @@ class DemandWorld(World):
     ) -> Request:
         number, device = next(self._numbers), self.all[at]
         request = self.requests[number] = Request(device, name, answer_s, self.now, then)
-        self.feed(device, events.RequestQueued(number, name, keep_alive_s))
+        if device.node is not None:  # as the agent does
+            for outcome in device.node.admit(
+                events.RequestQueued(number, name, keep_alive_s), self.now
+            ):
+                self._perform(device, outcome)
+            self.feed(device, events.Tick())
         return request
 
     def client(self, name: str, at: int, pause_s: float = 0.2, answer_s: float = 2.0) -> None:
@@ -104,7 +110,7 @@ class DemandWorld(World):
             case events.AssignSlot(name, slot=slot):
                 self._assign(device, slot, name)
             case events.LoadLots(lots, slot=slot):
-                slots[slot].lots.update(lots)
+                slots[slot].lots.update(() if effect.form is Form.STORED else lots)
                 used = sum(len(held.lots) for held in slots.values()) * LOT_BYTES
                 assert used <= device.spec.budget_bytes, f"{device.id} loads {used} bytes"
                 device.lots_loaded += len(lots)
@@ -114,8 +120,8 @@ class DemandWorld(World):
                 )
             case events.DropLots(lots, slot=slot):
                 slots[slot].lots.difference_update(lots)
-                dropped = events.LotsDropped(lots, slot=slot)
-                self.after(DRAIN_S, self._tell, device, slots[slot], dropped)
+            case events.SwapRoutes(table):
+                self.after(PROBE_S, self._measure, device, table)
             case events.BeginRequest(number, slot):
                 request = self.requests[number]
                 assert slots[slot].demand.name == request.name
@@ -132,6 +138,10 @@ class DemandWorld(World):
                 self.after(0, self.feed, device, events.ModelDeleted(name))
             case _:
                 super()._perform(device, effect)
+
+    def _measure(self, device: Device, table) -> None:
+        device.table = table
+        self.measure_links(device)
 
     def _assign(self, device: Device, slot: int, name: str) -> None:
         if closed := self.held[device.id].pop(slot, None):

@@ -2,17 +2,19 @@
 
 import threading
 import time
-from dataclasses import replace
 from random import Random
 
+from msgspec.structs import replace
+
 from coeld.common.ids import Lot, NodeId
-from coeld.common.routes import Group, RouteTable, Span
+from coeld.common.routes import RouteTable
 from coeld.engine.bench.measure import Silent
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request
+from tests.harness.layouts import Span, layout_of
 
 A, B, C, D = (NodeId(letter * 16) for letter in "abcd")
 LAYERS, EXPERTS = 3, 8
@@ -37,9 +39,12 @@ class Device:
             on_failure=lambda node, _error: self.failed.append(node), **options
         )  # fmt: skip
         self.model.experts.load(lots)
-        self.scheduler, self.follow = self.model.scheduler, self.model.board.pin
+        self.scheduler = self.model.scheduler
         self.server = PeerServer("127.0.0.1", 0)
         self.server.serve(introduction, manifest.shape.hidden, self.model.welcome)
+
+    def follow(self, routes: RouteTable) -> None:
+        self.model.follow(replace(routes, budget_bytes=self.model.offloader.budget_bytes))
 
     def submit(self, tokens: int = TOKENS, prompt=PROMPT, **fields) -> Request:
         request = Request("r", list(prompt), tokens, Silent(), **fields)
@@ -72,28 +77,29 @@ class Device:
         self.peers.close()
 
 
-def table(devices, route=(), spans=(), epoch=1) -> RouteTable:
-    lots = devices[0].model.manifest.demand().lots()
-    owners = {lot: tuple(d.node for d in devices if lot in d.model.experts.lots) for lot in lots}
+def table(devices, route=(), works=(), **fields) -> RouteTable:
+    """As `layout_of`, from what the devices hold now."""
+    manifest, held = devices[0].model.manifest, {d.node: d.model.experts.lots for d in devices}
     addresses = {d.node: (d.server.host, d.server.port) for d in devices}
-    model = devices[0].model.manifest.hash
-    return RouteTable(model, epoch, owners, addresses, route=tuple(route), spans=tuple(spans))
+    layout = layout_of(manifest.shape, held, route, works, **fields)
+    return RouteTable(manifest.hash, layout, addresses)
 
 
-def routed(devices, route=(), spans=()) -> list[Device]:
-    """Have all follow one table."""
+def following(devices, routes: RouteTable) -> list[Device]:
     for each in devices:
-        each.follow(table(devices, route, spans))
+        each.follow(routes)
     return devices
 
 
-def gathered(devices, works=None) -> list[Device]:
-    """Have each device lead a group of all."""
-    routes, ranks = table(devices), [*zip(devices, works or [1] * len(devices), strict=True)]
-    for at, each in enumerate(devices):
-        ordered = [(one.node, work) for one, work in ranks[at:] + ranks[:at]]
-        each.follow(replace(routes, group=Group(*zip(*ordered, strict=True))))
-    return devices
+def routed(devices, route=(), **fields) -> list[Device]:
+    """Have all follow one layout. Without a route, devices with the whole model answer alone."""
+    replicas = () if route else tuple(each.node for each in devices)
+    return following(devices, table(devices, route, replicas=replicas, **fields))
+
+
+def gathered(devices, works=(), **fields) -> list[Device]:
+    """Have all compute as one group, which the asked device leads."""
+    return following(devices, table(devices, works=works, **fields))
 
 
 def random_route(rng: Random) -> list[Span]:

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 from coeld.common.ids import Lot, NodeId
-from coeld.common.routes import RouteTable, Span
+from coeld.common.routes import RouteTable
 from coeld.common.store.manifest import Manifest
 from tests.harness.engine import Engine
+from tests.harness.layouts import Span, layout_of
 from tests.netlab.lab import Lab
 
 
@@ -33,17 +33,15 @@ def engines_in(
         for name in shares
     }
     ports = {name: engine.hear("ready")["data_port"] for name, engine in engines.items()}
-    lots = manifest.demand().lots()
-    owners = {lot: tuple(node_of(n) for n, held in shares.items() if lot in held) for lot in lots}
     addresses = {node_of(name): (lab.addresses[name], port) for name, port in ports.items()}
-    table = RouteTable(manifest.hash, 1, owners, addresses)
-    table = replace(table, route=tuple(route), spans=tuple(route))
+    held = {node_of(name): lots for name, lots in shares.items()}
+    table = RouteTable(manifest.hash, layout_of(manifest.shape, held, route), addresses)
     for name, engine in engines.items():
         engine.say("open", model=manifest.name, hash=manifest.hash)
         engine.hear("opened")
-        engine.say("load", lots=list(shares[name]), narrow=False)
+        engine.load(shares[name])
         engine.hear("loaded")
-        engine.say("routes", table=table.to_json())
+        engine.follow(table)
     yield engines
     for engine in engines.values():
         engine.close()

@@ -4,7 +4,8 @@ import pytest
 
 from coeld.engine.bench.measure import run_share
 from coeld.engine.open_model import OpenModel
-from coeld.swarm.deployment.cost import LAN, SUM_VALUE_BITS, CostModel, Device
+from coeld.swarm.deployment.cost import SUM_VALUE_BITS, CostModel
+from coeld.swarm.deployment.fleet import Device, Fleet
 from tests.conftest import REAL_MODEL
 from tests.netlab import PROFILES, Lab, missing
 from tests.netlab.engines import engines_in, node_of
@@ -39,9 +40,9 @@ def test_two_devices_exchange_what_a_token_is_composed_of(real_store) -> None:
             done = engines["a"].answer(str(turn), prompt="Once upon a", max_tokens=TOKENS + 1)[1]
             real_s.append(done["decode_s"] / TOKENS)
             shares_s.append(token_s(apart))
-    prices = CostModel(demand, [Device(node_of(n), 0, 1) for n in halves], [[LAN] * 2] * 2)
+    prices = CostModel(Fleet(demand, {node_of(n): Device(0, 1) for n in halves}))
     exchanges, split = 2 * demand.layers, done["decode_split"]
-    composed_s = min(shares_s) + exchanges * sum(prices.exchange((0, 1))) / 1e9
+    composed_s = min(shares_s) + exchanges * sum(prices.all_reduce([*prices.devices])) / 1e9
     print(f"\nms a token: {1e3 * composed_s:.1f} composed, {1e3 * min(real_s):.1f} real")
     assert 2 * split["cuts"] == TOKENS * exchanges
     priced_bytes = TOKENS * exchanges * demand.hidden * SUM_VALUE_BITS / 8

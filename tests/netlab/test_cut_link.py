@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from coeld.common.errors import PeerSlow
-from coeld.common.routes import Span
 from coeld.common.store.store import Store
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.link_monitor import probe
 from coeld.engine.distributed.links import SURE
-from coeld.swarm.deployment.ways import QUICK_US
+from coeld.swarm.deployment.fleet import FAST_LINK_US
 from tests.harness.importing import import_file
+from tests.harness.layouts import Span
 from tests.harness.peer_ends import CALLER, SERVER, connect, introduction
 from tests.netlab import PROFILES, Lab, missing
 from tests.netlab.engines import engines_in, node_of
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
 def test_a_cut_link_costs_a_pause_and_not_the_answer(tmp_path: Path, grouped, ends) -> None:
     manifest = import_file(Store(tmp_path), write_tiny_llama(tmp_path / "t.gguf", layers=3), "tiny")
     lots = manifest.demand().lots()
-    part = (lambda lot: lot.expert % 3) if grouped else (lambda lot: lot.layer)
+    part = (lambda lot: lot.expert // 3) if grouped else (lambda lot: lot.layer)
     shares = {name: [lot for lot in lots if part(lot) == n] for n, name in enumerate("abc")}
     route = [] if grouped else [Span(node_of(name), n, n + 1) for n, name in enumerate("abc")]
     with (
@@ -58,4 +58,4 @@ def test_a_link_that_is_down_counts_as_too_slow_for_a_group() -> None:
                 probe(pool, SERVER, there)
         with pytest.raises(PeerSlow, match="no connection"):
             connect(pool, there)
-    assert pool.meter.look([SERVER])[0].rtt_us > QUICK_US
+    assert pool.meter.look([SERVER])[0].rtt_us > FAST_LINK_US

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from coeld.common.routes import Span
+from tests.harness.layouts import Span
 from tests.harness.span_devices import EXPERTS, LOTS, A, B
 from tests.netlab import PROFILES, Lab, missing
 from tests.netlab.engines import engines_in

@@ -1,13 +1,15 @@
 """Experts of different sizes are placed by their real bytes."""
 
 from dataclasses import replace
+from itertools import permutations
 from math import ceil
 from random import Random
 
 import pytest
 
-from coeld.swarm.deployment.cost import LAN, Device
-from coeld.swarm.deployment.placing import Facts, fresh, is_whole, kept
+from coeld.common.layout import shares, stages
+from coeld.swarm.deployment.fleet import Device, Fleet, Link
+from coeld.swarm.deployment.planner import auction
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
@@ -33,38 +35,39 @@ def mixed(rng: Random, narrows: bool = False):
     )
 
 
-def facts(demand, rooms, measured) -> Facts:
-    devices = tuple(Device(f"{i:016x}", room, 5000) for i, room in enumerate(rooms))
-    return Facts(demand, devices, ((LAN,) * len(rooms),) * len(rooms), measured=measured)
+def fleet(demand, rooms, wired: bool) -> Fleet:
+    devices = {f"{i:016x}": Device(room, 5000) for i, room in enumerate(rooms)}
+    return Fleet(
+        demand, devices, {} if wired else dict.fromkeys(permutations(devices, 2), Link(4000, 30))
+    )
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_the_real_bytes_and_three_experts_per_device_suffice(seed: int) -> None:
+def test_the_real_bytes_and_one_expert_per_device_suffice(seed: int) -> None:
     rng = Random(seed)
-    demand, shares = mixed(rng), [rng.uniform(1, 3) for _ in range(rng.randint(1, 5))]
-    rooms = [int(sum(demand.layer_bytes) * s / sum(shares)) + 24 * 10**6 for s in shares]
-    known = facts(demand, rooms, measured=seed % 2 == 0)
-    best = fresh(known)
-    served = {lot: node for lot, node in best.owners.items() if rng.random() < 0.7}
-    for proposal in filter(None, (best, kept(known, served, best))):
-        for device in known.devices:
-            own = [lot for lot in demand.lots() if proposal.owners[lot] == device.node]
-            assert demand.bytes_of(own) <= device.memory_bytes, f"{seed=}"
-    assert kept(known, best.owners, best).owners == best.owners, f"{seed=}"
+    demand, parts = mixed(rng), [rng.uniform(1, 3) for _ in range(rng.randint(1, 5))]
+    rooms = [ceil(demand.bytes_of(demand.all_lots) * p / sum(parts)) + 8 * 10**6 for p in parts]
+    known = fleet(demand, rooms, wired=seed % 2 == 0)
+    for node, lots in shares(auction(known).primary, EXPERTS).items():
+        own = (lot for index, lot in enumerate(demand.lots()) if lots >> index & 1)
+        assert sum(map(demand.size, own)) <= known.devices[node].memory_bytes, f"{seed=}"
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_pipeline_stages_keep_whole_layers(seed: int) -> None:
     demand = mixed(Random(seed))
-    room = sum(demand.layer_bytes) // 3 + max(demand.layer_bytes) + demand.reserve_bytes
-    assert is_whole(fresh(facts(demand, [room] * 3, measured=False)).owners), f"{seed=}"
+    room = demand.bytes_of(demand.all_lots) // 3 + max(map(sum, demand.expert_sizes[0]))
+    layout = auction(fleet(demand, [room] * 3, wired=False))
+    assert all(len(stage) == 1 for stage in stages(layout.primary)), f"{seed=}"
 
 
 @pytest.mark.parametrize("narrows", [False, True])
 @pytest.mark.parametrize("seed", seeds(range(12)))
 def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, narrows) -> None:
     demand = mixed(Random(seed), narrows)
-    room = 4 * EXPERTS * demand.narrow_lot_bytes if narrows else sum(demand.layer_bytes) // 3
+    room = (
+        4 * EXPERTS * demand.narrow_lot_bytes if narrows else demand.bytes_of(demand.all_lots) // 3
+    )
     world = World(seed, [Spec(demand.trunk_bytes + room + 24 * 10**6)] * 4, demand)
     checkers.watch(world)
     victim = world.device(seed % 4)
@@ -73,4 +76,3 @@ def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, narrow
         world.run(45)
         assert checkers.covered(world), f"{seed=}"
         checkers.at_rest(world)
-        assert all(device.serving == device.node.slots[0].swarm.won.keys() for device in world.up())

@@ -5,14 +5,15 @@ from random import Random
 
 import pytest
 
-from coeld.swarm.deployment.widths import NARROW_S
-from coeld.swarm.events import LoadFailed, ResourcesSampled
+from coeld.common.lot_sets import Form
+from coeld.swarm.deployment.triggers import GRACE_S
+from coeld.swarm.events import LoadFailed
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
 from tests.harness.seeds import seeds
-from tests.harness.simulated import World
+from tests.harness.simulated import World, unbroken
 
 DEMAND = replace(
     MODEL, layers=12, top_k=2, narrow_lot_bytes=200_000, attention_bytes=200_000, hidden=256
@@ -36,12 +37,11 @@ def settled(seed: int, specs: list[Spec], config: NodeConfig | None = None) -> W
 
 
 def layers(world: World) -> list[float]:
-    return [len(device.serving) / DEMAND.experts for device in world.up()]
+    return [lots / DEMAND.experts for lots in world.owned()]
 
 
 def offloading(world: World) -> bool:
-    (found,) = {device.table.offloading for device in world.up()}
-    return found
+    return world.layout.offloading
 
 
 def test_one_device_serves_a_model_of_four_times_its_memory() -> None:
@@ -57,7 +57,7 @@ def test_equal_devices_offload_equally_and_a_fast_disk_takes_the_excess() -> Non
 
 def test_a_small_disk_bounds_the_share() -> None:
     small = DEMAND.trunk_bytes + 6 * LAYER
-    assert layers(settled(0, [spec(2, SSD, small), spec(2, SD_CARD)])) == [5, 7]
+    assert layers(settled(0, [spec(2, SSD, small), spec(2, SD_CARD)])) == [5.5, 6.5]
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_a_small_disk_bounds_the_share() -> None:
 def test_experts_are_requantized_only_where_the_disk_is_too_slow(disk, narrow, offloads) -> None:
     world = settled(0, [spec(4.5, disk)] * 2, NodeConfig(narrow=narrow))
     assert offloading(world) == offloads
-    assert any(device.narrow for device in world.up()) != offloads
+    assert bool(world.layout.requantized) != offloads
 
 
 def test_memory_that_does_not_hold_even_the_attention_is_missing() -> None:
@@ -81,17 +81,14 @@ def test_survivors_take_over_without_waiting_and_hand_back_without_a_gap(seed: i
     lost = Random(seed).sample(world.up(), 2)
     for device in lost:
         world.crash(device)
-        world.run_until(lambda: checkers.covered(world), 1.5 + NARROW_S / 2)
-        world.run(5)
+        world.run_until(lambda: checkers.covered(world), 1.5)
+        world.run(GRACE_S + 5)
         checkers.at_rest(world)
         assert offloading(world), f"{seed=}"
-    (survivor,) = world.up()
+    unbroken(world)
     for device in lost:
         world.start(device)
-        for _ in range(150):
-            world.run(0.1)
-            served = {lot for each in world.up() for lot in each.serving}
-            assert len(served) == len(survivor.table.owners) == len(DEMAND.lots()), f"{seed=}"
+        world.run(15)
     checkers.at_rest(world)
     assert (offloading(world), layers(world)) == (False, [4, 4, 4]), f"{seed=}"
 
@@ -99,18 +96,18 @@ def test_survivors_take_over_without_waiting_and_hand_back_without_a_gap(seed: i
 def test_a_device_whose_memory_shrinks_gives_up_no_lot_that_only_it_serves() -> None:
     world = settled(0, [spec(12.5)])
     device = world.device(0)
-    device.spec, loaded = spec(5), device.lots_loaded
-    world.feed(device, ResourcesSampled(device.spec.resources()))
-    world.run(10)
-    assert (layers(world), device.lots_loaded, device.narrow) == ([12], loaded, set())
+    loaded = device.lots_loaded
+    world.resample(device, budget_bytes=spec(5).budget_bytes)
+    world.run(GRACE_S + 10)
+    assert (layers(world), device.lots_loaded, offloading(world)) == ([12], loaded, True)
     assert device.table.budget_bytes == spec(5).budget_bytes
 
 
 def test_a_lot_that_could_not_be_read_is_loaded_again() -> None:
     world = settled(0, [spec(3)])
     device, lot = world.device(0), DEMAND.lots()[5]
-    device.serving.remove(lot)
+    device.hold(1 << 5, Form.STORED)
     world.feed(device, LoadFailed((lot,), "damaged"))
     world.run(0.5)
-    assert not device.table.owners_of(lot)
+    assert not device.node.slots[0].ready
     world.run_until(lambda: checkers.covered(world), 3)

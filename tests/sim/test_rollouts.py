@@ -2,11 +2,14 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import reduce
+from operator import or_
 from random import Random
 
 import pytest
 
 from coeld.common.ids import ModelHash
+from coeld.common.lot_sets import Form
 from coeld.common.records import Progress
 from coeld.swarm.events import Effect, LoadLots, OpenModel, SwapRoutes
 from coeld.swarm.node import NodeConfig
@@ -45,8 +48,8 @@ def answers(world: World, device: Device) -> bool:
     """Would a request at this device be answered now?"""
     if device.node is None or device.demand is None or device.refusal:
         return False
-    same = [d for d in world.up() if d.demand is device.demand]
-    return {lot for other in same for lot in other.serving}.issuperset(device.demand.lots())
+    same = (other.serving for other in world.up() if other.demand is device.demand)
+    return reduce(or_, same) == device.demand.all_lots
 
 
 def everywhere(world: World, progress: Progress = Progress.READY) -> None:
@@ -108,11 +111,11 @@ def test_a_swarm_whose_layers_are_narrow_goes_over_as_well(seed: int) -> None:
     checkers.watch(world)
     world.start_all()
     world.run(8)
-    assert any(device.narrow for device in world.up()), f"seed={seed}"
+    assert world.layout.requantized, f"seed={seed}"
     for device in world.up():
         world.release(device, new, Progress.READY)
     follow(world, rng, lambda: all(d.demand is new and answers(world, d) for d in world.up()))
-    assert any(device.narrow for device in world.up())
+    assert world.layout.requantized
 
 
 @pytest.mark.parametrize("seed", seeds(range(0, 12, 2)))
@@ -183,7 +186,7 @@ def test_nobody_narrows_layers_while_a_device_still_opens_the_new_version() -> N
     narrowed = []
     world.watchers.append(
         lambda _world, _device, effect: narrowed.extend(
-            [effect] if isinstance(effect, LoadLots) and effect.narrow else []
+            [effect] if isinstance(effect, LoadLots) and effect.form is Form.REQUANTIZED else []
         )
     )
     world.start_all()

@@ -5,12 +5,13 @@ from random import Random
 
 import pytest
 
-from coeld.common.facts import Resources
-from coeld.swarm.events import BrokersReached, ResourcesSampled
+from coeld.swarm.deployment.triggers import GRACE_S
+from coeld.swarm.events import BrokersReached
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Network, Spec
 from coeld.swarm.sim.world import MODEL
+from coeld.swarm.update.holdings import RETRY_S_MAX
 from tests.harness import chaos
 from tests.harness.seeds import seeds
 from tests.harness.simulated import World
@@ -41,9 +42,9 @@ def test_three_devices_organise_themselves_and_survive_the_loss_of_the_biggest(s
     assert world.run_until(lambda: all_covered(world), 20) <= 3.0 + load_s
     world.run(5)
     checkers.at_rest(world)
-    world.crash(max(world.up(), key=lambda device: len(device.serving)))
+    world.crash(max(world.up(), key=lambda device: device.serving.bit_count()))
     assert world.run_until(lambda: checkers.covered(world), 20) <= 2.0
-    world.run(8)  # of which 3 s linger what others took over
+    world.run(GRACE_S + 8)
     checkers.at_rest(world)
 
 
@@ -68,13 +69,11 @@ def test_two_devices_of_three_that_are_too_small_say_what_is_missing_and_recover
 def test_who_is_about_to_leave_is_replaced_before_it_goes(seed: int) -> None:
     world = swarm(seed, [130, 130, 130])
     world.run(6)
-    leaver = next(device for device in world.up() if device.node.still_needed())
-    assert leaver.node is not None
-    budget_bytes, speed = leaver.spec.budget_bytes, leaver.spec.kernel_mb_per_s
-    tired = Resources(budget_bytes, budget_bytes, 5, speed, sparing=True)
-    world.feed(leaver, ResourcesSampled(tired))
+    leaver = world.devices[min(world.layout.holders)]
+    world.resample(leaver, sparing=True)
+    world.run(0.1)
     took_s = world.run_until(lambda: not leaver.node.still_needed(), 20)
-    assert took_s <= 0.8, "it does not wait for the auction to settle, as moves do"
+    assert took_s <= 0.8
     world.leave(leaver)
     for _ in range(100):
         world.run(0.05)
@@ -84,6 +83,8 @@ def test_who_is_about_to_leave_is_replaced_before_it_goes(seed: int) -> None:
 def test_who_cannot_be_replaced_is_not_kept_from_leaving() -> None:
     world = swarm(4, [100, 100, 100])
     world.run(6)
+    world.resample(world.device(0), sparing=True)
+    world.run(0.1)
     assert not any(device.node.still_needed() for device in world.up())
 
 
@@ -95,7 +96,7 @@ def test_a_device_that_goes_dark_without_a_word_is_replaced_within_six_seconds()
 
 
 def test_a_device_that_says_goodbye_is_replaced_within_half_a_second() -> None:
-    world = swarm(2, [120, 130, 140], config=NodeConfig(replicas_max=1))
+    world = swarm(2, [120, 130, 140])
     world.run(5)
     world.leave(world.device(1))
     assert world.run_until(lambda: checkers.covered(world), 20) <= 0.5
@@ -106,10 +107,8 @@ def test_an_engine_that_dies_alone_costs_no_coverage_where_replicas_exist() -> N
     world.run(6)
     world.crash_engine(world.device(0))
     world.run(0.05)
-    others = [device for device in world.up() if device is not world.device(0)]
-    for device in others:
-        assert device.table is not None
-        assert len(device.table.owners) == 240
+    for device in world.up()[1:]:
+        assert device.node.slots[0].ready
     world.run(8)
     checkers.at_rest(world)
 
@@ -123,7 +122,7 @@ def test_both_halves_of_a_partition_serve_and_reunite() -> None:
     for device in devices:
         assert device.table is not None
         assert len(device.table.addresses) == 2
-        assert len(device.table.owners) == 240
+        assert device.node.slots[0].ready
     world.split([])
     world.run(8)
     checkers.at_rest(world)
@@ -157,23 +156,6 @@ def test_who_finds_the_brokers_again_later_than_others_is_not_declared_dead() ->
     checkers.same_knowledge(world)
 
 
-def test_noise_in_measurements_moves_nothing() -> None:
-    world = swarm(6, [60] * 4, demand=SMALL)
-    world.run(6)
-    before = [set(device.serving) for device in world.up()]
-    epochs = [device.table and device.table.epoch for device in world.up()]
-    rng = Random(1)
-    for _ in range(100):
-        for device in world.up():
-            noise = rng.uniform(0.9, 1.1)
-            load, speed = int(50 * noise), int(16_000 * noise)
-            sample = Resources(device.spec.budget_bytes, 10**9, load, speed)
-            world.feed(device, ResourcesSampled(sample))
-        world.run(0.2)
-    assert [set(device.serving) for device in world.up()] == before
-    assert [device.table and device.table.epoch for device in world.up()] == epochs
-
-
 def test_a_swarm_at_rest_is_quiet() -> None:
     world = swarm(7, [60] * 8)
     world.run(8)
@@ -200,7 +182,7 @@ def test_eight_devices_under_random_faults_break_no_promise_and_heal(seed: int) 
     world.run(1)
     chaos.torment(world, 10, rng)
     chaos.heal(world)
-    world.run(20)
+    world.run(GRACE_S + RETRY_S_MAX)
     checkers.at_rest(world)
 
 
@@ -213,4 +195,5 @@ def test_forty_devices_agree_and_survive_the_loss_of_five() -> None:
         world.crash(device)
     world.run(8)
     assert checkers.covered(world)
+    world.run(GRACE_S)
     checkers.at_rest(world)

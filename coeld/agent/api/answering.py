@@ -157,7 +157,7 @@ class Answering:
 
 def for_model(ask: Ask, model: Installed, models: Models) -> Ask:
     """Raises BadRequest if the model cannot see a new image."""
-    if model.can_see:
+    if model.can_see or not ask.images:
         return ask
     if not new_marks(ask.messages, ask.images):
         return without(ask, ask.images)

@@ -21,18 +21,12 @@ function holders(status) {
   return layers;
 }
 
-/** A token's way: who runs each layer. This device what it has, else whoever can go on longest. */
-function wayThrough(layers, me) {
-  let now = null;
+/** The device that computes or leads each layer of this device's requests; null while it loads. */
+function wayThrough(layers, { me, routes }) {
   return layers.map(({ whole, part }, at) => {
-    const reach = (node) => {
-      let end = at;
-      while (layers[end]?.whole.includes(node)) end++;
-      return end;
-    };
-    if (whole.includes(me)) now = me;
-    else if (!whole.includes(now)) now = whole.toSorted((a, b) => reach(b) - reach(a))[0] ?? null;
-    return now ?? (part.includes(me) ? me : part[0]) ?? null;
+    const devices = routes.stages?.find(({ first, stop }) => first <= at && at < stop)?.devices ?? [];
+    if (!devices.every((node) => whole.includes(node) || part.includes(node))) return null;
+    return devices.includes(me) ? me : devices[0] ?? null;
   });
 }
 
@@ -75,16 +69,16 @@ export function facts(status) {
   const links = new Map((engine.links ?? []).map((link) => [link.node, { ...link, up: true }]));
   for (const { node: to, up } of bus.links) if (to) links.set(to, { ...links.get(to), up });
   const layers = holders(status);
-  const way = wayThrough(layers, node.me);
+  const way = wayThrough(layers, node);
   return {
     model: node.model?.name ?? "",
     way,
     spare: layers.map(({ whole }, at) => whole.find((one) => one !== way[at]) ?? null),
     devices: node.members.map((member) => device(status, member, layers, links)),
-    together: Number(engine.stats?.steps?.match(/(\d+) devices in step/)?.[1] ?? 1),
+    group: node.routes.group ?? [],
+    layout: node.routes.next ? `preparing ${node.routes.next}` : node.routes.summary ?? "",
     running: engine.stats?.requests ?? 0,
     tokenUs: engine.stats?.token_us || engine.token?.predicted_us || 0,
-    narrow: node.routes.narrow,
     trouble: troubles(status),
   };
 }

@@ -101,8 +101,7 @@ let lit = -1;
 /** Draw the swarm; nothing happens if it looks as it did. */
 export function draw(now) {
   swarm = now;
-  const busy = now.devices.filter(({ layers, partial }) => layers.length + partial.length);
-  helpers = new Set(now.together === busy.length ? busy.map(({ node }) => node) : []);
+  helpers = new Set(now.group);
   const looks = JSON.stringify([now.devices, now.way, now.spare]);
   if (looks === drawn) return;
   drawn = looks;

@@ -76,16 +76,14 @@ function lost(error) {
   renew("summary", text, () => [text]);
 }
 
-function summary({ model, way, spare, narrow, together }) {
+function summary({ model, way, spare, layout }) {
   if (!model) return "";
   const missing = way.filter((owner) => !owner).length;
   const twice = spare.filter(Boolean).length;
   const layers = `${way.length} layers of ${model}`;
   const parts = [missing ? `${missing} of ${layers} are not served now` : `All ${layers} are served`];
   if (twice && !missing) parts.push(`${twice === way.length ? "each" : twice} by more than one device`);
-  if (together > 1) parts.push(`${together} devices compute each of them together`);
-  if (narrow) parts.push("some in fewer bits, for want of memory");
-  return `${parts.join(", ")}.`;
+  return `${parts.join(", ")}.${layout && ` ${layout[0].toUpperCase()}${layout.slice(1)}.`}`;
 }
 
 const trouble = ({ what, advice = "", command }) => [

@@ -12,7 +12,7 @@ begins somewhere else, so that disks too small for all of it hold different part
 only one other device serves.
 
 A device that lost a lot keeps its bytes and serves them. Only where the store has a budget
-(`device.disk_mb`) are copies deleted (coeld.swarm.update.lots), to get room for lots that were won,
+(`device.disk_mb`) are copies deleted (coeld.swarm.update.disk), to get room for lots that were won,
 and when the store takes more than it may.
 """
 
@@ -32,12 +32,13 @@ from coeld.agent.weights.rate import Rate
 from coeld.common.errors import CoeldError, DiskFull, FetchFailed, ModelError
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash
+from coeld.common.lot_sets import Form
 from coeld.common.records import Progress, Release
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store, free_bytes
 from coeld.swarm.events import LoadFailed, ReleaseFound, SlotEvent
-from coeld.swarm.update.lots import Blob, Wanted
+from coeld.swarm.update.disk import Blob, Wanted
 from coeld.swarm.update.release import release_of
 
 LOOK_S: Final = 1.0
@@ -77,7 +78,7 @@ class Keeper:
         holders: Holders,
         releases: Releases,
         wanted: Callable[[], Wanted],
-        load: Callable[[Sequence[Lot], bool], None],
+        load: Callable[[Sequence[Lot], Form], None],
         emit: Callable[[SlotEvent], None],
         tls: Tls = lambda: None,
         called: Callable[[str, int], str] = lambda host, _port: host,
@@ -89,7 +90,7 @@ class Keeper:
         self._disk_bytes, self._spare_bytes, self._wanted = disk_bytes, spare_bytes, wanted
         self._tls, self._called, self._rng = tls, called, Random()
         self._incoming = incoming
-        self._orders: deque[tuple[tuple[Lot, ...], bool]] = deque()
+        self._orders: deque[tuple[tuple[Lot, ...], Form]] = deque()
         self._changed = asyncio.Event()
         self._open: ModelDemand | None = None
         self._manifest: Manifest | None = None
@@ -138,14 +139,14 @@ class Keeper:
             "deleted_bytes": self.deleted_bytes,
         }
 
-    def load(self, model: ModelDemand, lots: tuple[Lot, ...], narrow: bool = False) -> None:
-        """Tell the engine to load these lots of that model, `narrow` or as they are stored, as soon
-        as all their blobs are here."""
+    def load(self, model: ModelDemand, lots: tuple[Lot, ...], form: Form = Form.RESIDENT) -> None:
+        """Have these lots loaded in that form as soon as all their blobs are here. Those that are
+        here already do not wait for earlier orders."""
         with contextlib.suppress(ModelError):  # who takes the order tells the node
-            if not self._orders and not self._missing(self._experts(model, lots)):
-                self._load(lots, narrow)
+            if not self._missing(self._experts(model, lots)):
+                self._load(lots, form)
                 return
-        self._orders.append((lots, narrow))
+        self._orders.append((lots, form))
         self._changed.set()
 
     def forget(self) -> None:
@@ -246,7 +247,7 @@ class Keeper:
 
     async def _next_order(self, model: ModelDemand) -> None:
         order = self._orders[0]
-        lots, narrow = order
+        lots, form = order
         try:
             missing = self._missing(self._experts(model, lots))
             await self._bring(missing, model.model, f"{len(missing)} experts")
@@ -254,7 +255,7 @@ class Keeper:
             self._emit(LoadFailed(lots, str(exc)))
         else:
             if self._orders and self._orders[0] is order:  # nobody has forgotten it meanwhile
-                self._load(lots, narrow)
+                self._load(lots, form)
         if self._orders and self._orders[0] is order:
             self._orders.popleft()
 
@@ -271,17 +272,18 @@ class Keeper:
         return [self._manifest.experts[lot.layer][lot.expert] for lot in lots]
 
     async def _copy(self, model: ModelDemand) -> bool:
-        """Fetch more of the open model: first what this device has claimed, so that fetching
-        overlaps with loading, then what only one other device serves."""
+        """Fetch more of the open model: first this device's share, so that fetching overlaps with
+        loading, then its standby, then what only one other device serves."""
         self._experts(model)
         assert self._manifest is not None
         blobs = self._manifest.blobs()
         if not (rest := self._missing(blobs)):
             return False
         wanted = self._wanted()
-        own = {sha256 for sha256, lots in self._lots.items() if any(x in wanted.kept for x in lots)}
-        if claimed := [ref for ref in rest if ref.sha256 in own]:
-            return await self._bring_rest(self._manifest, claimed)
+        for lots in wanted.kept, wanted.standby:
+            own = [ref for ref in rest if any(x in lots for x in self._lots.get(ref.sha256, ()))]
+            if own:
+                return await self._bring_rest(self._manifest, own)
         copies = {sha256: wanted.copies(lots) for sha256, lots in self._lots.items()}
         if 0 < self._disk_bytes < sum(ref.bytes for ref in blobs):
             # A copy that nobody serves may not be deleted, and would block this device's own share.

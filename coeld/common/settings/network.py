@@ -63,12 +63,12 @@ class Swarm(Struct, frozen=True):
     of its failure. At least twice the heartbeat. Shorter is quicker and accuses busy devices more
     often."""
     suspicion_ms: Annotated[int, Meta(ge=50, le=600_000)] = 1000
-    """Milliseconds a suspected device has to object before it counts as dead and its experts are
-    given away; at least the heartbeat. Longer forgives stalls, shorter recovers sooner."""
+    """Milliseconds a suspected device has to object before it counts as dead; at least the
+    heartbeat. Longer forgives stalls. Failover does not wait for it."""
     spans: bool = True
-    """true = pipeline parallelism, or tensor parallelism where that is clearly faster. false =
-    always tensor and expert parallelism: the asked device computes every layer together with the
-    owners of its experts. Set the same on all devices."""
+    """true = pipeline or tensor parallelism, whichever is predicted to be faster. false = no
+    pipelines: all devices that hold experts compute every layer together.
+    Set the same on all devices."""
 
     @property
     def embedded(self) -> bool:

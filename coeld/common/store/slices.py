@@ -14,8 +14,7 @@ from math import gcd
 from typing import Final, Protocol
 
 from coeld.common.errors import UnsupportedModel
-from coeld.common.lot_sets import LOTS_PER_RECORD_MAX
-from coeld.common.routes import EXPERTS_PER_LAYER_MAX
+from coeld.common.lot_sets import EXPERTS_PER_LAYER_MAX, MODEL_LOTS_MAX
 from coeld.common.shares import SHARDS_MAX
 
 NEURONS_MIN: Final = 256
@@ -64,7 +63,7 @@ def biased_stripe(lot: int, experts: int, stripes: int) -> int:
 
 
 def _possible(model: Sizes, block: int) -> list[int]:
-    lots = min(EXPERTS_PER_LAYER_MAX, LOTS_PER_RECORD_MAX // model.layers)
+    lots = min(EXPERTS_PER_LAYER_MAX, MODEL_LOTS_MAX // model.layers)
     counts = range(2, min(SHARDS_MAX, lots // model.experts) + 1)
     return [1, *(count for count in counts if model.expert_width % (count * block) == 0)]
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from statistics import median
 from typing import Any, Final
 
@@ -18,18 +19,22 @@ from coeld.common.compression.rows import Rows
 from coeld.common.errors import BadRequest
 from coeld.common.host.memory import given_bytes
 from coeld.common.host.memory import read_memory as host_memory
+from coeld.common.ids import NodeId
+from coeld.common.layout import Block
+from coeld.common.lot_sets import to_bytes
+from coeld.common.shares import borders
 from coeld.common.store.footprint import Part, footprint, token_bytes
 from coeld.common.store.manifest import Manifest, narrow_first
 from coeld.common.store.store import Store
 from coeld.engine.batch import Batch, Opening, Segment, Usage
 from coeld.engine.distributed.frames import Plan, RankInfo
-from coeld.engine.distributed.mesh import Mesh, as_bytes
+from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.native import read_memory
 from coeld.engine.offload.offloader import UNLIMITED
-from coeld.engine.open_model import ALONE, OpenModel
+from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request, Scoring
 from coeld.engine.scheduler import CHUNK_TOKENS
 
@@ -243,8 +248,11 @@ def run_share(
     """The same for one rank of so many equal ones, with nobody at the other end of its
     all-reduces."""
     layers, length = range(model.manifest.shape.layers), len(prompts[0])
-    ranks = (RankInfo(ALONE, 1, ("", 0), as_bytes(model.experts.held.bits)),) * devices
-    rank = Rank(model.local, layers, Mesh(model.runner, Plan(0, 0, ranks, 0, len(layers))), False)
+    lots = len(layers) * model.manifest.shape.experts
+    nodes, ends = [NodeId(f"{n:016x}") for n in range(devices)], borders(lots, [1] * devices)
+    blocks = tuple(Block(n, 0, len(layers), *e) for n, e in zip(nodes, pairwise(ends), strict=True))
+    ranks = tuple(RankInfo(node, 1, ("", 0), to_bytes(model.experts.held.bits)) for node in nodes)
+    rank = Rank(model.local, layers, Mesh(model.runner, Plan(0, 0, ranks, blocks)), False)
     rank.open(Opening([(number, []) for number in range(len(prompts))], kv_bits))
     started, last = time.perf_counter(), [prompt[-1] for prompt in prompts]
     for number, prompt in enumerate(prompts):

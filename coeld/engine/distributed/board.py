@@ -2,10 +2,8 @@
 
 import threading
 import time
-from collections.abc import Iterable
 
 from coeld.common.errors import NotCovered
-from coeld.common.ids import Lot
 from coeld.common.routes import RouteTable
 
 
@@ -16,26 +14,17 @@ class RouteBoard:
         self._changed = threading.Condition()
         self.version = 0
         self.table: RouteTable | None = None
-        self.pinned_s = 0.0
-        """When it was pinned (time.monotonic)."""
-        self.moved_s = 0.0
-        """When one was pinned in which more lots or fewer have owners than before."""
-        self.lots = 0
-        """Of the model."""
-        self._was_complete = False
-
-    def awaits(self, lots: Iterable[Lot]) -> bool:
-        """Whether these lots have lost their owners, so that answers may be waiting for them."""
-        table = self.table
-        return self._was_complete and table is not None and not all(map(table.owners_of, lots))
+        self.progressed_s = 0.0
+        """When the swarm last got further with loading the model (time.monotonic)."""
 
     def pin(self, table: RouteTable) -> None:
         with self._changed:
-            self._was_complete |= len(table.owners) == self.lots
-            before, self.table, self.pinned_s = self.table, table, time.monotonic()
-            if before is None or len(before.owners) != len(table.owners):
-                self.moved_s = self.pinned_s
+            self.table = table
             self._bump()
+
+    def progressed(self) -> None:
+        self.progressed_s = time.monotonic()
+        self.nudge()
 
     def nudge(self) -> None:
         """Something else changed: experts were loaded, a request was cancelled."""

@@ -163,6 +163,8 @@ class Peers:
         self.stats = defaultdict[NodeId, PeerStats](PeerStats)
         self.links: dict[NodeId, LinkSpeed] = {}
         self.meter = LinkMeter()
+        self.on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
+        """Lets the agent suspect a device."""
         self._pongs = defaultdict[Path, int](int)
         self._pinged_until_s: dict[Path, float] = {}
         self._lock, self._closed = threading.Lock(), threading.Event()
@@ -202,7 +204,9 @@ class Peers:
         found = [(peer.node, peer.replies.popleft()) for peer in peers]
         for node, reply in sorted(found, key=lambda each: isinstance(each[1], Interrupted)):
             if isinstance(reply, PeerRefused):
-                raise type(reply)(str(reply), node)
+                raise type(reply)(
+                    str(reply), reply.node if isinstance(reply, Interrupted) else node
+                )
         return [reply for _node, reply in found if isinstance(reply, Reply)]
 
     def pongs(self, path: Path) -> int:
@@ -226,6 +230,7 @@ class Peers:
         self.stats[node].failures += 1
         self.stats[node].late += isinstance(error, PeerSlow)
         self.meter.doubt(node)
+        self.on_failure(node, error)
 
     def close(self) -> None:
         """End the pings."""

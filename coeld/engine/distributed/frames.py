@@ -21,12 +21,15 @@ from msgspec import Meta, Struct
 
 from coeld.common.compression.rows import Codec, Coded, Rows, decode, encode
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.common.ids import NodeId
+from coeld.common.layout import Blocks, Layer
+from coeld.common.lot_sets import LAYERS_MAX
 from coeld.common.records import Host, Node, Port
 from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 11
+VERSION: Final = 12
 NUMERICS: Final = 3
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -36,6 +39,7 @@ BALLAST_BYTES: Final = 1 << 18
 CONTROL_BYTES_MAX: Final = 16 << 20
 """Of a message without its activations: the keys of the longest context."""
 REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Interrupted, Regroup)}
+Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
 Pieces = list[bytes | memoryview]
 """Of one frame, for scatter/gather sending."""
 
@@ -72,7 +76,7 @@ class RankInfo(NamedTuple):
     work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
     address: tuple[Host, Port]
     held: bytes
-    """Its lots: coeld.common.shares.lot_bits, little-endian."""
+    """Lots that it has in memory beside its blocks, as in coeld.common.lot_sets."""
 
 
 class Ping(Message): ...
@@ -85,19 +89,18 @@ class Relay(Message):
 
 
 class Lead(Message):
-    """Be the stage of these layers, with whichever other ranks that takes."""
+    """Be this stage, or lead its ranks."""
 
-    first: Natural
-    stop: Natural
-    resume: bool
-    """Sequences are under way: prefer the ranks that have their KV cache."""
+    blocks: Blocks
+    requantized: Layers
+    """The layers that the layout holds in fewer bits."""
 
 
 class Enquiry(Message):
-    """Which lots of these layers do you hold? Lease them to this connection."""
+    """Do you serve your blocks of this stage, and which other lots of it are in your memory?"""
 
-    first: Natural
-    stop: Natural
+    blocks: Blocks
+    requantized: Layers
 
 
 class Plan(Message):
@@ -106,8 +109,7 @@ class Plan(Message):
     group: Natural
     rank: Natural
     ranks: Annotated[tuple[RankInfo, ...], Meta(max_length=GROUP_MAX)]
-    first: Natural
-    stop: Natural
+    blocks: Blocks
 
 
 class Meet(Message):
@@ -154,7 +156,7 @@ class Reply(Message):
     """Has the fields that its request asks for."""
 
     held: bytes = b""
-    """The lots of the layers that a rank offers, as in RankInfo; also after every pass."""
+    """As in RankInfo."""
     cached: tuple[Natural, ...] = ()
     output: Activations | None = None
     indices: bytes | None = None
@@ -202,7 +204,9 @@ def pack_text(kind: Kind, value: dict[str, Any], version: int = VERSION) -> Piec
 
 
 def pack_refusal(error: PeerError) -> Pieces:
-    return pack_text(Kind.ERROR, {"type": type(error).__name__, "message": str(error)})
+    """A leader names the rank that has interrupted its stage."""
+    rank = {"node": error.node} if isinstance(error, Interrupted) and error.node else {}
+    return pack_text(Kind.ERROR, {"type": type(error).__name__, "message": str(error), **rank})
 
 
 def pack_rows(x: Rows, coded: Coded | None = None) -> Activations:
@@ -235,7 +239,8 @@ def unpack_text(payload: memoryview) -> dict[str, Any]:
 def unpack_refusal(payload: memoryview) -> PeerRefused:
     value = unpack_text(payload)
     kind = REFUSALS.get(str(value.get("type")), PeerRefused)
-    return kind(str(value.get("message", "no reason given")))
+    node = NodeId(str(value["node"])[:16]) if "node" in value else None
+    return kind(str(value.get("message", "no reason given")), node)
 
 
 def unpack_rows(packed: Activations | None, rows: int, width: int) -> Rows:

@@ -2,7 +2,7 @@
 
 The leader is rank 0. It sends each batch to the other ranks, all compute every layer together, and
 each returns its part of the logits with a checksum of its hidden states. When a rank fails, the
-leader records that and raises Interrupted: the next attempt forms another group.
+leader raises Interrupted with its name, and the coordinator replaces it by its standby.
 """
 
 import contextlib
@@ -13,42 +13,48 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from operator import or_
+from typing import Final
 
 import numpy as np
 
 from coeld.common.compression.rows import Rows, kl_of_all_reduces, kl_of_thinning
-from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, Regroup
-from coeld.common.routes import Group
-from coeld.common.shares import layer_bits
+from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.common.layout import Stage, ranks
+from coeld.common.lot_sets import to_bytes
 from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import send_inputs
 from coeld.engine.distributed.client import Peer
 from coeld.engine.distributed.frames import Plan, RankInfo, Reply
-from coeld.engine.distributed.mesh import Meetings, Mesh, as_bytes
-from coeld.engine.distributed.partners import APART_S, Seen
+from coeld.engine.distributed.mesh import Meetings, Mesh
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.model.graphs import Table
 
-KEPT_FORMINGS, KEPT_S_MAX = 4, 4.0
-"""A group works for so many times as long as forming it took, within this limit, before it follows
-a change: lots can move more often than groups can be formed."""
+JUDGED_US: Final = 2_000_000
+"""Of decoding, over which the ranks' speeds are compared."""
+STRAGGLER_FACTOR: Final = 6
+"""A rank that is so much slower than the fastest is left out, if the others hold all its lots."""
 
 
 class GroupStage:
     """A coeld.engine.batch.Stage."""
 
-    def __init__(self, local: Local, layers: range, group: Group, guest: bool) -> None:
-        self._local, self._layers, self._group = local, layers, group
-        self._lots, began_s = layer_bits(layers, local.partners.experts), time.monotonic()
+    def __init__(
+        self, local: Local, stage: Stage, requantized: tuple[int, ...], guest: bool
+    ) -> None:
+        self._local, self._layers = local, stage[0].layers
+        self._nodes = sorted(ranks(stage), key=lambda node: node != local.me)
         self._others: list[Peer] = []
+        self._decoded_us, self._decoded = 0, np.zeros((2, len(self._nodes)), np.int64)
+        """Weights and busy time of each rank in the tokens that have not been judged yet."""
+        own = local.replicas(stage, requantized)
         with self._blaming(), contextlib.ExitStack() as opened:
-            self._others = [*map(opened.enter_context, local.peers.connect(group.devices[1:]))]
-            self._mesh = self._form(opened)
-            self._rank = Rank(local, layers, self._mesh, guest)
+            self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
+            self._ask(frames.Enquiry(stage, requantized))
+            held = [to_bytes(own), *(reply.held for reply in self._replies())]
+            self._mesh = self._form(stage, held, opened)
+            self._rank = Rank(local, self._layers, self._mesh, guest)
             self._opened = opened.pop_all()
-        now_s = time.monotonic()
-        self._kept_until_s = now_s + min(KEPT_S_MAX, KEPT_FORMINGS * (now_s - began_s))
 
     def open(self, opening: Opening) -> list[int]:
         recurrent = self._local.runner.manifest.state_bytes
@@ -67,9 +73,8 @@ class GroupStage:
         return [[*lengths] for lengths in zip(*found, strict=True)]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
-        if self._outdated(batch):
-            raise Regroup("the ranks or their shares have changed")
-        self._local.leases.renew(self)
+        if self._decoded_us >= JUDGED_US:
+            self._exclude_straggler()
         batch = batch._replace(error=float(np.float32(batch.error)))
         outputs = sum(segment.outputs for segment in batch.segments)
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden))
@@ -78,7 +83,6 @@ class GroupStage:
             hidden = self._hidden_states(batch, hidden)
             out, replies = self._rank.outputs(batch, hidden), self._replies()
             usage.gpu_passes += self._rank.used_gpu or any(reply.gpu for reply in replies)
-            self._note_offers(replies)
             self._compare(zlib.crc32(hidden.data), replies)
             if batch.logits and self._layers.stop == self._local.runner.shape.layers:
                 return self._gathered(out, replies, usage)
@@ -97,41 +101,33 @@ class GroupStage:
         self._rank.close()
         self._opened.close()
 
-    def _outdated(self, batch: Batch) -> bool:
-        """New shares can cost KV cache, so a prefill goes on while its ranks only gain lots."""
-        if time.monotonic() < self._kept_until_s:
-            return False
-        offered = [self._local.leases.offered & self._lots, *self._offered]
-        if any(then & ~now for then, now in zip(self._mesh.held, offered, strict=True)):
-            return True
-        if not all(segment.outputs for segment in batch.segments):
-            return False
-        chosen = self._local.partners.group_for(self._layers, offered[0], self._group.devices)
-        return chosen != self._group or offered != self._mesh.held
-
-    def _note_offers(self, replies: Sequence[Reply]) -> None:
-        self._offered = [int.from_bytes(reply.held, "little") & self._lots for reply in replies]
-        for peer, lots in zip(self._others, self._offered, strict=True):
-            self._local.partners.reported(peer.node, self._layers, lots)
-
-    def _form(self, opened: contextlib.ExitStack) -> Mesh:
-        local, layers, others = self._local, self._layers, self._others
-        self._ask(frames.Enquiry(layers.start, layers.stop))
-        self._note_offers(self._replies())
-        own = local.leases.take(self, self._lots)
-        opened.callback(local.leases.release, self)
-        held = [*map(as_bytes, (own, *self._offered))]
-        addresses = ("", 0), *(local.peers.address(peer.node) for peer in others)
-        ranks, number = tuple(map(RankInfo, *self._group, addresses, held)), random.getrandbits(62)
-        if reduce(or_, self._offered, own) != self._lots:
-            raise Interrupted("some are not where the routes say")
-        mesh = Mesh(local.runner, Plan(number, 0, ranks, layers.start, layers.stop))
-        for rank, peer in enumerate(others, 1):
-            peer.ask(Plan(number, rank, ranks, layers.start, layers.stop))
-        local.peers.flush(others)
-        opened.enter_context(contextlib.closing(mesh)).connect(local.peers, Meetings())
+    def _form(self, stage: Stage, held: Sequence[bytes], opened: contextlib.ExitStack) -> Mesh:
+        peers, table = self._local.peers, self._local.peers.board.table
+        participants = table.layout.participants if table and table.layout else ()
+        known = {each.device: each.work for each in participants}
+        works = [known.get(node, min(known.values(), default=1)) for node in self._nodes]
+        addresses = ("", 0), *(peers.address(peer.node) for peer in self._others)
+        infos = tuple(map(RankInfo, self._nodes, works, addresses, held))
+        number = random.getrandbits(62)
+        mesh = Mesh(self._local.runner, Plan(number, 0, infos, stage))
+        for rank, peer in enumerate(self._others, 1):
+            peer.ask(Plan(number, rank, infos, stage))
+        peers.flush(self._others)
+        opened.enter_context(contextlib.closing(mesh)).connect(peers, Meetings())
         self._replies()
         return mesh
+
+    def _exclude_straggler(self) -> None:
+        """Raises Regroup."""
+        (weights, busy_us), held = self._decoded, self._mesh.held
+        speeds = {
+            rank: weights[rank] / max(1, busy_us[rank]) for rank in np.flatnonzero(weights).tolist()
+        }
+        self._decoded_us, self._decoded = 0, np.zeros_like(self._decoded)
+        slowest = min(speeds, key=speeds.__getitem__)
+        replaceable = not held[slowest] & ~reduce(or_, held[:slowest] + held[slowest + 1 :])
+        if replaceable and STRAGGLER_FACTOR * speeds[slowest] < max(speeds.values()):
+            raise Regroup("it is far slower than the other ranks", self._nodes[slowest])
 
     def _hidden_states(self, batch: Batch, hidden: Rows | None) -> Rows:
         try:
@@ -151,10 +147,8 @@ class GroupStage:
         self._ask(frames.Ping())
         self._replies()
         usual = Counter(checksums).most_common(1)[0][0]
-        odd = [n for n, each in zip(self._group.devices, checksums, strict=True) if each != usual]
-        for node in odd:
-            self._local.partners.avoid(node, APART_S)
-        raise Interrupted(f"ranks have diverged: {', '.join(odd)} computed other hidden states")
+        odd = next(node for node, each in zip(self._nodes, checksums, strict=True) if each != usual)
+        raise Regroup("ranks have diverged: it computed other hidden states", odd)
 
     def _gathered(self, own: Rows, replies: Sequence[Reply], usage: Usage) -> Rows:
         parts = [own]
@@ -173,7 +167,7 @@ class GroupStage:
     @contextlib.contextmanager
     def _accounting(self, batch: Batch, usage: Usage) -> Iterator[None]:
         local, group, layers = self._local, self._mesh.group, len(self._layers)
-        before, passes, started_s = self._work(), local.runner.passes, time.monotonic()
+        before, started_s = self._work(), time.monotonic()
         group.sent_bytes = group.received_bytes = group.values = 0
         yield
         took_s, work = time.monotonic() - started_s, self._work() - before
@@ -193,9 +187,8 @@ class GroupStage:
         for peer in self._others:
             local.peers.count_pass(peer, took_s, large=tokens > 2 * len(batch.segments))
         if tokens == 1:
-            lone = local.runner.passes == passes + 1  # else it shared the cores with other stages
-            suffices = lone and local.experts.held.whole.issuperset(self._layers)
-            local.partners.decoded(self._group, Seen(int(took_s * 1e6), *work.tolist()), suffices)
+            self._decoded_us += int(took_s * 1e6)
+            self._decoded += work
 
     def _work(self) -> Table:
         return np.array([(each.weights, each.busy_us) for each in self._mesh.members]).T
@@ -216,14 +209,19 @@ class GroupStage:
 
     @contextlib.contextmanager
     def _blaming(self) -> Iterator[None]:
+        """Only a rank that has failed is named in the error."""
         try:
             yield
-        except (CacheFull, Interrupted):
+        except (CacheFull, Regroup):
             raise
+        except Interrupted as exc:  # a rank that left may only have noticed another's failure
+            raise Interrupted(str(exc)) from exc
+        except PeerRefused as exc:
+            raise PeerRefused(f"{exc.node or 'this device'}: {exc}") from exc
         except PeerError as exc:
             if exc.node is not None:
-                self._local.partners.failed(exc.node, exc)
-            raise Interrupted(f"{exc.node or 'this device'}: {exc}") from exc
+                self._local.peers.count_failure(exc.node, exc)
+            raise Interrupted(f"{exc.node or 'this device'}: {exc}", exc.node) from exc
 
 
 def pack_logits(logits: Rows, top: int) -> tuple[frames.Activations, bytes | None]:

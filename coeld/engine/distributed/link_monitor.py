@@ -2,9 +2,9 @@
 
 One thread. Every LOOK_S it probes the links of which too little is known
 (coeld.engine.distributed.links), and says what is known if that has changed since it was last said.
-A new peer is measured at once, so that the first placement already fits the link. While lots of a
-fully served model are loaded, here or at the other end, nothing is learned. It also has the kernels
-measured again, now and then.
+A new peer is measured at once, so that the first placement already fits the link. While weights
+are loaded, here or at the other end, known links are not. It also has the kernels measured again,
+now and then.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ def probe(peers: Peers, node: NodeId, address: tuple[str, int]) -> None:
             if time.monotonic() >= until_s:
                 raise PeerSlow("no answer before the deadline")
             poll([peer])
-        if rtt_s and not peer.hello.get("busy"):
+        if rtt_s and not (peer.hello.get("busy") and peers.meter.knows(node)):
             peers.meter.connected(node, rtt_s, time.monotonic())
             if peers.meter.wants_rate(node):
                 peer.send(frames.pack(frames.Kind.BALLAST, bytes(frames.BALLAST_BYTES)), CONNECT_S)

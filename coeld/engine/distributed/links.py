@@ -61,11 +61,11 @@ class LinkMeter:
         self._peers: dict[NodeId, _Peer] = {}
         self._lock = threading.Lock()
         self.paused = False
-        """No round trips are learned, because lots are loaded, perhaps through these links."""
+        """Weights are being loaded, perhaps through these links: only new peers are measured."""
 
     def connected(self, node: NodeId, rtt_s: float, now_s: float) -> None:
         """A probe: the kernels took so long to connect."""
-        if self.paused:
+        if self.paused and self.knows(node):
             return
         with self._lock:
             peer = self._peer(node)
@@ -91,6 +91,9 @@ class LinkMeter:
         if (peer := self._peers.get(node)) is not None:
             peer.rates_due = max(1, peer.rates_due)
 
+    def knows(self, node: NodeId) -> bool:
+        return node in self._peers and len(self._peers[node].rtts_us) >= SURE
+
     def wants_rate(self, node: NodeId) -> bool:
         peer = self._peers.get(node)
         return peer is not None and peer.rates_due > 0
@@ -109,9 +112,8 @@ class LinkMeter:
         """Whose links should be probed: those of which little is known or that seem to change, and
         those that were not for PROBED_AGAIN_S."""
         with self._lock:
-            if self.paused:
-                return []
-            return [node for node in sorted(nodes)[:LINKS_MAX] if self._due(node, now_s)]
+            wanted = (n for n in sorted(nodes)[:LINKS_MAX] if not (self.paused and self.knows(n)))
+            return [node for node in wanted if self._due(node, now_s)]
 
     def _due(self, node: NodeId, now_s: float) -> bool:
         peer = self._peers.get(node)

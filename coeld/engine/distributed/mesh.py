@@ -9,7 +9,7 @@ import ctypes
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -19,7 +19,9 @@ from coeld.common.compression.rows import losses_in_step
 from coeld.common.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
 from coeld.common.host.cgroups import cpu_cores
 from coeld.common.ids import NodeId
-from coeld.common.shares import GROUP_MAX, borders, carriers, dealt, layer_bits
+from coeld.common.layout import shares
+from coeld.common.lot_sets import LotSet, from_bytes, to_bytes
+from coeld.common.shares import GROUP_MAX, borders, carriers
 from coeld.common.store.manifest import Manifest
 from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed import frames
@@ -92,14 +94,14 @@ class Mesh:
     def __init__(self, runner: Runner, plan: Plan) -> None:
         """Until `connect`, nobody is waited for: that measures one rank's share alone."""
         self._runner, self._plan, self.rank = runner, plan, plan.rank
-        shape, layers, count = runner.shape, range(plan.first, plan.stop), len(plan.ranks)
-        self.held = [int.from_bytes(each.held, "little") for each in plan.ranks]
-        self.promised = self.held[plan.rank] & layer_bits(layers, shape.experts)
-        self._holders = self._tables = _holders(plan, runner.manifest)
-        self.complete = bool(self._holders[0][plan.first : plan.stop].all())
-        """Whether the ranks together hold all lots of the layers."""
+        shape, count = runner.shape, len(plan.ranks)
+        blocks = shares(plan.blocks, shape.experts)
+        owned = [blocks[each.node] for each in plan.ranks]
+        self.held = [lots | from_bytes(r.held) for lots, r in zip(owned, plan.ranks, strict=True)]
+        """The lots that each rank may be given: its blocks, and replicas of other ranks' lots."""
+        self._holders = self._tables = _holders(owned, self.held, runner.manifest)
         self.shards = self._holders[1] == 1 << plan.rank
-        works = [each.work * bool(bits) for each, bits in zip(plan.ranks, self.held, strict=True)]
+        works = [each.work for each in plan.ranks]
         self.vocabulary = [range(*ends) for ends in pairwise(borders(shape.vocab, works))]
         rows = BATCH_TOKENS_MAX * (2 if shape.post_norms else 1)
         room = 9 * rows * (shape.hidden + TILE_MAX)
@@ -151,10 +153,8 @@ class Mesh:
     def begin(self, held: Held, error: float) -> structs.Pass:
         """Describe a pass to the kernels. Its sums may have that relative `error`."""
         if self._tabled is None or self._tabled() is not held:
-            self._tables, self._tabled = (
-                (held.experts.copy(), held.shards.copy()),
-                weakref.ref(held),
-            )
+            self._tables = held.experts.copy(), held.shards.copy()
+            self._tabled = weakref.ref(held)
             for table, holders in zip(self._tables, self._holders, strict=True):
                 table[..., -1] = holders
         told = self.told = self._runner.told(*self._tables)
@@ -187,28 +187,25 @@ class Mesh:
         self._opened.close()
 
 
-def _holders(plan: Plan, manifest: Manifest) -> tuple[Table, Table]:
-    """A bit for each rank: of those that hold an expert, and of the one that computes a shard."""
-    shape, shards = manifest.shape, manifest.shards
-    of_experts = np.zeros((shape.layers, shape.experts), np.int64)
-    for rank, info in enumerate(plan.ranks):
-        packed = np.frombuffer(info.held or b"\0", np.uint8)
-        held = np.unpackbits(packed, None, of_experts.size, "little")
-        of_experts |= held.reshape(of_experts.shape).astype(np.int64) << rank
-    of_shards, works = np.zeros((shape.layers, shards), np.int64), [r.work for r in plan.ranks]
-    for layer in np.flatnonzero(of_experts.all(axis=1)).tolist():
-        own = carriers(layer, shape.experts, manifest.layer_shards[layer])
-        of_shards[layer, : len(own)] = [
-            1 << r for r in dealt(of_experts[layer, own].tolist(), works)
-        ]
-    of_shared = of_experts[:, :1].repeat(
-        manifest.shared_slices, axis=1
-    )  # unused rows are held, too
+def _holders(
+    owned: Sequence[LotSet], held: Sequence[LotSet], manifest: Manifest
+) -> tuple[Table, Table]:
+    """A bit for each rank: of those that hold an expert, and of the one that computes a shard. That
+    is always the owner, so that a rank keeps its KV cache whatever replicas come and go."""
+    shape = manifest.shape
+    of_experts, owners = (_rank_bits(lots, shape.layers, shape.experts) for lots in (held, owned))
+    of_shards = np.zeros((shape.layers, manifest.shards), np.int64)
+    for layer, count in enumerate(manifest.layer_shards):
+        of_shards[layer, :count] = owners[layer, carriers(layer, shape.experts, count)]
+    of_shared = of_experts[:, :1].repeat(manifest.shared_slices, 1)  # unused rows need a holder too
     for layer, count in enumerate(manifest.layer_shared_slices):
         of_shared[layer, :count] = of_experts[layer, carriers(layer, shape.experts, count)]
     return np.hstack([of_experts.repeat(shape.stripes, axis=1), of_shared]), of_shards
 
 
-def as_bytes(lots: int) -> bytes:
-    """Of coeld.common.shares.lot_bits."""
-    return lots.to_bytes(lots.bit_length() // 8 + 1, "little")
+def _rank_bits(lots: Sequence[LotSet], layers: int, experts: int) -> Table:
+    found = np.zeros(layers * experts, np.int64)
+    for rank, some in enumerate(lots):
+        packed = np.frombuffer(to_bytes(some) or b"\0", np.uint8)
+        found |= np.unpackbits(packed, None, found.size, "little").astype(np.int64) << rank
+    return found.reshape(layers, experts)

@@ -6,90 +6,34 @@ prefix caches whatever has survived.
 """
 
 import contextlib
-import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from functools import partial
-from typing import Any, Final, TypeVar
+from itertools import product
+from typing import Any, TypeVar
 
 from coeld.common.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
-from coeld.common.errors import CacheFull, Interrupted, PeerError, PeerRefused
-from coeld.common.ids import NodeId
-from coeld.common.routes import Route, RouteTable, Span
+from coeld.common.errors import Interrupted, PeerError, PeerRefused
+from coeld.common.layout import Stage as Blocks
+from coeld.common.layout import leader, ranks
 from coeld.engine.batch import Batch, Opening, Stage, Usage, agreed
 from coeld.engine.distributed.group import GroupStage
-from coeld.engine.distributed.partners import LOST_S, Partners
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.remote import RemoteStage
+from coeld.engine.distributed.router import Route
+from coeld.engine.memory.stage_inputs import StageInputs
 
-REFUSED_S: Final = 0.3
-"""As long as news of what a device serves takes."""
 T = TypeVar("T")
 Pending = Callable[[], Rows]
 """Waits for the outputs of a batch. Raises PeerError."""
 
 
-class Router:
-    """The route table's route, around devices that have failed.
-
-    One that has refused is alive, and only the table was out of date: it is left out until there is
-    a new one.
-    """
-
-    def __init__(self, partners: Partners, layers: int) -> None:
-        self._partners, self._layers = partners, layers
-        self._lost: dict[NodeId, tuple[float, RouteTable | None]] = {}
-        """When each failed; with the table that had named it, if it refused."""
-
-    def route(self) -> Route:
-        now_s, table = time.monotonic(), self._partners.board.table
-        for node, (at_s, named_by) in list(self._lost.items()):
-            if now_s - at_s >= (REFUSED_S if named_by and named_by is not table else LOST_S):
-                del self._lost[node]
-        return route_of(table, self._partners.me, self._layers, self._lost)
-
-    def failed(self, node: NodeId, error: PeerError) -> None:
-        refused = isinstance(error, PeerRefused)
-        self._lost[node] = time.monotonic(), self._partners.board.table if refused else None
-        if not refused:
-            self._partners.failed(node, error)
-
-
-def route_of(table: RouteTable | None, me: NodeId, layers: int, lost: Collection[NodeId]) -> Route:
-    """A lost device's layers go to one that serves the same span, else to this device."""
-    if table is None or not _joined(table.route, layers):
-        return (Span(me, 0, layers),)
-    reachable = (table.addresses.keys() | {me}) - {*lost}
-    route: list[Span[NodeId]] = []
-    for span in table.route:
-        same = (other.device for other in (span, *table.spans) if other[1:] == span[1:])
-        node = next((device for device in same if device in reachable), me)
-        first = route.pop().first if route and route[-1].device == node else span.first
-        route.append(Span(node, first, span.stop))
-    return tuple(route)
-
-
-def _joined(spans: Route, layers: int) -> bool:
-    """Whether each begins where the one before ends, from layer 0 to the last."""
-    borders = [0, *(span.stop for span in spans)]
-    begins = all(span.first == border for span, border in zip(spans, borders, strict=False))
-    return begins and borders[-1] == layers and borders == sorted(set(borders))
-
-
-def local_stage(local: Local, layers: range, resume: bool, guest: bool = False) -> Stage:
+def local_stage(local: Local, blocks: Blocks, requantized: tuple[int, ...], guest: bool) -> Stage:
     """The stage that this device computes or leads. Raises PeerError."""
-    partners, table = local.partners, local.partners.board.table
-    if local.experts.held.whole.issuperset(layers) and not (table and table.group):
-        partners.recent[layers] = (partners.me,)
-        return Rank(local, layers, None, guest)
-    held, former = local.leases.offered, partners.recent.get(layers) if resume else None
-    group = partners.group_for(layers, held, former) or partners.group_for(layers, held)
-    if group is None:
-        raise PeerRefused(local.offloader.trouble or "some have no owner that answers")
-    partners.recent[layers] = group.devices
-    if len(group.devices) == 1:
-        return Rank(local, layers, None, guest)
-    return GroupStage(local, layers, group, guest)
+    if len(ranks(blocks)) > 1:
+        return GroupStage(local, blocks, requantized, guest)
+    local.replicas(blocks, requantized)
+    return Rank(local, blocks[0].layers, None, guest)
 
 
 class _Inline(Executor):
@@ -105,59 +49,68 @@ class _Inline(Executor):
 
 
 class Pipeline:
-    """The scheduler's thread. Errors of remote stages have their `node` set."""
+    """The scheduler's thread. An error's `node` is the device that failed, if one did."""
 
-    def __init__(self, local: Local, route: Route, resume: bool) -> None:
-        """Raises PeerError."""
-        self._local, self.route = local, route
-        threads = (ThreadPoolExecutor(1, "stage") for _span in route)
-        self._threads: list[Executor] = [*threads] if len(route) > 1 else [_Inline()]
-        made = self._on_all(lambda at: self._stage(route[at], resume))
+    def __init__(self, local: Local, route: Route, inputs: Mapping[int, StageInputs]) -> None:
+        """`inputs`: by stage, where they are saved. Raises PeerError."""
+        self._local, self.route, self._inputs = local, route, inputs
+        threads = (ThreadPoolExecutor(1, "stage") for _blocks in route.stages)
+        self._threads: list[Executor] = [*threads] if len(route.stages) > 1 else [_Inline()]
+        made = self._on_all(lambda at: self._stage(route.stages[at]))
         self.stages = [each.result() for each in made if each.exception() is None]
-        if len(self.stages) < len(route):
+        if len(self.stages) < len(route.stages):
             self.close()
             _results(made)
+
+    @property
+    def local(self) -> bool:
+        """Whether it is this device alone, without connections or threads."""
+        return [*map(type, self.stages)] == [Rank]
 
     def open(self, opening: Opening) -> list[list[int]]:
         """For each sequence, how many tokens each stage has cached. Raises PeerError."""
         if self._local.runner.manifest.state_bytes:
             return agreed(self._open, opening)
+        for inputs, (number, keys) in product(self._inputs.values(), opening.sequences):
+            inputs.open(number, keys)
         return self._open(opening)
 
     def _open(self, opening: Opening) -> list[list[int]]:
         found = _results(self._on_all(lambda at: self.stages[at].open(opening)))
         return [[*cached] for cached in zip(*found, strict=True)]
 
-    def submit(self, batch: Batch, usage: Usage, stages: int, hidden: Rows | None) -> Pending:
-        """Send a batch through the first so many stages. `hidden`: as for Stage.forward."""
+    def entry(self, batch: Batch, stage: int) -> tuple[int, Rows | None]:
+        """The last stage up to this one whose inputs for a batch are saved, and those inputs. Else
+        the first stage, and None."""
+        able = (at for at in range(stage, 0, -1) if at in self._inputs)
+        saved = ((at, self._inputs[at].read(batch.segments)) for at in able)
+        return next(((at, hidden) for at, hidden in saved if hidden is not None), (0, None))
+
+    def submit(self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None) -> Pending:
+        """Send a batch through some stages. `hidden`: as for Stage.forward."""
         before: Pending | None = None if hidden is None else lambda: hidden
-        for at in range(stages):
-            started = self._threads[at].submit(self._start, at, batch, before, usage)
+        inputs: dict[int, Rows] = {}
+        for at in stages:
+            started = self._threads[at].submit(self._start, at, batch, before, usage, inputs)
             before = partial(self._finish, at, started)
         assert before is not None
-        return before
+        return partial(self._save, batch, inputs, before)
 
     def free(self, sequence: int) -> None:
         for stage, thread in zip(self.stages, self._threads, strict=True):
             thread.submit(stage.free, [sequence])
+        for inputs in self._inputs.values():
+            inputs.free(sequence)
 
     def error_allowed(self, kl_budget: float) -> float:
         """In each transfer: two for every remote stage and every tensor-parallel layer here."""
         transfers = sum(
-            2 * len(span.layers) if isinstance(stage, GroupStage) else 2 * (type(stage) is not Rank)
-            for span, stage in zip(self.route, self.stages, strict=True)
+            2 * len(blocks[0].layers)
+            if isinstance(stage, GroupStage)
+            else 2 * (type(stage) is not Rank)
+            for blocks, stage in zip(self.route.stages, self.stages, strict=True)
         )
         return error_allowed(kl_budget, transfers, SENSITIVITY_HOP) if transfers else 0.0
-
-    def lacks_ranks(self) -> bool:
-        """Whether the placement now names devices for a stage here that are not in its group."""
-        partners = self._local.partners
-        if (table := partners.board.table) is None or table.group is None:
-            return False
-        held = self._local.leases.offered
-        own = (span.layers for span in self.route if span.device == partners.me)
-        groups = ((partners.group_for(layers, held), partners.recent[layers]) for layers in own)
-        return any(group and {*group.devices} - {*now} for group, now in groups)
 
     def close(self, abort: bool = False) -> None:
         """`abort`: do not wait for the batches that are under way at peers."""
@@ -165,13 +118,21 @@ class Pipeline:
             stage.abort()
         for thread in self._threads:
             thread.shutdown(cancel_futures=abort)
-        for stage in self.stages:
-            stage.close()
+        for each in (*self.stages, *self._inputs.values()):
+            each.close()
 
-    def _stage(self, span: Span[NodeId], resume: bool) -> Stage | RemoteStage:
-        if span.device == self._local.partners.me:
-            return local_stage(self._local, range(span.first, span.stop), resume)
-        return RemoteStage(self._local, span, resume)
+    def _stage(self, blocks: Blocks) -> Stage | RemoteStage:
+        if self._local.me in ranks(blocks):
+            return local_stage(self._local, blocks, self.route.requantized, guest=False)
+        return RemoteStage(self._local, blocks, self.route.requantized)
+
+    def _save(self, batch: Batch, inputs: dict[int, Rows], outputs: Pending) -> Rows:
+        out, row = outputs(), 0
+        for segment in batch.segments:
+            rows, row = slice(row, row + len(segment.keys)), row + len(segment.keys)
+            for at, hidden in inputs.items():
+                self._inputs[at].write(segment, hidden[rows])
+        return out
 
     def _on_all(self, work: Callable[[int], T]) -> list[Future[T]]:
         def named(at: int) -> T:
@@ -182,8 +143,12 @@ class Pipeline:
         wait(futures)
         return futures
 
-    def _start(self, at: int, batch: Batch, before: Pending | None, usage: Usage) -> Pending:
+    def _start(
+        self, at: int, batch: Batch, before: Pending | None, usage: Usage, inputs: dict[int, Rows]
+    ) -> Pending:
         hidden, stage = None if before is None else before(), self.stages[at]
+        if at in self._inputs and hidden is not None:
+            inputs[at] = hidden.copy()  # a stage may overwrite its input
         with self._naming(at):
             if isinstance(stage, RemoteStage):
                 return stage.submit(batch, hidden, usage).result
@@ -197,15 +162,16 @@ class Pipeline:
 
     @contextlib.contextmanager
     def _naming(self, at: int) -> Iterator[None]:
-        """Say whom to route around: a remote stage that cannot go on by itself."""
+        """Name the device to replace: a rank that its leader reports, or a remote stage."""
         try:
             yield
         except PeerError as exc:
-            device = self.route[at].device
-            blameless = device == self._local.partners.me or isinstance(
-                exc, CacheFull | Interrupted
-            )
-            exc.node = None if blameless else device
+            device = leader(self.route.stages[at], self._local.me)
+            if isinstance(exc, PeerRefused) or device == self._local.me:
+                exc.node = exc.node if isinstance(exc, Interrupted) else None
+            else:
+                self._local.peers.count_failure(device, exc)
+                exc.node = device
             raise
 
 

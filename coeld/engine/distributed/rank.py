@@ -7,7 +7,7 @@ layer (coeld.engine.distributed.mesh).
 import contextlib
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -15,11 +15,12 @@ import numpy as np
 
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import PeerError, PeerRefused
+from coeld.common.ids import NodeId
+from coeld.common.layout import Stage, shares
+from coeld.common.lot_sets import LotSet, layer_set
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
 from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.leases import Leases
 from coeld.engine.distributed.mesh import Mesh
-from coeld.engine.distributed.partners import Partners
 from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
@@ -33,10 +34,21 @@ class Local(NamedTuple):
     runner: Runner
     experts: ExpertSet
     kv: KVCache
-    partners: Partners
     peers: Peers
     offloader: Offloader
-    leases: Leases
+
+    @property
+    def me(self) -> NodeId:
+        return self.peers.introduction.node
+
+    def replicas(self, stage: Stage, requantized: Collection[int]) -> LotSet:
+        """The lots of a stage that are resident here. Raises PeerRefused unless this device serves
+        its own blocks, in the bits that the layout wants."""
+        held, experts = self.experts.held, self.runner.shape.experts
+        usable = held.bits & ~(held.requantized ^ layer_set(requantized, experts))
+        if shares(stage, experts).get(self.me, 0) & ~usable:
+            raise PeerRefused(self.offloader.trouble or "its experts are not loaded")
+        return usable & ~held.on_disk & layer_set(stage[0].layers, experts)
 
 
 class Rank:
@@ -45,6 +57,8 @@ class Rank:
     def __init__(self, local: Local, layers: range, mesh: Mesh | None, guest: bool) -> None:
         self._local, self.layers, self._mesh, self._guest = local, layers, mesh, guest
         self.tables: dict[int, BlockTable] = {}
+        self._lots = mesh.held[mesh.rank] if mesh else layer_set(layers, local.runner.shape.experts)
+        self._requantized = local.experts.held.requantized
         self._gpu_calls, self._reuses = 0, False
         self._fresh: set[int] = set()
         """Sequences that are open and have had no pass yet."""
@@ -86,7 +100,8 @@ class Rank:
 
     def _run(self, held: Held, batch: Batch, hidden: Rows | None) -> Rows:
         runner, segments = self._local.runner, batch.segments
-        self._require(held)
+        if self._lots & (~held.bits | held.requantized ^ self._requantized):
+            raise PeerRefused("experts of these layers have been dropped or requantized")
         self._gpu_calls = runner.gpu.calls
         self._reuses = any(each.position and each.sequence in self._fresh for each in segments)
         self._fresh.difference_update(each.sequence for each in segments)
@@ -100,7 +115,7 @@ class Rank:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
         longest = max(each.position + len(each.keys) for each in segments)
         rows = _output_rows(segments)
-        paging = self._local.offloader.paging if held.offloaded else _all_resident
+        paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
         with paging(len(rows) if len(rows) == len(hidden) else 0) as told.pager:
             out = runner.forward(self.layers, hidden, told, longest, rows or [0])
         if self._mesh:
@@ -136,10 +151,6 @@ class Rank:
         own = self._mesh.shards[layers.start : layers.stop] if self._mesh else True
         shards[layers.start : layers.stop] = own
         return layout.share(shards, layers if self._mesh and not opening.lean else range(0))
-
-    def _require(self, held: Held) -> None:
-        if self._mesh.promised & ~held.bits if self._mesh else not held.whole >= {*self.layers}:
-            raise PeerRefused("experts of these layers have been given away")
 
     def _extend(self, segment: Segment, images: Table) -> tuple[int, ...]:
         """A Segment of layers.h."""

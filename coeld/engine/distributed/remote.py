@@ -8,8 +8,7 @@ from typing import Final
 
 from coeld.common.compression.rows import Rows, encode_for, kl_of_hop
 from coeld.common.errors import FrameError, PeerError
-from coeld.common.ids import NodeId
-from coeld.common.routes import Span
+from coeld.common.layout import Stage, leader
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.rank import Local
@@ -22,13 +21,13 @@ class RemoteStage:
     """As a coeld.engine.batch.Stage, but the next batch is sent before the last has come back, so
     the device does not idle for a round trip. Embedding and LM head run here."""
 
-    def __init__(self, local: Local, span: Span[NodeId], resume: bool) -> None:
-        self._runner, self._peers, self._span = local.runner, local.peers, span
+    def __init__(self, local: Local, stage: Stage, requantized: tuple[int, ...]) -> None:
+        self._runner, self._peers, self._layers = local.runner, local.peers, stage[0].layers
         self._replied_s = 0.0
         with contextlib.ExitStack() as opened:
-            self._peer = opened.enter_context(local.peers.connect([span.device])[0])
+            self._peer = opened.enter_context(local.peers.connect([leader(stage, local.me)])[0])
             self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage"))
-            self._call(frames.Lead(span.first, span.stop, resume))
+            self._call(frames.Lead(stage, requantized))
             self._opened = opened.pop_all()
 
     def open(self, opening: Opening) -> list[int]:
@@ -41,7 +40,7 @@ class RemoteStage:
         started_s, segments = time.monotonic(), batch.segments
         if hidden is None:
             hidden = self._runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
-        coded = encode_for(self._peers.links.get(self._span.device), hidden, batch.error)
+        coded = encode_for(self._peers.links.get(self._peer.node), hidden, batch.error)
         sent = frames.pack_rows(hidden, coded)
         self._send(frames.Forward(batch._replace(logits=False), sent), 8 * hidden.size)
         return self._receiver.submit(self._outputs, batch, sent, usage, started_s)
@@ -61,7 +60,7 @@ class RemoteStage:
         self, batch: Batch, sent: frames.Activations, usage: Usage, started_s: float
     ) -> Rows:
         shape, reply = self._runner.shape, self._reply()
-        last = self._span.stop == shape.layers
+        last = self._layers.stop == shape.layers
         rows = sum(segment.outputs for segment in batch.segments) if last else sent.rows
         out = frames.unpack_rows(reply.output, rows, shape.hidden)
         started_s, self._replied_s = max(started_s, self._replied_s), time.monotonic()

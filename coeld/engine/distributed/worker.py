@@ -8,14 +8,16 @@ from typing import Final
 
 from coeld.common.compression.rows import Rows, encode_for
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError
-from coeld.common.shares import layer_bits
+from coeld.common.layout import Stage as Blocks
+from coeld.common.layout import covers, ranks
+from coeld.common.lot_sets import to_bytes
 from coeld.engine.batch import BATCH_TOKENS_MAX, TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import take_inputs
 from coeld.engine.distributed.connection import Connection, relay
 from coeld.engine.distributed.frames import Reply
 from coeld.engine.distributed.group import pack_logits
-from coeld.engine.distributed.mesh import MEET_S, Meetings, Mesh, as_bytes
+from coeld.engine.distributed.mesh import MEET_S, Meetings, Mesh
 from coeld.engine.distributed.pipeline import local_stage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.sockets import dial, peer_error
@@ -41,9 +43,9 @@ class Worker:
         match request:
             case frames.Ping():
                 return Reply()
-            case frames.Enquiry(first, stop):
-                wanted = self._lots_of(self._checked_layers(first, stop))
-                return Reply(held=as_bytes(self._local.leases.take(self, wanted)))
+            case frames.Enquiry(blocks, requantized):
+                self._check_stage(blocks)
+                return Reply(held=to_bytes(self._local.replicas(blocks, requantized)))
             case frames.Meet():
                 within_s = MEET_S + self._local.peers.deadline_s
                 self._meetings.attend(request, self._connection, within_s)
@@ -62,20 +64,16 @@ class Worker:
         if self._stage is not None:
             self._stage.close()
         self._stage = self._rank = None
-        self._local.leases.release(self)
 
-    def _checked_layers(self, first: int, stop: int) -> range:
-        if self._layers or not first < stop <= self._local.runner.shape.layers:
-            raise FrameError(f"a stage that cannot be: layers {first} to {stop}")
-        return range(first, stop)
-
-    def _lots_of(self, layers: range) -> int:
-        return layer_bits(layers, self._local.runner.shape.experts)
+    def _check_stage(self, blocks: Blocks) -> None:
+        shape, layers = self._local.runner.shape, blocks[0].layers if blocks else range(0)
+        whole = layers and layers.stop <= shape.layers and covers(blocks, layers, shape.experts)
+        if self._layers or not whole or self._local.me not in ranks(blocks):
+            raise FrameError(f"an invalid stage of layers {layers.start} to {layers.stop}")
 
     def _compute(
         self, request: frames.Lead | frames.Plan | frames.Open | frames.Inputs | frames.Forward
     ) -> Reply:
-        self._local.leases.renew(self)
         try:
             if isinstance(request, frames.Lead | frames.Plan):
                 return self._begin(request)
@@ -87,22 +85,24 @@ class Worker:
                 return self._take_inputs(request)
             return self._forward(self._stage, request)
         except PeerError as exc:
+            is_rank = self._rank is not None
             self.close()
-            if exc.node is not None and not isinstance(exc, CacheFull):
+            if is_rank and exc.node is not None and not isinstance(exc, CacheFull):
                 raise Interrupted(str(exc)) from exc  # the leader finds out whose fault it is
             raise
 
     def _begin(self, request: frames.Lead | frames.Plan) -> Reply:
-        local, layers = self._local, self._checked_layers(request.first, request.stop)
-        self._layers = layers
+        self._check_stage(request.blocks)
+        local, self._layers = self._local, request.blocks[0].layers
         if isinstance(request, frames.Lead):
-            self._stage = local_stage(local, layers, request.resume, guest=True)
+            self._stage = local_stage(local, request.blocks, request.requantized, guest=True)
             return Reply()
-        if not 0 < request.rank < len(request.ranks) or not any(any(r.held) for r in request.ranks):
-            raise FrameError("a group that cannot be")
-        if not (mesh := Mesh(local.runner, request)).complete:
-            raise FrameError("a group that lacks experts")
-        self._stage = self._rank = Rank(local, layers, mesh, guest=True)
+        nodes = [info.node for info in request.ranks]
+        complete = sorted(nodes) == sorted(ranks(request.blocks))
+        if not complete or not 0 < request.rank == nodes.index(local.me):
+            raise FrameError("a group whose ranks are not those of its stage")
+        mesh = Mesh(local.runner, request)
+        self._stage = self._rank = Rank(local, self._layers, mesh, guest=True)
         mesh.connect(local.peers, self._meetings)
         return Reply()
 
@@ -143,7 +143,6 @@ class Worker:
         reply = Reply(checksum=zlib.crc32(hidden.data))
         if batch.logits and self._layers.stop == self._local.runner.shape.layers:
             reply.output, reply.indices = pack_logits(rank.outputs(batch, hidden), batch.top)
-        reply.held = as_bytes(self._local.leases.offered & self._lots_of(self._layers))
         reply.gpu = rank.used_gpu
         return reply
 

@@ -39,20 +39,23 @@ ORPHAN_S: Final = 120.0
 class PageLayout:
     """Byte offsets in a page: PageLayout in layers.h. Sets of OS pages are bit masks."""
 
+    persistent = True
+    """Whether such pages may go to the disk cache."""
+
     def __init__(self, manifest: Manifest, bits: int) -> None:
         shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
         self.bits, self.slots = bits, (shape.layers, manifest.shards + 1)
         self.recurrent = np.array([not isinstance(mixer, Attention) for mixer in mixers])
         self._shards = np.array(manifest.layer_shards)
         self.saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
-        self._blocks = _whole_pages(4 * prod(self.slots))
+        self._blocks = whole_pages(4 * prod(self.slots))
         self._kv_at = [*accumulate((_kv_bytes(m, bits) for m in mixers), initial=self._blocks)]
-        self.states = _whole_pages(self._kv_at[-1])
+        self.states = whole_pages(self._kv_at[-1])
         self._state_at = [*accumulate(map(state_bytes, mixers), initial=self.states)]
-        self.saved = _whole_pages(self._state_at[-1])
-        self.bytes = self.saved + _whole_pages(shape.layers * self.saved_bytes)
-        self.state_mask = _mask(self.states, self.saved - self.states)
-        self.saved_mask = _mask(self.saved, self.bytes - self.saved)
+        self.saved = whole_pages(self._state_at[-1])
+        self.bytes = self.saved + whole_pages(shape.layers * self.saved_bytes)
+        self.state_mask = page_mask(self.states, self.saved - self.states)
+        self.saved_mask = page_mask(self.saved, self.bytes - self.saved)
         self.for_kernels: tuple[int, ...] = bits, self._blocks, self.saved, self.saved_bytes
         if self.state_mask:
             self.for_kernels += (self.states,)
@@ -70,15 +73,15 @@ class PageLayout:
 
     def _of_shards(self, shards: NDArray[np.bool_], starts: list[int]) -> int:
         """With the page's counts."""
-        mask = _mask(0, self._blocks)
+        mask = page_mask(0, self._blocks)
         for layer, shard in np.argwhere(shards).tolist():
             size = (starts[layer + 1] - starts[layer]) // int(self._shards[layer])
-            mask |= _mask(starts[layer] + shard * size, size)
+            mask |= page_mask(starts[layer] + shard * size, size)
         return mask
 
     def _of_inputs(self, layers: Iterable[int]) -> int:
         size = self.saved_bytes
-        return reduce(or_, (_mask(self.saved + layer * size, size) for layer in layers), 0)
+        return reduce(or_, (page_mask(self.saved + layer * size, size) for layer in layers), 0)
 
 
 def _kv_bytes(mixer: Mixer, bits: int) -> int:
@@ -261,7 +264,7 @@ class KVCache:
     def _free(self, page: Page, first: int, stop: int) -> None:
         page.mapping.madvise(mmap.MADV_DONTNEED, first, stop - first)
         self.bytes -= page.bytes
-        page.resident &= ~_mask(first, stop - first)
+        page.resident &= ~page_mask(first, stop - first)
         self.bytes += page.bytes
 
     def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
@@ -272,13 +275,13 @@ class KVCache:
                 return False
             self._pin(table, page)
             table.length, page.creator = table.length + tokens, -1
-        if self.disk is not None and tokens == PAGE_TOKENS and not keys[-1] & PRIVATE:
+        if self.disk is not None and tokens == PAGE_TOKENS and _may_persist(table, keys):
             self.disk.reused(page)
         return True
 
     def _take_stored(self, table: BlockTable, keys: list[int]) -> bool:
         """Load a full page that is on disk but not in memory."""
-        if self.disk is None or len(keys) < PAGE_TOKENS or keys[-1] & PRIVATE:
+        if self.disk is None or len(keys) < PAGE_TOKENS or not _may_persist(table, keys):
             return False
         with self._lock:
             if any(page.keys == keys for page in table.last.children):
@@ -369,6 +372,10 @@ class KVCache:
         self.bytes -= page.bytes
 
 
+def _may_persist(table: BlockTable, keys: list[int]) -> bool:
+    return table.share.layout.persistent and not keys[-1] & PRIVATE
+
+
 def _preference(found: tuple[int, Page]) -> tuple[int, int]:
     """Of pages with equally many usable tokens, the one whose recurrent layers can replay most."""
     tokens, page = found
@@ -384,13 +391,13 @@ def _agree(one: list[int], other: list[int]) -> bool:
     return one[: len(other)] == other[: len(one)]
 
 
-def _whole_pages(size: int) -> int:
+def whole_pages(size: int) -> int:
     return -(-size // OS_PAGE) * OS_PAGE
 
 
-def _mask(first: int, size: int) -> int:
+def page_mask(first: int, size: int) -> int:
     """The OS pages that these bytes touch."""
-    return size and (1 << _whole_pages(first + size) // OS_PAGE) - (1 << first // OS_PAGE)
+    return size and (1 << whole_pages(first + size) // OS_PAGE) - (1 << first // OS_PAGE)
 
 
 def os_pages(mask: int) -> NDArray[np.int64]:

@@ -9,14 +9,14 @@ decoder and the peers' connections run it.
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from functools import cached_property
 
 import numpy as np
 
 from coeld.common.errors import BadChecksum
 from coeld.common.ids import Lot
-from coeld.common.shares import lot_bits
+from coeld.common.lot_sets import LotSet, lot_set
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import BlobRef, tensor_bytes
 from coeld.common.store.store import Store
@@ -46,23 +46,31 @@ class Held:
         experts: Table,
         shards: Table,
         offloaded: Mapping[Lot, int],
+        cold: frozenset[Lot] = frozenset(),
+        requantized: LotSet = 0,
     ) -> None:
         """A layer has so many `lots`."""
         self.weights = weights
         """Of each lot its expert, unless that is offloaded, then what it carries."""
         self.offloaded = offloaded
         """With the bytes of their experts. Their rows of `experts` are zeros."""
+        self.cold = cold
+        """Standby lots whose experts stay on disk. They do not make the device offload others."""
+        self.requantized = requantized
+        """Lots that were loaded to be held in fewer bits than stored."""
+        self.shape = len(experts), lots
         self.experts, self.shards = experts, shards
         """(layers, count, PART_FIELDS); rows of what is not here are of no use. A lot has a row
         for each of its stripes. The slices of a shared expert follow the other experts."""
-        self.bits = lot_bits(weights, lots)
+        self.bits, self.on_disk = lot_set(weights, lots), lot_set((*offloaded, *cold), lots)
         counts = Counter(lot.layer for lot in weights)
         self.whole = frozenset(layer for layer in counts if counts[layer] == lots)
         """Layers."""
 
     @cached_property
     def resident(self) -> dict[Lot, Weights]:
-        return {lot: parts[0] for lot, parts in self.weights.items() if lot not in self.offloaded}
+        on_disk = self.cold.union(self.offloaded)
+        return {lot: parts[0] for lot, parts in self.weights.items() if lot not in on_disk}
 
     @cached_property
     def resident_bytes(self) -> int:
@@ -94,6 +102,7 @@ class ExpertSet:
         self._counted, self._counting = weakref.WeakSet[Weights](), threading.RLock()
         self._narrow: frozenset[Lot] = frozenset()
         """What is here in fewer bits than it is stored in."""
+        self._cold: frozenset[Lot] = frozenset()
         self._empty = {Lot(*at) for at in np.ndindex(shape.dense_layers, shape.experts)}
         """Always resident."""
         self._change = threading.Lock()
@@ -117,9 +126,10 @@ class ExpertSet:
         return sum(self._manifest.layers[layer].expert_bytes[expert] for layer, expert in lots)
 
     def bytes_to_load(self, lots: Iterable[Lot], offloaded: bool = False) -> int:
-        """Of those that are not here yet, as they are stored."""
-        new = (lot for lot in lots if lot not in self.held.weights)
-        parts = (part for lot in new for part in self._parts(lot)[offloaded:])
+        """Of their parts that are not in memory yet, as they are stored."""
+        held = self.held
+        stops = {lot: 1 if lot in held.weights else None for lot in {*lots} - held.resident.keys()}
+        parts = (part for lot, stop in stops.items() for part in self._parts(lot)[offloaded:stop])
         return sum(tensor_bytes(part.ref if isinstance(part, Cut) else part) for part in parts)
 
     def load(
@@ -128,16 +138,21 @@ class ExpertSet:
         """Read these lots from the store, to hold them as they are stored, or `narrow`. The experts
         of the `offloaded` ones only have to be in the store.
 
-        One that is here in the other form changes it, and answers meanwhile. Raises LotsDamaged
-        once all that are sound are here, if others are not; OSError.
+        Lots that are here already stay as they are. Raises LotsDamaged once all that are sound are
+        here, if others are not; OSError.
         """
         with self._change:
-            there = self._narrow if narrow else self.lots - self._narrow
-            wanted, offloaded = sorted(frozenset(lots) - there), {*offloaded} - self._empty
+            wanted, offloaded = sorted({*lots} - self.lots), {*offloaded} - self._empty
             found = self._read(wanted, narrow, offloaded)
+            self._narrow = self._narrow.union(found if narrow else ())
             self._put(found, offloaded)
-            self._narrow = self._narrow.union(found) if narrow else self._narrow.difference(found)
         self._require(wanted, found)
+
+    def set_cold(self, lots: Iterable[Lot], cold: bool) -> None:
+        """Whether these lots count as cold instead of offloaded, from now on."""
+        with self._change:
+            self._cold = self._cold.union(lots) if cold else self._cold.difference(lots)
+            self._put({}, ())
 
     def offload(self, lots: Iterable[Lot]) -> None:
         """Free the experts of these lots, and go on serving them."""
@@ -156,11 +171,9 @@ class ExpertSet:
         """Let go of these lots; a pass that has begun finishes."""
         with self._change:
             gone, held = frozenset(lots), self.held
-            self._narrow -= gone
+            self._narrow, self._cold = self._narrow - gone, self._cold - gone
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
-            offloaded = {lot: size for lot, size in held.offloaded.items() if lot not in gone}
-            tables = held.experts, held.shards
-            self.held = Held(left, self._manifest.shape.experts, *tables, offloaded)
+            self._hold(left, held.experts, held.shards, held.cold.union(held.offloaded) - gone)
 
     def probes(self) -> dict[str, Probe]:
         """One comparison with ONNX Runtime for each layout in the trunk and the loaded experts."""
@@ -200,19 +213,35 @@ class ExpertSet:
 
     def _put(self, new: Mapping[Lot, Sequence[Weights]], offloaded: Collection[Lot]) -> None:
         shape, held = self._manifest.shape, self.held
-        experts, shards, on_disk = held.experts.copy(), held.shards.copy(), {**held.offloaded}
+        experts, shards = held.experts.copy(), held.shards.copy()
+        on_disk = {*held.offloaded, *held.cold}
         for lot, carried in new.items():
             rows = experts[lot.layer, lot.expert * shape.stripes : (lot.expert + 1) * shape.stripes]
             if lot in offloaded:
-                rows[:], on_disk[lot] = 0, self.stored_bytes([lot])
+                rows[:] = 0
+                on_disk.add(lot)
             else:
                 expert, *carried = carried
                 rows[:] = expert_rows(shape, self._counted_in(expert), lot.expert)
-                on_disk.pop(lot, None)
+                on_disk.discard(lot)
             for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
                 table = shards if each.attends else experts
                 table[lot.layer, each.place] = part_row(weights, each.matrices)
-        self.held = Held({**held.weights, **new}, shape.experts, experts, shards, on_disk)
+        self._hold({**held.weights, **new}, experts, shards, on_disk)
+
+    def _hold(
+        self,
+        weights: Mapping[Lot, Sequence[Weights]],
+        experts: Table,
+        shards: Table,
+        on_disk: Set[Lot],
+    ) -> None:
+        count, layers = self._manifest.shape.experts, self._manifest.layers
+        offloaded = {
+            lot: layers[lot.layer].expert_bytes[lot.expert] for lot in on_disk - self._cold
+        }
+        cold, requantized = self._cold & on_disk, lot_set(self._narrow, count)
+        self.held = Held(weights, count, experts, shards, offloaded, frozenset(cold), requantized)
 
     def _counted_in(self, expert: Weights) -> Weights:
         if expert not in self._counted:

@@ -6,6 +6,7 @@ from typing import Final
 
 from coeld.common.errors import CoeldError
 from coeld.common.ids import Lot
+from coeld.common.lot_sets import Form
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.open_model import OpenModel
 
@@ -33,13 +34,13 @@ class Loader:
             job()
             self._working(False)
 
-    def load(self, lots: Sequence[Lot], narrow: bool) -> None:
+    def load(self, lots: Sequence[Lot], form: Form) -> None:
         model, bad, why = self.model, frozenset(lots), "no model is open"
         try:
             if model is not None:
                 model.offloader.on_lost = self._lost
                 model.measure_memory()
-                model.load(lots, narrow, lazy=model.board.awaits(lots))
+                model.load(lots, form)
                 bad = frozenset()
                 self.verify(model.experts)
         except LotsDamaged as exc:
@@ -57,7 +58,6 @@ class Loader:
     def drop(self, lots: Sequence[Lot]) -> None:
         if (model := self.model) is not None:
             model.drop(lots)
-        self._say("dropped", lots=lots)
 
     def _lost(self, lots: Sequence[Lot], why: str) -> None:
         self._say("load_failed", lots=lots, why=why)

@@ -102,7 +102,7 @@ static void list_terms(const ExpertShape *shape, Term *terms, const Gates *gates
     }
 }
 
-/* ---- who computes what: as `balanced` in coeld/common/shares.py --------------------------------- */
+/* ---- who computes what: as `balanced` in test_shares.py ----------------------------------------- */
 
 /* The work of a rank, or what it would be. */
 typedef struct {

@@ -35,7 +35,7 @@ typedef struct Group {
     Member members[GROUP_MAX];
 } Group;
 
-/* Deal out the parts that rows are `asking` (count), of so many `weights` each, as `dealt` in coeld/common/shares.py
+/* Deal out the parts that rows are `asking` (count), of so many `weights` each, as `dealt` in test_shares.py
  * does. What others get becomes 0 there, and so does all once the group is over. Returns who has work, a bit
  * for each place. Without a group everything stays here. */
 uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking);

@@ -38,6 +38,8 @@ MARGIN_BYTES: Final = 64_000_000
 """Of measured memory, before offloaded experts become resident again."""
 MEASURED_S: Final = 0.25
 """The pool grows faster than the engine otherwise measures memory."""
+COLD_IDLE_S: Final = 5.0
+"""After the last pass that used them, the pool lets go of the experts of cold lots."""
 GAIN: Final = 1 / 32
 """Of the moving averages per token."""
 UNLIMITED: Final = 1 << 62
@@ -69,7 +71,7 @@ class Offloader:
         self._shared_bytes = UNLIMITED
         """For experts and KV cache together."""
         self._unreadable: set[Lot] = set()
-        self._missed_s = float("-inf")
+        self._missed_s = self._paged_s = float("-inf")
         self._mover: threading.Thread | None = None
         self._closed, self._lock = threading.Event(), threading.Lock()
 
@@ -85,9 +87,9 @@ class Offloader:
         owned = self._experts.held.expert_bytes
         return min(owned, shared_bytes // 2) if self.offloading else owned
 
-    def offloads(self, lots: Collection[Lot], lazy: bool) -> bool:
-        """Whether these lots are to be loaded without their experts. `lazy`: even if they fit."""
-        return self.budget_bytes > 0 and (lazy or not self._fits({*lots} - self._experts.lots))
+    def offloads(self, lots: Collection[Lot]) -> bool:
+        """Whether these lots are to be loaded without their experts."""
+        return self.budget_bytes > 0 and not self._fits({*lots} - self._experts.lots)
 
     def load(self, lots: Collection[Lot]) -> None:
         """Serve these lots from disk. Those that could not be read before have to prove that they
@@ -99,7 +101,7 @@ class Offloader:
         self._unreadable -= self._experts.lots
         self.trouble = self.trouble if self._unreadable else ""
         self.offloading = self.budget_bytes > 0 and not self._fits()
-        self.pool.trim(empty=not self._experts.held.offloaded)
+        self.pool.trim(empty=not self._experts.held.offloaded and not self._pages_cold_lots)
         with self._lock:
             if self._mover is None and (self.offloading or self._experts.held.offloaded):
                 self._mover = threading.Thread(target=self._move, name="offload.move", daemon=True)
@@ -117,6 +119,7 @@ class Offloader:
     def paging(self, decoded: int) -> Iterator[int]:
         """The address of a Pager for one pass, which generates so many tokens; 0: it is a prefill.
         Raises DiskFailed."""
+        self._paged_s = time.monotonic()
         self._refresh()
         with self._reading() as reader:
             pager = Pager(self._manifest, self.pool, reader)
@@ -142,6 +145,10 @@ class Offloader:
             "token_read_bytes": round(token.read_bytes) if looked_up else None,
             "token_wait_us": round(token.wait_s * 1e6) if looked_up else None,
         }
+
+    @property
+    def _pages_cold_lots(self) -> bool:
+        return bool(self._experts.held.cold) and time.monotonic() - self._paged_s < COLD_IDLE_S
 
     @cached_property
     def _demand(self) -> ModelDemand:
@@ -204,7 +211,7 @@ class Offloader:
             self._store.remove_damaged([self._manifest.experts[at][i] for at, i in lots])
         else:
             why = f"the disk with {self._store.root} cannot be read ({error}). Check or replace it."
-            lots = {*self._experts.held.offloaded}
+            lots = {*self._experts.held.offloaded, *self._experts.held.cold}
             self._unreadable |= {lot or min(lots)} if lots else set()
         self._experts.drop(lots)
         self.trouble = why

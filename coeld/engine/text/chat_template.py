@@ -99,7 +99,9 @@ def rendered(text: Text, ask: Ask) -> str:
             tools = tuple(replace(t, parameters=inlined(t.parameters, keywords)) for t in tools)
         adapted = _adapted(messages, support, text)
         render = partial(_render, text.template, adapted, tools, variables)
-        prompt = _with_image_parts(render, adapted, ask.images, text.images.placeholder) or render()
+        marks = ask.images
+        shown = _with_image_parts(render, adapted, marks, text.images.placeholder) if marks else ""
+        prompt = shown or render()
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
     prompt = text.without_implied_spaces(prompt)
@@ -265,7 +267,7 @@ def _text_default(schema: Schema, _path: str) -> Schema:
 def _message(message: Message, as_text: bool, marks: Collection[str]) -> dict[str, Any]:
     """`as_text`: arguments of calls are JSON, not objects."""
     found: dict[str, Any] = {"role": message.role, "content": message.content}
-    if message.role == "user" and len(pieces := split(message.content, marks)) > 1:
+    if marks and message.role == "user" and len(pieces := split(message.content, marks)) > 1:
         found["content"] = [
             {"type": "image"} if piece in marks else {"type": "text", "text": piece}
             for piece in filter(None, pieces)

@@ -44,10 +44,11 @@ def prompt_for(text: Text, ask: Ask, context: Context) -> Prompt:
     """Raises BadRequest, ContextTooLong."""
     budget = context.tokens - min(ask.max_tokens or context.tokens, context.tokens // ANSWER_SHARE)
     build = _continued if ask.context else _fresh
-    ask, files = text.images.read(ask)
+    ask, files = text.images.read(ask) if ask.images else (ask, {})
     prompt = build(text, ask, files, context, budget)
     context.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
-    return prompt._replace(images=text.images.placed(files, prompt.source, prompt.tokens))
+    images = text.images.placed(files, prompt.source, prompt.tokens) if files else None
+    return prompt._replace(images=images)
 
 
 def prefill_of(ask: Ask) -> str:
@@ -92,7 +93,7 @@ def _fresh(text: Text, ask: Ask, files: Files, context: Context, budget: int) ->
             if at >= cut or at == question or one.role == "system"
         )
         source = prompt_of(text, replace(ask, messages=kept))
-        tokens = text.tokens(expanded(source, files), context.counted)
+        tokens = text.tokens(expanded(source, files) if files else source, context.counted)
         return Prompt(tokens, source, len(messages) - len(kept))
 
     whole = starting_at(0)

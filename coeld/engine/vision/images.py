@@ -98,11 +98,11 @@ class Images:
                     ) from exc
         return without(ask, ask.images.keys() - files.keys()), files
 
-    def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages:
+    def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages | None:
         """`source`: the rendered prompt, with marks. Raises BadRequest."""
         shown = [files[mark] for mark in marks_in(source, files)]
         if not shown:
-            return PromptImages()
+            return None
         tiles = [(file, index) for file in shown for index in range(file.layout.tiles)]
         tower, placed = shown[0].vision.tower, []
         token = self._tokenizer.token_to_id(IMAGE_TOKEN[tower.family])

@@ -1,188 +1,217 @@
-"""What to bid for, given what everybody else bids: the consensus-based bundle algorithm. Pure.
+"""Placement rounds: devices bid whole layouts, and the cheapest wins. Pure.
 
-CBBA (Choi, Brunet, How: "Consensus-Based Decentralized Auctions for Robust Task Allocation",
-IEEE T-RO 2009) with two simplifications that this problem allows. Every device publishes only its
-own claims, so there is no news of third parties to reconcile and a dead device's claims vanish
-with it; and bids are independent, so both phases (bundle, release what was outbid) are one greedy
-pass. Tasks are copies of lots, copy 0 the owner, higher ones replicas; every copy 0 comes before
-any copy 1, so memory is spent on coverage first. All bids of all devices are in one total order
-(copy, bid, node, lot), hence there is exactly one stable outcome, the one a central greedy would
-find, whatever the order in which claims travel.
-
-A bid says first whether the placement that its device believes in (coeld.swarm.deployment.placing)
-gives it the lot or a replica, and how much that knows; then decides a rendezvous hash of device and
-*layer*. So other replicas are whole layers, which stay where they are when devices join or leave.
+This is a combinatorial auction in which the bidders solve the allocation, as in PAUSE (Kelly and
+Steinberg, Management Science, 2000). A bid is a layout with its price, in the bidder's record. The
+winner is the maximum by `Layout.rank`, so one flood of gossip decides a round, whatever the order
+of messages and whoever dies meanwhile. A device bids once per generation: when a trigger has held
+long enough, or when it hears another device's bid. It publishes only a bid that beats the best.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from coeld.common.ids import Lot, NodeId
-from coeld.common.records import Claim, Record
-from coeld.swarm.deployment.cost import CostModel
-from coeld.swarm.deployment.parts import with_replicas
-from coeld.swarm.deployment.placing import is_whole, tie
+from msgspec.structs import replace
 
-Bid = tuple[int, int]
-"""How well founded it is, and the hash. Larger wins."""
-Task = tuple[Lot, int]
-"""A lot and which copy of it."""
-Offer = tuple[Bid, NodeId]
-"""A bid and who bids: larger wins."""
+from coeld.common.demand import COUNTER_MAX
+from coeld.common.ids import NodeId
+from coeld.common.layout import EVENT_CHARS_MAX, Layout, decode_layout
+from coeld.common.records import Record
+from coeld.swarm.deployment.fleet import fleet_of, participants
+from coeld.swarm.deployment.planner import plan, price_ns
+from coeld.swarm.deployment.triggers import (
+    DRIFT,
+    DRIFT_GAIN_PERCENT,
+    DRIFT_S,
+    GRACE_S,
+    Trigger,
+    triggers,
+)
+from coeld.swarm.snapshot import Swarm
 
-
-def bids(
-    model: CostModel, me: NodeId, owners: Mapping[Lot, NodeId], copies: int = 1
-) -> dict[Lot, Bid]:
-    """This device's bid for every lot; `owners` is the proposal, which may be partial, `model`
-    what it was made of, `copies` how many there should be in all.
-
-    Of proposals that contradict each other the one that knows more devices is right: who has just
-    started believes itself alone. Who is far slower than those that suffice is not considered: it
-    takes replicas that nobody else wants, so that the others keep theirs when it joins.
-    """
-    considered = int(any(d.node == me and d.memory_bytes for d in model.devices))
-    proposed, copied = 3 + len(model.devices), replicas(model, owners, copies).get(me, ())
-
-    def rank(lot: Lot) -> int:
-        return proposed if owners.get(lot) == me else 2 if lot in copied else considered
-
-    return {lot: (rank(lot), tie(me, lot.layer)) for lot in model.demand.lots()}
-
-
-def replicas(model: CostModel, owners: Mapping[Lot, NodeId], copies: int) -> dict[NodeId, set[Lot]]:
-    """The lots that each device should hold besides those it owns, for `copies` of each in all.
-    None where a few layers are in parts: there is hardly room then, and bids alone decide."""
-    demand = model.demand
-    if copies < 2 or len(owners) < len(demand.lots()):
-        return {}
-    if is_whole(owners):
-        whole = _whole_replicas(model, owners, copies).items()
-        return {node: {lot for i in layers for lot in demand.lots_of(i)} for node, layers in whole}
-    nodes = [device.node for device in model.devices]
-    rows = map(demand.lots_of, range(demand.layers))
-    placed = tuple(tuple(nodes.index(owners[lot]) for lot in row) for row in rows)
-    held = with_replicas(model, placed, copies)
-    return {
-        node: {
-            lot for lot in owners if held[lot.layer][lot.expert] >> d & 1 and owners[lot] != node
-        }
-        for d, node in enumerate(nodes)
-    }
+NEVER: Final = float("inf")
+ROUND_S: Final = 0.3
+"""From the first bid of a generation until devices act on the best."""
+STAGGER_S: Final = 0.01
+"""Between the bids of two participants, so that most see a bid they cannot beat and stay silent."""
+GATHER_S: Final = 3.0
+"""Longest wait for devices that are opening the model or measuring their links."""
+SHORTAGE_S: Final = 2.0
+SHORTAGE_OPENING_S: Final = 20.0
+"""If memory is short from the start, devices wait for others before they offload or requantize, or
+report missing memory: usually, and while another device is opening the model."""
+DRIFT_LOOK_S: Final = 10.0
+"""Between two searches for a better layout while measurements change."""
 
 
-def _whole_replicas(
-    model: CostModel, owners: Mapping[Lot, NodeId], copies: int
-) -> dict[NodeId, set[int]]:
-    """The layers that each device should hold besides those it owns, so that each has `copies` in
-    all: by a hash of holder and owner, so that spans are copied whole. But where nobody with room
-    left could take a layer, another goes elsewhere for it (augmenting paths: Kuhn, 1955), so that
-    no layer lacks a copy that there is room for.
-    """
-    demand, nodes = model.demand, [device.node for device in model.devices]
-    owned = [owners[Lot(layer, 0)] for layer in range(demand.layers)]
-    fit = zip(nodes, model.rooms, strict=True)
-    rooms = {node: lots // demand.experts - owned.count(node) for node, lots in fit}
-    held: dict[NodeId, set[int]] = {node: set() for node in nodes}
+class Auction:
+    """One device's part, for one open model."""
 
-    def give(layer: int, tried: set[NodeId]) -> bool:
-        able = [n for n in nodes if n != owned[layer] and layer not in held[n] and n not in tried]
-        able.sort(key=lambda n: (tie(n, owned[layer]), n), reverse=True)
-        for node in able:
-            if len(held[node]) < rooms[node]:
-                held[node].add(layer)
-                return True
-        for node in able:
-            tried.add(node)
-            for other in sorted(held[node]):
-                if give(other, tried):
-                    held[node] ^= {layer, other}
-                    return True
-        return False
+    def __init__(self, opens_at: float) -> None:
+        """It does not bid before `opens_at`."""
+        self.best: Layout | None = None
+        self.winner: Layout | None = None
+        """The best bid, once its round is over."""
+        self.known: list[Layout] = []
+        """All valid layouts in the records."""
+        self.missing_bytes = 0
+        """If a round is due and no layout fits."""
+        self.pending = False
+        """Another round is about to replace the winner."""
+        self.ignored = 0
+        """Bids that were malformed, did not cover the model, or exceeded an offer."""
+        self.due = NEVER
+        self._opens_at = opens_at
+        self._closes_at, self._bid_in = -NEVER, 0
+        self._since: dict[Trigger, float] = {}
+        self._decoded: dict[bytes, Layout | None] = {}
+        self._invalid: set[bytes] = set()
+        self._drift = _Drift()
+        self._unplannable: object = None
+        """The last fleet for which no layout was found."""
 
-    for _ in range(1, copies):
-        for layer in range(demand.layers):
-            give(layer, set())
-    return held
+    def step(self, swarm: Swarm, now: float) -> None:
+        self.due = NEVER
+        self._hear(swarm, now)
+        if self._reached(self._opens_at, now):
+            offers = participants(swarm.demand, swarm.records.values(), self._incumbents())
+            if self._is_triggered(swarm, offers, now):
+                self._open_round(swarm, offers, now)
+            elif self.best and self.best.generation > self._bid_in and now < self._closes_at:
+                self._bid(swarm, offers, self.best.generation, self.best.event, now)
+        if self.best is not self.winner and self._reached(self._closes_at, now):
+            self.winner = self.best
+
+    def carried(self, swarm: Swarm, in_use: Iterable[Layout | None]) -> tuple[bytes, ...]:
+        """The layouts for this device's record. Each is in one record as a rule: the bidder's, and
+        once that is gone, that of the participant with the lowest id."""
+        me, found = swarm.me, {}
+        for layout in filter(None, (self.best, self.winner, *in_use)):
+            others = [
+                n for n, r in swarm.records.items() if n != me.origin and self._has(r, layout)
+            ]
+            keeps = self._has(me, layout) and me.origin < min(others, default="g")
+            if keeps or (not others and me.origin in (p.device for p in layout.participants)):
+                found[layout.fingerprint] = layout.data
+        return tuple(found.values())
+
+    def _has(self, record: Record, layout: Layout) -> bool:
+        return any(bid == layout.data or self._decoded.get(bid) == layout for bid in record.bids)
+
+    def _incumbents(self) -> set[NodeId]:
+        return {each.device for each in self.best.participants} if self.best else set()
+
+    def _reached(self, at: float, now: float) -> bool:
+        """If it is not that late yet, another step is due then."""
+        self.due = self.due if now >= at else min(self.due, at)
+        return now >= at
+
+    def _hear(self, swarm: Swarm, now: float) -> None:
+        bids = dict.fromkeys(bid for record in swarm.records.values() for bid in record.bids)
+        known = self._decoded
+        self._decoded = {bid: known[bid] if bid in known else _decoded(bid, swarm) for bid in bids}
+        valid = {bid: each for bid, each in self._decoded.items() if self._is_valid(each, swarm)}
+        self.ignored += len(bids.keys() - valid.keys() - self._invalid)
+        self._invalid, self.known = bids.keys() - valid.keys(), [*filter(None, valid.values())]
+        for layout in self.known:
+            self._consider(layout, now)
+        if self.best and any(r.epoch == self.best.generation for r in swarm.records.values()):
+            self._bid_in = self.best.generation  # it is in use: a latecomer must not outbid it
+
+    def _is_valid(self, layout: Layout | None, swarm: Swarm) -> bool:
+        """A layout that was adopted stays valid: a budget that shrinks later is a trigger."""
+        if layout is None:
+            return False
+        adopted = self.best is not None and layout.rank <= self.best.rank
+        return adopted or not swarm.overfull(layout)
+
+    def _consider(self, layout: Layout, now: float) -> None:
+        if self.best is None or layout.generation > self.best.generation:
+            self._closes_at = now + ROUND_S * (len(layout.participants) > 1)
+        if self.best is None or layout.rank > self.best.rank:
+            self.best, self.missing_bytes = layout, 0
+
+    def _is_triggered(self, swarm: Swarm, offers: Sequence[Record], now: float) -> bool:
+        """Whether a trigger has held long enough, devices on their way have arrived, and the last
+        round is over."""
+        delays = triggers(swarm, self.best, offers)
+        if self.best and self._drift.gains(swarm, self.best, offers, now):
+            delays[DRIFT] = GRACE_S if self.best.requantized or self.best.offloading else DRIFT_S
+        self._reached(self._drift.due, now)
+        self._since = {trigger: self._since.get(trigger, now) for trigger in delays}
+        due_at = min((self._since[each] + delay for each, delay in delays.items()), default=NEVER)
+        self.pending = self._reached(due_at, now) and not self.missing_bytes
+        if now < due_at:
+            self.missing_bytes = 0
+            return False
+        opens_at = due_at + self._patience_s(swarm, offers)
+        return self._reached(max(opens_at, self._closes_at), now)
+
+    def _patience_s(self, swarm: Swarm, offers: Sequence[Record]) -> float:
+        nodes = [record.origin for record in offers]
+        position = nodes.index(swarm.me.origin) if swarm.me.origin in nodes else len(nodes)
+        unmeasured = len(offers) > 1 and not all(record.probed for record in offers)
+        waits_s = GATHER_S if unmeasured or swarm.opening or not swarm.complete else 0.0
+        if self.best is None and swarm.demand.missing_bytes(map(swarm.room_bytes, nodes)):
+            waits_s = max(waits_s, SHORTAGE_OPENING_S if swarm.opening else SHORTAGE_S)
+        return waits_s + position * STAGGER_S
+
+    def _open_round(self, swarm: Swarm, offers: Sequence[Record], now: float) -> None:
+        latest = max(record.epoch for record in swarm.records.values())
+        generation = min(COUNTER_MAX, 1 + max(latest, self.best.generation if self.best else 0))
+        oldest = sorted(self._since, key=self._since.__getitem__)
+        event = ", ".join(t.what.format(t.device and swarm.name(t.device)) for t in oldest)
+        self._bid(swarm, offers, generation, event[:EVENT_CHARS_MAX], now)
+        self.pending = False
+
+    def _bid(
+        self, swarm: Swarm, offers: Sequence[Record], generation: int, event: str, now: float
+    ) -> None:
+        """Devices that take no part do not bid, but they do find out whether the model fits."""
+        fleet, self._bid_in = fleet_of(swarm.demand, offers), generation
+        if fleet == self._unplannable:
+            self.missing_bytes = _missing_bytes(swarm, offers)
+        elif swarm.me.origin in fleet.devices or _missing_bytes(swarm, offers) > 1:
+            if (layout := plan(fleet, swarm.me.origin, self.winner)) is None:
+                self._unplannable, self.missing_bytes = fleet, _missing_bytes(swarm, offers)
+            elif swarm.me.origin in fleet.devices:
+                self._consider(replace(layout, generation=generation, event=event), now)
+                self._since, self._opens_at = {}, now + ROUND_S
+                self._reached(self._opens_at, now)
 
 
-def leaders(records: Iterable[Record], rivals: Mapping[Task, Offer] = {}) -> dict[Task, Offer]:
-    """The best claim on every task among these devices and `rivals`, the leaders of others."""
-    best = dict(rivals)
-    for record in records:
-        origin = record.origin
-        for lot, copy, bid in record.claims:
-            task, offer = (lot, copy), (bid, origin)
-            if offer > best.setdefault(task, offer):
-                best[task] = offer
-    return best
-
-
-def bundle(
-    me: NodeId,
-    offered: Mapping[Lot, Bid],
-    rivals: Mapping[Task, Offer],
-    copies: int,
-    barred: Collection[Lot],
-) -> Iterator[Claim]:
-    """Of the bids `offered` here the claims that no rival beats, the best first. A device makes as
-    many as fit.
-
-    `rivals` are the leaders among the others; lots in `barred` could not be loaded here lately.
-    """
-    ranked = [(offered[lot], lot) for lot in sorted(offered) if lot not in barred]
-    ranked.sort(key=lambda item: item[0], reverse=True)  # of equals the first lot
-    won: set[Lot] = set()
-    for copy in range(copies):
-        for mine, lot in ranked:
-            if lot not in won:
-                rival = rivals.get((lot, copy))
-                if rival is None or (mine, me) > rival:
-                    won.add(lot)
-                    yield Claim(lot, copy, mine)
-
-
-# ---- the outcome, as this device sees it ---------------------------------------------------------
-
-
-def owners(leading: Mapping[Task, Offer]) -> dict[Lot, NodeId]:
-    """The winner of copy 0 of every lot that somebody claims."""
-    return {lot: offer[1] for (lot, copy), offer in leading.items() if copy == 0}
-
-
-# ---- since when it rests -------------------------------------------------------------------------
-
-
-QUIET_S: Final = 0.06
-"""How long the auction must be quiet before lots that nobody serves are loaded: longer avoids
-loading what is about to be lost to a better bid."""
-SETTLE_S: Final = 1.0
-"""The same for moves and replicas, which nobody waits for, and before anyone is told that memory is
-missing."""
-PATIENCE_S: Final = 10.0
-"""Longest wait for rest before moves: a swarm that never comes to rest must still load."""
-URGENT_PATIENCE_S: Final = 2.0
-"""The same for lots that nobody serves: devices that start together have to hear each other and
-think first."""
-
-
-class Quiet:
-    """How long no claim has changed. Only of an auction at rest, with the claims of all present
-    devices known, is it true to say that memory is missing: before, the next bid may cover it."""
+class _Drift:
+    """Whether the present offers allow a much better layout than the one in use."""
 
     def __init__(self) -> None:
-        self.changed_at = self._unrest_since = float("-inf")
+        self.due = NEVER
+        self._gains, self._next_at = False, -NEVER
+        self._seen: tuple[Layout, object] | None = None
 
-    def disturb(self, now: float) -> None:
-        """A claim changed. Unrest begins anew if the auction had settled before."""
-        if now - self.changed_at > SETTLE_S:
-            self._unrest_since = now
-        self.changed_at = now
+    def gains(self, swarm: Swarm, layout: Layout, offers: Sequence[Record], now: float) -> bool:
+        if self._seen is None or self._seen[0] is not layout:
+            self._seen, self._gains, self._next_at = (layout, None), False, now + DRIFT_LOOK_S
+        self.due = self._next_at if now < self._next_at else NEVER
+        if now >= self._next_at and (fleet := fleet_of(swarm.demand, offers)) != self._seen[1]:
+            self._seen, self._next_at, me = (layout, fleet), now + DRIFT_LOOK_S, swarm.me.origin
+            better = plan(fleet, None) if fleet.devices.keys() >= layout.holders | {me} else None
+            limit = price_ns(fleet, layout) * (100 - DRIFT_GAIN_PERCENT) // 100 if better else 0
+            self._gains = better is not None and (better.price_ns < limit or _heals(layout, better))
+        return self._gains
 
-    @property
-    def rests(self) -> tuple[float, float]:
-        """From when on it counts as quiet, and as settled."""
-        return (
-            min(self.changed_at + QUIET_S, self._unrest_since + URGENT_PATIENCE_S),
-            min(self.changed_at + SETTLE_S, self._unrest_since + PATIENCE_S),
-        )
+
+def _heals(layout: Layout, better: Layout) -> bool:
+    """Whether all weights would be in memory again, with all their bits."""
+    return bool(layout.offloading or layout.requantized) > bool(
+        better.offloading or better.requantized
+    )
+
+
+def _missing_bytes(swarm: Swarm, offers: Sequence[Record]) -> int:
+    return max(1, swarm.demand.missing_bytes(swarm.room_bytes(r.origin) for r in offers))
+
+
+def _decoded(bid: bytes, swarm: Swarm) -> Layout | None:
+    try:
+        return decode_layout(bid, swarm.demand.layers, swarm.demand.experts)
+    except ValueError:
+        return None

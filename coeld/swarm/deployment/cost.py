@@ -1,100 +1,74 @@
-"""What a token costs, given who holds what: the one price list of bids, plans and status. Pure.
+"""The cost model: what a token and a prompt take on a layout. Bids, plans and status use it. Pure.
 
-Times are whole nanoseconds. A megabyte per second is a byte per microsecond.
+Times are whole nanoseconds.
 
-**Weights.** A pass reads each weight that it uses once; with several rows the arithmetic may take
-longer (the roofline model: Williams, Waterman, Patterson, CACM 2009).
+**Weights.** A pass reads each weight that it uses once; with several tokens the arithmetic may take
+longer (the roofline model: Williams, Waterman, Patterson, CACM 2009). Offloaded experts are read at
+the disk's speed when they miss the pool, which keeps the most popular ones.
 
-**Offloaded experts** are read at the disk's speed when they miss the pool, which keeps the most
-popular ones. Hits are computed meanwhile.
+**A stage on another device** costs one call: a round trip, work at both ends, and the activations
+there and back.
 
-**A span**, whole layers at one device, costs its weights there, and for another asker one call: a
-round trip, work at both ends, and the rows there and back.
+**A tensor-parallel layer** waits twice for its busiest rank, in attention and in the experts, and
+each time for an all-reduce: half a round trip, and some work and one vector for every peer.
 
-**In step** a layer waits twice for its busiest device, in attention and in the experts, and each
-time for an exchange: half a round trip, and for every peer some work and a row. Eight experts on
-four devices are two each, yet the busiest has three or four unless replicas even that out. So
-experts are drawn, the same ones on every device, and dealt as the kernels deal them: whole, or
-each of their slices or stripes by itself.
-
-**The head** is shared, too. Each rank answers with its largest logits only, as for greedy and top-k
-sampling.
+**The head** is divided among the ranks of the last stage if the coordinator leads it.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from functools import lru_cache
+from collections.abc import Iterable, Sequence
 from itertools import permutations
-from random import Random
 from typing import Final, NamedTuple
 
-from coeld.common.facts import CoreShare, GpuOffer, ModelDemand
+from coeld.common.facts import ModelDemand
 from coeld.common.ids import NodeId
-from coeld.common.shares import balanced, carriers, dealt
+from coeld.common.layout import Stage, leader, ranks
+from coeld.swarm.deployment.balance import Choice, balanced_ns, busiest_ns
+from coeld.swarm.deployment.fleet import Fleet
 
 CALL_NS: Final = 70_000
 """One more graph call in the engine (ONNX Runtime from Python, measured on x86-64)."""
-CUT_US: Final = 150
-"""`Device.cut_us` where nobody has measured it."""
 PEER_PERCENT: Final = 25
-"""Of `Device.cut_us`: the work of an exchange for each peer. With that, two devices that measure
-60 µs exchange 1,024 values over LAN in the 180 µs that were measured."""
+"""Of `Device.cut_us`: the work of an all-reduce for each peer."""
 SUM_VALUE_BITS: Final = 13
-"""Of a value of a sum that is exchanged in step."""
+"""Of one value in an all-reduce."""
 ROW_VALUE_BYTES: Final = 4
-"""Rows between spans travel as float32."""
+"""Activations between stages travel as float32."""
 CANDIDATES_BYTES: Final = 40 * 8
 """Of a rank's largest logits and their indices, with a top-k of 40."""
 HIDING_PERCENT: Final = 33
-"""Of a prompt's computing in step: meanwhile its first rows travel."""
-ROW_SPEED: Final = 8
-"""Rows that one reading of a weight has time to compute, where nobody has measured it."""
+"""Of a group's computing in prefill, during which its sums are already being sent."""
 CHUNK_ROWS: Final = 128
-"""Rows of a prompt that go through a layer together (request.PREFILL_CHUNK_TOKENS)."""
+"""Tokens of a prompt in one batch, as in coeld.engine.scheduler."""
 OFFLOADED_CHUNK_ROWS: Final = 512
-"""The same where experts are offloaded, since each chunk reads them anew."""
+"""Tokens in one batch where experts are offloaded, since each batch reads them anew."""
 PERMILLE: Final = 1000
-DRAWS: Final = 256
-"""Choices of experts, over all layers: their mean is off by about 1.5 %."""
 
 
-@dataclass(frozen=True, slots=True)
-class Device:
-    """What the market knows of one device: measured by itself, told in its record."""
+class Cost(NamedTuple):
+    """Of a pass, by what it waits for."""
 
-    node: NodeId
-    memory_bytes: int
-    """For lots; trunk and KV cache are taken off by whoever builds it."""
-    mb_per_s: int
-    """Weight bytes read per microsecond in decode, by the real kernels."""
-    row_mb_per_s: int = 0
-    """Weight bytes × rows per microsecond when arithmetic is the limit; 0: ROW_SPEED × mb_per_s."""
-    weight: int = 1
-    """How many of the swarm's tokens it is asked for, relative to others; 0: none."""
-    cut_us: int = CUT_US
-    """What the work of a call takes there if both ends are there."""
-    crowd_percent: int = 100
-    """How long it computes, beside the others on the cores of its machine, of what it takes alone:
-    more than 100 where they have fewer cores than they use."""
-    disk_mb_per_s: int = 0
-    """0: it does not offload."""
-    resident_permille: int = PERMILLE
-    """Of the experts that it owns, the share in memory."""
+    trunk: int = 0
+    attention: int = 0
+    """With reading the KV cache."""
+    experts: int = 0
+    head: int = 0
+    calls: int = 0
+    all_reduces: int = 0
+    replies: int = 0
+    """A leader's request to the other ranks, and their replies."""
 
-    def read_ns(self, weight_bytes: int, rows: float = 1) -> int:
-        """Nanoseconds for `rows` rows on these weights, each of which is read once."""
-        reading = weight_bytes * 1000 // max(1, self.mb_per_s)
-        return max(reading, int(rows * weight_bytes) * 1000 // max(1, self.row_speed))
 
-    @property
-    def row_speed(self) -> int:
-        return self.row_mb_per_s or ROW_SPEED * self.mb_per_s
+class AllReduce(NamedTuple):
+    """Of one token."""
 
-    @property
-    def work(self) -> int:
-        """Its speed while the others compute, too."""
-        return max(1, self.mb_per_s * 100 // self.crowd_percent)
+    latency: int
+    work: int
+    wire: int
+
+
+def added(costs: Iterable[Cost]) -> Cost:
+    return Cost(*map(sum, zip(*costs, strict=True)))
 
 
 def miss_permille(demand: ModelDemand, resident_permille: int, rows: int = 1) -> int:
@@ -107,237 +81,133 @@ def miss_permille(demand: ModelDemand, resident_permille: int, rows: int = 1) ->
     return max(x * x // PERMILLE, PERMILLE - resident_permille * demand.experts // used)
 
 
-def experts_ns(
-    demand: ModelDemand, device: Device, weight_bytes: int, rows: int = 1, rows_each: float = 1
-) -> int:
-    """Computing experts of that size, and waiting for those that the disk has to read."""
-    computing_ns = device.read_ns(weight_bytes, rows_each)
-    if not device.disk_mb_per_s:
-        return computing_ns
-    missed = miss_permille(demand, device.resident_permille, rows)
-    reading_ns = weight_bytes * missed // device.disk_mb_per_s
-    return max(computing_ns, reading_ns + (computing_ns * missed // PERMILLE if rows == 1 else 0))
-
-
-class Link(NamedTuple):
-    """Between two devices, as measured by the one that asks."""
-
-    rtt_us: int
-    mb_per_s: int
-
-    def carry_ns(self, sent_bytes: int) -> int:
-        return sent_bytes * 1000 // max(1, self.mb_per_s)
-
-
-LAN: Final = Link(300, 110)
-"""Gigabit Ethernet: what is assumed of a link that nobody has measured."""
-Links = Sequence[Sequence[Link]]
-"""From each device (row) to each other."""
-Held = Sequence[Sequence[int]]
-"""By layer and expert, a bit for each device that holds the lot."""
-Deal = Callable[[Sequence[int], Sequence[int]], list[int]]
-"""Of coeld.common.shares."""
-
-
-class Cost(NamedTuple):
-    """Of a pass, by what it waits for."""
-
-    trunk: int = 0
-    attention: int = 0
-    """With reading the KV cache."""
-    experts: int = 0
-    head: int = 0
-    calls: int = 0
-    exchanges: int = 0
-    replies: int = 0
-    """A leader's request to the other ranks, and their replies: after the head, with logits."""
-
-
-def added(costs: Iterable[Cost]) -> Cost:
-    return Cost(*map(sum, zip(*costs, strict=True)))
-
-
-class Exchange(NamedTuple):
-    """Until every device of a group has one row of each other."""
-
-    latency: int
-    work: int
-    wire: int
-
-
 class CostModel:
-    """Prices of one model on one set of devices, which are named by their index."""
+    """Of one model on one fleet."""
 
-    def __init__(
-        self,
-        demand: ModelDemand,
-        devices: Sequence[Device],
-        links: Links,
-        spans: bool = True,
-        context_tokens: int = 0,
-    ) -> None:
-        """`spans`: devices run layers for each other. A token reads the KV cache of
-        `context_tokens`."""
-        self.demand, self.devices, self.links, self.spans = demand, tuple(devices), links, spans
-        self.askers = {d: device.weight for d, device in enumerate(devices) if device.weight > 0}
-        """With their weights."""
-        self.rooms = [demand.lots_in(device.memory_bytes) for device in devices]
-        """Lots that fit at each device."""
-        self.works = tuple(device.work for device in devices)
-        offloading = any(device.disk_mb_per_s for device in devices)
+    def __init__(self, fleet: Fleet, offloading: bool = False, context_tokens: int = 0) -> None:
+        """`offloading`: experts beyond a device's memory are read from its disk. A token reads the
+        KV cache of `context_tokens`."""
+        self.fleet, self.demand, self.devices = fleet, fleet.demand, fleet.devices
+        self._offloading = offloading
         self.chunk_rows = OFFLOADED_CHUNK_ROWS if offloading else CHUNK_ROWS
-        cache_bytes = demand.kv_bytes_per_token * context_tokens // demand.layers
-        self._attention_bytes = demand.attention_bytes + cache_bytes
+        cache_bytes = self.demand.kv_bytes_per_token * context_tokens // self.demand.layers
+        self._attention_bytes = self.demand.attention_bytes + cache_bytes
+        self._stages: dict[object, Cost] = {}
 
-    # ---- a span ----------------------------------------------------------------------------
+    def token(self, route: Sequence[Stage], coordinator: NodeId) -> Cost:
+        calls = Cost(calls=sum(self.call_ns(stage, coordinator) for stage in route))
+        return added([*map(self.stage, route), calls, self._head(route[-1], coordinator)])
 
-    def whole(self, device: int, layers: int, rows: int = 1) -> Cost:
-        """So many layers at a device that holds them."""
-        demand, read_ns = self.demand, self.devices[device].read_ns
-        chosen, rows_each = self._chosen(rows)
-        size = chosen * demand.expert_bytes
-        return Cost(
-            trunk=layers * read_ns(demand.trunk_bytes // demand.layers, rows),
-            attention=layers * read_ns(self._attention_bytes, rows),
-            experts=layers * experts_ns(demand, self.devices[device], size, rows, rows_each),
-        )
+    def prompt_ns(self, route: Sequence[Stage], coordinator: NodeId, tokens: int) -> int:
+        """The first batch passes through all stages. Each further one adds the time of the busiest
+        device or link, since the stages work on different batches."""
 
-    def reach_ns(self, asker: int, device: int, rows: int = 1) -> int:
-        """A call, without the computing. Two thirds of its work are the asker's."""
-        if device == asker:
+        def batch_ns(rows: int) -> tuple[int, int]:
+            calls = [self.call_ns(stage, coordinator, rows) for stage in route]
+            busy = [sum(self.stage(stage, rows)) for stage in route]
+            return sum(busy) + sum(calls), max(self._bottleneck_ns(route, busy), *calls)
+
+        full, rest = divmod(tokens, self.chunk_rows)
+        if not full:
+            return batch_ns(rest)[0] if rest else 0
+        first_ns, next_ns = batch_ns(self.chunk_rows)
+        return first_ns + (full - 1) * next_ns + (batch_ns(rest)[1] if rest else 0)
+
+    def stage(self, stage: Stage, rows: int = 1) -> Cost:
+        """One pass, without the call and the head."""
+        key = len(stage[0].layers), rows, *((block.device, block.size) for block in stage)
+        if key not in self._stages:
+            self._stages[key] = self._stage(stage, rows)
+        return self._stages[key]
+
+    def call_ns(self, stage: Stage, coordinator: NodeId, rows: int = 1) -> int:
+        """Two thirds of a call's work are the caller's."""
+        if (callee := leader(stage, coordinator)) == coordinator:
             return 0
-        link, one, other = self.links[asker][device], self.devices[asker], self.devices[device]
-        waited_us = link.rtt_us + (2 * one.cut_us + other.cut_us) // 3
+        link, devices = self.fleet.link(coordinator, callee), self.devices
+        waited_us = link.rtt_us + (2 * devices[coordinator].cut_us + devices[callee].cut_us) // 3
         sent_bytes = 2 * rows * self.demand.hidden * ROW_VALUE_BYTES
         return waited_us * 1000 + CALL_NS + link.carry_ns(sent_bytes)
 
-    # ---- in step ---------------------------------------------------------------------------
-
-    def shared(self, held: Held, layers: Sequence[int], members: int, rows: int) -> Cost:
-        """Attention and experts of some layers, which `members`, a bit for each, hold together."""
-        demand, (chosen, rows_each) = self.demand, self._chosen(rows)
-        shard_ns = self._beside_ns(self._attention_bytes // demand.shards, rows)
-        size = demand.expert_bytes // demand.stripes
-        expert_ns = [
-            experts_ns(demand, d, size, rows, rows_each) * d.crowd_percent // 100
-            for d in self.devices
-        ]
-
-        def busiest_ns(layer: int, lots: Sequence[int], each_ns: Sequence[int], deal: Deal) -> int:
-            loads = _loads(tuple([held[layer][lot] & members for lot in lots]), self.works, deal)
-            return max([each_ns[device] * count for device, count in loads])
-
-        all_draws = _draws(demand.layers, demand.experts, chosen, demand.slices, demand.stripes)
-        attention = experts = 0
-        for layer in layers:
-            draws, shards = all_draws[layer], carriers(layer, demand.experts, demand.shards)
-            attention += busiest_ns(layer, shards, shard_ns, dealt)
-            experts += sum(busiest_ns(layer, d, expert_ns, balanced) for d in draws) // len(draws)
-        return Cost(attention=attention, experts=experts)
-
-    def in_step(self, group: Sequence[int], layers: int, shared: Cost, rows: int) -> Cost:
-        """So many layers in a group: what is `shared`, what all read, the exchanges, and the
-        request of its leader, which comes first."""
-        trunk_ns = self._beside_ns(self.demand.trunk_bytes // self.demand.layers, rows)
-        one, count = self.exchange(group), 2 * layers
-        wire = count * (rows - 1) * one.wire * 2 // len(group)  # reduce-scatter and all-gather
-        unhidden = max(0, wire - sum(shared) * HIDING_PERCENT // 100)
-        trunk = layers * max(trunk_ns[device] for device in group)
-        exchanges = count * sum(one) + unhidden
-        return shared._replace(trunk=trunk, exchanges=exchanges, replies=self._ask_ns(*group))
-
-    def even_layer_ns(self, group: Sequence[int]) -> int:
-        """A layer at one device, or in step at several if none waited for another."""
-        size = self._attention_bytes + self.demand.used * self.demand.expert_bytes
-        talking_ns = 2 * sum(self.exchange(group)) if len(group) > 1 else 0
-        return size * 1000 // sum(self.works[device] for device in group) + talking_ns
-
-    def exchange(self, group: Sequence[int]) -> Exchange:
+    def all_reduce(self, nodes: Sequence[NodeId]) -> AllReduce:
         """By the worst link and the slowest processor of at least two devices."""
-        links, peers = {self.links[a][b] for a, b in permutations(group, 2)}, len(group) - 1
+        links, peers = {self.fleet.link(*pair) for pair in permutations(nodes, 2)}, len(nodes) - 1
         sent_bytes = peers * self.demand.hidden * SUM_VALUE_BITS // 8
-        return Exchange(
+        return AllReduce(
             latency=max(link.rtt_us for link in links) * 1000 // 2,
-            work=peers * max(self.devices[d].cut_us for d in group) * 1000 * PEER_PERCENT // 100,
+            work=peers * max(self.devices[n].cut_us for n in nodes) * 1000 * PEER_PERCENT // 100,
             wire=max(link.carry_ns(sent_bytes) for link in links),
         )
 
-    # ---- the head --------------------------------------------------------------------------
+    def resident_permille(self, node: NodeId, lots: int) -> int:
+        """The share of its experts that a device has in memory, if it serves so many lots."""
+        demand, memory_bytes = self.demand, self.devices[node].memory_bytes
+        if not self._offloading or lots * demand.lot_bytes <= memory_bytes:
+            return PERMILLE
+        pool_bytes = max(0, memory_bytes - lots * demand.carried_bytes)
+        return PERMILLE * pool_bytes // (lots * demand.expert_bytes)
 
-    def head(self, asker: int, sharing: Sequence[int] = ()) -> Cost:
-        """At the asker alone, or in proportion at those `sharing` it."""
-        demand = self.demand
-        if not sharing:
-            return Cost(head=self.devices[asker].read_ns(demand.head_bytes))
-        work = sum(self.works[device] for device in sharing)
-        replies = sum(
-            self.links[asker][d].carry_ns(CANDIDATES_BYTES) for d in sharing if d != asker
+    def _stage(self, stage: Stage, rows: int) -> Cost:
+        demand, layers, lots = self.demand, len(stage[0].layers), Counter[NodeId]()
+        for block in stage:
+            lots[block.device] += block.size
+        trunk_ns = self._read_ns(lots, demand.trunk_bytes // demand.layers, rows)
+        shard_ns = self._read_ns(lots, self._attention_bytes // demand.shards, rows)
+        fractions = [count / lots.total() for count in lots.values()]
+        attention_ns = busiest_ns(Choice(demand.shards), fractions, shard_ns)
+        per_layer = max(trunk_ns), attention_ns, self._experts_ns(lots, fractions, rows)
+        cost = Cost(*(layers * ns for ns in per_layer))
+        return self._with_network(cost, [*lots], layers, rows) if len(lots) > 1 else cost
+
+    def _experts_ns(self, lots: Counter[NodeId], fractions: Sequence[float], rows: int) -> int:
+        """Of one layer. Spare memory holds standby blocks, which serve as replicas."""
+        demand, per_token = self.demand, self.demand.used // self.demand.slices
+        chosen = min(demand.routed, rows * per_token)
+        choice = Choice(demand.slices * demand.stripes, demand.routed, chosen)
+        size = demand.expert_bytes // demand.stripes
+        computing = zip(lots, self._read_ns(lots, size, rows * per_token / chosen), strict=True)
+        part_ns = [self._with_disk_ns(node, lots[node], ns, size, rows) for node, ns in computing]
+        owned_ns = busiest_ns(choice, fractions, part_ns)
+        rooms = (
+            (self.devices[node].memory_bytes // demand.lot_bytes, n) for node, n in lots.items()
         )
-        return Cost(head=demand.head_bytes * 1000 // work, replies=replies)
+        replicated = sum(min(count, max(0, room - count)) for room, count in rooms)
+        gain_ns = max(0, owned_ns - balanced_ns(choice, part_ns))
+        return owned_ns - gain_ns * replicated // lots.total()
 
-    def _ask_ns(self, leader: int, *others: int) -> int:
-        """Calls side by side, except for the leader's two thirds of their work."""
-        links, devices = self.links[leader], self.devices
-        waits = (3 * links[device].rtt_us + devices[device].cut_us for device in others)
-        return (max(waits, default=0) + 2 * len(others) * devices[leader].cut_us) * 1000 // 3
+    def _with_disk_ns(self, node: NodeId, lots: int, compute_ns: int, size: int, rows: int) -> int:
+        """Experts that hit the pool are computed while the others are read."""
+        missed = miss_permille(self.demand, self.resident_permille(node, lots), rows)
+        reading_ns = size * missed // max(1, self.devices[node].disk_mb_per_s)
+        return max(compute_ns, reading_ns + (compute_ns * missed // PERMILLE if rows == 1 else 0))
 
-    def _chosen(self, rows: int) -> tuple[int, float]:
-        """How many experts of a layer so many rows use, and how many rows each then has."""
-        count = min(self.demand.experts, rows * self.demand.used)
-        return count, rows * self.demand.used / count
+    def _with_network(self, cost: Cost, nodes: Sequence[NodeId], layers: int, rows: int) -> Cost:
+        one, count, (first, *others) = self.all_reduce(nodes), 2 * layers, nodes
+        wire = count * (rows - 1) * one.wire * 2 // len(nodes)  # reduce-scatter and all-gather
+        exposed = max(0, wire - (cost.attention + cost.experts) * HIDING_PERCENT // 100)
+        wait_us = max(3 * self.fleet.link(first, n).rtt_us + self.devices[n].cut_us for n in others)
+        request_ns = (wait_us + 2 * len(others) * self.devices[first].cut_us) * 1000 // 3
+        return cost._replace(all_reduces=count * sum(one) + exposed, replies=request_ns)
 
-    def _beside_ns(self, weight_bytes: int, rows: float) -> list[int]:
-        """At each device, while the others compute, too."""
-        return [d.read_ns(weight_bytes, rows) * d.crowd_percent // 100 for d in self.devices]
+    def _head(self, last: Stage, coordinator: NodeId) -> Cost:
+        nodes, head_bytes = ranks(last), self.demand.head_bytes
+        if len(nodes) == 1 or coordinator not in nodes:
+            return Cost(head=self.devices[coordinator].read_ns(head_bytes))
+        links = (self.fleet.link(coordinator, node) for node in nodes if node != coordinator)
+        head_ns = head_bytes * 1000 // sum(self.devices[node].work for node in nodes)
+        return Cost(head=head_ns, replies=sum(link.carry_ns(CANDIDATES_BYTES) for link in links))
 
+    def _read_ns(self, nodes: Counter[NodeId], weight_bytes: int, rows: float) -> list[int]:
+        """On each rank. Ranks compute at the same time, so those on one machine slow each other."""
+        devices, together = [self.devices[node] for node in nodes], len(nodes) > 1
+        percents = (device.crowd_percent if together else 100 for device in devices)
+        both = zip(devices, percents, strict=True)
+        return [device.read_ns(weight_bytes, rows) * percent // 100 for device, percent in both]
 
-def gpu_speeds(
-    demand: ModelDemand, gpu: GpuOffer, budget_bytes: int, cpu_mb_per_s: int
-) -> tuple[int, int]:
-    """`Device.mb_per_s` and `row_mb_per_s` of a device with a GPU, if it holds all that it can.
-
-    The GPU keeps copies, so its memory adds speed and no room. Where it shares the CPU's memory,
-    they have what the weights leave of the budget. Other weights are decoded by the CPU.
-    """
-    held = max(1, min(budget_bytes, demand.layers * demand.experts * demand.lot_bytes))
-    kept = max(0, min(held, gpu.memory_bytes or budget_bytes - held))
-
-    def mean(fast: int, slow: int) -> int:
-        return held * fast * slow // (kept * slow + (held - kept) * fast)
-
-    slow = max(1, min(cpu_mb_per_s, gpu.mb_per_s))
-    return mean(gpu.mb_per_s, slow), mean(gpu.row_mb_per_s, gpu.streamed_row_mb_per_s)
-
-
-def crowds_percent(cores: Sequence[CoreShare]) -> list[int]:
-    """`Device.crowd_percent` of devices, given which cores each computes with: all on a machine
-    that compute at once take at least as long as its cores need for the sum (McNaughton, 1959)."""
-    wanted = Counter[int]()
-    for machine, percent in cores:
-        wanted[machine] += percent
-    return [max(100, wanted[machine]) if machine else 100 for machine, _ in cores]
-
-
-@lru_cache(maxsize=1024)
-def _loads(
-    holders: tuple[int, ...], works: tuple[int, ...], deal: Deal
-) -> tuple[tuple[int, int], ...]:
-    """Devices, and how many of some things each is dealt."""
-    return tuple(Counter(deal(holders, works)).items())
-
-
-@lru_cache(maxsize=16)
-def _draws(
-    layers: int, experts: int, chosen: int, slices: int, stripes: int
-) -> list[list[list[int]]]:
-    """By layer, some choices of experts, as the lot of each slice or stripe. Only `random` is the
-    same in all versions of Python."""
-    rng, count = Random(0), -(-DRAWS // layers) if chosen < experts else 1
-
-    def draw() -> list[int]:
-        routed = experts // slices
-        some = sorted(range(routed), key=lambda _: rng.random())[: chosen // slices]
-        parts = (part for first in some for part in range(first, experts * stripes, routed))
-        return sorted(part // stripes for part in parts)
-
-    return [[draw() for _ in range(count)] for _ in range(layers)]
+    def _bottleneck_ns(self, route: Sequence[Stage], busy_ns: Sequence[int]) -> int:
+        totals = Counter[NodeId]()
+        for stage, ns in zip(route, busy_ns, strict=True):
+            nodes = ranks(stage)
+            crowd = self.devices[nodes[0]].crowd_percent if len(route) > len(nodes) == 1 else 100
+            totals.update(dict.fromkeys(nodes, ns * crowd // 100))
+        return max(totals.values())

@@ -1,176 +1,185 @@
-"""What the market knows of the devices, from what they say of themselves. Pure.
+"""The planner's input: the offers of the devices, taken from their records. Pure."""
 
-A proposal must come out alike at all devices, so it depends on gossiped records alone. Measured
-figures in them are steps, not wobbling numbers (coeld.swarm.perception.telling). When more devices
-hold the model than are needed for it twice, or can share a layer, the fastest are considered and
-the others only bid; so does a device that is far slower than those that suffice. Of the others,
-those that are asked for much count as askers: where lots should be depends on who asks.
-"""
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import combinations
+from typing import Final, NamedTuple
 
-import dataclasses
-from collections.abc import Iterable, Sequence
-from operator import attrgetter
-from typing import Final
+from coeld.common.facts import CoreShare, GpuOffer, ModelDemand
+from coeld.common.ids import NodeId
+from coeld.common.layout import PARTICIPANTS_MAX, Standing
+from coeld.common.records import MeasuredLink, Record
+from coeld.common.shares import GROUP_MAX, SHARDS_MAX, WORK_MAX
 
-import msgspec
-
-from coeld.common.facts import ModelDemand
-from coeld.common.records import OFFERED, MeasuredLink, Rates, Record
-from coeld.common.shares import SHARDS_MAX
-from coeld.swarm.deployment.cost import (
-    CUT_US,
-    LAN,
-    ROW_SPEED,
-    Device,
-    Link,
-    Links,
-    crowds_percent,
-    gpu_speeds,
-)
-from coeld.swarm.deployment.offloading import with_offloading
-from coeld.swarm.deployment.placing import Facts, tie
-from coeld.swarm.deployment.widths import capacity, must_narrow, usable_bytes
-
-CONSIDERED_MAX: Final = 64
-"""Devices in a proposal."""
-ENOUGH: Final = 2
-"""Times the model's lots: room beyond this is not considered."""
-UNNEEDED: Final = 5
-"""Times slower than the slowest of those that have room for the model: such a device only bids."""
-SPARING: Final = 16
-"""How much slower a device on a low battery counts: it takes what nobody else can."""
-STRANGER: Final = 4096
-"""Tokens per hour, about one a second, that are expected of every device before it is asked: a few
-requests change little, steady work does."""
-WEIGHT_MAX: Final = 256
-"""Nobody claims more of the swarm for itself."""
+CUT_US: Final = 150
+"""`Device.cut_us` where it has not been measured."""
+ROW_SPEED: Final = 8
+"""Tokens that can be computed while a weight is read once, where that has not been measured."""
+FAST_LINK_US: Final = 2000
+"""Longest round trip within a tensor-parallel group. Slower links are wireless as a rule: they
+lose packets, all ranks wait for each, and the price does not know of that."""
+ROOM_WANTED: Final = 2
+"""Times the model's size: in a large swarm, slower devices beyond this take no part in a round."""
+INCUMBENT_BONUS: Final = 3
+"""A device must be so many times as fast as a participant to displace it: more than noise."""
 
 
-offer = attrgetter("origin", *OFFERED)
-"""What facts are made of."""
+class Link(NamedTuple):
+    rtt_us: int
+    mb_per_s: int
+
+    def carry_ns(self, sent_bytes: int) -> int:
+        return sent_bytes * 1000 // max(1, self.mb_per_s)
 
 
-def facts_of(
-    demand: ModelDemand, records: Iterable[Record], spans: bool = True, copies: int = 1
-) -> Facts:
-    """The facts behind a proposal, from the records of the devices that have the model open."""
-    everybody = list(records)
-    chosen = considered(demand, everybody)
-    known = {record.origin for record in chosen}
-    rest = [(-weight(r.asked.rates), r.origin, r) for r in everybody if r.origin not in known]
-    askers = [
-        msgspec.structs.replace(record, memory_budget_bytes=0)
-        for negative, _, record in sorted(rest)[: CONSIDERED_MAX - len(chosen)]
-        if negative < -1
-    ]
-    facts = facts_among(demand, [*chosen, *askers], spans)
-    return facts if facts.offloading else dataclasses.replace(facts, copies=copies)
+LAN: Final = Link(300, 110)
+"""Gigabit Ethernet: assumed of every link that no record describes."""
 
 
-def facts_among(demand: ModelDemand, records: Iterable[Record], spans: bool = True) -> Facts:
-    """The facts about exactly these devices."""
-    some = sorted(records, key=lambda record: record.origin)
-    rooms = [max(0, record.memory_budget_bytes - demand.trunk_bytes) for record in some]
-    narrow = not any(record.stays_wide for record in some) and must_narrow(demand, rooms)
-    crowds = crowds_percent([record.cores for record in some])
-    devices = tuple(
-        Device(
-            record.origin,
-            room if narrow else usable_bytes(record.memory_budget_bytes, demand),
-            *_speeds(demand, record),
-            weight=weight(record.asked.rates),
-            cut_us=record.cut_us or CUT_US,
-            crowd_percent=crowd,
+@dataclass(frozen=True, slots=True)
+class Device:
+    """One device's offer. A megabyte per second is a byte per microsecond."""
+
+    memory_bytes: int
+    """For lots: its budget less the trunk."""
+    mb_per_s: int
+    """Weights read in decode."""
+    row_mb_per_s: int = 0
+    """Weights × tokens computed in prefill; 0: ROW_SPEED × mb_per_s."""
+    cut_us: int = CUT_US
+    """Processor time of one call between two such devices."""
+    crowd_percent: int = 100
+    """Above 100 where several devices share the cores of one machine."""
+    disk_bytes: int = 0
+    """That its store may hold; 0: it does not offload experts."""
+    disk_mb_per_s: int = 0
+    standing: Standing = Standing.READY
+    asks: bool = True
+    """Requests are expected to arrive here."""
+
+    def read_ns(self, weight_bytes: int, rows: float = 1) -> int:
+        """Computing `rows` tokens on weights that are read once."""
+        reading = weight_bytes * 1000 // max(1, self.mb_per_s)
+        return max(reading, int(rows * weight_bytes) * 1000 // max(1, self.row_speed))
+
+    @property
+    def row_speed(self) -> int:
+        return self.row_mb_per_s or ROW_SPEED * self.mb_per_s
+
+    @property
+    def work(self) -> int:
+        """Its decode speed while the other devices compute, too."""
+        return min(WORK_MAX, max(1, self.mb_per_s * 100 // self.crowd_percent))
+
+
+@dataclass(frozen=True)
+class Fleet:
+    demand: ModelDemand
+    devices: Mapping[NodeId, Device]
+    links: Mapping[tuple[NodeId, NodeId], Link] = field(default_factory=dict)
+    """From one device to another, where that is not LAN."""
+    pipelines: bool = True
+    """Layouts may have several stages."""
+    requantizes: bool = True
+    """Layers may lose bits where memory is short."""
+
+    def link(self, source: NodeId, target: NodeId) -> Link:
+        return self.links.get((source, target), LAN)
+
+    def can_group(self, nodes: Collection[NodeId]) -> bool:
+        """Whether all links among these devices are known to be fast."""
+        measured = all(self.devices[node].standing is not Standing.UNMEASURED for node in nodes)
+        links = (
+            link for a, b in combinations(nodes, 2) for link in (self.link(a, b), self.link(b, a))
         )
-        for record, room, crowd in zip(some, rooms, crowds, strict=True)
+        fast = all(link.rtt_us <= FAST_LINK_US for link in links)
+        return len(nodes) == 1 or (measured and fast and len(nodes) <= GROUP_MAX)
+
+
+def fleet_of(demand: ModelDemand, records: Collection[Record]) -> Fleet:
+    crowds = crowds_percent([record.cores for record in records])
+    devices = {r.origin: _device(demand, r, c) for r, c in zip(records, crowds, strict=True)}
+    told = {(r.origin, k.node): k for r in records for k in r.links if k.node in devices}
+    pairs = {pair for a, b in told for pair in ((a, b), (b, a))}
+    links = {(a, b): both_ways(told.get((a, b)), told.get((b, a))) or LAN for a, b in pairs}
+    pipelines = not any(record.spans_off for record in records)
+    return Fleet(demand, devices, links, pipelines, not any(r.stays_wide for r in records))
+
+
+def _device(demand: ModelDemand, record: Record, crowd_percent: int) -> Device:
+    return Device(
+        max(0, record.memory_budget_bytes - demand.trunk_bytes),
+        *_speeds(demand, record),
+        cut_us=record.cut_us or CUT_US,
+        crowd_percent=crowd_percent,
+        disk_bytes=record.offload_bytes,
+        disk_mb_per_s=record.offload_mb_per_s,
+        standing=standing_of(record),
     )
-    measured = all(record.can_step for record in some)
-    if offloading := with_offloading(demand, devices, [*map(_disk, some)], narrow):
-        devices, narrow = offloading, False
-    return Facts(demand, devices, _links(some), spans=spans, narrow=narrow, measured=measured)
 
 
-def _disk(record: Record) -> tuple[int, int]:
-    return record.offload_bytes, max(1, record.offload_mb_per_s // SPARING**record.sparing)
+def standing_of(record: Record) -> Standing:
+    if record.sparing or record.failing:
+        return Standing.LAST_RESORT
+    return Standing.READY if record.probed else Standing.UNMEASURED
 
 
-def _links(records: Sequence[Record]) -> Links:
-    """LAN where nobody told of the link."""
-    index = {record.origin: i for i, record in enumerate(records)}
-    told = {
-        (i, index[link.node]): link
-        for i, record in enumerate(records)
-        for link in record.links
-        if link.node in index
-    }
-    rows = [[LAN] * len(records) for _ in records]
-    for i, j in told:
-        for a, b in ((i, j), (j, i)):
-            rows[a][b] = both_ways(told.get((a, b)), told.get((b, a))) or LAN
-    return tuple(map(tuple, rows))
+def participants(
+    demand: ModelDemand, records: Iterable[Record], incumbents: Collection[NodeId]
+) -> list[Record]:
+    """The devices that take part in a round: the fastest, as many as can share a layer, and more
+    until they have room to spare."""
 
+    def order(record: Record) -> tuple[bool, int, NodeId]:
+        speed = _speeds(demand, record)[0] * INCUMBENT_BONUS ** (record.origin in incumbents)
+        return standing_of(record) is Standing.LAST_RESORT, -speed, record.origin
 
-def both_ways(out: MeasuredLink | None, back: MeasuredLink | None) -> Link | None:
-    """The link of a device that measured `out`, to one that measured `back`. The round trip is the
-    asker's own if it knows one; bandwidth is the mean of both directions. None: nobody knows."""
-    one, other = out or back, back or out
-    if one is None or other is None:
-        return None
-    rate = 2 * one.mb_per_s * other.mb_per_s // (one.mb_per_s + other.mb_per_s)
-    return Link(one.rtt_us, rate)
-
-
-def considered(demand: ModelDemand, records: Iterable[Record]) -> list[Record]:
-    """Whom a proposal may give lots: the fastest, until there is room enough, and beyond that
-    as many as can share a layer, once their links are known.
-
-    Where the fast ones have room for the model as it is stored, who is far slower could only make
-    it slower: with its room whole layers might fit where parts did, and be placed at it. Until
-    then all room counts, however slow: a slow layer answers later, a narrow one answers worse.
-    """
-    ranked = sorted(records, key=lambda r: (-_speeds(demand, r)[0], -tie(r.origin, 0), r.origin))
-    lots, rooms = demand.layers * demand.experts, 0
-    chosen: list[Record] = []
-    for record in ranked[:CONSIDERED_MAX]:
-        may_share = record.can_step and not record.spans_off and len(chosen) < SHARDS_MAX
-        if rooms >= ENOUGH * lots and len(chosen) >= ENOUGH and not may_share:
-            continue
-        if rooms >= lots and UNNEEDED * _speeds(demand, record)[0] < _speeds(demand, chosen[-1])[0]:
-            break
-        chosen.append(record)
-        rooms += capacity(record.memory_budget_bytes, demand)
+    chosen, wanted_bytes = list[Record](), ROOM_WANTED * demand.bytes_of(demand.all_lots)
+    for record in sorted(records, key=order)[:PARTICIPANTS_MAX]:
+        if wanted_bytes > 0 or len(chosen) < SHARDS_MAX:
+            chosen.append(record)
+            wanted_bytes -= demand.usable_bytes(record.memory_budget_bytes - demand.trunk_bytes)
     return chosen
 
 
-def takes_as_long(record: Record, other: Record) -> bool:
-    """Whether a device runs layers for requests as long as another's; 0: as long as the model's."""
-    return not record.context_tokens or 0 < other.context_tokens <= record.context_tokens
-
-
-def weight(rates: Rates) -> int:
-    """How much of the swarm's work a device asks for, relative to one that nobody asks (1).
-
-    A prompt's row counts an eighth of a generated token: many share one reading of the weights.
-    """
-    tokens = rates.tokens + rates.prompt_tokens // ROW_SPEED
-    return min(WEIGHT_MAX, 1 + tokens // STRANGER)
+def both_ways(out: MeasuredLink | None, back: MeasuredLink | None) -> Link | None:
+    """The link of a device that measured `out`, to one that measured `back`: its own round trip if
+    it knows one, and the mean bandwidth of both directions. None if neither has measured it."""
+    one, other = out or back, back or out
+    if one is None or other is None:
+        return None
+    return Link(one.rtt_us, 2 * one.mb_per_s * other.mb_per_s // (one.mb_per_s + other.mb_per_s))
 
 
 def _speeds(demand: ModelDemand, record: Record) -> tuple[int, int]:
-    """In decode, and with many rows (0: unknown), at the price of a device's energy."""
-    price = SPARING if record.sparing else 1
-    decode, rows = record.kernel_mb_per_s, record.row_mb_per_s
     if record.gpu:
-        decode, rows = gpu_speeds(demand, record.gpu, record.memory_budget_bytes, decode)
-    return decode // price, rows // price
+        return gpu_speeds(demand, record.gpu, record.memory_budget_bytes, record.kernel_mb_per_s)
+    return record.kernel_mb_per_s, record.row_mb_per_s
 
 
-def trunk_complaint(demand: ModelDemand | None, budget_bytes: int) -> str:
-    """What to say when not even the trunk fits; it is loaded all the same, to answer with."""
-    if demand is None or budget_bytes >= demand.trunk_bytes:
-        return ""
-    return (
-        f"the memory budget of {budget_bytes} bytes is smaller than what {demand.name} needs on"
-        f" every device that answers ({demand.trunk_bytes} bytes, held anyway): this device takes"
-        " no experts. Raise memory.budget_mb"
-    )
+def gpu_speeds(
+    demand: ModelDemand, gpu: GpuOffer, budget_bytes: int, cpu_mb_per_s: int
+) -> tuple[int, int]:
+    """`Device.mb_per_s` and `row_mb_per_s` of a device with a GPU, if it holds all that it can.
+
+    The GPU keeps copies, so its memory adds speed and no room. Where it shares the CPU's memory,
+    they have what the weights leave of the budget. Other weights are decoded by the CPU.
+    """
+    held = max(1, min(budget_bytes, demand.layers * demand.experts * demand.lot_bytes))
+    kept = max(0, min(held, gpu.memory_bytes or budget_bytes - held))
+
+    def mean(fast: int, slow: int) -> int:
+        return held * fast * slow // (kept * slow + (held - kept) * fast)
+
+    slow = max(1, min(cpu_mb_per_s, gpu.mb_per_s))
+    return mean(gpu.mb_per_s, slow), mean(gpu.row_mb_per_s, gpu.streamed_row_mb_per_s)
+
+
+def crowds_percent(cores: Sequence[CoreShare]) -> list[int]:
+    """`Device.crowd_percent` of devices, given which cores each computes with: all on a machine
+    that compute at once take at least as long as its cores need for the sum (McNaughton, 1959)."""
+    wanted = Counter[int]()
+    for machine, percent in cores:
+        wanted[machine] += percent
+    return [max(100, wanted[machine]) if machine else 100 for machine, _ in cores]

@@ -6,7 +6,6 @@ from operator import attrgetter
 from coeld.common.facts import NodeConfig
 from coeld.common.ids import NodeId
 from coeld.common.records import (
-    LOTS_PER_DELTA_MAX,
     MESSAGE_BYTES_MAX,
     OFFERED,
     RECORDS_MAX,
@@ -23,19 +22,15 @@ def _of_slots(*fields: str) -> Callable[[Record], object]:
     return lambda record: (get(record), *map(get, record.more))
 
 
-market = _of_slots("incarnation", "model", "claims", "reserved_bytes", "opening", *OFFERED)
+market = _of_slots("incarnation", "model", "bids", "failing", "reserved_bytes", "opening", *OFFERED)
 """What the auction looks at in a record."""
 _hosts = "data_host", "data_port", "mqtt_host", "mqtt_port"
-supply = _of_slots("incarnation", "model", "serving", "spans", "narrow", *_hosts)
-"""What routes and links are made of."""
-marks = _of_slots("epoch", "fingerprint", "versions")
-"""Which route table it uses, and how far it is from one version of the model to the next."""
+supply = _of_slots(
+    "incarnation", "model", "serving", "requantized", "prepared", "versions", *_hosts
+)
+"""What routes, links and rollouts depend on."""
 demand = attrgetter("installed", "wants", "in_use", "removing", "memory_budget_bytes", "stays_wide")
 """What decides which models are open."""
-
-
-def lots_served(record: Record) -> int:
-    return sum(len(slot.serving) for slot in (record, *record.more))
 
 
 def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> Record:
@@ -50,10 +45,8 @@ def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> Record:
         blob_host=config.blob_host,
         blob_port=config.blob_port,
         stays_wide=not config.narrow,
-        context_tokens=config.context_tokens,
         cores=config.cores,
         spans_off=not config.spans,
-        joins_groups=True,
     )
 
 
@@ -73,16 +66,16 @@ def parcels(records: Iterable[Record]) -> list[tuple[Record, ...]]:
     """Records in groups that each fit into one message. One that does not even fit alone, which no
     honest device writes, is not passed on."""
     groups: list[list[Record]] = []
-    room = lots_room = 0
+    room = 0
     for record in records:
-        size, lots = len(record.data), record.lots_named
+        size = len(record.data)
         if size > DELTA_BYTES_MAX:
             continue
-        if not groups or size > room or lots > lots_room or len(groups[-1]) >= RECORDS_MAX:
+        if not groups or size > room or len(groups[-1]) >= RECORDS_MAX:
             groups.append([])
-            room, lots_room = DELTA_BYTES_MAX, LOTS_PER_DELTA_MAX
+            room = DELTA_BYTES_MAX
         groups[-1].append(record)
-        room, lots_room = room - size, lots_room - lots
+        room -= size
     return [tuple(group) for group in groups]
 
 

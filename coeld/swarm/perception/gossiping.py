@@ -7,8 +7,7 @@ depend on the size of the swarm: a beat with one fingerprint, to a bounded set o
 news is published at once (together, once per step), except what nobody waits for; news of others is
 passed on as versions, and whoever is behind asks one of those who are ahead (Scuttlebutt
 reconciliation: van Renesse et al., 2008). Versions count what changed: `market` (who bids what),
-`supply` (who serves what, at which address), `losses` (who does no longer), `marks` (who
-announces which epoch) and `demand` (who has and wants which model).
+`supply` (who serves what, at which address) and `demand` (who has and wants which model).
 """
 
 from collections.abc import Iterable
@@ -39,9 +38,7 @@ from coeld.swarm.events import Effect, Publish, Report, Send
 from coeld.swarm.perception.gossip import (
     demand,
     first_record,
-    lots_served,
     market,
-    marks,
     newer,
     parcels,
     supply,
@@ -75,7 +72,7 @@ class Perception:
         """`told`: as it was last published; later changes have no version yet."""
         self.membership = Membership(node, config, self._changed)
         self.suspects = self.membership.suspects
-        self.market = self.supply = self.marks = self.losses = self.demand = 0
+        self.market = self.supply = self.demand = 0
         kinds = "other_swarm", "forged_sender", "stale", "flooded", "twin"
         self.counters = dict.fromkeys(kinds, 0)
         """Of what was ignored, and of signs of another device with this identity."""
@@ -111,6 +108,14 @@ class Perception:
         if not self._present or self._present[0] is not self.me:
             self._present = (self.me, *self._there.values())
         return self._present
+
+    def name_of(self, node: NodeId) -> str:
+        """What people call a device, even one that is gone; with its id if that is ambiguous."""
+        names = {
+            n: member.record.name for n, member in self.membership.members.items() if member.record
+        }
+        name = (names := names | {self.me.origin: self.me.name}).get(node, "")
+        return name if name and [*names.values()].count(name) == 1 else f"{name} {node}".lstrip()
 
     @property
     def view(self) -> str:
@@ -241,7 +246,7 @@ class Perception:
 
     def leave(self) -> list[Effect]:
         """Say goodbye: nothing is held any more, do not wait for suspicion."""
-        self.me = replace(self.me, seq=self.me.seq + 1, model=None, claims=(), serving=(), more=())
+        self.me = replace(self.me, seq=self.me.seq + 1, model=None, bids=(), serving=b"", more=())
         self._heartbeat += 1
         farewell = self._entry_of_me(LEFT)
         return [Publish(self._delta((self.me,))), Publish(self._say((farewell,)))]
@@ -458,20 +463,17 @@ class Perception:
             self.market += 1
         if before is None or supply(before) != supply(after):
             self.supply += 1
-            self.losses += before is not None and lots_served(after) < lots_served(before)
             self._rewired = True
-        self.marks += before is None or marks(before) != marks(after)
         self.demand += before is None or demand(before) != demand(after)
 
     def _changed(self, member: Member, before: Status | None) -> None:
         self.supply += 1
         self.demand += 1
-        self.losses += before is not None
         self._note(member)
         was_present = before is not None and before <= SUSPECT
         if was_present == member.present and before is not None:
             if member.status == ALIVE and before == ALIVE:
-                self.market += 1  # a new life: what the old one claimed is void
+                self.market += 1  # a new life: what the old one offered is void
             return
         self.market += 1
         self._rewired = True
@@ -479,7 +481,7 @@ class Perception:
         if member.present:
             self._came.append(member)
         elif before is not None:
-            how = "left" if member.status == LEFT else "is dead: its lots go to others"
+            how = "left" if member.status == LEFT else "is dead"
             self._outbox.append(Report(f"{member.called} {how}"))
 
 

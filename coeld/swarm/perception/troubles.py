@@ -25,8 +25,8 @@ def _settings(helping: Sequence[Record]) -> Iterator[str]:
     apart = [record for record in helping if record.spans_off]
     if 0 < len(apart) < len(helping):
         yield (
-            f"swarm.spans is false on {_names(apart)} and true on others: they disagree on who"
-            " should hold what, and answers take longer. Set it to the same on all"
+            f"swarm.spans is false on {_names(apart)} and true on others: no layout has"
+            " pipeline stages. Set it to the same on all"
         )
 
 

@@ -4,7 +4,8 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from coeld.common.facts import ModelDemand, Resources
-from coeld.common.ids import Lot, NodeId
+from coeld.common.ids import NodeId
+from coeld.common.lot_sets import Form, LotSet
 from coeld.common.routes import RouteTable
 from coeld.swarm.node import Node
 
@@ -38,7 +39,6 @@ class Spec:
 
     budget_bytes: int
     kernel_mb_per_s: int = 16_000
-    """Fast enough for whole layers to be best: what is placed in parts is searched for longer."""
     disk_mb_per_s: int = 200
     engine: bool = True
     """False: a member of the swarm that runs no model."""
@@ -74,15 +74,8 @@ class Device:
     engine: int = 0
     """Counts engine processes; 0: none runs."""
     engines: int = 0
-    serving: set[Lot] = field(default_factory=set)
-    loading: set[Lot] = field(default_factory=set)
-    draining: set[Lot] = field(default_factory=set)
-    narrow: set[Lot] = field(default_factory=set)
-    """What is in memory, or is being read, in fewer bits than stored."""
-    changing: set[Lot] = field(default_factory=set)
-    """Serving, and being read in the other width."""
-    left_memory: dict[Lot, float] = field(default_factory=dict)
-    """When a lot was last dropped or lost."""
+    held: dict[Form, LotSet] = field(default_factory=lambda: dict.fromkeys(Form, 0))
+    loading: LotSet = 0
     table: RouteTable | None = None
     demand: ModelDemand | None = None
     """The model that its engine has open."""
@@ -93,11 +86,25 @@ class Device:
     sent_bytes: int = 0
     sent_messages: int = 0
     lots_loaded: int = 0
+    """Into memory."""
+    tables: int = 0
+    """That its engine was sent."""
     pace: float = 1.0
     """Seconds of its clock per second."""
     ahead_s: float = 0.0
     """What its clock showed at time 0."""
     stalls: Stalls | None = None
+
+    @property
+    def warm(self) -> LotSet:
+        return self.held[Form.RESIDENT] | self.held[Form.REQUANTIZED]
+
+    @property
+    def serving(self) -> LotSet:
+        return self.warm | self.held[Form.COLD]
+
+    def hold(self, lots: LotSet, form: Form) -> None:
+        self.held = {f: held | lots if f is form else held & ~lots for f, held in self.held.items()}
 
     def clock(self, now: float) -> float:
         return self.ahead_s + now * self.pace

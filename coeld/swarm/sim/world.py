@@ -16,8 +16,10 @@ from random import Random
 from typing import Any
 
 from coeld.common.facts import ModelDemand
-from coeld.common.ids import Lot, ModelHash, NodeId
-from coeld.common.records import Delta, Message, encode
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.lot_sets import Form, lot_set
+from coeld.common.records import LINKS_MAX, Delta, MeasuredLink, Message, encode
+from coeld.swarm.deployment.fleet import LAN, Link
 from coeld.swarm.events import (
     Connect,
     Disconnect,
@@ -25,8 +27,8 @@ from coeld.swarm.events import (
     Effect,
     EngineStarted,
     Event,
+    LinksMeasured,
     LoadLots,
-    LotsDropped,
     LotsLoaded,
     MessageReceived,
     NeighbourLost,
@@ -44,7 +46,8 @@ LINK_S = 0.005
 """How long a new link, or the reset of a broken one, takes."""
 LATE_S_MAX = 0.001
 """Of timers."""
-DRAIN_S = 0.02
+PROBE_S = 0.05
+"""For an engine to measure its links to new peers."""
 ENGINE_S = 0.1
 """From a device's start to its engine's."""
 TOPIC_BYTES = 48
@@ -71,8 +74,8 @@ class World:
         }
         self.introductions = 0
         """How many others each device finds when it starts."""
-        self.models = {demand.model: demand}
-        """Every model that ever was open."""
+        self.link: Callable[[NodeId, NodeId], Link] = lambda _source, _target: LAN
+        """What an engine measures."""
         self.watchers: list[Callable[[World, Device, Effect], None]] = []
         self.observers: list[Callable[[Device, Event], None]] = []
         """Told of every event after the device has taken it."""
@@ -126,7 +129,6 @@ class World:
             device.engines += 1
             device.engine = device.engines
             demand = device.demand = self.demand
-            self.models[demand.model] = demand
             self.feed(device, EngineStarted(demand, f"{device.id}.local", 9000))
 
     def crash(self, device: Device, noticed: bool = True) -> None:
@@ -228,14 +230,14 @@ class World:
                 self.after(LINK_S, self._listen, device.id, node)
             case Disconnect(node):
                 self._listeners[node].pop(device.id, None)
-            case LoadLots(lots, narrow):
-                self._load(device, lots, narrow)
-            case DropLots(lots):
-                device.serving -= set(lots)
-                device.draining |= set(lots)
-                self.after(DRAIN_S, self._answer, device, device.engine, self._dropped, lots)
+            case LoadLots():
+                self._load(device, effect)
+            case DropLots(lots) if device.demand:
+                device.hold(lot_set(lots, device.demand.experts), Form.STORED)
             case SwapRoutes(table):
-                device.table = table
+                if table.addresses.keys() - (device.table.addresses if device.table else {}).keys():
+                    self.after(PROBE_S, self.measure_links, device)
+                device.table, device.tables = table, device.tables + 1
 
     def _say(self, device: Device, listeners: Collection[NodeId], message: Message) -> None:
         data = encode(message)
@@ -267,47 +269,34 @@ class World:
 
     # ---- engines ---------------------------------------------------------------------------
 
+    def measure_links(self, device: Device) -> None:
+        peers = sorted(device.table.addresses.keys() - {device.id}) if device.table else []
+        links = ((peer, self.link(device.id, peer)) for peer in peers[:LINKS_MAX])
+        found = (MeasuredLink(peer, rtt_us, 3 * rtt_us, rate) for peer, (rtt_us, rate) in links)
+        self.feed(device, LinksMeasured(tuple(found)))
+
     def _empty(self, device: Device) -> None:
-        device.engine, device.demand = 0, None
-        device.left_memory |= dict.fromkeys(device.serving | device.draining, self.now)
-        for held in (device.serving, device.loading, device.draining, device.changing):
-            held.clear()
-        device.narrow.clear()
+        device.engine, device.demand, device.table, device.loading = 0, None, None, 0
+        device.held = dict.fromkeys(Form, 0)
 
-    def _answer(
-        self,
-        device: Device,
-        engine: int,
-        done: Callable[[Device, tuple[Lot, ...]], None],
-        lots: tuple[Lot, ...],
-    ) -> None:
-        """`done`, unless that engine has died meanwhile."""
-        if engine and device.engine == engine:
-            done(device, lots)
+    def _load(self, device: Device, order: LoadLots) -> None:
+        """Experts that were in memory are freed at once. Cold lots read only what they carry."""
+        demand = device.demand or self.demand
+        lots = lot_set(order.lots, demand.experts)
+        cold = order.form is Form.COLD
+        device.hold(lots & device.warm if cold else 0, Form.COLD)
+        device.loading |= lots
+        size = len(order.lots) * (demand.carried_bytes if cold else demand.lot_bytes)
+        seconds = size / (device.spec.disk_mb_per_s * 1e6)
+        self.after(seconds, self._loaded, device, device.engine, order)
 
-    def _load(self, device: Device, lots: tuple[Lot, ...], narrow: bool) -> None:
-        assert not (device.loading | device.changing) & set(lots)
-        assert device.demand is not None
-        device.changing |= set(lots) & device.serving
-        device.loading |= set(lots) - device.serving
-        if narrow:
-            device.narrow |= set(lots) - device.serving
-        seconds = len(lots) * device.demand.lot_bytes / (device.spec.disk_mb_per_s * 1e6)
-        self.after(seconds, self._answer, device, device.engine, self._loaded, lots)
-
-    def _loaded(self, device: Device, lots: tuple[Lot, ...]) -> None:
-        device.narrow ^= set(lots) & device.changing
-        device.changing -= set(lots)
-        device.loading -= set(lots)
-        device.serving |= set(lots)
-        device.lots_loaded += len(lots)
-        self.feed(device, LotsLoaded(lots))
-
-    def _dropped(self, device: Device, lots: tuple[Lot, ...]) -> None:
-        device.draining -= set(lots)
-        device.narrow -= set(lots)
-        device.left_memory |= dict.fromkeys(lots, self.now)
-        self.feed(device, LotsDropped(lots))
+    def _loaded(self, device: Device, engine: int, order: LoadLots) -> None:
+        if device.demand is not None and device.engine == engine:
+            lots = lot_set(order.lots, device.demand.experts)
+            device.loading &= ~lots
+            device.hold(lots, order.form)
+            device.lots_loaded += len(order.lots) * (order.form >= Form.RESIDENT)
+            self.feed(device, LotsLoaded(order.lots))
 
 
 def _ids(seed: int, count: int) -> list[NodeId]:

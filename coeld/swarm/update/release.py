@@ -8,16 +8,17 @@ takes to read the weights. Who cannot get the new version is not waited for. If 
 lots, whose device has gone over already, there is nothing left to wait for either.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
+from functools import reduce
+from operator import or_
 from typing import Final
 
 from coeld.common.facts import ModelDemand
+from coeld.common.lot_sets import from_bytes
 from coeld.common.records import NO_VERSIONS, Phase, Progress, Record, Release, Versions
 from coeld.swarm.events import Admit, Effect, EndRequests, OpenModel, Report
 
 NEVER: Final = float("inf")
-Room = Callable[[Record, ModelDemand], int]
-"""How many lots of a model a device could hold."""
 
 
 def release_of(demand: ModelDemand) -> Release:
@@ -28,17 +29,22 @@ def all_may_switch(
     old: ModelDemand,
     new: ModelDemand,
     records: Collection[Record],
-    room: Room,
 ) -> bool:
     """Is it time to go from `old` to `new`? All who know the same records say the same."""
     able = [r for r in records if r.model == new.model or _progress(r, new) is Progress.READY]
-    lots = new.layers * new.experts
-    if sum(room(record, new) for record in able) < lots:
+    if new.missing_bytes(_limit_bytes(record, new) for record in able):
         return False
     same_name = [r for r in records if r.model and r.versions.name == new.name and r not in able]
-    served = {lot for record in records if record.model == old.model for lot in record.serving}
+    served = reduce(or_, (from_bytes(r.serving) for r in records if r.model == old.model), 0)
     fetching = any(_progress(record, new) is not Progress.FAILED for record in same_name)
-    return not fetching or len(served) < old.layers * old.experts
+    return not fetching or served != old.all_lots
+
+
+def _limit_bytes(record: Record, demand: ModelDemand) -> int:
+    """Of lots that a device could serve, be it from disk or in fewer bits."""
+    room = max(0, record.memory_budget_bytes - demand.trunk_bytes)
+    requantized = 0 if record.stays_wide else demand.requantizable_bytes(room)
+    return max(requantized, demand.servable_bytes(room, record.offload_bytes))
 
 
 def _progress(record: Record, new: ModelDemand) -> Progress:
@@ -95,7 +101,6 @@ class Rollout:
     def step(
         self,
         records: Collection[Record],
-        room: Room,
         idle: bool,
         now: float,
     ) -> list[Effect]:
@@ -104,7 +109,7 @@ class Rollout:
         if old is None or new is None or self._switching:
             return []
         ready = self.versions.progress is Progress.READY
-        if not (ready and all_may_switch(old, new, records, room)):
+        if not (ready and all_may_switch(old, new, records)):
             return self._serve()
         why = f"Version {new.version} of {new.name} is being rolled out: this device"
         if self.serving:

@@ -70,7 +70,7 @@ def sized(demand: ModelDemand) -> Installed:
         least_bytes=least_bytes(demand),
         offloaded_bytes=demand.layers * demand.experts * demand.carried_bytes
         + demand.pool_bytes_min,
-        slack_bytes=demand.lot_bytes + demand.reserve_bytes,
+        slack_bytes=demand.lot_bytes + demand.slack_bytes,
     )
 
 

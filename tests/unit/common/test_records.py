@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from coeld.common.errors import FrameError
 from coeld.common.facts import CoreShare
-from coeld.common.ids import Lot, ModelHash, NodeId
-from coeld.common.lot_sets import LOTS_PER_RECORD_MAX
+from coeld.common.ids import ModelHash, NodeId
+from coeld.common.lot_sets import MODEL_LOTS_MAX
 from coeld.common.records import (
+    LAYOUT_BYTES_MAX,
     LINKS_MAX,
     MB_PER_S_MAX,
     MESSAGE_BYTES_MAX,
@@ -20,7 +21,6 @@ from coeld.common.records import (
     Ask,
     Asked,
     Beat,
-    Claim,
     Delta,
     Entry,
     MeasuredLink,
@@ -54,19 +54,19 @@ RECORD = Record(
     cut_us=900,
     sparing=True,
     stays_wide=True,
-    context_tokens=8192,
-    narrow=((0, 1), (4, 7)),
+    requantized=b"\x02",
     cores=CoreShare(0xC0DE, 50),
     links=(MeasuredLink(A, 450, 900, 110), MeasuredLink(B, 6000, 6000, 7)),
-    joins_groups=True,
     probed=True,
     model=ModelHash("5e" * 32),
     data_host="192.168.1.7",
     data_port=9000,
-    claims=(Claim(Lot(0, 1), 0, (1, 9)), Claim(Lot(0, 2), 0, (1, 9)), Claim(Lot(0, 3), 1, (0, 9))),
-    serving=(Lot(0, 1), Lot(0, 2), Lot(4, 0)),
+    bids=(b"a layout",),
+    serving=b"\x06\0\0\0\x01",
+    claimed=4,
+    failing=True,
     epoch=12,
-    fingerprint="0123456789abcdef",
+    prepared="0123456789abcdef",
     blob_host="192.168.1.7",
     blob_port=9001,
     versions=Versions(
@@ -98,42 +98,24 @@ def test_a_record_with_everything_in_it_takes_half_a_kilobyte() -> None:
     assert len(Record(A, 1, 1).data) < 80
 
 
-def test_the_largest_record_fits_into_a_message() -> None:
-    """All of a model of 64 layers with 512 experts; bids of a layer differ by copy, and by what is
-    held (coeld.swarm.deployment.auction)."""
-    lots = [Lot(layer, expert) for layer in range(64) for expert in range(512)]
-    assert len(lots) == LOTS_PER_RECORD_MAX
-    claims = tuple(Claim(lot, i % 2, (i % 3 % 2, 65535 - lot.layer)) for i, lot in enumerate(lots))
-    serving = tuple(Lot(layer, expert * 2) for layer in range(64) for expert in range(512))
-    nodes = [NodeId(f"{i:016x}") for i in range(LINKS_MAX)]
+def largest(number: int) -> Record:
+    nodes, lots = [NodeId(f"{i:016x}") for i in range(LINKS_MAX)], b"\xff" * (MODEL_LOTS_MAX // 8)
     links = tuple(MeasuredLink(node, RTT_US_MAX, RTT_US_MAX, MB_PER_S_MAX) for node in nodes)
-    model = ModelHash("5e" * 32)
-    record = Record(A, 1, 1, model=model, claims=claims, serving=serving, links=links)
-    assert decode(encode(Delta("home", A, 1, (record,)))) == Delta("home", A, 1, (record,))
+    slot = replace(RECORD, bids=(bytes(LAYOUT_BYTES_MAX),) * 3, serving=lots, requantized=lots)
+    return replace(slot, origin=nodes[number], links=links, more=(slot,) * 3)
 
 
-def crowded(lots: int, number: int) -> Record:
-    serving = tuple(Lot(lot // 4096, lot % 4096) for lot in range(lots))
-    return Record(NodeId(f"{number:016x}"), 1, 1, model=ModelHash("5e" * 32), serving=serving)
-
-
-def test_records_that_name_many_lots_in_few_bytes_travel_one_by_one() -> None:
-    records = [crowded(LOTS_PER_RECORD_MAX, number) for number in range(5)]
-    groups = parcels(records)
-    assert [len(group) for group in groups] == [2, 2, 1]
+def test_the_largest_records_travel_one_by_one() -> None:
+    groups = parcels(map(largest, range(3)))
+    assert [len(group) for group in groups] == [1, 1, 1]
     for group in groups:
         assert decode(encode(Delta("home", A, 1, group))) == Delta("home", A, 1, group)
-    with pytest.raises(FrameError, match="more than"):
-        decode(encode(Delta("home", A, 1, tuple(records[:3]))))
 
 
 def test_a_record_that_is_longer_than_a_message_is_not_passed_on() -> None:
     """Nobody writes one."""
-    lots = [Lot(layer, expert) for layer in range(7) for expert in range(4096)]
-    claims = tuple(Claim(lot, 0, (0, number)) for number, lot in enumerate(lots))
-    endless = replace(crowded(0, 3), claims=claims)
-    assert len(endless.data) > MESSAGE_BYTES_MAX
-    assert parcels([crowded(1, 1), endless, crowded(1, 2)]) == [(crowded(1, 1), crowded(1, 2))]
+    endless = replace(RECORD, serving=bytes(MESSAGE_BYTES_MAX))
+    assert parcels([RECORD, endless, Record(B, 1, 1)]) == [(RECORD, Record(B, 1, 1))]
 
 
 HEAD = "kind", "swarm", "sender", "incarnation"
@@ -201,10 +183,10 @@ BAD = {
     "record not a list": change("records 0", 5),
     "record cut short": change("records 0", [A, 1]),
     "too many records": change("records", [[A, 1, 1]] * 65),
-    "more lots than allowed": change("records 0 serving", [[n, 0, 4096] for n in range(9)]),
-    "lots overlapping": change("records 0 serving", [[0, 0, 2], [0, 1, 1]]),
-    "copy too large": change("records 0 claims", [[0, 0, 1, 8, [1, 1]]]),
-    "bid too large": change("records 0 claims", [[0, 0, 1, 0, [1, 2**16]]]),
+    "more lots than allowed": change("records 0 serving", bytes(MODEL_LOTS_MAX // 8 + 1)),
+    "lots as rows": change("records 0 serving", [[0, 0, 2]]),
+    "too many bids": change("records 0 bids", [b""] * 4),
+    "bid too large": change("records 0 bids", [bytes(LAYOUT_BYTES_MAX + 1)]),
     "versions too short": change("records 0 versions 3", [4]),
     "model name with a slash": change("records 0 versions 0", "../smollm2"),
     "version negative": change("records 0 versions 1", -1),
@@ -212,11 +194,6 @@ BAD = {
     "unknown phase": change("records 0 versions 2", 3),
     "next version not a hash": change("records 0 versions 3 1", "newest"),
     "unknown progress": change("records 0 versions 4", 3),
-    "narrow layers that are no runs": change("records 0 narrow", [3]),
-    "narrow layers that overlap": change("records 0 narrow", [[0, 2], [1, 3]]),
-    "a span of no layer": change("records 0 spans", [[2, 2]]),
-    "a narrow layer too large": change("records 0 narrow", [[1023, 1025]]),
-    "too many narrow runs": change("records 0 narrow", [[2 * i, 2 * i + 1] for i in range(513)]),
     "forbidden more than once": change("records 0 stays_wide", 2),
     "a negative rate": change("records 0 asked 0", [1, 2, -3]),
     "a rate beyond all": change("records 0 asked 0", [1, 2, 2**60]),
@@ -287,10 +264,28 @@ def test_ten_thousand_damaged_messages_raise_frame_errors_and_nothing_else() -> 
         assert decode(encode(message)) == message
 
 
-def test_a_message_of_the_previous_version_yields_only_its_senders_name() -> None:
-    delta, beat = encode(Delta("home", A, 3, (RECORD,))), encode(Beat("home", A, 3, 7, 1, "0" * 16))
-    assert name_in_older(delta, A) is None
-    assert name_in_older(b"\x04" + delta[1:], A) == "pi ünter"
-    assert name_in_older(b"\x04" + beat[1:], A) == ""
+@pytest.mark.parametrize("version", [b"\x04", b"\x05"])
+def test_a_message_of_an_earlier_version_yields_only_its_senders_name(version: bytes) -> None:
+    claims, serving = [[0, 0, 8, 0, [4, 9]]], [[0, 0, 8]]
+    record = [
+        A,
+        3,
+        7,
+        "pi ünter",
+        "pi.local",
+        1883,
+        10**9,
+        5,
+        4000,
+        "5e" * 32,
+        "pi",
+        9,
+        claims,
+        serving,
+    ]
+    delta = version + msgspec.msgpack.encode([2, "home", A, 3, [record]])
+    assert name_in_older(encode(DELTA), A) is None
+    assert name_in_older(delta, A) == "pi ünter"
+    assert name_in_older(version + encode(BEAT)[1:], A) == ""
     with pytest.raises(FrameError, match="update the older device"):
-        decode(b"\x04" + delta[1:])
+        decode(delta)

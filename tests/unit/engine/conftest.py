@@ -1,5 +1,6 @@
 """Devices of `tests/harness/span_devices.py`, which end with the test."""
 
+from collections import Counter
 from collections.abc import Callable
 from functools import cache
 
@@ -7,6 +8,7 @@ import pytest
 
 from coeld.common.ids import NodeId
 from coeld.common.store.store import Store
+from coeld.engine.distributed.rank import Rank
 from coeld.engine.text.tokenizer import Text
 from tests.conftest import GRANITE, REAL_MODEL
 from tests.harness.chat_models import FAMILIES, derived
@@ -25,6 +27,19 @@ def device(tiny, tiny_store):
     yield make
     for each in made:
         each.close()
+
+
+@pytest.fixture
+def computed(monkeypatch) -> Counter:
+    """Tokens by layer, on all devices."""
+    counts, run = Counter(), Rank.hidden_states
+
+    def counting(rank, batch, hidden):
+        counts.update(dict.fromkeys(rank.layers, sum(len(each.keys) for each in batch.segments)))
+        return run(rank, batch, hidden)
+
+    monkeypatch.setattr(Rank, "hidden_states", counting)
+    return counts
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ def engine(tiny_store, tiny):
     made.hear("ready")
     made.say("open", model="tiny", hash=tiny.hash)
     made.hear("opened")
-    made.say("load", lots=tiny.demand().lots(), narrow=False)
+    made.load(tiny.demand().lots())
     made.hear("loaded")
     yield made
     made.close()

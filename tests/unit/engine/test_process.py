@@ -10,11 +10,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from coeld.common.store.store import Store
 from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.engine.scheduler import WAITING_MAX
-from tests.harness.engine import NODE, Engine, swarm_of
+from tests.harness.engine import NODE, Engine, swarm_with_table
+from tests.harness.layouts import layout_of
 
 
 @pytest.fixture
@@ -28,7 +30,7 @@ def agent(tiny_store):
 def open_all(agent: Engine, tiny) -> None:
     agent.say("open", model="tiny", hash="")
     assert agent.hear("opened", "failed")["hash"] == tiny.hash
-    agent.say("load", lots=tiny.demand().lots(), narrow=False)
+    agent.load(tiny.demand().lots())
     assert len(agent.hear("loaded", "load_failed")["lots"]) == 24
 
 
@@ -83,7 +85,7 @@ def test_two_engines_share_a_model_and_answer_as_one(agent, tiny, tiny_store) ->
     open_all(agent, tiny)
     expected, _done = agent.answer("whole", max_tokens=24)
     lots, far = tiny.demand().lots(), "b" * 16
-    engines = swarm_of(tiny_store.root, tiny, {NODE: lots[:11], far: lots[11:]})
+    table, engines = swarm_with_table(tiny_store.root, tiny, {NODE: lots[:11], far: lots[11:]})
     pair = list(engines.values())
     texts = [each.answer("half", max_tokens=24)[0] for each in pair]
     pair[0].say("stats")
@@ -93,8 +95,12 @@ def test_two_engines_share_a_model_and_answer_as_one(agent, tiny, tiny_store) ->
     pair[1].process.kill()
     text, message = pair[0].answer("alone")
     assert (text, message["type"]) == ("", "NotCovered")
-    pair[0].say("load", lots=lots[11:], narrow=False)
+    assert [*pair[0].stats_when(bool)["avoided"]] == [far]
+    pair[0].load(lots[11:])
     pair[0].hear("loaded")
+    pair[0].follow(
+        replace(table, layout=layout_of(tiny.shape, {NODE: lots, far: lots}), absent={far})
+    )
     assert pair[0].answer("again", max_tokens=24)[0] == expected
     for each in pair:
         each.close()
@@ -193,7 +199,7 @@ def test_of_many_lots_only_those_fail_whose_blobs_are_damaged(own_store, tiny) -
         agent.hear("ready")
         agent.say("open", model="tiny", hash="")
         agent.hear("opened")
-        agent.say("load", lots=tiny.demand().lots(), narrow=False)
+        agent.load(tiny.demand().lots())
         failed, loaded = agent.hear("load_failed"), agent.hear("loaded")
         assert failed["lots"] == [[1, 2]]
         assert path.name in failed["why"]

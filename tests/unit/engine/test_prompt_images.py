@@ -134,13 +134,16 @@ def test_a_failed_encoder_ends_its_request_and_cancels_the_other_images(make, fa
 
 
 @pytest.mark.parametrize("way", ["ranks", "stages"])
-def test_several_devices_give_the_same_tokens_also_if_one_fails(make, family, way) -> None:
+def test_several_devices_give_the_same_tokens_if_one_fails(make, family, way, computed) -> None:
     devices = [make(node) for node in (A, B, C)]
     leader = (gathered(devices) if way == "ranks" else routed(devices, CHAIN))[0]
     images = Images(family)
     request = leader.until(images.submit(leader), 4)
     assert leader.calls()[B]
     devices[1].server.close()
+    computed.clear()
     leader.finish()
     assert request.stalls_s
+    if way == "stages" and not leader.model.manifest.state_bytes:
+        assert computed == {0: 9, 1: len(request.tokens) - 1, 2: 8}
     assert (request.listener.tokens, images.encoded) == (Images(family).answer(make()), [0, 1])

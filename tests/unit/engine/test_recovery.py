@@ -1,18 +1,31 @@
-"""Requests whose experts have no owner that answers: they take replicas, wait, or say why not."""
+"""Requests whose experts have no owner that answers: they fail over, wait, or say why not."""
 
 import gc
 import socket
 import weakref
-from contextlib import nullcontext, suppress
-from dataclasses import replace
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
-from coeld.common.errors import Interrupted, NotCovered, PeerGone, Regroup
+from coeld.common.errors import Interrupted, NotCovered, PeerGone
 from coeld.engine import scheduler
 from coeld.engine.distributed.rank import Rank
-from tests.harness.span_devices import LOTS, A, B, C, Device, gathered, table
+from tests.harness.layouts import Span
+from tests.harness.span_devices import (
+    HIGH,
+    LAYERS,
+    LOTS,
+    LOW,
+    A,
+    B,
+    C,
+    Device,
+    gathered,
+    routed,
+    table,
+)
 
 
 def meanwhile(device: Device, happens) -> None:
@@ -54,8 +67,8 @@ def test_the_wait_begins_anew_whenever_the_swarm_comes_further_and_has_an_end(
 
     def a_second_passes() -> None:
         clock.waited_s += 1
-        routes, count = table([lacking]), len(LOTS) - min(clock.waited_s, moves_s)
-        lacking.follow(replace(routes, owners={lot: routes.owners[lot] for lot in LOTS[:count]}))
+        if clock.waited_s <= moves_s:
+            lacking.model.board.progressed()
 
     meanwhile(lacking, a_second_passes)
     with pytest.raises(NotCovered, match="could not be reached"):
@@ -71,8 +84,7 @@ def test_an_uncovered_layer_fails_with_the_missing_bytes(lacking) -> None:
     assert caught.value.missing_bytes == 70
 
 
-def test_an_only_owner_that_never_answers_ends_a_request_too(lacking, device, monkeypatch) -> None:
-    monkeypatch.setattr("coeld.engine.distributed.partners.BARRED_S", 0.0)
+def test_an_only_owner_that_never_answers_ends_a_request_too(lacking, device) -> None:
     impatient(lacking)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         lacking.follow(replace(table([lacking, device(B)]), addresses={B: frozen.getsockname()}))
@@ -90,27 +102,26 @@ def test_a_cancelled_request_waits_no_longer(lacking) -> None:
 
 @pytest.fixture
 def replicated(device) -> list[Device]:
-    """The first lacks a lot, and would ask the second for it."""
-    devices = [device(A, lots=LOTS[1:]), device(B), device(C)]
-    for each in devices:
-        each.follow(table(devices))
-    return devices
+    """The first two are a group, and the third is the standby of the second."""
+    devices = [device(A, lots=LOW), device(B, lots=HIGH), device(C, lots=HIGH)]
+    return routed(devices, [Span((A, B), 0, LAYERS)])
 
 
-def test_a_replica_is_asked_at_once_when_the_owner_is_gone(replicated, expected) -> None:
+def test_the_standby_is_asked_at_once_when_the_owner_is_gone(replicated, expected) -> None:
     asked, owner, _replica = replicated
     owner.server.close()
     meanwhile(asked, pytest.fail)
     assert (asked.answer(), asked.failed) == (expected, [B])
 
 
-def test_a_replica_is_asked_for_what_the_owner_has_given_away(replicated, expected) -> None:
+def test_a_holder_that_refuses_is_replaced_once_the_agent_says_so(replicated, expected) -> None:
     asked, owner, _replica = replicated
-    owner.model.experts.drop(LOTS[:1])
+    owner.model.experts.drop(HIGH[:1])
+    meanwhile(asked, lambda: asked.follow(replace(asked.model.board.table, absent=frozenset({B}))))
     assert (asked.answer(), asked.failed) == (expected, [])
 
 
-def test_a_replica_is_asked_when_the_owner_joins_but_never_computes(replicated, expected) -> None:
+def test_the_standby_is_asked_when_the_owner_joins_but_never_computes(replicated, expected) -> None:
     def broken(*_asked) -> None:
         raise PeerGone("it cannot")
 
@@ -169,25 +180,6 @@ def test_errors_do_not_keep_dropped_experts_in_memory(replicated, monkeypatch, f
         gc.enable()
 
 
-def test_shares_that_change_again_and_again_do_not_end_a_replay(device, monkeypatch) -> None:
-    asked, prompt, forward = device(A), [7] * 200, Rank.forward
-    expected, left = asked.answer(3, prompt), [*range(4 * scheduler.SETBACKS_MAX)]
-
-    def regrouping(self, batch, *more):
-        """Twice in a row after every first chunk."""
-        if left and (
-            len(left) % 2 or batch.segments[0].position + len(batch.segments[0].keys) > 200
-        ):
-            asked.model.kv.flush()
-            raise Regroup(f"change {left.pop()}")
-        return forward(self, batch, *more)
-
-    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
-    monkeypatch.setattr(scheduler, "RETRY_S", 0.0)
-    monkeypatch.setattr(Rank, "forward", regrouping)
-    assert asked.answer(3, prompt) == expected
-
-
 def test_a_prefill_keeps_its_group_while_a_rank_loads_experts(device, monkeypatch) -> None:
     asked, owner = device(A, lots=LOTS[2:]), device(B)
     gathered([asked, owner])
@@ -200,22 +192,3 @@ def test_a_prefill_keeps_its_group_while_a_rank_loads_experts(device, monkeypatc
     assert (asked.scheduler.pipeline, request.computed) == (pipeline, 2 * scheduler.CHUNK_TOKENS)
     asked.finish()
     assert request.listener.tokens == device(C).answer(prompt=[7] * 500)
-
-
-@pytest.mark.parametrize("changes", [5, 99])
-def test_changing_shares_renew_the_patience_up_to_its_end(device, monkeypatch, changes) -> None:
-    asked, forward = device(A), Rank.forward
-    expected, asked.scheduler.patience_s = asked.answer(), 2
-    clock = SimpleNamespace(waited_s=0, monotonic=lambda: 1e9 + clock.waited_s)
-    monkeypatch.setattr(scheduler, "time", clock)
-    meanwhile(asked, lambda: None)
-
-    def regrouping(*arguments):
-        if clock.waited_s < changes:
-            clock.waited_s += 1
-            raise Regroup("again")
-        return forward(*arguments)
-
-    monkeypatch.setattr(Rank, "forward", regrouping)
-    with pytest.raises(NotCovered) if changes == 99 else nullcontext():
-        assert asked.answer() == expected

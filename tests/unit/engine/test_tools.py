@@ -32,7 +32,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     made.hear("ready")
     made.say("open", model="long", hash=manifest.hash)
     made.hear("opened")
-    made.say("load", lots=manifest.demand().lots(), narrow=False)
+    made.load(manifest.demand().lots())
     made.hear("loaded")
     yield made
     made.close()

@@ -11,6 +11,7 @@ import pytest
 
 from coeld.agent.api.openai import parse
 from coeld.common.ids import NodeId
+from coeld.common.lot_sets import Form
 from coeld.common.store.store import Store
 from coeld.engine import process, slot
 from coeld.engine.open_model import OpenModel
@@ -31,7 +32,7 @@ def opens(engine: Engine, manifest) -> None:
     engine.say("open", model=manifest.name, hash=manifest.hash)
     opened = engine.hear("opened", "failed")
     assert opened.get("hash") == manifest.hash, opened
-    engine.say("load", lots=manifest.demand().lots(), narrow=False)
+    engine.load(manifest.demand().lots())
     assert len(engine.hear("loaded", "load_failed")["lots"]) == 24
 
 
@@ -162,7 +163,11 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
         link.orders.put({"op": "open", "model": "tiny", "hash": manifest.hash})
         link.wait("opened", number)
         link.orders.put(
-            {"op": "load", "lots": [list(lot) for lot in manifest.demand().lots()], "narrow": False}
+            {
+                "op": "load",
+                "lots": [list(lot) for lot in manifest.demand().lots()],
+                "form": Form.RESIDENT,
+            }
         )
         link.wait("loaded", number)
         link.orders.put({"op": "generate", "id": str(number), **msgspec.to_builtins(ask)})

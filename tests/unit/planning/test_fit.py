@@ -9,5 +9,5 @@ from coeld.planning.fit import catalogue_demand
 @pytest.mark.parametrize("entry", [e for e in catalogue() if e.shape], ids=lambda e: e.name)
 def test_the_layers_add_up_to_the_installed_size(entry: Entry) -> None:
     demand = catalogue_demand(entry)
-    size = demand.trunk_bytes + sum(demand.layer_bytes)
+    size = demand.trunk_bytes + demand.bytes_of(demand.all_lots)
     assert size == pytest.approx(entry.installed_bytes, rel=0.001)

@@ -8,6 +8,7 @@ from coeld.planning.fleet import read_fleet
 from coeld.planning.forecast import Usage, forecast
 from coeld.planning.shape import from_config, parse_shape
 from coeld.planning.toml_file import shipped
+from coeld.swarm.deployment.partition import layer_offsets
 from tests.harness.importing import import_file
 from tests.harness.tiny_hybrids import HYBRIDS, write_hybrid
 
@@ -28,7 +29,7 @@ def shape(name: str):
 )
 def test_shipped_shapes_have_the_size_of_the_language_model(name, billions, state_mib) -> None:
     demand = shape(name).demand(32, 32)
-    stored = demand.trunk_bytes + demand.bytes_of(demand.lots())
+    stored = demand.trunk_bytes + demand.bytes_of(demand.all_lots)
     assert stored / 4e9 == pytest.approx(billions, rel=0.01)
     assert demand.state_bytes / 2**20 == pytest.approx(state_mib, rel=0.01)
 
@@ -39,7 +40,7 @@ def test_a_config_json_needs_what_the_imported_model_does(tmp_path, name) -> Non
     planned = from_config(HYBRIDS[name], name).demand(8)
     for field in "lot_bytes attention_bytes shards kv_bytes_per_token state_bytes".split():  # noqa: SIM905
         assert getattr(planned, field) == pytest.approx(getattr(stored, field), rel=0.01), field
-    assert planned.layer_bytes == pytest.approx(stored.layer_bytes, rel=0.01)
+    assert layer_offsets(planned) == pytest.approx(layer_offsets(stored), rel=0.01)
 
 
 def test_the_devices_share_a_requests_state() -> None:

@@ -59,7 +59,7 @@ def test_pipeline_stages_cache_their_layers_and_save_nothing() -> None:
 
 def test_a_context_within_the_reserve_takes_nothing_from_the_weights() -> None:
     demand, (machine,) = shape("OLMoE-1B-7B").demand(4), read_fleet(PI5)
-    exact = [replace(machine, budget_bytes=demand.trunk_bytes + sum(demand.layer_bytes))]
+    exact = [replace(machine, budget_bytes=demand.trunk_bytes + demand.bytes_of(demand.all_lots))]
     assert lacking(demand, exact, 4096) == 0
     assert forecast(demand, exact, Usage(context_tokens=4096)).fits
 

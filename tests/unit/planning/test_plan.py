@@ -19,7 +19,7 @@ from coeld.planning.fleet import (
 from coeld.planning.forecast import Usage, changes, choose_width, forecast, lacking, limit
 from coeld.planning.shape import Shape, find_demand, from_config, parse_shape
 from coeld.planning.toml_file import shipped
-from coeld.swarm.deployment.cost import Link
+from coeld.swarm.deployment.fleet import Link
 from coeld.ui.cli import main
 
 PI5 = "raspberry-pi-5"
@@ -205,7 +205,7 @@ def test_parts_add_up_and_the_largest_one_is_the_limit() -> None:
     for fleet in ("3xraspberry-pi-5", "2xn100,raspberry-pi-4"):
         found = forecast(known, read_fleet(fleet), Usage(context_tokens=512))
         assert abs(sum(part.us for part in found.parts) - found.token_us) < 20
-        assert found.route[-1].stop == known.layers
+        assert found.route[-1][0].stop == known.layers
         assert limit(found)
 
 
@@ -225,12 +225,11 @@ def test_devices_compute_together_what_none_can_hold_and_the_figures_add_up() ->
     demand = shape("Qwen3-30B-A3B").demand(4, 4)
     found = forecast(demand, read_fleet("4xraspberry-pi-5"), Usage())
     assert found.fits, "with what devices give by default"
-    assert len(found.group) == 4
+    assert [len(stage) for stage in found.route] == [4]
     assert not found.whole
     assert sum(part.us for part in found.parts) == pytest.approx(found.token_us, abs=5)
     wireless = [replace(machine, link="wifi") for machine in read_fleet("4xraspberry-pi-5")]
     slow = forecast(demand, wireless, Usage())
-    assert not slow.group
     assert slow.whole
     assert slow.tokens_per_s < found.tokens_per_s
 
@@ -337,10 +336,10 @@ def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> No
     tight = (replace(machine, budget_bytes=room),)
     plan = forecast(demand, tight, Usage(16, 64))
     assert plan.missing_bytes == 0
-    assert len(plan.narrow) == 1
+    assert len(plan.requantized) == 1
     assert forecast(replace(demand, narrow_lot_bytes=0), tight, Usage(16, 64)).missing_bytes
     whole = (replace(machine, budget_bytes=room + layer),)
-    assert not forecast(demand, whole, Usage(16, 64)).narrow
+    assert not forecast(demand, whole, Usage(16, 64)).requantized
     none = (replace(machine, budget_bytes=room - 2 * layer),)
     assert forecast(demand, none, Usage(16, 64)).missing_bytes
 
@@ -375,7 +374,7 @@ def test_wired_devices_work_in_step_and_one_on_wifi_has_the_layers_that_do_not_f
     wired = f'[[device]]\nprofile = "{PI5}"\ncount = 3\nmemory_gb = 4\n'
     fleet = parse_fleet(wired + '[[device]]\nprofile = "n100"\nlink = "wifi"', "t")
     found = forecast(shape("Qwen3-30B-A3B").demand(4), fleet, Usage())
-    assert sorted(map(sorted, found.groups)) == [[0, 1, 2], [3]]
+    assert [[int(b.device, 16) for b in stage] for stage in found.route] == [[0, 1, 2], [3]]
     assert sum(part.us for part in found.parts) == pytest.approx(found.token_us, abs=10)
 
 
@@ -383,7 +382,7 @@ def test_a_device_with_two_gigabytes_helps_with_a_large_model() -> None:
     demand, three = shape("Qwen3-30B-A3B").demand(4), read_fleet(f"3x{PI5}")
     small = parse_fleet(f'[[device]]\nprofile = "{PI5}"\nmemory_gb = 2', "t")
     found = forecast(demand, three + small, Usage())
-    assert 3 in found.group
+    assert found.owned[3]
     assert found.token_us < forecast(demand, three, Usage()).token_us
 
 
@@ -391,7 +390,7 @@ def test_a_lost_share_is_read_as_fast_as_the_disk_is_unless_replicas_cover_it() 
     text = f'[[device]]\nprofile = "{PI5}"\ncount = 2\n'
     machines = parse_fleet(f"{text}disk_mb_per_s = 50\n{text}disk_mb_per_s = 500", "t")
     slow, *_, quick = forecast(shape("Qwen3-30B-A3B").demand(4), machines, Usage()).takeovers_s
-    assert 1 < slow == pytest.approx(10 * quick)
+    assert 1 < slow == pytest.approx(10 * quick, rel=0.02)
     assert forecast(shape("OLMoE-1B-7B").demand(4), machines, Usage()).takeovers_s == [0] * 4
 
 

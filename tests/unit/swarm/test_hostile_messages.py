@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from coeld.common.errors import FrameError
 from coeld.common.facts import CoreShare, ModelDemand, Resources
 from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.layout import Block, Layout, Participant
+from coeld.common.lot_sets import lot_set, to_bytes
 from coeld.common.records import (
     COUNTER_MAX,
     CUT_US_MAX,
@@ -25,7 +27,6 @@ from coeld.common.records import (
     Ask,
     Asked,
     Beat,
-    Claim,
     Delta,
     Entry,
     MeasuredLink,
@@ -46,6 +47,11 @@ MODEL = ModelHash("5e" * 32)
 DEMAND = ModelDemand(MODEL, "m", 2, 4, 1000, 5000)
 CONFIG = NodeConfig(name="me", mqtt_host="me.local", mqtt_port=1883)
 
+
+def bid_of(node: NodeId, **fields) -> bytes:
+    return Layout(4, (Participant(node, 1),), (Block(node, 0, 2, 0, 8),), ((),), **fields).data
+
+
 counters = st.one_of(
     st.integers(0, 5), st.integers(0, COUNTER_MAX), st.sampled_from([COUNTER_MAX - 1, COUNTER_MAX])
 )
@@ -62,12 +68,6 @@ entries = st.builds(Entry, nodes, counters, counters, counters, statuses, st.non
     )
 )
 news = st.lists(entries, max_size=8, unique_by=lambda entry: entry.node).map(tuple)
-lots = st.builds(Lot, st.integers(0, 1023), st.integers(0, 4095))
-claims = st.lists(
-    st.builds(Claim, lots, st.integers(0, 7), st.tuples(st.integers(0, 1), st.integers(0, 65535))),
-    max_size=6,
-    unique_by=lambda claim: claim.lot,
-).map(lambda found: tuple(sorted(found)))
 links = st.lists(
     st.builds(
         lambda node, rtt_us, more_us, rate: MeasuredLink(node, rtt_us, rtt_us + more_us, rate),
@@ -80,6 +80,12 @@ links = st.lists(
     unique_by=lambda link: link.node,
 ).map(lambda found: tuple(sorted(found)))
 names = st.text(max_size=64).filter(str.isprintable)
+layouts = st.builds(
+    lambda node, generation, price: bid_of(node, generation=generation, price_ns=price),
+    nodes,
+    counters,
+    counters,
+)
 records = st.builds(
     Record,
     origin=nodes,
@@ -97,10 +103,13 @@ records = st.builds(
     cores=st.builds(CoreShare, counters, st.integers(0, 100)),
     links=links,
     model=st.sampled_from([MODEL, ModelHash("00" * 32)]),
-    claims=claims,
-    serving=st.lists(lots, max_size=6, unique=True).map(lambda found: tuple(sorted(found))),
+    bids=st.lists(st.binary(max_size=40) | layouts, max_size=3).map(tuple),
+    serving=st.binary(max_size=6),
+    requantized=st.binary(max_size=6),
+    failing=st.booleans(),
+    probed=st.booleans(),
     epoch=counters,
-    fingerprint=st.sampled_from(["", "0" * 16]),
+    prepared=st.sampled_from(["", "0" * 16]),
 )
 heads = st.tuples(st.just("coeld"), st.sampled_from([PEER, THIRD, ME]), counters)
 beats = st.builds(
@@ -160,9 +169,7 @@ class Victim:
         assert perception.me.name == "me"
         assert ME not in perception.membership.members
         assert len(perception.membership.members) <= MEMBERS_MAX
-        table = self.node.slots[0].switchover.table
-        assert table is None or set(table.owners) <= set(DEMAND.lots())
-        assert {claim.lot for claim in perception.me.claims} <= set(DEMAND.lots())
+        assert len(perception.me.serving) <= 1
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
@@ -185,7 +192,7 @@ def test_no_well_formed_message_harms_a_node(heard: list[Message]) -> None:
 def originals() -> list[bytes]:
     record = Record(
         PEER, 1, 5, "peer", "peer.local", 1883, 10**6, 5, 4000, MODEL, "10.0.0.2", 9000,
-        (Claim(Lot(0, 1), 0, (1, 40)), Claim(Lot(1, 0), 1, (0, 7))), (Lot(0, 1), Lot(1, 0)),
+        (bid_of(PEER),), b"\x12",
     )  # fmt: skip
     told = (Entry(THIRD, 1, 1, 9, Status.SUSPECT, PEER), Entry(ME, 3, 1, 1, Status.DEAD))
     return [
@@ -235,10 +242,9 @@ def test_twenty_thousand_mutations_are_refused_with_a_typed_error_or_harmless() 
 
 
 def meet(victim: Victim, *served: Lot, node: NodeId = PEER, seq: int = 1, **more: object) -> Record:
-    claims = tuple(Claim(lot, 0, (1, 60)) for lot in served)
     record = Record(
         node, 1, seq, "peer", f"{node}.local", 1883, 10**6, 5, 4000, MODEL, "10.0.0.2", 9000,
-        claims, served,
+        serving=to_bytes(lot_set(served, 4)),
     )  # fmt: skip
     record = replace(record, **more)  # type: ignore[arg-type]
     victim.hear(Delta("coeld", PEER, 1, (record,)))
@@ -288,24 +294,21 @@ def test_two_records_of_one_version_end_as_the_same_one_in_any_order() -> None:
     assert len(ends) == 1
 
 
-def test_claims_and_owners_of_lots_that_do_not_exist_reach_no_route() -> None:
+def test_lots_that_do_not_exist_are_not_shown() -> None:
     victim = Victim()
     meet(victim, Lot(0, 0), Lot(0, 4000), Lot(1000, 0))
     victim.pass_time(3)
     victim.check()
-    table = victim.node.slots[0].switchover.table
-    assert table is not None
-    assert table.owners_of(Lot(0, 0)) == (PEER,)
+    assert victim.node.status()["owners"][PEER] == [[0, 0, 1]]
 
 
 def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction() -> None:
     victim = Victim()
     meet(victim, *DEMAND.lots(), model=ModelHash("00" * 32))
     victim.pass_time(3)
-    assert len(victim.node.perception.me.claims) == 8
-    assert all(
-        PEER not in owners for owners in victim.node.slots[0].switchover.table.owners.values()
-    )  # type: ignore[union-attr]
+    assert [each.device for each in victim.node.slots[0].placement.table.layout.participants] == [
+        ME
+    ]
 
 
 def test_a_neighbour_that_floods_is_cut_short_and_others_are_still_heard() -> None:

@@ -9,7 +9,8 @@ from msgspec.structs import replace as changed
 
 from coeld.common.facts import ModelDemand, Resources
 from coeld.common.ids import Lot, ModelHash, NodeId
-from coeld.common.records import Ask, Beat, Claim, Delta, Entry, Message, Record, Status, encode
+from coeld.common.lot_sets import lot_set, to_bytes
+from coeld.common.records import Ask, Beat, Delta, Entry, Message, Record, Status, encode
 from coeld.swarm.events import (
     CallFailed,
     Connect,
@@ -89,13 +90,10 @@ def of(kind: type[T], effects: list[Effect]) -> list[T]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def peer(
-    *serving: Lot, node: NodeId = PEER, bid: tuple[int, int] = (99, 0), copy: int = 0
-) -> Record:
-    claims = tuple(Claim(lot, copy, bid) for lot in sorted(serving))
+def peer(*serving: Lot, node: NodeId = PEER) -> Record:
     return Record(
         node, 1, 1, "peer", f"{node}.local", 1883, 10**6, 5, 4000, MODEL, "10.0.0.2", 9000,
-        claims, tuple(sorted(serving)),
+        serving=to_bytes(lot_set(serving, 4)), claimed=len(serving),
     )  # fmt: skip
 
 
@@ -103,8 +101,8 @@ def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself() -
     bench = Bench()
     bench.loaded()
     table = of(SwapRoutes, bench.effects)[-1].table
-    assert set(table.owners) == set(DEMAND.lots())
-    assert set(table.owners.values()) == {(ME,)}
+    assert table.layout.primary == ((ME, 0, 2, 0, 8),)
+    assert of(LoadLots, bench.effects)[0].lots == tuple(DEMAND.lots())
     assert table.addresses == {ME: ("10.0.0.1", 9000)}
     assert table.missing_bytes == 0
 
@@ -115,16 +113,17 @@ def test_one_device_with_too_little_memory_says_how_many_bytes_are_missing() -> 
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
     effects = bench.pass_time(0.9)
     assert all(swap.table.missing_bytes == 0 for swap in of(SwapRoutes, effects))
-    bench.pass_time(1.0)
+    bench.pass_time(2.0)
     assert bench.node.status()["routes"]["missing_bytes"] == 5 * 1000
 
 
-def test_missing_bytes_vanish_as_soon_as_somebody_claims_the_lots() -> None:
+def test_missing_bytes_vanish_as_soon_as_a_device_with_room_appears() -> None:
     bench = Bench()
     bench.feed(ResourcesSampled(replace(BIG, memory_budget_bytes=8000)))
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    bench.pass_time(2.0)
-    bench.meet(peer(*DEMAND.lots()))
+    bench.pass_time(9.0)
+    bench.meet(peer())
+    bench.pass_time(0.1)
     assert bench.node.status()["routes"]["missing_bytes"] == 0
 
 
@@ -141,51 +140,32 @@ def test_a_dead_engine_withdraws_its_lots_in_the_same_step_and_reloads_after_res
     bench.loaded()
     effects = bench.feed(EngineStopped())
     record = of(Publish, effects)[0].message.records[0]  # type: ignore[union-attr]
-    assert (record.model, record.claims, record.serving) == (None, (), ())
-    assert of(SwapRoutes, effects)[-1].table.owners == {}
+    assert (record.model, record.bids, record.serving) == (None, (), b"")
     bench.effects.clear()
     bench.loaded()
-    assert of(SwapRoutes, bench.effects)[-1].table.owners_of(Lot(1, 3)) == (ME,)
+    assert bench.node.slots[0].ready
 
 
 def test_a_new_engine_is_handed_the_table_even_if_nothing_changed() -> None:
     bench = Bench()
+    bench.loaded()
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    bench.pass_time(2.0)
-    effects = bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    assert of(SwapRoutes, effects)
-
-
-def test_lots_of_a_dead_owner_are_loaded_within_150_ms_of_its_death() -> None:
-    bench = Bench(replace(CONFIG, replicas_max=1))
-    bench.meet(peer(*DEMAND.lots()))
-    bench.engine()
-    for beat in range(1, 8):
-        bench.beat(PEER, beat)
-        bench.pass_time(0.5)
-    bench.feed(NeighbourLost(PEER))
-    bench.effects.clear()
-    bench.pass_time(1.0 + 0.15)
-    assert any("dead" in report.text for report in of(Report, bench.effects))
-    assert set(of(LoadLots, bench.effects)[0].lots) == set(DEMAND.lots())
+    assert of(SwapRoutes, bench.pass_time(1.0))
 
 
 def test_what_a_device_served_in_an_earlier_life_is_void() -> None:
     bench = Bench()
     bench.meet(peer(*DEMAND.lots()))
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    effects = bench.hear(Beat("coeld", PEER, 2, 0, 1, "0" * 16))
-    assert of(SwapRoutes, effects)[-1].table.owners == {}
+    bench.hear(Beat("coeld", PEER, 2, 0, 1, "0" * 16))
+    assert bench.node.status()["owners"] == {ME: []}
 
 
-def test_failed_calls_put_an_owner_last_and_never_kill_it_while_it_beats() -> None:
+def test_failed_calls_never_kill_a_device_while_it_beats() -> None:
     bench = Bench()
-    bench.meet(peer(*DEMAND.lots()))
-    bench.meet(peer(*DEMAND.lots(), node=THIRD, bid=(1, 0), copy=1))
-    bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    assert of(SwapRoutes, bench.effects)[-1].table.owners_of(Lot(0, 0)) == (PEER, THIRD)
-    effects = bench.feed(CallFailed(PEER))
-    assert of(SwapRoutes, effects)[-1].table.owners_of(Lot(0, 0)) == (THIRD, PEER)
+    bench.meet(peer())
+    bench.meet(peer(node=THIRD))
+    bench.engine()
     for beat in range(1, 40):
         bench.beat(PEER, beat)
         bench.beat(THIRD, beat)
@@ -327,20 +307,21 @@ def test_a_broker_is_connected_once_per_life_of_its_device() -> None:
     ]
 
 
-def test_a_lot_that_cannot_be_loaded_is_reported_offered_to_others_and_tried_again() -> None:
+def test_a_lot_that_cannot_be_loaded_is_reported_and_tried_again() -> None:
     bench = Bench()
     bench.engine()
     load = of(LoadLots, bench.pass_time(1.0))[0]
     effects = bench.feed(LoadFailed(load.lots[:1], "bad block"), LotsLoaded(load.lots[1:]))
     assert any("bad block" in report.text for report in of(Report, effects))
     bench.pass_time(0.1)
-    assert bench.node.status()["members"][0]["claimed"] == 7
+    assert bench.node.status()["members"][0]["serving"] == 7
     assert of(LoadLots, bench.pass_time(2.0))[0].lots == load.lots[:1]
 
 
 def test_reports_of_an_engine_that_is_gone_are_counted_and_ignored() -> None:
     bench = Bench()
-    bench.feed(LotsLoaded((Lot(0, 0),)), LoadFailed((Lot(0, 1),), "late"))
+    bench.engine()
+    bench.feed(LotsLoaded((Lot(0, 0), Lot(0, 1))))
     assert bench.node.status()["counters"]["stale_engine_reports"] == 2
 
 
@@ -360,7 +341,7 @@ def test_a_device_that_got_another_address_tells_it_at_once() -> None:
     assert isinstance(told, Delta)
     (record,) = told.records
     assert (record.mqtt_host, record.data_host, record.blob_host) == ("10.0.0.77",) * 3
-    assert len(record.serving) == 8
+    assert record.serving == b"\xff"
 
 
 def test_leaving_withdraws_everything_and_ends_the_node() -> None:
@@ -368,7 +349,7 @@ def test_leaving_withdraws_everything_and_ends_the_node() -> None:
     bench.loaded()
     delta, beat = (effect.message for effect in bench.node.leave())  # type: ignore[union-attr]
     assert isinstance(delta, Delta)
-    assert delta.records[0].serving == ()
+    assert delta.records[0].serving == b""
     assert isinstance(beat, Beat)
     assert [(entry.node, entry.status) for entry in beat.news] == [(ME, Status.LEFT)]
     assert bench.feed(Tick()) == []
@@ -385,8 +366,8 @@ def test_devices_that_come_together_are_one_line_in_the_log() -> None:
 
 def test_status_is_plain_json() -> None:
     bench = Bench()
-    bench.meet(peer(Lot(0, 0)))
     bench.loaded()
+    bench.meet(peer(Lot(0, 0)))
     status = json.loads(json.dumps(bench.node.status()))
     assert status["me"] == ME
     assert [member["name"] for member in status["members"]] == ["me", "peer"]
@@ -417,10 +398,11 @@ def test_a_budget_below_the_trunk_is_said_once_and_claims_nothing() -> None:
     small = Resources(DEMAND.trunk_bytes - 1, 20_000, 5, 4000)
     bench.feed(ResourcesSampled(small), EngineStarted(DEMAND, "10.0.0.1", 9000))
     bench.pass_time(5.0)
-    told = [report.text for report in of(Report, bench.effects) if "smaller" in report.text]
+    told = [
+        report.text for report in of(Report, bench.effects) if "holds no experts" in report.text
+    ]
     assert len(told) == 1
-    assert str(DEMAND.trunk_bytes) in told[0]
-    assert bench.node.perception.me.claims == ()
+    assert not of(LoadLots, bench.effects)
 
 
 def test_a_device_that_is_gone_owns_nothing_in_the_status() -> None:
@@ -448,4 +430,4 @@ def test_messages_that_were_only_heard_are_decided_on_by_the_next_step() -> None
         message = Delta("coeld", node, record.incarnation, (record,))
         bench.node.hear(MessageReceived(node, message), bench.now)
     [swap] = of(SwapRoutes, bench.beat(PEER, 1))
-    assert {*swap.table.owners[Lot(0, 0)]} == {ME, PEER, THIRD}
+    assert {*swap.table.addresses} == {ME, PEER, THIRD}

@@ -4,14 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.common.demand import Installed, Priority, Release, Want
-from coeld.common.ids import Lot, NodeId
-from coeld.common.records import EMPTY_SLOT, Claim, Record, Versions, read_record
+from coeld.common.ids import NodeId
+from coeld.common.records import EMPTY_SLOT, Record, Versions, read_record
 
 SECOND = replace(
     EMPTY_SLOT,
     model="0b" * 32,
-    claims=(Claim(Lot(1, 2), 0, (3, 4)),),
-    serving=(Lot(1, 2),),
+    bids=(b"bid",),
+    serving=b"2",
     versions=Versions("b", 1),
     reserved_bytes=700,
 )
@@ -22,7 +22,7 @@ RECORD = Record(
     memory_budget_bytes=1000,
     data_port=7,
     model="0a" * 32,
-    serving=(Lot(0, 0),),
+    serving=b"1",
     reserved_bytes=300,
     more=(SECOND,),
     installed=(Installed("b", Release(1, "0b" * 32), lots_bytes=5),),
@@ -37,7 +37,7 @@ def test_it_arrives_as_it_was_sent() -> None:
 
 def test_each_slot_looks_like_a_device_with_one_model_and_its_share() -> None:
     seen = [(s.origin, s.data_port, s.memory_budget_bytes, s.serving, s.more) for s in RECORD.slots]
-    assert seen == [("a" * 16, 7, 700, (Lot(0, 0),), ()), ("a" * 16, 7, 300, (Lot(1, 2),), ())]
+    assert seen == [("a" * 16, 7, 700, b"1", ()), ("a" * 16, 7, 300, b"2", ())]
 
 
 @pytest.mark.parametrize("more", [(RECORD,), (SECOND,) * 4], ids=["nested", "too many"])

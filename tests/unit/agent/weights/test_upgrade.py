@@ -13,7 +13,7 @@ from coeld.common.ids import Lot
 from coeld.common.records import Progress, Release
 from coeld.common.store.store import Store
 from coeld.swarm.events import ReleaseFound
-from coeld.swarm.update.lots import Wanted
+from coeld.swarm.update.disk import Wanted
 from tests.unit.agent.weights.test_blobs import holding
 from tests.unit.agent.weights.test_weights import Device
 
@@ -36,7 +36,7 @@ def device_with(store: Store, root: Path, **options: int) -> Device:
             os.link(store.blob_path(ref), device.store.blob_path(ref))
         device.store.save(first)
     device.open = first.demand()
-    device.swarm = Wanted(LOTS, {})
+    device.swarm = Wanted(LOTS, (), {})
     return device
 
 

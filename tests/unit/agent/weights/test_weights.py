@@ -15,7 +15,7 @@ from coeld.common.ids import Lot, ModelHash
 from coeld.common.records import Release
 from coeld.common.store.store import Store
 from coeld.swarm.events import Event, LoadFailed
-from coeld.swarm.update.lots import Wanted
+from coeld.swarm.update.disk import Wanted
 from tests.unit.agent.weights.test_blobs import complete, holding
 
 LOTS = (Lot(0, 0), Lot(2, 1))
@@ -39,7 +39,7 @@ class Device:
         self.loaded: list[tuple[Lot, ...]] = []
         self.events: list[Event] = []
         self.open: ModelDemand | None = None
-        self.swarm = Wanted(frozenset(), {})
+        self.swarm = Wanted(frozenset(), (), {})
         self.weights = Keeper(
             self.store,
             wanted,
@@ -49,7 +49,7 @@ class Device:
             lambda: self.holders,
             lambda _name: self.releases,
             lambda: self.swarm,
-            lambda lots, _narrow: self.loaded.append(tuple(lots)),
+            lambda lots, _form: self.loaded.append(tuple(lots)),
             self.events.append,
         )
 
@@ -215,7 +215,7 @@ def test_a_store_beyond_its_budget_lets_copies_go_and_keeps_what_is_needed(
     lots = tiny.demand().lots()
     kept, alone = set(lots[:8]), set(lots[8:12])
     served = {lot: 1 + lot.expert % 2 for lot in lots if lot not in alone}
-    device.swarm = Wanted(frozenset(kept), served)
+    device.swarm = Wanted(frozenset(kept), (), served)
     asyncio.run(device.until(lambda: device.weights.deleted_bytes))
     gone = {lot for lot in lots if not device.store.has(tiny.experts[lot.layer][lot.expert])}
     assert gone
@@ -236,7 +236,7 @@ def test_room_for_what_was_won_is_made_of_copies_or_the_load_fails(
     with_trunk(device, tiny_store, tiny)
     lots = tiny.demand().lots()
     first, second = tuple(lots[:8]), tuple(lots[8:16])
-    device.swarm = Wanted(frozenset(second), dict.fromkeys(first, 1))
+    device.swarm = Wanted(frozenset(second), (), dict.fromkeys(first, 1))
 
     async def main() -> None:
         async with holding(tiny_store) as (holder, _server):
@@ -244,7 +244,7 @@ def test_room_for_what_was_won_is_made_of_copies_or_the_load_fails(
             for order in (first, second):
                 device.weights.load(tiny.demand(), order)
                 await device.until(lambda order=order: order in device.loaded)
-            device.swarm = Wanted(frozenset(second), {})
+            device.swarm = Wanted(frozenset(second), (), {})
             device.weights.load(tiny.demand(), first)
             await device.until(lambda: device.events)
 
@@ -264,7 +264,7 @@ def test_what_only_one_other_device_serves_is_copied_first_and_the_budget_is_kep
     device = Device(tmp_path, spare_bytes=0, disk_bytes=needed + layer + 1000)
     with_trunk(device, tiny_store, tiny)
     lots = tiny.demand().lots()
-    device.swarm = Wanted(frozenset(), {lot: 1 if lot.layer == 1 else 2 for lot in lots})
+    device.swarm = Wanted(frozenset(), (), {lot: 1 if lot.layer == 1 else 2 for lot in lots})
 
     async def main() -> None:
         async with holding(tiny_store) as (holder, _server):
@@ -302,7 +302,7 @@ def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -
 def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_store, tiny) -> None:
     device = Device(tmp_path, spare_bytes=0, disk_bytes=sum(r.bytes for r in tiny.blobs()) - 1)
     with_trunk(device, tiny_store, tiny)
-    device.swarm = Wanted(frozenset(), dict.fromkeys(LOTS, 2))
+    device.swarm = Wanted(frozenset(), (), dict.fromkeys(LOTS, 2))
 
     async def main() -> None:
         async with holding(tiny_store) as (holder, _server):
@@ -317,7 +317,7 @@ def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_stor
 def test_claimed_lots_are_prefetched_before_any_copy(tmp_path, tiny_store, tiny) -> None:
     device = Device(tmp_path, spare_bytes=0)
     with_trunk(device, tiny_store, tiny)
-    device.swarm = Wanted(frozenset(LOTS), {Lot(1, 0): 1})
+    device.swarm = Wanted(frozenset(LOTS), (), {Lot(1, 0): 1})
 
     async def main() -> None:
         async with holding(tiny_store) as (holder, _server):

@@ -6,17 +6,19 @@ from random import Random
 import pytest
 
 from coeld.engine import native
-from tests.harness.span_devices import HIGH, LOW, A, B, C, random_tokens, routed
+from tests.harness.layouts import Span
+from tests.harness.span_devices import HIGH, LAYERS, LOW, A, B, C, random_tokens, routed
 
 
 def answer_with_a_replacement(device, prompts):
     """Tokens of each request, and how many were computed twice."""
-    leader, lost, _spare = routed([device(A, lots=LOW), device(B, lots=HIGH), device(C, lots=HIGH)])
+    devices = [device(A, lots=LOW), device(B, lots=HIGH), device(C, lots=HIGH)]
+    leader, lost, _spare = routed(devices, [Span((A, B), 0, LAYERS)])
     requests = [leader.submit(20, prompt) for prompt in prompts]
     leader.until(requests[-1], 5)
     lost.close()
     leader.finish()
-    assert leader.model.partners.recent[range(3)] == (A, C)
+    assert {*leader.calls()} == {B, C}
     again = sum(r.computed_tokens - len(r.prompt) - r.generated + 1 for r in requests)
     return [request.listener.tokens for request in requests], again
 

@@ -3,19 +3,19 @@
 import contextlib
 import socket
 import threading
-from dataclasses import replace
 from random import Random
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from coeld.common.errors import FrameError, PeerError, PeerGone, PeerSlow
-from coeld.common.routes import Span
 from coeld.engine.distributed import client, frames
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.distributed.frames import Kind, Reply
 from coeld.engine.distributed.sockets import link_of
+from tests.harness.layouts import Span
 from tests.harness.peer_ends import (
     CALLER,
     HIDDEN,

@@ -20,6 +20,7 @@ import pytest
 
 from coeld.common.compression.rows import Codec, Coded, decode, encode
 from coeld.common.errors import FrameError
+from coeld.common.layout import Block
 from coeld.common.shares import GROUP_MAX
 from coeld.engine.batch import Batch, Opening, Segment
 from coeld.engine.distributed import frames
@@ -58,14 +59,16 @@ def valid_frames(rng: Random) -> list[bytes]:
         x, keys = numbers.standard_normal((rows, HIDDEN), np.float32), rng.sample(range(64), rows)
         text = {"message": "x" * rng.randrange(30), "swarm": "home"}
         ranks = tuple(frames.RankInfo(name * 16, 1, ("127.0.0.1", 1), b"abc") for name in "ab")
+        blocks = Block("a" * 16, 0, 3, 0, 9), Block("b" * 16, 0, 3, 9, 24)
         batch = Batch([Segment(number, 3, keys, 1)], error=0.1)
         requests = (
             frames.Forward(batch, frames.pack_rows(x)),
             frames.Forward(batch, frames.pack_rows(x, coded(rng, x))),
             frames.Open(Opening([(number, keys)])),
-            frames.Plan(number, 1, ranks, 0, 3),
+            frames.Plan(number, 1, ranks, blocks),
             frames.Meet(number, 0),
-            frames.Lead(0, 3, False),
+            frames.Lead(blocks, (1,)),
+            frames.Enquiry(blocks, ()),
             frames.Free([number]),
         )
         packed = (

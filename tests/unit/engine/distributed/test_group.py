@@ -1,11 +1,11 @@
 """Tensor parallelism: real engines on a tiny model, with real sockets."""
 
 import contextlib
+import itertools
 import socket
 import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from random import Random
 
 import numpy as np
@@ -13,20 +13,20 @@ import pytest
 
 from coeld.common.errors import FrameError, Interrupted, PeerRefused, PeerSlow
 from coeld.common.ids import NodeId
-from coeld.common.routes import Group, Span
-from coeld.common.shares import lot_bits
+from coeld.common.layout import Block
 from coeld.common.store.store import Store
 from coeld.engine.batch import Batch, Opening, Segment
 from coeld.engine.bench.measure import logits_of
-from coeld.engine.distributed import group, leases
+from coeld.engine.distributed import group
 from coeld.engine.distributed.client import Silence
 from coeld.engine.distributed.frames import Plan, RankInfo, Reply
 from coeld.engine.distributed.group import pack_logits, unpack_logits
-from coeld.engine.distributed.mesh import Mesh, as_bytes
+from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.sampler import Sampler, Sampling
 from tests.harness.importing import import_file
+from tests.harness.layouts import Span
 from tests.harness.span_devices import (
     DEADLINE_S,
     EXPERTS,
@@ -45,7 +45,6 @@ from tests.harness.span_devices import (
     random_tokens,
     released,
     routed,
-    table,
 )
 from tests.reference.tiny_gguf import write_tiny_llama
 
@@ -59,8 +58,8 @@ def test_wherever_experts_are_the_logits_are_those_of_one_device(device, expecte
     rng = Random(seed)
     nodes = [A, B, C, D][: rng.randint(2, 4)]
     held = {node: {lot for lot in LOTS if rng.random() < seed / 7} for node in nodes}
-    for lot in LOTS:
-        held[rng.choice(nodes)].add(lot)
+    for at, lot in enumerate(rng.sample(LOTS, len(LOTS))):
+        held[nodes[at % len(nodes)]].add(lot)
     devices = [device(node, lots=sorted(held[node])) for node in nodes]
     gathered(devices, [rng.randint(1, 3) for _ in nodes])
     assert devices[0].answer() == expected, f"{seed=}"
@@ -73,7 +72,7 @@ def test_wherever_experts_are_the_logits_are_those_of_one_device(device, expecte
 
 def test_a_device_that_holds_nothing_is_asked_like_any_other(device, expected) -> None:
     devices = [device(A, lots=[]), device(B, lots=LOW), device(C, lots=HIGH)]
-    devices[0].follow(table(devices))
+    gathered(devices)
     assert devices[0].answer() == expected
     assert devices[0].model.experts.bytes == 0
     assert sum(each.model.experts.bytes for each in devices) == device(D).model.experts.bytes
@@ -84,21 +83,7 @@ def test_groups_are_joined_by_spans(device, expected) -> None:
         [lot for lot in half if (lot.layer > 0) == late] for late in (0, 1) for half in (LOW, HIGH)
     ]
     devices = [device(node, lots=lots) for node, lots in zip((A, B, C, D), halves, strict=True)]
-    for each in devices:
-        each.follow(table(devices, [Span(A, 0, 1), Span(C, 1, LAYERS)]))
-    assert devices[0].answer() == expected
-    assert [{*each.calls()} for each in devices] == [{B, C}, set(), {D}, set()]
-
-
-def test_a_span_is_computed_by_the_markets_group_also_if_its_leader_has_it_whole(
-    device, expected
-) -> None:
-    early, late = ([lot for lot in LOW + HIGH if (lot.layer > 0) == is_] for is_ in (0, 1))
-    held = {A: early, B: early, C: late, D: late}
-    devices = [device(node, lots=lots) for node, lots in held.items()]
-    routes = table(devices, [Span(A, 0, 1), Span(C, 1, LAYERS)])
-    for each, partner in zip(devices, (B, A, D, C), strict=True):
-        each.follow(replace(routes, group=Group((each.node, partner), (1, 1))))
+    routed(devices, [Span((A, B), 0, 1), Span((C, D), 1, LAYERS)])
     assert devices[0].answer() == expected
     assert [{*each.calls()} for each in devices] == [{B, C}, set(), {D}, set()]
 
@@ -169,6 +154,8 @@ def test_a_rank_that_diverges_is_noticed_and_its_cache_never_used(device, expect
     devices[0].finish()
     assert request.listener.tokens == expected
     assert devices[0].calls()[B] == TOKENS // 2 < devices[0].calls()[C]
+    assert [*devices[0].scheduler.router.avoided] == [B]
+    assert "diverged" in devices[0].scheduler.router.avoided[B]
     devices[1].model.runner.embed = embed
     assert devices[1].ask(1, request.tokens, cache_prompt=True).reused == 0
 
@@ -185,70 +172,32 @@ def test_lots_move_in_mid_answer_and_nobody_is_blamed(device, expected) -> None:
     assert request.computed_tokens == len(request.tokens) - 1
 
 
-def dropping(device, lots) -> threading.Thread:
-    """The loader's thread, once it has withdrawn these lots."""
-    thread = threading.Thread(target=device.model.drop, args=(lots,))
-    thread.start()
-    assert becomes(lambda: not device.model.leases.offered & lot_bits(lots, EXPERTS))
-    return thread
-
-
-@pytest.mark.parametrize("giver", [0, 1], ids=["leader", "other rank"])
-def test_lots_are_dropped_only_when_the_group_has_let_go_however_old_the_routes(
-    device, expected, monkeypatch, giver
-) -> None:
-    monkeypatch.setattr(group, "KEPT_S_MAX", 0)
-    monkeypatch.setattr(leases, "LEASE_S", DEADLINE_S)
-    devices = gathered([device(A, lots=LOW), device(B, lots=HIGH)])
-    request = devices[0].until(devices[0].submit(), 1)
-    for layer in range(LAYERS):
-        moving = [lot for lot in (LOW, HIGH)[giver][::2] if lot.layer == layer]
-        devices[1 - giver].model.load(moving)
-        devices[0].until(request, request.generated + 1)
-        thread = dropping(devices[giver], moving)
-        assert devices[giver].model.experts.lots.issuperset(moving)
-        devices[0].until(request, request.generated + 2)
-        thread.join()
-        assert devices[giver].model.experts.lots.isdisjoint(moving)
-    assert len(request.stalls_s) == 0
-    devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed) == (expected, [])
+def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device, expected) -> None:
+    asked, other = gathered([device(A), device(B)])
+    request = half_way(asked)
+    other.model.drop(LOW)
+    asked.finish()
+    assert (request.listener.tokens, asked.failed) == (expected, [])
     assert request.computed_tokens == len(request.tokens) - 1
 
 
-def test_a_group_that_has_just_been_formed_goes_on_though_shares_change(
-    device, expected, monkeypatch
+@pytest.mark.parametrize("replaceable", [True, False])
+def test_a_straggler_is_avoided_if_others_hold_its_experts(
+    device, expected, monkeypatch, replaceable: bool
 ) -> None:
-    monkeypatch.setattr(group, "KEPT_FORMINGS", 10**9)
-    monkeypatch.setattr(group, "KEPT_S_MAX", DEADLINE_S)
-    monkeypatch.setattr(leases, "LEASE_S", DEADLINE_S)
-    asked, other = gathered([device(A), device(B)])
-    request, pipeline = half_way(asked), asked.scheduler.pipeline
-    thread = dropping(other, HIGH)
-    asked.until(request, TOKENS - 1)
-    assert asked.scheduler.pipeline is pipeline
-    asked.finish()
-    thread.join()
-    assert (request.listener.tokens, other.model.experts.lots) == (expected, {*LOW})
+    asked, _slow = gathered([device(A, lots=LOTS if replaceable else LOW), device(B)])
+    monkeypatch.setattr(group, "JUDGED_US", 1)
+    monkeypatch.setattr(group.GroupStage, "_work", counted_work(busy_us=(1, 1000)))
+    assert (asked.answer(), asked.failed) == (expected, [])
+    assert asked.calls() == {B: 2 if replaceable else TOKENS}
+    avoided = {B: "it is far slower than the other ranks"} if replaceable else {}
+    assert asked.scheduler.router.avoided == avoided
 
 
-def test_a_leader_that_has_fallen_silent_does_not_keep_lots_in_memory(
-    device, expected, monkeypatch
-) -> None:
-    monkeypatch.setattr(leases, "LEASE_S", 0.01)
-    asked, other = gathered([device(A), device(B)])
-    request = half_way(asked)
-    other.model.drop(HIGH)
-    assert other.model.experts.lots == {*LOW}
-    asked.finish()
-    assert (request.listener.tokens, asked.failed) == (expected, [])
-
-
-def test_a_rank_that_lacks_what_the_routes_say_is_replaced(device, expected) -> None:
-    devices = routed([device(A, lots=LOW), device(B, lots=HIGH), device(C, lots=HIGH)])
-    devices[1].model.drop(HIGH[:1])
-    assert (devices[0].answer(), devices[0].failed) == (expected, [])
-    assert devices[0].model.partners.recent[range(LAYERS)] == (A, C)
+def counted_work(busy_us):
+    """In place of the clock: ranks are busy for so long with equal weights."""
+    passes = itertools.count()
+    return lambda _stage: next(passes) * np.array([[1000] * len(busy_us), busy_us])
 
 
 @pytest.fixture(scope="module")
@@ -295,7 +244,7 @@ def test_logits_equal_to_the_last_candidate_travel_too() -> None:
 
 def test_an_owner_that_was_not_in_the_group_reads_the_tokens_first(device, expected) -> None:
     devices = [device(A, lots=LOW), device(B, lots=HIGH), device(C, lots=HIGH)]
-    devices[0].follow(table(devices))
+    routed(devices, [Span((A, B), 0, LAYERS)])
     listener = half_way(devices[0]).listener
     assert {*devices[0].calls()} == {B}
     devices[1].server.close()
@@ -328,10 +277,11 @@ def share(exchange: int = GROUP, count: int = 64, value: float = 0.0) -> bytes:
 )
 def test_a_share_that_is_wrong_ends_the_step_and_its_sender_is_told(device, sent, error) -> None:
     made = device(A, lots=[], call_deadline_s=0.05)
-    ranks = RankInfo(A, 1, ("", 0), b"\0"), RankInfo(B, 1, ("", 0), as_bytes((1 << len(LOTS)) - 1))
+    ranks = RankInfo(A, 1, ("", 0), b""), RankInfo(B, 1, ("", 0), b"")
+    blocks = Block(A, 0, 1, 0, 0), Block(B, 0, 1, 0, EXPERTS)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        mesh = Mesh(made.model.runner, Plan(GROUP, 0, ranks, 0, 1))
+        mesh = Mesh(made.model.runner, Plan(GROUP, 0, ranks, blocks))
         mesh.use({1: ours.fileno()}, Silence(made.peers, [(B, None)]))
         rank, batch = Rank(made.model.local, range(1), mesh, False), Batch([Segment(1, 0, [5], 1)])
         rank.open(Opening([(1, [])]))

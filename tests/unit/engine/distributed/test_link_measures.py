@@ -44,17 +44,16 @@ def test_the_first_probes_tell_the_bandwidth_and_later_ones_only_after_prompts(
     assert pool.meter.wants_rate(SERVER)
 
 
-def test_while_lots_are_loaded_at_either_end_nothing_is_measured(server, pool) -> None:
+@pytest.mark.parametrize("here", [False, True])
+def test_while_lots_are_loaded_only_new_peers_are_measured(server, pool, here) -> None:
     where = (server.host, server.port)
-    server.busy = True
+    server.busy, pool.meter.paused = not here, here
+    for _ in range(SURE + 1):
+        probe(pool, SERVER, where)
+    assert len(samples(pool)) == SURE
+    server.busy = pool.meter.paused = False
     probe(pool, SERVER, where)
-    assert samples(pool) == []
-    server.busy, pool.meter.paused = False, True
-    probe(pool, SERVER, where)
-    assert samples(pool) == []
-    pool.meter.paused = False
-    probe(pool, SERVER, where)
-    assert len(samples(pool)) == 1
+    assert len(samples(pool)) == SURE + 1
 
 
 def test_the_watch_probes_silent_peers_and_tells_changes_once(server, pool) -> None:
@@ -67,7 +66,7 @@ def test_the_watch_probes_silent_peers_and_tells_changes_once(server, pool) -> N
         CALLER: ("127.0.0.1", 1),
         gone: ("127.0.0.1", 1),
     }
-    pool.board.pin(RouteTable(ModelHash("5e" * 32), 1, {}, addresses))
+    pool.board.pin(RouteTable(ModelHash("5e" * 32), None, addresses))
     assert said == []
     for _ in range(SURE):
         watch.look(pool)
@@ -88,7 +87,7 @@ def test_a_watch_that_is_stopped_ends() -> None:
 def test_a_new_peer_is_measured_at_once(server, pool, monkeypatch) -> None:
     monkeypatch.setattr("coeld.engine.distributed.link_monitor.LOOK_S", 3600)
     said = queue.Queue()
-    pool.board.pin(RouteTable(ModelHash("5e" * 32), 1, {}, {SERVER: (server.host, server.port)}))
+    pool.board.pin(RouteTable(ModelHash("5e" * 32), None, {SERVER: (server.host, server.port)}))
     watch = Watch(lambda: pool, lambda _event, links: said.put(links))
     thread = threading.Thread(target=watch.run)
     thread.start()

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from coeld.common.errors import NoModel
-from coeld.common.routes import Span
 from coeld.engine import scheduler
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.distributed.remote import RemoteStage
+from tests.harness.layouts import Span
 from tests.harness.span_devices import (
     CHAIN,
     DEADLINE_S,
@@ -45,12 +45,12 @@ def test_any_route_gives_the_tokens_of_one_device(device, expected, seed: int) -
     assert becomes(lambda: not any(each.model.kv.bytes for each in devices))
 
 
-def test_a_stage_forms_a_group_with_the_owners_of_what_it_lacks(device, expected) -> None:
+def test_the_largest_rank_leads_a_group_for_a_device_outside_it(device, expected) -> None:
     here = [lot for lot in LOTS if lot.expert < 3]
     devices = [device(A), device(B, lots=here), device(C, lots=sorted({*LOTS} - {*here}))]
-    routed(devices, [Span(B, 0, 2), Span(C, 2, 3)])
+    routed(devices, [Span((B, C), 0, 2), Span(A, 2, 3)])
     assert devices[0].answer() == expected
-    assert devices[1].calls() == {A: TOKENS}  # A has all
+    assert [each.calls() for each in devices] == [{C: TOKENS}, {}, {B: TOKENS}]
 
 
 @pytest.mark.parametrize("remote", [False, True])
@@ -113,7 +113,6 @@ def test_a_replay_stops_before_the_stages_that_have_its_tokens(three, device) ->
 def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(
     device, monkeypatch, seed: int
 ) -> None:
-    monkeypatch.setattr(scheduler, "SETTLED_S", 0.0)
     rng, devices = Random(seed), [device(node) for node in (A, B, C)]
     prompts = [random_tokens(rng, rng.choice((1, 9, 70, 200))) for _ in range(4)]
     routed(devices, random_route(rng))
@@ -133,12 +132,11 @@ def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(
 def test_a_new_route_is_taken_if_the_replay_is_short_or_the_old_one_is_gone(
     device, expected, monkeypatch, pause_s: float, given_away: bool
 ) -> None:
-    monkeypatch.setattr(scheduler, "SETTLED_S", 0.0)
     monkeypatch.setattr(scheduler, "PAUSE_S_MAX", pause_s)
     devices = routed([device(node) for node in (A, B, C)], [Span(A, 0, 1), Span(B, 1, 3)])
     request = devices[0].until(devices[0].submit(), 5)
     devices[1].model.experts.drop(LOTS[EXPERTS:] if given_away else ())
-    devices[0].follow(table(devices, [Span(A, 0, 1), Span(C, 1, 3)]))
+    devices[0].follow(table(devices, [Span(A, 0, 1), Span(C, 1, 3)], generation=1))
     devices[0].finish()
     assert (request.listener.tokens, devices[0].failed) == (expected, [])
     assert (C in devices[0].calls()) == bool(pause_s or given_away)

@@ -1,73 +1,94 @@
-"""The route of a request: every layer once, at the device that the table names or here."""
+"""Which blocks a request takes, given the table and the calls that have failed."""
 
-from itertools import pairwise
-from random import Random
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
-from coeld.common.ids import ModelHash, NodeId
-from coeld.common.routes import RouteTable, Span
-from coeld.engine.distributed.pipeline import route_of
-
-ME, B, C, GONE = (NodeId(letter * 16) for letter in "abcd")
-
-
-def table(*planned: Span, spans: tuple[Span, ...] = ()) -> RouteTable:
-    addresses = dict.fromkeys((ME, B, C), ("127.0.0.1", 1))
-    return RouteTable(ModelHash("m"), 1, {}, addresses, route=planned, spans=spans)
+from coeld.common.errors import PeerGone, PeerRefused, Regroup
+from coeld.common.layout import alone, ranks
+from coeld.common.lot_sets import Form
+from coeld.common.routes import RouteTable
+from coeld.engine.distributed import router
+from tests.harness.layouts import Span, layout_of
+from tests.harness.span_devices import EXPERTS, LAYERS, LOTS, A, B, C, routed
 
 
-@pytest.mark.parametrize("seed", range(50))
-def test_each_layer_runs_where_the_table_says_unless_that_device_cannot_be_asked(seed: int) -> None:
-    rng = Random(seed)
-    layers = rng.randint(1, 30)
-    stops = sorted({*rng.sample(range(1, layers + 1), rng.randint(0, min(5, layers))), layers})
-    planned = [
-        Span(rng.choice((ME, B, C, GONE)), first, stop)
-        for first, stop in zip([0, *stops], stops, strict=False)
-    ]
-    lost = {node for node in (B, C) if rng.random() < 0.3}
-    obvious = [
-        span.device if span.device in ({ME, B, C} - lost) else ME
-        for span in planned
-        for _ in span.layers
-    ]
-    route = route_of(table(*planned), ME, layers, lost)
-    assert [span.device for span in route for _ in span.layers] == obvious, f"seed={seed}"
-    assert route[0].first == 0
-    for one, other in pairwise(route):
-        assert one.stop == other.first, f"seed={seed}"
-        assert one.device != other.device, f"seed={seed}"
+@pytest.fixture(autouse=True)
+def clock(monkeypatch) -> SimpleNamespace:
+    made = SimpleNamespace(now_s=1000.0, monotonic=lambda: made.now_s)
+    monkeypatch.setattr(router, "time", made)
+    return made
+
+
+@pytest.fixture
+def asked(device, tiny):
+    """It holds nothing. B has the model, and C is its standby."""
+    made, addresses = device(A, lots=[]), dict.fromkeys((A, B, C), ("127.0.0.1", 1))
+    layout = layout_of(tiny.shape, {A: [], B: LOTS, C: LOTS}, [Span(B, 0, LAYERS)])
+    made.follow(RouteTable(tiny.hash, layout, addresses))
+    return made
+
+
+def used(asked) -> list:
+    return [node for stage in asked.scheduler.router.route().stages for node in ranks(stage)]
+
+
+def announce(asked, absent=(), gone=()) -> None:
+    addresses = dict.fromkeys({A, B, C} - {*gone}, ("127.0.0.1", 1))
+    asked.follow(replace(asked.model.board.table, absent=frozenset(absent), addresses=addresses))
+
+
+def test_without_a_layout_all_layers_run_here(device, tiny) -> None:
+    made = device(A, lots=[])
+    assert made.scheduler.router.route().stages == alone(A, LAYERS, EXPERTS)
+    made.follow(RouteTable(tiny.hash, None))
+    assert made.scheduler.router.route().stages == alone(A, LAYERS, EXPERTS)
 
 
 @pytest.mark.parametrize(
-    "planned",
-    [
-        (),
-        (Span(B, 0, 3),),
-        (Span(B, 1, 6),),
-        (Span(B, 0, 3), Span(C, 4, 6)),
-        (Span(B, 0, 4), Span(C, 3, 6)),
-        (Span(B, 0, 0), Span(C, 0, 6)),
-        (Span(B, 0, 6), Span(C, 6, 6)),
-        (Span(B, 0, 7),),
-    ],
+    ("absent", "gone", "node"),
+    [((), (), B), ([B], (), C), ((), [B], C), ([B], [C], B), ((), [B, C], B)],
 )
-def test_a_table_whose_planned_do_not_join_means_that_all_layers_run_here(planned) -> None:
-    assert route_of(table(*planned), ME, 6, ()) == (Span(ME, 0, 6),)
+def test_the_standby_replaces_a_holder_unless_it_is_gone_itself(asked, absent, gone, node) -> None:
+    announce(asked, absent, gone)
+    assert used(asked) == [node]
 
 
-def test_where_a_leg_cannot_be_asked_another_that_serves_the_same_span_is() -> None:
-    planned = Span(ME, 0, 2), Span(B, 2, 4), Span(ME, 4, 6)
-    for spans, node in (
-        ((Span(B, 2, 4), Span(C, 2, 4)), C),
-        ((Span(B, 2, 4), Span(C, 2, 5)), ME),
-        ((Span(B, 2, 4), Span(GONE, 2, 4)), ME),
-    ):
-        route = route_of(table(*planned, spans=spans), ME, 6, {B})
-        assert [span.device for span in route for _ in span.layers][2:4] == [node] * 2
-        assert route_of(table(*planned, spans=spans), ME, 6, ()) == planned
+@pytest.mark.parametrize(
+    ("error", "seconds"), [(PeerGone, router.FAILED_S), (Regroup, router.EXCLUDED_S)]
+)
+def test_a_device_is_avoided_for_a_time(asked, clock, error, seconds: float) -> None:
+    asked.scheduler.router.failed(error("why", B))
+    clock.now_s += seconds - 0.5
+    assert (used(asked), asked.scheduler.router.avoided) == ([C], {B: "why"})
+    clock.now_s += 0.5
+    assert (used(asked), asked.scheduler.router.avoided) == ([B], {})
 
 
-def test_without_a_table_all_layers_run_here() -> None:
-    assert route_of(None, ME, 6, ()) == (Span(ME, 0, 6),)
+def test_once_a_device_is_absent_the_agent_decides_when_it_is_back(asked) -> None:
+    asked.scheduler.router.failed(PeerGone("gone", B))
+    announce(asked)
+    assert used(asked) == [C]
+    announce(asked, absent=[B])
+    announce(asked)
+    assert used(asked) == [B]
+
+
+def test_an_avoided_device_is_tried_again_if_its_standby_refuses(asked, clock) -> None:
+    asked.scheduler.router.failed(Regroup("slow", B))
+    for node in C, B:
+        asked.scheduler.router.failed(PeerRefused("not loaded"))
+        assert used(asked) == [node]
+        clock.now_s += router.SECOND_CHANCE_S
+
+
+def test_a_replica_answers_alone_only_with_all_lots_in_memory_in_the_layouts_bits(device) -> None:
+    made, other = device(A, lots=LOTS[1:]), device(B)
+    routed([other, made], [Span(B, 0, LAYERS)])
+    table = made.model.board.table
+    made.follow(replace(table, layout=replace(table.layout, replicas=(A,))))
+    for form, node in (Form.COLD, B), (Form.REQUANTIZED, B), (Form.RESIDENT, A):
+        made.model.drop(LOTS[:1])
+        made.model.load(LOTS[:1], form)
+        assert used(made) == [node]

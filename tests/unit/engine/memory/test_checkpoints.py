@@ -49,7 +49,11 @@ def tiny(tiny_store):
 @pytest.fixture(params=["alone", "pipeline", "group"])
 def swarm(request, device):
     devices = [device(node) for node in (A, B, C)[: 1 if request.param == "alone" else 3]]
-    return gathered(devices) if request.param == "group" else routed(devices, CHAIN[: len(devices)])
+    return (
+        gathered(devices)
+        if request.param == "group"
+        else routed(devices, CHAIN * (len(devices) > 1))
+    )
 
 
 @pytest.fixture
@@ -201,7 +205,7 @@ def test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed
 
     def happen() -> None:
         if rng.random() < 0.5:
-            gathered(devices[: rng.randint(2, 3)], None)
+            gathered(devices[: rng.randint(2, 3)])
         else:
             routed(devices, random_route(rng))
         kv = rng.choice(devices).model.kv

@@ -1,7 +1,6 @@
 """The prefix cache and the memory budget, through the scheduler: alone, pipelined and in a
 group."""
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -11,6 +10,7 @@ from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from tests.harness.span_devices import (
     CHAIN,
+    LOTS,
     PROMPT,
     A,
     B,
@@ -22,7 +22,6 @@ from tests.harness.span_devices import (
     random_tokens,
     released,
     routed,
-    table,
 )
 
 SYSTEM = random_tokens(Random(0), 2 * PAGE_TOKENS + 9)
@@ -31,7 +30,11 @@ SYSTEM = random_tokens(Random(0), 2 * PAGE_TOKENS + 9)
 @pytest.fixture(params=["alone", "pipeline", "group"])
 def swarm(request, device):
     devices = [device(node) for node in (A, B, C)[: 1 if request.param == "alone" else 3]]
-    return gathered(devices) if request.param == "group" else routed(devices, CHAIN[: len(devices)])
+    return (
+        gathered(devices)
+        if request.param == "group"
+        else routed(devices, CHAIN * (len(devices) > 1))
+    )
 
 
 def turn(asked, prompt, tokens: int = 6):
@@ -64,8 +67,8 @@ def test_interleaved_conversations_all_stay_and_share_their_beginning(swarm) -> 
             request = turn(swarm[0], [*talk, 5])
             assert request.reused == len(talk) - 1
             talks[at] = request.tokens
-    (root,) = swarm[0].model.kv._roots.values()
-    assert [page.keys for page in root.children].count(SYSTEM[:PAGE_TOKENS]) == 1
+    roots = swarm[0].model.kv._roots.values()  # a pipeline has another for its stages' inputs
+    assert {[p.keys for p in root.children].count(SYSTEM[:PAGE_TOKENS]) for root in roots} == {1}
 
 
 def test_requests_that_arrive_together_compute_their_common_prefix_once(swarm, device) -> None:
@@ -88,7 +91,7 @@ def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(devic
     said = [[*SYSTEM[: rng.randrange(140)], *random_tokens(rng, 9)] for _ in range(3)]
     for step in range(8):
         if rng.random() < 0.5:
-            gathered(devices[: rng.randint(2, 3)], None)
+            gathered(devices[: rng.randint(2, 3)])
         else:
             routed(devices, random_route(rng))
         if rng.random() < 0.2:
@@ -115,16 +118,21 @@ def test_a_conversation_outlives_the_asked_device_in_mid_answer(device, expected
 
 def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(device) -> None:
     asked = device(A)
-    exact, narrow = table([asked]), replace(table([asked]), narrow=(1,))
-    asked.follow(narrow)
+
+    def requantize(*layers: int) -> None:
+        asked.model.drop(LOTS)
+        asked.model.hold_everything(layers)
+        routed([asked], requantized=layers)
+
+    requantize(1)
     begun_narrow = asked.until(asked.submit(cache_prompt=True), 5)
-    asked.follow(exact)
+    requantize()
     asked.finish()
     assert turn(asked, begun_narrow.tokens).reused == 0
     begun_exact = asked.until(asked.submit(prompt=SYSTEM, cache_prompt=True), 5)
-    asked.follow(narrow)
+    requantize(1)
     asked.finish()
-    asked.follow(exact)
+    requantize()
     assert turn(asked, begun_exact.tokens).reused == len(SYSTEM) + 4
 
 

@@ -87,6 +87,7 @@ def test_a_layer_changes_its_width_and_back_and_then_gives_the_same_bits(models)
     before = logits_of(model, TOKENS, range(8))
     wide_bytes = model.experts.bytes
     some = [lot for lot in eight.demand().lots() if lot.layer == 1]
+    model.drop(some)
     model.experts.load(some, narrow=True)
     assert "0 cuts" in model.plan
     assert not np.array_equal(logits_of(model, TOKENS, range(8)), before)
@@ -94,6 +95,7 @@ def test_a_layer_changes_its_width_and_back_and_then_gives_the_same_bits(models)
     saved = len(some) * (demand.lot_bytes - demand.narrow_lot_bytes)
     assert model.experts.bytes == wide_bytes - saved
     assert model.experts.lots == set(eight.demand().lots())
+    model.drop(some)
     model.experts.load(some)
     assert np.array_equal(logits_of(model, TOKENS, range(8)), before)
     assert model.experts.bytes == wide_bytes
@@ -103,8 +105,8 @@ def test_a_layer_of_two_widths_sums_the_same(models) -> None:
     store, eight, _ = models
     x = np.random.default_rng(3).standard_normal((5, eight.shape.hidden)).astype(np.float32)
     mixed, narrow, wide = (ExpertSet(eight, store) for _ in range(3))
-    mixed.load([Lot(0, 0), Lot(0, 2)])
-    mixed.load([Lot(0, 1), Lot(0, 2)], narrow=True)  # 2 changes over
+    mixed.load([Lot(0, 0)])
+    mixed.load([Lot(0, 0), Lot(0, 1), Lot(0, 2)], narrow=True)  # 0 stays as it is
     narrow.load([Lot(0, 1), Lot(0, 2)], narrow=True)
     wide.load([Lot(0, 0)])
     expected = summed(narrow, 0, [1, 2], x) + summed(wide, 0, [0], x)
@@ -149,7 +151,7 @@ def test_what_is_in_memory_does_not_need_its_blob(tiny, tiny_store, rotten) -> N
     experts, lots = ExpertSet(tiny, rotten), [Lot(0, 0), Lot(0, 1)]
     experts.load(lots)
     rot(rotten, tiny)
-    experts.load(lots, narrow=True)
+    experts.load(lots)
     assert experts.lots == set(lots)
     experts.drop(lots)
     with pytest.raises(LotsDamaged) as found:

@@ -4,22 +4,51 @@ import ctypes
 import shutil
 import weakref
 from collections import Counter
+from collections.abc import Sequence
 from random import Random
 
 import numpy as np
 import pytest
 
 from coeld.common.ids import Lot
-from coeld.common.shares import GROUP_MAX, balanced, borders, carriers, dealt, shard_count
+from coeld.common.shares import GROUP_MAX, borders, carriers, shard_count
 from coeld.common.store.shape import SHARDED, attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
-from coeld.engine.distributed.frames import Plan, RankInfo
 from coeld.engine.distributed.mesh import _holders
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.native import library, structs
 from coeld.importing.importer import Precision
 from tests.harness.importing import import_file
 from tests.harness.tiny_checkpoints import write_folder
+
+
+def dealt(holders: Sequence[int], works: Sequence[int]) -> list[int]:
+    """The place of the device that computes each of some equal things, whose `holders` are a bit
+    for each place, at least one. Devices do `works` in the same time. What few hold goes first."""
+    found, loads = [0] * len(holders), [0] * len(works)
+    for at in sorted(range(len(holders)), key=lambda at: holders[at].bit_count()):
+        able = (place for place in range(len(works)) if holders[at] >> place & 1)
+        found[at] = min(able, key=lambda place: (loads[place] + 1) / works[place])
+        loads[found[at]] += 1
+    return found
+
+
+def balanced(holders: Sequence[int], works: Sequence[int]) -> list[int]:
+    """As `dealt`; then the busiest device hands things to other holders, as long as these are still
+    done before it. Dealing alone can be worse with replicas than without."""
+    found, places = dealt(holders, works), range(len(works))
+    loads = [found.count(place) for place in places]
+    while True:
+        busiest = max(places, key=lambda place: loads[place] / works[place])
+        own = {holders[at]: at for at in reversed(range(len(found))) if found[at] == busiest}
+        able = ((at, place) for bits, at in own.items() for place in places if bits >> place & 1)
+        move = min((((loads[to] + 1) / works[to], at, to) for at, to in able), default=None)
+        if move is None or move[0] >= loads[busiest] / works[busiest]:
+            return found
+        _end, at, taker = move
+        found[at] = taker
+        loads[taker] += 1
+        loads[busiest] -= 1
 
 
 @pytest.mark.parametrize(("experts", "shards"), [(128, 4), (32, 8), (8, 3), (12, 1), (4, 8)])
@@ -93,12 +122,10 @@ def test_for_one_row_the_kernels_balance_experts_as_python_does(seed: int) -> No
     assert (ranks[asking == 0] == -1).all()
 
 
-def test_a_device_that_names_no_lots_is_dealt_none(tiny) -> None:
-    seats = (
-        RankInfo("a" * 16, 1, ("", 0), b"\xff" * 3),
-        *[RankInfo("b" * 16, 1, ("", 0), b"")] * 3,
-    )
-    assert all((table == 1).all() for table in _holders(Plan(1, 1, seats, 0, 3), tiny))
+def test_a_replica_may_be_dealt_experts_but_never_attention(tiny) -> None:
+    everything = (1 << tiny.shape.layers * tiny.shape.experts) - 1
+    experts, shards = _holders([everything, 0, 0], [everything, everything, 0], tiny)
+    assert ({*experts.flat}, {*shards.flat}) == ({0b011}, {0b001})
 
 
 def carrying(manifest, layer: int) -> list[Lot]:

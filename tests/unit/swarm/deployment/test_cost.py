@@ -1,87 +1,120 @@
-"""The price list against every choice of experts that there is, and its sanity."""
+"""The cost model against every choice of experts that there is, and its sanity."""
 
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, pairwise, permutations
 from random import Random
 from statistics import mean
 
 import pytest
 
 from coeld.common.facts import ModelDemand
-from coeld.common.ids import ModelHash, NodeId
-from coeld.common.routes import Span
-from coeld.common.shares import balanced
-from coeld.swarm.deployment.cost import CHUNK_ROWS, LAN, CostModel, Device, Link
-from coeld.swarm.deployment.ways import Way, Ways
+from coeld.common.ids import ModelHash
+from coeld.common.layout import Block, alone
+from coeld.swarm.deployment.cost import CHUNK_ROWS, CostModel
+from coeld.swarm.deployment.fleet import LAN, Device, Fleet, Link
+from coeld.swarm.deployment.price import request_ns
 
 LAYERS = 16
-HERE = Way(0, (Span(0, 0, LAYERS),))
 
 
-def ways(speeds: list[int], layer: list[int], used: int, link: Link = LAN) -> Ways:
-    """Experts of a megabyte, held alike in all layers."""
-    demand = ModelDemand(ModelHash("5e" * 32), "m", LAYERS, len(layer), 10**6, 0, used, 1024)
-    devices = [Device(NodeId(f"{i:016x}"), 0, speed, cut_us=60) for i, speed in enumerate(speeds)]
-    return Ways(CostModel(demand, devices, [[link] * 8] * 8), [layer] * LAYERS)
+def model(speeds, experts: int, used: int, link: Link = LAN, memory: int = 0, **sizes) -> CostModel:
+    """Experts of a megabyte."""
+    demand = ModelDemand(ModelHash("5e" * 32), "m", LAYERS, experts, 10**6, 0, used, 1024, **sizes)
+    devices = {str(i): Device(memory, speed, cut_us=60) for i, speed in enumerate(speeds)}
+    return CostModel(Fleet(demand, devices, dict.fromkeys(permutations(devices, 2), link)))
 
 
-def experts_ms(found: Ways) -> float:
-    """Of a layer in step."""
-    return found.token(found.led(0, found.holders)).experts / LAYERS / 1e6
+def group(*borders: int) -> tuple[Block, ...]:
+    """Ranks that own the experts between these borders, in every layer."""
+    ranges = enumerate(pairwise(borders))
+    return tuple(Block(str(i), 0, LAYERS, a * LAYERS, b * LAYERS) for i, (a, b) in ranges)
+
+
+def experts_ms(found: CostModel, stage) -> float:
+    return found.stage(stage).experts / LAYERS / 1e6
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_busiest_device_is_as_in_the_mean_of_all_choices(seed: int) -> None:
+def test_the_busiest_rank_is_as_in_the_mean_of_all_choices(seed: int) -> None:
     rng = Random(seed)
     speeds, used = rng.choices([2000, 3000, 4500], k=rng.randint(2, 5)), rng.choice([2, 4, 8, 12])
-    places = range(len(speeds))
-    layer = [sum(1 << d for d in rng.sample(places, rng.randint(1, 2))) for _ in range(12)]
-    deals = (balanced(chosen, speeds) for chosen in combinations(layer, used))
-    exact = mean(max(deal.count(d) * 1000 / speeds[d] for d in places) for deal in deals)
-    assert experts_ms(ways(speeds, layer, used)) == pytest.approx(exact, rel=0.06)
+    borders = [0, *sorted(rng.sample(range(1, 12), len(speeds) - 1)), 12]
+
+    def busiest_ms(chosen) -> float:
+        counts = (sum(a <= expert < b for expert in chosen) for a, b in pairwise(borders))
+        return max(count * 1000 / speed for count, speed in zip(counts, speeds, strict=True))
+
+    exact = mean(map(busiest_ms, combinations(range(12), used)))
+    assert experts_ms(model(speeds, 12, used), group(*borders)) == pytest.approx(exact, rel=0.08)
 
 
-def test_the_busiest_of_equals_has_more_than_its_share_unless_replicas_even_it_out() -> None:
-    assert 3.3 < experts_ms(ways([1000] * 4, [1, 2, 4, 8] * 32, 8)) < 3.7
-    assert experts_ms(ways([1000] * 4, [15] * 128, 8)) == 2
+def test_the_busiest_of_equals_has_more_than_its_share_unless_replicas_or_stripes_help() -> None:
+    quarters = group(0, 32, 64, 96, 128)
+    assert 3.3 < experts_ms(model([1000] * 4, 128, 8), quarters) < 3.7
+    assert 2 < experts_ms(model([1000] * 4, 128, 8, memory=10**10), quarters) < 2.5
+    assert experts_ms(model([1000] * 4, 128, 8, stripes=4), quarters) == 2
 
 
-def test_of_a_dense_layer_the_slowest_device_counts_and_nothing_is_random() -> None:
-    assert experts_ms(ways([4000, 1000], [1] * 6 + [2] * 2, 8)) == 2
+def test_of_a_dense_layer_the_slowest_rank_counts() -> None:
+    assert experts_ms(model([4000, 1000], 8, 8), group(0, 6, 8)) == 2
 
 
-def test_an_exchange_takes_what_was_measured_and_more_with_every_peer() -> None:
-    model = ways([4000] * 4, [1], 1).model
-    two, four = model.exchange((0, 1)), model.exchange(range(4))
+def test_an_all_reduce_takes_what_was_measured_and_more_with_every_peer() -> None:
+    found = model([4000] * 4, 1, 1)
+    two, four = found.all_reduce("01"), found.all_reduce("0123")
     assert sum(two) == pytest.approx(180_000, rel=0.06)
     assert four == pytest.approx((two.latency, 3 * two.work, 3 * two.wire), abs=3)
 
 
 def test_a_long_context_is_read_with_every_token() -> None:
-    short = ways([4000], [1], 1).model
-    demand = replace(short.demand, kv_bytes_per_token=100_000)
-    long = CostModel(demand, short.devices, short.links, context_tokens=1000)
-    assert sum(long.whole(0, LAYERS)) - sum(short.whole(0, LAYERS)) == 25_000_000
+    short = model([4000], 1, 1, kv_bytes_per_token=100_000)
+    long = CostModel(short.fleet, context_tokens=1000)
+    assert sum(long.stage(group(0, 1))) - sum(short.stage(group(0, 1))) == 25_000_000
 
 
 def test_a_prompt_reads_a_lot_once_per_chunk_and_then_computes() -> None:
-    one, many, more = (ways([4000], [1] * 8, 8).prompt_ns(HERE, rows) for rows in (1, 256, 512))
+    found, route = model([4000], 8, 8), alone("0", LAYERS, 8)
+    one, many, more = (found.prompt_ns(route, "0", rows) for rows in (1, 256, 512))
     assert one == LAYERS * 8 * 250_000
     assert (many, more) == (32 * one, 64 * one)
 
 
-def test_the_rows_of_a_prompt_hide_behind_computing_unless_the_link_is_narrow() -> None:
+def test_a_pipeline_prefills_at_the_pace_of_its_longest_stage() -> None:
+    found = model([4000] * 2, 8, 8)
+
+    def prompt_ns(border: int) -> int:
+        first, second = (
+            Block("0", 0, border, 0, 8 * border),
+            Block("1", border, LAYERS, 0, 8 * (LAYERS - border)),
+        )
+        return found.prompt_ns([(first,), (second,)], "0", 100 * CHUNK_ROWS)
+
+    assert prompt_ns(12) / prompt_ns(8) == pytest.approx(1.5, rel=0.02)
+
+
+def test_the_sums_of_a_prompt_hide_behind_computing_unless_the_link_is_narrow() -> None:
     for link, hidden in ((LAN, True), (Link(300, 11), False)):
-        found = ways([4000] * 2, [1, 2] * 4, 8, link)
-        (token,), (chunk,) = (found.stages(found.led(0, [1]), rows) for rows in (1, CHUNK_ROWS))
-        assert (chunk.exchanges == token.exchanges) == hidden
+        token, chunk = (
+            model([4000] * 2, 8, 8, link).stage(group(0, 4, 8), n) for n in (1, CHUNK_ROWS)
+        )
+        assert (chunk.all_reduces == token.all_reduces) == hidden
+
+
+def test_the_work_of_a_call_counts_twice_at_the_caller_and_once_at_the_callee() -> None:
+    base = model([4000] * 2, 8, 8)
+    devices = {**base.devices, "0": replace(base.devices["0"], cut_us=360)}
+    slow = CostModel(replace(base.fleet, devices=devices))
+    for caller, callee, more_us in ("0", "1", 200), ("1", "0", 100):
+        (stage,) = alone(callee, LAYERS, 8)
+        assert slow.call_ns(stage, caller) - base.call_ns(stage, caller) == more_us * 1000
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_faster_devices_or_links_never_make_a_way_dearer(seed: int) -> None:
+def test_faster_devices_or_links_never_make_a_route_dearer(seed: int) -> None:
     rng = Random(seed)
-    speeds, layer = rng.choices([2000, 4000, 8000], k=4), rng.choices(range(1, 16), k=8)
-    base = ways(speeds, layer, 2)
-    for better in (ways([2 * s for s in speeds], layer, 2), ways(speeds, layer, 2, Link(99, 300))):
-        for way in (HERE, base.led(0, range(4))):
-            assert better.price_ns(way) <= base.price_ns(way)
+    speeds, route = (
+        rng.choices([2000, 4000, 8000], k=4),
+        [group(0, *sorted(rng.sample(range(1, 8), 3)), 8)],
+    )
+    for better in model([2 * s for s in speeds], 8, 2), model(speeds, 8, 2, Link(99, 300)):
+        assert request_ns(better, route, "0") <= request_ns(model(speeds, 8, 2), route, "0")

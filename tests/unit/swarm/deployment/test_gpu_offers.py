@@ -1,7 +1,5 @@
 """A GPU's speed and memory, from the engine's report to the placement."""
 
-from collections import Counter
-
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -14,8 +12,8 @@ from coeld.common.ids import ModelHash, NodeId
 from coeld.common.records import Record
 from coeld.common.settings.config import parse
 from coeld.engine.gpu.speeds import GpuStatus
-from coeld.swarm.deployment.fleet import facts_of
-from coeld.swarm.deployment.placing import fresh
+from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.deployment.planner import auction
 from coeld.swarm.perception.telling import resources_told
 from coeld.ui.doctor_command import _suggest_gpu
 
@@ -41,16 +39,16 @@ def offer(memory_bytes: int) -> GpuOffer:
 )
 def test_a_gpu_adds_speed_for_what_it_can_keep_and_no_room(gpu_bytes, budget_bytes, speeds) -> None:
     plain = replace(PLAIN, memory_budget_bytes=budget_bytes)
-    (device,) = facts_of(DEMAND, [replace(plain, gpu=offer(gpu_bytes))]).devices
+    (device,) = fleet_of(DEMAND, [replace(plain, gpu=offer(gpu_bytes))]).devices.values()
     assert (device.mb_per_s, device.row_mb_per_s) == speeds
-    assert device.memory_bytes == facts_of(DEMAND, [plain]).devices[0].memory_bytes
+    assert device.memory_bytes == fleet_of(DEMAND, [plain]).devices[plain.origin].memory_bytes
 
 
 @pytest.mark.parametrize("faster", [0, 1])
 def test_of_two_equal_devices_the_one_with_a_gpu_gets_more_lots(faster: int) -> None:
     records = [replace(PLAIN, origin=NodeId(c * 16), memory_budget_bytes=3 * GB) for c in "ab"]
     records[faster] = replace(records[faster], gpu=offer(8 * GB))
-    owners = Counter(fresh(facts_of(DEMAND, records)).owners.values())
+    owners = {block.device: block.size for block in auction(fleet_of(DEMAND, records)).primary}
     assert owners[records[faster].origin] > owners[records[1 - faster].origin]
 
 

@@ -32,7 +32,7 @@ def link(rtt_us: int, mb_per_s: int = 0, node: NodeId = A) -> MeasuredLink:
 
 def test_a_link_like_the_one_that_is_assumed_is_never_told() -> None:
     news = LinkNews(300, 110)
-    news.record = replace(news.record, joins_groups=True, probed=True)
+    news.record = replace(news.record, probed=True)
     assert not news.measured([link(300), link(420, 90, B)], [A, B])
     assert news.record.links == ()
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from coeld.common.ids import Lot
-from coeld.swarm.update.lots import Blob, Wanted
+from coeld.swarm.update.disk import Blob, Wanted
 
 LOTS = [Lot(layer, expert) for layer in range(4) for expert in range(4)]
 
@@ -46,7 +46,7 @@ def test_the_choice_is_that_of_the_rules_one_by_one(seed: int) -> None:
     rng = Random(seed)
     blobs = disk_of(rng)
     kept = rng.sample(LOTS, rng.randint(0, 6))
-    wanted = Wanted(frozenset(kept), {lot: rng.randint(0, 3) for lot in LOTS})
+    wanted = Wanted(frozenset(kept), (), {lot: rng.randint(0, 3) for lot in LOTS})
     excess = rng.randint(-5, 80)
     assert wanted.to_delete(blobs, excess) == by_the_rules(blobs, wanted, excess), f"seed={seed}"
 
@@ -62,7 +62,7 @@ def test_whatever_all_disks_delete_at_once_every_lot_stays_with_all_who_serve_it
     held_before = set().union(*disks.values())
     for device in devices:
         others = [lot for other in devices if other != device for lot in serving[other]]
-        wanted = Wanted(serving[device], {lot: others.count(lot) for lot in LOTS})
+        wanted = Wanted(serving[device], (), {lot: others.count(lot) for lot in LOTS})
         blobs = [blob(LOTS.index(lot), lot) for lot in sorted(disks[device])]
         for each in wanted.to_delete(blobs, rng.randint(0, 200)):
             disks[device].discard(each.lots[0])
@@ -72,5 +72,5 @@ def test_whatever_all_disks_delete_at_once_every_lot_stays_with_all_who_serve_it
 
 def test_what_two_others_serve_goes_before_what_one_serves() -> None:
     blobs = [blob(n, lot) for n, lot in enumerate(LOTS[:4])]
-    wanted = Wanted(frozenset(), dict(zip(LOTS, (1, 2, 2, 1), strict=False)))
+    wanted = Wanted(frozenset(), (), dict(zip(LOTS, (1, 2, 2, 1), strict=False)))
     assert [each.lots[0] for each in wanted.to_delete(blobs, 30)] == [LOTS[2], LOTS[1], LOTS[3]]

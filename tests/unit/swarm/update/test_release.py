@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash, NodeId
+from coeld.common.lot_sets import lot_set, to_bytes
 from coeld.common.records import Phase, Progress, Record, Release, Versions
-from coeld.swarm.slot import fits
 from coeld.swarm.update.release import all_may_switch
 
 OLD = ModelDemand(ModelHash("0" * 64), "m", layers=3, experts=2, lot_bytes=10, trunk_bytes=100)
@@ -23,13 +23,13 @@ def device(number: int, serving: list[Lot], room: int = 3, **versions: object) -
         1,
         memory_budget_bytes=OLD.trunk_bytes + room * OLD.lot_bytes,
         model=OLD.model,
-        serving=tuple(sorted(serving)),
+        serving=to_bytes(lot_set(serving, 2)),
         versions=told._replace(**versions),
     )
 
 
 def may(*records: Record) -> bool:
-    return all_may_switch(OLD, NEW, records, fits)
+    return all_may_switch(OLD, NEW, records)
 
 
 HALVES = OLD.lots()[:3], OLD.lots()[3:]
@@ -44,7 +44,7 @@ def test_who_fetches_is_waited_for_while_the_old_version_is_whole() -> None:
     ready, fetches = device(1, HALVES[0], 6), device(2, HALVES[1], progress=Progress.FETCHING)
     assert not may(ready, fetches)
     assert not may(ready, replace(fetches, versions=Versions("m", 1)))
-    assert may(ready, replace(fetches, serving=()))
+    assert may(ready, replace(fetches, serving=b""))
 
 
 def test_who_cannot_have_it_and_who_has_another_model_are_not_waited_for() -> None:

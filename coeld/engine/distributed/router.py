@@ -1,0 +1,88 @@
+"""The stages of this device's requests: the layout, with standby blocks for devices that failed.
+
+Failover is this local switch. It follows the first failed call, and waits for no verdict, gossip or
+auction: the agent's next route table only confirms it.
+"""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from coeld.common.errors import PeerError, Regroup
+from coeld.common.ids import NodeId
+from coeld.common.layout import Stage, alone, stages
+from coeld.common.routes import RouteTable
+from coeld.engine.distributed.board import RouteBoard
+from coeld.engine.model.experts import ExpertSet
+
+FAILED_S: Final = 5.0
+"""For which a device is avoided after a failed call: longer than it takes to be declared dead."""
+EXCLUDED_S: Final = 60.0
+"""For which a rank is avoided that holds up its group, or computes other results."""
+SECOND_CHANCE_S: Final = 0.5
+"""An avoided device is tried again after this time if its standby cannot serve."""
+
+
+class Route(NamedTuple):
+    stages: tuple[Stage, ...]
+    requantized: tuple[int, ...] = ()
+    generation: int = 0
+    """Of the layout."""
+    offloading: bool = False
+    until_s: float = math.inf
+    """When an avoided device may be used again."""
+
+
+class Avoided(NamedTuple):
+    since_s: float
+    until_s: float
+    why: str
+
+
+class Router:
+    """One thread changes it; any may read."""
+
+    def __init__(self, me: NodeId, board: RouteBoard, experts: ExpertSet) -> None:
+        self._me, self._board, self._experts = me, board, experts
+        self._avoided: dict[NodeId, Avoided] = {}
+
+    @property
+    def avoided(self) -> dict[NodeId, str]:
+        """The devices that this one leaves out for now, and why."""
+        now_s = time.monotonic()
+        return {node: each.why for node, each in self._avoided.items() if now_s < each.until_s}
+
+    def route(self) -> Route:
+        """Where a standby cannot replace a device, the device is tried."""
+        table, held = self._board.table, self._experts.held
+        own = alone(self._me, *held.shape)
+        if table is None or (layout := table.layout) is None:
+            layers, experts = held.shape
+            requantized = (n for n in range(layers) if held.requantized >> n * experts & 1)
+            return Route(own, tuple(requantized))
+        complete = len(held.whole) == held.shape[0] and held.requantized == layout.requantized_lots
+        if self._me in layout.replicas and complete and not held.cold:
+            return Route(own, layout.requantized, layout.generation)
+        gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
+        ends_s = (each.until_s for node, each in self._avoided.items() if node in avoided)
+        choices = gone | table.absent | avoided, gone | avoided, gone | table.absent, gone
+        blocks = next(filter(None, map(layout.blocks, choices)), layout.primary)
+        known = layout.requantized, layout.generation, layout.offloading
+        return Route(stages(blocks), *known, min(ends_s, default=math.inf))
+
+    def follow(self, table: RouteTable) -> None:
+        """From now on the agent decides when an absent device is used again."""
+        self._keep(lambda node, _avoided: node not in table.absent)
+
+    def failed(self, error: PeerError) -> None:
+        """An error without a device is a refusal as a rule: some holder is still loading."""
+        now_s = time.monotonic()
+        if error.node is None:
+            self._keep(lambda _node, avoided: now_s < avoided.since_s + SECOND_CHANCE_S)
+        else:
+            until_s = now_s + (EXCLUDED_S if isinstance(error, Regroup) else FAILED_S)
+            self._avoided = self._avoided | {error.node: Avoided(now_s, until_s, str(error))}
+
+    def _keep(self, wanted: Callable[[NodeId, Avoided], bool]) -> None:
+        self._avoided = {node: each for node, each in self._avoided.items() if wanted(node, each)}

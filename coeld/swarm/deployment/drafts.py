@@ -1,0 +1,142 @@
+"""Turns a choice of stages into blocks that fit their devices. Pure."""
+
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from itertools import pairwise
+from typing import NamedTuple
+
+from coeld.common.ids import NodeId
+from coeld.common.layout import Block, shares
+from coeld.common.lot_sets import layer_set
+from coeld.swarm.deployment.fleet import Fleet
+from coeld.swarm.deployment.partition import apportion, cut, layer_offsets, lot_offsets
+
+Group = tuple[NodeId, ...]
+Structure = tuple[Group, ...]
+"""The devices of each stage."""
+
+
+class Overflow(Enum):
+    """What happens to lots beyond a device's memory."""
+
+    NONE = auto()
+    OFFLOAD = auto()
+    REQUANTIZE = auto()
+
+
+class Part(NamedTuple):
+    """A stage before its lots are divided."""
+
+    layers: int
+    weights: Mapping[NodeId, float]
+    """Its ranks, and their relative shares."""
+
+
+Draft = tuple[Part, ...]
+
+
+class Drafter:
+    """Memory is filled first, by speed. What is left over is divided by the speed of the disks if
+    it is offloaded, and by memory if it is requantized."""
+
+    def __init__(self, fleet: Fleet, overflow: Overflow) -> None:
+        self.fleet, self.demand, self.overflow = fleet, fleet.demand, overflow
+        self._memory = {node: device.memory_bytes for node, device in fleet.devices.items()}
+        self.limits = {node: self._limit_bytes(node) for node in fleet.devices}
+        """Of lots as they are stored, the most that each device can serve."""
+
+    def by_speed(self, structure: Structure, power: int = 1) -> Draft | None:
+        """With a `power` above 1, fast devices get more than their share."""
+        weights = [{n: float(self.fleet.devices[n].work) ** power for n in g} for g in structure]
+        offsets = layer_offsets(self.demand)
+        wanted = self._wanted(offsets[-1], structure, [sum(w.values()) for w in weights])
+        if (borders := cut(offsets, wanted, [*map(self._capacity, structure)])) is None:
+            return None
+        return tuple(Part(b - a, w) for (a, b), w in zip(pairwise(borders), weights, strict=True))
+
+    def with_shared_rest(self, nodes: Sequence[NodeId]) -> tuple[Block, ...] | None:
+        """For devices that hold the model, but not in whole layers: each takes as many as fit, and
+        those with the most room left share the rest in one last stage."""
+        offsets, blocks, left = layer_offsets(self.demand), list[Block](), {}
+        for node in nodes:
+            first = blocks[-1].stop if blocks else 0
+            used = [n - offsets[first] for n in offsets[first:]]
+            count = sum(size <= self.limits[node] for size in used) - 1
+            left[node] = self.limits[node] - used[count]
+            blocks += [Block(node, first, first + count, 0, count * self.demand.experts)][:count]
+        rest = range(blocks[-1].stop if blocks else 0, self.demand.layers)
+        roomy = sorted(left, key=lambda node: -left[node])
+        groups = (sorted(roomy[:count]) for count in range(1, len(roomy) + 1 if rest else 0))
+        tries = (self._divided(rest, g, [left[n] for n in g], [left[n] for n in g]) for g in groups)
+        return next(((*blocks, *last) for last in tries if last), None)
+
+    def blocks(self, draft: Draft) -> tuple[Block, ...] | None:
+        """None if they do not fit."""
+        found: list[Block] = []
+        for count, weights in (part for part in draft if part.layers):
+            first, offsets = found[-1].stop if found else 0, layer_offsets(self.demand)
+            nodes, size = [*weights], offsets[first + count] - offsets[first]
+            wanted = self._wanted(size, [(node,) for node in nodes], [*weights.values()])
+            caps = [self.limits[node] for node in nodes]
+            if not (stage := self._divided(range(first, first + count), nodes, wanted, caps)):
+                return None
+            found += stage
+        return tuple(found)
+
+    def holds(self, blocks: Sequence[Block]) -> bool:
+        """Whether the devices of these blocks are all there, and have room for them."""
+        owned = shares(blocks, self.demand.experts).items()
+        return all(self.demand.bytes_of(lots) <= self.limits.get(node, 0) for node, lots in owned)
+
+    def requantized(self, blocks: Sequence[Block]) -> tuple[int, ...] | None:
+        """The fewest layers that must lose bits, of those that hurt least. None if all of them
+        would not suffice."""
+        demand, layers, lots = self.demand, list[int](), 0
+        if self.overflow is not Overflow.REQUANTIZE:
+            return ()
+        for node, share in shares(blocks, demand.experts).items():
+            for layer in demand.narrow_first or range(demand.layers):
+                own = layer_set([layer], demand.experts) & ~lots
+                if share & own and demand.bytes_of(share, lots) > self._memory[node]:
+                    layers, lots = [*layers, layer], lots | own
+            if demand.bytes_of(share, lots) > self._memory[node]:
+                return None
+        return tuple(sorted(layers))
+
+    def _divided(
+        self, layers: range, nodes: Sequence[NodeId], wanted: Sequence[float], caps: Sequence[int]
+    ) -> list[Block]:
+        """One stage; empty if it does not fit."""
+        first, stop, offsets = layers.start, layers.stop, layer_offsets(self.demand)
+        if len(nodes) == 1:
+            whole = Block(nodes[0], first, stop, 0, len(layers) * self.demand.experts)
+            return [whole] if offsets[stop] - offsets[first] <= caps[0] else []
+        borders = cut(lot_offsets(self.demand, layers), wanted, caps) or []
+        ranges = zip(nodes, pairwise(borders), strict=False)
+        return [Block(node, first, stop, a, b) for node, (a, b) in ranges if a < b]
+
+    def _wanted(self, size: int, groups: Sequence[Group], weights: Sequence[float]) -> list[float]:
+        memory = [sum(self._memory[node] for node in group) for group in groups]
+        resident = apportion(size, weights, memory)
+        if size <= sum(memory):
+            return resident
+        beyond = [sum(self.limits[n] - self._memory[n] for n in group) for group in groups]
+        rest = apportion(size - sum(memory), [*map(self._overflow_weight, groups)], beyond)
+        return [a + b for a, b in zip(resident, rest, strict=True)]
+
+    def _overflow_weight(self, group: Group) -> float:
+        devices, by_disk = self.fleet.devices, self.overflow is Overflow.OFFLOAD
+        return 1 + sum(devices[n].disk_mb_per_s if by_disk else self._memory[n] for n in group)
+
+    def _capacity(self, group: Group) -> int:
+        if len(group) == 1:
+            return self.limits[group[0]]
+        return sum(self.demand.usable_bytes(self.limits[node]) for node in group)
+
+    def _limit_bytes(self, node: NodeId) -> int:
+        demand, device = self.demand, self.fleet.devices[node]
+        if self.overflow is Overflow.OFFLOAD:
+            return demand.servable_bytes(device.memory_bytes, device.disk_bytes)
+        if self.overflow is Overflow.REQUANTIZE:
+            return demand.requantizable_bytes(device.memory_bytes)
+        return device.memory_bytes

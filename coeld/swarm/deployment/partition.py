@@ -1,0 +1,59 @@
+"""Cuts a row of layers or lots into consecutive parts, by speed as far as memory allows. Pure."""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import accumulate
+
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot
+from coeld.common.lot_sets import layer_set
+
+Offsets = Sequence[int]
+"""The bytes before each item of a row, and after the last."""
+
+
+def apportion(total: float, weights: Sequence[float], caps: Sequence[float]) -> list[float]:
+    """Shares in proportion to the weights, none above its cap. They add up to less than the total
+    only if the caps do."""
+    found, waiting = [0.0] * len(caps), sorted(range(len(caps)), key=lambda i: caps[i] / weights[i])
+    for position, index in enumerate(waiting):
+        fair = total * weights[index] / sum(weights[other] for other in waiting[position:])
+        found[index] = min(caps[index], fair)
+        total -= found[index]
+    return found
+
+
+def cut(offsets: Offsets, wanted: Sequence[float], caps: Sequence[int]) -> list[int] | None:
+    """The borders of parts that have about the `wanted` bytes and at most `caps`: one more than
+    there are parts. None if no such cut exists."""
+    earliest = [len(offsets) - 1]
+    for cap in reversed(caps):
+        earliest.insert(0, bisect_left(offsets, offsets[earliest[0]] - cap))
+    if earliest[0]:
+        return None
+    borders = [0]
+    for ideal, cap, least in zip(accumulate(wanted), caps, earliest[1:], strict=True):
+        most = bisect_right(offsets, offsets[borders[-1]] + cap) - 1
+        borders.append(min(most, max(least, borders[-1], _nearest(offsets, offsets[0] + ideal))))
+    return borders
+
+
+def _nearest(offsets: Offsets, position: float) -> int:
+    above = min(len(offsets) - 1, max(1, bisect_left(offsets, position)))
+    return above - (position - offsets[above - 1] < offsets[above] - position)
+
+
+@lru_cache(maxsize=4)
+def layer_offsets(demand: ModelDemand) -> Offsets:
+    sizes = (demand.bytes_of(layer_set([layer], demand.experts)) for layer in range(demand.layers))
+    return [*accumulate(sizes, initial=0)]
+
+
+@lru_cache(maxsize=4)
+def lot_offsets(demand: ModelDemand, layers: range) -> Offsets:
+    """In the order in which a Block counts lots."""
+    if not demand.expert_sizes:
+        return range(0, len(layers) * demand.experts * demand.lot_bytes + 1, demand.lot_bytes)
+    lots = (Lot(layer, expert) for expert in range(demand.experts) for layer in layers)
+    return [*accumulate(map(demand.size, lots), initial=0)]

@@ -1,0 +1,244 @@
+"""One device's bid: the cheapest layout that it can find for a fleet. Pure.
+
+Every bidder prices the obvious candidates: the fastest or the largest few devices as a pipeline, as
+one tensor-parallel group, and as a pipeline of groups. It then varies its own role in the best of
+them: out, in another stage, with a larger or a smaller share. Bidders therefore search different
+neighbourhoods, and the auction keeps the best of all.
+
+Stages and ranks are in the order of the devices' ids. The result does not depend on the order of
+joining, and a new device shifts borders without reordering anything.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from coeld.common.ids import NodeId
+from coeld.common.layout import Block, Layout, Participant, Standing, ranks, stages
+from coeld.common.lot_sets import layer_set
+from coeld.common.shares import GROUP_MAX, SHARDS_MAX
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.drafts import Draft, Drafter, Group, Overflow, Part, Structure
+from coeld.swarm.deployment.fleet import Fleet
+from coeld.swarm.deployment.price import quote
+from coeld.swarm.deployment.standby import standby_for
+
+LAST_RESORT_SLOWDOWN: Final = 16
+"""How much slower a paused device is taken to be."""
+POWERS: Final = 1, 2, 16
+"""Of the devices' speeds, as their weights: from equal times to filling the fastest first."""
+VARIED: Final = 3
+"""Structures in which a bidder varies its role."""
+TUNING_STEPS: Final = 6
+TUNING_GAIN_PERCENT: Final = 1
+"""What uneven shares must gain, so that equal devices get equal ones."""
+STAYING_BONUS_PERCENT: Final = 2
+"""For the layout in use, since moving weights takes time."""
+
+
+class Candidate(NamedTuple):
+    price_ns: int
+    blocks: tuple[Block, ...]
+    requantized: tuple[int, ...]
+    replicas: tuple[NodeId, ...]
+    overflow: Overflow
+    draft: Draft = ()
+
+
+def plan(fleet: Fleet, bidder: NodeId | None, present: Layout | None = None) -> Layout | None:
+    """None if the fleet cannot hold the model. Without a bidder, no role is varied."""
+    fleet = _weighted(fleet)
+    found = Search(fleet, Overflow.NONE).best(bidder, present)
+    if found is None:
+        kinds = [Overflow.OFFLOAD] if any(d.disk_bytes for d in fleet.devices.values()) else []
+        kinds += (
+            [Overflow.REQUANTIZE] if fleet.requantizes and fleet.demand.narrow_lot_bytes else []
+        )
+        found = _cheapest(Search(fleet, kind).best(bidder, present) for kind in kinds)
+    return found and _layout(fleet, found, bidder)
+
+
+def auction(fleet: Fleet) -> Layout | None:
+    """The outcome of a round in which all devices bid."""
+    bids = filter(None, (plan(fleet, node) for node in [*fleet.devices][: 2 * SHARDS_MAX]))
+    return min(bids, key=lambda layout: layout.price_ns, default=None)
+
+
+def price_ns(fleet: Fleet, layout: Layout) -> int:
+    """What a layout costs with the present offers, which must include all its holders."""
+    model = CostModel(_weighted(fleet), layout.offloading)
+    return quote(model, layout.primary, len(layout.requantized)).price_ns
+
+
+def _weighted(fleet: Fleet) -> Fleet:
+    devices = dict(sorted(fleet.devices.items()))
+    for node, device in devices.items():
+        if device.standing is Standing.LAST_RESORT:
+            speeds = "mb_per_s", "row_mb_per_s", "disk_mb_per_s"
+            slowed = {name: getattr(device, name) // LAST_RESORT_SLOWDOWN for name in speeds}
+            devices[node] = replace(device, asks=False, **slowed)
+    return replace(fleet, devices=devices)
+
+
+def _layout(fleet: Fleet, found: Candidate, bidder: NodeId | None) -> Layout:
+    requantized = layer_set(found.requantized, fleet.demand.experts)
+    return Layout(
+        fleet.demand.experts,
+        tuple(Participant(node, d.work, d.standing) for node, d in fleet.devices.items()),
+        found.blocks,
+        standby_for(fleet, found.blocks, requantized),
+        found.replicas,
+        found.requantized,
+        offloading=found.overflow is Overflow.OFFLOAD,
+        price_ns=found.price_ns,
+        bidder=bidder,
+    )
+
+
+def _cheapest(candidates: Iterable[Candidate | None]) -> Candidate | None:
+    return min(filter(None, candidates), key=lambda each: each.price_ns, default=None)
+
+
+class Search:
+    """For layouts with one kind of overflow."""
+
+    def __init__(self, fleet: Fleet, overflow: Overflow) -> None:
+        self._fleet, self._overflow, self._drafter = fleet, overflow, Drafter(fleet, overflow)
+        self._model = CostModel(fleet, overflow is Overflow.OFFLOAD)
+        self._nodes = [
+            n for n in fleet.devices if fleet.demand.usable_bytes(self._drafter.limits[n])
+        ]
+        self._priced: dict[tuple[Block, ...], Candidate | None] = {}
+
+    def best(self, bidder: NodeId | None, present: Layout | None) -> Candidate | None:
+        if self._fleet.demand.missing_bytes(self._drafter.limits.values()):
+            return None
+        tried: dict[Structure, Candidate] = {}
+        promising = self._promising(tried, self._structures())
+        found = tried[promising[0]] if promising else None
+        if bidder in self._nodes:
+            varied = (new for each in promising for new in self._other_roles(each, bidder))
+            found = _cheapest(self._tuned(tried[e], bidder) for e in self._promising(tried, varied))
+        return _cheapest([self._kept(present), found or self._over_slow_links()])
+
+    def _promising(
+        self, tried: dict[Structure, Candidate], structures: Iterable[Structure]
+    ) -> list[Structure]:
+        """The cheapest few of all that were tried, once these have been added."""
+        new = [each for each in dict.fromkeys(structures) if each not in tried]
+        tried.update((each, found) for each in new if (found := self._balanced(each)))
+        return sorted(tried, key=lambda each: tried[each].price_ns)[:VARIED]
+
+    def _structures(self) -> Iterator[Structure]:
+        devices, limits = self._fleet.devices, self._drafter.limits
+        by_speed = sorted(self._nodes, key=lambda node: (-devices[node].work, -limits[node]))
+        by_size = sorted(by_speed, key=lambda node: -limits[node])
+        for ranked in dict.fromkeys(map(tuple, (by_speed, by_size, *self._islands(by_speed)))):
+            for nodes in self._prefixes(ranked):
+                options: list[list[Group]] = [[(n,) for n in nodes], [nodes], self._islands(nodes)]
+                yield from filter(self._is_allowed, map(_ordered, options))
+
+    def _prefixes(self, ranked: Group) -> list[Group]:
+        """The first few that have room. All memory is used before any layer is requantized."""
+        if self._overflow is Overflow.REQUANTIZE:
+            return [tuple(self._nodes)]
+        demand, limits = self._fleet.demand, self._drafter.limits
+        prefixes = (ranked[: count + 1] for count in range(len(ranked)))
+        return [p for p in prefixes if not demand.missing_bytes(map(limits.__getitem__, p))][
+            :SHARDS_MAX
+        ]
+
+    def _islands(self, nodes: Sequence[NodeId]) -> list[Group]:
+        """Sets of devices with fast links among them."""
+        found: list[Group] = []
+        for node in nodes:
+            fitting = (at for at, each in enumerate(found) if self._fleet.can_group((*each, node)))
+            at = next(fitting, len(found))
+            found[at : at + 1] = [(*found[at], node) if at < len(found) else (node,)]
+        return found
+
+    def _is_allowed(self, structure: Structure) -> bool:
+        if not self._fleet.pipelines:
+            return len(structure) == 1 and len(structure[0]) <= GROUP_MAX
+        return bool(structure) and all(map(self._fleet.can_group, structure))
+
+    def _other_roles(self, structure: Structure, node: NodeId) -> Iterator[Structure]:
+        """Without the device, as a stage of its own, in another stage, paired with one rank of it,
+        or in the place of another device."""
+        rest = [tuple(other for other in group if other != node) for group in structure]
+        found = [[*rest, (node,)], *([rest] if self._overflow is not Overflow.REQUANTIZE else [])]
+        for at, group in enumerate(rest):
+            others = rest[:at] + rest[at + 1 :]
+            found.append([*others, (*group, node)])
+            for other in group[:SHARDS_MAX] if self._overflow is not Overflow.REQUANTIZE else ():
+                without = tuple(each for each in group if each != other)
+                found += [[*others, without, (other, node)], [*others, (*without, node)]]
+        return filter(self._is_allowed, map(_ordered, found))
+
+    def _balanced(self, structure: Structure) -> Candidate | None:
+        """With the best of a few ways to divide the model by speed."""
+        works = {self._fleet.devices[node].work for group in structure for node in group}
+        powers = POWERS if len(works) > 1 else POWERS[:1]
+        return _cheapest(self._drafted(self._drafter.by_speed(structure, p)) for p in powers)
+
+    def _tuned(self, found: Candidate, node: NodeId) -> Candidate:
+        for _ in range(TUNING_STEPS):
+            better = _cheapest(map(self._drafted, _other_shares(found.draft, node)))
+            if not better or better.price_ns * 100 > found.price_ns * (100 - TUNING_GAIN_PERCENT):
+                break
+            found = better
+        return found
+
+    def _over_slow_links(self) -> Candidate | None:
+        """For fleets that hold the model only if some layers are divided, however slow that is."""
+        nodes = tuple(self._nodes[:GROUP_MAX])
+        mostly_whole = self._drafter.with_shared_rest(nodes) if self._fleet.pipelines else None
+        return _cheapest([self._quoted(mostly_whole), self._balanced((nodes,))])
+
+    def _kept(self, present: Layout | None) -> Candidate | None:
+        if present is None or not self._drafter.holds(present.primary):
+            return None
+        if not self._is_allowed(structure_of(present.primary)):
+            return None
+        found = self._quoted(present.primary)
+        return found and found._replace(
+            price_ns=found.price_ns * (100 - STAYING_BONUS_PERCENT) // 100
+        )
+
+    def _drafted(self, draft: Draft | None) -> Candidate | None:
+        found = self._quoted(self._drafter.blocks(draft)) if draft else None
+        return found._replace(draft=draft) if found and draft else None
+
+    def _quoted(self, blocks: tuple[Block, ...] | None) -> Candidate | None:
+        if not blocks:
+            return None
+        if blocks not in self._priced:
+            self._priced[blocks] = None
+            if (layers := self._drafter.requantized(blocks)) is not None:
+                price, replicas = quote(self._model, blocks, len(layers))
+                self._priced[blocks] = Candidate(price, blocks, layers, replicas, self._overflow)
+        return self._priced[blocks]
+
+
+def structure_of(blocks: Sequence[Block]) -> Structure:
+    return tuple(tuple(ranks(stage)) for stage in stages(blocks))
+
+
+def _ordered(groups: Iterable[Iterable[NodeId]]) -> Structure:
+    return tuple(sorted(filter(None, (tuple(sorted(group)) for group in groups))))
+
+
+def _other_shares(draft: Draft, node: NodeId) -> Iterator[Draft]:
+    """With layers moved between a device's stage and another, or its weight in a group changed."""
+    for at, own in enumerate(draft):
+        if node not in own.weights:
+            continue
+        for factor in (0.5, 0.8, 1.25, 2) if len(own.weights) > 1 else ():
+            weights = {**own.weights, node: own.weights[node] * factor}
+            yield *draft[:at], Part(own.layers, weights), *draft[at + 1 :]
+        for other, part in enumerate(draft):
+            for moved in (n for n in (-3, -1, 1, 3) if -own.layers <= n <= part.layers):
+                change = {at: moved, other: -moved} if other != at else {}
+                yield tuple(
+                    p._replace(layers=p.layers + change.get(i, 0)) for i, p in enumerate(draft)
+                )

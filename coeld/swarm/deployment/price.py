@@ -1,0 +1,82 @@
+"""The price of a bid: decode, prefill and balance as one time per generated token. Pure."""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from coeld.common.ids import NodeId
+from coeld.common.layout import Block, Stage, alone, stages
+from coeld.swarm.deployment.cost import CostModel
+
+PROMPT_TOKENS: Final = 2048
+ANSWER_TOKENS: Final = 512
+"""Of the request that is priced."""
+LOAD_PERCENT: Final = 50
+"""Of the busiest device's time per token, which limits several requests at once."""
+UNEVEN_PERCENT: Final = 5
+"""What leaving out one of several equal devices must gain. Uneven shares pay in proportion."""
+REQUANTIZED_FACTOR: Final = 3
+"""Requantizing makes answers worse, so it wins only where offloading is this many times slower; one
+more if all layers lose bits."""
+
+
+class Quote(NamedTuple):
+    price_ns: int
+    replicas: tuple[NodeId, ...]
+    """Devices that have room for the whole model, and answer faster alone."""
+
+
+def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Quote:
+    """By the mean speed of all devices that requests may arrive at, so that a slow one counts for
+    little. `requantized` counts layers."""
+    route, load, times_ns, replicas = stages(blocks), Counter[NodeId](), [], []
+    askers = [node for node, device in model.devices.items() if device.asks] or [*model.devices]
+    for node in askers:
+        alone_ns, shared_ns = _alone_ns(model, node), request_ns(model, route, node)
+        times_ns.append(min(shared_ns, alone_ns or shared_ns))
+        if alone_ns and alone_ns < shared_ns:
+            replicas.append(node)
+            load[node] += _load_ns(model, _alone(model, node)[0][0])
+    for block in blocks:
+        load[block.device] += (len(askers) - len(replicas)) * _load_ns(model, block)
+    price_ns = len(askers) / sum(1 / max(1, ns) for ns in times_ns) + max(
+        load.values()
+    ) * LOAD_PERCENT / 100 / len(askers)
+    factor = 1 + _unevenness(model, blocks, replicas) * UNEVEN_PERCENT / 100
+    if requantized:
+        factor *= REQUANTIZED_FACTOR + requantized / model.demand.layers
+    return Quote(round(price_ns * factor), tuple(replicas))
+
+
+def request_ns(model: CostModel, route: Sequence[Stage], coordinator: NodeId) -> int:
+    """One generated token and its part of the prompt."""
+    prompt_ns = model.prompt_ns(route, coordinator, PROMPT_TOKENS)
+    return sum(model.token(route, coordinator)) + prompt_ns // ANSWER_TOKENS
+
+
+def _alone_ns(model: CostModel, node: NodeId) -> int | None:
+    if model.demand.missing_bytes([model.devices[node].memory_bytes]):
+        return None
+    return request_ns(model, _alone(model, node), node)
+
+
+def _alone(model: CostModel, node: NodeId) -> tuple[Stage]:
+    return alone(node, model.demand.layers, model.demand.experts)
+
+
+def _load_ns(model: CostModel, block: Block) -> int:
+    """What a token's pass reads of this block."""
+    demand = model.demand
+    layer_bytes = demand.attention_bytes + demand.used * demand.expert_bytes
+    return block.size * layer_bytes * 1000 // (demand.experts * model.devices[block.device].work)
+
+
+def _unevenness(model: CostModel, blocks: Sequence[Block], replicas: Sequence[NodeId]) -> float:
+    """From 0 if devices of one speed own the same, to 1 if one of them owns nothing."""
+    owned, by_speed = Counter[NodeId](), defaultdict[int, list[int]](list)
+    for block in blocks:
+        owned[block.device] += block.size
+    for node, device in model.devices.items():
+        if node not in replicas and device.memory_bytes >= model.demand.lot_bytes:
+            by_speed[device.work].append(owned[node])
+    return max((1 - min(lots) / max(lots) for lots in by_speed.values() if any(lots)), default=0)

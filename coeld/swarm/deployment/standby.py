@@ -1,0 +1,107 @@
+"""Chooses the devices that stand in for each block of a layout. Pure.
+
+A block is divided among several devices, so that none needs much spare memory and all of them
+rebuild its KV cache at the same time. The other ranks of a group come first: they have the saved
+inputs. A device only needs room for the loss of one other.
+"""
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Final
+
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import NodeId
+from coeld.common.layout import Block, Layout, Standing, shares
+from coeld.common.lot_sets import LotSet
+from coeld.common.shares import GROUP_MAX, SHARDS_MAX
+from coeld.swarm.deployment.fleet import Fleet
+from coeld.swarm.deployment.partition import apportion, cut, layer_offsets, lot_offsets
+
+STAGES_MAX: Final = 3
+"""That replace one pipeline stage: each costs a call."""
+
+
+def standby_for(
+    fleet: Fleet, blocks: Sequence[Block], requantized: LotSet
+) -> tuple[tuple[Block, ...], ...]:
+    """For each block, the parts that replace it; empty if there is no other device."""
+    demand, owned = fleet.demand, shares(blocks, fleet.demand.experts)
+    used = {node: demand.bytes_of(lots, requantized) for node, lots in owned.items()}
+    spare = {node: _spare_bytes(fleet, used) for node in owned}
+    found = []
+    for block in blocks:
+        circles, rooms = _circles(fleet, blocks, block), spare[block.device]
+        tries = (_divided(fleet, block, nodes, room) for room in rooms for nodes in circles)
+        found.append(next(filter(None, tries), ()))
+        for node, lots in shares(found[-1], demand.experts).items():
+            for room in rooms:
+                room[node] -= demand.bytes_of(lots)
+    return tuple(found)
+
+
+def _spare_bytes(fleet: Fleet, used: Mapping[NodeId, int]) -> list[dict[NodeId, int]]:
+    """In memory; else with offloading; else regardless of room, which may grow. Whether a standby
+    can really take over is decided when a device fails."""
+    demand, total = fleet.demand, fleet.demand.bytes_of(fleet.demand.all_lots)
+    able = {n: d for n, d in fleet.devices.items() if d.standing is not Standing.LAST_RESORT}
+    on_disk = {n: demand.servable_bytes(d.memory_bytes, d.disk_bytes) for n, d in able.items()}
+    return [
+        {node: device.memory_bytes - used.get(node, 0) for node, device in able.items()},
+        {node: size - used.get(node, 0) for node, size in on_disk.items()},
+        {node: total * (node in used) for node in able},
+    ]
+
+
+def takeover_s(
+    demand: ModelDemand, layout: Layout, node: NodeId, held: LotSet, disk_mb_per_s: int
+) -> float | None:
+    """How long a device reads from its disk after the worst loss of one other. None if there is
+    something to read and the disk's speed is not known."""
+    unheld = (layout.standby_lots(node, [other]) & ~held for other in layout.holders)
+    if not (size := max(map(demand.bytes_of, unheld))):
+        return 0.0
+    return size / 1e6 / disk_mb_per_s if disk_mb_per_s else None
+
+
+def _circles(fleet: Fleet, blocks: Sequence[Block], block: Block) -> list[list[NodeId]]:
+    """Sets of devices that may stand in, the preferred one first."""
+    others = [node for node in fleet.devices if node != block.device]
+    group = [each.device for each in blocks if each.layers == block.layers and each != block]
+    if not group:
+        return [others]
+    near = [node for node in others if node not in group and fleet.can_group([*group, node])]
+    return [group, (group + near)[:GROUP_MAX]]
+
+
+def _divided(
+    fleet: Fleet, block: Block, nodes: Sequence[NodeId], spare: Mapping[NodeId, int]
+) -> tuple[Block, ...]:
+    """The block in parts by speed, among the fastest few that have room; empty if they have not."""
+    demand, (_, first, stop, begin, end) = fleet.demand, block
+    whole = block.size == (stop - first) * demand.experts
+    roomy = [node for node in nodes if spare.get(node, 0) >= demand.lot_bytes]
+    roomy.sort(
+        key=lambda node: (-fleet.devices[node].work, -spare[node], node < block.device, node)
+    )
+    few = (STAGES_MAX if fleet.pipelines else 1) if whole else SHARDS_MAX
+    offsets = (
+        layer_offsets(demand)[first : stop + 1]
+        if whole
+        else lot_offsets(demand, block.layers)[begin : end + 1]
+    )
+    for chosen in sorted(roomy[:few]), sorted(roomy[: few if few == 1 else None]):
+        caps, works = (
+            [spare[node] for node in chosen],
+            [fleet.devices[node].work for node in chosen],
+        )
+        borders = cut(offsets, apportion(offsets[-1] - offsets[0], works, caps), caps) or []
+        parts = [
+            (node, a, b) for node, (a, b) in zip(chosen, pairwise(borders), strict=False) if a < b
+        ]
+        if parts and whole:
+            return tuple(
+                Block(n, first + a, first + b, 0, (b - a) * demand.experts) for n, a, b in parts
+            )
+        if parts:
+            return tuple(Block(n, first, stop, begin + a, begin + b) for n, a, b in parts)
+    return ()

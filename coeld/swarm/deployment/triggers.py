@@ -1,0 +1,67 @@
+"""The events that open a placement round. Noise in measurements is none of them. Pure."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from coeld.common.ids import NodeId
+from coeld.common.layout import Layout, Standing
+from coeld.common.records import Record
+from coeld.swarm.deployment.fleet import standing_of
+from coeld.swarm.snapshot import Swarm
+
+GRACE_S: Final = 30.0
+"""For which standby blocks replace a device before the model is placed anew. Most restarts take
+less, and then no weights move."""
+DRIFT_S: Final = 300.0
+DRIFT_GAIN_PERCENT: Final = 20
+"""New measurements must promise this gain for DRIFT_S without a break."""
+
+
+class Trigger(NamedTuple):
+    what: str
+    """For people; "{}" stands for the device's name."""
+    device: NodeId | None = None
+
+
+START: Final = Trigger("start")
+DRIFT: Final = Trigger("speeds, links or memory changed")
+
+
+def triggers(swarm: Swarm, layout: Layout | None, offers: Sequence[Record]) -> dict[Trigger, float]:
+    """All that hold now, and for how many seconds each must hold. `offers` are the records of the
+    devices that would take part."""
+    if layout is None:
+        return {START: 0.0}
+    before = {each.device: each.standing for each in layout.participants}
+    return dict([*_arrivals(offers, before), *_losses(swarm, layout, before)])
+
+
+def _arrivals(
+    offers: Sequence[Record], before: Mapping[NodeId, Standing]
+) -> Iterator[tuple[Trigger, float]]:
+    for record in offers:
+        then, now = before.get(record.origin), standing_of(record)
+        if then is None:
+            yield Trigger("{} joined", record.origin), 0.0
+        elif then is Standing.LAST_RESORT and now is not then:
+            yield Trigger("{} is available again", record.origin), 0.0
+        elif then is Standing.UNMEASURED and now is Standing.READY:
+            yield Trigger("the links of {} were measured", record.origin), 0.0
+
+
+def _losses(
+    swarm: Swarm, layout: Layout, before: Mapping[NodeId, Standing]
+) -> Iterator[tuple[Trigger, float]]:
+    def delay_s(*without: NodeId) -> float:
+        return GRACE_S if swarm.can_run(layout, without) else 0.0
+
+    for node in sorted(layout.devices):
+        record = swarm.records.get(node)
+        if record is None:
+            yield Trigger("{} is gone", node), delay_s()
+        elif before[node] is not Standing.LAST_RESORT and record.failing:
+            yield Trigger("{} cannot load its weights", node), delay_s(node)
+        elif before[node] is not Standing.LAST_RESORT and record.sparing:
+            yield Trigger("{} is paused", node), GRACE_S
+    for node in swarm.overfull(layout, offloading=layout.offloading):
+        yield Trigger("{} has less memory", node), 0.0 if swarm.overfull(layout) else GRACE_S

@@ -1,0 +1,94 @@
+"""A layout in one line for people: who holds what, how fast it should be, who is left out. Pure."""
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, NamedTuple
+
+from coeld.common.ids import NodeId
+from coeld.common.layout import Layout, Stage, alone, ranks, stages
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.deployment.price import PROMPT_TOKENS
+from coeld.swarm.snapshot import Swarm
+
+NAMED_MAX: Final = 8
+"""Devices that are left out, in one line."""
+
+
+class Prediction(NamedTuple):
+    """For one request at this device."""
+
+    token_us: int
+    prefill_tokens_per_s: float
+
+
+def route_of(swarm: Swarm, layout: Layout, absent: Collection[NodeId]) -> tuple[Stage, ...]:
+    """The stages that this device's requests go through; empty while there are none."""
+    me = swarm.me.origin
+    if me in layout.replicas and swarm.serving(me, layout) == swarm.demand.all_lots:
+        return alone(me, swarm.demand.layers, layout.experts)
+    route = stages(layout.blocks(absent) or ())
+    return route if all(n in swarm.records for stage in route for n in ranks(stage)) else ()
+
+
+def predict(swarm: Swarm, layout: Layout, route: Sequence[Stage]) -> Prediction | None:
+    me = swarm.me.origin
+    if not route or me not in swarm.records:
+        return None
+    nodes = {me, *(node for stage in route for node in ranks(stage))}
+    offloading = layout.offloading or (bool(swarm.gone(layout)) and not layout.requantized)
+    model = CostModel(fleet_of(swarm.demand, [swarm.records[n] for n in nodes]), offloading)
+    prompt_ns = model.prompt_ns(route, me, PROMPT_TOKENS)
+    return Prediction(sum(model.token(route, me)) // 1000, PROMPT_TOKENS * 1e9 / max(1, prompt_ns))
+
+
+def summary(
+    swarm: Swarm, layout: Layout, absent: Collection[NodeId], back: Collection[NodeId] = ()
+) -> str:
+    """`back`: devices that have just returned."""
+    name = swarm.name
+    blocks, replaced = layout.blocks(absent), sorted(layout.holders.intersection(absent))
+    event = ", ".join(f"{name(node)} is back" for node in sorted(back)) or layout.event
+    why = f"without {', '.join(map(name, replaced))}" if replaced else f"({event})"
+    parts = [", then ".join(_stage(s, name) for s in stages(blocks or ())) or "no standby is left"]
+    if layout.requantized:
+        parts.append(f"{len(layout.requantized)} layers requantized to 4 bits")
+    if layout.offloading:
+        parts.append("some experts are read from disk")
+    if layout.replicas:
+        parts.append(f"answering alone: {', '.join(map(name, layout.replicas))}")
+    if found := predict(swarm, layout, route_of(swarm, layout, absent)):
+        speeds = (
+            f"{1e6 / max(1, found.token_us):.1f} tok/s, prefill {found.prefill_tokens_per_s:.0f}"
+        )
+        parts.append(f"predicted here: {speeds} tok/s")
+    if idle := sorted(swarm.records.keys() - layout.holders - {*layout.replicas}):
+        reasons = [f"{name(node)} ({_why_idle(swarm, layout, node)})" for node in idle[:NAMED_MAX]]
+        more = f" and {len(idle) - NAMED_MAX} more" * (len(idle) > NAMED_MAX)
+        parts.append(f"left out: {', '.join(reasons)}{more}")
+    return f"layout {layout.generation} {why}: {'; '.join(parts)}"
+
+
+def _stage(stage: Stage, name: Callable[[NodeId], str]) -> str:
+    layers, total = f"layers {stage[0].first}-{stage[0].stop - 1}", sum(b.size for b in stage)
+    if len(nodes := ranks(stage)) == 1:
+        return f"{layers} on {name(nodes[0])}"
+    owned = ((node, sum(b.size for b in stage if b.device == node)) for node in nodes)
+    shares = ", ".join(f"{name(node)} {100 * lots / total:.0f} %" for node, lots in owned)
+    return f"{layers} tensor parallel on {shares}"
+
+
+def _why_idle(swarm: Swarm, layout: Layout, node: NodeId) -> str:
+    record, standby = swarm.records[node], "; standby" * (node in layout.devices)
+    if record.failing or record.sparing:
+        return "cannot load weights" if record.failing else "paused"
+    if not swarm.demand.usable_bytes(swarm.room_bytes(node, offloading=layout.offloading)):
+        return "too little memory"
+    if all(each.device != node for each in layout.participants):
+        return "not among the fastest devices, or new"
+    holders = [swarm.records[other] for other in layout.holders if other in swarm.records]
+    fleet = fleet_of(swarm.demand, [record, *holders])
+    if all(fleet.devices[node].work < fleet.devices[other.origin].work for other in holders):
+        return f"slower than the others{standby}"
+    if not any(fleet.can_group([node, other.origin]) for other in holders):
+        return f"its link is too slow to gain{standby}"
+    return f"one more device would cost more than it saves{standby}"

@@ -1,0 +1,286 @@
+"""Which lots this device keeps in memory, and the loads and drops that get it there. Pure.
+
+Residency is a local decision. Memory goes first to the device's share of the layout in use, then to
+its share of the next one, then to its standby blocks. Standby lots that do not fit are *cold*:
+their attention is in memory and their experts are read from disk, so they can compute at once.
+"""
+
+from bisect import bisect
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import Lot
+from coeld.common.lot_sets import Form, LotSet, lot_set, members
+from coeld.swarm.events import DropLots, Effect, LoadLots
+
+NEVER: Final = float("inf")
+BATCH_BYTES: Final = 256 << 20
+"""Fetched and loaded at a time. An urgent load waits for at most one batch."""
+LINGER_S: Final = 5.0
+"""For which unused lots stay if their memory is not needed: requests are still switching over."""
+RETRY_S: Final = 1.0
+RETRY_S_MAX: Final = 60.0
+"""Until lots that could not be loaded are tried again; doubled with each failure."""
+FAILING_S: Final = 60.0
+FAILING_S_MAX: Final = 3600.0
+"""A device that could not load its share is a last resort: so long per failure, and at most."""
+
+
+class Wish(NamedTuple):
+    room_bytes: int
+    """Memory for lots."""
+    servable_bytes: int
+    """Of lots that it can serve with their experts on disk; 0: it does not offload."""
+    needed: LotSet = 0
+    """Its share of the layout in use, with the blocks of absent devices."""
+    requantized: LotSet = 0
+    upcoming: LotSet = 0
+    """Its share of the next layout, and the blocks of devices that are pausing."""
+    upcoming_requantized: LotSet = 0
+    at_risk: LotSet = 0
+    """Its standby for suspected devices."""
+    standby: LotSet = 0
+    urgent: bool = False
+    """Answers may be waiting for `needed`."""
+    settled: bool = False
+    """The model is served, and no other layout is being prepared."""
+
+
+class Goal(NamedTuple):
+    warm: LotSet = 0
+    """Resident, or offloaded by the engine if `needed` exceeds the memory."""
+    requantized: LotSet = 0
+    cold: LotSet = 0
+
+
+class Holdings:
+    def __init__(self, demand: ModelDemand) -> None:
+        self._demand = demand
+        self._held = dict.fromkeys(Form, 0)
+        """Each lot is in at most one form."""
+        self._loading: list[tuple[LotSet, Form]] = []
+        self._wish, self.goal = Wish(0, 0), Goal()
+        self._unused_since = NEVER
+        self._barred, self._failures, self._why = 0, 0, ""
+        self._retry_at = self._failing_until = -NEVER
+        self.stale_reports = 0
+        """Lots that the engine reported without having been asked for them."""
+        self.due = NEVER
+
+    @property
+    def serving(self) -> LotSet:
+        """Cold lots count once they are needed."""
+        return self._warm | self._held[Form.COLD] & self._wish.needed
+
+    @property
+    def requantized(self) -> LotSet:
+        return self._held[Form.REQUANTIZED]
+
+    @property
+    def claimed(self) -> int:
+        """Equal to the number of lots served only when nothing is left to load or drop."""
+        goal, warm = self.goal, self._warm
+        pending = goal.warm ^ warm | self._wish.upcoming & ~warm | goal.cold & ~self._in_engine
+        return self.serving.bit_count() + (pending & ~self._barred).bit_count()
+
+    @property
+    def busy(self) -> bool:
+        return bool(self._loading)
+
+    @property
+    def bytes(self) -> int:
+        """In memory, or about to be."""
+        loading = sum(lots for lots, form in self._loading if form >= Form.RESIDENT)
+        cold = self._held[Form.COLD] & ~loading
+        return self._demand.bytes_of(self._warm | loading, self.requantized) + self._carried(cold)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the upcoming lots are all loaded or on disk, and some must wait for memory."""
+        wish, matching = self._wish, ~(self.requantized ^ self._wish.upcoming_requantized)
+        waiting = wish.upcoming & ~(self._warm & matching)
+        loadable = waiting & self.goal.warm & ~self._warm
+        return bool(waiting) and not loadable and not waiting & ~self._on_disk
+
+    @property
+    def kept_on_disk(self) -> LotSet:
+        return self.goal.warm | self.goal.cold | self._wish.upcoming | self._in_engine
+
+    def is_news(self, published: LotSet) -> bool:
+        """Whether other devices should hear at once: lots were lost, or a share is complete."""
+        shares = self._wish.needed, self._wish.upcoming
+        completed = any(lots & ~published and not lots & ~self.serving for lots in shares)
+        return completed or bool(published & ~self.serving & self._barred)
+
+    def is_failing(self, now: float) -> bool:
+        return now < self._failing_until
+
+    def trouble(self, now: float) -> str:
+        """Why lots could not be loaded lately; empty if all could."""
+        return self._why if self._barred or self.is_failing(now) else ""
+
+    def loaded(self, lots: Iterable[Lot]) -> None:
+        for some, form in self._finish(lots):
+            self._put(some, form)
+            if some and form is not Form.STORED and not self._barred:
+                self._failures = 0
+                self._failing_until = -NEVER if some & self._wish.needed else self._failing_until
+
+    def failed(self, lots: Iterable[Lot], why: str, now: float) -> float:
+        """They did not load, or were offloaded and could not be read. Returns the seconds until the
+        next attempt."""
+        told = lot_set(lots, self._demand.experts)
+        self._loading = [(left, form) for some, form in self._loading if (left := some & ~told)]
+        self._put(told, None)
+        self._barred, self._failures, self._why = self._barred | told, self._failures + 1, why
+        self._retry_at = now + min(RETRY_S_MAX, RETRY_S * 2 ** min(self._failures - 1, 16))
+        if told & (self._wish.needed | self._wish.upcoming):
+            self._failing_until = now + min(FAILING_S_MAX, FAILING_S * self._failures)
+        return self._retry_at - now
+
+    def plan(self, wish: Wish, now: float, may_load: bool = True) -> list[Effect]:
+        """The next drops and loads. The engine performs them in order."""
+        self._barred *= now < self._retry_at
+        self._wish, self.goal = wish, self.allocate(wish)
+        effects = self._release(now)
+        if may_load and (order := self._next_load()):
+            effects.append(self._load(*order))
+        timers = self._retry_at, self._failing_until, self._unused_since + LINGER_S
+        self.due = min((at for at in timers if at > now), default=NEVER)
+        return effects
+
+    @property
+    def _warm(self) -> LotSet:
+        return self._held[Form.RESIDENT] | self._held[Form.REQUANTIZED]
+
+    @property
+    def _in_engine(self) -> LotSet:
+        return self._warm | self._held[Form.COLD]
+
+    @property
+    def _on_disk(self) -> LotSet:
+        return self._in_engine | self._held[Form.STORED]
+
+    @property
+    def _in_flight(self) -> LotSet:
+        return sum(lots for lots, _form in self._loading)
+
+    def _carried(self, lots: LotSet) -> int:
+        return lots.bit_count() * self._demand.carried_bytes
+
+    def allocate(self, wish: Wish) -> Goal:
+        coming = wish.upcoming & ~wish.needed
+        requantized = wish.requantized & ~coming | wish.upcoming_requantized & coming
+
+        def size(lots: LotSet) -> int:
+            return self._demand.bytes_of(lots, requantized)
+
+        warm = self._fitting(wish.needed, max(wish.room_bytes, wish.servable_bytes), size)
+        warm |= self._fitting(coming, wish.room_bytes - size(warm), size)
+        cold = 0
+        if wish.servable_bytes and size(warm | wish.standby) > wish.room_bytes:
+            cold = self._cold_standby(wish, warm, wish.room_bytes - size(warm))
+            left = wish.room_bytes - size(warm) - self._carried(cold) - self._demand.pool_bytes_min
+            warm |= self._fitting(cold, left, lambda lots: size(lots) - self._carried(lots))
+        else:
+            for lots in wish.at_risk, wish.standby:
+                warm |= self._fitting(lots & ~warm, wish.room_bytes - size(warm), size)
+        return Goal(warm, warm & requantized, cold & ~warm)
+
+    def _cold_standby(self, wish: Wish, warm: LotSet, memory_bytes: int) -> LotSet:
+        """As much as fits. The standby for a suspected device may exceed the memory."""
+        size, able = self._demand.bytes_of, ~warm & ~wish.requantized
+        cold = self._fitting(wish.at_risk & able, wish.servable_bytes - size(warm), size)
+        left = memory_bytes - self._carried(cold) - self._demand.pool_bytes_min
+        more = self._fitting(wish.standby & able & ~cold, left, self._carried)
+        return cold | self._fitting(more, wish.servable_bytes - size(warm | cold), size)
+
+    def _fitting(self, lots: LotSet, room_bytes: int, size: Callable[[LotSet], int]) -> LotSet:
+        """As many as fit, first those that are loaded already."""
+        found = 0
+        for some in self._warm | self._in_flight, self._held[Form.COLD], lots:
+            found |= _first(lots & some & ~found, room_bytes - size(found), size)
+        return found
+
+    def _release(self, now: float) -> list[Effect]:
+        """Lots in the wrong form go at once, unused ones when their memory is wanted."""
+        goal, idle = self.goal, ~self._in_flight
+        unused = self._in_engine & ~goal.warm & ~goal.cold & idle
+        lingers = unused and self._wish.settled
+        self._unused_since = min(self._unused_since, now) if lingers else NEVER
+        free = self._wish.room_bytes - self._demand.bytes_of(goal.warm, goal.requantized)
+        free -= self._carried(goal.cold) + self._demand.pool_bytes_min * bool(goal.cold)
+        if now < self._unused_since + LINGER_S:
+            unused &= ~_first(unused & self._warm, free, self._demand.bytes_of)
+        other_bits = goal.warm & self._in_engine & (goal.requantized ^ self.requantized)
+        drop = (unused | other_bits | goal.cold & self.requantized) & idle
+        self._put(drop, Form.STORED)
+        self._held[Form.STORED] &= self._wish.upcoming  # the disk may lose the others
+        effects: list[Effect] = [DropLots(self._lots(drop))] if drop else []
+        cooled = goal.cold & self._warm & idle
+        return [*effects, self._load(cooled, Form.COLD)] if cooled else effects
+
+    def _next_load(self) -> tuple[LotSet, Form] | None:
+        """One batch at a time, but lots that are needed now do not wait for others."""
+        wish, goal, free = self._wish, self.goal, ~self._in_flight & ~self._barred
+        cold_first = wish.needed & ~goal.requantized if wish.urgent and wish.servable_bytes else 0
+        if lots := (cold_first & goal.warm | wish.at_risk & goal.cold) & ~self._in_engine & free:
+            return lots, Form.COLD
+        pressing = wish.needed | wish.at_risk
+        unwanted = (lots & ~goal.warm for lots, form in self._loading if form >= Form.RESIDENT)
+        if self._in_flight & pressing or any(unwanted):  # these take memory until they arrive
+            return None
+        if order := self._warming(pressing & free):
+            return order
+        if self.busy:
+            return None
+        to_fetch = wish.upcoming & ~goal.warm & ~self._on_disk & free
+        to_cool = goal.cold & ~self._in_engine & free if wish.settled else 0
+        later = [self._warming(wish.upcoming & free), self._batch(to_fetch, Form.STORED)]
+        later += [self._batch(to_cool, Form.COLD), self._warming(free if wish.settled else 0)]
+        return next(filter(None, later), None)
+
+    def _warming(self, among: LotSet) -> tuple[LotSet, Form] | None:
+        """If the engine has to offload, it gets all cold lots at once and decides itself."""
+        goal = self.goal
+        lots = among & goal.warm & ~self._warm
+        exceeds = self._demand.bytes_of(goal.warm, goal.requantized) > self._wish.room_bytes
+        if exceeds and (cold := lots & self._held[Form.COLD]):
+            return cold, Form.RESIDENT
+        wide = self._batch(lots & ~goal.requantized, Form.RESIDENT)
+        return wide or self._batch(lots, Form.REQUANTIZED)
+
+    def _batch(self, lots: LotSet, form: Form) -> tuple[LotSet, Form] | None:
+        return (
+            (_first(lots, BATCH_BYTES, self._demand.bytes_of) or lots & -lots, form)
+            if lots
+            else None
+        )
+
+    def _load(self, lots: LotSet, form: Form) -> LoadLots:
+        self._loading.append((lots, form))
+        return LoadLots(self._lots(lots), form)
+
+    def _finish(self, lots: Iterable[Lot]) -> list[tuple[LotSet, Form]]:
+        told = lot_set(lots, self._demand.experts)
+        self.stale_reports += (told & ~self._in_flight).bit_count()
+        done = [(some & told, form) for some, form in self._loading]
+        self._loading = [(left, form) for some, form in self._loading if (left := some & ~told)]
+        return done
+
+    def _put(self, lots: LotSet, form: Form | None) -> None:
+        self._held = {
+            f: held | lots if f is form else held & ~lots for f, held in self._held.items()
+        }
+
+    def _lots(self, lots: LotSet) -> tuple[Lot, ...]:
+        return tuple(members(lots, self._demand.experts))
+
+
+def _first(lots: LotSet, room_bytes: int, size: Callable[[LotSet], int]) -> LotSet:
+    """The lowest lots that fit."""
+    if size(lots) <= room_bytes:
+        return lots
+    count = bisect(range(lots.bit_length()), room_bytes, key=lambda n: size(lots & (2 << n) - 1))
+    return lots & (1 << count) - 1

@@ -1,0 +1,118 @@
+"""Which layout is in use, which of its devices are replaced by their standby, and what this device
+must hold for that. Pure.
+
+The winner of a round replaces the layout in use once all its holders have prepared it: each has
+loaded its share, or has it on disk and lacks the memory to load it beside the present one. Until
+then the old layout answers. If that cannot, the winner takes over at once.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from coeld.common.ids import NodeId
+from coeld.common.layout import Layout, Standing
+from coeld.common.lot_sets import LotSet
+from coeld.swarm.snapshot import Swarm
+from coeld.swarm.update.holdings import Wish
+
+
+class Failover(NamedTuple):
+    absent: frozenset[NodeId] = frozenset()
+    """Devices whose standby blocks are in use."""
+    leaving: frozenset[NodeId] = frozenset()
+    """Paused holders, which compute until their standby blocks are loaded."""
+
+
+def failover(swarm: Swarm, layout: Layout) -> Failover:
+    """A device that is gone or cannot load its share is replaced at once. One that is paused, or is
+    loading its share again, is replaced as long as the standby blocks are served anyway."""
+    absent, leaving, lacking = {*swarm.gone(layout)}, set[NodeId](), swarm.lacking(layout)
+    needed = {each.device for each in layout.participants if each.standing is Standing.LAST_RESORT}
+    for node in sorted(layout.holders - absent):
+        record, without = swarm.records[node], absent | leaving | {node}
+        paused = record.sparing and node not in needed and swarm.can_run(layout, without, False)
+        failing = record.failing and node in lacking and swarm.can_run(layout, without)
+        if failing or ((paused or node in lacking) and _is_replaced(swarm, layout, node, absent)):
+            absent.add(node)
+        elif paused:
+            leaving.add(node)
+    return Failover(frozenset(absent), frozenset(leaving))
+
+
+def _is_replaced(swarm: Swarm, layout: Layout, node: NodeId, absent: set[NodeId]) -> bool:
+    taken = ((n, layout.standby_lots(n, [node])) for n in swarm.shares(layout, absent | {node}))
+    lacks = any(lots & ~swarm.serving(other, layout) for other, lots in taken)
+    return not lacks and swarm.can_run(layout, absent | {node})
+
+
+def served(swarm: Swarm, layout: Layout, absent: frozenset[NodeId]) -> LotSet:
+    """The lots that the devices which should compute them serve."""
+    owned = swarm.shares(layout, absent) or swarm.shares(layout)
+    return sum(lots & swarm.serving(node, layout) for node, lots in owned.items())
+
+
+class Switchover:
+    def __init__(self) -> None:
+        self.layout: Layout | None = None
+        """In use."""
+        self.next: Layout | None = None
+        """Being prepared."""
+        self.failover = Failover()
+        self.served: LotSet = 0
+        self._was_complete = False
+        """Whether the layout in use has been served entirely at some time."""
+        self._has_answered = False
+        """Whether any layout has."""
+
+    def update(self, swarm: Swarm, winner: Layout | None, known: Iterable[Layout]) -> None:
+        """`winner`: None while a round is open. `known`: the layouts in the records, one of which a
+        device that has just started may find in use."""
+        if self.layout is None:
+            heard = (each for each in known if winner or not swarm.gone(each))
+            working = (each for each in heard if self._is_complete(swarm, each))
+            if first := max(working, key=lambda each: each.rank, default=winner):
+                self._use(swarm, first)
+        if winner is not None:
+            self.next = None if winner == self.layout else winner
+        if self.layout is not None and self.next is not None and winner is not None:
+            works = self._was_complete and swarm.can_run(self.layout)
+            if not works or self._is_prepared(swarm, self.next):
+                self._was_complete, self.layout, self.next = False, self.next, None
+        if self.layout is not None:
+            self._use(swarm, self.layout)
+
+    def wish(self, swarm: Swarm) -> Wish:
+        """What this device should hold. It keeps its own share while it is replaced."""
+        me, layout, following = swarm.me.origin, self.layout, self.next
+        room = swarm.room_bytes(me), swarm.room_bytes(me, True) * bool(swarm.me.offload_bytes)
+        if layout is None:
+            return Wish(*room)
+        absent, complete = self.failover.absent - {me}, self.served == swarm.demand.all_lots
+        needed = (swarm.shares(layout, absent) or swarm.shares(layout)).get(me, 0)
+        upcoming = swarm.shares(following, swarm.gone(following)).get(me, 0) if following else 0
+        requantized = following.requantized_lots if following else layout.requantized_lots
+        return Wish(
+            *room,
+            needed=needed,
+            requantized=layout.requantized_lots,
+            upcoming=upcoming | layout.standby_lots(me, self.failover.leaving),
+            upcoming_requantized=requantized,
+            at_risk=layout.standby_lots(me, swarm.suspects),
+            standby=swarm.demand.all_lots if me in layout.replicas else layout.standby_lots(me),
+            urgent=self._has_answered and not complete,
+            settled=complete and following is None,
+        )
+
+    def _use(self, swarm: Swarm, layout: Layout) -> None:
+        self.layout, self.failover = layout, failover(swarm, layout)
+        self.served = served(swarm, layout, self.failover.absent)
+        self._was_complete |= self.served == swarm.demand.all_lots
+        self._has_answered |= self._was_complete
+
+    def _is_complete(self, swarm: Swarm, layout: Layout) -> bool:
+        return served(swarm, layout, failover(swarm, layout).absent) == swarm.demand.all_lots
+
+    def _is_prepared(self, swarm: Swarm, layout: Layout) -> bool:
+        waiting = swarm.lacking(layout, swarm.gone(layout))
+        prepared = (swarm.records[node].prepared == layout.fingerprint for node in waiting)
+        return swarm.can_run(layout) and all(prepared)

@@ -1,0 +1,78 @@
+"""Cold lots: attention in memory, experts read from disk only when a pass needs them."""
+
+import numpy as np
+import pytest
+
+from coeld.common.lot_sets import Form
+from coeld.engine import scheduler
+from coeld.engine.bench.measure import logits_of
+from coeld.engine.offload import offloader
+from tests.harness.span_devices import CHAIN, HIGH, LOTS, LOW, A, B, C, D, gathered, routed
+
+
+def logits(device) -> np.ndarray:
+    return logits_of(device.model, range(3, 43), range(40))
+
+
+def settled(model) -> None:
+    model.measure_memory()
+    model.offloader.settle()
+
+
+@pytest.fixture(params=[False, True], ids=["no budget", "budget for the resident lots"])
+def standby(request, device, tiny):
+    made, demand = device(A, lots=LOW), tiny.demand()
+    weights = len(LOTS) * demand.carried_bytes + made.model.experts.stored_bytes(LOW)
+    made.model.offloader.budget_bytes = request.param * (demand.trunk_bytes + weights)
+    made.model.load(HIGH, Form.COLD)
+    settled(made.model)
+    return made
+
+
+def test_they_give_the_same_logits_and_displace_no_resident_expert(standby, device) -> None:
+    model = standby.model
+    assert np.array_equal(logits(standby), logits(device(D)))
+    settled(model)
+    held = model.experts.held
+    assert model.offloader.total.misses
+    assert (held.cold, {*held.resident}, held.offloaded) == ({*HIGH}, {*LOW}, {})
+    assert (model.offloader.offloading, model.offloader.status()["lots"]) == (False, 0)
+
+
+def test_a_group_does_not_page_them_while_their_holder_is_there(standby, device, expected) -> None:
+    gathered([standby, device(B, lots=HIGH)])
+    standby.model.offloader.paging = pytest.fail
+    assert (standby.answer(), standby.model.offloader.pool.bytes) == (expected, 0)
+
+
+def test_they_do_not_enlarge_the_chunks_of_a_pipeline(device) -> None:
+    asked = routed([device(node) for node in (A, B, C)], CHAIN)[0]
+    asked.model.load([lot for lot in LOTS if lot.layer], Form.COLD)
+    asked.model.offloader.paging, read = pytest.fail, []
+    asked.ask(1, [7] * 300, progress=read.append)
+    assert read == [scheduler.CHUNK_TOKENS, 2 * scheduler.CHUNK_TOKENS]
+
+
+def test_promotion_and_demotion_take_and_free_the_memory_of_the_experts(device) -> None:
+    made = device(A)
+    model, expected = made.model, logits(made)
+    warm, cold = model.offloader.bytes, model.offloader.bytes - model.experts.stored_bytes(HIGH)
+    for form, size in 2 * [(Form.COLD, cold), (Form.RESIDENT, warm)]:
+        assert model.experts.bytes_to_load(HIGH) == warm - model.experts.resident_bytes
+        model.load(HIGH, form)
+        settled(model)
+        assert model.offloader.bytes == size
+        assert np.array_equal(logits(made), expected)
+    assert not model.experts.held.on_disk
+
+
+def test_the_pool_lets_go_of_their_experts_when_they_are_idle(device, monkeypatch) -> None:
+    made = device(A)
+    made.model.load(HIGH, Form.COLD)
+    monkeypatch.setattr(offloader, "COLD_IDLE_S", 600.0)
+    logits(made)
+    settled(made.model)
+    assert made.model.offloader.pool.bytes
+    monkeypatch.setattr(offloader, "COLD_IDLE_S", 0.0)
+    settled(made.model)
+    assert made.model.offloader.pool.bytes == 0

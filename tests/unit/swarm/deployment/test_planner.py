@@ -1,0 +1,88 @@
+"""What holds of every plan, over random fleets: it is valid, fits, and exists if there is room."""
+
+from dataclasses import replace
+from itertools import combinations_with_replacement, pairwise, permutations
+from random import Random
+
+import pytest
+
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash
+from coeld.common.layout import Standing, decode_layout, shares, stages
+from coeld.swarm.deployment.fleet import Device, Fleet, Link
+from coeld.swarm.deployment.partition import cut
+from coeld.swarm.deployment.planner import auction, plan
+from tests.harness.fleets import WIFI, granite, qwen
+
+
+def random_fleet(rng: Random) -> Fleet:
+    layers, experts = rng.randint(2, 20), rng.choice([1, 4, 8, 32])
+    demand = ModelDemand(
+        ModelHash("5e" * 32), "m", layers, experts, 10**6, 0, rng.choice([0, 1]), 1024,
+        attention_bytes=10**6, shards=rng.choice([1, 4]),
+    ).carrying()  # fmt: skip
+    parts, total = [rng.uniform(0.2, 1) for _ in range(rng.randint(1, 7))], layers * experts
+    lots = [round(total * rng.choice([1, 1, 1.1, 2]) * part / sum(parts)) for part in parts]
+    devices = {
+        f"{i:016x}": Device(
+            n * demand.lot_bytes,
+            rng.choice([2000, 3000, 9000]),
+            standing=rng.choices([*Standing], [6, 1, 1])[0],
+        )
+        for i, n in enumerate(lots)
+    }
+    far = {node for node in devices if rng.random() < 0.4}
+    links = {pair: WIFI for pair in permutations(devices, 2) if far & {*pair}}
+    return Fleet(demand, devices, links, pipelines=rng.random() < 0.8)
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_a_plan_exists_if_memory_suffices_and_fits_and_has_standbys(seed: int) -> None:
+    fleet = random_fleet(rng := Random(seed))
+    demand, rooms = fleet.demand, {node: d.memory_bytes for node, d in fleet.devices.items()}
+    layout = plan(fleet, rng.choice([*rooms]))
+    assert (layout is not None) == (sum(rooms.values()) >= demand.bytes_of(demand.all_lots))
+    if layout is not None:
+        assert decode_layout(layout.data, demand.layers, demand.experts) == layout
+        owned = shares(layout.primary, demand.experts).items()
+        assert all(demand.bytes_of(lots) <= rooms[node] for node, lots in owned)
+        willing = all(fleet.devices[n].standing != Standing.LAST_RESORT for n in layout.holders)
+        assert all(layout.standby) or len(layout.holders) < 2 or not willing
+        routes = filter(None, (layout.blocks([node]) for node in rooms))
+        assert fleet.pipelines or all(len(stages(blocks)) == 1 for blocks in routes)
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_a_cut_is_found_whenever_one_exists(seed: int) -> None:
+    rng = Random(seed)
+    offsets = [0, *sorted(rng.sample(range(1, 40), 7))]
+    caps = [rng.randrange(20) for _ in range(3)]
+
+    def fits(borders) -> bool:
+        return all(
+            offsets[b] - offsets[a] <= cap
+            for (a, b), cap in zip(pairwise(borders), caps, strict=True)
+        )
+
+    found = cut(offsets, [rng.uniform(0, 15) for _ in caps], caps)
+    every = [[0, *inner, 7] for inner in combinations_with_replacement(range(8), 2)]
+    assert found in [*filter(fits, every)] if found else not any(map(fits, every))
+
+
+def equal_fleet(demand, count: int, share: float, link: Link) -> Fleet:
+    memory = int(share * demand.bytes_of(demand.all_lots))
+    devices = {f"{i:016x}": Device(memory, 11_400) for i in range(count)}
+    return Fleet(demand, devices, dict.fromkeys(permutations(devices, 2), link))
+
+
+def test_over_slow_links_only_the_layers_that_do_not_fit_whole_are_divided() -> None:
+    route = stages(auction(equal_fleet(qwen(), 5, 0.203, WIFI)).primary)
+    assert [(len(stage), len(stage[0].layers)) for stage in route] == [*[(1, 9)] * 5, (5, 3)]
+
+
+def test_the_layout_in_use_stays_unless_another_gains_clearly() -> None:
+    fleet = equal_fleet(granite(), 3, 0.6, WIFI)
+    present, (first, device) = auction(fleet), next(iter(fleet.devices.items()))
+    for speed, stays in (12_500, True), (40_000, False):
+        faster = replace(fleet, devices={**fleet.devices, first: replace(device, mb_per_s=speed)})
+        assert (plan(faster, first, present).primary == present.primary) == stays
