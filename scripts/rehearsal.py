@@ -2,13 +2,14 @@
 
 Each daemon has its own store, loopback address and memory control group, and measures its own
 memory budget. The model is imported on the first; the others join with a code and fetch their
-share. A long prompt is answered, one device is killed and restarted, and the answer must be the
-same again. Exit status 1 if a target is missed. Logs stay in the folder; the stores are deleted.
+share. A long prompt is answered. One device is killed in mid-answer and restarted, and the text
+must stay the same. Exit status 1 if a target is missed. Logs stay; the stores are deleted.
 """
 
 import argparse
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -18,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from itertools import cycle, islice
+from itertools import cycle, islice, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +35,13 @@ from tests.netlab import cgroups
 
 MODEL, DEVICES, ANSWER_TOKENS = "rehearsal", 4, 32
 IMPORT_S_MAX, WAIT_S_MAX = 300, 1200
-STORE_SHARE, STORE_BASE_BYTES = 0.38, 700e6
-"""The store of a joining device is limited to this share of the model, plus head and embedding."""
+AGENTS_CPU_S_MAX, RESTART_S_MAX = 140, 20
+KILL_AT_TOKEN = 8
+EVENTS = DEVICES + 2
+"""A start, the joins, the kill and the return."""
+STORE_SHARE, STORE_BASE_BYTES = 0.52, 700e6
+"""The store of a joining device holds its share and its standby, plus head and embedding."""
+OPTIONS = {"temperature": 0, "logit_bias": {random_gguf.EOS: -100}, "cache_prompt": False}
 ENTER = 'echo 0 > "$0/cgroup.procs" && exec "$@"'
 
 
@@ -89,6 +95,18 @@ swarm.discovery = "off"
         if "error" in answer:
             raise Failed(f"{self.name} answered {answer['error']}")
         return answer
+
+    def stream(self, prompt: list[int]) -> Iterator[str]:
+        body = {"model": MODEL, "prompt": prompt, "max_tokens": ANSWER_TOKENS, "stream": True}
+        with closing(demo.UnixConnection(self.socket)) as connection:
+            connection.timeout = WAIT_S_MAX
+            headers = {"Content-Type": "application/json"}
+            connection.request("POST", "/v1/completions", json.dumps(body | OPTIONS), headers)
+            for line in connection.getresponse():
+                if b'"error"' in line:
+                    raise Failed(f"{self.name} answered {line.decode()}")
+                if line.startswith(b"data: {"):
+                    yield "".join(each["text"] for each in json.loads(line[6:])["choices"])
 
 
 @contextmanager
@@ -166,8 +184,7 @@ def import_model(device: Device, layers: int) -> bool:
 
 
 def complete(device: Device, prompt: list[int], tokens: int = ANSWER_TOKENS) -> dict[str, Any]:
-    options = {"temperature": 0, "logit_bias": {random_gguf.EOS: -100}, "cache_prompt": False}
-    return device.post("/v1/completions", prompt=prompt, max_tokens=tokens, **options)
+    return device.post("/v1/completions", prompt=prompt, max_tokens=tokens, **OPTIONS)
 
 
 def first_answer(devices: list[Device], prompt: list[int]) -> str:
@@ -200,23 +217,59 @@ def suspicions(observers: list[Device], but: str = "") -> int:
     return sum(member["suspicions"] for member in members if member["name"] != but)
 
 
+def loaded(devices: list[Device]) -> bool:
+    """Whether all have their share and their standby."""
+    members = devices[0].get("node")["members"]
+    return demo.settled([*devices], DEVICES) and all(m["claimed"] == m["serving"] for m in members)
+
+
+def kill_in_mid_answer(asked: Device, victim: Device, prompt: list[int]) -> bool:
+    expected, pieces, times_s = "".join(asked.stream(prompt)), [], []
+    for piece in asked.stream(prompt):
+        pieces.append(piece)
+        times_s.append(time.monotonic())
+        if len(pieces) == KILL_AT_TOKEN:
+            victim.kill()
+    same = "".join(pieces) == expected and len(pieces) > KILL_AT_TOKEN
+    pause_s = max(later - earlier for earlier, later in pairwise(times_s))
+    return row("kill -9 in mid-answer", f"pause of {pause_s:.1f} s, {text_is(same)}", same)
+
+
+def text_is(same: bool) -> str:
+    return "the same text" if same else "another text"
+
+
 def restart(devices: list[Device], prompt: list[int], expected: str) -> bool:
+    started_s = time.monotonic()
+    devices[-1].start()
+    same = first_answer(devices, prompt) == expected
+    took_s = time.monotonic() - started_s
+    figure = f"{took_s:.0f} s, {text_is(same)}"
+    met = row("its restart, to the next answer", figure, same and took_s <= RESTART_S_MAX)
+    wait(devices, "the device's share", partial(loaded, devices))
+    took_s, same = time.monotonic() - started_s, first_answer(devices, prompt) == expected
+    return row("until it has its share again", f"{took_s:.0f} s, {text_is(same)}", same) and met
+
+
+def failover(devices: list[Device], prompt: list[int], expected: str) -> bool:
     victim, others = devices[-1], devices[:-1]
     suspected = suspicions(devices) - suspicions(others, but=victim.name)
-    victim.kill()
-    started_s = time.monotonic()
-    victim.start()
-    same = first_answer(devices, prompt) == expected
-    figure = f"{time.monotonic() - started_s:.0f} s, {'the same' if same else 'another'} text"
-    row("kill -9 and restart of a device, to the next answer", figure, same)
+    met = [kill_in_mid_answer(devices[0], victim, prompt), restart(devices, prompt, expected)]
     suspected += suspicions(devices, but=victim.name)
-    return row("healthy devices suspected", str(suspected), not suspected) and same
+    return row("healthy devices suspected", str(suspected), not suspected) and all(met)
 
 
-def report_transfers(devices: list[Device]) -> None:
+def report_transfers(devices: list[Device]) -> bool:
     fetched = sum(device.get("weights")["fetched_bytes"] for device in devices)
     cpu_s = sum(sum(psutil.Process(d.get("agent")["pid"]).cpu_times()[:2]) for d in devices)
-    row("fetched by then", f"{fetched / 1e9:.1f} GB; {cpu_s:.0f} CPU-s in all four agents")
+    figure = f"{fetched / 1e9:.1f} GB; {cpu_s:.0f} CPU-s in all four agents"
+    return row("fetched by then", figure, cpu_s <= AGENTS_CPU_S_MAX)
+
+
+def report_placement(device: Device) -> bool:
+    lines = re.findall(r"layout \d+ .*", (device.folder / "log.txt").read_text())
+    figure = f"{len(lines)} for {EVENTS} events"
+    return row("lines of placement in the log", figure, len(lines) <= EVENTS)
 
 
 def report_memory(devices: list[Device]) -> bool:
@@ -234,9 +287,12 @@ def rehearse(devices: list[Device], arguments: argparse.Namespace) -> bool:
     text = first_answer(devices, prompt[:16])
     row("start, join and fetch, to the first answer", f"{time.monotonic() - started_s:.0f} s")
     demo.check_swarm([*devices])
-    report_transfers(devices)
+    met = [imported, report_transfers(devices)]
+    wait(devices, "the standby", partial(loaded, devices))
+    row("until every standby is loaded", f"{time.monotonic() - started_s:.0f} s")
     long_answer(devices[0], prompt)
-    return all([imported, restart(devices, prompt[:16], text), report_memory(devices)])
+    met += [failover(devices, prompt[:16], text), report_placement(devices[0])]
+    return all([*met, report_memory(devices)])
 
 
 def main() -> int:
