@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
     weights_bytes = speed.weights_bytes
     if speed.offload:
         weights_bytes -= speed.offload["expert_bytes"] - speed.offload["in_memory_bytes"]
-        print(f"  disk    {offloading(speed.offload)}; random tokens may hit more often than text")
+        print(f"  disk    {offloading(speed.offload)}")
     print(f"  load    {speed.load_s:.2f} s")
     print(
         f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, of them "

@@ -27,6 +27,7 @@ from coeld.common.store.footprint import Part, footprint, token_bytes
 from coeld.common.store.manifest import Manifest, narrow_first
 from coeld.common.store.store import Store
 from coeld.engine.batch import Batch, Opening, Segment, Usage
+from coeld.engine.bench.prompts import AS_ANSWERS, real_prompts
 from coeld.engine.distributed.frames import Plan, RankInfo
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
@@ -36,6 +37,7 @@ from coeld.engine.native import read_memory
 from coeld.engine.offload.offloader import UNLIMITED
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request, Scoring
+from coeld.engine.sampler import Sampler
 from coeld.engine.scheduler import CHUNK_TOKENS
 
 SWEEPS: Final = 5
@@ -161,7 +163,8 @@ def bench(
     kv_bits: int = 16,
 ) -> Speed:
     """Prefill of random tokens, then greedy decode that ignores end-of-turn, `repeats` times; of
-    `devices` that compute every layer together one's part.
+    `devices` that compute every layer together one's part. With experts on disk: real text, sampled
+    as answers are, and another in each repeat.
 
     Raises UnknownModel, BadRequest when the tokens do not fit the model's context.
     """
@@ -170,9 +173,12 @@ def bench(
     started = time.perf_counter()
     model = open_local(store, manifest, threads, kv_bits)
     load_s = time.perf_counter() - started
-    prompts = np.random.default_rng(0).integers(0, manifest.shape.vocab, (streams, prompt_tokens))
+    random = np.random.default_rng(0).integers(0, manifest.shape.vocab, (streams, prompt_tokens))
+    each = [random.tolist()] * (repeats + 1)
     run = partial(run_share, devices=devices, kv_bits=kv_bits) if devices > 1 else _run
-    runs = [run(model, prompts.tolist(), gen_tokens) for _ in range(repeats + 1)][1:]  # warmed up
+    if model.offloader.offloading:
+        each = [real_prompts(model.text, n, streams, prompt_tokens) for n in range(repeats + 1)]
+    runs = [run(model, prompts, gen_tokens) for prompts in each][1:]  # warmed up
     cache_bytes = max(cache for *_times, cache in runs)
     decode = streams * gen_tokens / median(run[1] for run in runs)
     read = token_bytes(manifest, prompt_tokens + gen_tokens // 2) // devices
@@ -187,7 +193,7 @@ def bench(
         gen_tokens=gen_tokens,
         threads=threads,
         load_s=round(load_s, 3),
-        prefill_tokens_per_s=round(prompts.size / median(run[0] for run in runs), 1),
+        prefill_tokens_per_s=round(random.size / median(run[0] for run in runs), 1),
         decode_tokens_per_s=round(decode, 1),
         token_bytes=read,
         memory_mb_per_s=memory,
@@ -228,16 +234,19 @@ def memory_mb_per_s(threads: int) -> int:
 def _run(model: OpenModel, prompts: list[list[int]], gen_tokens: int) -> tuple[float, float, int]:
     """Seconds of prefill and of decode, and bytes of the KV cache. Several prompts are prefilled
     first, and then decoded together from the prefix cache."""
+    sampling = AS_ANSWERS if model.offloader.offloading else None
+
+    def request_for(prompt: list[int], tokens: int, cache: bool) -> Request:
+        sampler = Sampler(sampling)
+        return Request("bench", prompt, tokens, Silent(), sampler=sampler, cache_prompt=cache)
+
     if len(prompts) == 1:
-        cache_bytes = finish(
-            model, request := Request("bench", prompts[0], gen_tokens + 1, Silent())
-        )
+        cache_bytes = finish(model, request := request_for(prompts[0], gen_tokens + 1, False))
         return request.prefill_s, request.decode_s, cache_bytes
     model.kv.flush()
     times = [time.perf_counter()]
     for tokens in 1, gen_tokens:
-        requests = (Request("bench", each, tokens, Silent(), cache_prompt=True) for each in prompts)
-        cache_bytes = finish(model, *requests)
+        cache_bytes = finish(model, *(request_for(each, tokens, True) for each in prompts))
         times.append(time.perf_counter())
     return times[1] - times[0], times[2] - times[1], cache_bytes
 
