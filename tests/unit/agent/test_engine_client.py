@@ -16,6 +16,7 @@ from coeld.agent import engine_client, engine_requests, model_client
 from coeld.agent.engine_client import EngineClient
 from coeld.common.asking import Ask, Progress, Text
 from coeld.common.errors import EngineGone, NoModel, Updating
+from coeld.common.lot_sets import Form
 from coeld.common.store.store import Store
 from coeld.engine.protocol import ENGINE_COMMAND
 from coeld.swarm.events import Drained, EngineStarted, EngineStopped, Event, LotsLoaded
@@ -172,7 +173,7 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
         options = {"context_tokens": 256, "calibration": calibration()}
         async with started(tiny_store, ENGINE_COMMAND, **options) as swarm:
             link = swarm.link
-            link.load(link.model.lots())
+            link.load(link.model.lots(), Form.RESIDENT)
             await swarm.until(lambda: any(isinstance(e, LotsLoaded) for e in swarm.events))
             hung = swarm.engine.pid
 

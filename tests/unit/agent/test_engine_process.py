@@ -76,7 +76,7 @@ def test_an_engine_that_does_not_want_to_stop_is_killed_in_time() -> None:
     [
         "sock.sendall(b'rubbish\\n')",
         "sock.sendall(b'[1]\\n')",
-        "sock.sendall(b'x' * (17 << 20)); time.sleep(60)",
+        f"sock.sendall(b'x' * {LINE_BYTES_MAX + (1 << 20)}); time.sleep(60)",
     ],
 )
 def test_what_is_no_message_is_a_frame_error(code: str) -> None:

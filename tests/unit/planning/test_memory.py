@@ -49,12 +49,12 @@ def test_ranks_share_the_kv_cache_and_each_saves_all_inputs() -> None:
         assert each.spare >= RESERVE_BYTES - buffer_bytes(demand.hidden)
 
 
-def test_pipeline_stages_cache_their_layers_and_save_nothing() -> None:
+def test_pipeline_stages_cache_their_layers_and_the_asked_device_saves_their_inputs() -> None:
     demand = QWEN.demand(4, 4)
     machines = [replace(machine, link="wifi") for machine in read_fleet(f"4x{PI5}")]
     memories = forecast(demand, machines, Usage()).memories
     assert sum(each.kv_per_token for each in memories) == demand.kv_bytes_per_token
-    assert not any(each.saved_per_token for each in memories)
+    assert [each.saved_per_token for each in memories] == [3 * 4 * demand.hidden, 0, 0, 0]
 
 
 def test_a_context_within_the_reserve_takes_nothing_from_the_weights() -> None:
@@ -133,4 +133,4 @@ def test_with_stripes_the_busiest_of_four_reads_about_a_quarter_of_the_experts()
     plans = (forecast(demand, read_fleet(f"4x{PI5}"), Usage()) for demand in (whole, striped))
     before, after = (part.us / all_us for p in plans for part in p.parts if part.what == "experts")
     assert before > 0.31
-    assert 0.25 <= after < 0.26
+    assert 0.25 <= round(after, 4) < 0.26

@@ -12,6 +12,7 @@ from coeld.ui.cli import main
 from tests.harness.importing import linked
 
 WELL = {
+    "agent": {"store_trouble": ""},
     "engine": {"trouble": "", "model": "tiny", "load_trouble": "", "kernels": {}},
     "weights": {"fetching": ""},
     "sensors": {

@@ -13,10 +13,10 @@ from coeld.common.demand import Installed, Release
 
 @pytest.mark.parametrize("can_think", [True, False])
 def test_thinking_is_a_capability_only_of_models_that_reason(can_think: bool) -> None:
-    async def find(name: str) -> Installed:
+    async def describe(name: str) -> Installed:
         return Installed(name, Release(1, "5e" * 32), can_think=can_think)
 
-    models = Discovery(SimpleNamespace(find=find, context_tokens=lambda _: 2048))
+    models = Discovery(SimpleNamespace(describe=describe, context_tokens=lambda _: 2048))
     transport = httpx.ASGITransport(Starlette(routes=models.routes))
 
     async def show() -> httpx.Response:

@@ -62,13 +62,16 @@ def test_links_are_probed_often_until_known_then_rarely() -> None:
     assert meter.due([A], last_s + PROBED_AGAIN_S) == [A], "it seems to have changed"
 
 
-def test_nothing_is_learned_while_lots_are_loaded() -> None:
+def test_only_new_peers_are_measured_while_lots_are_loaded() -> None:
     meter = LinkMeter()
-    meter.paused = True
-    assert meter.due([A], 0.0) == []
-    meter.connected(A, 0.001, 0.0)
+    measured(meter, 0.001)
+    before, meter.paused = meter.look([A]), True
+    assert meter.due([A, B], 1e6) == [B]
+    for _ in range(RECENT):
+        meter.connected(A, 0.1, 1e6)
+    assert meter.look([A]) == before
     meter.paused = False
-    assert meter.due([A], 0.0) == [A]
+    assert meter.due([A], 1e6) == [A]
 
 
 def test_who_is_no_peer_any_more_is_forgotten_and_there_is_room_for_so_many() -> None:

@@ -160,7 +160,7 @@ def test_a_shared_expert_is_shared_out_with_the_lots(tmp_path) -> None:
     manifest = import_file(store, write_folder(tmp_path / "m", "qwen2_moe"), "tiny")
     shape, demand, experts = manifest.shape, manifest.demand(), ExpertSet(manifest, store)
     assert demand.trunk_bytes == 4 * shape.layers * shape.hidden * (2 + shape.experts + 1)
-    experts.load(demand.lots_of(0))
+    experts.load([lot for lot in demand.lots() if lot.layer == 0])
     carried = [[*part.tensors] for parts in experts.held.weights.values() for part in parts[1:]]
     assert sum("shared_down.w" in names for names in carried) == manifest.shared_slices == 3
     assert experts.bytes == shape.experts * demand.expert_bytes + demand.attention_bytes
