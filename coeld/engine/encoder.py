@@ -19,12 +19,12 @@ CHARS_PER_TOKEN_MAX: Final = 64
 """The tokenizer sees no more of a text than this for each token that the model reads."""
 
 
-def open_graph(path: Path, prepack: bool = True) -> ort.InferenceSession:
+def open_graph(path: Path, prepack: bool = True, arena: bool = False) -> ort.InferenceSession:
     """After `graphs.use_threads`. Without `prepack`, weights are used where they are mapped."""
     options = ort.SessionOptions()
     options.use_per_session_threads = False
     options.log_severity_level = 3
-    options.enable_cpu_mem_arena = False  # it would keep the longest input's activations
+    options.enable_cpu_mem_arena = arena  # it keeps the longest input's activations
     options.enable_mem_pattern = False  # one would be cached for each length
     options.enable_mem_reuse = False  # buffers would be held from the first layer to the last
     options.add_session_config_entry("session.disable_prepacking", str(int(not prepack)))

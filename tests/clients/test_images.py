@@ -22,7 +22,7 @@ from tests.fakes.agents import Device, running, serving
 from tests.harness.browser import FOUND, Browser
 from tests.harness.tiny_vision import IMAGES, image_file, write_seeing
 
-pytestmark = pytest.mark.swarm
+pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 FIRST, SECOND = (base64.b64encode(data).decode() for data in IMAGES)
 HEIC = base64.b64encode(b"\0\0\0\x18ftypheic" + bytes(99)).decode()
 QUESTION = {"type": "text", "text": "What?"}
@@ -159,7 +159,6 @@ def test_what_is_refused_when_new_becomes_a_note_in_the_history(client, model, p
     assert chat(client, user(*parts, QUESTION), user(QUESTION), model=model).choices
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
 def test_the_page_takes_attached_pasted_and_dropped_images(device, tmp_path) -> None:
     (file := tmp_path / "photo.png").write_bytes(IMAGES[0])

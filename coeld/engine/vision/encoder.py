@@ -17,6 +17,7 @@ from coeld.common.store.store import Store, size_text
 from coeld.common.store.vision import Tower, Vision
 from coeld.engine.bench.calibrate import UNABLE
 from coeld.engine.encoder import open_graph
+from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.vision.layouts import Pixels
 
 
@@ -26,6 +27,9 @@ class VisionEncoder:
     def __init__(self, store: Store) -> None:
         self._store, self._lock = store, threading.Lock()
         self._open: tuple[Vision, ort.InferenceSession] | None = None
+        self._run = ort.RunOptions()
+        """Frees the arena after each tile. Without an arena, activations fragment the heap."""
+        self._run.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
 
     def encode(self, vision: Vision, pixels: Pixels) -> Rows:
         """The embeddings of a tile. Raises CoeldError."""
@@ -33,9 +37,10 @@ class VisionEncoder:
         with self._lock:
             self.require(vision, len(inputs["patches"]))
             try:
-                rows: Rows = self._session(vision).run(None, inputs)[0]
+                rows: Rows = self._session(vision).run(None, inputs, self._run)[0]
             except (*UNABLE, OSError, MemoryError) as exc:
                 raise ModelError(f"The vision encoder has failed: {exc}") from exc
+        give_memory_back()
         if not np.isfinite(rows).all():
             raise ModelError("The vision encoder has given infinities: add the model again.")
         return rows
@@ -55,7 +60,7 @@ class VisionEncoder:
         if (opened := self._open) is None or opened[0] != vision:
             self._store.verify(vision.blobs())
             path = self._store.blob_path(vision.graph)
-            opened = self._open = vision, open_graph(path, prepack=False)
+            opened = self._open = vision, open_graph(path, prepack=False, arena=True)
         return opened[1]
 
 
