@@ -2,15 +2,23 @@
 
     scripts/images_bench.py reference FOLDER OUT.npz     with torch and transformers
     scripts/images_bench.py compare STORE OUT.npz        the default import, at the default limit
+    scripts/images_bench.py frames PROFILE               8 frames on four devices of the lab (root)
 
-Prints the mean KL divergence over the tokens of transformers' greedy answers, and how many of
-coeld's own greedy answers are the same.
+`compare` prints the mean KL divergence over the tokens of transformers' greedy answers, and how
+many of coeld's own greedy answers are the same.
 """
 
 import io
+import json
 import sys
+import tempfile
+from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont
@@ -100,5 +108,44 @@ def compare(root: str, saved: str) -> None:
     )
 
 
+def frames(profile: str) -> None:
+    """The time to the first token, prefill included, with the model from COELD_STORE."""
+    import demo
+
+    from tests.harness.lab_swarm import swarm_in_lab, wait_quiet
+    from tests.netlab import Machine
+
+    parts = []
+    for image, _question in islice(cases(), 8):
+        image.save(file := io.BytesIO(), "JPEG")
+        url = f"data:image/jpeg;base64,{b64encode(file.getvalue()).decode()}"
+        parts.append({"type": "image_url", "image_url": {"url": url}})
+    for count in (4, 1):
+        lab = {"machines": [Machine()] * count, "dilation": 6 * count, "key": demo.new_key()}
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            swarm_in_lab(Path(folder), [400] * count, profile, MODEL, **lab) as devices,
+        ):
+            wait_quiet(devices)
+            whole_s, tokens = first_token_s(devices[0], parts)
+            text_s, _ = first_token_s(devices[0], " a" * (tokens - 8))
+            print(
+                f"{count} devices: {whole_s:.1f} s, less {text_s:.1f} s for as much text",
+                flush=True,
+            )
+
+
+def first_token_s(device, content) -> tuple[float, int]:
+    """And the tokens of the prompt."""
+    import demo
+
+    body = json.dumps({"messages": [{"role": "user", "content": content}], "max_tokens": 1})
+    with closing(demo.UnixConnection(device.socket)) as connection:
+        connection.timeout, began_s = 1800, device.now()
+        connection.request("POST", "/v1/chat/completions", body)
+        tokens = json.load(connection.getresponse())["usage"]["prompt_tokens"]
+    return device.now() - began_s, tokens
+
+
 if __name__ == "__main__":
-    {"reference": reference, "compare": compare}[sys.argv[1]](*sys.argv[2:])
+    {"reference": reference, "compare": compare, "frames": frames}[sys.argv[1]](*sys.argv[2:])

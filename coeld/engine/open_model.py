@@ -57,6 +57,7 @@ class OpenModel:
         self.board, self._meetings = self.peers.board, Meetings()
         store.verify(manifest.text_blobs())
         self.text = Text(manifest, store)
+        self.text.images.peers = self.peers
         give_memory_back()  # reading a vocabulary takes three times what it leaves
         self.runner, self.kv = Runner(manifest, store), cache_for(manifest)
         self.kv_setting_bytes = 0
@@ -120,7 +121,7 @@ class OpenModel:
         self.offloader.settle()
 
     def welcome(self, connection: Connection) -> Worker:
-        return Worker(self.local, self._meetings, connection)
+        return Worker(self.local, self._meetings, connection, self.text.images.serve)
 
     def measure_memory(self) -> None:
         """Give the KV cache, the expert pool and the GPU what is available now. Any thread."""

@@ -218,6 +218,7 @@ class Slot:
         )
         model.scheduler.active_max = options.requests_max
         model.scheduler.speculate = options.speculation == "ngram"
+        model.text.images.encoder.speed = lambda: self._shared.calibration.kernels.speeds(False)[1]
         model.kv_setting_bytes = options.kv_cache_mb * 1_000_000
         model.measure_memory()
         identity = f"{manifest.hash} {NUMERICS} {self._shared.calibration.kernels.name}"

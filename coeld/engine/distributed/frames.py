@@ -29,7 +29,7 @@ from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 12
+VERSION: Final = 13
 NUMERICS: Final = 3
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -152,6 +152,20 @@ class Flush(Message):
     """Ranks have diverged: forget the prefix cache. Not answered."""
 
 
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+
+
+class Encode(Message):
+    """Run the vision encoder on a tile of so many patches; without pixels, only give a quote."""
+
+    graph: str
+    """The encoder's SHA-256."""
+    patches: Natural
+    width: Natural = 0
+    pixels: bytes = b""
+    """RGB, row by row."""
+
+
 class Reply(Message):
     """Has the fields that its request asks for."""
 
@@ -166,9 +180,13 @@ class Reply(Message):
     computed_us: Natural = 0
     gpu: bool = False
     """See Usage.gpu_passes."""
+    quote: tuple[Seconds, Seconds] = (0.0, 0.0)
+    """See VisionEncoder.quote."""
 
 
-Request = Ping | Relay | Lead | Enquiry | Plan | Meet | Open | Inputs | Forward | Free | Flush
+Request = (
+    Ping | Relay | Lead | Enquiry | Plan | Meet | Open | Inputs | Forward | Free | Flush | Encode
+)
 _REQUESTS: Final = msgspec.msgpack.Decoder(Request)
 _REPLIES: Final = msgspec.msgpack.Decoder(Reply)
 

@@ -3,6 +3,7 @@
 import contextlib
 import time
 import zlib
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
 
@@ -29,7 +30,14 @@ SEQUENCES_MAX: Final = 64
 class Worker:
     """Runs in the connection's thread. Everything that arrives is checked before kernels see it."""
 
-    def __init__(self, local: Local, meetings: Meetings, connection: Connection) -> None:
+    def __init__(
+        self,
+        local: Local,
+        meetings: Meetings,
+        connection: Connection,
+        encode: Callable[[frames.Encode], Reply],
+    ) -> None:
+        self._encode = encode
         self._local, self._meetings, self._connection = local, meetings, connection
         self._stage: Stage | None = None
         self._rank: Rank | None = None
@@ -51,6 +59,8 @@ class Worker:
                 self._meetings.attend(request, self._connection, within_s)
             case frames.Relay(node):
                 self._relay(self._local.peers.address(node))
+            case frames.Encode():
+                return self._encode(request)
             case frames.Flush():
                 self._local.kv.flush()
             case frames.Free(sequences) if self._stage is not None:

@@ -5,6 +5,9 @@ Its weights are used where they are mapped, so the system may page them out betw
 
 import os
 import threading
+import time
+from collections.abc import Callable
+from typing import Final
 
 import numpy as np
 import onnxruntime as ort
@@ -20,6 +23,10 @@ from coeld.engine.encoder import open_graph
 from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.vision.layouts import Pixels
 
+FLOAT_COST: Final = 3
+"""Of attention's multiplications in float32, relative to those in int8."""
+OPEN_BYTES_PER_S: Final = 500e6
+
 
 class VisionEncoder:
     """Any thread. One tile is encoded at a time, which bounds the memory."""
@@ -30,16 +37,29 @@ class VisionEncoder:
         self._run = ort.RunOptions()
         """Frees the arena after each tile. Without an arena, activations fragment the heap."""
         self._run.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
+        self.speed: Callable[[], float] = lambda: 1e5
+        """Of this device, in int8 multiplications per microsecond."""
+        self._free_at_s = 0.0
+        """When the tile under way will be done."""
+
+    def quote(self, vision: Vision, patches: int) -> tuple[float, float]:
+        """Seconds until it can begin, and for each unit of `work`. Raises as `require` does."""
+        self.require(vision, patches)
+        opening_s = 0.0 if self._open else vision.bytes / OPEN_BYTES_PER_S
+        return max(0.0, self._free_at_s - time.monotonic()) + opening_s, 1e-6 / self.speed()
 
     def encode(self, vision: Vision, pixels: Pixels) -> Rows:
         """The embeddings of a tile. Raises CoeldError."""
         inputs = _inputs(vision.tower, pixels)
         with self._lock:
-            self.require(vision, len(inputs["patches"]))
+            self.require(vision, patches := len(inputs["patches"]))
+            self._free_at_s = time.monotonic() + work(vision.tower, patches) / self.speed() / 1e6
             try:
                 rows: Rows = self._session(vision).run(None, inputs, self._run)[0]
             except (*UNABLE, OSError, MemoryError) as exc:
                 raise ModelError(f"The vision encoder has failed: {exc}") from exc
+            finally:
+                self._free_at_s = 0.0
         give_memory_back()
         if not np.isfinite(rows).all():
             raise ModelError("The vision encoder has given infinities: add the model again.")
@@ -62,6 +82,12 @@ class VisionEncoder:
             path = self._store.blob_path(vision.graph)
             opened = self._open = vision, open_graph(path, prepack=False, arena=True)
         return opened[1]
+
+
+def work(tower: Tower, patches: int) -> int:
+    """For one tile, in int8 multiplications."""
+    matrices = 4 * tower.hidden + (3 if tower.family == "gemma4" else 2) * tower.width
+    return tower.layers * patches * tower.hidden * (matrices + FLOAT_COST * 2 * patches)
 
 
 def activation_bytes(tower: Tower, patches: int) -> int:

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from math import prod
 from typing import Final
@@ -14,18 +15,25 @@ from tokenizers import Tokenizer
 from coeld.common.asking import Ask
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import BadRequest, ModelError
+from coeld.common.ids import NodeId
 from coeld.common.images import marks_in, new_marks, split, without
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
 from coeld.common.store.vision import IMAGE_TOKEN, Vision
 from coeld.engine.batch import ImageSpan
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.connection import Introduction
 from coeld.engine.prompt_images import PlacedImage, PromptImages
 from coeld.engine.vision.decoding import decode, measure
+from coeld.engine.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.vision.encoder import VisionEncoder
 from coeld.engine.vision.layouts import PLACEHOLDER, Pixels, cut, layout_of
 
 SOUND_MAX: Final = 1024
 """Hashes of files that have decoded without error, so that the next turn need not try."""
+REQUESTS_MAX: Final = 4
+"""Whose images are encoded at the same time."""
 _DECODING: Final = threading.Lock()
 """One file at a time, which bounds the memory."""
 
@@ -68,7 +76,9 @@ class Images:
         self._manifest, self._store, self._tokenizer = manifest, store, tokenizer
         self._vision, self.encoder = manifest.vision, VisionEncoder(store)
         self._sound: dict[bytes, None] = {}
-        self._worker = ThreadPoolExecutor(1, "vision")
+        self._workers = ThreadPoolExecutor(REQUESTS_MAX, "vision")
+        self.peers = Peers(Introduction("", manifest.hash, NodeId("")), 1.0)
+        """The other devices that may encode; at first none."""
 
     @property
     def vision(self) -> Vision | None:
@@ -116,6 +126,10 @@ class Images:
             placed.append(PlacedImage(span, file.digest + bytes([index])))
         return PromptImages(placed, lambda indices: self._encode([tiles[i] for i in indices]))
 
+    def serve(self, request: frames.Encode) -> frames.Reply:
+        """For another device. Any thread. Raises PeerError."""
+        return serve(self.encoder, self.vision, request)
+
     def _checked(self, data: bytes) -> ImageFile:
         if (vision := self.vision) is None:
             raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
@@ -127,8 +141,18 @@ class Images:
                 del self._sound[next(iter(self._sound))]
         return file
 
-    def _encode(self, tiles: Sequence[tuple[ImageFile, int]]) -> list[Future[Rows]]:
-        def encode(file: ImageFile, index: int) -> Rows:
-            return self.encoder.encode(file.vision, file.tile(index))
+    def _encode(self, wanted: Sequence[tuple[ImageFile, int]]) -> list[Future[Rows]]:
+        vision, hidden = wanted[0][0].vision, self._manifest.shape.hidden
+        tiles = [
+            Tile(prod(file.layout.tile) // vision.tower.patch**2, partial(file.tile, at), Future())
+            for file, at in wanted
+        ]
+        run = Dispatch(vision, hidden, self.encoder, self.peers).run
+        self._workers.submit(run, tiles).add_done_callback(partial(_pass_on_error, tiles))
+        return [tile.embeddings for tile in tiles]
 
-        return [self._worker.submit(encode, *tile) for tile in tiles]
+
+def _pass_on_error(tiles: Sequence[Tile], run: Future[None]) -> None:
+    """A bug must not leave a request waiting: it reaches the scheduler, which ends the engine."""
+    if error := run.exception():
+        fail(tiles, error)

@@ -1,0 +1,161 @@
+"""Spreads the tiles of a request over the devices, each to the one that will finish it first.
+
+Devices are asked for a quote, then work through their tiles in the order of the prompt. Those of a
+device that fails are dealt again among the others.
+"""
+
+import contextlib
+import random
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from coeld.common.compression.rows import Rows
+from coeld.common.errors import CoeldError, FrameError, PeerError, PeerRefused
+from coeld.common.ids import NodeId
+from coeld.common.store.vision import Tower, Vision
+from coeld.engine.distributed import frames
+from coeld.engine.distributed.client import Peer, Peers
+from coeld.engine.vision.encoder import VisionEncoder, work
+from coeld.engine.vision.layouts import Pixels
+
+PEERS_MAX: Final = 15
+"""That are asked for a quote."""
+LINK_BYTES_PER_S: Final = 5e6
+"""Assumed for a link that has carried nothing large yet: Wi-Fi."""
+
+
+class Tile(NamedTuple):
+    """To be encoded."""
+
+    patches: int
+    pixels: Callable[[], Pixels]
+    """Raises CoeldError."""
+    embeddings: Future[Rows]
+
+
+class Quote(NamedTuple):
+    """What a device offers. Times are in seconds."""
+
+    start: float
+    per_work: float
+    per_byte: float
+
+
+def deal(quotes: Sequence[Quote], jobs: Sequence[tuple[int, int]]) -> list[int]:
+    """For each job (work, bytes to transfer) the index of a device; of equals the first."""
+    busy_s, chosen = [quote.start for quote in quotes], []
+    for amount, size in jobs:
+        ends = [
+            s + amount * q.per_work + size * q.per_byte for s, q in zip(busy_s, quotes, strict=True)
+        ]
+        chosen.append(at := ends.index(min(ends)))
+        busy_s[at] = ends[at]
+    return chosen
+
+
+class Dispatch:
+    """The tiles of one request. `hidden`: the length of an embedding."""
+
+    def __init__(self, vision: Vision, hidden: int, local: VisionEncoder, peers: Peers) -> None:
+        self._vision, self._hidden, self._local, self._peers = vision, hidden, local, peers
+        self._me = peers.introduction.node
+        self._errors: dict[NodeId, CoeldError] = {}
+
+    def run(self, tiles: Sequence[Tile]) -> None:
+        """Returns when each has its embeddings or an error, or is cancelled."""
+        table = self._peers.board.table
+        others = sorted(table.addresses.keys() - {self._me}) if table else []
+        nodes = [self._me, *random.sample(others, min(len(others), PEERS_MAX))]
+        with ThreadPoolExecutor(len(nodes), "vision") as threads:
+            while tiles := [tile for tile in tiles if not tile.embeddings.done()]:
+                nodes = [node for node in nodes if node not in self._errors]
+                largest = max(tile.patches for tile in tiles)
+                asked = threads.map(self._quote, nodes, [largest] * len(nodes))
+                quotes = {node: quote for node, quote in zip(nodes, asked, strict=True) if quote}
+                if not quotes:
+                    return fail(tiles, self._errors[self._me])
+                dealt = [
+                    *zip(tiles, deal([*quotes.values()], [*map(self._job, tiles)]), strict=True)
+                ]
+                shares = [[t for t, to in dealt if to == at] for at in range(len(quotes))]
+                list(threads.map(self._work, quotes, shares))
+        return None
+
+    def _job(self, tile: Tile) -> tuple[int, int]:
+        tower = self._vision.tower
+        size = 3 * tile.patches * tower.patch**2 + 4 * self._values(tile)
+        return work(tower, tile.patches), size
+
+    def _values(self, tile: Tile) -> int:
+        return tile.patches // self._vision.tower.merge**2 * self._hidden
+
+    def _quote(self, node: NodeId, patches: int) -> Quote | None:
+        try:
+            if node == self._me:
+                return Quote(*self._local.quote(self._vision, patches), 0.0)
+            with self._peers.connect([node])[0] as peer:
+                reply = self._call(peer, frames.Encode(self._vision.graph.sha256, patches))
+        except CoeldError as exc:
+            self._errors[node] = exc
+            return None
+        link = self._peers.links.get(node)
+        return Quote(*reply.quote, 1 / (link.bytes_per_s if link else LINK_BYTES_PER_S))
+
+    def _work(self, node: NodeId, tiles: Sequence[Tile]) -> None:
+        try:
+            for tile in (tile for tile in tiles if not tile.embeddings.done()):
+                rows = self._encode(node, tile)
+                with contextlib.suppress(InvalidStateError):  # it was cancelled meanwhile
+                    tile.embeddings.set_result(rows)
+                self._peers.board.nudge()
+        except CoeldError as exc:
+            self._errors[node] = exc
+
+    def _encode(self, node: NodeId, tile: Tile) -> Rows:
+        pixels = tile.pixels()
+        if node == self._me:
+            return self._local.encode(self._vision, pixels)
+        sent = frames.Encode(
+            self._vision.graph.sha256, tile.patches, pixels.shape[1], pixels.tobytes()
+        )
+        with self._peers.connect([node])[0] as peer:
+            reply = self._call(peer, sent, 4 * self._values(tile))
+            if peer.via is None and (link := peer.link()):
+                self._peers.links[node] = link
+        return frames.unpack_rows(reply.output, 1, self._values(tile)).reshape(-1, self._hidden)
+
+    def _call(self, peer: Peer, request: frames.Encode, output_bytes: int = 0) -> frames.Reply:
+        peer.ask(request, output_bytes)
+        self._peers.flush([peer])
+        return self._peers.replies([peer])[0]
+
+
+def fail(tiles: Sequence[Tile], error: BaseException) -> None:
+    for tile in tiles:
+        with contextlib.suppress(InvalidStateError):  # it is done or cancelled
+            tile.embeddings.set_exception(error)
+
+
+def serve(local: VisionEncoder, vision: Vision | None, request: frames.Encode) -> frames.Reply:
+    """The other end of `Dispatch`. Raises PeerError."""
+    if vision is None or vision.graph.sha256 != request.graph:
+        raise PeerRefused("this device has another vision encoder, or none")
+    try:
+        if not request.pixels:
+            return frames.Reply(quote=local.quote(vision, request.patches))
+        rows = local.encode(vision, _unpacked(vision.tower, request))
+    except PeerError:
+        raise
+    except CoeldError as exc:
+        raise PeerRefused(str(exc)) from exc
+    return frames.Reply(output=frames.pack_rows(rows.reshape(1, -1)))
+
+
+def _unpacked(tower: Tower, request: frames.Encode) -> Pixels:
+    width, size = request.width, len(request.pixels)
+    if not width or width % tower.step or size % (3 * width * tower.step):
+        raise FrameError(f"a tile that cannot be: {size} bytes, {width} pixels wide")
+    return np.frombuffer(request.pixels, np.uint8).reshape(-1, width, 3)

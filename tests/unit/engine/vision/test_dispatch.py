@@ -1,0 +1,90 @@
+"""The tiles of a request go to the devices that finish first, and come back with the same bits."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from coeld.common.asking import Ask, Message
+from coeld.common.errors import Overloaded, PeerError
+from coeld.common.store.store import Store
+from coeld.engine.distributed.frames import Encode
+from coeld.engine.text.prompts import prompt_for
+from coeld.engine.text.tokenizer import Context
+from coeld.engine.vision import dispatch
+from coeld.engine.vision.dispatch import Quote, deal
+from tests.golden.test_vision import FLOAT32, Recording, add
+from tests.harness.span_devices import A, B, C, D, Device, routed
+from tests.harness.tiny_vision import image_file, write_seeing
+
+FRAMES = {str(10**23 + seed): image_file(40, 30, seed) for seed in range(8)}
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory) -> Store:
+    root = tmp_path_factory.mktemp("dispatch")
+    add(made := Store(root / "store"), write_seeing(root / "source", "gemma4"), *FLOAT32)
+    return made
+
+
+@pytest.fixture
+def devices(store):
+    """As slow at their tiny tiles as real devices are at real ones. Each counts its `tiles`."""
+    made = routed([Device(store.manifest("tiny"), store, node) for node in (A, B, C, D)])
+    for each in made:
+        encoder, each.tiles = each.model.text.images.encoder, 0
+
+        def counted(*arguments, device=each, encode=encoder.encode):
+            device.tiles += 1
+            return encode(*arguments)
+
+        encoder.speed, encoder.encode = lambda: 10.0, counted
+    yield made
+    for each in made:
+        each.close()
+
+
+def logits(device: Device) -> np.ndarray:
+    ask = Ask(messages=(Message(role="user", content="".join(FRAMES)),), images=FRAMES)
+    prompt = prompt_for(device.model.text, ask, Context(4096, "", ""))
+    return device.ask(1, prompt.tokens, images=prompt.images, sampler=Recording()).sampler.logits[0]
+
+
+def test_a_job_goes_to_who_finishes_it_first() -> None:
+    jobs, here = [(10, 100)] * 6, Quote(0, 0.1, 0)
+    assert Counter(deal([here, Quote(0, 0.05, 0.0001)], jobs)) == {0: 2, 1: 4}
+    assert deal([here, Quote(0, 0.1, 0.001)], jobs[:1]) == [0]
+    assert set(deal([here, Quote(60, 0.01, 0), Quote(0, 0.01, 1)], jobs)) == {0}
+
+
+def test_eight_frames_spread_evenly_and_survive_failures(devices, monkeypatch) -> None:
+    asked, gone, failing, _ = devices
+    expected = logits(asked)
+    assert [each.tiles for each in devices] == [2, 2, 2, 2]
+
+    def refuse(*_arguments):
+        raise Overloaded("no memory")
+
+    gone.server.close()
+    failing.model.text.images.encoder.encode = refuse
+    assert np.array_equal(logits(asked), expected)
+    assert sum(each.tiles for each in devices) == 16
+
+    monkeypatch.setattr(dispatch, "PEERS_MAX", 0)
+    assert np.array_equal(logits(asked), expected)
+    asked.model.text.images.encoder.encode = refuse
+    with pytest.raises(Overloaded, match="no memory"):
+        logits(asked)
+
+
+@pytest.mark.parametrize(
+    ("width", "size", "why"),
+    [(12, 432, "another vision"), (13, 468, "a tile"), (12, 431, "a tile")],
+)
+def test_a_bad_tile_is_refused(devices, width: int, size: int, why: str) -> None:
+    peers, vision = devices[0].peers, devices[0].model.manifest.vision
+    graph = "0" * 64 if "vision" in why else vision.graph.sha256
+    with peers.connect([B])[0] as peer:
+        peer.ask(Encode(graph, 9, width, bytes(size)))
+        with pytest.raises(PeerError, match=why):
+            peers.replies([peer])
