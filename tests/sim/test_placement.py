@@ -299,3 +299,9 @@ def test_bad_bids_are_ignored_and_counted() -> None:
     world.run(5)
     assert device.node.status()["counters"]["ignored_bids"] == 3
     assert world.layout == good
+
+
+def test_a_holder_with_room_for_the_whole_model_loads_all_of_it() -> None:
+    world = started(0, qwen(), [spec(qwen(), 1.1), *[spec(qwen(), 0.5)] * 3])
+    assert groups(world) == [4]
+    assert world.device(0).warm == qwen().all_lots

@@ -54,7 +54,8 @@ class Router:
         return {node: each.why for node, each in self._avoided.items() if now_s < each.until_s}
 
     def route(self) -> Route:
-        """Where a standby cannot replace a device, the device is tried."""
+        """Where a standby cannot replace a device, this device answers alone if it holds the whole
+        model. Otherwise that device is tried."""
         table, held = self._board.table, self._experts.held
         own = alone(self._me, *held.shape)
         if table is None or (layout := table.layout) is None:
@@ -62,14 +63,16 @@ class Router:
             requantized = (n for n in range(layers) if held.requantized >> n * experts & 1)
             return Route(own, tuple(requantized))
         complete = len(held.whole) == held.shape[0] and held.requantized == layout.requantized_lots
-        if self._me in layout.replicas and complete and not held.cold:
-            return Route(own, layout.requantized, layout.generation)
         gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
-        ends_s = (each.until_s for node, each in self._avoided.items() if node in avoided)
         choices = gone | table.absent | avoided, gone | avoided, gone | table.absent, gone
-        blocks = next(filter(None, map(layout.blocks, choices)), layout.primary)
+        ends_s = (each.until_s for node, each in self._avoided.items() if node in avoided)
         known = layout.requantized, layout.generation, layout.offloading
-        return Route(stages(blocks), *known, min(ends_s, default=math.inf))
+        until_s = min(ends_s, default=math.inf)
+        stranded = layout.blocks(choices[0]) is None
+        if (self._me in layout.replicas or stranded) and complete and not held.cold:
+            return Route(own, *known, until_s)
+        blocks = next(filter(None, map(layout.blocks, choices)), layout.primary)
+        return Route(stages(blocks), *known, until_s)
 
     def follow(self, table: RouteTable) -> None:
         """From now on the agent decides when an absent device is used again."""

@@ -34,7 +34,9 @@ ROUND_S: Final = 0.3
 STAGGER_S: Final = 0.01
 """Between the bids of two participants, so that most see a bid they cannot beat and stay silent."""
 GATHER_S: Final = 3.0
-"""Longest wait for devices that are opening the model or measuring their links."""
+GATHER_SERVING_S: Final = 15.0
+"""Longest wait for devices that are opening the model or measuring their links: while nothing can
+answer, and while the present layout does."""
 SHORTAGE_S: Final = 2.0
 SHORTAGE_OPENING_S: Final = 20.0
 """If memory is short from the start, devices wait for others before they offload or requantize, or
@@ -150,7 +152,8 @@ class Auction:
         nodes = [record.origin for record in offers]
         position = nodes.index(swarm.me.origin) if swarm.me.origin in nodes else len(nodes)
         unmeasured = len(offers) > 1 and not all(record.probed for record in offers)
-        waits_s = GATHER_S if unmeasured or swarm.opening or not swarm.complete else 0.0
+        gather_s = GATHER_SERVING_S if self.best and swarm.can_run(self.best) else GATHER_S
+        waits_s = gather_s if unmeasured or swarm.opening or not swarm.complete else 0.0
         if self.best is None and swarm.demand.missing_bytes(map(swarm.room_bytes, nodes)):
             waits_s = max(waits_s, SHORTAGE_OPENING_S if swarm.opening else SHORTAGE_S)
         return waits_s + position * STAGGER_S

@@ -91,6 +91,8 @@ class Switchover:
         needed = (swarm.shares(layout, absent) or swarm.shares(layout)).get(me, 0)
         upcoming = swarm.shares(following, swarm.gone(following)).get(me, 0) if following else 0
         requantized = following.requantized_lots if following else layout.requantized_lots
+        roomy = me in layout.holders and room[0] >= swarm.demand.bytes_of(swarm.demand.all_lots)
+        copies_all = me in layout.replicas or (roomy and not layout.requantized)
         return Wish(
             *room,
             needed=needed,
@@ -98,7 +100,7 @@ class Switchover:
             upcoming=upcoming | layout.standby_lots(me, self.failover.leaving),
             upcoming_requantized=requantized,
             at_risk=layout.standby_lots(me, swarm.suspects),
-            standby=swarm.demand.all_lots if me in layout.replicas else layout.standby_lots(me),
+            standby=swarm.demand.all_lots if copies_all else layout.standby_lots(me),
             urgent=self._has_answered and not complete,
             settled=complete and following is None,
         )

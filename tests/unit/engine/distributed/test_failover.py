@@ -134,3 +134,12 @@ def test_a_rank_that_diverges_in_another_devices_group_is_avoided(device, expect
     devices[2].model.runner.forward = lambda *arguments: 2 * forward(*arguments)
     devices[0].finish()
     assert (request.listener.tokens, [*devices[0].scheduler.router.avoided]) == (expected, [C])
+
+
+def test_a_device_with_the_whole_model_goes_on_alone_without_a_standby(device, expected) -> None:
+    asked, lost = gathered([device(A, lots=LOW), device(B, lots=HIGH)])
+    asked.model.load(HIGH)
+    request = half_way(asked)
+    lost.server.close()
+    asked.finish()
+    assert (request.listener.tokens, {*asked.failed}) == (expected, {B})
