@@ -184,22 +184,15 @@ class Bench:
             (mine if name == me else rest).update(lots)
         return mine, rest
 
-    def once(self) -> None:
-        """Restart all until some other device is alone with some lots: after a takeover, those
-        that were left may hold everything."""
-        self._until(lambda: any(self.alone(d) for d in self.devices[1:]), "nobody else is alone")
+    def rest(self) -> None:
+        """Until the layout stands and every device has loaded its share and its standby."""
 
-    def _until(self, true: Callable[[], bool], else_: str) -> None:
-        """Restart all devices until something is so."""
-        for _ in range(5):
-            if true():
-                return
-            for device in self.devices:
-                device.kill()
-            for device in self.devices:
-                device.start()
-            self.settle()
-        raise demo.Failed(else_)
+        def loaded() -> bool:
+            members = self.asker.status()["node"]["members"]
+            return all(member["claimed"] == member["serving"] for member in members)
+
+        demo.wait_quiet(self.present)
+        self.wait(loaded, "all devices have loaded their share", 120.0)
 
     def _nodes(self) -> dict[str, str]:
         return {m["name"]: m["node"] for m in self.asker.status()["node"]["members"]}
@@ -207,43 +200,6 @@ class Bench:
     def _calls(self) -> dict[str, int]:
         peers = self.asker.status()["engine"]["stats"]["peers"]
         return {name: stats["calls"] for name, stats in peers.items()}
-
-    def copied(self) -> None:
-        """Wait until every lot is served twice."""
-
-        def served() -> bool:
-            status = self.asker.status()
-            if status is None:
-                return False
-            node = status["node"]
-            return bool(
-                sum(m["serving"] for m in node["members"]) >= 2 * node["routes"]["total"] > 0
-            )
-
-        self.wait(served, "every lot is served twice")
-        self.settle()
-
-    def whole_apart(self) -> None:
-        """Wait until the asked device serves every lot, and the others do so without it."""
-
-        def served() -> bool:
-            mine, rest = self._served(self.asker)
-            return len(mine) == len(rest) == self.asker.status()["node"]["routes"]["total"] > 0
-
-        self.wait(served, "both sides serve every lot")
-        self.settle()
-
-    def twice(self) -> None:
-        """Wait until every lot is served twice, and the asked one does not serve all of them."""
-
-        def needs_others() -> bool:
-            self.copied()
-            node = self.asker.status()["node"]
-            me = self._nodes()[self.asker.name]
-            mine = next(m["serving"] for m in node["members"] if m["node"] == me)
-            return bool(mine < node["routes"]["total"])
-
-        self._until(needs_others, "the asked device holds everything")
 
     def row(
         self,

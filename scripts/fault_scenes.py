@@ -52,24 +52,13 @@ def contexts() -> dict[str, str]:
     return {"short context": PROMPT, f"{CONTEXT_TOKENS:,} tokens": long}
 
 
-def rest(bench: Bench) -> None:
-    """Until the layout stands and every device has loaded what it is to hold."""
-
-    def loaded() -> bool:
-        members = bench.asker.status()["node"]["members"]
-        return all(member["claimed"] == member["serving"] for member in members)
-
-    bench.wait(loaded, "all devices have loaded their share", 120.0)
-    demo.wait_quiet(bench.devices)
-
-
 def group(folder: Path) -> Iterator[Row]:
     """Four tensor-parallel ranks with room for a standby of everything."""
     with swarm(folder, [budget_mb(0.6)] * 4) as devices:
         bench = Bench(devices, tokens=60)
         for (context, prompt), aim_s in zip(contexts().items(), GROUP_AIMS_S, strict=True):
             bench.use_prompt(prompt)
-            rest(bench)
+            bench.rest()
             if (ranks := group_size(bench.asker)) < 2:
                 raise demo.Failed("the devices have formed no tensor-parallel group")
             fault = f"a rank of {ranks} killed, {context}"
@@ -93,7 +82,7 @@ def pipeline(folder: Path) -> Iterator[Row]:
         bench = Bench(devices, tokens=60)
         for (context, prompt), first in zip(prompts.items(), firsts, strict=True):
             bench.use_prompt(prompt)
-            rest(bench)
+            bench.rest()
             victim = bench.owner()
             if group_size(bench.asker) or not first.reason:
                 raise demo.Failed(first.error or "the devices have formed no pipeline")
@@ -103,7 +92,7 @@ def pipeline(folder: Path) -> Iterator[Row]:
             yield bench.disaster(fault, "pipeline", "kill", victim.name, aim_s=aim_s)
 
 
-def devices_fail(bench: Bench, left: str, ready: Ready) -> Iterator[Row]:
+def devices_fail(bench: Bench, left: str, ready: Ready = Bench.rest) -> Iterator[Row]:
     """Faults of devices that are not the asked one."""
     for fault, kind in (
         ("owner killed, back after 10 s", "kill"),
@@ -114,16 +103,16 @@ def devices_fail(bench: Bench, left: str, ready: Ready) -> Iterator[Row]:
         yield bench.disaster(fault, left, kind, bench.owner().name)
 
 
-def links_fail(bench: Bench, left: str, ready: Ready) -> Iterator[Row]:
+def links_fail(bench: Bench, left: str) -> Iterator[Row]:
     """Faults of the link between the asked device and an owner."""
     me = bench.asker.name
-    ready(bench)
+    bench.rest()
     victim = bench.owner().name
     yield bench.disaster("link to the owner cut for 10 s", left, "cut", me, victim)
-    ready(bench)
+    bench.rest()
     victim = bench.owner().name
     yield bench.disaster("asked > owner: nothing passes, 10 s", left, "mute", me, victim)
-    ready(bench)
+    bench.rest()
     victim = bench.owner().name
     yield bench.disaster("owner > asked: nothing passes, 10 s", left, "mute", victim, me)
 
@@ -135,12 +124,12 @@ def two_copies() -> list[int]:
 
 def replicas(folder: Path) -> Iterator[Row]:
     with swarm(folder, two_copies()) as devices:
-        yield from devices_fail(Bench(devices), "replica", Bench.twice)
+        yield from devices_fail(Bench(devices), "replica")
 
 
 def replicas_links(folder: Path) -> Iterator[Row]:
     with swarm(folder, two_copies()) as devices:
-        yield from links_fail(Bench(devices), "replica", Bench.twice)
+        yield from links_fail(Bench(devices), "replica")
 
 
 def replicas_parts(folder: Path) -> Iterator[Row]:
@@ -151,33 +140,33 @@ def replicas_parts(folder: Path) -> Iterator[Row]:
             ("owner's agent killed, back after 10 s", "kill agent"),
             ("owner's engine killed", "kill engine"),
         ):
-            bench.twice()
+            bench.rest()
             yield bench.disaster(fault, "replica", kind, bench.owner().name)
 
 
 def loss(folder: Path) -> Iterator[Row]:
     with swarm(folder, two_copies()) as devices:
         bench = Bench(devices, tokens=300)
-        bench.twice()
+        bench.rest()
         me = bench.asker.name
         yield bench.disaster("30 % of all packets lost for 10 s", "replica", "loss", me, me)
 
 
 def disk(folder: Path) -> Iterator[Row]:
     with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
-        yield from devices_fail(Bench(devices), "disk", Bench.once)
+        yield from devices_fail(Bench(devices), "disk")
 
 
 def disk_links(folder: Path) -> Iterator[Row]:
     with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
-        yield from links_fail(Bench(devices), "disk", Bench.once)
+        yield from links_fail(Bench(devices), "disk")
 
 
 def slow_group(folder: Path, left: str, share: float) -> Iterator[Row]:
     """Devices so slow that they choose tensor parallelism."""
 
     def ready(bench: Bench) -> None:
-        rest(bench)
+        bench.rest()
         bench.wait(lambda: group_size(bench.asker) > 1, "they form a group", 120.0)
 
     with swarm(folder, [budget_mb(share)] * 4, speed=0.3) as devices:
@@ -189,7 +178,7 @@ def partition(folder: Path) -> Iterator[Row]:
     everything between them. Both sides are asked meanwhile."""
     with swarm(folder, [budget_mb(1.0), *[budget_mb(1 / 2)] * 2]) as devices:
         bench = Bench(devices)
-        bench.whole_apart()
+        bench.rest()
         me, other = bench.asker.name, bench.devices[1]
         there: list[Heard] = []
 
@@ -226,7 +215,7 @@ def older_state(folder: Path) -> Iterator[Row]:
     """A device comes back with the state directory of three lives ago."""
     with swarm(folder, [demo.budget_mb(3, demo.GRANITE)] * 3) as devices:
         bench = Bench(devices)
-        bench.once()
+        bench.rest()
         victim = bench.owner()
         kept = victim.folder / "state.old"
         shutil.copytree(victim.folder / "state", kept, ignore=shutil.ignore_patterns("lock"))
@@ -246,7 +235,7 @@ def broker(folder: Path) -> Iterator[Row]:
     """All devices meet at a broker of the user's own, on a device of its own."""
     with swarm(folder, two_copies(), mosquitto=True) as devices:
         bench = Bench(devices)
-        bench.twice()
+        bench.rest()
         lab = bench.asker.lab
 
         def stop() -> None:
@@ -257,7 +246,7 @@ def broker(folder: Path) -> Iterator[Row]:
             start_mosquitto(lab, folder)
 
         yield bench.row("external broker killed, back after 10 s", "replica", stop, start)
-        bench.twice()
+        bench.rest()
         victim = bench.owner()
 
         def both() -> None:
@@ -277,7 +266,7 @@ def during_load(folder: Path) -> Iterator[Row]:
     least room."""
     with swarm(folder, [budget_mb(8 / 30), *[budget_mb(11 / 30)] * 4]) as devices:
         bench = Bench(devices, tokens=120)
-        bench.once()
+        bench.rest()
         first = bench.owner()
         dead = [first]
 
@@ -313,7 +302,7 @@ def during_transfer(folder: Path) -> Iterator[Row]:
         new = bench.devices[3]
         new.kill()
         store = new.use_own_store()
-        bench.twice()
+        bench.rest()
         holder = bench.owner()
         new.start()
         bench.wait(lambda: fetched_bytes(new) > 1e6, "weights are fetched")

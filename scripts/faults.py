@@ -12,12 +12,11 @@ ends 10 s later where it has an end. A row of the table says
     text              whether the answer is that of the undisturbed swarm
     afterwards        whether every device gives that answer again
 
-Where lots are held twice ("replica") a device that dies leaves an owner behind, else some of its
-lots have to be loaded from disk by the others. Where parts only move ("moved") the longest silence
-may be twice the median and 500 ms. The scenes `group` and `pipeline` kill a device after a short
-and after a long prompt. Each scene is a swarm of its own. With --random, schedules of random faults
-instead, in real time (scripts/chaos.py). Exit status 1 if a promise is broken, or if a scene does
-not come to its end.
+A standby is in memory ("replica") or has to be read, at least in part, from disk ("disk").
+Where parts only move ("moved") the longest silence may be twice the median and 500 ms. The scenes
+`group` and `pipeline` kill a device after a short and after a long prompt. Each scene is a swarm of
+its own. With --random, schedules of random faults instead, in real time (scripts/chaos.py). Exit
+status 1 if a promise is broken, or if a scene does not come to its end.
 """
 
 import argparse
