@@ -359,7 +359,7 @@ class Scheduler:
         self._close(abort=True)
         if isinstance(error, CacheFull) and self._make_room():
             return
-        self.router.failed(error)
+        self.router.failed(error, self._local.peers.silent())
         self._routed = None
         self._failures, now_s = self._failures + 1, time.monotonic()
         for request in list(self.active):

@@ -165,6 +165,8 @@ class Peers:
         self.meter = LinkMeter()
         self.on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
         """Lets the agent suspect a device."""
+        self.silent_at_s: dict[NodeId, float] = {}
+        """When a peer last missed the deadline, alone or together with others."""
         self._pongs = defaultdict[Path, int](int)
         self._pinged_until_s: dict[Path, float] = {}
         self._lock, self._closed = threading.Lock(), threading.Event()
@@ -231,6 +233,11 @@ class Peers:
         self.stats[node].late += isinstance(error, PeerSlow)
         self.meter.doubt(node)
         self.on_failure(node, error)
+
+    def silent(self) -> list[NodeId]:
+        """The peers that have just missed the deadline."""
+        since_s = time.monotonic() - self.deadline_s
+        return [node for node, at_s in [*self.silent_at_s.items()] if at_s > since_s]
 
     def close(self) -> None:
         """End the pings."""
@@ -312,7 +319,9 @@ class Silence:
             pongs = self._peers.pongs(path)
             if self._heard.setdefault(path, (pongs, 0))[0] != pongs:
                 self._heard[path] = pongs, polls
-            if (polls - self._heard[path][1]) * POLL_S >= self._limit_s:
-                raise PeerSlow(f"it has been silent for {self._limit_s:g} s", path[0])
+        last_poll = polls - self._limit_s / POLL_S
+        if silent := [path[0] for path in self._paths if self._heard[path][1] <= last_poll]:
+            self._peers.silent_at_s |= dict.fromkeys(silent, time.monotonic())
+            raise PeerSlow(f"it has been silent for {self._limit_s:g} s", silent[0])
         if polls * POLL_S >= WAIT_S_MAX:
             raise PeerSlow(f"it has not answered in {WAIT_S_MAX:g} s", awaited)

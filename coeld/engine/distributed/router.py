@@ -6,7 +6,7 @@ auction: the agent's next route table only confirms it.
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from coeld.common.errors import PeerError, Regroup
@@ -78,14 +78,17 @@ class Router:
         """From now on the agent decides when an absent device is used again."""
         self._keep(lambda node, _avoided: node not in table.absent)
 
-    def failed(self, error: PeerError) -> None:
-        """An error without a device is a refusal as a rule: some holder is still loading."""
+    def failed(self, error: PeerError, silent: Iterable[NodeId] = ()) -> None:
+        """An error without a device is a refusal as a rule: some holder is still loading.
+        `silent`: devices that failed at the same time, as in a partition."""
         now_s = time.monotonic()
         if error.node is None:
             self._keep(lambda _node, avoided: now_s < avoided.since_s + SECOND_CHANCE_S)
         else:
             until_s = now_s + (EXCLUDED_S if isinstance(error, Regroup) else FAILED_S)
-            self._avoided = self._avoided | {error.node: Avoided(now_s, until_s, str(error))}
+            others = dict.fromkeys(silent, Avoided(now_s, now_s + FAILED_S, "it is silent"))
+            failed = {error.node: Avoided(now_s, until_s, str(error))}
+            self._avoided = self._avoided | others | failed
 
     def _keep(self, wanted: Callable[[NodeId, Avoided], bool]) -> None:
         self._avoided = {node: each for node, each in self._avoided.items() if wanted(node, each)}
