@@ -182,6 +182,10 @@ def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
         me: [[layer, 0, 8] for layer in range(10)],
         near: [[layer, 0, 8] for layer in range(8, 20)] + [[20, 0, 3]],
     }
+    status["node"]["routes"]["stages"] = [
+        {"first": 0, "stop": 10, "devices": [me]},
+        {"first": 10, "stop": 30, "devices": [near]},
+    ]
     browser.open(url)
     browser.until("document.querySelector('.layer')")
     shown = f"""(async () => {{

@@ -67,9 +67,9 @@ def test_truncate_drops_the_oldest_turns_and_says_so(url: str) -> None:
 
 
 def test_a_bad_chunk_is_named_and_a_long_one_is_cut_on_request(client: Any, url: str) -> None:
-    for chunk in ("", "word " * 600):
-        with pytest.raises(ollama.ResponseError, match=r"input\[1\]"):
-            client.embed(MODEL, ["one", chunk])
+    assert len(client.embed(MODEL, ["one", ""]).embeddings) == 2
+    with pytest.raises(ollama.ResponseError, match=r"input\[1\]"):
+        client.embed(MODEL, ["one", "word " * 600])
     body = {"input": ["one", "word " * 600], "truncate": True}
     reply = httpx.post(f"{url}/api/embed", json=body, timeout=60).json()
     assert (len(reply["embeddings"]), reply["x_coeld"]["truncated"]) == (2, [1])

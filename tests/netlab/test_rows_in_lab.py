@@ -27,9 +27,13 @@ def lost_on_the_wire(asked: Engine, budget: float) -> dict:
 
 
 def test_within_a_budget_rows_are_quantised_pruned_and_fused(tmp_path: Path) -> None:
-    """All experts of a routed model are at another engine."""
+    """All but one expert of each layer are at another rank."""
     manifest = import_file(Store(tmp_path), write_folder(tmp_path / "olmoe", "olmoe"), "olmoe")
-    shares = {"a": [], "b": manifest.demand().lots()}
+    lots = manifest.demand().lots()
+    shares = {
+        "a": [lot for lot in lots if not lot.expert],
+        "b": [lot for lot in lots if lot.expert],
+    }
     options = {"context": 512, "call_deadline_ms": 20_000}
     with (
         Lab(list(shares), SLOW) as lab,
