@@ -305,3 +305,14 @@ def test_a_holder_with_room_for_the_whole_model_loads_all_of_it() -> None:
     world = started(0, qwen(), [spec(qwen(), 1.1), *[spec(qwen(), 0.5)] * 3])
     assert groups(world) == [4]
     assert world.device(0).warm == qwen().all_lots
+
+
+@both_links
+@pytest.mark.parametrize("seed", range(3))
+def test_a_third_device_takes_the_middle_so_that_the_others_load_nothing_first(seed, link) -> None:
+    world = world_of(seed, granite(), [spec(granite(), 0.51)] * 3, link)
+    *holders, third = Random(seed).sample([*world.devices.values()], 3)
+    for device in holders:
+        world.start(device)
+    settle(world).start(third)
+    assert settle(world).layout.primary[1].device == third.id

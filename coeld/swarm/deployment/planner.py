@@ -5,16 +5,17 @@ one tensor-parallel group, and as a pipeline of groups. It then varies its own r
 them: out, in another stage, with a larger or a smaller share. Bidders therefore search different
 neighbourhoods, and the auction keeps the best of all.
 
-Stages and ranks are in the order of the devices' ids. The result does not depend on the order of
-joining, and a new device shifts borders without reordering anything.
+Stages and ranks are priced in the order of the devices' ids, so shares do not depend on the order
+of joining. The best are then reordered so that holders keep as much as possible of what they have.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Final, NamedTuple
 
 from coeld.common.ids import NodeId
-from coeld.common.layout import Block, Layout, Participant, Standing, ranks, stages
+from coeld.common.layout import Block, Layout, Participant, Standing, ranks, shares, stages
 from coeld.common.lot_sets import layer_set
 from coeld.common.shares import GROUP_MAX, SHARDS_MAX
 from coeld.swarm.deployment.cost import CostModel
@@ -119,7 +120,20 @@ class Search:
         if bidder in self._nodes:
             varied = (new for each in promising for new in self._other_roles(each, bidder))
             found = _cheapest(self._tuned(tried[e], bidder) for e in self._promising(tried, varied))
+        found = self._reordered(found, present) if found and present else found
         return _cheapest([self._kept(present), found or self._over_slow_links()])
+
+    def _reordered(self, found: Candidate, present: Layout) -> Candidate:
+        """Holders may lack the memory to load other lots beside theirs, so answers would wait."""
+        held = shares(present.primary, present.experts)
+
+        def moved(candidate: Candidate) -> int:
+            now = shares(candidate.blocks, present.experts)
+            return sum((now[node] & ~held[node]).bit_count() for node in now.keys() & held)
+
+        limit_ns = found.price_ns * (100 + TUNING_GAIN_PERCENT) // 100
+        others = filter(None, map(self._drafted, _orders(found.draft, present.primary)))
+        return min([found, *(each for each in others if each.price_ns <= limit_ns)], key=moved)
 
     def _promising(
         self, tried: dict[Structure, Candidate], structures: Iterable[Structure]
@@ -226,6 +240,18 @@ def structure_of(blocks: Sequence[Block]) -> Structure:
 
 def _ordered(groups: Iterable[Iterable[NodeId]]) -> Structure:
     return tuple(sorted(filter(None, (tuple(sorted(group)) for group in groups))))
+
+
+def _orders(draft: Draft, present: Sequence[Block]) -> Iterator[Draft]:
+    """With the holders in their present order, and all new devices between any two of them."""
+    places: dict[NodeId, float] = {node: at for at, node in enumerate(ranks(tuple(present)))}
+    for gap in range(len(places) + 1):
+        place = (dict.fromkeys(chain(*(p.weights for p in draft)), gap - 0.5) | places).__getitem__
+        parts = (
+            Part(part.layers, {n: part.weights[n] for n in sorted(part.weights, key=place)})
+            for part in draft
+        )
+        yield tuple(sorted(parts, key=lambda part: min(map(place, part.weights))))
 
 
 def _other_shares(draft: Draft, node: NodeId) -> Iterator[Draft]:
