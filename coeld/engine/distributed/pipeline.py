@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from coeld.common.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
 from coeld.common.errors import Interrupted, PeerError, PeerRefused
+from coeld.common.ids import NodeId
 from coeld.common.layout import Stage as Blocks
 from coeld.common.layout import leader, ranks
 from coeld.engine.batch import Batch, Opening, Stage, Usage, agreed
@@ -54,6 +55,8 @@ class Pipeline:
     def __init__(self, local: Local, route: Route, inputs: Mapping[int, StageInputs]) -> None:
         """`inputs`: by stage, where they are saved. Raises PeerError."""
         self._local, self.route, self._inputs = local, route, inputs
+        self._failures: dict[NodeId, object] = {}
+        """Each device is counted once, although all batches in flight fail with it."""
         threads = (ThreadPoolExecutor(1, "stage") for _blocks in route.stages)
         self._threads: list[Executor] = [*threads] if len(route.stages) > 1 else [_Inline()]
         made = self._on_all(lambda at: self._stage(route.stages[at]))
@@ -170,7 +173,8 @@ class Pipeline:
             if isinstance(exc, PeerRefused) or device == self._local.me:
                 exc.node = exc.node if isinstance(exc, Interrupted) else None
             else:
-                self._local.peers.count_failure(device, exc)
+                if self._failures.setdefault(device, first := object()) is first:
+                    self._local.peers.count_failure(device, exc)
                 exc.node = device
             raise
 
