@@ -52,7 +52,7 @@ def test_a_conversation_outlives_ctrl_c_and_pasted_lines_are_one_message(
     first.until("> ")
     first.type("not sent")
     first.until("not sent")
-    first.type("\x03")
+    first.interrupt()
     first.until("(Ctrl-D or /exit ends)")
     first.until("> ")
     assert asked(first)[::2] == ["one\ntwo\nthree", "echo"]

@@ -11,6 +11,8 @@ import sys
 import termios
 import time
 
+import psutil
+
 WAIT_S = 20.0
 
 
@@ -28,6 +30,13 @@ class Terminal:
             preexec_fn=lambda: os.close(os.open(os.ttyname(0), os.O_RDWR)),  # it controls
         )  # fmt: skip
         os.close(slave)
+
+    def interrupt(self) -> None:
+        """Ctrl-C at a prompt. Python's readline misses one that comes while it handles a key."""
+        deadline = time.monotonic() + WAIT_S
+        while psutil.Process(self.process.pid).status() != psutil.STATUS_SLEEPING:
+            assert time.monotonic() < deadline, "it does not wait for a key"
+        self.type("\x03")
 
     def until(self, text: str) -> str:
         """What came up to `text`, which has to come."""

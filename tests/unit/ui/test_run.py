@@ -69,7 +69,7 @@ def test_the_daemon_of_a_chat_survives_ctrl_c_but_not_the_command(tiny_gguf: Pat
     terminal = Terminal("run", "tiny", *SHORT, XDG_STATE_HOME=str(Path.cwd()))
     try:
         terminal.until("> ")
-        terminal.type("\x03")
+        terminal.interrupt()
         terminal.until("/exit ends")
         terminal.type("Why?\r")
         terminal.until("answered by 1 device")
