@@ -19,6 +19,16 @@ GRANITE = "granite-3.1-1b-a400m"
 # A shell that starts tests in the background has them ignore it, and so all that they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+NETWORKED = "tests/broker/", "tests/faults/", "tests/netlab/", "tests/installed/"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Two workers under --dist loadgroup: one has all tests that use mDNS or fixed ports."""
+    for item in items:
+        group = "network" if item.nodeid.startswith(NETWORKED) else "api"
+        item.add_marker(pytest.mark.xdist_group(group))
+
 
 @pytest.fixture(scope="session", autouse=True)
 def one_thread_pool() -> None:
