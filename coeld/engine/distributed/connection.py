@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from coeld.common.compression.rows import LinkSpeed
-from coeld.common.errors import PeerSlow
+from coeld.common.errors import Interrupted, PeerError, PeerSlow
 from coeld.common.ids import NodeId
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.frames import HEADER, MAGIC, NUMERICS, VERSION, Header, Pieces
@@ -64,6 +64,7 @@ class Connection:
         """Something may be left that has been decrypted already: poll does not see it."""
         self._taken = 0
         """Bytes of `_in` that are the frame given out last."""
+        self._hung_up = False
 
     def use(self, sock: socket.socket) -> None:
         """Go on with this socket."""
@@ -112,7 +113,7 @@ class Connection:
             except BlockingIOError:
                 return
             except OSError as exc:
-                raise peer_error(exc) from exc
+                raise self._error(exc) from exc
             whole = 0
             for piece in out:
                 if sent < len(piece):
@@ -179,9 +180,9 @@ class Connection:
             self._more = False
             return False
         except OSError as exc:
-            raise peer_error(exc) from exc
+            raise self._error(exc) from exc
         if not got:
-            raise peer_error(EOFError())
+            raise self._error(EOFError())
         self._have += got
         self._more = got == len(room)
         return self._more
@@ -201,12 +202,17 @@ class Connection:
 
     def hang_up(self) -> None:
         """End what its thread waits for. Any thread."""
+        self._hung_up = True
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         self.hang_up()
         self.sock.close()
+
+    def _error(self, cause: OSError | EOFError) -> PeerError:
+        """The peer is not to blame for a connection that this device has ended."""
+        return Interrupted("the connection was closed") if self._hung_up else peer_error(cause)
 
 
 def relay(one: Connection, other: Connection) -> None:

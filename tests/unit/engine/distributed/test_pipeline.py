@@ -164,6 +164,23 @@ def test_all_stages_compute_at_once(three, monkeypatch, prompts) -> None:
     three[0].finish()
 
 
+def test_a_batch_that_is_aborted_counts_against_no_device(three, monkeypatch) -> None:
+    aborted, forward, abort = threading.Event(), Rank.forward, RemoteStage.abort
+
+    def waiting(self, batch, *arguments):
+        if self.layers.start == 1 and batch.segments[0].position:
+            aborted.wait(DEADLINE_S)
+        return forward(self, batch, *arguments)
+
+    monkeypatch.setattr(Rank, "forward", waiting)
+    monkeypatch.setattr(RemoteStage, "abort", lambda self: (abort(self), aborted.set()))
+    request = three[0].submit(prompt=random_tokens(Random(0), 3 * scheduler.CHUNK_TOKENS))
+    three[0].scheduler.turn()
+    request.cancelled.set()
+    three[0].finish()
+    assert (aborted.is_set(), three[0].failed) == (True, [])
+
+
 def test_requests_share_the_passes_of_every_stage(three, expected) -> None:
     requests = [three[0].submit() for _ in range(9)]
     three[0].finish()
