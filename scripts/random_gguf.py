@@ -33,10 +33,10 @@ SCALES = {Type.Q4_0: (0, 4.6), Type.Q6_K: (-1, 18.5 * 74)}
 Shape = tuple[int, ...]
 
 
-def tensors(layers: int) -> Iterator[tuple[str, Type, Shape]]:
-    yield "token_embd", Type.Q4_0, (VOCAB, HIDDEN)
+def tensors(layers: int, vocab: int = VOCAB) -> Iterator[tuple[str, Type, Shape]]:
+    yield "token_embd", Type.Q4_0, (vocab, HIDDEN)
     yield "output_norm", Type.F32, (HIDDEN,)
-    yield "output", Type.Q6_K, (VOCAB, HIDDEN)
+    yield "output", Type.Q6_K, (vocab, HIDDEN)
     for layer in range(layers):
         for name, kind, shape in (
             ("attn_norm", Type.F32, (HIDDEN,)),
@@ -110,17 +110,17 @@ def add_shape(writer: gguf.GGUFWriter, layers: int) -> None:
     writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_0)
 
 
-def write(path: Path, layers: int = LAYERS) -> None:
+def write(path: Path, layers: int = LAYERS, vocab: int = VOCAB) -> None:
     writer, rng = gguf.GGUFWriter(path, "qwen3moe"), np.random.default_rng(0)
     add_shape(writer, layers)
-    add_vocabulary(writer)
-    for name, kind, shape in tensors(layers):
+    add_vocabulary(writer, vocab)
+    for name, kind, shape in tensors(layers, vocab):
         size = tensor_bytes(kind, shape)
         writer.add_tensor_info(f"{name}.weight", shape, np.dtype(np.float32), size, kind)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()
-    for name, kind, shape in tensors(layers):
+    for name, kind, shape in tensors(layers, vocab):
         gain = EMBEDDING_GAIN if name == "token_embd" else 1
         writer.write_tensor_data(random_tensor(rng, kind, shape, gain))
     writer.close()

@@ -9,6 +9,9 @@ All figures are in the devices' virtual time. The first device is asked. Modes:
 
 The profile `rooms` has two halves that are each a `lan`, with `wifi` between them.
 
+`--model qwen3-12-layers` is the shape of Qwen3-30B-A3B with random Q4_0 weights and 12 of its 48
+layers.
+
 The prompt is English prose. End-of-sequence tokens are suppressed, so all answers are equally long.
 Before each answer, one device like the first gives the same answer alone: ratios are medians of
 these pairs.
@@ -21,6 +24,7 @@ import argparse
 import json
 import math
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -37,6 +41,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import demo
 import psutil
+import random_gguf
 from msgspec import structs
 from tokenizers import Tokenizer
 
@@ -47,7 +52,8 @@ from tests.netlab import DISKS, PROFILES, Lab, Machine, missing
 from tests.netlab.__main__ import speeds_of
 
 MODES = ("auto", "tensor", "pipeline")
-CONTEXT_TOKENS = 2048
+SHAPE = re.compile(r"qwen3-(\d+)-layers")
+CONTEXT_TOKENS = 2560
 PIPELINE_DELAY_S = 0.005
 RPC_PORT = 50052
 ANSWER_S_MAX = 240.0
@@ -268,8 +274,18 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
+def install_shape(name: str, layers: int) -> None:
+    """The vocabulary shrinks with the layers, so that the head keeps its share of a token."""
+    with tempfile.TemporaryDirectory(dir=os.environ["COELD_STORE"]) as folder:
+        path = Path(folder, f"{name}.gguf")
+        random_gguf.write(path, layers, random_gguf.VOCAB * layers // random_gguf.LAYERS // 32 * 32)
+        subprocess.run([demo.COELD, "model", "add", path], check=True, stdout=sys.stderr)
+
+
 def resolve(store: Store, model: str) -> str:
-    """The full name of an installed model; Granite is installed on demand."""
+    """The full name of an installed model; Granite and shapes are installed on demand."""
+    if (shape := SHAPE.fullmatch(model)) and model not in store.names():
+        install_shape(model, int(shape[1]))
     names = sorted({*store.names(), demo.GRANITE})
     matches = [model] if model in names else [name for name in names if name.startswith(model)]
     if len(matches) != 1:
