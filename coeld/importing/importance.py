@@ -31,6 +31,7 @@ from tokenizers import Tokenizer
 from coeld.common.compression.weights import WIDTHS, dequantize
 from coeld.common.errors import BadRequest, UnsupportedModel
 from coeld.common.store.statistics import Statistics
+from coeld.engine.model.quantizer import quantize
 from coeld.importing.calibration import (
     Calibration,
     Doubles,
@@ -43,7 +44,6 @@ from coeld.importing.calibration import (
 )
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importer import Progress
-from coeld.importing.quantizer import quantize
 
 TOKENS_MAX: Final = 1024
 """Of the text, in `PIECES` from all over it."""

@@ -22,11 +22,11 @@ from coeld.common.store.shape import (
     trunk_layout,
     trunk_matrices,
 )
+from coeld.engine.model.quantizer import quantize, quantize_tiled
 from coeld.importing.allocation import Table, expert_bytes, trunk_bytes
 from coeld.importing.calibration import Calibration, neurons
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.families.family import Floats, Source
-from coeld.importing.quantizer import quantize, quantize_tiled
 from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
 
 Weights = dict[str, Any]

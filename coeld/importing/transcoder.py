@@ -18,11 +18,11 @@ from coeld.common.store.layouts import LAYOUTS, TILE_ROWS
 from coeld.common.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
 from coeld.common.store.shape import trunk_matrices
 from coeld.common.store.tiles import Tiled
+from coeld.engine.model.quantizer import quantize_tiled
 from coeld.importing import ggml_blocks
 from coeld.importing.allocation import trunk_bytes
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.families.family import PARTS, Source
-from coeld.importing.quantizer import quantize_tiled
 from coeld.importing.requantizer import Requantizer
 from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
 

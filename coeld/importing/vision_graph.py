@@ -16,10 +16,10 @@ from coeld.common.compression.weights import Floats
 from coeld.common.errors import UnsupportedModel
 from coeld.common.store.onnx_blobs import MICROSOFT
 from coeld.common.store.onnx_messages import FLOAT, INT64, UINT8, Value
+from coeld.engine.model.quantizer import quantize
 from coeld.importing.checkpoint import unusable
 from coeld.importing.families.rope import plain_frequencies
 from coeld.importing.graph_builder import GraphBuilder
-from coeld.importing.quantizer import quantize
 from coeld.importing.vision_config import VisionConfig
 
 ROTATED: Final = 64

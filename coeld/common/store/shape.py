@@ -14,7 +14,7 @@ A bias, where there is one, is `x.b` float32. A router may be bfloat16.
 Experts also have a *narrow* form: what is stored in 8 bits, as it is held in 4. Devices that cannot
 hold a model as it is stored hold some layers so. Nothing is stored or fetched for that: whoever
 loads such an expert makes its narrow form from the stored blob, alike on every device
-(coeld.common.compression.weights). What is stored in 4 bits or fewer stays as it is, and so does
+(coeld.engine.model.narrowing). What is stored in 4 bits or fewer stays as it is, and so does
 float32, which is for measuring.
 """
 

@@ -2,11 +2,19 @@
 
 import numpy as np
 
-from coeld.common.compression.weights import requantize, unpack
+from coeld.common.compression.weights import dequantize
 from coeld.common.store import tiles
-from coeld.common.store.layouts import LAYOUTS, TILE_ROWS
-from coeld.common.store.shape import Shape, expert_matrices, narrow_ref
-from coeld.engine.model.weights import Array, Weights
+from coeld.common.store.shape import (
+    NARROW_BITS,
+    STORED_BITS,
+    Shape,
+    expert_matrices,
+    matrix_form,
+    narrow_ref,
+)
+from coeld.common.store.tiles import Tiled
+from coeld.engine.model.quantizer import quantize, quantize_tiled
+from coeld.engine.model.weights import Weights
 
 
 def narrowed(shape: Shape, stored: Weights) -> Weights:
@@ -15,18 +23,12 @@ def narrowed(shape: Shape, stored: Weights) -> Weights:
     if narrow is stored.ref:
         return stored
     made = {name: value.copy() for name, value in tensors.items() if name.endswith(".b")}
-    for name, _n, _k in expert_matrices(shape, narrow.tiled):
+    for name, n, k in expert_matrices(shape, narrow.tiled):
         if narrow.tiled:
-            made[f"{name}.w"] = _q8_0_to_q4_0(tensors[f"{name}.w"])
+            values = tiles.dequantize(Tiled(tensors[f"{name}.w"], "Q8_0"), np.arange(n))
+            made[f"{name}.w"] = quantize_tiled(values, NARROW_BITS).data
         else:
-            w, s = requantize(tensors[f"{name}.w"][0], tensors[f"{name}.s"][0])
+            values = dequantize(tensors[f"{name}.w"][0], tensors[f"{name}.s"][0], STORED_BITS)
+            w, s = quantize(values, NARROW_BITS, matrix_form(stored.ref, name, n, k).block)
             made |= {f"{name}.w": w[None], f"{name}.s": s[None]}
     return Weights(narrow, made)
-
-
-def _q8_0_to_q4_0(data: Array) -> Array:
-    rows = len(data) * TILE_ROWS
-    fields = tiles.unpack(LAYOUTS["Q8_0"], data, np.arange(rows))
-    levels = fields["codes"].reshape(rows, -1) ^ np.uint8(128)
-    w, scale = requantize(levels, fields["d"].reshape(rows, -1).astype(np.float32))
-    return tiles.pack(LAYOUTS["Q4_0"], {"d": scale.astype("<f2"), "codes": unpack(w, 4)}, rows)

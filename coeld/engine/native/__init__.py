@@ -63,7 +63,7 @@ def search_scales(
     bits: int,
     block: int,
 ) -> tuple[NDArray[np.uint8], NDArray[np.float32]]:
-    """Levels (N, K) and scales (N, K/block) of a matrix; see coeld.importing.quantizer."""
+    """Levels (N, K) and scales (N, K/block) of a matrix; see coeld.engine.model.quantizer."""
     n, k = weight.shape
     assert (importance.shape, k % block) == ((k,), 0)
     assert block <= 128, "BLOCK_MAX of scale_search.c"

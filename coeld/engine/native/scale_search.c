@@ -1,4 +1,4 @@
-/* The search for block scales at import; coeld/importing/quantizer.py explains it.
+/* The search for block scales at import; coeld/engine/model/quantizer.py explains it.
  *
  * A vector lane is a row, so each sum runs over its block in order and every machine finds the same scales. */
 #include <math.h>

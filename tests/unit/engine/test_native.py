@@ -21,9 +21,9 @@ from coeld.engine.model.graphs import (
     part_row,
     some_experts,
 )
+from coeld.engine.model.quantizer import quantize
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
-from coeld.importing.quantizer import quantize
 
 FORMS = [*product((8, 4, 3, 2), (16, 32, 64, 128)), (32, 0)]
 KERNELS = [name for name in ("vnni", "avx512", "avx2", "dotprod", "plain") if native.use(name)]

@@ -7,6 +7,7 @@ import pytest
 
 from coeld.common.compression.weights import dequantize, smoothing
 from coeld.common.store.shape import Routing
+from coeld.engine.model.quantizer import quantize
 from coeld.importing.calibration import (
     TOKENS_MAX,
     Calibration,
@@ -15,7 +16,6 @@ from coeld.importing.calibration import (
 )
 from coeld.importing.families import blueprint
 from coeld.importing.gguf import GgufFile
-from coeld.importing.quantizer import quantize
 from tests.fakes.memory_checkpoint import ARCHITECTURES, huggingface
 
 NAMES = sorted(ARCHITECTURES)

@@ -10,6 +10,7 @@ from coeld.common.store.manifest import parse_manifest
 from coeld.common.store.shape import tensor_bytes
 from coeld.common.store.statistics import Statistics
 from coeld.common.store.store import Store
+from coeld.engine.model.quantizer import quantize
 from coeld.importing import importance
 from coeld.importing.allocation import Allocation, Plan, expert_bytes, trunk_bytes
 from coeld.importing.calibration import Calibration, rms_norm, times
@@ -17,7 +18,6 @@ from coeld.importing.families import blueprint
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importance import measure, sample, shared_out
 from coeld.importing.importer import Precision, import_checkpoint
-from coeld.importing.quantizer import quantize
 from tests.fakes.memory_checkpoint import huggingface
 from tests.harness.importing import quiet
 

@@ -9,9 +9,9 @@ from coeld.common.store.onnx_blobs import linear_blob
 from coeld.common.store.tiles import Tiled, dequantize, pack
 from coeld.engine import native
 from coeld.engine.model.graphs import F32, Graph, make_session, open_model
+from coeld.engine.model.quantizer import quantize_tiled
 from coeld.engine.model.weights import Weights
 from coeld.importing.ggml_blocks import parse
-from coeld.importing.quantizer import quantize_tiled
 from tests.harness.quantized import TYPES, decoded, random_rows
 
 N, K = 35, 512

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.common.compression.weights import dequantize, requantize
+from coeld.common.compression.weights import dequantize
 from coeld.common.errors import BadChecksum
 from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest, narrow_experts, narrow_first
@@ -16,6 +16,7 @@ from coeld.common.store.statistics import Statistics
 from coeld.common.store.store import Store
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
+from coeld.engine.model.quantizer import quantize
 from coeld.engine.open_model import OpenModel
 from coeld.importing.importer import Precision
 from tests.harness.experts import summed
@@ -52,9 +53,10 @@ def off(found: np.ndarray, expected: np.ndarray) -> float:
 def slowly(store: Store, manifest: Manifest, lot: Lot, x: np.ndarray) -> np.ndarray:
     """One narrow expert in float32: rows (n, H) to (n, H)."""
     tensors = store.tensors(manifest.experts[lot.layer][lot.expert])
+    stored = ((tensors[f"{name}.w"][0], tensors[f"{name}.s"][0]) for name in ("fc1", "fc2"))
     fc1, fc2 = (
-        dequantize(*requantize(tensors[f"{name}.w"][0], tensors[f"{name}.s"][0]), 4)
-        for name in ("fc1", "fc2")
+        dequantize(*quantize(dequantize(w, s, 8), 4, w.shape[1] // s.shape[1]), 4)
+        for w, s in stored
     )
     both = x @ fc1.T
     gate, up = both[:, 0::2], both[:, 1::2]

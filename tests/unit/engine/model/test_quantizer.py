@@ -9,7 +9,7 @@ import pytest
 from onnx import helper, numpy_helper
 
 from coeld.common.compression.weights import dequantize, pack, unpack
-from coeld.importing.quantizer import quantize
+from coeld.engine.model.quantizer import quantize
 from tests.reference.scale_search import search
 
 LOW = [2, 3, 4]
@@ -214,3 +214,12 @@ def test_the_compiled_search_equals_numpy_to_the_bit(bits: int, block: int) -> N
     w, found = quantize(weight, bits, block, importance)
     assert np.array_equal(unpack(w, bits), levels.transpose(1, 2, 0).reshape(37, -1))
     assert found.tobytes() == scales.tobytes()
+
+
+def test_requantizing_from_8_bits_errs_about_as_little_as_quantizing_the_original() -> None:
+    weight = np.random.default_rng(7).standard_normal((64, 512)).astype(np.float32)
+
+    def error(source: np.ndarray) -> float:
+        return float(((dequantize(*quantize(source, 4, 64), 4) - weight) ** 2).mean())
+
+    assert error(dequantize(*quantize(weight, 8, 64), 8)) < 1.05 * error(weight)
