@@ -172,14 +172,15 @@ class _Work:
 
     async def run(self, holders: Sequence[Peer]) -> None:
         """Until no holder is left to ask, or connections have failed in ATTEMPTS_MAX rounds."""
-        failures = 0
+        failures, first = 0, True
         while failures < ATTEMPTS_MAX and (able := [h for h in holders if self.next_for(h)]):
             able.sort(key=self.reasons.__contains__)  # who failed gets what others leave
             await asyncio.sleep(PAUSE_S * 2**failures if failures else 0)
             streams = able * max(1, min(STREAMS, STREAMS_MAX // len(able)))
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(self.ask(h), name=f"fetch from {h}") for h in streams]
-            failures += not all(task.result() for task in tasks)
+                asking = (self.ask(holder, first and len(able) > 1) for holder in streams)
+                tasks = [group.create_task(each, name="fetch") for each in asking]
+            failures, first = failures + (not all(task.result() for task in tasks)), False
 
     def next_for(self, holder: Peer) -> BlobRef | None:
         """A blob that this holder may have."""
@@ -187,9 +188,10 @@ class _Work:
             return None
         return next((r for r in self.waiting if (holder, r.sha256) not in self.refused), None)
 
-    async def ask(self, holder: Peer) -> bool:
+    async def ask(self, holder: Peer, on_trial: bool) -> bool:
         """Until nothing waits that it could send, or the connection fails (False): what is left is
-        for the others, and for the next attempt."""
+        for the others, and for the next attempt. `on_trial`: a holder that lacks the first blob is
+        probably new itself, and is only asked for what the others leave."""
         with contextlib.closing(Connection(holder)) as connection:
             while ref := self.next_for(holder):
                 self.waiting.remove(ref)
@@ -201,6 +203,9 @@ class _Work:
                     if isinstance(exc, OSError):
                         return False
                     self.refused.add((holder, ref.sha256))
+                    if on_trial:
+                        break
+                on_trial = False
         return True
 
     async def bring(self, ref: BlobRef, connection: Connection) -> None:

@@ -130,11 +130,11 @@ class Keeper:
 
     def status(self) -> dict[str, Any]:
         trouble = self._jobs["_upgrade"][0] if "_upgrade" in self._jobs else ""
-        blobs = self._manifest.blobs() if self._manifest else []
+        blobs = {ref.sha256 for ref in self._manifest.blobs()} if self._manifest else set()
         return {
             "fetching": self.fetching,
             "next": {"version": self._sought and self._sought.version, "trouble": trouble},
-            "missing_blobs": len(self._missing(blobs)),
+            "missing_blobs": len(blobs - self._store.blob_names()),
             "fetched_bytes": self._incoming.taken_bytes,
             "deleted_bytes": self.deleted_bytes,
         }
@@ -280,10 +280,12 @@ class Keeper:
         if not (rest := self._missing(blobs)):
             return False
         wanted = self._wanted()
-        for lots in wanted.kept, wanted.standby:
+        for lots in wanted.kept, wanted.standby if wanted.settled else ():
             own = [ref for ref in rest if any(x in lots for x in self._lots.get(ref.sha256, ()))]
             if own:
                 return await self._bring_rest(self._manifest, own)
+        if not wanted.settled:
+            return False
         copies = {sha256: wanted.copies(lots) for sha256, lots in self._lots.items()}
         if 0 < self._disk_bytes < sum(ref.bytes for ref in blobs):
             # A copy that nobody serves may not be deleted, and would block this device's own share.

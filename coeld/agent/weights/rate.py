@@ -9,7 +9,7 @@ BUSY_BYTES_PER_S: Final = 10e6
 BUSY_S: Final = 2.0
 """A device counts as busy this long after a forward pass: a pipeline stage waits between passes.
 An answer that is stalled on missing weights runs no passes, so these arrive at link speed."""
-POLL_S: Final = 0.1
+POLL_S: Final = 0.25
 """Interval between checks of the engine, while a transfer runs."""
 
 

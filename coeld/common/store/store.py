@@ -264,6 +264,10 @@ class Store:
         except FileNotFoundError:
             return False
 
+    def blob_names(self) -> set[str]:
+        """Far quicker than `has` for each of a model's thousands."""
+        return {*os.listdir(self._blobs)} if self._blobs.is_dir() else set()  # noqa: PTH208
+
     def verify(self, refs: Iterable[BlobRef]) -> None:
         """Read blobs. Those that are altered are removed, so that they are fetched or imported
         again. Raises BadChecksum."""

@@ -27,6 +27,8 @@ class Wanted(NamedTuple):
     """Lots that it takes over when another device fails."""
     servers: Mapping[Lot, int]
     """How many devices with other disks serve a lot; not named: none."""
+    settled: bool = True
+    """All holders serve their shares. Until then, copies would take their links and processors."""
 
     def copies(self, lots: Iterable[Lot]) -> int:
         """How often the least held of these lots is certainly on other disks."""
@@ -61,4 +63,5 @@ def wanted(swarm: Swarm, kept: LotSet, layouts: Sequence[Layout]) -> Wanted:
                 kept |= swarm.shares(layout).get(node, 0) | layout.standby_lots(node)
     for layout in layouts:
         standby |= layout.standby_lots(swarm.me.origin)
-    return Wanted({*members(kept, experts)}, {*members(standby, experts)}, others)
+    settled = bool(layouts) and not swarm.lacking(layouts[-1], swarm.gone(layouts[-1]))
+    return Wanted({*members(kept, experts)}, {*members(standby, experts)}, others, settled)

@@ -389,3 +389,20 @@ def test_the_only_holder_is_found_among_many_empty_devices(tiny_store, tiny, emp
 
     asyncio.run(main())
     assert right(empty, [tiny.head])
+
+
+def test_an_empty_device_is_not_asked_for_every_blob(tiny_store, tiny, empty) -> None:
+    asked = []
+
+    async def lacking(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while True:
+            asked.append(await reader.readuntil(b"\r\n\r\n"))
+            writer.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+
+    async def main() -> None:
+        async with holding(tiny_store) as (holder, _server), misbehaving(lacking) as new:
+            await fetch(empty, tiny.blobs(), [new, holder], NO_LIMIT)
+
+    asyncio.run(main())
+    assert complete(empty, tiny)
+    assert len(asked) <= 2 * exchange.STREAMS < len(tiny.blobs())

@@ -314,6 +314,22 @@ def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_stor
     assert sum(map(device.store.has, tiny.expert_blobs())) == len(LOTS)
 
 
+def test_no_copy_is_fetched_while_a_holder_lacks_its_share(tmp_path, tiny_store, tiny) -> None:
+    device = Device(tmp_path, spare_bytes=0)
+    with_trunk(device, tiny_store, tiny)
+    lots = tiny.demand().lots()
+    device.swarm = Wanted({*lots[:3]}, {*lots[3:6]}, {}, settled=False)
+
+    async def main() -> None:
+        async with holding(tiny_store) as (holder, _server):
+            device.holders = [(tiny.hash, holder.host, holder.port)]
+            while await device.weights._copy(tiny.demand()):
+                pass
+
+    asyncio.run(main())
+    assert [lot for lot in lots if device.store.has(tiny.experts[lot[0]][lot[1]])] == [*lots[:3]]
+
+
 def test_claimed_lots_are_prefetched_before_any_copy(tmp_path, tiny_store, tiny) -> None:
     device = Device(tmp_path, spare_bytes=0)
     with_trunk(device, tiny_store, tiny)
