@@ -116,12 +116,15 @@ static int use_piece(Group *group, Member *other, double *sums)
     return 1;
 }
 
-/* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. */
-static int take_in(Group *group, Member *other, double *sums)
+/* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. The socket is read
+ * only if poll has found it `readable`: a read that fails costs nearly as much as one that succeeds. */
+static int take_in(Group *group, Member *other, double *sums, int readable)
 {
     while (other->wire >= 0 && other->taken < other->due && !group->fault) {
         if (use_piece(group, other, sums))
             continue;
+        if (!readable && !wire_pending(other->wire))
+            return 1;
         const size_t room = (size_t)(group->room - other->have);
         const int64_t some = wire_receive(other->wire, other->buffer + other->have, room);
         if (some < 0)
@@ -142,7 +145,7 @@ static Member *trade(Group *group, double *sums, struct pollfd *polled)
         Member *other = &group->members[i];
         if (polled[i].revents) {
             const int out = hand_out(group, other);
-            const int in = take_in(group, other, sums);
+            const int in = take_in(group, other, sums, polled[i].fd >= 0);
             const short wanted = (short)(out * POLLOUT | in * POLLIN);
             polled[i] = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
         }

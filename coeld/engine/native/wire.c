@@ -30,6 +30,7 @@ enum {
     use(void, SSL_CTX_free, (void *trust))                                                              \
     use(long, SSL_CTX_ctrl, (void *trust, int command, long value, void *more))                         \
     use(uint64_t, SSL_CTX_set_options, (void *trust, uint64_t options))                                 \
+    use(void, SSL_CTX_set_default_read_buffer_len, (void *trust, size_t bytes))                         \
     use(int, SSL_CTX_set_num_tickets, (void *trust, size_t count))                                      \
     use(int, SSL_CTX_set_ciphersuites, (void *trust, const char *names))                                \
     use(int, SSL_CTX_use_certificate_chain_file, (void *trust, const char *path))                       \
@@ -43,6 +44,7 @@ enum {
     use(void, SSL_set_connect_state, (void *ssl))                                                       \
     use(int, SSL_is_init_finished, (const void *ssl))                                                   \
     use(int, SSL_read, (void *ssl, void *to, int room))                                                 \
+    use(int, SSL_has_pending, (const void *ssl))                                                        \
     use(int, SSL_write, (void *ssl, const void *from, int count))                                       \
     use(int, SSL_get_error, (const void *ssl, int returned))                                            \
     use(void *, SSL_get0_verified_chain, (const void *ssl))                                             \
@@ -94,6 +96,7 @@ void *wire_trust(const char *pem, int chacha, const char **why)
         SSL_CTX_load_verify_locations(trust, pem, NULL) == 1 && SSL_CTX_set_num_tickets(trust, 0) == 1) {
         SSL_CTX_ctrl(trust, SET_MODE, PARTIAL_WRITES_FROM_MOVING_MEMORY, NULL);
         SSL_CTX_ctrl(trust, SET_READ_AHEAD, 1, NULL); /* one system call for a record, not two */
+        SSL_CTX_set_default_read_buffer_len(trust, 4 * RECORD_BYTES);
         SSL_CTX_set_verify(trust, BOTH_SHOW_CERTIFICATES, NULL);
         if (chacha) /* also for those who call and could do either */
             SSL_CTX_set_options(trust, OWN_ORDER_OF_CIPHERS);
@@ -137,6 +140,8 @@ void wire_free(int64_t wire)
 }
 
 int wire_socket(int64_t wire) { return secure(wire) ? secure(wire)->socket : (int)wire; }
+
+int wire_pending(int64_t wire) { return secure(wire) && SSL_has_pending(secure(wire)->ssl); }
 
 const char *wire_why(int64_t wire) { return secure(wire) ? secure(wire)->why : "it was closed"; }
 
@@ -194,8 +199,8 @@ int64_t wire_receive(int64_t wire, void *to, size_t room)
         const ssize_t got = recv((int)wire, to, room, MSG_DONTWAIT);
         return got > 0 ? got : got < 0 && (errno == EAGAIN || errno == EINTR) ? 0 : -1;
     }
-    int64_t have = 0, got = 1;
-    while (got > 0 && (size_t)have < room) {
+    int64_t have = 0, got = RECORD_BYTES; /* a shorter record is the last as a rule */
+    while ((size_t)have < room && (got == RECORD_BYTES || (got > 0 && wire_pending(wire)))) {
         const size_t some = room - (size_t)have;
         ERR_clear_error();
         got = bytes(one, SSL_read(one->ssl, (char *)to + have, some < INT32_MAX ? (int)some : INT32_MAX));

@@ -26,6 +26,7 @@ void wire_free(int64_t wire);
 
 /* For poll, which does not know of the bytes that are pending. */
 int wire_socket(int64_t wire);
+int wire_pending(int64_t wire);
 
 /* How many bytes were taken, or have come; 0: none can be just now; -1: the connection is over. What
  * could not be sent has to be offered again as it is. */
