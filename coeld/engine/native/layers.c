@@ -1,7 +1,10 @@
 /* Single matrices, the head, norms and routers.
  *
  * Each value is computed by one thread in one order, so results do not depend on their number. */
+#include "step.h"
 #include "tiles.h"
+
+enum { ROUTED_APART_MIN = 64 }; /* rows whose routing takes longer than an all-gather */
 
 /* ---- a matrix ---------------------------------------------------------------------------- */
 
@@ -172,20 +175,74 @@ static float shared_gate(const Processor *with, const float *score, const float 
     return 1 / (1 + against);
 }
 
+static int route_rows(const Team *team, const Router *router, const Stream *stream, int64_t first, int64_t stop, float *gates)
+{
+    const int64_t rows = stop - first, k = stream->hidden, n = router->experts;
+    float *scores = malloc((size_t)((2 + rows) * n) * sizeof *scores);
+    const int done = scores != NULL && coeld_linear(team, router->matrix, n, k, stream->x + first * k, rows, scores + 2 * n);
+    for (int64_t row = 0; done && row < rows; row++)
+        route_one(team->with, router, scores + (2 + row) * n, scores, scores + n, gates + (first + row) * n);
+    free(scores);
+    return done;
+}
+
+/* A row's chosen experts as whole numbers: the expert, then the 32 bits of its gate. */
+static void pack_choices(const Router *router, const float *gates, double *choices)
+{
+    for (int64_t e = 0, count = 0; e < router->experts && count < router->chosen; e++) {
+        uint32_t bits;
+        memcpy(&bits, &gates[e], sizeof bits);
+        if (gates[e] != 0)
+            choices[count++] = (double)(e << 32 | bits);
+    }
+}
+
+/* Invalid choices are skipped: the ranks' checksums then differ. */
+static void unpack_choices(const Router *router, const double *choices, float *gates)
+{
+    memset(gates, 0, (size_t)router->experts * sizeof *gates);
+    for (const double *one = choices; one < choices + router->chosen; one++) {
+        const int64_t choice = 0 < *one && *one < 0x1p32 * (double)router->experts ? (int64_t)*one : 0;
+        float gate;
+        memcpy(&gate, &(uint32_t){(uint32_t)choice}, sizeof gate);
+        if (gate != 0 && isfinite(gate))
+            gates[choice >> 32] = gate;
+    }
+}
+
+/* Each rank routes its share of a prompt's rows, and all gather the choices. */
+static int route_apart(const Team *team, const Router *router, const Stream *stream, Group *group, float *gates)
+{
+    const int64_t rows = stream->rows, n = router->experts, k = router->chosen;
+    int64_t borders[GROUP_MAX + 1];
+    for (int64_t rank = 0; rank <= group->count; rank++)
+        borders[rank] = rows * rank / group->count * k;
+    const int64_t first = borders[group->me] / k, stop = borders[group->me + 1] / k;
+    double *choices = calloc((size_t)(rows * k), sizeof *choices);
+    const int done = choices != NULL && route_rows(team, router, stream, first, stop, gates);
+    for (int64_t row = first; done && row < stop; row++)
+        pack_choices(router, gates + row * n, choices + row * k);
+    if (done)
+        coeld_gather_sums(group, choices, borders, 0);
+    for (int64_t row = 0; done && row < rows; row++)
+        unpack_choices(router, choices + row * k, gates + row * n);
+    free(choices);
+    return done;
+}
+
 int coeld_route(const Team *team, const Router *router, const Stream *stream, const Gates *gates)
 {
-    const int64_t rows = stream->rows, k = stream->hidden, n = router->experts;
+    const int64_t rows = stream->rows, k = stream->hidden;
     for (int64_t row = 0; row < rows; row++)
         gates->shared[row] = router->score ? shared_gate(team->with, router->score, stream->x + row * k, k) : 1;
     if (router->matrix == NULL) {
-        for (int64_t i = 0; i < rows * n; i++)
+        for (int64_t i = 0; i < rows * router->experts; i++)
             gates->routed[i] = router->chosen > 0;
         return 1;
     }
-    float *scores = malloc((size_t)((2 + rows) * n) * sizeof *scores);
-    const int done = scores != NULL && coeld_linear(team, router->matrix, n, k, stream->x, rows, scores + 2 * n);
-    for (int64_t row = 0; done && row < rows; row++)
-        route_one(team->with, router, scores + (2 + row) * n, scores, scores + n, gates->routed + row * n);
-    free(scores);
-    return done;
+    Group *group = stream->pass->group;
+    const int connected = group != NULL && group->members[(group->me + 1) % group->count].wire >= 0;
+    if (connected && rows >= ROUTED_APART_MIN)
+        return route_apart(team, router, stream, group, gates->routed);
+    return route_rows(team, router, stream, 0, rows, gates->routed);
 }
