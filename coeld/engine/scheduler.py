@@ -43,6 +43,9 @@ WAITING_MAX: Final = 64
 """Requests: who comes later is refused, for it would wait for long."""
 CHUNK_TOKENS: Final = 128
 """Of a prompt in one batch: always in a pipeline or with losses, else at least."""
+EXPERT_ROWS: Final = 16
+"""A single stage's chunk gives each expert at least so many tokens: with fewer, reading its weights
+takes longer than multiplying them."""
 CHUNK_S: Final = 0.4
 """Larger chunks are more efficient, but a new request waits for the one under way."""
 MIXED_CHUNK_TOKENS: Final = 64
@@ -87,7 +90,8 @@ class Scheduler:
         self.waiting: deque[Request] = deque()
         self.active_max = WAITING_MAX
         self.speculate = False
-        self.chunk_tokens_min = CHUNK_TOKENS
+        shape = local.runner.shape
+        self.chunk_tokens_min = max(CHUNK_TOKENS, EXPERT_ROWS * shape.experts // shape.top_k)
         self.pipeline: Pipeline | None = None
         self.preemptions = 0
         self.token_s = 0.0
@@ -270,7 +274,8 @@ class Scheduler:
             request.cached[stages.start : stages.stop] = [0] * len(stages)
         usage, started_s = Usage(), time.monotonic()
         hidden = hidden if entry else self._embedded([*counts], segments)
-        result = pipeline.submit(batch, usage, stages, hidden)
+        lone = not self._flights and self.active == [first] and first.scheduled >= first.available
+        result = pipeline.submit(batch, usage, stages, hidden, lone)
         self._flights.append(Flight([*counts], batch, draft, usage, started_s, result))
         return True
 

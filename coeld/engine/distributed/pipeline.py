@@ -38,7 +38,7 @@ def local_stage(local: Local, blocks: Blocks, requantized: tuple[int, ...], gues
 
 
 class _Inline(Executor):
-    """Spares a lone stage the thread switches."""
+    """Spares a lone stage, or a lone batch, the thread switches."""
 
     def submit(self, work: Callable[..., T], /, *arguments: Any, **_named: Any) -> Future[T]:
         done = Future[T]()
@@ -57,6 +57,8 @@ class Pipeline:
         self._local, self.route, self._inputs = local, route, inputs
         self._failures: dict[NodeId, object] = {}
         """Each device is counted once, although all batches in flight fail with it."""
+        self._freeing: list[Future[None]] = []
+        """The last `free` of each stage."""
         threads = (ThreadPoolExecutor(1, "stage") for _blocks in route.stages)
         self._threads: list[Executor] = [*threads] if len(route.stages) > 1 else [_Inline()]
         made = self._on_all(lambda at: self._stage(route.stages[at]))
@@ -89,19 +91,24 @@ class Pipeline:
         saved = ((at, self._inputs[at].read(batch.segments)) for at in able)
         return next(((at, hidden) for at, hidden in saved if hidden is not None), (0, None))
 
-    def submit(self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None) -> Pending:
-        """Send a batch through some stages. `hidden`: as for Stage.forward."""
+    def submit(
+        self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None, lone: bool
+    ) -> Pending:
+        """Send a batch through some stages. `hidden`: as for Stage.forward. `lone`: no other batch
+        is in flight, or will be before this one is back."""
+        lone = lone and all(each.done() for each in self._freeing)
         before: Pending | None = None if hidden is None else lambda: hidden
         inputs: dict[int, Rows] = {}
         for at in stages:
-            started = self._threads[at].submit(self._start, at, batch, before, usage, inputs)
+            thread = _Inline() if lone else self._threads[at]
+            started = thread.submit(self._start, at, batch, before, usage, inputs, lone)
             before = partial(self._finish, at, started)
         assert before is not None
         return partial(self._save, batch, inputs, before)
 
     def free(self, sequence: int) -> None:
-        for stage, thread in zip(self.stages, self._threads, strict=True):
-            thread.submit(stage.free, [sequence])
+        both = zip(self.stages, self._threads, strict=True)
+        self._freeing = [thread.submit(stage.free, [sequence]) for stage, thread in both]
         for inputs in self._inputs.values():
             inputs.free(sequence)
 
@@ -147,14 +154,20 @@ class Pipeline:
         return futures
 
     def _start(
-        self, at: int, batch: Batch, before: Pending | None, usage: Usage, inputs: dict[int, Rows]
+        self,
+        at: int,
+        batch: Batch,
+        before: Pending | None,
+        usage: Usage,
+        inputs: dict[int, Rows],
+        inline: bool,
     ) -> Pending:
         hidden, stage = None if before is None else before(), self.stages[at]
         if at in self._inputs and hidden is not None:
             inputs[at] = hidden.copy()  # a stage may overwrite its input
         with self._naming(at):
             if isinstance(stage, RemoteStage):
-                return stage.submit(batch, hidden, usage).result
+                return stage.submit(batch, hidden, usage, inline)
             out = stage.forward(batch, hidden, usage)
             return lambda: out
 

@@ -2,8 +2,9 @@
 
 import contextlib
 import time
-from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from coeld.common.compression.rows import Rows, encode_for, kl_of_hop
@@ -36,14 +37,18 @@ class RemoteStage:
             raise FrameError("a reply for other sequences")
         return [*cached]
 
-    def submit(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Future[Rows]:
+    def submit(
+        self, batch: Batch, hidden: Rows | None, usage: Usage, inline: bool
+    ) -> Callable[[], Rows]:
+        """`inline`: nothing else is sent until the caller has waited for the outputs."""
         started_s, segments = time.monotonic(), batch.segments
         if hidden is None:
             hidden = self._runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
         coded = encode_for(self._peers.links.get(self._peer.node), hidden, batch.error)
         sent = frames.pack_rows(hidden, coded)
         self._send(frames.Forward(batch._replace(logits=False), sent), 8 * hidden.size)
-        return self._receiver.submit(self._outputs, batch, sent, usage, started_s)
+        outputs = partial(self._outputs, batch, sent, usage, started_s)
+        return outputs if inline else self._receiver.submit(outputs).result
 
     def free(self, sequences: Sequence[int]) -> None:
         self._peer.tell(frames.Free([*sequences]))
