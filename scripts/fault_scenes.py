@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import demo
-from fault_bench import PROMPT, Bench, Row, budget_mb
+from fault_bench import LASTS_S, PROMPT, Bench, Row, budget_mb
 from serving_bench import prose
 
 from coeld.common.store.store import Store
@@ -145,11 +145,14 @@ def replicas_parts(folder: Path) -> Iterator[Row]:
 
 
 def loss(folder: Path) -> Iterator[Row]:
-    with swarm(folder, two_copies()) as devices:
-        bench = Bench(devices, tokens=300)
-        bench.rest()
-        me = bench.asker.name
-        yield bench.disaster("30 % of all packets lost for 10 s", "replica", "loss", me, me)
+    """A group's token waits for lost packets in each of its 48 all-reduces, so it only has to go on
+    while the loss lasts."""
+    for profile, left, aim_s in ("wifi", "replica", None), ("lan", "group", LASTS_S):
+        with swarm(folder / profile, two_copies(), profile=profile) as devices:
+            bench = Bench(devices, tokens=300)
+            bench.rest()
+            me, fault = bench.asker.name, f"30 % of all packets lost for 10 s, {profile}"
+            yield bench.disaster(fault, left, "loss", me, me, aim_s)
 
 
 def disk(folder: Path) -> Iterator[Row]:

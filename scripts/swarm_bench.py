@@ -4,7 +4,7 @@ Each device is an encrypted daemon with one core of its own, under time dilation
 All figures are in the devices' virtual time. The first device is asked. Modes:
 
     auto      the swarm chooses its layout
-    tensor    swarm.spans = false: only tensor parallelism
+    tensor    swarm.spans = false: only tensor parallelism, chosen while the links are a cable's
     pipeline  the swarm settles on links too slow for tensor parallelism; then they are restored
 
 The profile `rooms` has two halves that are each a `lan`, with `wifi` between them.
@@ -54,7 +54,9 @@ from tests.netlab.__main__ import speeds_of
 MODES = ("auto", "tensor", "pipeline")
 SHAPE = re.compile(r"qwen3-(\d+)-layers")
 CONTEXT_TOKENS = 2560
-PIPELINE_DELAY_S = 0.005
+SETTLING_LINKS = {"pipeline": {"delay_s": 0.005}, "tensor": asdict(PROFILES["lan"].link)}
+PI_SPEED = 0.75
+"""Of a core of the benchmarks' host: it then decodes about as fast as a Raspberry Pi 5."""
 RPC_PORT = 50052
 ANSWER_S_MAX = 240.0
 LATE_SHARE_MAX = 0.02
@@ -207,8 +209,8 @@ def swarm(
     ):
         lab = devices[0].lab
         wire(lab, profile)
-        for a, b in permutations(lab.addresses, 2) if mode == "pipeline" else ():
-            lab.link(a, b, delay_s=PIPELINE_DELAY_S)
+        for a, b in permutations(lab.addresses, 2) if mode in SETTLING_LINKS else ():
+            lab.link(a, b, **SETTLING_LINKS[mode])
         with lab.fast_forward():
             wait_quiet(devices)
             complete(devices[0], request | {"max_tokens": 4})  # opens connections, warms caches

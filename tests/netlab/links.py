@@ -59,10 +59,11 @@ class Profile:
 
 PROFILES: Final = {
     "lan": Profile(Link(delay_s=0.000113), 1e9, 1500, framing_bytes=38),
+    "lan100": Profile(Link(delay_s=0.00015), 100e6, 1500, framing_bytes=38),
     "wifi": Profile(Link(delay_s=0.002, jitter_s=0.0005, loss=0.002), 300e6, 1500),
     "far": Profile(Link(delay_s=0.01, loss=0.01), 20e6, 1500),
 }
-"""Round trips of 0.226 ms (four Raspberry Pi 5 on a gigabit switch), 4 ± 1 ms and 20 ms."""
+"""Round trips of 0.226 ms (four Raspberry Pi 5 on a gigabit switch), 0.3, 4 ± 1 and 20 ms."""
 
 
 class Direction(ctypes.Structure):

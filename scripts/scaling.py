@@ -1,0 +1,154 @@
+"""What further devices gain: encrypted swarms in the lab against one device that holds the model.
+
+Each device is about as fast as a Raspberry Pi 5, and each swarm chooses its own layout. Swarm and
+single device answer by turns; gains are medians of these pairs. The prediction is the cost model's,
+as in `coeld plan --swarm`, for decode and for a prompt of 2,048 tokens.
+"""
+
+import argparse
+import json
+import re
+import signal
+import sys
+from itertools import groupby
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import demo
+from swarm_bench import PI_SPEED, TEXT, complete, request_for, resolve, swarm
+
+from coeld.common.store.store import Store, default_store
+from tests.harness.lab_swarm import LabDevice
+from tests.netlab import Machine, missing
+
+QWEN = "qwen3-12-layers"
+PHASES = {"decode": (16, 49), "prefill of 512": (512, 1), "prefill of 2,048": (2048, 1)}
+"""Tokens of the prompt and of the answer."""
+PARTS = {"compute": "trunk_s", "waiting": "wait_s", "network": "wire_s"}
+ROOM = 1.4
+"""The devices' memory for experts, over the model's."""
+
+
+class Row(NamedTuple):
+    model: str
+    profile: str
+    speeds: tuple[float, ...]
+
+
+ROWS = {
+    "lan-4": Row(QWEN, "lan", (1, 1, 1, 1)),
+    "lan-2": Row(QWEN, "lan", (1, 1)),
+    "wifi-4": Row(QWEN, "wifi", (1, 1, 1, 1)),
+    "mixed": Row(QWEN, "lan", (1, 0.5, 0.5, 0.5)),
+    "granite-4": Row(demo.GRANITE, "lan", (1, 1, 1, 1)),
+    "granite-2": Row(demo.GRANITE, "lan", (1, 1)),
+}
+
+Account = dict[str, float]
+"""Milliseconds per token, by part."""
+Pairs = dict[str, list[tuple[Account, Account]]]
+"""By phase: one device's, and the swarm's."""
+
+
+def account(device: LabDevice, request: dict) -> Account:
+    usage = complete(device, request)
+    phase, tokens = "decode", usage["completion_tokens"] - 1
+    if not tokens:
+        phase, tokens = "prefill", usage["prompt_tokens"]
+    parts_s = {name: usage[f"{phase}_split"][key] for name, key in PARTS.items()}
+    parts_s["overhead"] = usage[f"{phase}_s"] - sum(parts_s.values())
+    return {name: 1000 * seconds / tokens for name, seconds in parts_s.items()}
+
+
+def measure(alone: LabDevice, asked: LabDevice, requests: dict[str, dict], repeats: int) -> Pairs:
+    """The longest prompt is read once."""
+    *short, longest = requests
+    found: Pairs = {phase: [] for phase in requests}
+    for phase in [*short * repeats, longest]:
+        found[phase].append((account(alone, requests[phase]), account(asked, requests[phase])))
+    return found
+
+
+def report(name: str, asked: LabDevice, pairs: Pairs) -> None:
+    routes = asked.status()["node"]["routes"]
+    predicted = re.findall(r"([\d.]+) tok/s", routes["summary"])
+    cells = [name, " + ".join(str(len(stage["devices"])) for stage in routes["stages"])]
+    for both in pairs.values():
+        speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
+        gain = median(many / one for one, many in speeds)
+        cells.append(f"{median(many for _one, many in speeds):.1f}, × {gain:.2f}")
+    print(f"| {' | '.join(cells)} | {'; '.join(predicted)} |", flush=True)
+
+
+def bar(both: list[tuple[Account, Account]], ranks: int) -> Account:
+    """The parts of the swarm's median answer; its compute is split at one device's share."""
+    by_gain = sorted(both, key=lambda pair: sum(pair[0].values()) / sum(pair[1].values()))
+    one, many = by_gain[len(both) // 2]
+    share = one["compute"] / ranks
+    return {
+        f"1/{ranks} of one device's compute": share,
+        "repeated work, cold caches": max(0, many["compute"] - share),
+        "waiting for slower ranks": many["waiting"],
+        "all-reduces": many["network"],
+        "scheduling, sampling": many["overhead"],
+    }
+
+
+def plot(pairs: Pairs, ranks: int, path: Path) -> None:
+    import matplotlib.pyplot as plt
+
+    plt.rcParams |= {"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False}
+    figure, panels = plt.subplots(2, figsize=(8, 3), layout="constrained")
+    for axes, phase in zip(panels, pairs, strict=False):
+        left = 0.0
+        for name, ms in bar(pairs[phase], ranks).items():
+            drawn = axes.barh(phase, ms, left=left, label=name)
+            axes.bar_label(drawn, fmt="{:.2g}", label_type="center")
+            left += ms
+    panels[-1].set_xlabel("ms per token on the asked device")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right", frameon=False)
+    figure.savefig(path, metadata={"Date": None, "Creator": None})
+
+
+def run(store: Store, model: str, names: list[str], repeats: int) -> dict[str, Pairs]:
+    manifest, found = store.manifest(resolve(store, model)), {}
+    requests = {
+        phase: request_for(store, manifest, TEXT.read_text(), *sizes)
+        for phase, sizes in PHASES.items()
+    }
+    with swarm(manifest, requests["decode"], [Machine(PI_SPEED)]) as alone:
+        for name in names:
+            machines = [Machine(PI_SPEED * speed) for speed in ROWS[name].speeds]
+            with swarm(
+                manifest, requests["decode"], machines, ROWS[name].profile, room=ROOM
+            ) as one:
+                found[name] = measure(alone, one, requests, repeats)
+                report(name, one, found[name])
+    return found
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/scaling", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=[*ROWS])
+    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--json", type=Path, help="write all accounts")
+    parser.add_argument("--svg", type=Path, help="plot the account of lan-4; needs matplotlib")
+    arguments, found = parser.parse_args(), {}
+    if reason := missing():
+        print(f"{reason}.", file=sys.stderr)
+        return 2
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
+    print(f"| row | ranks by stage | {' | '.join(PHASES)} | predicted |")
+    print("|---" * (3 + len(PHASES)) + "|", flush=True)
+    for model, names in groupby(arguments.only, lambda name: ROWS[name].model):
+        found |= run(Store(default_store()), model, [*names], arguments.repeats)
+    if arguments.json:
+        arguments.json.write_text(json.dumps(found))
+    if arguments.svg and "lan-4" in found:
+        plot(found["lan-4"], len(ROWS["lan-4"].speeds), arguments.svg)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
