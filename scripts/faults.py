@@ -69,20 +69,21 @@ def main() -> int:
         metavar="M",
         help="with five devices as many such schedules as begin in M minutes; memory stays flat",
     )
+    parser.add_argument("--model", default=demo.GRANITE, help="for schedules of random faults")
     parser.add_argument("--seed", type=int, default=0, help="of the first schedule")
     arguments = parser.parse_args()
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
-    demo.install(demo.GRANITE)
+    demo.install(arguments.model)
     if arguments.cuts:
         ALWAYS["swarm"] = "spans = false"
     if arguments.random or arguments.minutes:
         with scratch(arguments.keep) as folder:
             seeds = range(arguments.seed, arguments.seed + (arguments.random or 0))
             try:
-                return int(not chaos.report(folder, seeds, arguments.minutes))
+                return int(not chaos.report(folder, seeds, arguments.minutes, arguments.model))
             except demo.Failed as exc:
                 print(exc, file=sys.stderr)
                 return 1
