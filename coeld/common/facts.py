@@ -125,6 +125,8 @@ class ModelDemand:
     """That every rank of a tensor-parallel group keeps for each token and layer."""
     state_bytes: int = 0
     """Of one sequence in all recurrent layers."""
+    draft_head_bytes: int = field(default=0, compare=False)
+    """Of this device's copy. Others may have none, so only local decisions may use it."""
     expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
         default=(), hash=False, repr=False
     )

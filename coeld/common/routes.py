@@ -24,6 +24,8 @@ class RouteTable(Struct, frozen=True):
     """Memory that the swarm lacks for any layout."""
     budget_bytes: int = 0
     """For this device's weights, beyond which it offloads experts; 0: it never does."""
+    draft_head: bool = False
+    """Whether this device's budget has room set aside for the model's draft head."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

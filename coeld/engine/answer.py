@@ -243,7 +243,11 @@ class Answer:
             prefill_s=round(request.prefill_s, 6),
             decode_s=round(request.decode_s, 6),
             prefill_split=_split(request.prefill_usage),
-            decode_split=_split(request.decode_usage),
+            decode_split=_split(request.decode_usage)
+            | {
+                "drafted_tokens": request.drafted_tokens,
+                "accepted_tokens": request.accepted_tokens,
+            },
             stalls=[round(stall_s, 3) for stall_s in request.stalls_s],
             wire=_wire(request),
             gpu=request.prefill_usage.gpu_passes + request.decode_usage.gpu_passes > 0,

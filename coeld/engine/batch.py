@@ -13,6 +13,7 @@ from msgspec import Meta
 from coeld.common.compression.rows import Rows
 
 BATCH_TOKENS_MAX: Final = 512
+DRAFT_TOKENS_MAX: Final = 7
 POSITION_MAX: Final = 1 << 24
 """More than any context."""
 TOKEN_BITS: Final = 32
@@ -74,6 +75,8 @@ class Batch(NamedTuple):
     """Only so many of the largest logits are needed, the others may be -inf. 0: all."""
     error: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Relative error allowed in each transfer. Such a batch has one segment."""
+    unscored: Bounded = 0
+    """Of so many first outputs only `Usage.hidden` is wanted, and no logits are returned."""
 
 
 class Opening(NamedTuple):
@@ -121,6 +124,8 @@ class Usage:
     fused_rows: int = 0
     gpu_passes: int = 0
     """Passes of a stage that used a GPU, or cached tokens that one may have computed."""
+    hidden: Rows | None = None
+    """Of a batch: its outputs before the LM head, left by the last stage for a draft head."""
 
 
 class Stage(Protocol):

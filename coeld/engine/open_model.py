@@ -22,10 +22,12 @@ from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.mesh import Meetings
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
+from coeld.engine.drafter import Drafter
 from coeld.engine.gpu.accelerator import Accelerator
 from coeld.engine.memory.budget import share_memory
 from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.heap import give_memory_back
+from coeld.engine.model.draft_head import HeadRunner
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.runner import Runner
 from coeld.engine.offload.offloader import UNLIMITED, Offloader
@@ -51,7 +53,7 @@ class OpenModel:
         on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
     ) -> None:
         """`peers`: None for a device that is alone. `on_failure` is told who does not answer."""
-        self.manifest = manifest
+        self.manifest, self._store = manifest, store
         self.peers = peers or Peers(Introduction("", manifest.hash, ALONE), 1.0)
         self.peers.on_failure = on_failure
         self.board, self._meetings = self.peers.board, Meetings()
@@ -110,6 +112,15 @@ class OpenModel:
         self.offloader.pool.discard(lots)
         self.offloader.rebalance()
 
+    def hold_draft_head(self, wanted: bool) -> None:
+        """Load it once all its blobs are here, or free it. Raises BadChecksum, OSError."""
+        if not wanted or (head := self.manifest.draft_head) is None:
+            self.scheduler.drafter = None
+        elif self.scheduler.drafter is None and all(map(self._store.has, head.blobs())):
+            self.kv.trim(head.bytes)
+            self.scheduler.drafter = Drafter(HeadRunner(self.local, head, self._store))
+            self.measure_memory()
+
     def hold_everything(self, narrow: Collection[int] = (), budget_bytes: int = UNLIMITED) -> None:
         """Load all experts: one device. Those of `narrow` layers are held in fewer bits.
         Raises ModelError."""
@@ -133,7 +144,8 @@ class OpenModel:
     @property
     def weights_bytes(self) -> int:
         unsharded = sum(tensor_bytes(ref) - attention_bytes(ref) for ref in self.manifest.trunk)
-        return unsharded + self.experts.bytes + self.offloader.pool.bytes + self.mapped_bytes
+        head = drafter.head.bytes if (drafter := self.scheduler.drafter) else 0
+        return unsharded + self.experts.bytes + self.offloader.pool.bytes + self.mapped_bytes + head
 
     @property
     def mapped_bytes(self) -> int:

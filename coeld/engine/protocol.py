@@ -105,7 +105,7 @@ class EngineOptions:
     kv_cache_mb: int = 0
     prefix_cache_disk_mb: int = 0
     image_pixels_max: int = 1 << 22
-    speculation: str = "ngram"
+    speculation: str = "auto"
     gpu: str = "off"
     gpu_memory_mb: int = 0
     calibration: Path

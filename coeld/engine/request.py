@@ -9,13 +9,12 @@ from typing import Final, Literal, Protocol
 
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import CoeldError
-from coeld.engine.batch import PRIVATE, TOKEN_BITS, Segment, Usage
+from coeld.engine.batch import DRAFT_TOKENS_MAX, PRIVATE, TOKEN_BITS, Segment, Usage
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.sampler import Sampler
 
 NGRAMS: Final = (24, 12, 6, 3)
 """Lengths of the suffix that is looked up for a draft, longest first."""
-DRAFT_TOKENS_MAX: Final = 7
 DRAFT_GAIN_MIN: Final = 1.1
 REPLAY_TOKENS_MIN: Final = 8
 """Are computed in the time of one: reading the weights is what takes it."""
@@ -120,6 +119,10 @@ class Request:
         return self.sampler.top
 
     @property
+    def draft_room(self) -> int:
+        return self.tokens_max - self.generated - 1
+
+    @property
     def replay_s(self) -> float:
         """What it takes to compute all its tokens again, at the pace of its prompt."""
         prefilled = min(self.reached, len(self.prompt)) - (self.reused or 0)
@@ -151,18 +154,16 @@ class Request:
         spans = self.images.spans if self.images else ()
         return Segment(self.sequence, first, keys, outputs, len(draft), spans)
 
-    def draft(self, token_cost: float) -> list[int]:
+    def draft(self, token_cost: float, gain_min: float = DRAFT_GAIN_MIN) -> list[int]:
         """What followed the last tokens where they occurred before (prompt lookup decoding), as far
-        as verifying that pays. `token_cost`: of a further token in a pass, relative to the
-        first."""
+        as verifying that pays, and only if the speedup is at least `gain_min`. `token_cost`: of a
+        further token in a pass, relative to the first."""
         history, width = array("I", self.tokens).tobytes(), 4
         for length in NGRAMS:
             at = history.rfind(history[-length * width :], 0, len(history) - width)
             if at >= 0 and at % width == 0:
-                count = min(
-                    _worth_drafting(length, token_cost), self.tokens_max - self.generated - 1
-                )
-                return self.tokens[at // width + length :][:count]
+                _gain, count = best_draft(length / (length + 4), token_cost, gain_min)
+                return self.tokens[at // width + length :][: min(count, self.draft_room)]
         return []
 
     def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:
@@ -202,7 +203,7 @@ class Request:
         return "length" if self.generated >= self.tokens_max or self.sampler.repeats else None
 
 
-USAGE_FIELDS: Final = tuple(each.name for each in fields(Usage))
+USAGE_FIELDS: Final = tuple(each.name for each in fields(Usage) if each.name != "hidden")
 SHARED_FIELDS: Final = ("sent_bytes", "received_bytes", "values")
 
 
@@ -227,7 +228,7 @@ class Scoring(Request):
     def top(self) -> int:
         return 0
 
-    def draft(self, token_cost: float) -> list[int]:
+    def draft(self, token_cost: float, gain_min: float = DRAFT_GAIN_MIN) -> list[int]:
         return []
 
     def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:
@@ -237,10 +238,10 @@ class Scoring(Request):
         return "stop" if self.first == len(self.tokens) else None
 
 
-def _worth_drafting(matched: int, token_cost: float) -> int:
-    """The draft length with the most tokens per unit of time, after a match of so many tokens."""
-    chance, expected, best = matched / (matched + 4), 1.0, (DRAFT_GAIN_MIN, 0)
+def best_draft(chance: float, token_cost: float, gain_min: float) -> tuple[float, int]:
+    """The greatest speedup and its draft length, if each token is accepted with that chance."""
+    expected, best = 1.0, (gain_min, 0)
     for count in range(1, DRAFT_TOKENS_MAX + 1):
         expected += chance**count
         best = max(best, (expected / (1 + token_cost * count), count))
-    return best[1]
+    return best

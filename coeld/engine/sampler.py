@@ -13,6 +13,8 @@ from typing import Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.engine.batch import DRAFT_TOKENS_MAX
+
 SEED_MASK: Final = (1 << 64) - 1
 COLD: Final = 1e-6
 """Temperatures below are greedy: the next smaller logit would hardly ever be drawn."""
@@ -226,14 +228,16 @@ class Sampler:
     @property
     def top(self) -> int:
         """How many of the largest logits decide the next token; 0: all may. Each token whose logit
-        is lowered may let one more in. That also holds for drafts, whose tokens were all seen."""
+        is lowered may let one more in. So may each token of a draft, for the rows after it."""
         sampling = self._sampling
         raises = min(sampling.penalties) < 0 or max(sampling.logit_bias.values(), default=0) > 0
         if self._rules is not None or self._top is not None or raises:
             return 0
         kept = 1 if sampling.temperature < COLD else sampling.top_k
         lowered = min(len(self._seen), sampling.penalty_window or len(self._seen))
-        return kept and kept + len(sampling.logit_bias) + lowered * any(sampling.penalties)
+        return kept and kept + len(sampling.logit_bias) + (lowered + DRAFT_TOKENS_MAX) * any(
+            sampling.penalties
+        )
 
     def choose(self, logits: NDArray[np.float32]) -> int:
         """The next token for logits (V,)."""

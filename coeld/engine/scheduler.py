@@ -35,6 +35,7 @@ from coeld.engine.distributed.board import not_covered
 from coeld.engine.distributed.pipeline import Pending, Pipeline
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.router import Route, Router
+from coeld.engine.drafter import Drafter, with_history
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.stage_inputs import InputLayout, StageInputs
 from coeld.engine.request import FinishReason, Request
@@ -92,6 +93,8 @@ class Scheduler:
         self.speculate = False
         shape = local.runner.shape
         self.chunk_tokens_min = max(CHUNK_TOKENS, EXPERT_ROWS * shape.experts // shape.top_k)
+        self.drafter: Drafter | None = None
+        """Any thread may set it."""
         self.pipeline: Pipeline | None = None
         self.preemptions = 0
         self.token_s = 0.0
@@ -104,7 +107,7 @@ class Scheduler:
         self._lean = False
         self._fitting = WAITING_MAX
         """How many requests memory was last seen to hold."""
-        self._failures = self._turns = 0
+        self._failures = self._turns = self._plain_passes = 0
         self._prefill_token_s = 0.0
         self._draft_cost = DRAFT_COST
         """Of a further token in a decode pass, relative to the first."""
@@ -260,13 +263,15 @@ class Scheduler:
         ready = [first] if error else [r for r in alike if not self._error(r, pipeline)]
         counts = self._token_counts(ready, len(pipeline.stages), lossy=error > 0)
         lone = self.speculate and len(self.active) == 1 and _decodes(first) and first.generated > 1
-        draft, tag = first.draft(self._draft_cost) if lone else [], self._shared_tag()
+        draft, tag = self._draft(first) if lone else [], self._shared_tag()
         for request in counts:
             if error or request.tag != tag:
                 request.make_private()
         segments = [request.segment(count, draft) for request, count in counts.items()]
         tops = [r.top for r, segment in zip(counts, segments, strict=True) if segment.outputs]
         batch = Batch(segments, first.wants_logits, max(tops) if tops and all(tops) else 0, error)
+        if self.drafter and len(self.active) == 1 and first.draft_room > 0:
+            batch = with_history(batch, first)
         needed = [*map(_stages_needed, counts, segments)]
         entry, hidden = pipeline.entry(batch, min(each.start for each in needed))
         stages = range(entry, max(each.stop for each in needed))
@@ -278,6 +283,11 @@ class Scheduler:
         result = pipeline.submit(batch, usage, stages, hidden, lone)
         self._flights.append(Flight([*counts], batch, draft, usage, started_s, result))
         return True
+
+    def _draft(self, request: Request) -> list[int]:
+        if drafter := self.drafter:
+            return drafter.draft(request, self._draft_cost, self.token_s)
+        return request.draft(self._draft_cost)
 
     def _embedded(self, requests: list[Request], segments: list[Segment]) -> Rows | None:
         """The input of the first layer; None if the batch has no image."""
@@ -337,7 +347,7 @@ class Scheduler:
         self.turned_s, self._failures, row = now_s, 0, 0
         self._learn(flight, tokens, now_s - flight.started_s)
         for request, segment in zip(flight.requests, segments, strict=True):
-            own, row = rows[row : row + segment.outputs], row + segment.outputs
+            own = rows[row : (row := row + segment.outputs - flight.batch.unscored)]
             if request.sequence != segment.sequence:  # it has ended meanwhile
                 continue
             request.account(flight.usage, len(segment.keys) / tokens, flight.started_s, now_s)
@@ -346,6 +356,8 @@ class Scheduler:
             _note_progress(request, now_s)
             if reason := request.consume(own, flight.draft):
                 self._end(request, reason)
+            elif (drafter := self.drafter) and len(segments) == len(self.active) == 1:
+                drafter.observe(segment, request.computed, flight.usage.hidden)
 
     def _learn(self, flight: Flight, tokens: int, took_s: float) -> None:
         lone = len(self.active) == 1 and flight.requests[0].stalled_s is None
@@ -353,7 +365,8 @@ class Scheduler:
             cost = min(1.0, max(0.0, took_s / self.token_s - 1) / len(flight.draft))
             self._draft_cost += 2 * GAIN * (cost - self._draft_cost)
         elif tokens == 1 and lone:
-            self.token_s += (GAIN / 2 if self.token_s else 1) * (took_s - self.token_s)
+            self._plain_passes += 1
+            self.token_s += max(GAIN / 2, 1 / self._plain_passes) * (took_s - self.token_s)
             self._draft_cost -= GAIN / 4 * max(0.0, self._draft_cost - DRAFT_COST)
         elif tokens >= CHUNK_TOKENS:
             self._prefill_token_s = took_s / tokens

@@ -217,7 +217,7 @@ class Slot:
             manifest, options.context_tokens, total_bytes, options.kv_cache_bits
         )
         model.scheduler.active_max = options.requests_max
-        model.scheduler.speculate = options.speculation == "ngram"
+        model.scheduler.speculate = options.speculation != "off"
         model.text.images.encoder.speed = lambda: self._shared.calibration.kernels.speeds(False)[1]
         model.kv_setting_bytes = options.kv_cache_mb * 1_000_000
         model.measure_memory()
@@ -279,6 +279,8 @@ class Slot:
             self.count(requests=1, prompt_tokens=len(request.prompt))
             self.said(ident, "admitted", prompt_tokens=len(request.prompt))
             model.scheduler.submit(request)
+            if self._options.speculation == "auto":
+                self._update_draft_head(model, wanted=True)
 
     def _start_job(self, ident: str, order: dict[str, Any]) -> None:
         with self._telling_errors(ident):
@@ -374,7 +376,14 @@ class Slot:
         if model is not None and table.model == model.manifest.hash:
             self.narrow = narrow_experts(model.manifest, table.requantized)
             model.follow(table)
+            self._update_draft_head(model, wanted=False)
             self._shared.watch.notice(table.addresses)
+
+    def _update_draft_head(self, model: OpenModel, wanted: bool) -> None:
+        """A request has it loaded, so that a device that is never asked spares the memory."""
+        table, held = model.board.table, model.scheduler.drafter is not None
+        if table is not None and table.draft_head == wanted != held:
+            self._loader.jobs.put(self._loader.update_draft_head)
 
     def _cancel(self, ident: str) -> None:
         cancelled = self._requests.pop(ident, None)

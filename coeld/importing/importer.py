@@ -22,11 +22,12 @@ from coeld.common.store.shape import (
 from coeld.common.store.store import Store, check_name
 from coeld.importing.calibration import Calibration, calibration_tokens
 from coeld.importing.checkpoint import Checkpoint
+from coeld.importing.draft_head_import import DraftHeadImport
 from coeld.importing.journal import Journal
 from coeld.importing.precision import Precision as Precision
 from coeld.importing.precision import plan_import
 from coeld.importing.requantizer import Requantizer
-from coeld.importing.stripes import built_order
+from coeld.importing.stripes import in_lot_order
 from coeld.importing.vision_import import VisionImport
 from coeld.importing.vocabulary import Vocabulary
 
@@ -48,6 +49,7 @@ def import_checkpoint(
     precision: Precision | None = None,
     update: bool = False,
     vision: VisionImport | None = None,
+    draft_head: DraftHeadImport | None = None,
 ) -> Manifest:
     """Install a checkpoint under `name`; with `update`, as the next version of the model of that
     name, if there is one.
@@ -58,7 +60,8 @@ def import_checkpoint(
     with store.lock():
         before = require_new(store, name, update)
         precision = precision or Precision()
-        return _Import(store, checkpoint, name, precision, progress, before, vision).run()
+        extras = vision, draft_head
+        return _Import(store, checkpoint, name, precision, progress, before, *extras).run()
 
 
 def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:
@@ -96,6 +99,7 @@ class _Import:
     _progress: Progress
     _before: Manifest | None
     _vision: VisionImport | None
+    _draft_head: DraftHeadImport | None
 
     def __post_init__(self) -> None:
         self._blueprint, self._builder = plan_import(self._checkpoint, self._precision)
@@ -109,9 +113,10 @@ class _Import:
         journal = Journal(self._store, self._key())
         self._store.require_free(self._wanted_bytes(journal.parts))
         self._write_parts(journal)
+        head = self._draft_head.run(self._store, self._progress) if self._draft_head else None
         vision = self._vision.run(self._store, self._progress) if self._vision else None
         self._checkpoint.verify()
-        manifest = structs.replace(self._manifest(journal.parts), vision=vision)
+        manifest = structs.replace(self._manifest(journal.parts), vision=vision, draft_head=head)
         before = self._before
         if before and structs.replace(manifest, version=before.version).hash == before.hash:
             journal.remove()
@@ -164,11 +169,6 @@ class _Import:
         else:
             yield self._builder.vocabulary_blob(part)
 
-    def _in_place(self, built: list[BlobRef]) -> tuple[BlobRef, ...]:
-        """A layer's experts, which were built source by source."""
-        refs = dict(zip(built_order(self._blueprint), built, strict=True))
-        return tuple(refs[lot] for lot in range(len(refs)))
-
     def _wanted_bytes(self, journal: dict[str, list[BlobRef]]) -> int:
         """About what is still to be written."""
         total = installed_bytes(self._checkpoint, self._precision) + len(self._words.json)
@@ -188,7 +188,7 @@ class _Import:
             embedding=embedding,
             head=head,
             trunk=tuple(layer[0] for layer in layers),
-            experts=tuple(self._in_place(layer[1:]) for layer in layers),
+            experts=tuple(in_lot_order(self._blueprint, layer[1:]) for layer in layers),
             tokenizer=self._text(words.json),
             chat_template=self._text((words.chat_template or "").encode()),
             bos_token=words.bos_token,

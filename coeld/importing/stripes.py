@@ -6,7 +6,7 @@ from typing import Any, Final
 import numpy as np
 
 from coeld.common.store.onnx_blobs import Blob, Weights, empty_blobs, expert_blob
-from coeld.common.store.shape import DOWN_BIASES, Shape
+from coeld.common.store.shape import DOWN_BIASES, BlobRef, Shape
 from coeld.common.store.slices import biased_stripe
 from coeld.common.store.tiles import Tiled
 from coeld.importing.families.drawing import Blueprint
@@ -33,6 +33,11 @@ def built_order(plan: Blueprint) -> list[int]:
     """A layer's lots, each when the last of its parts has been read."""
     last = {place // plan.shape.stripes: at for at, place in enumerate(_places(plan))}
     return sorted(last, key=last.__getitem__)
+
+
+def in_lot_order(plan: Blueprint, built: Sequence[BlobRef]) -> tuple[BlobRef, ...]:
+    refs = dict(zip(built_order(plan), built, strict=True))
+    return tuple(refs[lot] for lot in range(len(refs)))
 
 
 def with_whole_bias(part: Weights, expert: Weights, shape: Shape) -> dict[str, Any]:

@@ -190,6 +190,7 @@ class Slot:
             state.switchover.failover.absent,
             state.auction.missing_bytes,
             max(1, me.memory_budget_bytes) if me.offload_bytes else 0,
+            state.holdings.draft_head,
         )
         if table == state.table or not (layout or table.missing_bytes or _cold_start(swarm)):
             return

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -23,7 +23,11 @@ from coeld.ui.progress import Report, show_progress
 if TYPE_CHECKING:
     from coeld.importing.checkpoint import Checkpoint
     from coeld.importing.download import Download
+    from coeld.importing.draft_head_import import DraftHeadImport
     from coeld.importing.vision_import import VisionImport
+
+PARTS: Final = {"vision": "vision encoder", "draft_head": "draft head"}
+"""What can be added to an installed model, by its field in the manifest."""
 
 
 def install(
@@ -60,8 +64,8 @@ def _import(
     from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
     from coeld.importing.precision import Precision
 
-    if getattr(args, "vision", False):
-        return _add_vision(staging, source, staging.manifest(name), args, progress)
+    if getattr(args, "part", None):
+        return _add_part(staging, source, staging.manifest(name), args, progress)
     chats, embeds = require_new(staging, name, args.update), name in Encoders(staging).names()
     if embeds and not args.update:
         raise _taken(name, "an embedding model", "replace it with --update, ")
@@ -80,13 +84,14 @@ def _import(
         choose = partial(precision_command.choose, args, checkpoint, name, progress)
         precision = Precision(8, args.trunk_bits, slices=args.slices) if args.budget else choose()
         size = min(installed_bytes(checkpoint, precision), args.budget or sys.maxsize)
-        vision = _vision_if_any(checkpoint, source, args)
+        vision, head = _vision_if_any(checkpoint, source, args), _head_if_any(checkpoint, args)
         if download:
             download.keep({*checkpoint.files, *(vision.paths if vision else ())})
-        _reserve(name, size + (vision.installed_bytes if vision else 0), staging, download)
+        size += sum(part.installed_bytes for part in (vision, head) if part)
+        _reserve(name, size, staging, download)
         precision = choose() if args.budget else precision
         options = {"precision": precision, "update": args.update, "vision": vision}
-        return import_checkpoint(staging, checkpoint, name, progress, **options)
+        return import_checkpoint(staging, checkpoint, name, progress, **options, draft_head=head)
 
 
 def _vision_if_any(
@@ -109,26 +114,44 @@ def _vision_if_any(
         return None
 
 
-def _add_vision(
+def _head_if_any(checkpoint: "Checkpoint", args: argparse.Namespace) -> "DraftHeadImport | None":
+    from coeld.importing.draft_head_import import DraftHeadImport, head_prefix
+    from coeld.importing.families import blueprint
+
+    try:
+        if head_prefix(checkpoint):
+            bits = 4 if args.budget else args.bits
+            return DraftHeadImport(checkpoint, blueprint(checkpoint).shape, bits, args.trunk_bits)
+    except (BadModelFile, UnsupportedModel) as exc:
+        print(f"installing it without its draft head: {exc}", file=sys.stderr)
+    return None
+
+
+def _add_part(
     staging: Staging,
     source: ModelSource,
     manifest: Manifest,
     args: argparse.Namespace,
     progress: Report,
 ) -> Manifest:
+    from coeld.importing.draft_head_import import DraftHeadImport
     from coeld.importing.vision_import import VisionImport
 
-    if manifest.vision is not None:
-        raise ModelError(f"{manifest.name} has its vision encoder already.")
+    if getattr(manifest, args.part):
+        raise ModelError(f"{manifest.name} has its {PARTS[args.part]} already.")
     tokenizer = staging.blob_path(manifest.tokenizer).read_bytes() if manifest.tokenizer else b""
     with _opened(source, staging, progress) as (checkpoint, download):
-        found = _vision_source(checkpoint, source)
-        vision = VisionImport(found, manifest.shape, tokenizer, args.bits != 32)
+        part: VisionImport | DraftHeadImport
+        if args.part == "vision":
+            found = _vision_source(checkpoint, source)
+            part = VisionImport(found, manifest.shape, tokenizer, args.bits != 32)
+        else:
+            part = DraftHeadImport(checkpoint, manifest.shape, args.bits, args.trunk_bits)
         if download:
-            download.keep(vision.paths)
-        _reserve(manifest.name, vision.installed_bytes, staging, download)
-        staging.save(seeing := structs.replace(manifest, vision=vision.run(staging, progress)))
-        return seeing
+            download.keep(part.paths)
+        _reserve(manifest.name, part.installed_bytes, staging, download)
+        staging.save(whole := structs.replace(manifest, **{args.part: part.run(staging, progress)}))
+        return whole
 
 
 def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint":

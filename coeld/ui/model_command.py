@@ -16,7 +16,7 @@ from coeld.importing.sources import resolve
 from coeld.ui import precision_command
 from coeld.ui.arguments import store_of, store_option
 from coeld.ui.client import POLL_S, daemon_status, socket_of
-from coeld.ui.install import install
+from coeld.ui.install import PARTS, install
 
 SOURCES: Final = (
     "a name from `coeld model list`, [hf:]ORG/NAME[@REVISION][:QUANT], a Hugging Face URL, a GGUF "
@@ -40,10 +40,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--update", action="store_true",
         help="make it the next version of the model of that name; running devices go over to it",
     )  # fmt: skip
-    add.add_argument(
-        "--vision", action="store_true",
-        help="only add its vision encoder to the installed model of that name, for images",
-    )  # fmt: skip
+    only = add.add_mutually_exclusive_group()
+    for part, what in PARTS.items():
+        flag, text = f"--{part.replace('_', '-')}", f"only add its {what} to the installed model"
+        only.add_argument(flag, dest="part", action="store_const", const=part, help=text)
     precision_command.add_arguments(add)
     add.set_defaults(run=_add)
     listing = commands.add_parser("list", parents=[store], help="show installed and known models")
@@ -63,7 +63,7 @@ def _add(args: argparse.Namespace) -> int:
     store, source, start = store_of(args), resolve(args.model), time.monotonic()
     name = args.name or name_after(source.label)
     as_it_is = source.entry and not (
-        args.name or args.update or args.vision or precision_command.is_given(args)
+        args.name or args.update or args.part or precision_command.is_given(args)
     )
     try:
         kept = Encoders(store) if source.entry and source.entry.kind != "chat" else store
@@ -84,7 +84,7 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     shape, size = manifest.shape, sum(ref.bytes for ref in manifest.blobs())
     cut = f" in {shape.slices} slices each" if shape.slices > 1 else ""
     cut += f" in {shape.stripes} stripes each" if shape.stripes > 1 else ""
-    cut += ", with a vision encoder" if manifest.vision else ""
+    cut += "".join(f", with a {what}" for part, what in PARTS.items() if getattr(manifest, part))
     if manifest.version > 1:
         print(f"version {manifest.version}: running devices go over to it, see coeld status")
     print(

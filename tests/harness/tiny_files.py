@@ -18,7 +18,9 @@ def write_gguf(
     writer = gguf.GGUFWriter(path, architecture, split_max_tensors=split_tensors)
     for key, value in checkpoint.config.items():
         if key != "general.architecture":
-            writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
+            own = gguf.GGUFValueType.get_type(value)
+            unsigned = own is own.INT32 and value >= 0  # llama.cpp insists on it
+            writer.add_key_value(key, value, own.UINT32 if unsigned else own)
     for name, tensor in checkpoint.tensors.items():
         value = np.ascontiguousarray(tensor, np.float32)
         if value.ndim > 1 and value.shape[-1] >= 32 and "_inp" not in name and kind is not Type.F32:

@@ -35,9 +35,10 @@ class Engine(Struct, frozen=True):
     image_pixels_max: Annotated[int, Meta(ge=10_000, le=1 << 22)] = 400_000
     """Images in requests to this device are scaled down to about so many pixels. More shows smaller
     text in screenshots, and takes longer to encode and to read."""
-    speculation: Literal["ngram", "off"] = "ngram"
-    """With "ngram", verify several tokens in one pass where an answer repeats its prompt or itself,
-    while that is faster. The text is the same."""
+    speculation: Literal["auto", "ngram", "off"] = "auto"
+    """Verify several drafted tokens in one pass, while that is faster. The text is the same.
+    "ngram" drafts where an answer repeats its prompt or itself; "auto" also with the model's draft
+    head, if it has one and memory.budget_mb has room for it."""
     gpu: Literal["off", "auto", "on"] = "off"
     """Compute experts and other large matrices on a GPU (pip install 'coeld[gpu]'): with "auto"
     where that was measured to be faster, with "on" always. Answers then differ slightly from the

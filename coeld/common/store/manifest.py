@@ -26,6 +26,7 @@ from coeld.common.facts import ModelDemand
 from coeld.common.ids import ModelHash
 from coeld.common.records import VERSION_MAX, Release
 from coeld.common.shares import SHARDS_MAX, shard_count
+from coeld.common.store.draft_head import DraftHead
 from coeld.common.store.layer_specs import LayerSpec, layer_spec
 from coeld.common.store.shape import (
     NARROW_BITS,
@@ -50,7 +51,14 @@ from coeld.common.store.shape import (
     trunk_matrices,
 )
 from coeld.common.store.statistics import Statistics
-from coeld.common.store.tensors import check_ends, check_expert, check_places, check_trunk, runs
+from coeld.common.store.tensors import (
+    check_ends,
+    check_expert,
+    check_places,
+    check_projection,
+    check_trunk,
+    runs,
+)
 from coeld.common.store.vision import Vision
 
 FORMATS: Final = (2, 3, 4, 5)
@@ -69,6 +77,8 @@ LATER_KEYS: Final[dict[str, object]] = {
     "epsilon": 0,
 }
 """Of the shape and its parts, with the values at which a manifest leaves them out."""
+OPTIONAL_KEYS: Final = ("sampling", "vision", "draft_head")
+"""Left out of the hash, and of a manifest that has none."""
 
 
 class Manifest(Record, frozen=True, dict=True):
@@ -100,6 +110,13 @@ class Manifest(Record, frozen=True, dict=True):
     """What its maker recommends: temperature, top_k, top_p, min_p, repetition_penalty."""
     vision: Vision | None = None
     """No part of the hash: it can be added later, and only the device that encodes needs it."""
+    draft_head: DraftHead | None = None
+    """No part of the hash either: drafts do not change the text."""
+
+    def of_draft_head(self, head: DraftHead) -> "Manifest":
+        """Its layer as a model, with this one's embedding and LM head."""
+        layer = replace(self, shape=head.shape, trunk=(head.trunk,), experts=(head.experts,))
+        return replace(layer, statistics=None, vision=None, draft_head=None)
 
     def to_json(self) -> str:
         return format_json(json.dumps(self._value(), sort_keys=True), indent=1)
@@ -114,10 +131,8 @@ class Manifest(Record, frozen=True, dict=True):
         ]
         if self.version == 1:
             del value["version"]
-        if not self.sampling:
-            del value["sampling"]
-        if not self.vision:
-            del value["vision"]
+        for key in [key for key in OPTIONAL_KEYS if not value[key]]:
+            del value[key]
         shape = value["shape"]
         for part in shape, shape["activation"], shape["routing"] or {}:
             for key in [key for key in LATER_KEYS if part.get(key) == LATER_KEYS[key]]:
@@ -148,8 +163,8 @@ class Manifest(Record, frozen=True, dict=True):
         """Same content, same hash, whatever people call it. What the market is told is content."""
         value = {**self._value(), "eos_tokens": sorted(self.eos_tokens)}
         del value["name"], value["source"], value["licence"], value["statistics"]
-        value.pop("sampling", None)
-        value.pop("vision", None)
+        for key in OPTIONAL_KEYS:
+            value.pop(key, None)
         if prior := self.statistics and self.statistics.levels():
             value["prior"] = [row.hex() for row in prior]
         text = json.dumps(value, sort_keys=True)
@@ -176,8 +191,8 @@ class Manifest(Record, frozen=True, dict=True):
 
     def blobs(self) -> list[BlobRef]:
         """Every blob once."""
-        vision = self.vision.blobs() if self.vision else []
-        return _once([*self.trunk_blobs(), *self.expert_blobs(), *self.text_blobs(), *vision])
+        extras = (ref for part in (self.vision, self.draft_head) if part for ref in part.blobs())
+        return _once([*self.trunk_blobs(), *self.expert_blobs(), *self.text_blobs(), *extras])
 
     @property
     def trunk_bytes(self) -> int:
@@ -273,6 +288,7 @@ class Manifest(Record, frozen=True, dict=True):
             stripes=self.shape.stripes,
             saved_input_bytes=self.saved_input_bytes,
             state_bytes=self.state_bytes,
+            draft_head_bytes=self.draft_head.bytes if self.draft_head else 0,
             expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
         ).carrying()
 
@@ -379,3 +395,6 @@ def _check(manifest: Manifest) -> None:
         check_expert(shape, ref)
     for ref in manifest.text_blobs():
         check_places(ref)
+    if head := manifest.draft_head:
+        _check(manifest.of_draft_head(head))
+        check_projection(head.shape.hidden, head.projection)

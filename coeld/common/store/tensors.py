@@ -79,6 +79,11 @@ def check_ends(shape: Shape, head: BlobRef, embedding: BlobRef | None) -> None:
         _check_blob(embedding, [("embedding", shape.vocab, shape.hidden)], {})
 
 
+def check_projection(h: int, blob: BlobRef) -> None:
+    norms: Floats = dict.fromkeys(("embedding_norm", "hidden_norm", "norm"), (h,))
+    _check_blob(blob, [("input", h, 2 * h)], norms)
+
+
 def check_trunk(shape: Shape, layer: int, blob: BlobRef) -> None:
     matrices = trunk_matrices(shape, blob.tiled, layer)
     optional: Floats = {f"{name}.b": (n,) for name, n, _k in matrices}

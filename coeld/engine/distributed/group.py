@@ -76,7 +76,7 @@ class GroupStage:
         if self._decoded_us >= JUDGED_US:
             self._exclude_straggler()
         batch = batch._replace(error=float(np.float32(batch.error)))
-        outputs = sum(segment.outputs for segment in batch.segments)
+        outputs = sum(segment.outputs for segment in batch.segments) - batch.unscored
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden))
         with self._blaming(), self._accounting(batch, usage):
             self._ask(request, 8 * outputs * self._local.runner.shape.vocab)
@@ -85,6 +85,7 @@ class GroupStage:
             usage.gpu_passes += self._rank.used_gpu or any(reply.gpu for reply in replies)
             self._compare(zlib.crc32(hidden.data), replies)
             if batch.logits and self._layers.stop == self._local.runner.shape.layers:
+                usage.hidden = hidden
                 return self._gathered(out, replies, usage)
             return out
 

@@ -80,7 +80,8 @@ class Rank:
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         started_s = time.monotonic()
-        out = self.outputs(batch, self.hidden_states(batch, hidden))
+        hidden = self.hidden_states(batch, hidden)
+        out, usage.hidden = self.outputs(batch, hidden), hidden if self._last else None
         usage.trunk_s += time.monotonic() - started_s
         usage.gpu_passes += self.used_gpu
         return out
@@ -116,7 +117,9 @@ class Rank:
         longest = max(each.position + len(each.keys) for each in segments)
         rows = _output_rows(segments)
         paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
-        with paging(len(rows) if len(rows) == len(hidden) else 0) as told.pager:
+        with paging(
+            len(rows) if len(rows) == len(hidden) and not batch.unscored else 0
+        ) as told.pager:
             out = runner.forward(self.layers, hidden, told, longest, rows or [0])
         if self._mesh:
             self._mesh.end()
@@ -126,7 +129,7 @@ class Rank:
         """What the stage returns; of logits only this rank's part of the vocabulary."""
         if not self._last:
             return hidden
-        hidden = hidden[: sum(segment.outputs for segment in batch.segments)]
+        hidden = hidden[batch.unscored : sum(segment.outputs for segment in batch.segments)]
         vocabulary = self._mesh.vocabulary[self._mesh.rank] if self._mesh else None
         return self._local.runner.logits(hidden, vocabulary) if batch.logits else hidden
 

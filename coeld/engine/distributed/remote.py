@@ -72,7 +72,7 @@ class RemoteStage:
         self._account(sent, reply, usage, self._replied_s - started_s)
         gpu_calls = self._runner.gpu.calls
         if last and batch.logits:
-            out = self._runner.logits(out)
+            out, usage.hidden = self._runner.logits(out[batch.unscored :]), out
             usage.trunk_s += time.monotonic() - self._replied_s
         usage.gpu_passes += reply.gpu or self._runner.gpu.calls > gpu_calls
         return out

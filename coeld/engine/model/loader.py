@@ -2,6 +2,7 @@
 
 import queue
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from coeld.common.errors import CoeldError
@@ -58,6 +59,12 @@ class Loader:
     def drop(self, lots: Sequence[Lot]) -> None:
         if (model := self.model) is not None:
             model.drop(lots)
+
+    def update_draft_head(self) -> None:
+        """As the route table says. A failure costs only speed; the next request tries again."""
+        if (model := self.model) is not None and (table := model.board.table) is not None:
+            with suppress(*FAILURES):
+                model.hold_draft_head(table.draft_head)
 
     def _lost(self, lots: Sequence[Lot], why: str) -> None:
         self._say("load_failed", lots=lots, why=why)

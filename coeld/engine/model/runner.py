@@ -46,9 +46,10 @@ SPARE_SESSIONS: Final = 16
 class Runner:
     """Of one model on this device. Any thread."""
 
-    def __init__(self, manifest: Manifest, store: Store) -> None:
-        """Raises BadChecksum when a blob is missing or damaged; OSError."""
-        store.verify(manifest.trunk_blobs())
+    def __init__(self, manifest: Manifest, store: Store, last: Weights | None = None) -> None:
+        """`last`: norm and head, if another Runner has opened them. Raises BadChecksum when a blob
+        is missing or damaged; OSError."""
+        store.verify(manifest.trunk if last else manifest.trunk_blobs())
         self.manifest, self.shape = manifest, manifest.shape
         self.positions = min(self.shape.context_max, POSITION_MAX)
         """The longest context of any device's."""
@@ -64,7 +65,7 @@ class Runner:
         """Threads that are in a pass."""
         self._ended_s: float | None = None
         self._turning = threading.Lock()
-        self.last = Weights(manifest.head, store.tensors(manifest.head))
+        self.last = last or Weights(manifest.head, store.tensors(manifest.head))
         """Norm and head."""
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
         graph = partial(layers_graph, manifest, layers)

@@ -3,6 +3,7 @@
 Residency is a local decision. Memory goes first to the device's share of the layout in use, then to
 its share of the next one, then to its standby blocks. Standby lots that do not fit are *cold*:
 their attention is in memory and their experts are read from disk, so they can compute at once.
+A draft head comes after cold standby lots and before resident ones.
 """
 
 from bisect import bisect
@@ -67,6 +68,8 @@ class Holdings:
         self.stale_reports = 0
         """Lots that the engine reported without having been asked for them."""
         self.due = NEVER
+        self.draft_head = False
+        """Whether memory is set aside for it."""
 
     @property
     def serving(self) -> LotSet:
@@ -142,6 +145,9 @@ class Holdings:
     def plan(self, wish: Wish, now: float, may_load: bool = True) -> list[Effect]:
         """The next drops and loads. The engine performs them in order."""
         self._barred *= now < self._retry_at
+        head_bytes = self._demand.draft_head_bytes
+        self.draft_head = head_bytes > 0 and self._least_bytes(wish) + head_bytes <= wish.room_bytes
+        wish = wish._replace(room_bytes=wish.room_bytes - head_bytes * self.draft_head)
         self._wish, self.goal = wish, self.allocate(wish)
         effects = self._release(now)
         if may_load and (order := self._next_load()):
@@ -168,6 +174,13 @@ class Holdings:
 
     def _carried(self, lots: LotSet) -> int:
         return lots.bit_count() * self._demand.carried_bytes
+
+    def _least_bytes(self, wish: Wish) -> int:
+        """For its shares, and for its standby in the smallest form."""
+        demand, own = self._demand, wish.needed | wish.upcoming
+        standby = wish.standby & ~own
+        cold = self._carried(standby) + demand.pool_bytes_min
+        return demand.bytes_of(own, wish.requantized) + min(cold, demand.bytes_of(standby))
 
     def allocate(self, wish: Wish) -> Goal:
         coming = wish.upcoming & ~wish.needed

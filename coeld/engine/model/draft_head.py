@@ -1,0 +1,53 @@
+"""Runs a model's MTP head (coeld.common.store.draft_head) on this device, for one sequence."""
+
+from itertools import count, islice
+
+import numpy as np
+
+from coeld.common.compression.rows import Rows
+from coeld.common.store.draft_head import DraftHead
+from coeld.common.store.store import Store
+from coeld.engine.batch import PRIVATE, Batch, Opening, Segment
+from coeld.engine.distributed.rank import Local, Rank
+from coeld.engine.memory.checkpoints import cache_for
+from coeld.engine.model.experts import ExpertSet
+from coeld.engine.model.graphs import F32, Graph, make_session
+from coeld.engine.model.runner import Runner
+from coeld.engine.model.weights import Weights
+
+
+class HeadRunner:
+    """A one-layer model with a KV cache of its own. One thread at a time."""
+
+    def __init__(self, model: Local, head: DraftHead, store: Store) -> None:
+        """Loads the weights. Raises BadChecksum, OSError."""
+        store.verify([head.projection])
+        manifest, last = model.runner.manifest.of_draft_head(head), model.runner.last
+        own = Weights(head.projection, store.tensors(head.projection))
+        self.bytes, self._norms = head.bytes, own.tensors | {"model": last.tensors["norm"]}
+        last = Weights(last.ref, last.tensors | {"norm": own.tensors["norm"]})
+        self.runner, experts = Runner(manifest, store, last), ExpertSet(manifest, store)
+        experts.load(manifest.demand().lots())
+        local = model._replace(runner=self.runner, experts=experts, kv=cache_for(manifest))
+        self._rank = Rank(local, range(1), None, guest=False)
+        self._rank.open(Opening([(0, [])]))
+        self._keys = count(PRIVATE)
+        """All differ, so that the cache keeps nothing of a position that is computed again."""
+        graph, h = Graph(), head.shape.hidden
+        graph.matmul(graph.take("x", F32, ["n", 2 * h]), "y", own, "input", h, 2 * h)
+        graph.give("y", F32, ["n", h])
+        self._projection = make_session(graph)
+
+    def forward(self, position: int, tokens: list[int], hidden: Rows, chained: bool) -> Rows:
+        """The head's hidden state (1, H) for the last token. `hidden`: of the position before each
+        token; the model's, or if `chained` the head's own. What followed `position` is dropped."""
+        hidden = self._normed(self._normed(hidden, "norm" if chained else "model"), "hidden_norm")
+        joined = np.hstack([self._normed(self.runner.embed(tokens), "embedding_norm"), hidden])
+        (x,) = self._projection.ort.run(["y"], {"x": joined})
+        segment = Segment(0, position, [*islice(self._keys, len(tokens))], outputs=1)
+        return self._rank.hidden_states(Batch([segment]), x)
+
+    def _normed(self, x: Rows, norm: str) -> Rows:
+        squares = np.square(x).mean(axis=1, keepdims=True) + self.runner.shape.norm_epsilon
+        normed: Rows = x / np.sqrt(squares) * self._norms[norm]
+        return normed

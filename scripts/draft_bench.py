@@ -1,0 +1,218 @@
+"""Decode speed with and without a draft head, on encrypted engines in the lab (tests/netlab).
+
+The model has the shape of Qwen3.6-35B-A3B and random Q4_0 weights. Its 40 layers repeat the weights
+of four, which are far larger than a CPU's cache. It writes only tokens with low ids, as English
+text mostly has. Its real head runs for every draft, but each drafted token is then replaced by the
+right one with a set chance, and else by a wrong one. Prompt lookup is off.
+
+Ratios are medians over pairs of answers, with their range; all times are the lab's virtual ones.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+import gguf
+import numpy as np
+from msgspec import structs
+from random_gguf import EMBEDDING_GAIN, Type, random_tensor, tensor_bytes
+from random_hybrids import FLOATS, MODELS
+
+from coeld.common.ids import NodeId
+from coeld.common.routes import RouteTable
+from coeld.common.store.store import Store
+from coeld.engine.bench.measure import Silent, finish
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.connection import Introduction
+from coeld.engine.distributed.server import PeerServer
+from coeld.engine.distributed.tls import Trust
+from coeld.engine.drafter import VOCABULARY_MIN
+from coeld.engine.model.graphs import use_threads
+from coeld.engine.open_model import OpenModel
+from coeld.engine.request import Request
+from coeld.engine.sampler import Sampler, Sampling
+from coeld.importing.checkpoint import Checkpoint, Tensor
+from coeld.importing.draft_head_import import DraftHeadImport
+from coeld.importing.importer import import_checkpoint
+from tests.harness import trusted
+from tests.harness.draft_heads import Rigged
+from tests.harness.importing import quiet
+from tests.harness.layouts import layout_of, lots_of
+from tests.netlab import PROFILES, Lab, Machine, missing
+
+NAME, DISTINCT_LAYERS, PROMPT_TOKENS = "drafting", 4, 64
+SHAPES, LAYERS, HIDDEN, VOCAB = MODELS["qwen35moe"]
+
+
+class RandomFile(Checkpoint):
+    """A GGUF file of some layers and a draft head, whose weights are drawn as they are read."""
+
+    kind, source, licence = "gguf", "random weights", "none"
+
+    def __init__(self) -> None:
+        super().__init__()
+        keys, shapes, layers = SHAPES(DISTINCT_LAYERS, VOCAB)
+        keys |= {"block_count": DISTINCT_LAYERS + 1, "nextn_predict_layers": 1}
+        keys |= {"embedding_length": HIDDEN, "context_length": 32_768}
+        keys["attention.layer_norm_rms_epsilon"] = 1e-6
+        self.config = {f"qwen35moe.{key}": value for key, value in keys.items()}
+        self.config["general.architecture"] = "qwen35moe"
+        norms = {f"nextn.{name}": (HIDDEN,) for name in ("enorm", "hnorm", "shared_head_norm")}
+        layers.append(layers[-1] | norms | {"nextn.eh_proj": (HIDDEN, 2 * HIDDEN)})
+        shapes |= {
+            f"blk.{at}.{n}": size for at, some in enumerate(layers) for n, size in some.items()
+        }
+        for name, shape in (shapes | {"token_embd": (VOCAB, HIDDEN)}).items():
+            exact = len(shape) == 1 or name.endswith(FLOATS)
+            kind = Type.F32 if exact else Type.Q6_K if name == "output" else Type.Q4_0
+            self.tensors[name + ".weight" * (not name.endswith(("ssm_a", ".bias")))] = Tensor(
+                Path(), shape, 0, tensor_bytes(kind, shape),
+                lambda data, kind=kind: gguf.dequantize(data, kind), kind.name,
+            )  # fmt: skip
+        self._rng = np.random.default_rng(0)
+
+    def vocabulary(self, rows: int) -> None:
+        return None
+
+    def read_bytes(self, name: str, start: int = 0, stop: int | None = None) -> np.ndarray:
+        (count, *rest), kind = self.tensors[name].shape, Type[self.tensors[name].type]
+        rows, gain = min(stop or count, count) - start, EMBEDDING_GAIN if "embd" in name else 1
+        values = random_tensor(self._rng, kind, (rows, *rest), gain)
+        values = values * np.float32(-0.1) if name.endswith("ssm_a") else values
+        data = values.view(np.uint8).reshape(rows if rest else 1, -1)
+        if name == "output.weight":
+            data[max(0, VOCABULARY_MIN - start) :] = 0
+        return data
+
+
+def install(store: Store) -> None:
+    file, times = RandomFile(), LAYERS // DISTINCT_LAYERS
+    few = import_checkpoint(store, file, "few", quiet)
+    with store.lock():
+        head = DraftHeadImport(file, few.shape, None, None).run(store, quiet)
+    shape = structs.replace(few.shape, layers=LAYERS, mixers=few.shape.mixers * times)
+    layers = {"trunk": few.trunk * times, "experts": few.experts * times}
+    store.save(structs.replace(few, name=NAME, shape=shape, draft_head=head, **layers))
+
+
+class WithoutLookup(Request):
+    def draft(self, token_cost: float, gain_min: float = 0) -> list[int]:
+        return []
+
+
+def serve(root: Path, host: str, credentials: str, node: NodeId) -> None:
+    """One device: tells its port, reads all addresses, then answers once for each line it reads."""
+    use_threads(1)
+    sys.setswitchinterval(0.0005)
+    manifest, trust = (store := Store(root)).manifest(NAME), Trust(credentials)
+    introduction, server = Introduction("s", manifest.hash, node, trust), PeerServer(host, 0, trust)
+    model = OpenModel(manifest, store, peers=Peers(introduction, 5.0))
+    server.serve(introduction, HIDDEN, model.welcome)
+    print(server.port, flush=True)
+    addresses = {NodeId(each): (host, port) for each, host, port in json.loads(input())}
+    layout = layout_of(manifest.shape, dict.fromkeys(addresses, manifest.demand().lots()))
+    (own,) = (block for block in layout.primary if block.device == node)
+    model.experts.load(lots_of(own, manifest.shape.experts))
+    model.follow(RouteTable(manifest.hash, layout, addresses))
+    model.hold_draft_head(node == next(iter(addresses)))
+    print("{}", flush=True)
+    scheduler, loaded, texts, drafters = model.scheduler, model.scheduler.drafter, {}, {}
+    scheduler.speculate = True
+    for rate, seed, tokens in map(json.loads, sys.stdin):
+        scheduler.drafter = rate and drafters.setdefault(rate, Rigged(loaded.head, [], rate))
+        if scheduler.drafter:
+            scheduler.drafter.text = texts[seed]
+        prompt = np.random.default_rng(seed).integers(0, VOCABULARY_MIN, PROMPT_TOKENS).tolist()
+        sampler = Sampler(Sampling(0.7, top_k=20, seed=seed))
+        finish(model, request := WithoutLookup("r", prompt, tokens, Silent(), sampler=sampler))
+        assert request.tokens == texts.setdefault(seed, request.tokens), "another text"
+        found = {"speed": (tokens - 1) / request.decode_s, "token_cost": scheduler._draft_cost}
+        found["head_ms"] = rate and 1000 * scheduler.drafter.step_s
+        print(json.dumps(found | {"drafted": request.drafted_tokens / tokens}), flush=True)
+
+
+def ask(device: subprocess.Popen[str], message: object) -> Any:
+    print(json.dumps(message), file=device.stdin, flush=True)
+    return json.loads(device.stdout.readline())
+
+
+@contextmanager
+def devices(store: Store, count: int, profile: str, dilation: float) -> Iterator[subprocess.Popen]:
+    """The first of a tensor-parallel group."""
+    names, key = [f"d{n}" for n in range(count)], trusted.swarm("s")
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Lab(names, PROFILES[profile], machines=[Machine()] * count, dilation=dilation) as lab,
+    ):
+        started, addresses = [], []
+        with lab.fast_forward():
+            for name, host in lab.addresses.items():
+                identity, credentials = trusted.member(Path(folder), key)
+                words = [sys.executable, __file__, "--serve", store.root, host, credentials.path]
+                pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+                started.append(lab.start(name, [*words, identity.node], **pipes))
+                addresses.append((identity.node, host, int(started[-1].stdout.readline())))
+            for device in started:
+                ask(device, addresses)
+        yield started[0]
+
+
+def rows(device: subprocess.Popen[str], arguments: argparse.Namespace) -> Iterator[str]:
+    ask(device, (0, 0, 16))  # the first pass faults the LM head in
+    found = {rate: [] for rate in (0, *arguments.rates)}
+    for seed in range(1, arguments.rounds + 1):
+        for rate, answers in found.items():
+            answers.append(ask(device, (rate, seed, arguments.tokens)))
+            print(rate, answers[-1], file=sys.stderr, flush=True)
+    for rate in arguments.rates:
+        pairs = zip(found[rate], found[0], strict=True)
+        ratios = [drafting["speed"] / plain["speed"] for drafting, plain in pairs]
+        mid = {key: median(answer[key] for answer in found[rate]) for key in found[0][0]}
+        yield (
+            f"{rate:.0%} | {median(answer['speed'] for answer in found[0]):.1f} | "
+            f"× {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) | "
+            f"{mid['drafted']:.2f} | {mid['head_ms']:.1f} | {mid['token_cost']:.2f}"
+        )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--store", type=Path, help="keep the model here (3 GB)")
+    parser.add_argument("--devices", type=int, nargs="+", default=[1, 4])
+    parser.add_argument("--profile", choices=PROFILES, default="lan")
+    parser.add_argument("--rates", type=float, nargs="+", default=[0.75, 0.2])
+    parser.add_argument("--tokens", type=int, default=128, help="generated")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--dilation", type=float, default=0, help="default: twice the devices")
+    parser.add_argument("--serve", nargs=4, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.serve:
+        serve(Path(arguments.serve[0]), *arguments.serve[1:])
+        return 0
+    if reason := missing():
+        print(f"{reason}.", file=sys.stderr)
+        return 2
+    with tempfile.TemporaryDirectory() as scratch:
+        if NAME not in (store := Store(arguments.store or Path(scratch))).names():
+            install(store)
+        print(
+            "| devices | right | plain tok/s | speedup | drafted per token | head ms | token cost |"
+        )
+        print("|---" * 7 + "|")
+        for count in arguments.devices:
+            with devices(store, count, arguments.profile, arguments.dilation) as first:
+                print(*(f"| {count} | {row} |" for row in rows(first, arguments)), sep="\n")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,60 @@
+"""Draft heads are installed with their model or later, and never change its hash."""
+
+import json
+from pathlib import Path
+
+import gguf
+import pytest
+
+from coeld.common.errors import BadModelFile
+from coeld.common.store.manifest import parse_manifest
+from coeld.common.store.store import Store
+from coeld.ui.cli import main
+from tests.harness.hybrid_gguf import converted
+from tests.harness.tiny_files import write_gguf
+
+
+def file_of(path: Path, name: str = "qwen3_5_moe", without: tuple[str, ...] = ()) -> Path:
+    checkpoint = converted(name)
+    checkpoint.tensors = {n: w for n, w in checkpoint.tensors.items() if not n.startswith(without)}
+    return write_gguf(path, checkpoint, gguf.GGMLQuantizationType.Q8_0)
+
+
+def add(store: Store, source: Path, *options: str) -> int:
+    return main(["model", "add", str(source), "--name", "m", "--store", str(store.root), *options])
+
+
+def test_a_head_that_is_added_later_is_the_same_and_keeps_the_hash(tmp_path, capsys) -> None:
+    whole, later = Store(tmp_path / "whole"), Store(tmp_path / "later")
+    bare = file_of(tmp_path / "bare.gguf", without=("blk.3.",))
+    assert add(whole, file_of(tmp_path / "m.gguf")) == add(later, bare) == 0
+    expected, before = whole.manifest("m"), later.manifest("m")
+    assert (before.hash, before.draft_head) == (expected.hash, None)
+    assert "draft_head" not in before.to_json()
+    assert before.demand() == expected.demand()
+
+    dense = file_of(tmp_path / "dense.gguf", "qwen3_5")
+    for source, why in {bare: "has no draft head", dense: "of another model"}.items():
+        assert add(later, source, "--draft-head") == 1
+        assert why in capsys.readouterr().err
+    only_head = file_of(tmp_path / "mtp.gguf", without=("blk.0.", "blk.1.", "blk.2."))
+    assert add(later, only_head, "--draft-head") == 0
+    after = later.manifest("m")
+    assert (after.hash, after.draft_head) == (expected.hash, expected.draft_head)
+    assert not later.unused_blobs()
+    assert add(later, only_head, "--draft-head") == 1
+    assert "has its draft head already" in capsys.readouterr().err
+
+    damaged = json.loads(after.to_json())
+    damaged["draft_head"]["experts"].pop()
+    with pytest.raises(BadModelFile, match="experts"):
+        parse_manifest(json.dumps(damaged))
+
+
+@pytest.mark.parametrize("missing", ["blk.3.nextn.hnorm", "blk.3.attn_k."])
+def test_a_model_with_a_damaged_head_is_installed_without_it(tmp_path, capsys, missing) -> None:
+    assert (
+        add(store := Store(tmp_path / "s"), file_of(tmp_path / "m.gguf", without=(missing,))) == 0
+    )
+    assert store.manifest("m").draft_head is None
+    assert "without its draft head" in capsys.readouterr().err

@@ -1,0 +1,29 @@
+"""Where a draft head ranks in a device's memory."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from coeld.common.facts import ModelDemand
+from coeld.common.ids import ModelHash
+from coeld.swarm.update.holdings import Holdings, Wish
+
+DEMAND = ModelDemand(ModelHash("0" * 64), "m", 4, 64, 1000, 0, 2, attention_bytes=640).carrying()
+NEEDED, STANDBY, HEAD_BYTES = (1 << 128) - 1, (1 << 128) - 1 << 128, 20_000
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_draft_head_displaces_only_resident_standby_lots(seed: int) -> None:
+    room = Random(seed).randrange(120_000, 300_000)
+    plain, drafting = Holdings(DEMAND), Holdings(replace(DEMAND, draft_head_bytes=HEAD_BYTES))
+    for each in plain, drafting:
+        each.plan(Wish(room, 10**9, NEEDED, standby=STANDBY, settled=True), 0)
+    goal, least = drafting.goal, DEMAND.bytes_of(NEEDED) + 128 * DEMAND.carried_bytes
+    assert not plain.draft_head
+    assert drafting.draft_head == (room >= least + DEMAND.pool_bytes_min + HEAD_BYTES), f"{seed=}"
+    assert goal.warm & NEEDED == NEEDED
+    assert goal.warm | goal.cold == plain.goal.warm | plain.goal.cold, f"{seed=}"
+    if drafting.draft_head:
+        held = DEMAND.bytes_of(goal.warm) + goal.cold.bit_count() * DEMAND.carried_bytes
+        assert held + HEAD_BYTES <= room, f"{seed=}"
