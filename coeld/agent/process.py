@@ -465,6 +465,7 @@ class Agent:
             port=port,
             credentials=str(credentials.path) if credentials else "",
             calibration=self._where.state_dir / "calibration.json",
+            budget_mb=self._config.memory.budget_mb,
             **structs.asdict(self._config.engine),
         )
 

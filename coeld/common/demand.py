@@ -61,6 +61,8 @@ class Installed(Struct, frozen=True, array_like=True):
     """Memory for its lots if their experts are read from disk."""
     can_see: bool = False
     """It has a vision encoder."""
+    can_insert: bool = False
+    """It has fill-in-the-middle tokens."""
 
     @property
     def kind(self) -> str:

@@ -25,6 +25,7 @@ from coeld.engine.text.output_parser import Reader, Said
 from coeld.engine.text.prompts import FIM_ENDS, prefill_of, prompt_for
 from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, Stream, Text
+from coeld.engine.vision.images import Files
 
 LETTERS: Final = string.ascii_letters + string.digits
 ID_LETTERS: Final = 9
@@ -119,9 +120,11 @@ def sampling_of(ask: Ask, recommended: Mapping[str, float]) -> Sampling:
     )
 
 
-def way_of(text: Text, ask: Ask, context: Context, teller: Teller) -> Way:
+def way_of(
+    text: Text, ask: Ask, context: Context, teller: Teller, files: Files | None = None
+) -> Way:
     """Raises BadRequest, ContextTooLong."""
-    prompt = prompt_for(text, ask, context)
+    prompt = prompt_for(text, ask, context, files)
     try:
         expected = _expected(text, ask, prompt.source)
         rules = _mask(text, expected, teller) if expected.tools or expected.form else None

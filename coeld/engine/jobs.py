@@ -2,6 +2,7 @@
 
 from array import array
 from collections.abc import Generator, Sequence
+from concurrent.futures import Future
 from typing import Any, Final
 
 from msgspec import convert
@@ -14,8 +15,9 @@ from coeld.engine.vision.images import expanded
 
 DECODED_CHARS_MAX: Final = 16 << 20
 
-Job = Generator[dict[str, Any] | None, None, dict[str, Any]]
-"""Yields after each step, with the fields of an event if there is one; returns those of `done`."""
+Job = Generator[dict[str, Any] | Future[Any] | None, None, dict[str, Any]]
+"""Yields after each step, with the fields of an event or with what the next step waits for. Returns
+the fields of `done`, or none if the scheduler goes on with it."""
 
 
 def embedding_inputs(text: Text, order: dict[str, Any], context: Context) -> Job:
@@ -38,7 +40,7 @@ def embedding_inputs(text: Text, order: dict[str, Any], context: Context) -> Job
 def tokenize(text: Text, value: Any, special: bool) -> Job:
     """Of a text, or of the prompt of an Ask. Raises BadRequest."""
     if not isinstance(value, str):
-        ask, files = text.images.read(convert(value, Ask, str_keys=True))
+        ask, files = yield from text.images.reading(convert(value, Ask, str_keys=True))
         special = ask.messages is None
         value = str(ask.prompt) if special else expanded(prompt_of(text, ask), files)
     first = text.encode("")  # refuses a model without a tokenizer

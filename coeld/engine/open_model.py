@@ -64,9 +64,11 @@ class OpenModel:
         self.runner, self.kv = Runner(manifest, store), cache_for(manifest)
         self.kv_setting_bytes = 0
         """engine.kv_cache_mb."""
+        self.budget_is_set = False
+        """A measured budget leaves a reserve that holds the vision encoder; a set one does not."""
         self.experts = ExpertSet(manifest, store, self.is_answering)
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
-        self.offloader.measure = self.measure_memory
+        self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
         self.local = Local(self.runner, self.experts, self.kv, self.peers, self.offloader)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
         self.gpu = Accelerator(manifest, self.runner.gpu)
@@ -136,6 +138,7 @@ class OpenModel:
 
     def measure_memory(self) -> None:
         """Give the KV cache, the expert pool and the GPU what is available now. Any thread."""
+        self.offloader.encoder_bytes = self.text.images.encoder.bytes * self.budget_is_set
         share_memory(
             self.kv, self.offloader, self.manifest, self.mapped_bytes, self.kv_setting_bytes
         )
@@ -149,10 +152,11 @@ class OpenModel:
 
     @property
     def mapped_bytes(self) -> int:
-        """Of these, its lots' part of head and embedding."""
+        """Of these, its lots' part of head and embedding, and the vision encoder while open."""
         manifest, shape = self.manifest, self.manifest.shape
         whole = manifest.trunk_bytes - sum(map(tensor_bytes, manifest.trunk))
-        return whole * len(self.experts.held.weights) // (shape.layers * shape.experts)
+        part = whole * len(self.experts.held.weights) // (shape.layers * shape.experts)
+        return part + self.text.images.encoder.bytes
 
     @property
     def plan(self) -> str:

@@ -101,6 +101,7 @@ class EngineOptions:
     call_deadline_ms: int
     patience_s: float
     kl_budget: float
+    budget_mb: int = 0
     kv_cache_bits: int = 16
     kv_cache_mb: int = 0
     prefix_cache_disk_mb: int = 0

@@ -10,8 +10,10 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -122,12 +124,9 @@ class Slot:
                 self._loader.jobs.put(lambda: self._loader.load(_lots(lots), Form(form)))
             case {"op": "drop", "lots": list(lots)}:
                 self._loader.jobs.put(lambda: self._loader.drop(_lots(lots)))
-            case {"op": "generate", "id": str(ident)}:
+            case {"op": "generate" | "embed" | "tokenize" | "detokenize", "id": str(ident)}:
                 self._requests[ident] = cancelled = threading.Event()
-                self._jobs.put(lambda: self._generate(ident, message, cancelled))
-            case {"op": "embed" | "tokenize" | "detokenize", "id": str(ident)}:
-                self._requests[ident] = threading.Event()
-                self._jobs.put(lambda: self._start_job(ident, message))
+                self._jobs.put(lambda: self._start_job(ident, message, cancelled))
             case {"op": "cancel", "id": str(ident)}:
                 self._cancel(ident)
             case _:
@@ -219,6 +218,7 @@ class Slot:
         model.scheduler.active_max = options.requests_max
         model.scheduler.speculate = options.speculation != "off"
         model.text.images.encoder.speed = lambda: self._shared.calibration.kernels.speeds(False)[1]
+        model.budget_is_set = options.budget_mb > 0
         model.kv_setting_bytes = options.kv_cache_mb * 1_000_000
         model.measure_memory()
         identity = f"{manifest.hash} {NUMERICS} {self._shared.calibration.kernels.name}"
@@ -266,26 +266,27 @@ class Slot:
         gc.collect()
         give_memory_back()
 
-    def _generate(self, ident: str, order: dict[str, Any], cancelled: threading.Event) -> None:
-        if cancelled.is_set():
-            return
-        with self._telling_errors(ident):
-            model = self._ready_for_request()
-            ask = msgspec.convert(order, Ask, str_keys=True)
-            context, budget = self._context, self._options.kl_budget
-            way = way_of(model.text, ask, context, self)
-            request = request_for(ident, ask, model.text, way, context, self, budget)
-            request.cancelled = cancelled
-            self.count(requests=1, prompt_tokens=len(request.prompt))
-            self.said(ident, "admitted", prompt_tokens=len(request.prompt))
-            model.scheduler.submit(request)
-            if self._options.speculation == "auto":
-                self._update_draft_head(model, wanted=True)
+    def _generate(self, ident: str, order: dict[str, Any], cancelled: threading.Event) -> Job:
+        model = self._ready_for_request()
+        ask = msgspec.convert(order, Ask, str_keys=True)
+        ask, files = yield from model.text.images.reading(ask)
+        context, budget = self._context, self._options.kl_budget
+        way = way_of(model.text, ask, context, self, files)
+        request = request_for(ident, ask, model.text, way, context, self, budget)
+        request.cancelled = cancelled
+        self.count(requests=1, prompt_tokens=len(request.prompt))
+        self.said(ident, "admitted", prompt_tokens=len(request.prompt))
+        model.scheduler.submit(request)
+        if self._options.speculation == "auto":
+            self._update_draft_head(model, wanted=True)
+        return {}
 
-    def _start_job(self, ident: str, order: dict[str, Any]) -> None:
+    def _start_job(self, ident: str, order: dict[str, Any], cancelled: threading.Event) -> None:
         with self._telling_errors(ident):
             model = self._ready_for_request()
-            if order["op"] == "embed":
+            if order["op"] == "generate":
+                job = self._generate(ident, order, cancelled)
+            elif order["op"] == "embed":
                 job = embedding_inputs(model.text, order, self._context)
             elif order["op"] == "tokenize":
                 job = tokenize(model.text, order["text"], order["special"])
@@ -306,12 +307,16 @@ class Slot:
             except StopIteration as end:
                 if "inputs" in end.value:
                     self._embed(ident, model, **end.value)
-                else:
+                elif end.value:
                     self.ended(ident, "done", **end.value)
+                return
+            step = partial(self._go_on, ident, model, job)
+            if isinstance(fields, Future):
+                fields.add_done_callback(lambda _: self._jobs.put(step))
                 return
             if fields:
                 self.said(ident, **fields)
-            self._jobs.put(lambda: self._go_on(ident, model, job))
+            self._jobs.put(step)
 
     def _embed(self, ident: str, model: OpenModel, inputs: list[Any], **done: Any) -> None:
         def tell(news: list[float] | CoeldError | None) -> None:
@@ -349,6 +354,7 @@ class Slot:
         caches of busy ones to double."""
         if (model := self.model) is not None:
             model.kv.expire()
+            model.text.images.encoder.close_if_idle()
             model.measure_memory()
             self._tell_gpu(model)
             if others_kv_bytes and not model.kv.pinned_bytes():

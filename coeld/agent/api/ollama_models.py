@@ -77,7 +77,7 @@ class Discovery:
         model = await self._wanted(request)
         context_tokens = self._models.context_tokens(model)
         chat = ["completion", "tools", *(["thinking"] if model.can_think else [])]
-        chat += ["vision"] if model.can_see else []
+        chat += ["vision"] * model.can_see + ["insert"] * model.can_insert
         others = {"embedding": ["embedding"], "reranker": ["rerank"]}
         vectors = {"coeld.embedding_length": model.dimensions} if model.kind == "embedding" else {}
         return JSONResponse(

@@ -58,6 +58,8 @@ class Offloader:
         self.pool = ExpertPool(manifest, self._layouts, self._pool_room)
         self.budget_bytes = 0
         """For all weights of the model on this device; 0: never offload."""
+        self.encoder_bytes = 0
+        """Of the budget, what the vision encoder takes at present."""
         self.on_lost: Callable[[Sequence[Lot], str], None] = lambda _lots, _why: None
         """Told of lots that were dropped because they could not be read."""
         self.trouble = ""
@@ -159,7 +161,8 @@ class Offloader:
         if not self.budget_bytes:
             return UNLIMITED
         lots = len(self._experts.held.weights) + more_lots
-        return self.budget_bytes - self._demand.trunk_bytes - lots * self._demand.carried_bytes
+        fixed = self._demand.trunk_bytes + self.encoder_bytes
+        return self.budget_bytes - fixed - lots * self._demand.carried_bytes
 
     def _fits(self, more: Collection[Lot] = ()) -> bool:
         needed = self._experts.held.expert_bytes + self._experts.stored_bytes(more)

@@ -17,6 +17,11 @@ CHANNEL: Final = "<|channel|>"
 MESSAGE: Final = "<|message|>"
 CHANNEL_ENDS: Final = ("<|end|>", "<|call|>", "<|start|>", CHANNEL)
 FUNCTION: Final = "<function="
+FIM_MARKS: Final = (
+    ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),
+    ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),
+)
+"""What precedes the prefix, the suffix and the middle: Granite 4 and Qwen; Granite 3."""
 
 
 class Dialect(NamedTuple):

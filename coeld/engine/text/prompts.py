@@ -13,6 +13,7 @@ from coeld.common.asking import Ask, Message
 from coeld.common.errors import BadRequest
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.text.chat_template import rendered
+from coeld.engine.text.dialects import FIM_MARKS
 from coeld.engine.text.history import system_as_user
 from coeld.engine.text.tokenizer import Context, Text
 from coeld.engine.vision.images import Files, expanded
@@ -21,11 +22,6 @@ ANSWER_SHARE: Final = 8
 """Truncation leaves one part in so many of the context free for the answer."""
 PLACEHOLDER: Final = secrets.token_hex(16)
 """Marks a position in a rendered prompt."""
-FIM_MARKS: Final = (
-    ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),
-    ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),
-)
-"""What precedes the prefix, the suffix and the middle: Granite 4 and Qwen; Granite 3."""
 FIM_ENDS: Final = ("<|fim_pad|>", "<fim_pad>", "<|file_sep|>", "<|repo_name|>")
 """End the middle, as the model's end tokens do."""
 
@@ -40,11 +36,11 @@ class Prompt(NamedTuple):
     images: PromptImages | None = None
 
 
-def prompt_for(text: Text, ask: Ask, context: Context) -> Prompt:
-    """Raises BadRequest, ContextTooLong."""
+def prompt_for(text: Text, ask: Ask, context: Context, files: Files | None = None) -> Prompt:
+    """`files`: the images, if they have been read already. Raises BadRequest, ContextTooLong."""
     budget = context.tokens - min(ask.max_tokens or context.tokens, context.tokens // ANSWER_SHARE)
     build = _continued if ask.context else _fresh
-    ask, files = text.images.read(ask) if ask.images else (ask, {})
+    ask, files = text.images.read(ask) if files is None else (ask, files)
     prompt = build(text, ask, files, context, budget)
     context.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
     images = text.images.placed(files, prompt.source, prompt.tokens) if files else None

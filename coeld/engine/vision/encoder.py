@@ -1,6 +1,6 @@
-"""The vision encoder on this device. The first image opens it.
+"""The vision encoder on this device. An image opens it, and it closes when idle.
 
-Its weights are used where they are mapped, so the system may page them out between images.
+Its weights are used where they are mapped. Caches and experts make room for them meanwhile.
 """
 
 import os
@@ -34,6 +34,12 @@ class VisionEncoder:
     def __init__(self, store: Store) -> None:
         self._store, self._lock = store, threading.Lock()
         self._open: tuple[Vision, ort.InferenceSession] | None = None
+        self._verified: Vision | None = None
+        self._used = False
+        self.bytes = 0
+        """Of its weights, while it is open."""
+        self.make_room: Callable[[], None] = lambda: None
+        """Called when `bytes` has grown, before the weights are read."""
         self._run = ort.RunOptions()
         """Frees the arena after each tile. Without an arena, activations fragment the heap."""
         self._run.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
@@ -59,11 +65,19 @@ class VisionEncoder:
             except (*UNABLE, OSError, MemoryError) as exc:
                 raise ModelError(f"The vision encoder has failed: {exc}") from exc
             finally:
-                self._free_at_s = 0.0
+                self._free_at_s, self._used = 0.0, True
         give_memory_back()
         if not np.isfinite(rows).all():
             raise ModelError("The vision encoder has given infinities: add the model again.")
         return rows
+
+    def close_if_idle(self) -> None:
+        """If it has encoded nothing since the last call."""
+        if self._lock.acquire(blocking=False):
+            if not self._used:
+                self._open, self.bytes = None, 0
+            self._used = False
+            self._lock.release()
 
     def require(self, vision: Vision, patches: int) -> None:
         """Raises CoeldError if a tile of so many patches cannot be encoded here."""
@@ -78,7 +92,10 @@ class VisionEncoder:
 
     def _session(self, vision: Vision) -> ort.InferenceSession:
         if (opened := self._open) is None or opened[0] != vision:
-            self._store.verify(vision.blobs())
+            self.bytes = vision.bytes
+            self.make_room()
+            self._store.verify(vision.blobs() if vision != self._verified else ())
+            self._verified = vision
             path = self._store.blob_path(vision.graph)
             opened = self._open = vision, open_graph(path, prepack=False, arena=True)
         return opened[1]

@@ -2,13 +2,13 @@
 
 import hashlib
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from math import prod
-from typing import Final
+from typing import Any, Final
 
 from tokenizers import Tokenizer
 
@@ -77,6 +77,7 @@ class Images:
         self._vision, self.encoder = manifest.vision, VisionEncoder(store)
         self._sound: dict[bytes, None] = {}
         self._workers = ThreadPoolExecutor(REQUESTS_MAX, "vision")
+        self._reader = ThreadPoolExecutor(1, "images")
         self.peers = Peers(Introduction("", manifest.hash, NodeId("")), 1.0)
         """The other devices that may encode; at first none."""
 
@@ -107,6 +108,14 @@ class Images:
                         f"messages: {which} cannot be used: {exc}", "messages"
                     ) from exc
         return without(ask, ask.images.keys() - files.keys()), files
+
+    def reading(self, ask: Ask) -> Generator[Future[Any], None, tuple[Ask, Files]]:
+        """`read` in another thread, as a step of a job (coeld.engine.jobs)."""
+        if not ask.images:
+            return ask, {}
+        read = self._reader.submit(self.read, ask)
+        yield read
+        return read.result()
 
     def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages | None:
         """`source`: the rendered prompt, with marks. Raises BadRequest."""

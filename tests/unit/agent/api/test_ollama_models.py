@@ -11,10 +11,13 @@ from coeld.agent.api.ollama_models import Discovery
 from coeld.common.demand import Installed, Release
 
 
-@pytest.mark.parametrize("can_think", [True, False])
-def test_thinking_is_a_capability_only_of_models_that_reason(can_think: bool) -> None:
+@pytest.mark.parametrize(
+    ("able", "more"),
+    [({}, []), ({"can_think": True}, ["thinking"]), ({"can_insert": True}, ["insert"])],
+)
+def test_capabilities_are_those_of_the_model(able: dict[str, bool], more: list[str]) -> None:
     async def describe(name: str) -> Installed:
-        return Installed(name, Release(1, "5e" * 32), can_think=can_think)
+        return Installed(name, Release(1, "5e" * 32), **able)
 
     models = Discovery(SimpleNamespace(describe=describe, context_tokens=lambda _: 2048))
     transport = httpx.ASGITransport(Starlette(routes=models.routes))
@@ -23,4 +26,4 @@ def test_thinking_is_a_capability_only_of_models_that_reason(can_think: bool) ->
         async with httpx.AsyncClient(transport=transport) as client:
             return await client.post("http://localhost/api/show", json={"model": "tiny"})
 
-    assert ("thinking" in asyncio.run(show()).json()["capabilities"]) == can_think
+    assert asyncio.run(show()).json()["capabilities"] == ["completion", "tools", *more]

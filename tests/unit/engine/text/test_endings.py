@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 from tokenizers import Tokenizer
 
+from coeld.agent.library import has_fim_tokens
 from coeld.common.asking import Ask, Form, Message, Tool
 from coeld.common.errors import BadRequest
 from coeld.common.store.store import Store
@@ -94,3 +95,4 @@ def test_a_suffix_is_text_between_the_markers_and_padding_ends_the_middle(family
     assert scripted(text, ask, "b<|fim_pad|>c").text == "b"
     with pytest.raises(BadRequest, match="no fill-in-the-middle tokens"):
         prompt_for(family("smollm2"), ask, CONTEXT)
+    assert has_fim_tokens(text.manifest, Store(tmp_path))

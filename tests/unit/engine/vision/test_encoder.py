@@ -1,0 +1,49 @@
+"""What an image costs other answers: no pause while it is decoded, and memory only while in use."""
+
+import threading
+
+import msgspec
+import pytest
+
+from coeld.common.asking import Ask, Message
+from coeld.common.store.store import Store
+from coeld.engine.jobs import tokenize
+from coeld.engine.vision import images
+from tests.golden.test_offloading import opened
+from tests.golden.test_vision import FLOAT32, MARKS, add, logits_of
+from tests.harness.tiny_vision import IMAGES, write_seeing
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory) -> Store:
+    root = tmp_path_factory.mktemp("encoder")
+    add(made := Store(root / "store"), write_seeing(root / "source", "idefics3"), *FLOAT32)
+    return made
+
+
+def test_a_job_returns_to_the_scheduler_while_its_image_is_decoded(store, monkeypatch) -> None:
+    go_on, decode = threading.Event(), images.decode
+    monkeypatch.setattr(images, "decode", lambda *what: go_on.wait(60) and decode(*what))
+    ask = Ask(messages=(Message(role="user", content=MARKS[0]),), images={MARKS[0]: IMAGES[0]})
+    job = tokenize(opened(store).text, msgspec.to_builtins(ask), False)
+    assert not next(job).done()
+    go_on.set()
+    with pytest.raises(StopIteration) as end:
+        next(job)
+    assert end.value.value["tokens"]
+
+
+def test_the_encoder_takes_its_part_of_a_set_budget_until_it_is_idle(store) -> None:
+    model = opened(store, share=1.001)
+    model.budget_is_set, offloader = True, model.offloader
+    encoder, experts = model.text.images.encoder, offloader.bytes
+    assert (logits_of(model) == logits_of(opened(store))).all()
+    offloader.settle()
+    assert encoder.bytes == model.manifest.vision.bytes < model.mapped_bytes
+    assert offloader.bytes + encoder.bytes <= 1.001 * experts
+    for still_open in (True, False):
+        encoder.close_if_idle()
+        assert bool(encoder.bytes) == still_open
+    model.measure_memory()
+    offloader.settle()
+    assert offloader.bytes == experts
