@@ -121,16 +121,19 @@ def frames(profile: str) -> None:
         url = f"data:image/jpeg;base64,{b64encode(file.getvalue()).decode()}"
         parts.append({"type": "image_url", "image_url": {"url": url}})
     for count in (4, 1):
-        lab = {"machines": [Machine()] * count, "dilation": 6 * count, "key": demo.new_key()}
+        lab = {"machines": [Machine()] * count, "dilation": 2 * count + 1, "key": demo.new_key()}
         with (
             tempfile.TemporaryDirectory() as folder,
             swarm_in_lab(Path(folder), [400] * count, profile, MODEL, **lab) as devices,
         ):
             wait_quiet(devices)
+            late_s = -devices[0].lab.clock.late_s()
             whole_s, tokens = first_token_s(devices[0], parts)
+            late_s += devices[0].lab.clock.late_s()
             text_s, _ = first_token_s(devices[0], " a" * (tokens - 8))
             print(
-                f"{count} devices: {whole_s:.1f} s, less {text_s:.1f} s for as much text",
+                f"{count} devices: {whole_s:.1f} s, less {text_s:.1f} s for as much text; "
+                f"threads lost {late_s:.1f} s to the host",
                 flush=True,
             )
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import mmap
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -15,7 +14,7 @@ from coeld.common.ids import ModelHash
 from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
-from coeld.engine.text.dialects import FIM_MARKS, can_think
+from coeld.engine.text.dialects import can_insert, can_think
 from coeld.swarm.events import Event, ModelDeleted, StoreListed
 from coeld.swarm.update.residency import sized
 
@@ -140,10 +139,11 @@ def _embedding_model(manifest: EncoderManifest) -> Installed:
 
 
 def _chat_model(manifest: Manifest, store: Store) -> Installed:
-    demand, template = manifest.demand(), ""
+    demand, template, tokenizer = manifest.demand(), "", b""
     with contextlib.suppress(OSError):  # it is fetched again when the model is opened
         if manifest.chat_template:
             template = store.blob_path(manifest.chat_template).read_text("utf-8", "replace")
+        tokenizer = store.blob_path(manifest.tokenizer).read_bytes() if manifest.tokenizer else b""
     return structs.replace(
         sized(demand),
         disk_bytes=sum(ref.bytes for ref in manifest.blobs()),
@@ -152,18 +152,5 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         state_bytes=demand.state_bytes,
         can_think=can_think(template),
         can_see=manifest.vision is not None,
-        can_insert=has_fim_tokens(manifest, store),
+        can_insert=can_insert(tokenizer),
     )
-
-
-def has_fim_tokens(manifest: Manifest, store: Store) -> bool:
-    """Searches the tokenizer's file, since parsing it takes up to 400 MB."""
-    if manifest.tokenizer is None:
-        return False
-    with (
-        contextlib.suppress(OSError, ValueError),
-        store.blob_path(manifest.tokenizer).open("rb") as file,
-        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as words,
-    ):
-        return any(all(words.find(f'"{m}"'.encode()) >= 0 for m in marks) for marks in FIM_MARKS)
-    return False

@@ -39,6 +39,8 @@ class Weight:
 class GraphBuilder:
     """Methods that add something return its name."""
 
+    opset = OPSETS[""]
+
     def __init__(self) -> None:
         self._nodes: list[Node] = []
         self._constants: dict[str, NDArray[Any]] = {}
@@ -57,9 +59,8 @@ class GraphBuilder:
             yield bytes(-weight.bytes % ALIGN)
 
     def _model(self, inputs: Sequence[Value], output: Value, file_names: Sequence[str]) -> bytes:
-        model = onnx_messages.model(
-            "encoder", self._nodes, inputs, [output], OPSETS, self._constants
-        )
+        sets = OPSETS | {"": self.opset}
+        model = onnx_messages.model("encoder", self._nodes, inputs, [output], sets, self._constants)
         named = zip(self.files, file_names, strict=True)
         initializers = [_external(weight, name) for file, name in named for weight in file]
         return model + member(7, members(5, initializers))  # protobuf merges the two graphs

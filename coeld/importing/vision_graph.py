@@ -1,7 +1,8 @@
 """The ONNX graph of a vision encoder, from patches to embeddings (coeld.common.store.vision).
 
 All three families are pre-norm vision transformers. They differ in positions, norms, and how the
-patches of a token are merged.
+patches of a token are merged. All operators are standard except MultiHeadAttention: ONNX Runtime's
+Attention is slower and holds all scores at once, 400 MB for Gemma's largest images.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,7 +16,7 @@ from numpy.typing import NDArray
 from coeld.common.compression.weights import Floats
 from coeld.common.errors import UnsupportedModel
 from coeld.common.store.onnx_blobs import MICROSOFT
-from coeld.common.store.onnx_messages import FLOAT, INT64, UINT8, Value
+from coeld.common.store.onnx_messages import FLOAT, INT64, UINT8, Node, Value
 from coeld.engine.model.quantizer import quantize
 from coeld.importing.checkpoint import unusable
 from coeld.importing.families.rope import plain_frequencies
@@ -33,13 +34,15 @@ Read = Callable[[], Floats]
 class VisionGraph(GraphBuilder):
     """Building it checks all tensors and reads no values. Raises BadModelFile, UnsupportedModel."""
 
+    opset = 23
+
     def __init__(self, config: VisionConfig, quantized: bool) -> None:
         super().__init__()
         self._config, self._tower, self._quantized = config, config.tower, quantized
         self._gemma, self._unused = config.tower.family == "gemma4", {*config.names}
         self._dim = config.tower.hidden // config.heads
-        self._scaled: dict[str, tuple[str, str]] = {}
-        """Of the inputs of int8 products: their rows from -1 to 1, and the scales of these."""
+        self._scaled: dict[str, tuple[str, ...]] = {}
+        """Of the inputs of int8 products: the scale of each row, then as DynamicQuantizeLinear."""
         x = self._op("Add", self._patches(), self._positions())
         rope = self._rope() if config.tower.family != "idefics3" else ()
         for layer in range(config.tower.layers):
@@ -109,18 +112,16 @@ class VisionGraph(GraphBuilder):
         """Inputs of RotaryEmbedding: half of the frequencies turn by row, half by column."""
         frequencies = plain_frequencies(self._config.theta, self._dim // 2).astype("f4")
         axes = self._op("Unsqueeze", self._op("Cast", "positions", to=FLOAT), self._ints([2]))
-        angles = self._op("Flatten", self._op("Mul", axes, self._constant(frequencies)), axis=1)
-        return self._ints([0]), self._op("Cos", angles), self._op("Sin", angles)
+        angles = self._op("Mul", axes, self._constant(frequencies))
+        angles = self._reshaped(angles, 1, -1, self._dim // 2)
+        return self._op("Cos", angles), self._op("Sin", angles)
 
     def _attention(self, x: str, layer: str, rope: tuple[str, ...]) -> str:
         hidden, heads = self._tower.hidden, self._config.heads
         normed = self._norm(x, layer + "ln1")
         q, k, v = (self._projected(normed, layer, part) for part in "qkv")
         if rope:
-            q, k = (
-                self._op("RotaryEmbedding", each, *rope, domain=MICROSOFT, num_heads=heads)
-                for each in (q, k)
-            )
+            q, k = (self._op("RotaryEmbedding", each, *rope, num_heads=heads) for each in (q, k))
         scale = 1.0 if self._gemma else self._dim**-0.5
         y = self._op("MultiHeadAttention", q, k, v, domain=MICROSOFT, num_heads=heads, scale=scale)
         y = self._linear(y, layer + "attn_out", hidden, hidden)
@@ -152,9 +153,9 @@ class VisionGraph(GraphBuilder):
         y = self._linear(normed, layer + up, width, hidden)
         if self._gemma:
             gate = self._linear(normed, layer + "ffn_gate", width, hidden)
-            y = self._op("Mul", self._op("FastGelu", gate, domain=MICROSOFT), y)
+            y = self._op("Mul", self._op("Gelu", gate, approximate="tanh"), y)
         else:
-            y = self._op("FastGelu", y, domain=MICROSOFT)
+            y = self._op("Gelu", y, approximate="tanh")
         y = self._linear(y, layer + down, hidden, width)
         return self._op("Add", x, self._norm(y, layer + "ffn_post_norm") if self._gemma else y)
 
@@ -199,16 +200,20 @@ class VisionGraph(GraphBuilder):
             rotated = self._op("Reshape", rotated, self._op("Shape", x))
             largest = self._op("ReduceMax", self._op("Abs", rotated), self._ints([-1]))
             largest = self._op("Add", largest, self._constant(np.array(1e-20, "f4")))
-            self._scaled[x] = self._op("Div", rotated, largest), largest
+            rows = self._op("Div", rotated, largest)
+            outputs = [f"{rows}.{output}" for output in ("levels", "scale", "zero")]
+            self._nodes.append(Node("DynamicQuantizeLinear", [rows], outputs))
+            self._scaled[x] = largest, *outputs
 
         def part(index: int) -> list[NDArray[Any]]:
             levels, scales = quantize(_rotated(read(), block), 8, k)
             return [((levels ^ 128).view("i1").T, scales)[index]]
 
-        levels = self._weight(name, "i1", (k, n), partial(part, 0))
-        scales = self._weight(f"{name}.scales", "f4", (n,), partial(part, 1))
-        y = self._op("DynamicQuantizeMatMul", self._scaled[x][0], levels, scales, domain=MICROSOFT)
-        return self._op("Mul", y, self._scaled[x][1])
+        largest, levels, scale, zero = self._scaled[x]
+        weights = self._weight(name, "i1", (k, n), partial(part, 0))
+        scales = self._op("Mul", scale, self._weight(f"{name}.s", "f4", (n,), partial(part, 1)))
+        sums = self._op("Cast", self._op("MatMulInteger", levels, weights, zero), to=FLOAT)
+        return self._op("Mul", self._op("Mul", sums, scales), largest)
 
     def _biased(self, x: str, name: str, n: int, rows: NDArray[Any] | None = None) -> str:
         if f"{name}.bias" not in self._config.names:
@@ -225,7 +230,7 @@ class VisionGraph(GraphBuilder):
         return self._op("LayerNormalization", x, weight, bias, epsilon=self._config.epsilon)
 
     def _rms_norm(self, x: str, weight: str) -> str:
-        return self._op("SimplifiedLayerNormalization", x, weight, epsilon=self._config.epsilon)
+        return self._op("RMSNormalization", x, weight, epsilon=self._config.epsilon)
 
     def _reshaped(self, x: str, *shape: int) -> str:
         return self._op("Reshape", x, self._ints([*shape]))

@@ -136,3 +136,8 @@ def thoughts_after(prompt: str, prefill: str, template: str) -> Thoughts | None:
 def can_think(template: str) -> bool:
     """Whether a model with this chat template can reason before it answers."""
     return any(sign in template for sign in (*THINKING, CHANNEL))
+
+
+def can_insert(tokenizer: bytes) -> bool:
+    """Whether a tokenizer's file has fill-in-the-middle tokens. Parsing it takes up to 400 MB."""
+    return any(all(f'"{mark}"'.encode() in tokenizer for mark in marks) for marks in FIM_MARKS)

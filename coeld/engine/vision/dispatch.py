@@ -6,6 +6,7 @@ device that fails are dealt again among the others.
 
 import contextlib
 import random
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from typing import Final, NamedTuple
@@ -17,7 +18,7 @@ from coeld.common.errors import CoeldError, FrameError, PeerError, PeerRefused
 from coeld.common.ids import NodeId
 from coeld.common.store.vision import Tower, Vision
 from coeld.engine.distributed import frames
-from coeld.engine.distributed.client import Peer, Peers
+from coeld.engine.distributed.client import WAIT_S_MAX, Peer, Peers, poll
 from coeld.engine.vision.encoder import VisionEncoder, work
 from coeld.engine.vision.layouts import Pixels
 
@@ -81,7 +82,7 @@ class Dispatch:
                     *zip(tiles, deal([*quotes.values()], [*map(self._job, tiles)]), strict=True)
                 ]
                 shares = [[t for t, to in dealt if to == at] for at in range(len(quotes))]
-                list(threads.map(self._work, quotes, shares))
+                list(threads.map(self._work, quotes, quotes.values(), shares))
         return None
 
     def _job(self, tile: Tile) -> tuple[int, int]:
@@ -104,17 +105,17 @@ class Dispatch:
         link = self._peers.links.get(node)
         return Quote(*reply.quote, 1 / (link.bytes_per_s if link else LINK_BYTES_PER_S))
 
-    def _work(self, node: NodeId, tiles: Sequence[Tile]) -> None:
+    def _work(self, node: NodeId, quote: Quote, tiles: Sequence[Tile]) -> None:
         try:
             for tile in (tile for tile in tiles if not tile.embeddings.done()):
-                rows = self._encode(node, tile)
+                rows = self._encode(node, tile, quote.per_work * self._job(tile)[0])
                 with contextlib.suppress(InvalidStateError):  # it was cancelled meanwhile
                     tile.embeddings.set_result(rows)
                 self._peers.board.nudge()
         except CoeldError as exc:
             self._errors[node] = exc
 
-    def _encode(self, node: NodeId, tile: Tile) -> Rows:
+    def _encode(self, node: NodeId, tile: Tile, expected_s: float) -> Rows:
         pixels = tile.pixels()
         if node == self._me:
             return self._local.encode(self._vision, pixels)
@@ -122,14 +123,20 @@ class Dispatch:
             self._vision.graph.sha256, tile.patches, pixels.shape[1], pixels.tobytes()
         )
         with self._peers.connect([node])[0] as peer:
-            reply = self._call(peer, sent, 4 * self._values(tile))
+            reply = self._call(peer, sent, 4 * self._values(tile), expected_s)
             if peer.via is None and (link := peer.link()):
                 self._peers.links[node] = link
         return frames.unpack_rows(reply.output, 1, self._values(tile)).reshape(-1, self._hidden)
 
-    def _call(self, peer: Peer, request: frames.Encode, output_bytes: int = 0) -> frames.Reply:
+    def _call(
+        self, peer: Peer, request: frames.Encode, output_bytes: int = 0, expected_s: float = 0.0
+    ) -> frames.Reply:
+        """Polls and pings would slow this device, so they begin only when the reply is late."""
         peer.ask(request, output_bytes)
         self._peers.flush([peer])
+        late_s = time.monotonic() + min(2 * expected_s, WAIT_S_MAX)
+        while not peer.replies and (left_s := late_s - time.monotonic()) > 0:
+            poll([peer], left_s)
         return self._peers.replies([peer])[0]
 
 

@@ -117,7 +117,7 @@ def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprin
     settings = Settings(checkpoint, family.architecture)
     traits = family.read(settings)
     shape = read_shape(settings, family, traits)
-    block, gguf, h = _block(shape), settings.gguf, shape.hidden
+    block, gguf, h = min(_block(shape), traits.block_max), settings.gguf, shape.hidden
     root = "" if gguf else _root(settings)
     embedding = Source(_embedding(settings), (shape.vocab, h))
     head = Source("output.weight" if gguf else "lm_head.weight", embedding.shape)

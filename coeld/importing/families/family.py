@@ -96,6 +96,8 @@ class Traits:
     norm_epsilon: float = 1e-6
     """The default of transformers, for a config.json that names none."""
     yarn_truncate: bool = True
+    block_max: int = 128
+    """Weights that may share one scale."""
     permuted: bool = False
     """GGUF files hold q and k for interleaved rotary embedding."""
     biases: tuple[bool, bool] = (False, False)

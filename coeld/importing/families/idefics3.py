@@ -11,7 +11,8 @@ def read(settings: Settings) -> Traits:
     settings.ignore("perceiver_config pixel_shuffle_factor")
     settings.require("use_resampler", "", False)
     settings.require("qk_layer_norms", "", False)
-    return replace(llama.read(settings), skipped=("model.vision_model.", "model.connector."))
+    skipped = "model.vision_model.", "model.connector."
+    return replace(llama.read(settings), skipped=skipped, block_max=32)  # 64 doubles SmolVLM's KL
 
 
 FAMILY = Family("idefics3", "llama", read, DENSE)

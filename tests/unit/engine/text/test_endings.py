@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 from tokenizers import Tokenizer
 
-from coeld.agent.library import has_fim_tokens
 from coeld.common.asking import Ask, Form, Message, Tool
 from coeld.common.errors import BadRequest
 from coeld.common.store.store import Store
+from coeld.engine.text.dialects import can_insert
 from coeld.engine.text.prompts import prompt_for
 from coeld.engine.text.tokenizer import Text
 from tests.harness.chat_models import CONTEXT, derived, scripted
@@ -95,4 +95,5 @@ def test_a_suffix_is_text_between_the_markers_and_padding_ends_the_middle(family
     assert scripted(text, ask, "b<|fim_pad|>c").text == "b"
     with pytest.raises(BadRequest, match="no fill-in-the-middle tokens"):
         prompt_for(family("smollm2"), ask, CONTEXT)
-    assert has_fim_tokens(text.manifest, Store(tmp_path))
+    assert can_insert(text.tokenizer.to_str().encode())
+    assert not can_insert(family("smollm2").tokenizer.to_str().encode())
