@@ -268,6 +268,7 @@ def parse() -> argparse.Namespace:
     add("--prompt", type=int, default=128, help="tokens")
     add("--tokens", type=int, default=64, help="generated")
     add("--answers", type=int, default=1, help="at the same time; their decode speeds add up")
+    add("--report", action="store_true", help="only run `coeld bench --swarm` in the last setting")
     add("--rounds", type=int, default=1, help="each starts every swarm anew")
     add("--repeats", type=int, default=3, help="answers per round")
     arguments = parser.parse_args()
@@ -334,6 +335,16 @@ def run(
     return found
 
 
+def report(manifest: Manifest, request: dict, arguments: argparse.Namespace) -> int:
+    """`coeld bench --swarm` on the first device."""
+    machines = machines_of(arguments, arguments.devices[-1])
+    setting = arguments.profiles[-1], arguments.modes[-1], arguments.room, arguments.dilation
+    with swarm(manifest, request, machines, *setting) as first:
+        command = [demo.COELD, "bench", "--swarm", "--config", first.folder / "agent.toml"]
+        command += ["--prompt-tokens", arguments.prompt, "--gen-tokens", arguments.tokens]
+        return first.lab.start(first.name, [*command, "--repeats", arguments.repeats]).wait()
+
+
 def main() -> int:
     arguments = parse()
     if reason := missing():
@@ -344,6 +355,8 @@ def main() -> int:
     manifest = with_words(store, resolve(store, arguments.model), arguments.vocabulary)
     text = arguments.text.read_text()
     request = request_for(store, manifest, text, arguments.prompt, arguments.tokens)
+    if arguments.report:
+        return report(manifest, request, arguments)
     found = run(manifest, request, arguments)
     print(
         "| model | network | devices | mode | ranks | decode tok/s | prefill tok/s "

@@ -3,16 +3,20 @@
 import argparse
 import json
 from dataclasses import asdict
+from functools import partial
 
 from coeld.common.shares import GROUP_MAX
 from coeld.ui import bench_gpu
 from coeld.ui.arguments import add_measuring_options, store_of, threads_of, whole
+from coeld.ui.client import add_socket_options
 from coeld.ui.swarm_words import offloading
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.description = "Measure one device, everything local."
-    parser.add_argument("model", help="a model of `coeld model list`")
+    parser.description = "Measure this device alone, or the running swarm."
+    parser.add_argument("model", nargs="?", help="of `coeld model list`; --swarm has a default")
+    parser.add_argument("--swarm", action="store_true", help="the running swarm, as a report")
+    add_socket_options(parser)
     parser.add_argument("--prompt-tokens", type=whole(), default=128, metavar="N")
     parser.add_argument("--gen-tokens", type=whole(), default=64, metavar="N")
     parser.add_argument("--repeats", type=whole(), default=5, metavar="N", help="medians of these")
@@ -28,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--gpu", action="store_true", help="the CPU and the GPU, side by side")
     add_measuring_options(parser)
-    parser.set_defaults(run=run)
+    parser.set_defaults(run=partial(run, parser))
 
 
 def _share(text: str) -> int:
@@ -39,7 +43,15 @@ def _share(text: str) -> int:
     return int(count)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
+    if arguments.swarm:
+        if arguments.gpu or (arguments.share, arguments.streams, arguments.kv_bits) != (1, 1, 16):
+            parser.error("--swarm cannot be combined with --gpu, --share, --streams or --kv-bits")
+        from coeld.ui import bench_swarm
+
+        return bench_swarm.run(arguments)
+    if arguments.model is None:
+        parser.error("the following arguments are required: model")
     if arguments.gpu:
         return bench_gpu.run(arguments)
     from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring

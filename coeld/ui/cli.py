@@ -35,7 +35,7 @@ COMMANDS: Final = {
     "config": "print agent.toml with every key explained",
     "model": "add, list and remove models",
     "plan": "will a model fit, how fast, what limits it",
-    "bench": "measure one device",
+    "bench": "measure this device or the swarm",
     "eval": "measure a model's quality on a text",
     "sim": "simulate a swarm with faults",
 }

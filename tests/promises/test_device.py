@@ -7,6 +7,7 @@ first version. The data beside this file is the least there must be.
 import contextlib
 import json
 import shutil
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +18,7 @@ import pytest
 from demo import Device, UnixConnection
 
 from coeld.common.store.store import Store
+from coeld.ui import bench_swarm
 from coeld.ui.cli import main
 from tests.promises.keys import keys_of, missing
 
@@ -95,3 +97,32 @@ def test_commands_that_ask_a_device_end_with_0(
     for words in ("status", "status --json", "doctor", "ask hi --max-tokens 2 --stats"):
         assert main([*words.split(), "--socket", str(devices[0].socket)]) == 0, words
         assert capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_report_of_a_swarm_adds_up_and_identifies_nobody(
+    devices: tuple[Device, Device],
+) -> None:
+    command = [demo.COELD, "bench", "--swarm", "--config", devices[0].folder / "agent.toml"]
+    command += ["--prompt-tokens", "16", "--gen-tokens", "8", "--repeats", "1"]
+    text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    report = json.loads(text.split("```")[1].removeprefix("json"))
+    swarm, status = report["swarm"], devices[0].status()
+    token_ms = sum(value for key, value in swarm.items() if key.endswith("_ms"))
+    assert token_ms == pytest.approx(1000 / swarm["decode_tokens_per_s"], rel=0.02)
+    assert swarm["network_ms"] > 0
+    assert all(value > 0 for value in report["alone"].values())
+    assert (
+        f"| swarm of 2 | {swarm['prefill_tokens_per_s']} | {swarm['predicted_prefill']} |" in text
+    )
+    private = [each[key] for each in status["node"]["members"] for key in ("name", "node", "host")]
+    assert [word for word in (*private, status["agent"]["store_dir"]) if word in text] == []
+
+
+def test_a_device_that_cannot_hold_the_model_says_so_in_its_report(
+    devices: tuple[Device, Device], capsys: pytest.CaptureFixture[str], monkeypatch
+) -> None:
+    monkeypatch.setattr(bench_swarm, "given_bytes", lambda _available: 1_000_000)
+    words = ["bench", "--swarm", "--prompt-tokens", "4", "--gen-tokens", "2", "--repeats", "1"]
+    assert main([*words, "--socket", str(devices[0].socket)]) == 0
+    assert "(not measured: the model does not fit its free memory) | - |" in capsys.readouterr().out

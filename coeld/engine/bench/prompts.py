@@ -4,6 +4,7 @@ Random tokens lead a model into a loop that needs few experts. Each of these pro
 beginning of a text on another subject, which the model continues as it would an answer.
 """
 
+from collections.abc import Callable
 from itertools import cycle, islice
 from typing import Final
 
@@ -36,11 +37,11 @@ def real_prompts(text: Text, run: int, streams: int, length: int) -> list[list[i
             0, text.manifest.shape.vocab, (streams, length)
         )
         return [row.tolist() for row in random]
-    return [_prompt(text, run * streams + stream, length) for stream in range(streams)]
+    return [real_prompt(text.tokens, run * streams + stream, length) for stream in range(streams)]
 
 
-def _prompt(text: Text, number: int, length: int) -> list[int]:
+def real_prompt(encode: Callable[[str], list[int]], number: int, length: int) -> list[int]:
     """The other openings fill it up."""
     last = number % len(OPENINGS) + 1
-    tokens = text.tokens("".join(f"\n\n{one}" for one in OPENINGS[last:] + OPENINGS[:last]))
+    tokens = encode("".join(f"\n\n{one}" for one in OPENINGS[last:] + OPENINGS[:last]))
     return [*islice(cycle(reversed(tokens)), length)][::-1]
