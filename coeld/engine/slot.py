@@ -267,9 +267,9 @@ class Slot:
         give_memory_back()
 
     def _generate(self, ident: str, order: dict[str, Any], cancelled: threading.Event) -> Job:
-        model = self._ready_for_request()
         ask = msgspec.convert(order, Ask, str_keys=True)
-        ask, files = yield from model.text.images.reading(ask)
+        ask, files = yield from self._ready_for_request().text.images.reading(ask)
+        model = self._ready_for_request()  # the queue may have filled meanwhile
         context, budget = self._context, self._options.kl_budget
         way = way_of(model.text, ask, context, self, files)
         request = request_for(ident, ask, model.text, way, context, self, budget)

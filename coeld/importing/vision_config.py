@@ -160,10 +160,8 @@ def read_vision_config(checkpoint: Checkpoint, family: Family, shape: Shape) -> 
 
 
 def _tower(checkpoint: Checkpoint, family: Family, keys: _Keys, shape: Shape) -> Tower:
-    merge, text = (
-        keys.scale_factor or (3 if family == "gemma4" else 2),
-        text_config(checkpoint.config),
-    )
+    merge = keys.scale_factor or (3 if family == "gemma4" else 2)
+    text = text_config(checkpoint.config)
     own: dict[str, Any]
     if family == "idefics3":
         edge = (keys.longest_edge or 4 * keys.image_size) * keys.do_image_splitting
@@ -188,10 +186,8 @@ def _tower(checkpoint: Checkpoint, family: Family, keys: _Keys, shape: Shape) ->
 
 def _folder_keys(folder: HfFolder) -> dict[str, Any]:
     alone, combined = (folder.json(name) if folder.has(name) else {} for name in PROCESSORS)
-    processor, vision = (
-        _object(combined.get("image_processor")) or alone,
-        folder.config["vision_config"],
-    )
+    processor = _object(combined.get("image_processor")) or alone
+    vision = folder.config["vision_config"]
     outer = {"scale_factor": folder.config.get("scale_factor")}
     rope = _object(vision.get("rope_parameters"))
     return outer | _object(processor.get("size")) | processor | rope | _object(vision)

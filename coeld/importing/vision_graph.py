@@ -184,9 +184,8 @@ class VisionGraph(GraphBuilder):
         if self._quantized:
             y = self._int8_product(x, label, (len(chosen), k), lambda: whole()[chosen])
         else:
-            y = self._op(
-                "MatMul", x, self._floats(label, (k, len(chosen)), lambda: whole()[chosen].T)
-            )
+            matrix = self._floats(label, (k, len(chosen)), lambda: whole()[chosen].T)
+            y = self._op("MatMul", x, matrix)
         return self._biased(y, name, n, chosen)
 
     def _int8_product(self, x: str, name: str, shape: tuple[int, int], read: Read) -> str:

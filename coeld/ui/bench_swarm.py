@@ -21,10 +21,12 @@ from coeld.ui.client import get_json, post_json, socket_of
 
 Json = dict[str, Any]
 SPEEDS: Final = "prefill_tokens_per_s", "decode_tokens_per_s"
+DEVICE: Final = "asks", "budget_bytes", "kernel_mb_per_s", "row_mb_per_s", "disk_mb_per_s"
+LINK: Final = "rtt_us", "rtt_p99_us", "mb_per_s"
 PARTS: Final = {"compute": "trunk_s", "waiting": "wait_s", "network": "wire_s"}
 ROW: Final = "| {} | {} | {predicted_prefill} | {} | {predicted_decode} |"
 MARKDOWN: Final = """{model}, {prompt_tokens} + {gen_tokens} tokens, median of {repeats}:\n
-| | prefill tok/s | predicted | decode tok/s | predicted |\n|---|---|---|---|---|\n{rows}\n
+| | prefill tok/s | predicted | decode tok/s | predicted |\n|---|---|---|---|---|\n{table}\n
 A decoded token in the swarm, in ms: compute {compute_ms}, waiting for peers {waiting_ms}, \
 network {network_ms}, overhead {overhead_ms}.\n\n```json\n{json}\n```"""
 
@@ -36,16 +38,16 @@ def run(args: Namespace) -> int:
     node, store = status["node"], Store(args.store or Path(status["agent"]["store_dir"]))
     manifest = store.version(node["model"]["name"], node["model"]["hash"])
     machines = [replace(each, asks=each.node == node["me"]) for each in swarm_machines(status)]
-    machines.sort(key=lambda machine: not machine.asks)
     usage = Usage(args.prompt_tokens, spans=status["agent"]["spans"])
-    alone = replace(machines[0], budget_bytes=2 * manifest.weights_bytes)
+    alone = [replace(m, budget_bytes=2 * manifest.weights_bytes) for m in machines if m.asks]
     report = {key: getattr(args, key) for key in ("prompt_tokens", "gen_tokens", "repeats")} | {
         "coeld": status["versions"]["coeld"],
         "processor": " ".join(calibrate.processor()["cpu"].split()),
         "model": manifest.name,
-        "devices": [_device(machine, machines[0]) for machine in machines],
+        "devices": [{key: getattr(each, key) for key in DEVICE} for each in machines],
+        "links": [{key: each[key] for key in LINK} for each in status["engine"]["links"]],
         "ranks_by_stage": [len(stage["devices"]) for stage in node["routes"]["stages"]],
-        "alone": _alone(args, store, manifest) | _predicted(manifest, [alone], usage),
+        "alone": _alone(args, store, manifest) | _predicted(manifest, alone, usage),
         "swarm": swarm | _predicted(manifest, machines, usage),
     }
     print(json.dumps(report) if args.json else _markdown(report))
@@ -58,15 +60,14 @@ def _answer(args: Namespace, number: int) -> dict[str, float]:
     def post(path: str, **body: Any) -> Any:
         return post_json(socket_of(args), path, body | {"model": args.model})
 
-    prompt = prompts.real_prompt(
-        lambda text: post("/tokenize", content=text)["tokens"], number, args.prompt_tokens
-    )
+    size = args.prompt_tokens
+    prompt = prompts.real_prompt(lambda t: post("/tokenize", content=t)["tokens"], number, size)
     body = {"max_tokens": args.gen_tokens + 1, "ignore_eos": True, "cache_prompt": False}
     usage = post("/v1/completions", prompt=prompt, seed=number, **body)["usage"]["x_coeld"]
     parts_s = {name: usage["decode_split"][key] for name, key in PARTS.items()}
     parts_s["overhead"] = usage["decode_s"] - sum(parts_s.values())
     found = {f"{name}_ms": 1000 * seconds / args.gen_tokens for name, seconds in parts_s.items()}
-    speeds = len(prompt) / usage["prefill_s"], args.gen_tokens / usage["decode_s"]
+    speeds = size / usage["prefill_s"], args.gen_tokens / usage["decode_s"]
     return dict(zip(SPEEDS, speeds, strict=True)) | found
 
 
@@ -88,17 +89,9 @@ def _predicted(manifest: Manifest, machines: list[Machine], usage: Usage) -> Jso
     return {"predicted_prefill": round(prefill, 1), "predicted_decode": round(plan.tokens_per_s, 1)}
 
 
-def _device(machine: Machine, asked: Machine) -> Json:
-    link = next((each._asdict() for each in asked.links if each.node == machine.node), {})
-    found = {f"link_{key}": link.get(key) for key in ("rtt_us", "mb_per_s")}
-    return {key: getattr(machine, key) for key in ("budget_bytes", "kernel_mb_per_s")} | found
-
-
 def _markdown(report: Json) -> str:
     why = report["alone"].get("not_measured")
     rows = {f"this device alone{f' (not measured: {why})' * bool(why)}": report["alone"]}
     rows[f"swarm of {len(report['devices'])}"] = report["swarm"]
-    lines = (ROW.format(name, *(r.get(k, "-") for k in SPEEDS), **r) for name, r in rows.items())
-    return MARKDOWN.format(
-        rows="\n".join(lines), json=json.dumps(report), **report, **report["swarm"]
-    )
+    table = "\n".join(ROW.format(n, *(r.get(k, "-") for k in SPEEDS), **r) for n, r in rows.items())
+    return MARKDOWN.format(table=table, json=json.dumps(report), **report, **report["swarm"])

@@ -17,8 +17,8 @@ from coeld.common.compression.rows import Rows
 from coeld.common.errors import CoeldError, FrameError, PeerError, PeerRefused
 from coeld.common.ids import NodeId
 from coeld.common.store.vision import Tower, Vision
-from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import WAIT_S_MAX, Peer, Peers, poll
+from coeld.engine.distributed.frames import Encode, Reply, pack_rows, unpack_rows
 from coeld.engine.vision.encoder import VisionEncoder, work
 from coeld.engine.vision.layouts import Pixels
 
@@ -78,9 +78,8 @@ class Dispatch:
                 quotes = {node: quote for node, quote in zip(nodes, asked, strict=True) if quote}
                 if not quotes:
                     return fail(tiles, self._errors[self._me])
-                dealt = [
-                    *zip(tiles, deal([*quotes.values()], [*map(self._job, tiles)]), strict=True)
-                ]
+                chosen = deal([*quotes.values()], [*map(self._job, tiles)])
+                dealt = [*zip(tiles, chosen, strict=True)]
                 shares = [[t for t, to in dealt if to == at] for at in range(len(quotes))]
                 list(threads.map(self._work, quotes, quotes.values(), shares))
         return None
@@ -98,7 +97,7 @@ class Dispatch:
             if node == self._me:
                 return Quote(*self._local.quote(self._vision, patches), 0.0)
             with self._peers.connect([node])[0] as peer:
-                reply = self._call(peer, frames.Encode(self._vision.graph.sha256, patches))
+                reply = self._call(peer, Encode(self._vision.graph.sha256, patches))
         except CoeldError as exc:
             self._errors[node] = exc
             return None
@@ -119,20 +118,16 @@ class Dispatch:
         pixels = tile.pixels()
         if node == self._me:
             return self._local.encode(self._vision, pixels)
-        sent = frames.Encode(
-            self._vision.graph.sha256, tile.patches, pixels.shape[1], pixels.tobytes()
-        )
+        sent = Encode(self._vision.graph.sha256, tile.patches, pixels.shape[1], pixels.tobytes())
         with self._peers.connect([node])[0] as peer:
             reply = self._call(peer, sent, 4 * self._values(tile), expected_s)
             if peer.via is None and (link := peer.link()):
                 self._peers.links[node] = link
-        return frames.unpack_rows(reply.output, 1, self._values(tile)).reshape(-1, self._hidden)
+        return unpack_rows(reply.output, 1, self._values(tile)).reshape(-1, self._hidden)
 
-    def _call(
-        self, peer: Peer, request: frames.Encode, output_bytes: int = 0, expected_s: float = 0.0
-    ) -> frames.Reply:
+    def _call(self, peer: Peer, request: Encode, size: int = 0, expected_s: float = 0.0) -> Reply:
         """Polls and pings would slow this device, so they begin only when the reply is late."""
-        peer.ask(request, output_bytes)
+        peer.ask(request, size)
         self._peers.flush([peer])
         late_s = time.monotonic() + min(2 * expected_s, WAIT_S_MAX)
         while not peer.replies and (left_s := late_s - time.monotonic()) > 0:
@@ -146,22 +141,22 @@ def fail(tiles: Sequence[Tile], error: BaseException) -> None:
             tile.embeddings.set_exception(error)
 
 
-def serve(local: VisionEncoder, vision: Vision | None, request: frames.Encode) -> frames.Reply:
+def serve(local: VisionEncoder, vision: Vision | None, request: Encode) -> Reply:
     """The other end of `Dispatch`. Raises PeerError."""
     if vision is None or vision.graph.sha256 != request.graph:
         raise PeerRefused("this device has another vision encoder, or none")
     try:
         if not request.pixels:
-            return frames.Reply(quote=local.quote(vision, request.patches))
+            return Reply(quote=local.quote(vision, request.patches))
         rows = local.encode(vision, _unpacked(vision.tower, request))
     except PeerError:
         raise
     except CoeldError as exc:
         raise PeerRefused(str(exc)) from exc
-    return frames.Reply(output=frames.pack_rows(rows.reshape(1, -1)))
+    return Reply(output=pack_rows(rows.reshape(1, -1)))
 
 
-def _unpacked(tower: Tower, request: frames.Encode) -> Pixels:
+def _unpacked(tower: Tower, request: Encode) -> Pixels:
     width, size = request.width, len(request.pixels)
     if not width or width % tower.step or size % (3 * width * tower.step):
         raise FrameError(f"a tile that cannot be: {size} bytes, {width} pixels wide")

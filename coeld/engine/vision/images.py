@@ -104,9 +104,8 @@ class Images:
             except BadRequest as exc:
                 if mark in new:
                     which = f"image {new.index(mark) + 1}" if len(new) > 1 else "the image"
-                    raise BadRequest(
-                        f"messages: {which} cannot be used: {exc}", "messages"
-                    ) from exc
+                    why = f"messages: {which} cannot be used: {exc}"
+                    raise BadRequest(why, "messages") from exc
         return without(ask, ask.images.keys() - files.keys()), files
 
     def reading(self, ask: Ask) -> Generator[Future[Any], None, tuple[Ask, Files]]:
