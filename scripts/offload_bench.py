@@ -33,7 +33,8 @@ from serving_bench import NO_END, TOPICS, Answer, chat, essay, prose, row, texts
 
 from coeld.common.host.disk import open_uncached
 from coeld.common.store.store import Store, default_store
-from coeld.engine.offload.layouts import new_buffer, whole_blocks
+from coeld.engine.offload.layouts import whole_blocks
+from coeld.engine.offload.read_queue import new_buffer
 from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Usage, forecast
 from tests.harness.lab_swarm import swarm_in_lab, wait_quiet

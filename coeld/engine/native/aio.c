@@ -1,11 +1,21 @@
-/* Linux's asynchronous reads, for which the C library has no wrappers. All return -errno on failure. */
+/* Linux's asynchronous reads, for which the C library has no wrappers, and memory to read into. All return -errno on
+ * failure. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <linux/aio_abi.h>
+#include <pthread.h>
 #include <stdint.h>
+#include <string.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
+
+#ifndef MADV_COLD
+#define MADV_COLD 20
+#endif
+
+enum { HUGE_BYTES = 2 << 20, STOCK_BYTES = 4 * HUGE_BYTES };
 
 static int64_t checked(long result) { return result < 0 ? -errno : result; }
 
@@ -37,4 +47,46 @@ int64_t coeld_aio_wait(int64_t context, struct io_event *events, int64_t room, i
 {
     struct timespec timeout = {timeout_ms / 1000, timeout_ms % 1000 * 1000000};
     return checked(syscall(SYS_io_getevents, context, 1L, room, events, &timeout));
+}
+
+static size_t rounded_up(size_t size, size_t step) { return (size + step - 1) / step * step; }
+
+/* Huge pages, split into ordinary ones: a part of a huge page could not be given back to the system. NULL: no memory. */
+static char *contiguous_pages(size_t size)
+{
+    char *all = mmap(NULL, size + HUGE_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (all == MAP_FAILED)
+        return NULL;
+    char *pages = (char *)rounded_up((size_t)all, HUGE_BYTES);
+    if (pages > all)
+        munmap(all, (size_t)(pages - all));
+    munmap(pages + size, (size_t)(all + HUGE_BYTES - pages));
+    madvise(pages, size, MADV_HUGEPAGE);
+    memset(pages, 1, size); /* splitting would free pages of zeros */
+    madvise(pages, size, MADV_NOHUGEPAGE);
+    for (size_t at = 0; at < size; at += HUGE_BYTES)
+        madvise(pages + at, 1, MADV_COLD); /* advice on a part of a huge page splits it */
+    return pages;
+}
+
+/* Replace the pages of a mapping by physically contiguous ones, if the system has huge pages. A direct read then has
+ * one or two DMA segments instead of one for each page. The content is undefined. */
+int64_t coeld_make_contiguous(int64_t address, int64_t bytes)
+{
+    static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+    static char *stock;
+    static size_t left;
+    const size_t size = rounded_up((size_t)bytes, (size_t)getpagesize());
+    int64_t result = -ENOMEM;
+    pthread_mutex_lock(&lock);
+    if (left < size) {
+        if (left > 0)
+            munmap(stock, left);
+        left = size > STOCK_BYTES ? rounded_up(size, HUGE_BYTES) : STOCK_BYTES;
+        left = (stock = contiguous_pages(left)) != NULL ? left : 0;
+    }
+    if (left > 0 && mremap(stock, size, size, MREMAP_MAYMOVE | MREMAP_FIXED, (void *)address) != MAP_FAILED)
+        stock += size, left -= size, result = 0;
+    pthread_mutex_unlock(&lock);
+    return result;
 }

@@ -13,7 +13,6 @@ from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import DOWN_BIASES, BlobRef, Shape, expert_matrices
 from coeld.common.store.slices import biased_stripe
-from coeld.engine.memory.heap import keep_out_of_swap
 from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.model.graphs import Table, part_row
 from coeld.engine.model.weights import Array, Weights
@@ -83,13 +82,6 @@ class Layouts:
                 PartLayout(shape, ref, s, s == biased) for s in range(shape.stripes)
             ]
         return self._known[key]
-
-
-def new_buffer(size: int) -> mmap.mmap:
-    """Aligned for direct I/O."""
-    buffer = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    keep_out_of_swap(address_of(buffer), size)
-    return buffer
 
 
 def whole_blocks(size: int) -> int:

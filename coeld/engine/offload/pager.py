@@ -20,7 +20,7 @@ from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.engine.native import structs
 from coeld.engine.offload.pool import ExpertPool
-from coeld.engine.offload.reader import Reader
+from coeld.engine.offload.reader import Read, Reader
 
 AHEAD_BYTES: Final = 4 << 20, 48 << 20
 """Of reads in flight, for one token and for the largest batch. They tend to complete together, so
@@ -49,7 +49,7 @@ class Pager:
         self._told.asking, self._told.wave = self._asking.ctypes.data, self._wave.ctypes.data
         self.address = ctypes.addressof(self._told)
         self._waves: Generator[list[int], None, None] | None = None
-        self._ahead_bytes = self._ahead_bytes_max = 0
+        self._ahead_bytes_max = 0
         self.traffic = Traffic()
         self.error: BaseException | None = None
         """Why the pass has failed."""
@@ -98,24 +98,23 @@ class Pager:
             finally:
                 self._pool.release(layer, wave)
             self._start_reads(unread, force=not self._reader.reads)
-            wave = self._take_arrived()
+            wave = self._put(self._reader.finished(lambda: self._start_reads(unread, force=False)))
 
     def _start_reads(self, unread: deque[tuple[Lot, list[int]]], force: bool) -> None:
         """`force`: at least one, even if the pool has no room for it."""
         while unread and (force or self._may_read_more()):
             if (buffers := self._pool.reserve(*unread[0], force)) is None:
                 return
-            self._ahead_bytes += self._reader.start(unread.popleft()[0], buffers).memory_bytes
+            self._reader.start(unread.popleft()[0], buffers)
             force = False
 
     def _may_read_more(self) -> bool:
-        few = len(self._reader.reads) < 2 or self._ahead_bytes < self._ahead_bytes_max
+        few = len(self._reader.reads) < 2 or self._reader.pending_bytes < self._ahead_bytes_max
         return few and not self._reader.full
 
-    def _take_arrived(self) -> list[int]:
+    def _put(self, reads: list[Read]) -> list[int]:
         parts = []
-        for read in self._reader.finished():
+        for read in reads:
             self.traffic.read_bytes += read.bytes
-            self._ahead_bytes -= read.memory_bytes
             parts += self._pool.put(read.lot, read.buffers, used=True)
         return parts

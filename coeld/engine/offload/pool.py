@@ -18,7 +18,8 @@ from coeld.common.ids import Lot
 from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.native.structs import PART_FIELDS
-from coeld.engine.offload.layouts import Layouts, new_buffer
+from coeld.engine.offload.layouts import Layouts
+from coeld.engine.offload.read_queue import new_buffer
 
 GAIN: Final = 1 / 32
 """Of the moving average, after the first passes."""
@@ -41,8 +42,8 @@ class ExpertPool:
         self.present = np.zeros(size, np.bool_)
         self.bytes = 0
         """With the buffers that are being filled."""
-        self._barred = np.full(size, np.inf, np.float32)
-        """0 for the parts that may be evicted."""
+        self._evictable = np.full(size, np.inf, np.float32)
+        """The scores of the parts that may be evicted; infinite for the others."""
         self._users = np.zeros(size, np.int32)
         self._passes = [PRIOR_PASSES] * shape.layers
         self._buffers: dict[tuple[int, int], mmap.mmap] = {}
@@ -50,13 +51,14 @@ class ExpertPool:
 
     def look_up(self, layer: int, shares: NDArray[np.float32]) -> tuple[list[int], list[int]]:
         """Hits, which are then in use, and misses. `shares`: of the batch's tokens, by part."""
-        wanted = np.flatnonzero(shares)
+        (wanted,), scores, evictable = shares.nonzero(), self.scores[layer], self._evictable[layer]
         with self._lock:
             self._passes[layer] += 1
-            self.scores[layer] += max(GAIN, 1 / self._passes[layer]) * (shares - self.scores[layer])
-            hit = self.present[layer, wanted]
-            self._users[layer, hits := wanted[hit]] += 1
-            self._barred[layer, hits] = np.inf
+            scores += max(GAIN, 1 / self._passes[layer]) * (shares - scores)
+            hit = self.present[layer][wanted]
+            self._users[layer][hits := wanted[hit]] += 1
+            np.copyto(evictable, scores, where=evictable < np.inf)
+            evictable[hits] = np.inf
         return hits.tolist(), wanted[~hit].tolist()
 
     def reserve(self, lot: Lot, stripes: Iterable[int], force: bool) -> dict[int, mmap.mmap] | None:
@@ -65,8 +67,9 @@ class ExpertPool:
         layouts = self._layouts.of(lot)
         sizes = {stripe: layouts[stripe].bytes for stripe in stripes}
         with self._lock:
-            spare = self._evict(size := sum(sizes.values()))
-            if not force and self.bytes + size > self.room():
+            kept_bytes = self.room() - (size := sum(sizes.values()))
+            spare = self._evict(kept_bytes)
+            if not force and self.bytes > kept_bytes:
                 return None
             self.bytes += size
         return {s: _resized(spare.pop(), n) if spare else new_buffer(n) for s, n in sizes.items()}
@@ -87,20 +90,20 @@ class ExpertPool:
                     self.rows[at] = self._layouts.of(lot)[stripe].row(buffer)
                     self._buffers[at], self.present[at] = buffer, True
                 self._users[at] += used
-                self._barred[at] = np.inf if self._users[at] else 0
+                self._evictable[at] = np.inf if self._users[at] else self.scores[at]
         return parts
 
     def release(self, layer: int, parts: Iterable[int]) -> None:
-        users, barred = self._users[layer], self._barred[layer]
+        users, scores, evictable = self._users[layer], self.scores[layer], self._evictable[layer]
         with self._lock:
             for part in parts:
                 users[part] -= 1
-                barred[part] = np.inf if users[part] else 0
+                evictable[part] = np.inf if users[part] else scores[part]
 
     def trim(self, empty: bool = False) -> None:
         """Evict what exceeds the room, or all that is not in use."""
         with self._lock:
-            self._evict(self.room() if empty else 0)
+            self._evict(0 if empty else self.room())
 
     def discard(self, lots: Iterable[Lot]) -> None:
         """Evict the parts of these lots that are not in use."""
@@ -110,17 +113,14 @@ class ExpertPool:
                     if self.present[layer, part] and not self._users[layer, part]:
                         self._remove(layer, part)
 
-    def _evict(self, wanted_bytes: int) -> list[mmap.mmap]:
-        room, evicted = self.room(), list[mmap.mmap]()
-        if self.bytes + wanted_bytes > room:
-            scores = (self.scores + self._barred).reshape(-1)
-            while self.bytes + wanted_bytes > room and scores[at := int(scores.argmin())] < np.inf:
-                scores[at] = np.inf
-                evicted.append(self._remove(*divmod(at, self.scores.shape[1])))
+    def _evict(self, kept_bytes: int) -> list[mmap.mmap]:
+        scores, evicted = self._evictable.reshape(-1), list[mmap.mmap]()
+        while self.bytes > kept_bytes and scores[at := int(scores.argmin())] < np.inf:
+            evicted.append(self._remove(*divmod(at, self.scores.shape[1])))
         return evicted
 
     def _remove(self, layer: int, part: int) -> mmap.mmap:
-        self.present[layer, part], self._barred[layer, part] = False, np.inf
+        self.present[layer, part], self._evictable[layer, part] = False, np.inf
         self.bytes -= len(buffer := self._buffers.pop((layer, part)))
         return buffer
 

@@ -15,6 +15,7 @@ from functools import cache
 from itertools import chain
 from typing import Any, Final
 
+from coeld.engine.memory.heap import keep_out_of_swap
 from coeld.engine.native import library
 
 REQUESTS_MAX: Final = 512
@@ -78,6 +79,15 @@ def os_error(result: int) -> OSError:
     return OSError(-result, os.strerror(-result))
 
 
+def new_buffer(size: int) -> mmap.mmap:
+    """For direct I/O: aligned, and physically contiguous where possible. Raises OSError."""
+    buffer = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if result := _native().coeld_make_contiguous(address_of(buffer), size):
+        raise os_error(result)
+    keep_out_of_swap(address_of(buffer), size)
+    return buffer
+
+
 def address_of(buffer: mmap.mmap) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
 
@@ -95,6 +105,7 @@ def _native() -> Any:
     for function, arguments in (
         (native.coeld_aio_setup, [number]),
         (native.coeld_aio_destroy, [number]),
+        (native.coeld_make_contiguous, [number, number]),
         (native.coeld_aio_read, [*[number] * 4, pointer, number]),
         (native.coeld_aio_wait, [number, pointer, number, number]),
     ):

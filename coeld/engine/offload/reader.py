@@ -6,7 +6,7 @@ a CRC-32 for each part; later reads take single parts.
 
 import mmap
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import count
 from typing import Final
@@ -21,8 +21,8 @@ from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store
 from coeld.engine.model.weights import Array, gather_stripes
-from coeld.engine.offload.layouts import Layouts, new_buffer, whole_blocks
-from coeld.engine.offload.read_queue import REQUESTS_MAX, Extents, ReadQueue, os_error
+from coeld.engine.offload.layouts import Layouts, whole_blocks
+from coeld.engine.offload.read_queue import REQUESTS_MAX, Extents, ReadQueue, new_buffer, os_error
 
 READ_S_MAX: Final = 60.0
 """A disk that completes no read for so long has failed."""
@@ -61,6 +61,8 @@ class Reader:
         self._queue, self._tags = ReadQueue(), count()
         self.reads: dict[int, Read] = {}
         """That have not been handed back."""
+        self.pending_bytes = 0
+        """Memory of the reads that the disk has not completed."""
         self.waited_s = 0.0
         self.failed_lot: Lot | None = None
 
@@ -68,7 +70,7 @@ class Reader:
     def full(self) -> bool:
         return self._queue.in_flight + LOT_REQUESTS_MAX > REQUESTS_MAX
 
-    def start(self, lot: Lot, buffers: Mapping[int, mmap.mmap]) -> Read:
+    def start(self, lot: Lot, buffers: Mapping[int, mmap.mmap]) -> None:
         """Begin to fill a buffer for each of some stripes. Raises OSError."""
         ref, layouts = self._ref(lot), self._layouts.of(lot)
         read = self.reads[tag := next(self._tags)] = Read(lot, buffers)
@@ -80,13 +82,16 @@ class Reader:
         with open_uncached(f"{self._folder}/{ref.sha256}") as file:
             read.requests = sum(self._queue.submit(tag, file, *target) for target in targets)
         self.failed_lot = None
-        return read
+        self.pending_bytes += read.memory_bytes
 
-    def finished(self) -> list[Read]:
-        """Wait for at least one read, and check it. Raises BadChecksum, OSError."""
+    def finished(self, refill: Callable[[], None] = lambda: None) -> list[Read]:
+        """Wait for at least one read, and check it. `refill` may start others first, so that the
+        disk works meanwhile. Raises BadChecksum, OSError."""
         tags: list[int] = []
         while not tags:
             tags = self._arrivals()
+        self.pending_bytes -= sum(self.reads[tag].memory_bytes for tag in tags)
+        refill()
         for tag in tags:
             self.failed_lot = self.reads[tag].lot
             if not self._is_sound(self.reads[tag]):
