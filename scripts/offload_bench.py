@@ -52,8 +52,8 @@ BLKIO = Path("/sys/fs/cgroup/blkio")
 class Limits:
     """A control group for memory and the store's disk."""
 
-    def __init__(self, memory_bytes: int) -> None:
-        self.group = cgroups.Group(name := cgroups.lab_name(), cgroups.places())
+    def __init__(self, memory_bytes: int, suffix: str = "") -> None:
+        self.group = cgroups.Group(name := cgroups.lab_name() + suffix, cgroups.places())
         self.group.limit(memory_bytes)
         self._io = BLKIO / name if BLKIO.exists() else self.group.memory
         self._io.mkdir(exist_ok=True)
@@ -61,8 +61,9 @@ class Limits:
     def command(self, *words: str | Path) -> list[str | Path]:
         return ["sh", "-c", ENTER, f"{self.group.memory} {self._io}", *words]
 
-    def throttle(self, mb_per_s: int) -> None:
-        number = default_store().stat().st_dev
+    def throttle(self, mb_per_s: int, folder: Path) -> None:
+        """Reads from the disk that holds `folder`; 0: no limit."""
+        number = folder.stat().st_dev
         disk = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
         disk = disk.parent if (disk / "partition").exists() else disk
         name, rate = (disk / "dev").read_text().strip(), mb_per_s * 1_000_000
@@ -70,7 +71,7 @@ class Limits:
             (self._io / "blkio.throttle.read_bps_device").write_text(f"{name} {rate}")
         else:
             (self._io.parent / "cgroup.subtree_control").write_text("+io")
-            (self._io / "io.max").write_text(f"{name} rbps={rate}")
+            (self._io / "io.max").write_text(f"{name} rbps={rate or 'max'}")
 
     def close(self) -> None:
         cgroups.remove([*self.group.paths, self._io])
@@ -108,15 +109,23 @@ def daemon(model: str, memory_bytes: int = 0, budget_mb: int = 0) -> Iterator[De
             raise demo.Failed("the kernel has killed a process for lack of memory")
 
 
-def llama_cpp(gguf: Path | None, memory_bytes: int, prompt: int, tokens: int) -> list[float]:
+def llama_cpp(
+    gguf: Path | None,
+    memory_bytes: int,
+    prompt: int,
+    tokens: int,
+    threads: int = THREADS,
+    disk_mb_per_s: int = 0,
+) -> list[float]:
     """Prefill and decode speed; empty without the program or the file, zeros if it is killed or
     takes too long."""
     if gguf is None or "LLAMA_BENCH" not in os.environ:
         return []
     demo.evict([gguf])
-    limits, sizes = Limits(memory_bytes), f"-t {THREADS} -r 1 -p {prompt} -n {tokens} -o json"
+    limits, sizes = Limits(memory_bytes), f"-t {threads} -r 1 -p {prompt} -n {tokens} -o json"
     sizes += " --repack 0"  # a repacked copy would not be a mapped file
     try:
+        limits.throttle(disk_mb_per_s, gguf)
         words = limits.command(os.environ["LLAMA_BENCH"], "-m", gguf, "--no-warmup", *sizes.split())
         done = subprocess.run(words, capture_output=True, check=False, timeout=PEER_S_MAX)
     except subprocess.TimeoutExpired:
@@ -191,7 +200,7 @@ def sweep(arguments: argparse.Namespace) -> None:
             essay(device, "rain", 64)
             (machine,) = swarm_machines(device.status())
             for disk, topic in zip(DISKS_MB_PER_S, TOPICS[ROUNDS:], strict=False):
-                device.limits.throttle(disk)
+                device.limits.throttle(disk, default_store())
                 answer, _read_mb, hits = decode(device, topic, 48)
                 narrow = replace(demand, narrow_lot_bytes=0)
                 plan = forecast(narrow, [replace(machine, disk_mb_per_s=disk)], Usage())

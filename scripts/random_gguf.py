@@ -27,7 +27,7 @@ TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
-SCALES = {Type.Q4_0: (0, 4.6), Type.Q6_K: (-1, 18.5 * 74)}
+SCALES = {Type.Q4_0: (0, 4.6), Type.Q4_K: (0, 265), Type.Q6_K: (-1, 18.5 * 74)}
 """Which float16 of a block is its scale, and the deviation of random blocks at a scale of one."""
 
 Shape = tuple[int, ...]
@@ -71,9 +71,12 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape, gain: int 
         return (router.view(np.uint32) & 0xFFFF0000).view(np.float32)
     raw = rng.bit_generator.random_raw(tensor_bytes(kind, shape) // 8)
     column, deviation = SCALES[kind]
-    scales = raw.view(np.uint16).reshape(-1, gguf.GGML_QUANT_SIZES[kind][1] // 2)[:, column]
+    blocks = raw.view(np.uint16).reshape(-1, gguf.GGML_QUANT_SIZES[kind][1] // 2)
+    scales = blocks[:, column]
     scales &= 0x801F  # a random sign keeps the mean at zero; the low bits vary the magnitude
     scales |= np.float16(gain * DEVIATION / deviation).view(np.uint16) & 0x7FE0
+    if kind == Type.Q4_K:  # the scale of the minimums, so that they centre the values 0 to 15
+        blocks[:, 1] = (8 * scales.view(np.float16)).view(np.uint16)
     return raw.view(np.uint8)
 
 

@@ -15,10 +15,11 @@ from typing import Any
 import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Type
-from random_gguf import Shape, add_vocabulary, random_tensor, tensor_bytes
+from random_gguf import EMBEDDING_GAIN, Shape, add_vocabulary, random_tensor, tensor_bytes
 
 Model = tuple[dict[str, Any], dict[str, Shape], list[dict[str, Shape]]]
 """Metadata, the tensors outside the layers besides the embedding, and those of each layer."""
+Tensor = tuple[str, Type, Shape]
 FLOATS = "ffn_gate_inp", "conv1d", "shortconv.conv"
 
 
@@ -115,16 +116,27 @@ MODELS: dict[str, tuple[Callable[[int, int], Model], int, int, int]] = {
 """With their layers, hidden size and vocabulary."""
 
 
-def listed(name: str, shape: Shape, head: str) -> tuple[str, Type, Shape]:
+def listed(name: str, shape: Shape, head: str, kind: Type) -> Tensor:
     exact = len(shape) == 1 or name.endswith(FLOATS)
     whole = name if name.endswith(("ssm_a", ".bias", ".scale")) else f"{name}.weight"
-    return whole, Type.F32 if exact else Type.Q6_K if name == head else Type.Q4_0, shape
+    return whole, Type.F32 if exact else Type.Q6_K if name == head else kind, shape
 
 
-def write(path: Path, architecture: str, layers: int) -> None:
-    make, all_layers, hidden, vocab = MODELS[architecture]
-    vocab = vocab * layers // all_layers // 256 * 256
-    keys, shapes, each = make(layers, vocab)
+def tensors(architecture: str, layers: int, vocab: int, kind: Type) -> list[Tensor]:
+    make, _all_layers, hidden, _vocab = MODELS[architecture]
+    _keys, shapes, each = make(layers, vocab)
+    shapes["token_embd"] = vocab, hidden
+    shapes |= {f"blk.{at}.{n}": size for at, layer in enumerate(each) for n, size in layer.items()}
+    head = "output" if "output" in shapes else "token_embd"
+    return [listed(name, shape, head, kind) for name, shape in shapes.items()]
+
+
+def write(
+    path: Path, architecture: str, layers: int, vocab: int = 0, matrices: Type = Type.Q4_0
+) -> None:
+    make, all_layers, hidden, all_vocab = MODELS[architecture]
+    vocab = vocab or all_vocab * layers // all_layers // 256 * 256
+    keys, listing = make(layers, vocab)[0], tensors(architecture, layers, vocab, matrices)
     keys |= {"block_count": layers, "embedding_length": hidden, "context_length": 32_768}
     keys |= {"rope.freq_base": 1e6, "attention.layer_norm_rms_epsilon": 1e-6}
     writer, rng = gguf.GGUFWriter(path, architecture), np.random.default_rng(0)
@@ -133,17 +145,14 @@ def write(path: Path, architecture: str, layers: int) -> None:
         kind = gguf.GGUFValueType.UINT32 if type(value) is int else kind
         writer.add_key_value(f"{architecture}.{key}", value, kind)
     add_vocabulary(writer, vocab)
-    shapes["token_embd"] = vocab, hidden
-    shapes |= {f"blk.{at}.{n}": size for at, layer in enumerate(each) for n, size in layer.items()}
-    head = "output" if "output" in shapes else "token_embd"
-    tensors = [listed(name, shape, head) for name, shape in shapes.items()]
-    for name, kind, shape in tensors:
+    for name, kind, shape in listing:
         writer.add_tensor_info(name, shape, np.dtype(np.float32), tensor_bytes(kind, shape), kind)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()
-    for name, kind, shape in tensors:
-        values = random_tensor(rng, kind, shape)
+    for name, kind, shape in listing:
+        untied = name == "token_embd.weight" and kind == matrices
+        values = random_tensor(rng, kind, shape, EMBEDDING_GAIN if untied else 1)
         writer.write_tensor_data(values * np.float32(-0.1) if name.endswith("ssm_a") else values)
     writer.close()
 

@@ -29,6 +29,7 @@ import demo
 import psutil
 import random_gguf
 from demo import COELD, Failed
+from offload_bench import Limits
 
 from coeld.common.host.memory import anonymous_bytes
 from tests.netlab import cgroups
@@ -42,14 +43,14 @@ EVENTS = DEVICES + 2
 STORE_SHARE, STORE_BASE_BYTES = 0.52, 700e6
 """The store of a joining device holds its share and its standby, plus head and embedding."""
 OPTIONS = {"temperature": 0, "logit_bias": {random_gguf.EOS: -100}, "cache_prompt": False}
-ENTER = 'echo 0 > "$0/cgroup.procs" && exec "$@"'
 
 
 class Device(demo.Device):
     """A daemon and its commands, inside one memory control group."""
 
-    def set_up(self, group: cgroups.Group, port: int, disk_mb: int, budget_mb: int) -> None:
-        self.group, self.address, self.peak_bytes = group, f"127.0.1.{self.number}:{port}", 0
+    def set_up(self, limits: Limits, port: int, disk_mb: int, budget_mb: int) -> None:
+        self.limits, self.group = limits, limits.group
+        self.address, self.peak_bytes = f"127.0.1.{self.number}:{port}", 0
         self.config = self.folder / "agent.toml"
         (self.folder / "state").mkdir(mode=0o700, parents=True)
         (self.folder / "state/calibration.json").write_bytes(demo.calibration(1))
@@ -69,7 +70,7 @@ swarm.discovery = "off"
         )
 
     def command(self, *words: str | Path) -> list[str | Path]:
-        return ["sh", "-c", ENTER, self.group.memory, COELD, *words]
+        return self.limits.command(COELD, *words)
 
     def run(self, *words: str | Path) -> str:
         done = subprocess.run(self.command(*words), capture_output=True, text=True, check=False)
@@ -130,22 +131,19 @@ def sampling_memory(devices: list[Device]) -> Iterator[None]:
 
 
 @contextmanager
-def swarm(arguments: argparse.Namespace) -> Iterator[list[Device]]:
-    """Configured devices that are not started yet."""
-    size, name = random_gguf.weights_bytes(arguments.layers), cgroups.lab_name()
+def swarm(folder: Path, size: int, memory_mb: int, budget_mb: int) -> Iterator[list[Device]]:
+    """Configured devices that are not started yet, for a model of `size` bytes."""
     disk_mb = round((STORE_SHARE * size + STORE_BASE_BYTES) / 1e6)
-    budget_mb = 0 if arguments.layers == random_gguf.LAYERS else round(0.28 * size / 1e6)
-    devices = [Device(n, arguments.folder / f"device-{n}") for n in range(1, DEVICES + 1)]
+    devices = [Device(n, folder / f"device-{n}") for n in range(1, DEVICES + 1)]
     with ExitStack() as stack:
         for device, port in zip(devices, demo.free_ports(DEVICES), strict=True):
             shutil.rmtree(device.folder, ignore_errors=True)
             stack.callback(shutil.rmtree, device.folder / "store", ignore_errors=True)
-            group = cgroups.Group(f"{name}.{device.name}", cgroups.places())
-            stack.callback(group.remove)
-            group.limit(arguments.memory_mb * 1_000_000)
-            device.set_up(group, port, disk_mb if device.number > 1 else 0, budget_mb)
+            limits = Limits(memory_mb * 1_000_000, f".{device.name}")
+            stack.callback(limits.close)
+            device.set_up(limits, port, disk_mb if device.number > 1 else 0, budget_mb)
         needed = size + max(size, (DEVICES - 1) * disk_mb * 1e6) + 2e9
-        if shutil.disk_usage(arguments.folder).free < needed:
+        if shutil.disk_usage(folder).free < needed:
             raise Failed(f"{needed / 1e9:.0f} GB must be free: choose another --folder")
         stack.enter_context(sampling_memory(devices))
         yield devices
@@ -279,20 +277,38 @@ def report_memory(devices: list[Device]) -> bool:
     return row("out-of-memory kills; engine restarts", f"{kills}; {restarts}", not kills + restarts)
 
 
+def start_and_settle(devices: list[Device], prompt: list[int]) -> tuple[str, bool]:
+    """The first answer, and whether the transfers met their target."""
+    started_s = time.monotonic()
+    form_swarm(devices)
+    text = first_answer(devices, prompt)
+    row("start, join and fetch, to the first answer", f"{time.monotonic() - started_s:.0f} s")
+    demo.check_swarm([*devices])
+    met = report_transfers(devices)
+    wait(devices, "the standby", partial(loaded, devices))
+    row("until every standby is loaded", f"{time.monotonic() - started_s:.0f} s")
+    return text, met
+
+
 def rehearse(devices: list[Device], arguments: argparse.Namespace) -> bool:
     prompt = [*islice(cycle(range(1000, 150_000, 71)), arguments.prompt)]
     imported = import_model(devices[0], arguments.layers)
-    started_s = time.monotonic()
-    form_swarm(devices)
-    text = first_answer(devices, prompt[:16])
-    row("start, join and fetch, to the first answer", f"{time.monotonic() - started_s:.0f} s")
-    demo.check_swarm([*devices])
-    met = [imported, report_transfers(devices)]
-    wait(devices, "the standby", partial(loaded, devices))
-    row("until every standby is loaded", f"{time.monotonic() - started_s:.0f} s")
+    text, fetched = start_and_settle(devices, prompt[:16])
     long_answer(devices[0], prompt)
-    met += [failover(devices, prompt[:16], text), report_placement(devices[0])]
-    return all([*met, report_memory(devices)])
+    met = [failover(devices, prompt[:16], text), report_placement(devices[0])]
+    return all([imported, fetched, *met, report_memory(devices)])
+
+
+def perform(steps: Callable[[list[Device]], bool], folder: Path, *sizes: int) -> int:
+    """The exit status of `steps` on a `swarm` of these sizes."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the daemons are stopped
+    try:
+        with swarm(folder, *sizes) as devices:
+            demo.say("| step | result |\n|---|---|")
+            return int(not steps(devices))
+    except (Failed, cgroups.NoCgroups) as exc:
+        print(f"The rehearsal failed: {exc}. Logs: {folder}/*/log.txt", file=sys.stderr)
+        return 1
 
 
 def main() -> int:
@@ -305,14 +321,10 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, default=demo.ROOT / ".demo", help="gets rehearsal/")
     arguments = parser.parse_args()
     arguments.folder = arguments.folder.resolve() / "rehearsal"
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the daemons are stopped
-    try:
-        with swarm(arguments) as devices:
-            demo.say("| step | result |\n|---|---|")
-            return int(not rehearse(devices, arguments))
-    except (Failed, cgroups.NoCgroups) as exc:
-        print(f"The rehearsal failed: {exc}. Logs: {arguments.folder}/*/log.txt", file=sys.stderr)
-        return 1
+    size = random_gguf.weights_bytes(arguments.layers)
+    budget_mb = 0 if arguments.layers == random_gguf.LAYERS else round(0.28 * size / 1e6)
+    sizes = size, arguments.memory_mb, budget_mb
+    return perform(partial(rehearse, arguments=arguments), arguments.folder, *sizes)
 
 
 if __name__ == "__main__":
