@@ -43,7 +43,7 @@ from tests.netlab import Machine, cgroups
 ENTER = 'for g in $0; do echo 0 > "$g/cgroup.procs"; done && exec "$@"'
 SMALL_BYTES, LARGE_BYTES = 700_000_000, (7_000_000_000, 3_000_000_000)
 SHARES, DISKS_MB_PER_S = (0.2, 0.35, 0.5, 0.75), (800, 400, 80)
-THREADS, ROUNDS, PEER_S_MAX = 2, 3, 200
+THREADS, ROUNDS, PEER_S_MAX = 2, 3, 600
 VARIED = {"temperature": 2, "seed": 1}
 """Greedy text of random weights is one token again and again, which never misses the pool."""
 BLKIO = Path("/sys/fs/cgroup/blkio")

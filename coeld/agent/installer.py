@@ -51,8 +51,8 @@ class Installation:
 class Installer:
     """Start with `run`."""
 
-    def __init__(self, models: Models) -> None:
-        self._models = models
+    def __init__(self, models: Models, socket: str) -> None:
+        self._models, self._socket = models, socket
         self.latest: Installation | None = None
         self._started: asyncio.Queue[Installation] = asyncio.Queue()
 
@@ -118,7 +118,7 @@ class Installer:
         log.info("installing %s from %s", installation.name, installation.source)
         order = {"store": str(self._models.library.root), "source": installation.source}
         try:
-            await run_job({"op": "install", **order}, note)
+            await run_job({"op": "install", "socket": self._socket, **order}, note)
         except CoeldError as exc:
             log.warning("%s was not installed: %s", installation.name, exc)
             installation.error = exc

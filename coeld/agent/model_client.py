@@ -34,6 +34,7 @@ from coeld.swarm.events import (
     Event,
     LoadFailed,
     LotsLoaded,
+    MissesMeasured,
     SlotEvent,
     Used,
 )
@@ -46,10 +47,11 @@ LOOK_S: Final = 0.05
 REOPEN_S: Final = 5.0
 """From asking the engine to open a model to asking again, if it has not."""
 
-TOLD: Final[dict[str, type[LotsLoaded | LoadFailed | Used]]] = {
+TOLD: Final[dict[str, type[LotsLoaded | LoadFailed | Used | MissesMeasured]]] = {
     "loaded": LotsLoaded,
     "load_failed": LoadFailed,
     "use": Used,
+    "misses": MissesMeasured,
 }
 """What the engine says that is for the node, field by field."""
 

@@ -362,6 +362,11 @@ class Models:
         self._emit(RequestQueued(number, name, keep_alive_s))
         try:
             yield self._tickets[number]
+        except NotCovered as exc:
+            client = self.client(name)
+            if client and (lost := self._node.slots[client.index].lost_weights()):
+                raise NotCovered(f"{lost}.", exc.missing_bytes) from exc
+            raise
         finally:
             del self._tickets[number]
             self._emit(RequestEnded(number, name))

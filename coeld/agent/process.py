@@ -166,7 +166,7 @@ class Agent:
             )
             keys, origins = Keys(folder / "keys.json"), config.api.origins
             local = self._members.routes + pausing.routes(self._pause)
-            self._installer = Installer(self._models)
+            self._installer = Installer(self._models, str(self._where.socket))
             self._api = Api(self._models, self._installer, self.status, origins, keys, local)
             self._weights.server.app.router.routes.append(self._api.for_devices)
             await self._run_parts([each.dup() for each in sockets])

@@ -69,6 +69,7 @@ class Resources:
     """How fast weights are read from its disk; 0: not known."""
     offload_bytes: int = 0
     """What its store may hold, if experts may be offloaded to it; else 0."""
+    disk_free_bytes: int = 0
 
 
 class CoreShare(NamedTuple):

@@ -67,6 +67,7 @@ LINKS_MAX: Final = 64
 RTT_US_MAX: Final = 60_000_000
 MB_PER_S_MAX: Final = 1_000_000
 CUT_US_MAX: Final = 10**7
+MISS_EXPONENT_MAX: Final = 10
 
 Node = Annotated[NodeId, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%\-]{0,253}\Z")]
@@ -239,6 +240,9 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     offload_mb_per_s: Counter = 0
     """`disk_mb_per_s` in steps."""
     gpu: GpuOffer | None = None
+    miss_exponent: Annotated[float, Meta(ge=0, le=MISS_EXPONENT_MAX)] = 0
+    """As measured in its expert pool; see `Fleet.miss_exponent`."""
+    disk_free_bytes: Counter = 0
 
     @property
     def slots(self) -> "tuple[Record, ...]":
@@ -262,12 +266,12 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
 
 PER_MODEL: Final = (
     *("model", "bids", "serving", "requantized", "claimed", "prepared", "failing", "epoch"),
-    *("asked", "versions", "reserved_bytes", "opening"),
+    *("asked", "versions", "reserved_bytes", "opening", "miss_exponent"),
 )
 EMPTY_SLOT: Final = Record(NodeId("0" * 16), 0, 0)
 SPEEDS: Final = "kernel_mb_per_s", "row_mb_per_s", "cut_us"
-_WISHES: Final = "sparing", "spans_off", "stays_wide", "offload_bytes", "offload_mb_per_s"
-OFFERED: Final = "memory_budget_bytes", *SPEEDS, "gpu", "cores", "links", "probed", *_WISHES
+_OTHERS = "sparing", "spans_off", "stays_wide", "offload_bytes", "offload_mb_per_s", "miss_exponent"
+OFFERED: Final = "memory_budget_bytes", *SPEEDS, "gpu", "cores", "links", "probed", *_OTHERS
 """Fields that placements are made of: the rest changes more often."""
 
 

@@ -19,6 +19,10 @@ from coeld.swarm.deployment.cost import (
 
 NETWORK: Final = "calls to pipeline stages", "all-reduces", "requests to ranks, logits"
 DISK: Final = "experts from disk"
+MISSES_ASSUMED: Final = (
+    "x² in this table, as measured with Granite's 32 experts, and x⁵ at the top of the range, as "
+    "github.com/Helldez/BigMoeOnEdge reports of Qwen3-30B-A3B and Gemma-4-26B-A4B"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +97,7 @@ class Account:
             return self._read("experts", self.cost.experts, terms, size)
         each = _each(
             f"{share / PERMILLE:.0%} in memory, "
-            f"{miss_permille(self.demand, share) / PERMILLE:.0%} missed at "
+            f"{miss_permille(self.model.fleet, share) / PERMILLE:.0%} missed at "
             f"{self.machines[node].disk_mb_per_s} MB/s"
             for node, share in offloading.items()
         )
@@ -101,7 +105,9 @@ class Account:
         speed = (
             "as measured or given" if measured else "estimated; set disk_mb_per_s in a fleet file"
         )
-        source = f"misses as with Granite's router on real text; the disk's speed is {speed}"
+        exponent = self.model.fleet.miss_exponent
+        misses = f"x^{exponent:g}, as this swarm has measured" if exponent else MISSES_ASSUMED
+        source = f"with a share x on disk, the miss rate is {misses}; the disk's speed is {speed}"
         return Part(DISK, self.cost.experts // 1000, f"{terms}{_mb(size)}; {each}", source)
 
     def _network(self) -> list[Part]:

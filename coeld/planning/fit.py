@@ -7,7 +7,7 @@ from typing import Any
 from coeld.common.facts import ModelDemand
 from coeld.importing.catalogue import Entry
 from coeld.planning.fleet import Machine
-from coeld.planning.forecast import Usage, forecast
+from coeld.planning.forecast import SSD_MB_PER_S, Usage, forecast
 from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
 
@@ -31,8 +31,10 @@ def catalogue_demand(entry: Entry) -> ModelDemand:
 
 def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[str, Any]:
     """`narrow`: whether devices may requantize layers to 4 bits when memory is short."""
-    plan = forecast(demand if narrow else replace(demand, narrow_lot_bytes=0), machines, Usage())
-    timed = plan.runs and all(machine.measured for machine in machines)
+    # An empty store has no file on which to measure its disk.
+    assumed = [replace(m, disk_mb_per_s=m.disk_mb_per_s or SSD_MB_PER_S) for m in machines]
+    plan = forecast(demand if narrow else replace(demand, narrow_lot_bytes=0), assumed, Usage())
+    timed = plan.runs and all(m.measured and (m.disk_mb_per_s or plan.fits) for m in machines)
     return {
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,

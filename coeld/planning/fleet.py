@@ -236,8 +236,8 @@ def swarm_machines(status: Mapping[str, Any]) -> tuple[Machine, ...]:
             node=NodeId(member["node"]),
             links=tuple(MeasuredLink(*link) for link in member.get("links", ())),
             cores=CoreShare(*member.get("cores", UNSHARED)),
-            disk_mb_per_s=member.get("disk_mb_per_s", 0),
-            offload_bytes=member.get("offload_bytes", 0),
+            disk_mb_per_s=(disk_mb_per_s := member.get("disk_mb_per_s", 0)),
+            offload_bytes=member.get("offload_bytes" if disk_mb_per_s else "disk_free_bytes", 0),
         )
         for member in members
     )

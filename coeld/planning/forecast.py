@@ -17,7 +17,7 @@ from coeld.planning.account import DISK, NETWORK, Account, Part
 from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_between
 from coeld.planning.memory import DeviceMemory, device_memories, token_bytes
 from coeld.planning.shape import WIDTHS, Shape
-from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
 from coeld.swarm.deployment.fleet import Device, Fleet, crowds_percent
 from coeld.swarm.deployment.planner import auction
 from coeld.swarm.deployment.standby import takeover_s
@@ -39,6 +39,8 @@ class Usage:
     """Tensor parallelism over all layers wherever that decodes faster, however little."""
     spans: bool = True
     """Layouts may have several pipeline stages."""
+    miss_exponent: float = 0
+    """Of a running swarm; see `Fleet`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,8 @@ class Forecast:
     route: tuple[Stage, ...] = ()
     """Of the asker's requests; devices are named by `node_of`."""
     token_us: int = 0
+    best_tokens_per_s: float = 0.0
+    """With the lowest miss rate that is reported of any model, unless this one's was measured."""
     prefill_us: int = 0
     parts: tuple[Part, ...] = ()
     slowest: str = ""
@@ -179,7 +183,7 @@ def _fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Fl
         for (node, m), room, crowd in zip(named.items(), rooms, crowds, strict=True)
     }  # fmt: skip
     links = {(a, b): link_between(named[a], named[b]) for a, b in permutations(named, 2)}
-    return Fleet(demand, devices, links, usage.spans)
+    return Fleet(demand, devices, links, usage.spans, miss_exponent=usage.miss_exponent)
 
 
 def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:
@@ -237,9 +241,12 @@ def _timed(plan: Forecast, model: CostModel) -> Forecast:
     asker, tokens = node_of(plan.asker), plan.usage.prompt_tokens
     machines = {node_of(index): machine for index, machine in enumerate(plan.machines)}
     account = Account(model, plan.route, asker, machines, tokens)
+    best = replace(model.fleet, miss_exponent=plan.usage.miss_exponent or MISS_EXPONENTS[-1])
+    best_cost = CostModel(best, bool(plan.resident), tokens).token(plan.route, asker)
     return replace(
         plan,
         token_us=sum(account.cost) // 1000,
+        best_tokens_per_s=1e6 / max(1, sum(best_cost) // 1000),
         prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,
         parts=account.parts(),
         slowest=account.slowest(),

@@ -108,6 +108,11 @@ class Used(SlotEvent, frozen=True):
     """Generated."""
 
 
+class MissesMeasured(SlotEvent, frozen=True):
+    exponent: float
+    """See `Fleet.miss_exponent`."""
+
+
 class ReleaseFound(SlotEvent, frozen=True):
     """A newer version of the open model is coming to this device's disk, or cannot."""
 

@@ -10,6 +10,7 @@ from coeld.common.ids import NodeId
 from coeld.common.layout import ranks
 from coeld.common.lot_sets import from_bytes, lot_runs
 from coeld.common.records import SPEEDS, Record, Status, Versions
+from coeld.swarm.deployment.fleet import miss_exponent
 from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.perception.slot_view import SlotView
 from coeld.swarm.perception.troubles import troubles
@@ -17,11 +18,12 @@ from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
 
-_MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", "disk_mb_per_s", *SPEEDS
-AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed", "offload_bytes"
+_MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", *SPEEDS
+_DISK = "disk_mb_per_s", "disk_free_bytes", "offload_bytes"
+AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed", *_DISK
 """Fields of records that are shown as they are."""
 NO_ROUTES: dict[str, Any] = {
-    **dict.fromkeys(("epoch", "covered", "total", "narrow", "missing_bytes"), 0),
+    **dict.fromkeys(("epoch", "covered", "total", "narrow", "missing_bytes", "miss_exponent"), 0),
     **dict.fromkeys(("fingerprint", "summary", "next"), ""),
     **dict.fromkeys(("group", "stages"), ()),
 }
@@ -39,7 +41,7 @@ def describe(slot: Slot) -> dict[str, Any]:
         "members": _members(view, _takeovers(state, swarm) if state and swarm else {}),
         "model": _model(demand),
         "routes": NO_ROUTES | placed,
-        "troubles": troubles(demand, view.present()),
+        "troubles": [*troubles(demand, view.present()), *filter(None, [slot.lost_weights()])],
         "owners": _owners(swarm) if swarm else {},
         "counters": {
             **perception.counters,
@@ -149,6 +151,7 @@ def _placed(state: Placement, swarm: Swarm) -> dict[str, Any]:
     return found | {
         "epoch": layout.generation,
         "fingerprint": hashlib.sha256(content.encode()).hexdigest()[:16],
+        "miss_exponent": miss_exponent(swarm.records.values()),
         "covered": switchover.served.bit_count(),
         "narrow": layout.requantized_lots.bit_count(),
         "group": sorted(own, key=lambda node: node != me),

@@ -21,6 +21,7 @@ from coeld.swarm.events import (
     LoadFailed,
     LoadProgress,
     LotsLoaded,
+    MissesMeasured,
     OpenModel,
     ReleaseFound,
     Report,
@@ -30,8 +31,8 @@ from coeld.swarm.events import (
     Used,
 )
 from coeld.swarm.perception.slot_view import SlotView
-from coeld.swarm.perception.telling import Asking
-from coeld.swarm.perception.troubles import troubles
+from coeld.swarm.perception.telling import Asking, moved
+from coeld.swarm.perception.troubles import lost_weights, troubles
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import summary
 from coeld.swarm.update.disk import Wanted, wanted
@@ -116,6 +117,11 @@ class Slot:
 
     def load_trouble(self, now: float) -> str:
         return self.placement.holdings.trouble(now) if self.placement else ""
+
+    def lost_weights(self) -> str:
+        view, members = self.perception, self.perception.device.membership.members.values()
+        gone = [view.of(each.record) for each in members if each.record and not each.present]
+        return lost_weights(self.placement.demand, view.present(), gone) if self.placement else ""
 
     def reconsider(self) -> None:
         """Decide again in the next `decide`, even if no record has changed."""
@@ -253,6 +259,8 @@ class Slot:
             case Drained():
                 self.rollout.drained()
                 self.perception.tell(versions=self.rollout.versions)
+            case MissesMeasured(found) if moved(self.perception.me.miss_exponent, found, 0.9, 1.1):
+                self.perception.tell(urgent=False, miss_exponent=round(found, 1))
             case Used():
                 self.asking.count(event, now)
                 self._publish_asked(now)
@@ -264,7 +272,7 @@ class Slot:
         """Nothing of the model is in memory any more."""
         self.placement = None
         empty = {name: getattr(EMPTY_SLOT, name) for name in PLACEMENT_FIELDS}
-        self.perception.tell(model=None, **empty | address)
+        self.perception.tell(model=None, miss_exponent=0, **empty | address)
 
     def _engine_started(self, event: EngineStarted, now: float) -> None:
         self._out += self.rollout.opened(demand := event.demand)

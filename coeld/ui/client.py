@@ -106,6 +106,17 @@ def daemon_status(path: Path) -> dict[str, Any] | None:
         raise
 
 
+def room_elsewhere(arguments: argparse.Namespace, size: int) -> str:
+    """A sentence on the other devices whose disks have so many bytes free, if any are known."""
+    try:
+        node = get_json(socket_of(arguments), "/status", CONNECT_S)["node"]
+    except CoeldError:
+        return ""
+    others = (m for m in node["members"] if m["status"] == "alive" and m["node"] != node["me"])
+    names = " or ".join(m["name"] for m in others if m.get("disk_free_bytes", 0) > size)
+    return names and f" Or install it on {names}, which has room; the others fetch their shares."
+
+
 def stream(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """The chunks of a streamed answer. Raises CoeldError, also when it breaks half way."""
     with _request(path, "POST", url, body | {"stream": True}) as response:

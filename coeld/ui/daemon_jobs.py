@@ -3,8 +3,8 @@
 `python -m coeld.ui.daemon_jobs FD` reads one order from that socket and answers with lines of JSON:
 any `progress`, then `done` or `error`. It is interrupted when the socket closes.
 
-    install   {store, source}     progress {stage, completed, total}; done {}
-    predict   {store, status}     done {fits: {name: what `coeld model list --json` says of a fit}}
+    install   {store, source, socket}  progress {stage, completed, total}; done {}
+    predict   {store, status}          done {fits: {name: as in `coeld model list --json`}}
 """
 
 import argparse
@@ -34,7 +34,7 @@ REPORT_S: Final = 0.2
 """Between two reports of progress within a stage."""
 
 
-def _install(link: Link, store: Store, text: str) -> dict[str, Any]:
+def _install(link: Link, store: Store, text: str, daemon: str) -> dict[str, Any]:
     """Only from the catalogue or the hub: `text` is never taken for a path."""
     entry = lookup(text)
     reference = parse_reference(entry.source if entry else text)
@@ -48,7 +48,7 @@ def _install(link: Link, store: Store, text: str) -> dict[str, Any]:
             link.say("progress", stage=stage, completed=done, total=total)
 
     parser = argparse.ArgumentParser()
-    parser.set_defaults(update=False, store=store.root, config=None)
+    parser.set_defaults(update=False, store=store.root, config=None, socket=daemon)
     precision_command.add_arguments(parser)
     install(store, source, name_after(source.label), parser.parse_args([]), report)
     return {}
@@ -81,7 +81,7 @@ def _main(fd: int) -> None:
     store = Store(Path(order["store"]))
     try:
         if order["op"] == "install":
-            result = _install(link, store, order["source"])
+            result = _install(link, store, order["source"], order["socket"])
         else:
             result = _predict(store, order["status"])
     except CoeldError as exc:

@@ -18,6 +18,7 @@ from coeld.common.host.disk import read_mb_per_s
 from coeld.common.host.memory import given_bytes, read_memory
 from coeld.common.host.places import places
 from coeld.common.settings.config import Config
+from coeld.common.store.store import Store, free_bytes
 from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.fleet import CUT_US
@@ -28,6 +29,7 @@ MEASURE_S: Final = 60.0
 def this_machine(config: Config) -> Machine:
     """`measured` is False if the speeds are unknown."""
     kernels, available = _kernels(config), read_memory().available_bytes
+    disk_mb_per_s, disk_bytes = _disk(config) if config.memory.offload else (0, 0)
     decode, prefill = kernels.speeds(routed=True) if kernels else (1, 1)
     return Machine(
         name="this device",
@@ -39,14 +41,16 @@ def this_machine(config: Config) -> Machine:
         link="ethernet",
         asks=True,
         measured=kernels is not None,
-        disk_mb_per_s=_disk_mb_per_s(config) if config.memory.offload else 0,
+        disk_mb_per_s=disk_mb_per_s,
+        offload_bytes=disk_bytes,
     )
 
 
-def _disk_mb_per_s(config: Config) -> int:
-    with suppress(StartError):
-        return read_mb_per_s(places(config).store_dir)
-    return 0
+def _disk(config: Config) -> tuple[int, int]:
+    with suppress(StartError, OSError):
+        store = Store(places(config).store_dir)
+        return read_mb_per_s(store.root), store.used_bytes() + free_bytes(store.root)
+    return 0, 0
 
 
 def _kernels(config: Config) -> Kernels | None:

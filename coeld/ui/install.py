@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from coeld.common.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
+from coeld.common.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
 from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.staging import Staging, staged, unfinished
@@ -18,6 +18,7 @@ from coeld.common.store.store import Store, size_text
 from coeld.importing.sources import ModelSource
 from coeld.ui import precision_command
 from coeld.ui.arguments import store_option
+from coeld.ui.client import room_elsewhere
 from coeld.ui.progress import Report, show_progress
 
 if TYPE_CHECKING:
@@ -42,7 +43,10 @@ def install(
     shown = nullcontext(progress) if progress else show_progress()
     try:
         with staged(store, name) as staging, shown as report:
-            return _import(staging, source, name, args, report)
+            try:
+                return _import(staging, source, name, args, report)
+            except DiskFull as exc:
+                raise DiskFull(f"{exc}{room_elsewhere(args, staging.peak_bytes)}") from exc
     except OSError as exc:
         raise ModelError(
             f"cannot use {exc.filename or store.root} ({exc.strerror or exc}): check the disk and "

@@ -45,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         flag, text = f"--{part.replace('_', '-')}", f"only add its {what} to the installed model"
         only.add_argument(flag, dest="part", action="store_const", const=part, help=text)
     precision_command.add_arguments(add)
-    add.set_defaults(run=_add)
+    add.set_defaults(run=_add, socket=None)
     listing = commands.add_parser("list", parents=[store], help="show installed and known models")
     listing.add_argument("--json", action="store_true", help="for programs")
     listing.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")

@@ -109,6 +109,8 @@ def run(arguments: argparse.Namespace) -> int:
         found = replace(found, narrow_lot_bytes=0)
     spans = status is None or status["agent"].get("spans", True)
     usage = Usage(arguments.prompt_tokens, context, arguments.split, spans)
+    if status and (status["node"]["model"] or {}).get("hash") == found.model:
+        usage = replace(usage, miss_exponent=status["node"]["routes"].get("miss_exponent", 0))
     plan = forecast(found, machines, usage)
     largest = max(machines, key=lambda machine: machine.budget_bytes)
     needed = devices_needed(found, largest, context)

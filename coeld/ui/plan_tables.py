@@ -58,6 +58,7 @@ def as_json(
         "narrow_experts": len(plan.requantized) * demand.routed,
         "asked": plan.machines[plan.asker].name,
         "tokens_per_s": round(plan.tokens_per_s, 3),
+        "best_tokens_per_s": round(plan.best_tokens_per_s, 3),
         "token_us": plan.token_us,
         "in_step": [*dict.fromkeys(n for s in plan.route if s[1:] for n in plan.names(s))],
         "legs": [[plan.names(stage)[0], stage[0].first, stage[0].stop] for stage in plan.route],
@@ -160,8 +161,11 @@ def _show_speed(console: Console, plan: Forecast, prompt_tokens: int) -> None:
     verdict = "Runs with experts on disk" if plan.resident else "Fits"
     if plan.missing_bytes:
         verdict = f"{plan.missing_bytes / 1e9:.2f} GB of memory are missing. {verdict}"
+    speeds = " to ".join(
+        dict.fromkeys([f"{plan.tokens_per_s:.1f}", f"{plan.best_tokens_per_s:.1f}"])
+    )
     console.print(
-        f"{verdict}. Predicted at {plan.machines[plan.asker].name}: {plan.tokens_per_s:.1f} tok/s; "
+        f"{verdict}. Predicted at {plan.machines[plan.asker].name}: {speeds} tok/s; "
         f"first token after {plan.first_token_us / 1e6:.1f} s, with a prefill of {prompt_tokens} "
         "tokens."
     )

@@ -62,6 +62,16 @@ def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None
 
 
 @pytest.mark.slow
+def test_a_plan_of_the_running_swarm_uses_the_measured_miss_rate(tmp_path) -> None:
+    with swarm(tmp_path, [100]) as (device,):
+        answer(*settled([device]))
+        exponent = poll(lambda: device.status()["node"]["routes"]["miss_exponent"])
+        words = COELD, "plan", "--swarm", "--socket", device.socket
+        said = subprocess.run(words, capture_output=True, text=True, check=False).stdout
+        assert f"x^{exponent:g}, as this swarm has measured" in " ".join(said.split())
+
+
+@pytest.mark.slow
 def test_two_of_three_devices_are_killed_and_the_text_is_the_same(tmp_path) -> None:
     with swarm(tmp_path, [THIRD_MB] * 3) as devices:
         asker, *victims = settled(devices)

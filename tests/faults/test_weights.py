@@ -9,7 +9,7 @@ from demo import Device
 
 from coeld.common.store.store import Store
 from tests.conftest import REAL_MODEL
-from tests.faults.test_swarm import answer, poll
+from tests.faults.test_swarm import answer, ask, poll
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
 TOKENS = 40
@@ -60,5 +60,32 @@ def test_devices_without_the_model_fetch_it_and_outlive_who_had_it(
         devices[0].kill()  # the only one that has ever imported the model
         demo.wait_settled(devices[1:], 2, time.monotonic())
         assert answer(devices[2], tokens=TOKENS)[0] == undisturbed
+    finally:
+        demo.stop(devices)
+
+
+@pytest.mark.slow
+def test_a_device_that_leaves_with_the_only_copy_is_named_and_can_bring_it_back(
+    tmp_path: Path, store: Store
+) -> None:
+    owner, other = devices = [Device(n, tmp_path / f"d{n}") for n in (1, 2)]
+    ports = demo.free_ports(2)
+    for device, port in zip(devices, ports, strict=True):
+        device.configure(port, ports[1], 300, threads=1)
+    path = other.folder / "agent.toml"
+    own = path.read_text().replace(str(store.root), f"{other.folder}/store")
+    path.write_text(own.replace("[network]", "[network]\nblob_mb_per_s = 10"))
+    try:
+        for device in devices:
+            device.start()
+        poll(lambda: (now := other.status()) and now["engine"]["model"], 60)
+        owner.kill()  # the experts would take eight seconds more
+        (trouble,) = poll(lambda: other.status()["node"]["troubles"])
+        assert "left with device-1." in trouble
+        status, refusal = ask(other)
+        assert (status, "left with device-1." in refusal["error"]["message"]) == (503, True)
+        owner.start()
+        demo.wait_settled(devices, 2, time.monotonic())
+        assert (ask(other)[0], other.status()["node"]["troubles"]) == (200, [])
     finally:
         demo.stop(devices)

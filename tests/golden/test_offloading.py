@@ -17,7 +17,7 @@ from coeld.common.store.store import Store
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.experts import LotsDamaged
 from coeld.engine.offload import read_queue, reader
-from coeld.engine.offload.offloader import UNLIMITED
+from coeld.engine.offload.offloader import SAMPLE_PASSES, UNLIMITED
 from coeld.engine.offload.read_queue import ReadQueue
 from coeld.engine.open_model import OpenModel
 from tests.harness.importing import import_file
@@ -127,6 +127,17 @@ def test_a_small_excess_leaves_most_experts_resident(stores) -> None:
     give(model := opened(stores["sliced"]), 0.97)
     assert 0 < len(model.experts.held.offloaded) < len(model.experts.lots) / 2
     assert model.offloader.bytes <= 0.97 * model.experts.held.expert_bytes
+
+
+def test_the_measured_exponent_gives_the_miss_rate_of_decoding(stores) -> None:
+    model, found = opened(stores["sliced"], 0.5), []
+    offloader, tokens = model.offloader, np.random.default_rng(0).integers(0, 100, SAMPLE_PASSES)
+    offloader.on_misses = found.append
+    for token in tokens.tolist():
+        logits_of(model, [token], [0])
+    (exponent,), on_disk = found, 1 - offloader.bytes / model.experts.held.expert_bytes
+    missed = offloader.total.misses / (offloader.total.hits + offloader.total.misses)
+    assert on_disk**exponent == pytest.approx(missed, abs=0.1)
 
 
 def test_passes_in_several_threads_share_the_pool(stores) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from coeld.common.lot_sets import Form
 from coeld.swarm.deployment.triggers import GRACE_S
-from coeld.swarm.events import LoadFailed
+from coeld.swarm.events import LoadFailed, MissesMeasured
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
@@ -19,7 +19,7 @@ DEMAND = replace(
     MODEL, layers=12, top_k=2, narrow_lot_bytes=200_000, attention_bytes=200_000, hidden=256
 ).carrying()
 LAYER = DEMAND.experts * DEMAND.lot_bytes
-SSD, SD_CARD = 2000, 8
+SSD, DISK, SD_CARD = 2000, 17, 8
 
 
 def spec(layers: float, disk: int = SSD, disk_bytes: int = 10**9) -> Spec:
@@ -68,6 +68,21 @@ def test_experts_are_requantized_only_where_the_disk_is_too_slow(disk, narrow, o
     world = settled(0, [spec(4.5, disk)] * 2, NodeConfig(narrow=narrow))
     assert offloading(world) == offloads
     assert bool(world.layout.requantized) != offloads
+
+
+@pytest.mark.parametrize("seed", seeds(range(2)))
+def test_a_measured_miss_rate_changes_the_layout_once_and_its_noise_never(seed: int) -> None:
+    world, rng = settled(seed, [spec(4.5, DISK)] * 2), Random(seed)
+
+    def measure(exponent: float) -> int:
+        before = world.layout.generation
+        for _ in range(12):
+            world.feed(rng.choice(world.up()), MissesMeasured(exponent * rng.uniform(1, 1.3)))
+            world.run(10)
+        return world.layout.generation - before
+
+    assert (measure(2), offloading(world)) == (0, True), f"{seed=}"
+    assert (measure(1), bool(world.layout.requantized)) == (1, True), f"{seed=}"
 
 
 def test_memory_that_does_not_hold_even_the_attention_is_missing() -> None:

@@ -97,6 +97,7 @@ class Sensors:
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,
             offload_bytes=self.offload_bytes,
+            disk_free_bytes=free_bytes(self._store_dir),
             celsius=min(200, max(0, heat.celsius or 0)),
         )
         self._shown = {

@@ -31,10 +31,11 @@ class Staging(Store):
         self._store, self._locked = store, True
         self.partial = store.partial / f"{check_name(name)}{IMPORT_SUFFIX}"
         self.downloads = self.partial / "downloads"
-        self.reserved = False
+        self.reserved, self.peak_bytes = False, 0
 
     def reserve(self, peak_bytes: int) -> None:
         """Check the space for the whole import, less what it has already. Raises DiskFull."""
+        self.peak_bytes = peak_bytes
         super().require_free(peak_bytes - self.staged_bytes())
         self.reserved = True
 

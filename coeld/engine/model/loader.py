@@ -40,6 +40,7 @@ class Loader:
         try:
             if model is not None:
                 model.offloader.on_lost = self._lost
+                model.offloader.on_misses = lambda found: self._say("misses", exponent=found)
                 model.measure_memory()
                 model.load(lots, form)
                 bad = frozenset()

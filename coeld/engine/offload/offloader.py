@@ -6,6 +6,7 @@ state to the other in small steps, while it answers. Requantized experts are alw
 """
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -18,6 +19,7 @@ import numpy as np
 from coeld.common.errors import BadChecksum, DiskFailed
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot
+from coeld.common.records import MISS_EXPONENT_MAX
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
@@ -42,6 +44,8 @@ COLD_IDLE_S: Final = 5.0
 """After the last pass that used them, the pool lets go of the experts of cold lots."""
 GAIN: Final = 1 / 32
 """Of the moving averages per token."""
+SAMPLE_PASSES: Final = 64
+"""Decode passes between two samples of the miss rate."""
 UNLIMITED: Final = 1 << 62
 
 
@@ -70,6 +74,9 @@ class Offloader:
         self.offloading = False
         """Whether the experts exceed the memory."""
         self.total, self.per_token = Traffic(), Traffic()
+        self.on_misses: Callable[[float], None] = lambda _exponent: None
+        """Told how the miss rate falls with the share in memory: see `Fleet.miss_exponent`."""
+        self._passes, self._miss_exponent = 0, 0.0
         self._shared_bytes = UNLIMITED
         """For experts and KV cache together."""
         self._unreadable: set[Lot] = set()
@@ -194,6 +201,20 @@ class Offloader:
                 setattr(self.per_token, name, mean + gain * (value / decoded - mean))
         if traffic.misses:
             self._missed_s = time.monotonic()
+        self._passes += bool(decoded)
+        if decoded and self.offloading and not self._passes % SAMPLE_PASSES:
+            self._sample_misses()
+
+    def _sample_misses(self) -> None:
+        """Resident experts count as hits. A pool of nearly all or nothing tells too little."""
+        token, held = self.per_token, self._experts.held
+        on_disk = 1 - self.bytes / max(1, held.expert_bytes)
+        if token.misses and held.offloaded and 0.02 < on_disk < 0.98:
+            offloaded = 1 - held.resident_bytes / held.expert_bytes
+            missed = offloaded * token.misses / (token.hits + token.misses)
+            found = min(max(1, math.log(missed, on_disk)), MISS_EXPONENT_MAX)
+            self._miss_exponent = (3 * (self._miss_exponent or found) + found) / 4
+            self.on_misses(self._miss_exponent)
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[Reader]:

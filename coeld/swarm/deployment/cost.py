@@ -20,7 +20,6 @@ from collections.abc import Iterable, Sequence
 from itertools import permutations
 from typing import Final, NamedTuple
 
-from coeld.common.facts import ModelDemand
 from coeld.common.ids import NodeId
 from coeld.common.layout import Stage, leader, ranks
 from coeld.swarm.deployment.balance import Choice, balanced_ns, busiest_ns
@@ -42,6 +41,8 @@ CHUNK_ROWS: Final = 128
 """Tokens of a prompt in one batch, as in coeld.engine.scheduler."""
 OFFLOADED_CHUNK_ROWS: Final = 512
 """Tokens in one batch where experts are offloaded, since each batch reads them anew."""
+MISS_EXPONENTS: Final = 2, 5
+"""The range of trained routers (docs/offloading.md). Until it is measured, the first is assumed."""
 PERMILLE: Final = 1000
 
 
@@ -71,14 +72,16 @@ def added(costs: Iterable[Cost]) -> Cost:
     return Cost(*map(sum, zip(*costs, strict=True)))
 
 
-def miss_permille(demand: ModelDemand, resident_permille: int, rows: int = 1) -> int:
+def miss_permille(fleet: Fleet, resident_permille: int, rows: int = 1) -> int:
     """Of the experts that a pass uses, the share that is not in a pool of the most popular ones.
 
-    With x of them on disk, a token of Granite's chat answers misses about x². The more experts a
-    pass uses, the less popularity helps: a dense model or a long prompt misses x.
+    With x of them on disk, a token misses xᵏ. The more experts a pass uses, the less popularity
+    helps: a dense model or a long prompt misses x.
     """
+    demand, k = fleet.demand, fleet.miss_exponent or MISS_EXPONENTS[0]
     x, used = PERMILLE - resident_permille, min(demand.experts, rows * demand.used)
-    return max(x * x // PERMILLE, PERMILLE - resident_permille * demand.experts // used)
+    token = int(x**k / PERMILLE ** (k - 1))
+    return max(token, PERMILLE - resident_permille * demand.experts // used)
 
 
 class CostModel:
@@ -177,7 +180,7 @@ class CostModel:
 
     def _with_disk_ns(self, node: NodeId, lots: int, compute_ns: int, size: int, rows: int) -> int:
         """Experts that hit the pool are computed while the others are read."""
-        missed = miss_permille(self.demand, self.resident_permille(node, lots), rows)
+        missed = miss_permille(self.fleet, self.resident_permille(node, lots), rows)
         reading_ns = size * missed // max(1, self.devices[node].disk_mb_per_s)
         return max(compute_ns, reading_ns + (compute_ns * missed // PERMILLE if rows == 1 else 0))
 

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
+from statistics import median_low
 from typing import Final, NamedTuple
 
 from coeld.common.facts import CoreShare, GpuOffer, ModelDemand
@@ -83,6 +84,8 @@ class Fleet:
     """Layouts may have several stages."""
     requantizes: bool = True
     """Layers may lose bits where memory is short."""
+    miss_exponent: float = 0
+    """k: with a share x of the experts on disk, a token misses xᵏ of its own. 0: not measured."""
 
     def link(self, source: NodeId, target: NodeId) -> Link:
         return self.links.get((source, target), LAN)
@@ -104,7 +107,12 @@ def fleet_of(demand: ModelDemand, records: Collection[Record]) -> Fleet:
     pairs = {pair for a, b in told for pair in ((a, b), (b, a))}
     links = {(a, b): both_ways(told.get((a, b)), told.get((b, a))) or LAN for a, b in pairs}
     pipelines = not any(record.spans_off for record in records)
-    return Fleet(demand, devices, links, pipelines, not any(r.stays_wide for r in records))
+    requantizes = not any(record.stays_wide for record in records)
+    return Fleet(demand, devices, links, pipelines, requantizes, miss_exponent(records))
+
+
+def miss_exponent(records: Iterable[Record]) -> float:
+    return median_low([record.miss_exponent for record in records if record.miss_exponent] or [0])
 
 
 def _device(demand: ModelDemand, record: Record, crowd_percent: int) -> Device:

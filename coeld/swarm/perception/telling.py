@@ -57,7 +57,7 @@ def stepped_speed(figure: float) -> int:
     return round(STEP ** round(math.log(figure, STEP))) if figure >= 1 else 0
 
 
-def moved(told: int, fresh: float, least: float = 1 / BAND, most: float = BAND) -> bool:
+def moved(told: float, fresh: float, least: float = 1 / BAND, most: float = BAND) -> bool:
     """Has a figure left the band around what was told of it?"""
     return not least * told <= fresh <= most * told
 
@@ -100,6 +100,8 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
     told["gpu"] = fresh.gpu and GpuOffer(*map(stepped, me.gpu or (0, 0, 0, 0), fresh.gpu))
     if moved(me.memory_budget_bytes, budget_bytes, *BUDGET_BAND):
         told["memory_budget_bytes"] = budget_bytes
+    if moved(me.disk_free_bytes, fresh.disk_free_bytes, *BUDGET_BAND):
+        told["disk_free_bytes"] = fresh.disk_free_bytes
     if abs(fresh.cpu_load_percent - me.cpu_load_percent) > LOAD_POINTS:
         told["cpu_load_percent"] = fresh.cpu_load_percent
     if abs(fresh.celsius - me.celsius) > HEAT_POINTS:

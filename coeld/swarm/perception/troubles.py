@@ -7,6 +7,7 @@ log tell.
 from collections.abc import Iterable, Iterator, Sequence
 
 from coeld.common.facts import ModelDemand
+from coeld.common.lot_sets import from_bytes
 from coeld.common.records import Record
 
 NAMED_MAX = 8
@@ -19,6 +20,21 @@ def troubles(demand: ModelDemand | None, records: Sequence[Record]) -> list[str]
         return []  # the engine says why
     helping = [record for record in records if record.model == demand.model]
     return [*_settings(helping), *_budgets(demand, helping)]
+
+
+def lost_weights(demand: ModelDemand, present: Sequence[Record], gone: Sequence[Record]) -> str:
+    """Names the devices that left with weights which the others fail to get; else empty."""
+    helping, unserved = [r for r in present if r.model == demand.model], demand.all_lots
+    for record in helping:
+        unserved &= ~from_bytes(record.serving)
+    had = [r for r in gone if any(each.release.model == demand.model for each in r.installed)]
+    if not (unserved and had and any(record.failing for record in helping)):
+        return ""
+    names = _names([r for r in had if from_bytes(r.serving) & unserved] or had)
+    return (
+        f"Some weights of {demand.name} cannot be loaded, and left with {names}. Bring that back,"
+        " or remove the model and add it again"
+    )
 
 
 def _settings(helping: Sequence[Record]) -> Iterator[str]:

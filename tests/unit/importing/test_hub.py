@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import demo
 import numpy as np
 import pytest
 from huggingface_hub import constants
@@ -28,7 +29,9 @@ from coeld.common.store.store import Store
 from coeld.common.store.vision import IMAGE_TOKEN
 from coeld.importing import chunked_file, download, hub_client
 from coeld.importing.hub import fetch_config
+from coeld.ui import client
 from coeld.ui.cli import parser_for
+from tests.fakes.agents import Device, running
 from tests.fakes.memory_checkpoint import gguf_spelling
 from tests.harness.hub_server import COMMIT, TOKEN, Hub, running_hub
 from tests.harness.tiny_checkpoints import write_folder
@@ -240,8 +243,23 @@ def test_a_pass_over_all_shards_stays_within_the_disk_bound(store, folder, monke
     assert max(used) <= 550_000 + max(shards) < sum(shards)
 
 
+def test_a_small_disk_is_refused_before_the_download_and_devices_with_room_are_named(
+    hub, store, tmp_path, monkeypatch
+) -> None:
+    (port,), empty = demo.free_ports(1), tmp_path / "empty"
+    here = Device(tmp_path / "here", store.root, network={"mqtt_port": port})
+    roomy = Device(tmp_path / "roomy", empty, swarm={"neighbours": [f"127.0.0.1:{port}"]})
+    monkeypatch.setattr(store_module, "free_bytes", lambda _: 0)
+    with running(here, roomy):
+        here.wait(lambda now: sum(m["disk_free_bytes"] > 0 for m in now["node"]["members"]) == 2)
+        with pytest.raises(DiskFull, match=r"not enough room.* install it on roomy, which has"):
+            add(store, SOURCE, "--config", str(here.config))
+    assert hub.weight_bytes() < HEADERS_BYTES
+
+
 def test_disk_space_is_checked_first_and_counts_what_is_here(hub, store, monkeypatch) -> None:
     disk = 0
+    monkeypatch.setattr(client, "socket_of", lambda _: store.root / "no.sock")
     monkeypatch.setattr(store_module, "free_bytes", lambda _: disk - tree_bytes(store.root))
     with pytest.raises(DiskFull, match="not enough room") as caught:
         add(store, SOURCE)

@@ -281,6 +281,14 @@ def test_the_list_says_what_fits_this_device_and_a_swarm_without_a_model(
     assert lines["olmoe-1b-7b"].index("short") < lines["olmoe-1b-7b"].index("tok/s")
     assert lines["qwen3-30b-a3b"].count("GB short") == 2
 
+    for member in members:  # their stores are empty, so the speed of their disks is not known
+        member["disk_free_bytes"] = 30 * 10**9
+    run("list", "--json")
+    listed = {model["name"]: model for model in json.loads(capsys.readouterr().out)["available"]}
+    fitting, larger = listed["qwen3-30b-a3b"]["device"], listed["qwen3-next-80b-a3b"]
+    assert (fitting["offloading"], fitting["tokens_per_s"]) == (True, None)
+    assert (larger["device"]["offloading"], larger["swarm"]["offloading"]) == (False, True)
+
 
 def test_rate_and_time_left_leave_out_what_was_resumed(capsys: Captured) -> None:
     report = Lines(iter([0.0, 10.0, 20.0]).__next__)

@@ -363,6 +363,20 @@ def test_a_model_beyond_the_memory_runs_from_disk_and_faster_with_an_ssd_or_a_de
     assert speeds[f"one more {PI5}"] > 4
 
 
+def test_a_speed_from_disk_is_a_range_until_the_miss_rate_is_measured(tmp_path, capsys) -> None:
+    demand, fleet = shape("Qwen3-30B-A3B").quantized_demand("Q4_0"), read_fleet(PI5)
+    low, high = (found := forecast(demand, fleet, Usage())).tokens_per_s, found.best_tokens_per_s
+    measured = [forecast(demand, fleet, Usage(miss_exponent=k)) for k in (1, 2, 3.5, 5)]
+    speeds = [plan.tokens_per_s for plan in measured]
+    assert speeds[0] < speeds[1] == low < speeds[2] < speeds[3] == high
+    assert [plan.best_tokens_per_s for plan in measured] == speeds
+    words = "plan", "--model", "Qwen3-30B-A3B", "--quant", "Q4_0", "--devices", PI5
+    main([*words, "--store", str(tmp_path)])
+    said = " ".join(capsys.readouterr().out.split())
+    assert f"{low:.1f} to {high:.1f} tok/s" in said
+    assert "BigMoeOnEdge" in said
+
+
 def test_a_shape_needs_what_the_imported_model_does(real_store) -> None:
     planned = shape("SmolLM2-135M").demand(8)
     stored = real_store.manifest("smollm2-135m-instruct").demand()

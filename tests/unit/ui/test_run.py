@@ -89,7 +89,10 @@ def test_a_daemon_that_cannot_start_says_why(tiny_store) -> None:
 
 
 def test_without_a_daemon_the_list_measures_this_device() -> None:
-    smallest = json.loads(coeld("model", "list", "--json").stdout)["available"][0]
+    Path("agent.toml").write_text(Path("agent.toml").read_text() + "[memory]\nbudget_mb = 400\n")
+    listed = json.loads(coeld("model", "list", "--json").stdout)["available"]
+    smallest, granite = listed[0], next(m for m in listed if m["name"].startswith("granite-3.1-1b"))
+    assert granite["device"]["offloading"], "though the store is empty"
     assert smallest["device"]["tokens_per_s"] > 0
     assert smallest["swarm"] is None
 

@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from coeld.common.demand import Installed
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import ModelHash, NodeId
-from coeld.common.records import Record, Versions
-from coeld.swarm.perception.troubles import troubles
+from coeld.common.records import Record, Release, Versions
+from coeld.swarm.perception.troubles import lost_weights, troubles
 
 DEMAND = ModelDemand(ModelHash("5e" * 32), "small", 2, 4, 1000, 50_000_000)
 ONE, TWO, THREE = (
@@ -50,3 +51,13 @@ def test_of_many_devices_some_are_named() -> None:
 def test_another_version_of_the_model_is_no_trouble() -> None:
     newer = replace(TWO, model=ModelHash("22" * 32), versions=Versions("small", 2))
     assert troubles(DEMAND, [ONE, newer]) == []
+
+
+def test_who_left_with_weights_that_nobody_can_load_is_named() -> None:
+    has = {"installed": (Installed("small", Release(1, DEMAND.model)),)}
+    stuck = replace(ONE, serving=b"\x0f", failing=True)
+    owner, other = replace(TWO, serving=b"\xf0", **has), replace(THREE, serving=b"\x01", **has)
+    assert "left with pi-b." in lost_weights(DEMAND, [stuck], [owner, other])
+    assert "left with pi-c." in lost_weights(DEMAND, [stuck], [TWO, other])
+    assert not lost_weights(DEMAND, [replace(stuck, failing=False)], [owner])  # it is still loading
+    assert not lost_weights(DEMAND, [stuck, owner], [other])
