@@ -171,9 +171,11 @@ class Node:
     def _place(self, now: float) -> None:
         over = [slot for slot in self.slots if len(self.slots) > 1 and slot.exceeds_share]
         for slot in self.slots:
-            if (cramped := any(other is not slot for other in over)) != slot.cramped:
-                slot.cramped = cramped
+            cramped = any(other is not slot for other in over)
+            idle = self.residency.is_idle(slot.name)
+            if cramped != slot.cramped or (idle != slot.idle and not slot.ready):
                 slot.reconsider()
+            slot.cramped, slot.idle = cramped, idle
             slot.decide(now)
             self._out += slot.effects()
 

@@ -69,6 +69,8 @@ class Slot:
         self.perception, self.name = view, name
         self.cramped = False
         """Another model still holds some of this one's memory, so nothing may be loaded."""
+        self.idle = False
+        """See Swarm.idle."""
         self.join_s = JOIN_S
         self.due = NEVER
         self.asking = Asking()
@@ -100,6 +102,7 @@ class Slot:
             device.name_of,
             suspects,
             device.complete,
+            self.idle,
         )
 
     @property

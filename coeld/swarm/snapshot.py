@@ -21,6 +21,8 @@ class Swarm:
     suspects: frozenset[NodeId] = frozenset()
     complete: bool = True
     """The record of every device that is there has arrived."""
+    idle: bool = False
+    """This device has no request for the model."""
 
     @property
     def me(self) -> Record:

@@ -39,6 +39,24 @@ def test_a_device_that_opens_the_model_later_is_waited_for_and_no_longer() -> No
     assert 4.0 < request.began - request.came < 8.0
 
 
+@pytest.mark.parametrize("asked", [False, True])
+def test_a_device_that_is_cut_off_keeps_its_share_unless_it_is_asked(asked: bool) -> None:
+    world = DemandWorld(0, [300] * 4, A)
+    lone, *others = world.all
+    state = lone.node.slots[0].placement
+    layout = state.switchover.layout
+    world.split([others, [lone]])
+    world.run(10)
+    assert not state.table.missing_bytes
+    if asked:
+        world.ask("a")
+        world.run(1)
+    assert bool(state.table.missing_bytes) == asked
+    world.split([])
+    world.run(15)
+    assert {each.node.slots[0].placement.switchover.layout for each in world.all} == {layout}
+
+
 def test_the_default_gives_way_and_returns() -> None:
     world = DemandWorld(1, ONE_FITS, A, B)
     request = world.ask("b")

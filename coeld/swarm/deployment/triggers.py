@@ -52,8 +52,12 @@ def _arrivals(
 def _losses(
     swarm: Swarm, layout: Layout, before: Mapping[NodeId, Standing]
 ) -> Iterator[tuple[Trigger, float]]:
+    """A device that has lost most others is probably cut off itself, or was suspended. Unless it is
+    asked it keeps its share, with which it is of use as soon as it is back."""
+    cut_off = swarm.idle and 2 * len(swarm.gone(layout)) > len(layout.devices)
+
     def delay_s(*without: NodeId) -> float:
-        return GRACE_S if swarm.can_run(layout, without) else 0.0
+        return GRACE_S if cut_off or swarm.can_run(layout, without) else 0.0
 
     for node in sorted(layout.devices):
         record = swarm.records.get(node)

@@ -229,6 +229,10 @@ class Residency:
         """Whether its requests wait for nothing but its own loading."""
         return name in self._selected and name in self.residents and not self.residents[name].loaded
 
+    def is_idle(self, name: str | None) -> bool:
+        use = self.uses.get(name or "", Use())
+        return self.store is not None and not (use.waiting or use.running)
+
     def shares(self, budget_bytes: int) -> dict[int, int]:
         """Of this device's budget, by slot; empty while one model has all of it."""
         if len(self.residents) < 2:
