@@ -163,7 +163,10 @@ def devices(store: Store, count: int, profile: str, dilation: float) -> Iterator
                 addresses.append((identity.node, host, int(started[-1].stdout.readline())))
             for device in started:
                 ask(device, addresses)
+        began_s, late_s = lab.clock.now(), lab.clock.late_s()
         yield started[0]
+        lost = (lab.clock.late_s() - late_s) / (lab.clock.now() - began_s)
+        print(f"threads lost {lost:.1%} to the host; above 2 %, raise --dilation", file=sys.stderr)
 
 
 def rows(device: subprocess.Popen[str], arguments: argparse.Namespace) -> Iterator[str]:

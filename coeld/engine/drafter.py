@@ -78,12 +78,10 @@ class Drafter:
             return request.draft(token_cost)
         self._score(request.tokens)
         self._passes, self._idle_s = self._passes + 1, self._idle_s + token_s
-        gain, count = best_draft(
-            self.acceptance, token_cost + self.step_s / token_s, DRAFT_GAIN_MIN
-        )
+        gain, count = best_draft(self.acceptance, token_cost + self.step_s / token_s, 1.0)
         if self._passes % PLAIN_PERIOD == 0:
             return []
-        if found := request.draft(token_cost, gain):
+        if found := request.draft(token_cost, max(gain, DRAFT_GAIN_MIN)):
             return found
         if count := min(count, request.draft_room):
             return self._predict(request.tokens, count)

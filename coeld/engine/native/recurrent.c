@@ -3,6 +3,9 @@
 #include "gpu.h"
 #include "step.h"
 
+/* So many replayed and new tokens share one read of the weights and the state: two drafts and the token between. */
+enum { JOINED_MAX = 15 };
+
 /* Some shards of one layer, for some segments. */
 typedef struct {
     const Team *team;
@@ -13,7 +16,7 @@ typedef struct {
     const Segment *segments;
     int64_t segment_count, rows;
     Rows x;
-    int replay;                   /* no outputs are wanted */
+    int64_t replayed;             /* so many first rows only advance the state, and are not in `y` */
     float *projected, *rates, *y; /* (count, rows, width + gate_width), (rows, 2 * heads), (count, rows, inner) */
     const float *input;           /* `x` before rounding; NULL in a replay */
     Term on_gpu;                  /* the output projection, if the GPU has computed it */
@@ -28,7 +31,7 @@ static float *state_in(const Job *job, char *page, int64_t shard)
 
 static int64_t stride_of(const Job *job) { return job->mixer->width + job->mixer->gate_width; }
 
-static int64_t outputs_of(const Job *job) { return job->replay ? job->mixer->width : stride_of(job); }
+static int64_t outputs_of(const Job *job) { return job->replayed == job->rows ? job->mixer->width : stride_of(job); }
 
 static int64_t rate_tasks(const Job *job) { return job->mixer->rates[0] ? 2 : 0; }
 
@@ -47,8 +50,10 @@ static void project_tile(void *data, size_t task)
     for (int64_t at = tile * size, stop = fewer(all, at + size), n; at < stop; at += n) {
         const int64_t shard = at / outputs, first = at % outputs, gates = first >= mixer->width;
         n = fewer(stop - at, (gates ? outputs : mixer->width) - first);
-        rows_times(job->team->with, &job->x, job->rows, NULL, &job->shards[job->which[shard]].first[gates],
-                   first - gates * mixer->width, n, job->projected + shard * job->rows * stride_of(job) + first,
+        const int64_t row = gates * job->replayed;
+        const Rows x = rows_from(&job->x, row);
+        rows_times(job->team->with, &x, job->rows - row, NULL, &job->shards[job->which[shard]].first[gates],
+                   first - gates * mixer->width, n, job->projected + (shard * job->rows + row) * stride_of(job) + first,
                    stride_of(job));
     }
 }
@@ -94,9 +99,11 @@ static void advance_unit(void *data, size_t task)
         if (at == committed(segment))
             some.state = memcpy(scratch, some.state, sizeof scratch);
         some.count = fewer((at < committed(segment) ? committed(segment) : stop) - at, PAGE_TOKENS - at % PAGE_TOKENS);
+        some.count = row < job->replayed ? fewer(some.count, job->replayed - row) : some.count;
         some.rows = job->projected + (shard * job->rows + row) * stride_of(job);
         some.rates = job->rates + row * 2 * mixer->heads;
-        some.y = job->replay ? NULL : job->y + (shard * job->rows + row) * mixer->inner;
+        const int64_t output = shard * (job->rows - job->replayed) + row - job->replayed;
+        some.y = row < job->replayed ? NULL : job->y + output * mixer->inner;
         mixer->advance(job->team->with, mixer, &some);
         at += some.count;
         if (at <= committed(segment) && keeps_state(segment, at))
@@ -158,7 +165,7 @@ static int catch_up(const Job *of, const Segment *segment)
         missed.count = fewer(segment->position - at, PAGE_TOKENS - at % PAGE_TOKENS);
         const Rows saved = saved_rows(of->pass, place, segment->pages[at / PAGE_TOKENS], of->x.k);
         Job job = {of->team, of->mixer, of->pass, of->shards, .segments = &missed, .segment_count = 1,
-                   .rows = missed.count, .x = rows_from(&saved, at % PAGE_TOKENS), .replay = 1};
+                   .rows = missed.count, .x = rows_from(&saved, at % PAGE_TOKENS), .replayed = missed.count};
         for (int64_t i = 0; i < of->count; i++)
             if (*filled(place, segment->live, of->which[i]) == at)
                 job.which[job.count++] = of->which[i];
@@ -167,6 +174,40 @@ static int catch_up(const Job *of, const Segment *segment)
         free(job.projected);
     }
     return 1;
+}
+
+/* How many tokens all shards lack before a lone, short segment, as after an accepted draft; else 0. */
+static int64_t few_missed(const Job *job)
+{
+    const Place *place = &job->mixer->place;
+    for (int64_t i = 0; i < job->count; i++)
+        restore(job, job->segments, job->which[i]);
+    const int64_t at = *filled(place, job->segments->live, job->which[0]), missed = job->segments->position - at;
+    for (int64_t i = 1; i < job->count; i++)
+        if (*filled(place, job->segments->live, job->which[i]) != at)
+            return 0;
+    return job->segment_count == 1 && missed > 0 && missed + job->rows <= JOINED_MAX ? missed : 0;
+}
+
+/* As `advance_all`, with the saved inputs of the missed tokens before the segment's own. */
+static int advance_joined(Job *of, int64_t missed)
+{
+    const Place *place = &of->mixer->place;
+    Segment segment = *of->segments;
+    segment.position -= missed, segment.count += missed;
+    Job job = *of;
+    job.segments = &segment, job.rows += missed, job.replayed = missed, job.input = NULL;
+    if (!rows_new(&job.x, &place->form, of->x.k, job.rows))
+        return 0;
+    for (int64_t i = 0, at = segment.position; i < missed; i++, at++) {
+        const Rows saved = saved_rows(of->pass, place, segment.pages[at / PAGE_TOKENS], of->x.k);
+        rows_copy(rows_from(&job.x, i), rows_from(&saved, at % PAGE_TOKENS), 1);
+    }
+    rows_copy(rows_from(&job.x, missed), of->x, of->rows);
+    const int done = advance_all(&job);
+    of->projected = job.projected, of->y = job.y;
+    rows_free(&job.x);
+    return done;
 }
 
 static void save_wanted(const Job *job, const Segment *segment, int64_t row)
@@ -183,11 +224,12 @@ static void save_wanted(const Job *job, const Segment *segment, int64_t row)
 /* The outputs of all the job's shards, one after the other, as their last matrices want them. */
 static int mix(Job *job, Rows *mixed)
 {
-    for (int64_t i = 0; i < job->segment_count; i++)
+    const int64_t missed = few_missed(job);
+    for (int64_t i = 0; missed == 0 && i < job->segment_count; i++)
         if (!catch_up(job, &job->segments[i]))
             return 0;
     const Matrix *last = &job->shards[job->which[0]].last;
-    const int done = advance_all(job) &&
+    const int done = (missed ? advance_joined(job, missed) : advance_all(job)) &&
                      (output_on_gpu(job) ||
                       rows_of(job->team, mixed, last, job->mixer->inner, job->y, job->count * job->rows));
     free(job->projected);
