@@ -1,4 +1,4 @@
-"""Whether a model fits some devices and how fast it should decode: the plan, in short."""
+"""Whether a model fits some devices, how fast it should decode, and how many would hold it."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -6,8 +6,9 @@ from typing import Any
 
 from coeld.common.facts import ModelDemand
 from coeld.importing.catalogue import Entry
-from coeld.planning.fleet import Machine
-from coeld.planning.forecast import SSD_MB_PER_S, Usage, forecast
+from coeld.planning.fleet import DEVICES_MAX, Machine
+from coeld.planning.forecast import SSD_MB_PER_S, Usage, forecast, lacking
+from coeld.planning.quants import scaled
 from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
 
@@ -20,13 +21,7 @@ def catalogue_demand(entry: Entry) -> ModelDemand:
         demand = shape.quantized_demand("Q4_K")
     lots = demand.layers * demand.experts
     scale = (entry.installed_bytes - demand.trunk_bytes) / (lots * demand.lot_bytes)
-    fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"
-    sizes = {field: round(getattr(demand, field) * scale) for field in fields}
-    each = tuple(
-        tuple(tuple(round(size * scale) for size in layer) for layer in width)
-        for width in demand.expert_sizes
-    )
-    return replace(demand, name=entry.name, expert_sizes=each, **sizes)
+    return replace(scaled(demand, scale), name=entry.name)
 
 
 def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[str, Any]:
@@ -42,3 +37,9 @@ def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[
         "requantized": bool(plan.requantized),
         "tokens_per_s": round(plan.tokens_per_s, 2) if timed else None,
     }
+
+
+def devices_needed(demand: ModelDemand, machine: Machine, context_tokens: int) -> int | None:
+    """For the weights as they are stored, and the KV cache. None: more than DEVICES_MAX."""
+    counts = range(1, DEVICES_MAX + 1)
+    return next((n for n in counts if not lacking(demand, [machine] * n, context_tokens)), None)

@@ -214,9 +214,9 @@ def _machine(some: Devices, profile: Profile) -> Machine:
     )
 
 
-def swarm_machines(status: Mapping[str, Any]) -> tuple[Machine, ...]:
-    """The devices of a running swarm, as they told themselves. Raises ConfigError."""
-    members = [m for m in status["node"]["members"] if m["status"] == "alive" and m["engine"]]
+def swarm_machines(status: Mapping[str, Any], needs: str = "engine") -> tuple[Machine, ...]:
+    """The devices of a running swarm that have `needs` in `/status`. Raises ConfigError."""
+    members = [m for m in status["node"]["members"] if m["status"] == "alive" and m[needs]]
     if not 1 <= len(members) <= DEVICES_MAX:
         raise ConfigError(
             f"the running swarm has {len(members)} devices with an engine, expected 1 to "

@@ -2,13 +2,11 @@
 
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from coeld.common.facts import ModelDemand
 from coeld.common.store.layouts import LAYOUTS
-
-if TYPE_CHECKING:
-    from coeld.common.facts import ModelDemand
-    from coeld.planning.shape import Shape
+from coeld.planning.shape import Shape
 
 TYPES: Final = "Q8_0", "Q6_K", "Q5_K", "Q5_0", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "Q3_K", "Q2_K"
 MIXED: Final = re.compile(r"(?<=_K)_(S|M|L|XL)\Z")
@@ -32,7 +30,7 @@ def bits(quant: str) -> int:
     return LAYOUTS[str(tensor_type(quant))].bits
 
 
-def demand(shape: "Shape", quant: str, slices: int | None) -> "ModelDemand":
+def demand(shape: Shape, quant: str, slices: int | None) -> ModelDemand:
     """Raises UnsupportedModel."""
     name = quant.removeprefix("UD-")
     plain = shape.quantized_demand(str(tensor_type(name)), slices)
@@ -43,7 +41,7 @@ def demand(shape: "Shape", quant: str, slices: int | None) -> "ModelDemand":
     return scaled(plain, scale)
 
 
-def scaled(demand: "ModelDemand", scale: float) -> "ModelDemand":
+def scaled(demand: ModelDemand, scale: float) -> ModelDemand:
     """With all matrices larger by that factor."""
     fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"
     sizes = {field: round(getattr(demand, field) * scale) for field in fields}

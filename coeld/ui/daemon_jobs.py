@@ -55,10 +55,8 @@ def _install(link: Link, store: Store, text: str, daemon: str) -> dict[str, Any]
 
 
 def _predict(store: Store, status: dict[str, Any]) -> dict[str, Any]:
-    members = status["node"]["members"]
-    for member in members:  # also those that have no model yet
-        member["engine"] = member["kernel_mb_per_s"] > 0
-    machines, narrow = swarm_machines(status), not any(m["stays_wide"] for m in members)
+    machines = swarm_machines(status, needs="kernel_mb_per_s")
+    narrow = not any(member["stays_wide"] for member in status["node"]["members"])
     demands = {e.name: catalogue_demand(e) for e in catalogue() if e.kind == "chat"}
     for name in store.names():
         with suppress(ModelError):

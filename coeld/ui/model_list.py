@@ -14,10 +14,9 @@ from coeld.common.store.encoders import Encoders
 from coeld.common.store.staging import unfinished
 from coeld.common.store.store import Store, size_text
 from coeld.importing.catalogue import Entry, catalogue
-from coeld.planning.fit import catalogue_demand, fit
+from coeld.planning.fit import catalogue_demand, devices_needed, fit
 from coeld.planning.fleet import DEVICES_MAX, Machine, swarm_machines
 from coeld.planning.forecast import Usage
-from coeld.planning.needs import devices_needed
 from coeld.ui.arguments import store_option
 from coeld.ui.client import get_json, socket_of
 from coeld.ui.device_speed import this_machine
@@ -55,9 +54,7 @@ def _predictor(args: argparse.Namespace) -> Predict:
     with suppress(CoeldError):
         config = load(args.config)
         status = get_json(socket_of(args), "/status", STATUS_S)
-        for member in status["node"]["members"]:  # also those that have no model yet
-            member["engine"] = member["kernel_mb_per_s"] > 0
-        swarm = swarm_machines(status)
+        swarm = swarm_machines(status, needs="kernel_mb_per_s")  # also without a model
     own = [replace(m, cores=UNSHARED) for m in swarm if m.node == status["node"]["me"]]
     device = own or [this_machine(config)]
     members = status["node"]["members"] if status else []

@@ -8,16 +8,19 @@ import argparse
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coeld.common.errors import ConfigError
+from coeld.common.facts import ModelDemand
+from coeld.importing.catalogue import lookup
 from coeld.planning import quants
+from coeld.planning.fit import catalogue_demand, devices_needed
+from coeld.planning.fleet import read_fleet, swarm_machines
+from coeld.planning.forecast import Usage, choose_width, forecast
+from coeld.planning.shape import Shape, find_demand
 from coeld.ui.arguments import store_of, whole
 from coeld.ui.client import add_socket_options, get_json, socket_of
-
-if TYPE_CHECKING:
-    from coeld.common.facts import ModelDemand
-    from coeld.planning.shape import Shape
+from coeld.ui.plan_tables import as_json, show, show_known
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -77,11 +80,6 @@ def _quant(text: str) -> str:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from coeld.planning.fleet import read_fleet, swarm_machines  # the market: only when planning
-    from coeld.planning.forecast import Usage, choose_width, forecast
-    from coeld.planning.needs import devices_needed
-    from coeld.planning.shape import Shape
-    from coeld.ui.plan_tables import as_json, show, show_known
 
     if arguments.list:
         show_known()
@@ -124,11 +122,8 @@ def run(arguments: argparse.Namespace) -> int:
     return 0 if plan.fits else 3
 
 
-def _find(model: str, arguments: argparse.Namespace) -> "ModelDemand | Shape":
+def _find(model: str, arguments: argparse.Namespace) -> ModelDemand | Shape:
     """A catalogue model counts as it would be installed, unless a precision is asked for."""
-    from coeld.importing.catalogue import lookup
-    from coeld.planning.fit import catalogue_demand
-    from coeld.planning.shape import find_demand
 
     store, entry = store_of(arguments), lookup(model)
     if model not in store.names() and entry and entry.kind != "chat":

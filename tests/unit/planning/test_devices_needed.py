@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from coeld.planning.fit import devices_needed
 from coeld.planning.fleet import read_fleet
-from coeld.planning.needs import devices_needed
 from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
 from coeld.ui.cli import main
