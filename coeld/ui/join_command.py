@@ -10,7 +10,7 @@ import socket
 from coeld.common.errors import BadRequest
 from coeld.common.host.places import places
 from coeld.common.settings.config import Config, load
-from coeld.ui.client import add_socket_options, post_json, socket_of
+from coeld.ui.client import add_socket_options, daemon_status, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -26,25 +26,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     code, path = " ".join(arguments.code), socket_of(arguments)
-    if answers(path):
+    if daemon_status(path):
         swarm = post_json(path, "/join", {"code": code, "at": arguments.at})["swarm"]
         print(f"This device is in the swarm {swarm!r} now. `coeld status` shows it coming.")
         return 0
     swarm = join_alone(load(arguments.config), code, arguments.at)
     print(f"This device is in the swarm {swarm!r} now. Start it: coeld up")
     return 0
-
-
-def answers(path: object) -> bool:
-    """Whether a daemon listens there."""
-    with socket.socket(socket.AF_UNIX) as sock:
-        try:
-            sock.connect(str(path))
-        except (FileNotFoundError, ConnectionRefusedError):
-            return False
-        except OSError:  # it is there, and the request will say what is wrong
-            return True
-    return True
 
 
 def join_alone(config: Config, code: str, at: str) -> str:

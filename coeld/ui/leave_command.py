@@ -5,8 +5,7 @@ import argparse
 from coeld.common.errors import BadRequest
 from coeld.common.host.places import places
 from coeld.common.settings.config import load
-from coeld.ui.client import add_socket_options, post_json, socket_of
-from coeld.ui.join_command import answers
+from coeld.ui.client import add_socket_options, daemon_status, post_json, socket_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -16,7 +15,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     path = socket_of(arguments)
-    swarm = post_json(path, "/leave")["swarm"] if answers(path) else leave_alone(arguments)
+    swarm = post_json(path, "/leave")["swarm"] if daemon_status(path) else leave_alone(arguments)
     print(f"This device has left the swarm {swarm!r}, and has its key no more.")
     return 0
 

@@ -6,14 +6,15 @@ import json
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+from rich.console import Console
 
 from coeld.common.errors import CoeldError
+from coeld.swarm.sim.faults import Faults
+from coeld.swarm.sim.scenario import Outcome, Plan, simulate
 from coeld.ui.arguments import whole
+from coeld.ui.pictures import life_of_swarm
 from coeld.ui.status_command import table_of
-
-if TYPE_CHECKING:
-    from coeld.swarm.sim.scenario import Outcome
 
 NODES_MAX = 2000
 COLD_NODES_MAX = 200
@@ -69,9 +70,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from coeld.swarm.sim.faults import Faults
-    from coeld.swarm.sim.scenario import Plan, simulate
-    from coeld.ui.pictures import life_of_swarm
 
     plan = Plan(
         arguments.nodes,
@@ -111,9 +109,8 @@ def show(text: str) -> None:
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
-def report(outcome: "Outcome", wall_s: float) -> None:
+def report(outcome: Outcome, wall_s: float) -> None:
     """For people."""
-    from rich.console import Console
 
     figures = outcome.figures
     console = Console(highlight=False)

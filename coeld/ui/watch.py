@@ -2,17 +2,18 @@
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
 
 from coeld.agent.api.members import celsius, held_bytes, name_of
 from coeld.agent.checks import checks
 from coeld.common.errors import CoeldError
 from coeld.ui.client import get_json
 from coeld.ui.swarm_words import served
-
-if TYPE_CHECKING:
-    from rich.console import Group
-    from rich.table import Table
 
 Status = dict[str, Any]
 
@@ -35,8 +36,6 @@ OTHER_LINES: Final = 14
 
 def watch(socket: Path) -> int:
     """Show it until Ctrl-C; a daemon that is away may come back. Raises CoeldError."""
-    from rich.console import Console
-    from rich.live import Live
 
     console = Console(highlight=False)
     if not console.is_terminal:
@@ -56,10 +55,8 @@ def watch(socket: Path) -> int:
         return 0
 
 
-def picture(status: Status, before: Status, width: int = 80, height: int = 24) -> "Group":
+def picture(status: Status, before: Status, width: int = 80, height: int = 24) -> Group:
     """One look; `before`: the last one, for what has happened since."""
-    from rich.console import Group
-    from rich.text import Text
 
     troubles = [check for check in checks(status) if check.advice]
     return Group(
@@ -86,9 +83,7 @@ def _asked(status: Status) -> int:
     return int(status["engine"]["stats"].get("asked", {}).get("tokens", 0))
 
 
-def _devices(status: Status, before: Status, strip: int, lines: int) -> "Table":
-    from rich.table import Table
-    from rich.text import Text
+def _devices(status: Status, before: Status, strip: int, lines: int) -> Table:
 
     node = status["node"]
     table = Table(box=None, padding=(0, 1, 0, 0), pad_edge=False, caption_justify="left")
