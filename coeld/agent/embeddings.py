@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.http_client import Peer, request
+from coeld.agent.tasks import run_until
 from coeld.agent.weights.transfers import Transfers
 from coeld.common.asking import Embedded
 from coeld.common.demand import Installed, ModelName
@@ -85,19 +86,16 @@ class Embeddings:
 
     async def _forward(self, holder: Peer, model: Installed, order: Order) -> Embedded:
         size_max = (len(order.texts) + 1) * (model.dimensions + 1024) * VALUE_BYTES
-        async with asyncio.TaskGroup() as group:
-            call = group.create_task(_call(holder, order, size_max), name="embed")
-            while not call.done() and self._is_there(holder):
-                await asyncio.wait([call], timeout=LOOK_S)
-            call.cancel()
-        reply = _unreachable(holder, "it has gone") if call.cancelled() else call.result()
+        reply = await run_until(self._gone(holder), _call(holder, order, size_max))
+        reply = reply or _unreachable(holder, "it has gone")
         if reply.result is None:
             raise error_from_json(reply.error)
         return reply.result
 
-    def _is_there(self, holder: Peer) -> bool:
-        addresses = ((r.blob_host, r.blob_port) for r in self._node.perception.present())
-        return (holder.host, holder.port) in addresses
+    async def _gone(self, holder: Peer) -> None:
+        present, address = self._node.perception.present, (holder.host, holder.port)
+        while address in ((r.blob_host, r.blob_port) for r in present()):  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
 
 
 async def _call(holder: Peer, order: Order, size_max: int) -> Reply:

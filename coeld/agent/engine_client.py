@@ -16,6 +16,7 @@ import msgspec
 
 from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.model_client import ModelClient
+from coeld.agent.tasks import wait_at_most
 from coeld.common.demand import SLOTS_MAX
 from coeld.common.errors import (
     EngineGone,
@@ -112,10 +113,7 @@ class EngineClient:
         if self._process:
             self._stats_changed.clear()
             self._send({"op": "stats", "slot": slot})
-            try:
-                await asyncio.wait_for(self._stats_changed.wait(), STATS_S)
-            except TimeoutError:
-                log.debug("the engine is too busy to answer a stats request")
+            await wait_at_most(self._stats_changed, STATS_S)
         return self._stats
 
     async def idle_s(self) -> float:

@@ -80,14 +80,11 @@ class EngineRequests(ABC):
                 vectors.append(event["vector"])
         return Embedded(vectors, event["prompt_tokens"], tuple(event.get("truncated", ())))
 
-    async def tokenize(self, text: str | Ask, special: bool = True) -> list[int]:
-        """The tokens of a text, or of a whole prompt; `special`: with those that begin one."""
-        return [token async for chunk in self.token_chunks(text, special) for token in chunk]
-
     async def token_chunks(
         self, text: str | Ask, special: bool = True
     ) -> AsyncGenerator[list[int], None]:
-        """Like `tokenize`, in non-empty chunks, so that a large text needs little memory."""
+        """The tokens of a text or a prompt, in non-empty chunks so that a large one needs little
+        memory. `special`: with those that begin a prompt."""
         fields = {"text": msgspec.to_builtins(text), "special": special}
         async with self._asked("tokenize", fields) as buffer:
             async for event in _parts(buffer):

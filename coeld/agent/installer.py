@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from coeld.agent.engine_client import receive
 from coeld.agent.models import Models, installed_name
+from coeld.agent.tasks import run_until
 from coeld.common.errors import BadRequest, CoeldError, Overloaded, Unavailable, UnknownModel
 from coeld.common.host.child import start
 from coeld.common.store.staging import remove_unfinished, unfinished
@@ -102,12 +103,7 @@ class Installer:
             installation = await self._started.get()
             installation.error = CoeldError(f"The installation of {installation.name} was stopped.")
             try:
-                async with asyncio.TaskGroup() as group:
-                    work = group.create_task(self._install(installation), name="install")
-                    stop = group.create_task(installation.cancelled.wait(), name="install-stop")
-                    await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
-                    work.cancel()
-                    stop.cancel()
+                await run_until(installation.cancelled.wait(), self._install(installation))
             finally:
                 installation.ended.set()
 

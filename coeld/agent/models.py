@@ -19,6 +19,7 @@ from coeld.agent.embeddings import Embeddings, Order
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient
+from coeld.agent.tasks import wait_at_most
 from coeld.agent.weights.transfers import Transfers
 from coeld.common.asking import Ask, Said
 from coeld.common.context import context_tokens
@@ -383,9 +384,7 @@ class Models:
                 raise error
             if time.monotonic() >= until_s:
                 return None
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
-                    await ticket.decided.wait()
+            await wait_at_most(ticket.decided, LOOK_S)
         if isinstance(ticket.outcome, BeginRequest):
             return self._engine.slots[ticket.outcome.slot]
         if missing_bytes := ticket.outcome.missing_bytes:

@@ -10,7 +10,7 @@ import re
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -19,11 +19,11 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
-from starlette.types import Message
 
 from coeld.agent.api.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.models import Models
+from coeld.agent.tasks import run_until
 from coeld.common.asking import Ask, Said
 from coeld.common.demand import Installed
 from coeld.common.errors import BadRequest, CoeldError
@@ -41,7 +41,8 @@ ALIVE_S: Final = 10.0
 """At most, from one sign of life of a stream to the next: proxies wait for 30 to 60 s."""
 STREAMED: Final = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
 
-Handler = Callable[[bytes], Awaitable[Response]]
+Work = Coroutine[Any, Any, Response]
+Handler = Callable[[bytes], Work]
 Answers = AsyncGenerator[Said | None, None]
 
 
@@ -68,12 +69,9 @@ class Answering:
 
         return Route(path, endpoint, methods=[method])
 
-    async def while_connected(self, request: Request, work: Awaitable[Response]) -> Response:
+    async def while_connected(self, request: Request, work: Work) -> Response:
         """What `work` returns; it is cancelled if the client disconnects."""
-        found = await self._unless_it_leaves(_response_or_error(work), request.receive)
-        if isinstance(found, CoeldError):
-            raise found
-        return found
+        return await run_until(_disconnect(request), work) or self.left()
 
     def refuse(self, found: Response) -> Response:
         """Count it."""
@@ -84,22 +82,6 @@ class Answering:
         """Instead of an answer to a client that has gone."""
         self.counters["abandoned"] += 1
         return Response(status_code=499)  # nobody is there to read it
-
-    async def _unless_it_leaves(
-        self,
-        work: Coroutine[Any, Any, Response | CoeldError],
-        receive: Callable[[], Awaitable[Message]],
-    ) -> Response | CoeldError:
-        """What `work` returns, unless the client leaves first: then it is cancelled."""
-        async with asyncio.TaskGroup() as group:
-            answer = group.create_task(work, name="api-answer")
-            watch = group.create_task(_disconnect(receive), name="api-disconnect")
-            await asyncio.wait((answer, watch), return_when=asyncio.FIRST_COMPLETED)
-            watch.cancel()
-            answer.cancel()
-        if answer.cancelled():
-            return self.left()
-        return answer.result()
 
     async def _respond(self, kind: Callable[[bytes], Exchange], body: bytes) -> Response:
         """The answer, or the beginning of its stream. Raises CoeldError."""
@@ -169,14 +151,6 @@ def for_model(ask: Ask, model: Installed, models: Models) -> Ask:
     raise BadRequest(f"{model.name} does not accept images. {advice}", "messages")
 
 
-async def _response_or_error(work: Awaitable[Response]) -> Response | CoeldError:
-    """Return the error instead of raising it, so that no task group wraps it."""
-    try:
-        return await work
-    except CoeldError as exc:
-        return exc
-
-
 async def body_of(request: Request, bytes_max: int = BODY_BYTES_MAX) -> bytes:
     """All of it. Raises HTTPException as soon as it is too large or too slow, and ClientDisconnect
     when there will be no more."""
@@ -205,6 +179,6 @@ def _check_text(body: bytes) -> None:
         raise HTTPException(413, f"the body is larger than {BODY_BYTES_MAX} bytes without images")
 
 
-async def _disconnect(receive: Callable[[], Awaitable[Message]]) -> None:
-    while (await receive())["type"] != "http.disconnect":
+async def _disconnect(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
         pass

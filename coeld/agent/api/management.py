@@ -5,7 +5,6 @@ anything.
 """
 
 import asyncio
-import contextlib
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -22,6 +21,7 @@ from coeld.agent.api.ollama_models import Named, name_in
 from coeld.agent.api.openai import read
 from coeld.agent.installer import Installation, Installer, run_job
 from coeld.agent.models import Models, installed_name, model_name
+from coeld.agent.tasks import wait_at_most
 from coeld.common.errors import BadModelFile, BadRequest, UnsupportedModel
 from coeld.importing.catalogue import Entry, catalogue
 
@@ -97,8 +97,7 @@ class Management:
                     yield b"".join(map(_line, news or [{"status": f"pulling {installation.name}"}]))
                     quiet_s = 0.0
                 sent, quiet_s = stages, quiet_s + PROGRESS_S
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(installation.ended.wait(), PROGRESS_S)
+                await wait_at_most(installation.ended, PROGRESS_S)
         yield _line({"error": str(installation.error)}) if installation.error else SUCCESS
 
     async def _delete(self, request: Request) -> Response:

@@ -27,6 +27,7 @@ from random import Random
 from typing import Any, Final
 
 from coeld.agent.http_client import Peer, Tls
+from coeld.agent.tasks import wait_at_most
 from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.common.errors import CoeldError, DiskFull, FetchFailed, ModelError
@@ -172,9 +173,7 @@ class Keeper:
                 if not opened:
                     fetched()
                 self._changed.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_S):
-                        await self._changed.wait()
+                await wait_at_most(self._changed, LOOK_S)
 
     async def _attempt(
         self, job: Callable[[Any], Awaitable[bool]], opened: ModelDemand | None

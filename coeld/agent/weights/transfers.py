@@ -9,6 +9,7 @@ from msgspec import structs
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.http_client import Peer, Tls
 from coeld.agent.model_client import ModelClient
+from coeld.agent.tasks import run_until
 from coeld.agent.weights.exchange import BlobServer
 from coeld.agent.weights.keeper import Keeper
 from coeld.agent.weights.rate import rate_for
@@ -74,14 +75,10 @@ class Transfers:
         replaced = self._replaced[client.index]
         while True:
             replaced.clear()
-            if not client.name:
-                await replaced.wait()
-                continue
-            async with asyncio.TaskGroup() as group:
+            if client.name:
                 work = self.keepers[client.index].run(lambda: client.model, client.open_if_there)
-                task = group.create_task(work, name="keeper")
-                await replaced.wait()
-                task.cancel()
+                await run_until(replaced.wait(), work)
+            await replaced.wait()
 
     def _keeper(self, client: ModelClient) -> Keeper:
         node, name, index = self._node, client.name, client.index
