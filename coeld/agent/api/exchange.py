@@ -55,3 +55,8 @@ def named_event(event: dict[str, Any]) -> bytes:
     """A server-sent event named after its `type`."""
     data = json.dumps(event, separators=(",", ":"))
     return f"event: {event['type']}\ndata: {data}\n\n".encode()
+
+
+def json_line(value: dict[str, Any]) -> bytes:
+    """Of Ollama's streams."""
+    return json.dumps(value).encode() + b"\n"

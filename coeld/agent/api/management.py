@@ -6,7 +6,6 @@ anything.
 
 import asyncio
 import hashlib
-import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
@@ -16,6 +15,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from coeld.agent.api.answering import ALIVE_S, STREAMED, Answering, body_of
+from coeld.agent.api.exchange import json_line
 from coeld.agent.api.gate import RESTRICTED
 from coeld.agent.api.ollama_models import Named, name_in
 from coeld.agent.api.openai import read
@@ -94,11 +94,13 @@ class Management:
                 ended, stages = installation.ended.is_set(), dict(installation.stages)
                 news = [_progress(s, *at) for s, at in stages.items() if at != sent.get(s)]
                 if news or quiet_s >= ALIVE_S:
-                    yield b"".join(map(_line, news or [{"status": f"pulling {installation.name}"}]))
+                    yield b"".join(
+                        map(json_line, news or [{"status": f"pulling {installation.name}"}])
+                    )
                     quiet_s = 0.0
                 sent, quiet_s = stages, quiet_s + PROGRESS_S
                 await wait_at_most(installation.ended, PROGRESS_S)
-        yield _line({"error": str(installation.error)}) if installation.error else SUCCESS
+        yield json_line({"error": str(installation.error)}) if installation.error else SUCCESS
 
     async def _delete(self, request: Request) -> Response:
         _require_right(request)
@@ -160,7 +162,3 @@ def _about(entry: Entry | None) -> dict[str, Any]:
 def _progress(stage: str, completed: int, total: int) -> dict[str, Any]:
     digest = f"sha256:{hashlib.sha256(stage.encode()).hexdigest()}"
     return {"status": stage, "digest": digest, "total": total, "completed": completed}
-
-
-def _line(value: dict[str, Any]) -> bytes:
-    return json.dumps(value).encode() + b"\n"

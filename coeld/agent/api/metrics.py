@@ -15,8 +15,8 @@ from coeld.agent.api.members import celsius, held_bytes, name_of
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 Status = dict[str, Any]
-Samples = Sequence[tuple[dict[str, str], float | None]]
-"""Labels and value; None: not known, so not told."""
+Samples = Sequence[tuple[dict[str, str], float | None]] | float | None
+"""Values with their labels, or one without. None: not known, so left out."""
 
 
 def routes(status: Callable[[], Awaitable[Status]]) -> list[Route]:
@@ -33,7 +33,8 @@ def exposition(status: Status) -> str:
     lines = []
     families = *_here(status), *_offload(status), *_devices(status), *_links(status)
     for name, about, samples in families:
-        told = [(labels, value) for labels, value in samples if value is not None]
+        labelled = samples if isinstance(samples, Sequence) else [({}, samples)]
+        told = [(labels, value) for labels, value in labelled if value is not None]
         if told:
             kind = "counter" if name.endswith("_total") else "gauge"
             lines += [f"# HELP coeld_{name} {about}", f"# TYPE coeld_{name} {kind}"]
@@ -57,41 +58,34 @@ def _here(status: Status) -> Iterator[tuple[str, str, Samples]]:
     asked = stats.get("asked", {})
     memory = sensors["memory"]
 
-    def one(value: float | None) -> Samples:
-        return [({}, value)]
-
     version = {"version": status["versions"]["coeld"], "model": engine["model"] or ""}
     yield "info", "Version and open model.", [(version, 1)]
-    yield "experts_wanted", "Experts that the model has.", one(table["total"])
-    yield "experts_served", "Experts that some device serves.", one(table["covered"])
-    yield "experts_narrow", "Experts held in fewer bits than stored.", one(table["narrow"])
-    yield (
-        "memory_missing_bytes",
-        "Memory the swarm lacks for the model.",
-        one(table["missing_bytes"]),
-    )
-    yield "answers_running", "Answers under way at this device.", one(stats.get("requests"))
-    yield "answers_waiting", "Answers that wait for their turn.", one(stats.get("waiting"))
+    yield "experts_wanted", "Experts that the model has.", table["total"]
+    yield "experts_served", "Experts that some device serves.", table["covered"]
+    yield "experts_narrow", "Experts held in fewer bits than stored.", table["narrow"]
+    yield "memory_missing_bytes", "Memory the swarm lacks for the model.", table["missing_bytes"]
+    yield "answers_running", "Answers under way at this device.", stats.get("requests")
+    yield "answers_waiting", "Answers that wait for their turn.", stats.get("waiting")
     yield (
         "requests_total",
         "Requests to this device, by their end.",
         [({"end": end}, count) for end, count in status["api"].items() if end != "requests"],
     )
-    yield "prompt_tokens_total", "Tokens of prompts read.", one(asked.get("prompt_tokens"))
-    yield "tokens_total", "Tokens generated for this device.", one(asked.get("tokens"))
-    yield "token_seconds", "What a token of a lone answer takes.", one(_s(stats.get("token_us")))
-    yield "engine_restarts_total", "Engines that ended by themselves.", one(engine["restarts"])
-    yield "engine_resident_bytes", "Memory of the engine.", one(stats.get("rss_bytes"))
-    yield "kv_cache_bytes", "Memory of the KV cache.", one(_kv_bytes(stats))
-    yield "kv_cache_limit_bytes", "Memory the KV cache may use.", one(stats.get("kv_limit_bytes"))
-    yield "preemptions_total", "Requests paused for lack of memory.", one(stats.get("preemptions"))
-    yield "agent_resident_bytes", "Memory of the agent.", one(status["agent"]["rss_bytes"])
-    yield "memory_available_bytes", "Memory free on this device.", one(memory["available_bytes"])
+    yield "prompt_tokens_total", "Tokens of prompts read.", asked.get("prompt_tokens")
+    yield "tokens_total", "Tokens generated for this device.", asked.get("tokens")
+    yield "token_seconds", "What a token of a lone answer takes.", _s(stats.get("token_us"))
+    yield "engine_restarts_total", "Engines that ended by themselves.", engine["restarts"]
+    yield "engine_resident_bytes", "Memory of the engine.", stats.get("rss_bytes")
+    yield "kv_cache_bytes", "Memory of the KV cache.", _kv_bytes(stats)
+    yield "kv_cache_limit_bytes", "Memory the KV cache may use.", stats.get("kv_limit_bytes")
+    yield "preemptions_total", "Requests paused for lack of memory.", stats.get("preemptions")
+    yield "agent_resident_bytes", "Memory of the agent.", status["agent"]["rss_bytes"]
+    yield "memory_available_bytes", "Memory free on this device.", memory["available_bytes"]
     pressure = memory["pressure_percent"] / 100 if memory.get("pressure_known", True) else None
-    yield "memory_pressure_ratio", "Time in which programs wait for memory.", one(pressure)
-    yield "disk_free_bytes", "Room on the store's disk.", one(sensors["disk"]["free_bytes"])
-    yield "weights_fetched_bytes_total", "From other devices.", one(weights["fetched_bytes"])
-    yield "weights_sent_bytes_total", "To other devices.", one(weights["sent_bytes"])
+    yield "memory_pressure_ratio", "Time in which programs wait for memory.", pressure
+    yield "disk_free_bytes", "Room on the store's disk.", sensors["disk"]["free_bytes"]
+    yield "weights_fetched_bytes_total", "From other devices.", weights["fetched_bytes"]
+    yield "weights_sent_bytes_total", "To other devices.", weights["sent_bytes"]
 
 
 def _offload(status: Status) -> Iterator[tuple[str, str, Samples]]:
@@ -106,7 +100,7 @@ def _offload(status: Status) -> Iterator[tuple[str, str, Samples]]:
         ("token_read_bytes", "Read per generated token.", offload.get("token_read_bytes")),
         ("token_wait_seconds", "Disk wait per generated token.", _s(offload.get("token_wait_us"))),
     ):
-        yield f"offload_{name}", about, [({}, value)]
+        yield f"offload_{name}", about, value
 
 
 def _kv_bytes(stats: Status) -> int | None:

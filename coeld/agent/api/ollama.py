@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal
 
 from msgspec import Meta, Struct, structs
 
-from coeld.agent.api.exchange import Exchange
+from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import MESSAGES_MAX, REPEAT_LAST_N, Asked, parse, read, shared
@@ -89,13 +89,14 @@ class Ollama(Exchange):
         self._said.append(said)
         match said:
             case Text(text=text, logprobs=logprobs) if text or logprobs:
-                return json.dumps(self._chunk(text) | _logprobs([said])).encode() + b"\n"
+                return json_line(self._chunk(text) | _logprobs([said]))
             case Reasoning(text=text) if text:
-                return self._line("", thinking=text)
+                return json_line(self._chunk("", thinking=text))
             case Done():
                 self._end = _end(said)
                 calls = _calls(self._said)
-                return (self._line("", tool_calls=calls) if calls else b"") + self._last()
+                called = json_line(self._chunk("", tool_calls=calls)) if calls else b""
+                return called + json_line(self._chunk("") | self._end)
         return b""
 
     def whole(self) -> dict[str, Any]:
@@ -106,16 +107,10 @@ class Ollama(Exchange):
         return chunk | _logprobs(self._said) | self._end
 
     def alive(self) -> bytes:
-        return self._line("")
+        return json_line(self._chunk(""))
 
     def broken(self, exc: CoeldError) -> bytes:
         return bytes(as_ollama(failure(exc)).body) + b"\n"
-
-    def _last(self) -> bytes:
-        return json.dumps(self._chunk("") | self._end).encode() + b"\n"
-
-    def _line(self, text: str, **more: Any) -> bytes:
-        return json.dumps(self._chunk(text, **more)).encode() + b"\n"
 
     def _chunk(self, text: str, **more: Any) -> dict[str, Any]:
         message = {"role": "assistant", "content": text, **more}

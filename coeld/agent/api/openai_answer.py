@@ -7,7 +7,7 @@ import json
 from typing import Any, Final
 
 from coeld.agent.api.exchange import Exchange
-from coeld.agent.api.openai import Asked, Kind, parse
+from coeld.agent.api.openai import Kind, parse
 from coeld.common.asking import (
     Arguments,
     CallBegun,
@@ -22,32 +22,14 @@ OBJECTS: Final = {"chat": "chat.completion", "text": "text_completion"}
 
 
 class Completions(Exchange):
-    """OpenAI's /v1/chat/completions and /v1/completions."""
+    """OpenAI's /v1/chat/completions and /v1/completions: the answers to one request, in turn."""
 
     def __init__(self, kind: Kind, body: bytes) -> None:
         self.asked = parse(kind, body)
 
     def begin(self, ident: str, now_s: float, model: str) -> None:
         prefix = "chatcmpl" if self.asked.kind == "chat" else "cmpl"
-        self._reply = Reply(self.asked, f"{prefix}-{ident}", int(now_s), model)
-
-    def take(self, said: Said) -> bytes:
-        return b"".join(event(chunk) for chunk in self._reply.take(said))
-
-    def whole(self) -> dict[str, Any]:
-        return self._reply.whole()
-
-    def end(self) -> bytes:
-        return b"data: [DONE]\n\n"
-
-
-class Reply:
-    """The answers to one request, one after the other. Everything said is given to `take`; then
-    `whole` has them all."""
-
-    def __init__(self, asked: Asked, ident: str, created_s: int, model: str) -> None:
-        self._asked = asked
-        self._frame = {"id": ident, "created": created_s, "model": model}
+        self._frame = {"id": f"{prefix}-{ident}", "created": int(now_s), "model": model}
         self._done: list[Done] = []
         self._begun = -1
         """The last answer whose first chunk was made."""
@@ -56,7 +38,13 @@ class Reply:
         self._choices: list[dict[str, Any]] = []
         self._text_chars = 0
 
-    def take(self, said: Said) -> list[dict[str, Any]]:
+    def take(self, said: Said) -> bytes:
+        return b"".join(map(event, self.chunks(said)))
+
+    def end(self) -> bytes:
+        return b"data: [DONE]\n\n"
+
+    def chunks(self, said: Said) -> list[dict[str, Any]]:
         """Chunks of a stream, perhaps none."""
         chunks = [] if self._begun == len(self._done) else self._first()
         self._said.append(said)
@@ -65,7 +53,7 @@ class Reply:
             chunks.append(self._chunk({}, self._reason(said)))
             self._done.append(said)
             self._said, self._text_chars = [], 0
-            if self._asked.include_usage and len(self._done) == len(self._asked.asks):
+            if self.asked.include_usage and len(self._done) == len(self.asked.asks):
                 chunks.append(self._framed([], stream=True) | self._counts())
         elif isinstance(said, Text) and said.logprobs:
             chunks.append(self._chunk({"content": said.text}, None, said.logprobs))
@@ -74,12 +62,11 @@ class Reply:
         return chunks
 
     def whole(self) -> dict[str, Any]:
-        """All answers."""
         return self._framed(self._choices, stream=False) | self._counts()
 
     def _first(self) -> list[dict[str, Any]]:
         self._begun = len(self._done)
-        if self._asked.kind == "text":
+        if self.asked.kind == "text":
             return []
         return [self._chunk({"role": "assistant", "content": ""}, None)]
 
@@ -92,12 +79,12 @@ class Reply:
                 return {"reasoning_content": text}
             case CallBegun(index=index, call_id=ident, name=name):
                 call = {"name": name, "arguments": ""}
-                if self._asked.functions:
+                if self.asked.functions:
                     return {"function_call": call}
                 kind = {"id": ident, "type": "function", "function": call}
                 return {"tool_calls": [{"index": index, **kind}]}
             case Arguments(index=index, text=text) if text:
-                if self._asked.functions:
+                if self.asked.functions:
                     return {"function_call": {"arguments": text}}
                 return {"tool_calls": [{"index": index, "function": {"arguments": text}}]}
         return {}
@@ -105,9 +92,7 @@ class Reply:
     def _chunk(
         self, delta: dict[str, Any], reason: str | None, probs: tuple[Logprob, ...] = ()
     ) -> dict[str, Any]:
-        said = (
-            {"text": delta.get("content", "")} if self._asked.kind == "text" else {"delta": delta}
-        )
+        said = {"text": delta.get("content", "")} if self.asked.kind == "text" else {"delta": delta}
         choice = {"index": len(self._done), **said, "logprobs": self._logprobs(probs)}
         return self._framed([choice | {"finish_reason": reason}], stream=True)
 
@@ -117,7 +102,7 @@ class Reply:
         text = "".join(said.text for said in texts)
         self._text_chars = 0
         probs = self._logprobs(tuple(one for said in texts for one in said.logprobs))
-        said = {"text": text} if self._asked.kind == "text" else {"message": self._message(text)}
+        said = {"text": text} if self.asked.kind == "text" else {"message": self._message(text)}
         reason = self._reason(done)
         return {"index": len(self._done), **said, "logprobs": probs, "finish_reason": reason}
 
@@ -129,7 +114,7 @@ class Reply:
         calls = [self._call(said) for said in self._said if isinstance(said, CallBegun)]
         if calls:
             message["content"] = text or None
-            if self._asked.functions:
+            if self.asked.functions:
                 message["function_call"] = calls[0]["function"]
             else:
                 message["tool_calls"] = calls
@@ -142,12 +127,12 @@ class Reply:
 
     def _reason(self, done: Done) -> str:
         called = done.finish_reason == "tool_calls"
-        return "function_call" if called and self._asked.functions else done.finish_reason
+        return "function_call" if called and self.asked.functions else done.finish_reason
 
     def _logprobs(self, probs: tuple[Logprob, ...]) -> dict[str, Any] | None:
         if not probs:
             return None
-        if self._asked.kind == "chat":
+        if self.asked.kind == "chat":
             return {"content": [logprob_json(one) for one in probs], "refusal": None}
         offsets = []
         for one in probs:
@@ -161,13 +146,11 @@ class Reply:
         }
 
     def _framed(self, choices: list[dict[str, Any]], stream: bool) -> dict[str, Any]:
-        name = OBJECTS[self._asked.kind] + (
-            ".chunk" if stream and self._asked.kind == "chat" else ""
-        )
+        name = OBJECTS[self.asked.kind] + (".chunk" if stream and self.asked.kind == "chat" else "")
         return {"object": name, **self._frame, "choices": choices}
 
     def _counts(self) -> dict[str, Any]:
-        return {"usage": usage(self._done, self._asked.prompts), "timings": timings(self._done[-1])}
+        return {"usage": usage(self._done, self.asked.prompts), "timings": timings(self._done[-1])}
 
 
 def logprob_json(one: Logprob) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.openai import Asked
-from coeld.agent.api.openai_answer import Reply
+from coeld.agent.api.openai_answer import Completions
 from coeld.common.asking import (
     Admitted,
     Arguments,
@@ -49,9 +49,11 @@ CALLS: list[Said] = [
 ]
 
 
-def reply(kind: Any = "chat", count: int = 1, **fields: Any) -> Reply:
-    asked = Asked(kind, None, True, True, (Ask(),) * count, **fields)
-    return Reply(asked, "id", 9, "m")
+def reply(kind: Any = "chat", count: int = 1, **fields: Any) -> Completions:
+    made = Completions("text", b'{"prompt": "a"}')
+    made.asked = Asked(kind, None, True, True, (Ask(),) * count, **fields)
+    made.begin("id", 9, "m")
+    return made
 
 
 def joined(chunks: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -73,7 +75,7 @@ def joined(chunks: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def test_a_stream_says_what_the_whole_says() -> None:
     made = reply(count=2)
-    chunks = [chunk for said in HELLO + CALLS for chunk in made.take(said)]
+    chunks = [chunk for said in HELLO + CALLS for chunk in made.chunks(said)]
     hello, calls = joined(chunks)
     assert hello == {"role": "assistant", "content": "hi", "calls": {}, "reason": "stop"}
     assert calls["reasoning_content"] == "hm"
@@ -91,19 +93,19 @@ def test_a_stream_says_what_the_whole_says() -> None:
 
 
 def test_the_first_chunk_goes_out_when_a_request_is_admitted() -> None:
-    assert len(reply().take(Admitted(3))) == 1
-    assert reply("text").take(Admitted(3)) == []
+    assert len(reply().chunks(Admitted(3))) == 1
+    assert reply("text").chunks(Admitted(3)) == []
 
 
 def test_functions_are_answered_with_a_function_call() -> None:
     made = reply(functions=True)
-    deltas = [c["choices"][0]["delta"] for said in CALLS[2:5] for c in made.take(said)]
+    deltas = [c["choices"][0]["delta"] for said in CALLS[2:5] for c in made.chunks(said)]
     assert deltas[1:] == [
         {"function_call": {"name": "f", "arguments": ""}},
         {"function_call": {"arguments": '{"a":'}},
         {"function_call": {"arguments": "1}"}},
     ]
-    made.take(CALLED)
+    made.chunks(CALLED)
     (choice,) = made.whole()["choices"]
     assert choice["message"]["function_call"] == {"name": "f", "arguments": '{"a":1}'}
     assert (choice["message"]["content"], choice["finish_reason"]) == (None, "function_call")
@@ -112,7 +114,7 @@ def test_functions_are_answered_with_a_function_call() -> None:
 def test_prompts_are_counted_once_answers_each() -> None:
     made = reply(count=4, prompts=2)
     for said in HELLO * 4:
-        made.take(said)
+        made.chunks(said)
     usage = made.whole()["usage"]
     assert (usage["prompt_tokens"], usage["completion_tokens"], usage["total_tokens"]) == (
         6,
@@ -130,7 +132,7 @@ def test_prompts_are_counted_once_answers_each() -> None:
 def test_logprobs_have_the_form_of_their_endpoint(kind: Any) -> None:
     made = reply(kind)
     for said in HELLO:
-        made.take(said)
+        made.chunks(said)
     found = made.whole()["choices"][0]["logprobs"]
     if kind == "chat":
         assert [one["token"] for one in found["content"]] == ["h", "h"]
