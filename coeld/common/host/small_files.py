@@ -9,9 +9,10 @@ import contextlib
 import errno
 import json
 import os
-import tempfile
 from pathlib import Path
 from typing import Any, Final
+
+from coeld.common.store.folders import flush_directory, replacing
 
 ROOT: Final = Path("/")
 FILE_BYTES_MAX: Final = 64 * 1024
@@ -40,7 +41,9 @@ def replace_file(path: Path, text: str) -> None:
     """After a power cut either the old file is there or the new. Where a full disk takes no second
     file, the old one is overwritten, which needs no room. Raises OSError."""
     try:
-        _replace(path, text)
+        with replacing(path, path.parent) as new:
+            new.write(text.encode())
+        flush_directory(path.parent)
     except OSError as exc:
         if exc.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
             raise
@@ -49,25 +52,6 @@ def replace_file(path: Path, text: str) -> None:
             file.truncate()
             file.flush()
             os.fsync(file.fileno())
-
-
-def _replace(path: Path, text: str) -> None:
-    """Write, flush, rename, flush."""
-    handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.stem}")
-    try:
-        with os.fdopen(handle, "w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        Path(temporary).replace(path)
-    except BaseException:
-        Path(temporary).unlink(missing_ok=True)
-        raise
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 def recall(path: Path, depends_on: dict[str, Any]) -> Any:

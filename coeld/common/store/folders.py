@@ -1,10 +1,13 @@
 """File system operations on a store's folders."""
 
+import contextlib
 import os
 import shutil
-from collections.abc import Iterable
+import tempfile
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from stat import S_ISDIR
+from typing import IO
 
 from coeld.common.errors import ModelError
 
@@ -23,6 +26,21 @@ def discard(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink()
+
+
+@contextlib.contextmanager
+def replacing(path: Path, folder: Path) -> Iterator[IO[bytes]]:
+    """A temporary file in `folder`, which is flushed and renamed to `path` if all goes well."""
+    file = tempfile.NamedTemporaryFile(suffix=".tmp", dir=folder, delete=False)  # noqa: SIM115
+    try:
+        with file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        Path(file.name).replace(path)
+    except BaseException:
+        Path(file.name).unlink(missing_ok=True)
+        raise
 
 
 def flush_directory(path: Path) -> None:

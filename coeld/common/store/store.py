@@ -20,7 +20,6 @@ import hashlib
 import os
 import re
 import shutil
-import tempfile
 from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from io import FileIO
@@ -488,17 +487,8 @@ class Store:
                 (self._blobs / name).unlink(missing_ok=True)
 
     def _write(self, path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> None:
-        with disk_errors(self.partial):
-            handle, temporary = tempfile.mkstemp(suffix=".tmp", dir=self.partial)
-            try:
-                with os.fdopen(handle, "wb") as file:
-                    for piece in pieces:
-                        file.write(piece)
-                    file.flush()
-                    keep_crc32(Path(temporary))
-                    os.fchmod(file.fileno(), mode)
-                    os.fsync(file.fileno())
-                Path(temporary).replace(path)
-            except BaseException:
-                Path(temporary).unlink(missing_ok=True)
-                raise
+        with disk_errors(self.partial), folders.replacing(path, self.partial) as file:
+            file.writelines(pieces)
+            file.flush()
+            keep_crc32(Path(file.name))
+            os.fchmod(file.fileno(), mode)
