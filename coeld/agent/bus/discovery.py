@@ -43,24 +43,17 @@ async def discover(
     one with our identity; `apart` is kept to host and swarm of those in other swarms."""
     host, port = mqtt_address
     try:
-        zeroconf = opened(host)
-    except (OSError, ValueError) as exc:
-        _warn(exc)
-        return
-    finder = _Finder((str(_ip(host)), port), swarm, found, {} if apart is None else apart)
-    browser = None
-    try:
-        info = announcement(SERVICE, me, mqtt_address, {"swarm": swarm, "node": me})
-        await zeroconf.async_register_service(info, allow_name_change=True)
-        browser = AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[finder.changed])
-        await finder.resolve_all()
-    except (OSError, Error) as exc:
-        _warn(exc)
-    finally:
-        if browser:
-            await browser.async_cancel()
-        await zeroconf.async_unregister_all_services()
-        await zeroconf.async_close()
+        async with opened(host) as zeroconf:
+            finder = _Finder((str(_ip(host)), port), swarm, found, {} if apart is None else apart)
+            info = announcement(SERVICE, me, mqtt_address, {"swarm": swarm, "node": me})
+            await zeroconf.async_register_service(info, allow_name_change=True)
+            async with AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[finder.changed]):
+                await finder.resolve_all()
+    except (OSError, ValueError, Error) as exc:
+        log.warning(
+            "devices on the local network cannot be discovered (%s); name them in swarm.neighbours",
+            exc,
+        )
 
 
 def announcement(
@@ -96,13 +89,6 @@ def opened(host: str) -> AsyncZeroconf:
 
 def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     return ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
-
-
-def _warn(exc: Exception) -> None:
-    log.warning(
-        "devices on the local network cannot be discovered (%s); name them in swarm.neighbours",
-        exc,
-    )
 
 
 class _Finder:

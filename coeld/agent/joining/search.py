@@ -31,17 +31,12 @@ async def announced(code: str, host: str, port: int) -> AsyncIterator[None]:
     """Tell the local network meanwhile that this device has an invitation. Where there is no
     multicast nothing is told: `--at` remains."""
     number = number_of(code)
-    with contextlib.suppress(OSError, ValueError, Error):
-        zeroconf = opened(host)
-        try:
+    async with contextlib.AsyncExitStack() as meanwhile:
+        with contextlib.suppress(OSError, ValueError, Error):
+            zeroconf = await meanwhile.enter_async_context(opened(host))
             info = announcement(SERVICE, f"{number}-{port}", (host, port), {"number": number})
             await zeroconf.async_register_service(info, allow_name_change=True)
-            yield
-            return
-        finally:
-            await zeroconf.async_unregister_all_services()
-            await zeroconf.async_close()
-    yield
+        yield
 
 
 async def join(text: str, at: str, name: str) -> SwarmKey:
@@ -99,16 +94,12 @@ async def _places(code: str, at: str) -> AsyncGenerator[tuple[str, int], None]:
         if name.startswith(f"{number_of(code)}-"):
             names.add(name)
 
-    browser = AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[changed])
-    try:
+    async with zeroconf, AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[changed]):
         while True:
             for name in list(names):
                 async for address in _resolved(zeroconf, name):
                     yield address
             await asyncio.sleep(AGAIN_S / 4)
-    finally:
-        await browser.async_cancel()
-        await zeroconf.async_close()
 
 
 async def _resolved(zeroconf: AsyncZeroconf, name: str) -> AsyncIterator[tuple[str, int]]:
