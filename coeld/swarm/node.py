@@ -60,8 +60,6 @@ class Node:
         self._decided: object = None
         self._left = False
         self._due = self._now = self._decide_at = -NEVER
-        self._rests = False
-        """Did the last step find nothing to do before the next Tick?"""
         self._set_back_s = 0.0
         """How far the clock has been set back altogether."""
         self._out: list[Effect] = []
@@ -78,11 +76,6 @@ class Node:
         if self._left:
             return []
         heard = event if isinstance(event, MessageReceived) else None
-        if heard and self._rests and now < self.deadline:
-            at = now + self._set_back_s
-            if at >= self._now and self.perception.expected(heard.sender, heard.message, at):
-                self._now = at
-                return []
         self._set_back_s = max(self._set_back_s, self._now - now)
         reached = self._due if now >= self.deadline else self._now  # whatever sums round to
         now = self._now = max(now + self._set_back_s, reached)
@@ -92,10 +85,7 @@ class Node:
             self.perception.hear(heard.sender, heard.message, now)
         else:
             self._absorb(event, now)
-        self._rests = bool(
-            heard and now < self._due and self._same(now) and self.perception.silent(self._due)
-        )
-        if self._rests:
+        if heard and now < self._due and self._same(now) and self.perception.silent(self._due):
             return []
         self.perception.membership.tick(now)
         if not self._same(now):
@@ -107,7 +97,7 @@ class Node:
 
     def hear(self, heard: MessageReceived, now: float) -> None:
         """Merge a message without deciding anything: a `step` has to follow at once."""
-        self._now, self._rests = max(self._now, now + self._set_back_s), False
+        self._now = max(self._now, now + self._set_back_s)
         self.perception.hear(heard.sender, heard.message, self._now)
 
     def admit(self, event: ModelEvent, now: float) -> list[BeginRequest | RefuseRequest]:
@@ -115,7 +105,7 @@ class Node:
         are refused. A `step` has to follow, which returns all other effects."""
         if self._left:
             return []
-        self._now, self._rests = max(self._now, now + self._set_back_s), False
+        self._now = max(self._now, now + self._set_back_s)
         self._absorb(event, self._now)
         self._reside(self._now)
         decided = [each for each in self._out if isinstance(each, BeginRequest | RefuseRequest)]

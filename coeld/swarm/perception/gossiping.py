@@ -146,25 +146,6 @@ class Perception:
 
     # ---- in ------------------------------------------------------------------------------
 
-    def expected(self, sender: NodeId, message: Message, now: float) -> bool:
-        """Is it a beat of a neighbour that knows what we know, as nearly all messages are? Then it
-        is noted here, and nothing follows from it."""
-        if (
-            not isinstance(message, Beat)
-            or message.news
-            or message.view != self._view.whole
-            or message.sender != sender
-            or message.swarm != self._config.swarm
-        ):
-            return False
-        member = self.membership.members.get(sender)
-        if member is None or not member.lives(message, now):
-            return False
-        if self._admits(sender, now):
-            self._links.heard[sender] = now
-            self._view.agrees(sender)
-        return True
-
     def hear(self, sender: NodeId, message: Message, now: float) -> None:
         """Merge a message; answers wait for `flush`."""
         if message.swarm != self._config.swarm:

@@ -131,17 +131,13 @@ class View:
     def differs(self, sender: NodeId, theirs: str, now: float) -> bool:
         """`sender` showed its view: is it another, and time to find out where?"""
         if theirs == self.whole:
-            self.agrees(sender)
+            self._odd[sender] = 0
             return False
         if sender not in self._odd:
             self._odd[sender] = 1
             return self.may_ask(sender, now, self._heartbeat_s / 2)
         self._odd[sender] += 1
         return self._odd[sender] >= ODD_BEATS and self.may_ask(sender, now, self._heartbeat_s)
-
-    def agrees(self, sender: NodeId) -> None:
-        """`sender` showed the same view as ours."""
-        self._odd[sender] = 0
 
     def may_ask(self, sender: NodeId, now: float, rest_s: float) -> bool:
         """Is it `rest_s` since the last question; while few devices are known, and answers short,
