@@ -57,7 +57,6 @@ class Door:
         self.port = int(self._listener.getsockname()[1])
         self.engine = f"coeld-{secrets.token_hex(16)}"
         """The name at which the engine takes sockets over (abstract, so it leaves no file)."""
-        self.refused = 0
         self._credentials = credentials
         self._to_engine = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._strangers: Counter[str] = Counter()
@@ -79,7 +78,6 @@ class Door:
                         continue
                     host, waiting = address[0], self._strangers.total()
                     if self._strangers[host] >= STRANGERS_MAX or waiting >= ALL_STRANGERS_MAX:
-                        self.refused += 1
                         sock.close()
                         continue
                     self._strangers += Counter((host,))  # which forgets those that have none
@@ -111,10 +109,7 @@ class Door:
                     at_the_end.pop_all()  # it is its transport's now
                     at_the_end.callback(self._strangers.subtract, (host,))
                     await (self._agree(sock) if first == TLS else self._let_join(sock))
-                else:
-                    self.refused += 1
             except (OSError, ValueError, CoeldError) as exc:  # TimeoutError, ssl.SSLError too
-                self.refused += 1
                 self._name(host, exc)
 
     async def _agree(self, sock: socket.socket) -> None:
