@@ -24,7 +24,7 @@ from tests.harness.importing import quiet
 from tests.harness.tiny_checkpoints import golden_tokens
 from tests.harness.tiny_hybrids import HYBRIDS
 
-GOLDEN = Path(__file__).parents[2] / "golden/families"
+GOLDEN = Path(__file__).parents[3] / "golden/families"
 NAMES = sorted(ARCHITECTURES)
 UNSAID = {"qwen2": 16, "mixtral": 24, "mistral": 20}
 """Windows that GGUF files of these families cannot express: only the tokens before are the same."""
