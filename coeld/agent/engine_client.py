@@ -10,6 +10,7 @@ import logging
 import math
 import signal
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -67,7 +68,7 @@ class EngineClient:
         command: tuple[str, ...] = ENGINE_COMMAND,
     ) -> None:
         self._options, self._command = options, command
-        self.store = Store(options.store_dir)
+        self.store = Store(Path(options.store_dir))
         self.slots = [
             ModelClient(index, self.store, options.patience_s, self._send, emit)
             for index in range(SLOTS_MAX)

@@ -458,13 +458,13 @@ class Agent:
         host, port = self._reach.engine
         credentials = self._reach.credentials
         return EngineOptions(
-            store_dir=self._where.store_dir,
+            store_dir=str(self._where.store_dir),
             node=self._identity.node,
             swarm=self._config.swarm.name,
             host=host,
             port=port,
             credentials=str(credentials.path) if credentials else "",
-            calibration=self._where.state_dir / "calibration.json",
+            calibration=str(self._where.state_dir / "calibration.json"),
             budget_mb=self._config.memory.budget_mb,
             **structs.asdict(self._config.engine),
         )

@@ -145,13 +145,7 @@ class Rates(NamedTuple):
     """Generated."""
 
 
-class Asked(NamedTuple):
-    """What a device is asked for: nothing, unless told."""
-
-    rates: Rates = Rates()
-
-
-NOTHING: Final = Asked()
+NOTHING: Final = Rates()
 
 
 class MeasuredLink(NamedTuple):
@@ -206,8 +200,8 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     cut_us: Annotated[int, Meta(ge=0, le=CUT_US_MAX)] = 0
     sparing: bool = False
     """It runs on a low battery: it takes what nobody else can."""
-    asked: Asked = NOTHING
-    """How much it is asked for itself, and what that uses."""
+    asked: Rates = NOTHING
+    """Only shown: placement does not depend on it."""
     stays_wide: bool = False
     """It wants no lot of its model in fewer bits than stored."""
     versions: Versions = NO_VERSIONS

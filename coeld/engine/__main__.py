@@ -4,7 +4,9 @@ import os
 import signal
 import socket
 import sys
-from dataclasses import replace
+from pathlib import Path
+
+from msgspec.structs import replace
 
 from coeld.engine.bench.threads import choose_threads
 from coeld.engine.memory.heap import use_one_heap
@@ -14,13 +16,13 @@ from coeld.engine.vision.images import Images
 
 
 def main() -> int:
-    fd, options = EngineOptions.parse()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which says quit
+    fd, options = EngineOptions.parse(sys.argv[1:])
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which closes the link
     sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the scheduler's Python
     use_one_heap()
     Images.pixels_max = options.image_pixels_max
     options = replace(
-        options, threads=options.threads or choose_threads(options.calibration.parent)
+        options, threads=options.threads or choose_threads(Path(options.calibration).parent)
     )
     link = Link(socket.socket(fileno=fd))
     try:

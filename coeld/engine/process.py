@@ -13,6 +13,7 @@ import time
 import traceback
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from coeld.common.demand import SLOTS_MAX
@@ -41,7 +42,7 @@ class Engine:
         """Raises OSError when the data port is taken."""
         self._options = options
         self._link = link
-        self._store = Store(options.store_dir)
+        self._store = Store(Path(options.store_dir))
         self._trust = Trust(options.credentials) if options.credentials else None
         self._server = PeerServer(options.host, options.port, self._trust)
         self._slots: list[Slot] = []
@@ -54,10 +55,11 @@ class Engine:
         self._tidied_bytes = 0
 
     def run(self) -> None:
-        """Serve the agent until it goes away or says quit."""
+        """Serve the agent until it goes away."""
         options, say = self._options, self._link.say
         use_threads(options.threads)
-        calibration = self._calibration = Calibration(options.calibration, options.threads, say)
+        calibration = Calibration(Path(options.calibration), options.threads, say)
+        self._calibration = calibration
         watch = Watch(self._peers, say, self._tidy)
         parts = self._store, self._trust, self._server, calibration, watch
         self._shared = Shared(options, *parts, self._pause_probes)
@@ -89,8 +91,6 @@ class Engine:
                 continue
             slot = self._slots[index]
             match message.get("op"):
-                case "quit":
-                    return
                 case "ping":
                     self._link.say("pong")
                 case "stats":

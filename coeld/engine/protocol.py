@@ -22,7 +22,6 @@ Agent to engine (`op`):
     cancel      {id}
     stats       {}
     ping        {}              its main thread answers, whatever the others compute or load
-    quit        {}
 
 Engine to agent (`ev`):
     ready       {data_host, data_port, kernels: Kernels.to_json()}   first thing after start
@@ -31,48 +30,34 @@ Engine to agent (`ev`):
     loaded      {lots}
     load_failed {lots, why}
     gpu         {status}        a coeld.engine.gpu.speeds.GpuStatus, when it has changed
-    admitted, progress, token, done    {id, …}                the fields of what
-    coeld.common.asking.Said
-                                                              has by that name. done:
-                                                              stalls: [seconds] waited for owners;
-                                                              splits: see coeld.engine.answer;
-                wire: of rows to and from peers, see coeld.engine.answer
-                narrow: {experts, of, bits}   the most experts held in fewer bits meanwhile
+    admitted, progress, token, done    {id, …}    the fields of coeld.common.asking.Said
     vector      {id, vector}    of the next text; then done {id, prompt_tokens, truncated}
     part, done  {id, tokens} or {id, text}                    of tokenize, detokenize, in chunks
     error       {id, type, message, param?, code?, missing_bytes?}   ends that request
     call_failed {node, why}
-    use         {requests, prompt_tokens, tokens, experts: {}}   asked of this device since the
-                                                              last time
-    measured    {links: [[node, rtt_us, rtt_p99_us, mb_per_s], …]}   see
-    coeld.engine.distributed.links;  when
-                                                              it has changed, at most every 2 s
-    stats       {rss_bytes, weights_bytes, mapped_bytes, kv_bytes, guest_kv_bytes, kv_limit_bytes,
-                 preemptions, lots, requests, waiting,
-                 asked: {requests, prompt_tokens, tokens} since the start, peers:
-                 {node: {calls, failures, late, rtt_us_p50}}, avoided: {node: why},
-                 steps: "…plan in one line…", token_us,
-                 costs: []}   token_us: what a token of a lone answer takes
+    use         {requests, prompt_tokens, tokens}    asked of this device since the last one
+    measured    {links: [[node, rtt_us, rtt_p99_us, mb_per_s], …]}    when they have changed
+    stats       {…}             `engine.stats` of /status
     pong        {}
     pausing     {longest_s}     for so long it may not answer pings; 0: it is over
 
 `type` is the class name from coeld.common.errors, so that the agent raises what the engine raised.
 """
 
-import argparse
 import json
 import socket
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import MISSING, dataclass, fields
-from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from coeld.common import errors
 from coeld.common.demand import SLOTS_MAX
 from coeld.common.errors import CoeldError, FrameError
 from coeld.common.ids import NodeId
+from coeld.common.settings.engine import Engine
 
 LINE_BYTES_MAX: Final = 96 << 20
 """A prompt may be long: the images of an API request and of a stored response, and up to 1.5 times
@@ -85,52 +70,29 @@ ERROR_FIELDS: Final = ("param", "code", "missing_bytes", "tokens")
 ENGINE_COMMAND: Final = (sys.executable, "-m", "coeld.engine")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EngineOptions:
-    """What the agent tells the engine on its command line: `--store-dir`, `--node`, …"""
+class EngineOptions(Engine, frozen=True, kw_only=True):
+    """The engine's settings, and what else the agent tells it on its command line."""
 
-    store_dir: Path
+    store_dir: str
     node: NodeId
     swarm: str
     host: str
     port: int
     """Of the data path; 0 for any free one."""
-    threads: int
-    context_tokens: int
-    requests_max: int
-    call_deadline_ms: int
-    patience_s: float
-    kl_budget: float
     budget_mb: int = 0
-    kv_cache_bits: int = 16
-    kv_cache_mb: int = 0
-    prefix_cache_disk_mb: int = 0
-    image_pixels_max: int = 1 << 22
-    speculation: str = "auto"
-    gpu: str = "off"
-    gpu_memory_mb: int = 0
-    calibration: Path
+    calibration: str
     """The file where speeds that were measured are remembered; the prefix cache lies beside it."""
     credentials: str = ""
     """File with this device's certificate and key; empty: nothing is encrypted."""
 
     def arguments(self, fd: int) -> list[str]:
         """The command line; `fd` is the engine's end of the socket pair."""
-        values = {"fd": fd, **{field.name: getattr(self, field.name) for field in fields(self)}}
-        named = ((f"--{name.replace('_', '-')}", str(value)) for name, value in values.items())
-        return [word for pair in named for word in pair]
+        return [str(fd), json.dumps(msgspec.to_builtins(self))]
 
     @staticmethod
-    def parse(arguments: Sequence[str] | None = None) -> "tuple[int, EngineOptions]":
-        """The inverse of `arguments`: (fd, options). Exits with a usage message like argparse."""
-        parser = argparse.ArgumentParser(prog="coeld.engine", description="Started by the agent.")
-        parser.add_argument("--fd", type=int, required=True)
-        for field in fields(EngineOptions):
-            flag = f"--{field.name.replace('_', '-')}"
-            needed = field.default is MISSING
-            parser.add_argument(flag, type=field.type, required=needed, default=field.default)
-        values = vars(parser.parse_args(arguments))
-        return values.pop("fd"), EngineOptions(**values)
+    def parse(arguments: Sequence[str]) -> "tuple[int, EngineOptions]":
+        """The inverse of `arguments`."""
+        return int(arguments[0]), msgspec.convert(json.loads(arguments[1]), EngineOptions)
 
 
 def encode(message: dict[str, Any]) -> bytes:

@@ -7,13 +7,13 @@ from disk while answers stream. Slots share the data port and ONNX Runtime's thr
 import gc
 import queue
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -49,8 +49,6 @@ from coeld.engine.text.tokenizer import Context
 
 PAUSE_S_MAX: Final = 60
 """For a library that lets no other thread run meanwhile, on the slowest of devices."""
-TELL_USE_S: Final = 2.0
-"""From the first thing that was asked of this device and not told yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,12 +78,9 @@ class Slot:
         self.loading = False
         """Whether the loader works; it alone says so."""
         self._loader = Loader(say, self._loads)
-        self.usage = Counter[str]()
-        """What this device was asked for since the agent was told; the scheduler's."""
         self.asked = Counter(requests=0, prompt_tokens=0, tokens=0)
-        """The same since the start."""
-        self._tell_use_s: float | None = None
-        """When that is to be told; None: there is nothing."""
+        """Of this device since the start; the scheduler counts."""
+        self._reported = self.asked.copy()
         self._disk: DiskCache | None = None
         self._gpu_told = GpuStatus()
         self._requests: dict[str, threading.Event] = {}
@@ -138,12 +133,9 @@ class Slot:
         """All jobs that have come, then a turn of the scheduler, and so on."""
         while True:
             for _ in range(self._jobs.qsize() or not self._answering()):
-                with suppress(queue.Empty):
-                    if (job := self._jobs.get(timeout=self._until_telling_s())) is None:
-                        return
-                    job()
-            if self._until_telling_s() == 0:
-                self._tell_use()
+                if (job := self._jobs.get()) is None:
+                    return
+                job()
             if self.model is not None and self._answering():
                 self.model.scheduler.turn()
 
@@ -151,15 +143,9 @@ class Slot:
         """Any thread."""
         return bool((model := self.model) and model.scheduler.active)
 
-    def _until_telling_s(self) -> float | None:
-        return None if self._tell_use_s is None else max(0.0, self._tell_use_s - time.monotonic())
-
     def count(self, **asked: int) -> None:
         """What is asked of this device: `requests`, `prompt_tokens`, generated `tokens`."""
-        self.usage.update(asked)
         self.asked.update(asked)
-        if self._tell_use_s is None:
-            self._tell_use_s = time.monotonic() + TELL_USE_S
 
     @contextmanager
     def pausing(self) -> Iterator[None]:
@@ -170,11 +156,10 @@ class Slot:
         finally:
             self._say("pausing", longest_s=0)
 
-    def _tell_use(self) -> None:
-        counts = {name: self.usage[name] for name in ("requests", "prompt_tokens", "tokens")}
-        self._say("use", **counts, experts={})
-        self.usage.clear()
-        self._tell_use_s = None
+    def _report_use(self) -> None:
+        before, self._reported = self._reported, self.asked.copy()
+        if before != self._reported:
+            self._say("use", **{name: self._reported[name] - before[name] for name in before})
 
     def _open(self, name: str, wanted: ModelHash) -> None:
         """Open the version of that hash, or the newest if there is none."""
@@ -228,7 +213,7 @@ class Slot:
         if model.gpu.status.state == "active":
             identity += " gpu"
             model.runner.gpu.calls += bool(options.prefix_cache_disk_mb)  # of earlier starts
-        folder = options.calibration.with_name("prefix-cache")
+        folder = Path(options.calibration).with_name("prefix-cache")
         disk = DiskCache(folder, options.prefix_cache_disk_mb * 1_000_000, identity)
         model.kv.disk = self._disk = disk if options.prefix_cache_disk_mb else None
         disk.trim()
@@ -251,7 +236,6 @@ class Slot:
         """Nothing of the open model stays in memory: the next one may need all of it."""
         assert self.model is not None
         self.model.scheduler.fail_all(NoModel("Another model is being opened: ask again."))
-        self._tell_use()
         self.model.peers.close()
         self.model.gpu.close()
         self._tell_gpu(self.model)
@@ -352,6 +336,7 @@ class Slot:
     def tidy(self, others_kv_bytes: int) -> None:
         """The monitor's, every few seconds. An idle model's prefix cache leaves room for the KV
         caches of busy ones to double."""
+        self._report_use()
         if (model := self.model) is not None:
             model.kv.expire()
             model.text.images.encoder.close_if_idle()

@@ -129,7 +129,7 @@ def _versions(versions: Versions) -> dict[str, Any]:
 
 def _asked(record: Record) -> dict[str, float]:
     """What it told of how much it is asked for, in steps of a factor of 1.5."""
-    return {name: round(rate / 60, 2) for name, rate in record.asked.rates._asdict().items()}
+    return {name: round(rate / 60, 2) for name, rate in record.asked._asdict().items()}
 
 
 def _model(demand: ModelDemand | None) -> dict[str, Any] | None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coeld.common.facts import ModelDemand, NodeConfig
 from coeld.common.ids import NodeId
 from coeld.common.lot_sets import to_bytes
-from coeld.common.records import EMPTY_SLOT, NOTHING, Versions
+from coeld.common.records import EMPTY_SLOT, Versions
 from coeld.common.routes import RouteTable
 from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.events import (
@@ -280,13 +280,10 @@ class Slot:
     def _engine_started(self, event: EngineStarted, now: float) -> None:
         self._out += self.rollout.opened(demand := event.demand)
         self._close(data_host=event.data_host, data_port=event.data_port)
-        if self.asking.model != (model := demand.model if demand else None):
-            self.asking = Asking(model)
-            self.perception.tell(asked=NOTHING)
         if demand is not None:
             self.placement = Placement(demand, Auction(now + self.join_s))
             self.perception.name = demand.name
-            self.perception.tell(model=model, opening=False, versions=self.rollout.versions)
+            self.perception.tell(model=demand.model, opening=False, versions=self.rollout.versions)
             self._out += map(Report, troubles(demand, [self.perception.me]))
 
     def _publish_asked(self, now: float) -> None:

@@ -12,6 +12,7 @@ import signal
 import socket
 import sys
 import time
+from pathlib import Path
 
 from coeld.common.errors import CoeldError
 from coeld.common.store.store import Store
@@ -32,7 +33,7 @@ class FakeEngine:
         self.requests: dict[str, Job] = {}
         self.lots: set[tuple[int, int]] = set()
         self.cancelled: list[str] = []
-        self.store = Store(options.store_dir)
+        self.store = Store(Path(options.store_dir))
         self.slot = 0
         """Of the order or request that is being answered."""
 
@@ -52,8 +53,6 @@ class FakeEngine:
                 *lines, self.buffer = self.buffer.split(b"\n")
                 for line in lines:
                     message = decode(line)
-                    if message["op"] == "quit":
-                        return
                     self.slot = message.get("slot", 0)
                     getattr(self, "op_" + message["op"])(message)
             for ident in list(self.requests):
@@ -170,7 +169,7 @@ class FakeEngine:
                 "wire": {},
                 "narrow": {},
             }
-            self.say("use", requests=1, prompt_tokens=7, tokens=job.sent, experts={})
+            self.say("use", requests=1, prompt_tokens=7, tokens=job.sent)
             self.say("done", id=ident, finish_reason=reason, completion_tokens=job.sent, **numbers)
             return
         job.sent += 1
@@ -193,7 +192,7 @@ class Job:
 
 
 def main() -> int:
-    fd, options = EngineOptions.parse()
+    fd, options = EngineOptions.parse(sys.argv[1:])
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         engine = FakeEngine(fd, options)

@@ -49,16 +49,13 @@ class Engine:
         the usual ones."""
         ours, theirs = socket.socketpair()
         with theirs:
-            arguments = {
-                "fd": theirs.fileno(), "store-dir": store, "node": node, "swarm": "s",
-                "host": "127.0.0.1", "port": port, "threads": 1, "context-tokens": context,
-                "requests-max": 2, "call-deadline-ms": 500, "patience-s": 0.5,
-                "kl-budget": 0.0,
-                "calibration": calibration(),
-                **{name.replace("_", "-"): value for name, value in options.items()},
+            usual = {
+                "store_dir": store, "node": node, "swarm": "s", "host": "127.0.0.1", "port": port,
+                "threads": 1, "context_tokens": context, "requests_max": 2, "patience_s": 0.5,
+                "call_deadline_ms": 500, "image_pixels_max": 1 << 22, "calibration": calibration(),
             }  # fmt: skip
-            command = [sys.executable, "-m", "coeld.engine"]
-            command += [word for k, v in arguments.items() for word in (f"--{k}", str(v))]
+            arguments = str(theirs.fileno()), json.dumps(usual | options, default=str)
+            command = [sys.executable, "-m", "coeld.engine", *arguments]
             self.process = start(command, pass_fds=(theirs.fileno(),))
         ours.settimeout(60)
         self.sock = ours

@@ -13,14 +13,13 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from coeld.common.facts import GpuOffer, Resources
-from coeld.common.ids import ModelHash, NodeId
+from coeld.common.ids import NodeId
 from coeld.common.records import (
     LINKS_MAX,
     MB_PER_S_MAX,
     RATE_MAX,
     RTT_US_MAX,
     SPEEDS,
-    Asked,
     MeasuredLink,
     Rates,
     Record,
@@ -139,11 +138,9 @@ def links_told(
 
 
 class Asking:
-    """How much this device is asked for, per hour and smoothed, of one model: what was asked of
-    another says nothing about it."""
+    """The smoothed rates at which this device is asked for one model, for `/status`."""
 
-    def __init__(self, model: ModelHash | None = None) -> None:
-        self.model = model
+    def __init__(self) -> None:
         self.due = float("inf")
         """When to look whether a rate has left its band, though nothing happens."""
         self._rates = [0.0] * len(Rates._fields)
@@ -157,11 +154,11 @@ class Asking:
         ]
         self._at = now
 
-    def news(self, told: Asked, now: float) -> Asked:
+    def news(self, told: Rates, now: float) -> Rates:
         """What to tell now, after what was `told`."""
-        rates = map(stepped, told.rates, self._decayed(now))
-        asked = Asked(Rates(*(min(RATE_MAX, rate) for rate in rates)))
-        self.due = now + LOOK_S if any(asked.rates) else float("inf")
+        rates = map(stepped, told, self._decayed(now))
+        asked = Rates(*(min(RATE_MAX, rate) for rate in rates))
+        self.due = now + LOOK_S if any(asked) else float("inf")
         return asked
 
     def _decayed(self, now: float) -> list[float]:

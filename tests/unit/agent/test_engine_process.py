@@ -3,7 +3,6 @@
 import asyncio
 import os
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,13 +16,13 @@ from coeld.swarm.events import LinksMeasured
 
 PREAMBLE = """
 import signal, socket, sys, time
-sock = socket.socket(fileno=int(sys.argv[sys.argv.index("--fd") + 1]))
+sock = socket.socket(fileno=int(sys.argv[1]))
 """
 READY = b'{"ev":"ready","data_host":"h","data_port":1,"kernels":{}}\n'
 
 
 OPTIONS = EngineOptions(
-    store_dir=Path("/nonexistent"),
+    store_dir="/nonexistent",
     node=NodeId("a" * 16),
     swarm="s",
     host="127.0.0.1",
@@ -34,7 +33,7 @@ OPTIONS = EngineOptions(
     call_deadline_ms=100,
     kl_budget=0.0,
     patience_s=1.5,
-    calibration=Path("/nonexistent"),
+    calibration="/nonexistent",
 )
 
 

@@ -19,7 +19,6 @@ from coeld.common.records import (
     RTT_US_MAX,
     VERSION,
     Ask,
-    Asked,
     Beat,
     Delta,
     Entry,
@@ -72,7 +71,7 @@ RECORD = Record(
     versions=Versions(
         "smollm2", 3, Phase.DRAINING, Release(4, ModelHash("7a" * 32)), Progress.READY
     ),
-    asked=Asked(Rates(64, 2048, 4096)),
+    asked=Rates(64, 2048, 4096),
 )
 DELTA = Delta("home", A, 3, (RECORD, Record(B, 1, 1)))
 ENTRIES = (Entry(A, 3, 7, 99, Status.SUSPECT, B), Entry(B, 1, 0, 0, Status.LEFT))

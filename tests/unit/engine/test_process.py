@@ -71,7 +71,6 @@ def test_what_was_asked_is_told_once_with_cancelled_answers_as_far_as_they_came(
     counted = {"requests": 0, "prompt_tokens": 0, "tokens": 0}
     while counted["requests"] < 2:
         use = agent.hear("use")
-        assert use["experts"] == {}, "a dense model has no router"
         counted = {name: counted[name] + use[name] for name in counted}
     assert counted["tokens"] == done["completion_tokens"] + more["completion_tokens"]
     assert counted["prompt_tokens"] == done["prompt_tokens"] + more["prompt_tokens"]
@@ -164,12 +163,7 @@ def test_a_request_cancelled_before_its_turn_is_never_run(agent, tiny) -> None:
     assert agent.stats_when(lambda stats: stats["requests"] == 0)
 
 
-def test_quit_and_a_vanished_agent_both_end_the_engine(tiny_store) -> None:
-    agent = Engine(tiny_store.root)
-    agent.hear("ready")
-    agent.say("quit")
-    assert agent.process.wait(2) == 0
-    agent.close()
+def test_a_vanished_agent_ends_the_engine(tiny_store) -> None:
     agent = Engine(tiny_store.root)
     agent.hear("ready")
     assert agent.close() == 0

@@ -151,9 +151,9 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
     monkeypatch.setattr(process, "use_threads", lambda _count: None)  # conftest.py has
     monkeypatch.setattr(slot, "OpenModel", make)
     options = EngineOptions(
-        store_dir=two_versions.root, node=NodeId(NODE), swarm="s", host="127.0.0.1", port=0,
+        store_dir=str(two_versions.root), node=NodeId(NODE), swarm="s", host="127.0.0.1", port=0,
         threads=1, context_tokens=256, requests_max=2, call_deadline_ms=500, patience_s=0.5,
-        kl_budget=0.0, calibration=calibration(),
+        kl_budget=0.0, calibration=str(calibration()),
     )  # fmt: skip
     link = Link()
     engine = threading.Thread(target=EngineHere(options, link).run, name="engine", daemon=True)

@@ -4,22 +4,19 @@ from random import Random
 
 import pytest
 
-from coeld.common.ids import ModelHash
-from coeld.common.records import NOTHING, Asked, Rates
+from coeld.common.records import NOTHING, Rates
 from coeld.swarm.events import Used
 from coeld.swarm.perception.telling import HALF_LIFE_S, Asking
-
-MODEL = ModelHash("5e" * 32)
 
 
 class Device(Asking):
     """It remembers what it told."""
 
     def __init__(self) -> None:
-        super().__init__(MODEL)
+        super().__init__()
         self.told = NOTHING
 
-    def tell(self, now: float) -> Asked | None:
+    def tell(self, now: float) -> Rates | None:
         """What it tells anew, if anything."""
         before, self.told = self.told, self.news(self.told, now)
         return self.told if self.told != before else None
@@ -29,7 +26,7 @@ def used(requests: int = 1, prompt_tokens: int = 0, tokens: int = 0) -> Used:
     return Used(requests, prompt_tokens, tokens)
 
 
-def steady(asking: Device, tokens_per_min: int, minutes: int, start: float) -> list[Asked]:
+def steady(asking: Device, tokens_per_min: int, minutes: int, start: float) -> list[Rates]:
     """What is told while that many tokens are asked for in every minute."""
     told = []
     for minute in range(minutes):
@@ -43,7 +40,7 @@ def steady(asking: Device, tokens_per_min: int, minutes: int, start: float) -> l
 def test_steady_demand_is_told_within_a_factor_of_two(tokens_per_min: int) -> None:
     asking = Device()
     steady(asking, tokens_per_min, 180, 0.0)
-    told = asking.told.rates
+    told = asking.told
     assert 30 < told.requests < 120
     assert 30 * tokens_per_min < told.tokens < 120 * tokens_per_min
     assert told.prompt_tokens == 0
@@ -52,12 +49,12 @@ def test_steady_demand_is_told_within_a_factor_of_two(tokens_per_min: int) -> No
 def test_one_request_adds_little_and_is_forgotten_in_steps() -> None:
     asking = Device()
     asking.count(used(1, 50, 200), 0.0)
-    assert asking.tell(0.0) == Asked(Rates(3, 130, 657))
+    assert asking.tell(0.0) == Rates(3, 130, 657)
     told = []
     while asking.due < float("inf"):
         now = asking.due
         if news := asking.tell(now):
-            told.append((round(now), news.rates.tokens))
+            told.append((round(now), news.tokens))
         assert asking.due > now
     assert asking.told == NOTHING
     assert [tokens for _, tokens in told] == sorted((tokens for _, tokens in told), reverse=True)
@@ -72,7 +69,7 @@ def test_noise_around_a_steady_demand_is_not_told(seed: int) -> None:
     before = asking.told
     for minute in range(60):
         now = 240 * 60.0 + 60 * minute
-        tokens = round(before.rates.tokens / 60 * rng.uniform(0.9, 1.1))
+        tokens = round(before.tokens / 60 * rng.uniform(0.9, 1.1))
         asking.count(used(1, 0, tokens), now)
         assert asking.tell(now) is None, f"seed={seed}"
 
@@ -84,6 +81,6 @@ def test_the_end_of_demand_is_told_about_twice_per_half_life() -> None:
     while asking.told != NOTHING:
         if news := asking.tell(asking.due):
             told.append(news)
-    lasts = told[0].rates.tokens
+    lasts = told[0].tokens
     assert lasts < 65536
     assert len(told) <= 3 * 28, "three rates of at most 1.5^28 per hour"
