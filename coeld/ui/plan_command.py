@@ -80,7 +80,6 @@ def _quant(text: str) -> str:
 
 
 def run(arguments: argparse.Namespace) -> int:
-
     if arguments.list:
         show_known()
         return 0
@@ -124,7 +123,6 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _find(model: str, arguments: argparse.Namespace) -> ModelDemand | Shape:
     """A catalogue model counts as it would be installed, unless a precision is asked for."""
-
     store, entry = store_of(arguments), lookup(model)
     if model not in store.names() and entry and entry.kind != "chat":
         raise ConfigError(

@@ -70,7 +70,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-
     plan = Plan(
         arguments.nodes,
         arguments.seed,
@@ -111,7 +110,6 @@ def show(text: str) -> None:
 
 def report(outcome: Outcome, wall_s: float) -> None:
     """For people."""
-
     figures = outcome.figures
     console = Console(highlight=False)
     console.print(

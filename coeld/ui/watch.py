@@ -36,7 +36,6 @@ OTHER_LINES: Final = 14
 
 def watch(socket: Path) -> int:
     """Show it until Ctrl-C; a daemon that is away may come back. Raises CoeldError."""
-
     console = Console(highlight=False)
     if not console.is_terminal:
         raise CoeldError("--watch needs a terminal. Programs read coeld status --json.")
@@ -57,7 +56,6 @@ def watch(socket: Path) -> int:
 
 def picture(status: Status, before: Status, width: int = 80, height: int = 24) -> Group:
     """One look; `before`: the last one, for what has happened since."""
-
     troubles = [check for check in checks(status) if check.advice]
     return Group(
         Text(served(status), "bold"),
@@ -84,7 +82,6 @@ def _asked(status: Status) -> int:
 
 
 def _devices(status: Status, before: Status, strip: int, lines: int) -> Table:
-
     node = status["node"]
     table = Table(box=None, padding=(0, 1, 0, 0), pad_edge=False, caption_justify="left")
     for name in "", "device", "holds", "memory", "load", "heat", "link":
