@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-MEASURE_BYTES: Final = 16 << 20
-"""Read to measure: half a second of a slow card."""
+PIECE_BYTES, MEASURE_S = 8 << 20, 0.5
+"""Pieces are read for so long, or to the file's end: a single one takes an SSD too little time."""
 FILE_BYTES_MIN: Final = 1 << 20
 """Smaller files tell more of seeking than of reading."""
 
@@ -51,11 +51,13 @@ def read_mb_per_s(store_dir: Path) -> int:
         if size < FILE_BYTES_MIN:
             return 0
         # Mapped: the allocator would keep that much for good, once for each thread that measures.
-        with open_uncached(path) as file, mmap.mmap(-1, MEASURE_BYTES, mmap.MAP_PRIVATE) as buffer:
-            buffer[:: mmap.PAGESIZE] = bytes(MEASURE_BYTES // mmap.PAGESIZE)  # page faults first
-            began = time.perf_counter()
-            count = os.preadv(file, [buffer], 0)
-            return max(1, int(count / (time.perf_counter() - began) / 1e6))
+        with open_uncached(path) as file, mmap.mmap(-1, PIECE_BYTES, mmap.MAP_PRIVATE) as buffer:
+            buffer[:: mmap.PAGESIZE] = bytes(PIECE_BYTES // mmap.PAGESIZE)  # page faults first
+            began, at = time.perf_counter(), 0
+            while at < size and time.perf_counter() < began + MEASURE_S:
+                os.preadv(file, [buffer], at)
+                at += PIECE_BYTES
+            return max(1, int(min(at, size) / (time.perf_counter() - began) / 1e6))
     except (OSError, ValueError):
         return 0  # no store yet, an empty one, or a disk that fails: who needs it will say so
 
