@@ -31,6 +31,7 @@ import random_gguf
 from demo import COELD, Failed
 from offload_bench import Limits
 
+from coeld.agent.weights.keeper import COLLECT_S
 from coeld.common.host.memory import anonymous_bytes
 from tests.netlab import cgroups
 
@@ -38,6 +39,7 @@ MODEL, DEVICES, ANSWER_TOKENS = "rehearsal", 4, 32
 IMPORT_S_MAX, WAIT_S_MAX = 300, 1200
 AGENTS_CPU_S_MAX, RESTART_S_MAX = 140, 20
 KILL_AT_TOKEN = 8
+REST_S = COLLECT_S + 5
 EVENTS = DEVICES + 2
 """A start, the joins, the kill and the return."""
 STORE_SHARE, STORE_BASE_BYTES = 0.52, 700e6
@@ -277,6 +279,16 @@ def report_memory(devices: list[Device]) -> bool:
     return row("out-of-memory kills; engine restarts", f"{kills}; {restarts}", not kills + restarts)
 
 
+def last_transfer_s(devices: list[Device]) -> float:
+    """Waits for it. A device without memory for its standby only fetches it, in the background."""
+    fetched, changed_s = -1, 0.0
+    while fetched < 0 or time.monotonic() < changed_s + REST_S:
+        time.sleep(1)
+        if fetched != (fetched := sum(each.get("weights")["fetched_bytes"] for each in devices)):
+            changed_s = time.monotonic()
+    return changed_s
+
+
 def start_and_settle(devices: list[Device], prompt: list[int]) -> tuple[str, bool]:
     """The first answer, and whether the transfers met their target."""
     started_s = time.monotonic()
@@ -286,7 +298,7 @@ def start_and_settle(devices: list[Device], prompt: list[int]) -> tuple[str, boo
     demo.check_swarm([*devices])
     met = report_transfers(devices)
     wait(devices, "the standby", partial(loaded, devices))
-    row("until every standby is loaded", f"{time.monotonic() - started_s:.0f} s")
+    row("until all transfers have ended", f"{last_transfer_s(devices) - started_s:.0f} s")
     return text, met
 
 

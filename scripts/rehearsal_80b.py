@@ -66,6 +66,8 @@ def long_answer(devices: list[Device], prompt: list[int]) -> float:
     row(f"prompt of {len(prompt):,} tokens", figure)
     pools = [device.get("engine")["stats"]["offload"] for device in devices]
     row("hit rate per device", ", ".join(f"{pool['hit_rate'] or 1:.0%}" for pool in pools))
+    waits = (f"{(pool['token_wait_us'] or 0) / 1000:.0f}" for pool in pools)
+    row("disk wait per token and device", f"{', '.join(waits)} ms")
     return speed
 
 
@@ -107,7 +109,7 @@ def rehearse(devices: list[Device], arguments: argparse.Namespace) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/rehearsal_80b", description=__doc__)
-    parser.add_argument("--layers", type=int, default=12, help="the model has 48")
+    parser.add_argument("--layers", type=int, default=8, help="the model has 48")
     parser.add_argument(
         "--disk-mb-per-s", type=int, default=400, help="of each device; 0: no limit"
     )
