@@ -23,7 +23,7 @@ class Choice(NamedTuple):
 
 
 def busiest_ns(choice: Choice, fractions: Sequence[float], part_ns: Sequence[int]) -> int:
-    """The expected time of the slowest rank. Each owns a fraction of all parts, and needs `part_ns`
+    """The expected time of the slowest rank. Each has a fraction of all parts, and needs `part_ns`
     for one.
 
     The ranks' loads are taken as independent. They are in fact anticorrelated, which widens the
@@ -38,7 +38,7 @@ def busiest_ns(choice: Choice, fractions: Sequence[float], part_ns: Sequence[int
         within = prod(sum(p for ns, p in rank if ns <= limit) for rank in times)
         expected, below = expected + limit * (within - below), within
     mean = max(sum(ns * p for ns, p in rank) for rank in times)
-    widened = mean + (expected - mean) * sqrt(len(times) / max(1, len(times) - 1))
+    widened = mean + (expected - mean) * sqrt(len(times) / max(1, len(times) - sum(fractions)))
     return round(min(widened, limits[-1]))
 
 

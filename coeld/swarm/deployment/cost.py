@@ -17,7 +17,8 @@ each time for an all-reduce: half a round trip, and some work and one vector for
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import permutations
+from itertools import permutations, starmap
+from operator import add, mul
 from typing import Final, NamedTuple
 
 from coeld.common.ids import NodeId
@@ -163,26 +164,28 @@ class CostModel:
         return self._with_network(cost, [*lots], layers, rows) if len(lots) > 1 else cost
 
     def _experts_ns(self, lots: Counter[NodeId], fractions: Sequence[float], rows: int) -> int:
-        """Of one layer. Spare memory holds standby blocks, which serve as replicas."""
+        """Of one layer. Spare memory holds standby blocks, which serve as replicas. Hits are
+        computed while misses are read, and a token waits for the rank with the most misses."""
         demand, per_token = self.demand, self.demand.used // self.demand.slices
         chosen = min(demand.routed, rows * per_token)
         choice = Choice(demand.slices * demand.stripes, demand.routed, chosen)
         size = demand.expert_bytes // demand.stripes
-        computing = zip(lots, self._read_ns(lots, size, rows * per_token / chosen), strict=True)
-        part_ns = [self._with_disk_ns(node, lots[node], ns, size, rows) for node, ns in computing]
+        computing = self._read_ns(lots, size, rows * per_token / chosen)
+        reading = [size * 1000 // max(1, self.devices[node].disk_mb_per_s) for node in lots]
+        resident = starmap(self.resident_permille, lots.items())
+        missed = [miss_permille(self.fleet, each, rows) / PERMILLE for each in resident]
+        part_ns = [*map(max, computing, map(int, map(mul, reading, missed)))]
         owned_ns = busiest_ns(choice, fractions, part_ns)
+        if rows == 1 and any(missed):
+            parts = Choice(1, choice.pieces * choice.among, choice.pieces * chosen)
+            misses, miss_ns = [*map(mul, fractions, missed)], [*map(add, reading, computing)]
+            return max(owned_ns, busiest_ns(parts, misses, miss_ns))
         rooms = (
             (self.devices[node].memory_bytes // demand.lot_bytes, n) for node, n in lots.items()
         )
         replicated = sum(min(count, max(0, room - count)) for room, count in rooms)
         gain_ns = max(0, owned_ns - balanced_ns(choice, part_ns))
         return owned_ns - gain_ns * replicated // lots.total()
-
-    def _with_disk_ns(self, node: NodeId, lots: int, compute_ns: int, size: int, rows: int) -> int:
-        """Experts that hit the pool are computed while the others are read."""
-        missed = miss_permille(self.fleet, self.resident_permille(node, lots), rows)
-        reading_ns = size * missed // max(1, self.devices[node].disk_mb_per_s)
-        return max(compute_ns, reading_ns + (compute_ns * missed // PERMILLE if rows == 1 else 0))
 
     def _with_network(self, cost: Cost, nodes: Sequence[NodeId], layers: int, rows: int) -> Cost:
         one, count, (first, *others) = self.all_reduce(nodes), 2 * layers, nodes

@@ -55,6 +55,27 @@ def test_the_busiest_of_equals_has_more_than_its_share_unless_replicas_or_stripe
     assert experts_ms(model([1000] * 4, 128, 8, stripes=4), quarters) == 2
 
 
+@pytest.mark.parametrize(("ranks", "stripes"), [(1, 1), (2, 1), (4, 1), (4, 2)])
+@pytest.mark.parametrize("exponent", [1, 3])
+def test_a_token_waits_for_the_rank_with_the_most_misses(ranks, stripes, exponent) -> None:
+    """With half of the experts in memory; one takes a millisecond to read and none to compute."""
+    fleet = model(
+        [10**6] * ranks, 128, 8, memory=LAYERS * 64 * 10**6 // ranks, stripes=stripes
+    ).fleet
+    disks = {node: replace(each, disk_mb_per_s=1000) for node, each in fleet.devices.items()}
+    found = CostModel(replace(fleet, devices=disks, miss_exponent=exponent), offloading=True)
+    rng = Random(0)
+
+    def most_misses() -> int:
+        parts = [s * 128 + expert for expert in rng.sample(range(128), 8) for s in range(stripes)]
+        owners = [p * ranks // (128 * stripes) for p in parts if rng.random() < 0.5**exponent]
+        return max(map(owners.count, range(ranks)))
+
+    simulated_ms = mean(most_misses() for _ in range(3000)) / stripes
+    stage = group(*range(0, 129, 128 // ranks))
+    assert experts_ms(found, stage) == pytest.approx(simulated_ms, rel=0.08)
+
+
 def test_of_a_dense_layer_the_slowest_rank_counts() -> None:
     assert experts_ms(model([4000, 1000], 8, 8), group(0, 6, 8)) == 2
 
