@@ -92,8 +92,8 @@ class Opening(NamedTuple):
 
 
 def agreed(open_all: Callable[[Opening], list[list[int]]], opening: Opening) -> list[list[int]]:
-    """For a model with recurrent layers, which can resume only at some positions: open until all
-    stages or ranks have the same. `open_all` gives, for each sequence, what each has cached."""
+    """For a model that can resume only at some positions: open until all stages or ranks have
+    the same. `open_all` gives, for each sequence, what each has cached."""
     found = open_all(opening)
     while any(min(each) < max(each) for each in found):
         limits = tuple(map(min, found))
@@ -136,7 +136,7 @@ class Stage(Protocol):
 
     def open(self, opening: Opening) -> list[int]:
         """How many tokens of each sequence are cached. A segment may begin at any of those;
-        with recurrent layers only after the last."""
+        with recurrent or sliding-window layers only after the last."""
         ...
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:

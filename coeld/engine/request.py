@@ -62,6 +62,8 @@ class Request:
     tag: int = 0
     sequence: int | None = None
     """Its number in the pipeline, while it is open there."""
+    route: object = None
+    """The stages on which it was first opened."""
     cached: list[int] = field(default_factory=list)
     """Tokens that each stage had when it was opened, until it is given a segment."""
     scheduled: int = 0

@@ -250,6 +250,7 @@ class Scheduler:
             request.sequence, request.cached = number, [min(n, len(keys)) for n in cached]
             request.scheduled = request.computed = min(request.cached)
             request.reached = max(request.reached, request.computed)
+            request.route = request.route or pipeline.route.stages
             request.reused = request.computed if request.reused is None else request.reused
 
     def _launch(self, pipeline: Pipeline) -> bool:
@@ -408,8 +409,10 @@ class Scheduler:
 
     def _outcome(self, request: Request, error: PeerError) -> FinishReason | CoeldError:
         if isinstance(error, CacheFull):
-            return "length" if request.generated else Overloaded(
-                f"A device has no memory for {len(request.tokens)} tokens ({error}). "
+            moved = request.route not in (None, self._route().stages)
+            who = "A device has left, and the others have" if moved else "A device has"
+            return "length" if request.generated and not moved else Overloaded(
+                f"{who} no memory for {len(request.tokens)} tokens ({error}). See coeld status. "
                 "Shorten the prompt, set engine.kv_cache_bits = 8, or free memory there."
             )  # fmt: skip
         if self._board.table is not None and self._board.table.missing_bytes:

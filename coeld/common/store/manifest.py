@@ -49,6 +49,7 @@ from coeld.common.store.shape import (
     state_bytes,
     tensor_bytes,
     trunk_matrices,
+    window_of,
 )
 from coeld.common.store.statistics import Statistics
 from coeld.common.store.tensors import (
@@ -228,6 +229,11 @@ class Manifest(Record, frozen=True, dict=True):
         return sum(map(state_bytes, self.shape.mixers))
 
     @cached_property
+    def window(self) -> int:
+        """Tokens of the widest sliding window; 0: no layer has one."""
+        return max(window_of(layer.mixer) for layer in self.layers)
+
+    @cached_property
     def layer_shards(self) -> tuple[int, ...]:
         """Of each layer's mixer (coeld.common.shares)."""
         shape, mixers = self.shape, [layer.mixer for layer in self.layers]
@@ -378,7 +384,8 @@ def _check(manifest: Manifest) -> None:
         ),
         "post_norms": (routed and shape.shared_width and not shape.dense_layers)
         or not shape.post_norms,
-        "windows": len(shape.windows) in (0, layers),
+        "windows": len(shape.windows) in (0, layers)
+        and not (any(map(window_of, shape.mixers)) and manifest.state_bytes),
         "layers": len(manifest.trunk) == len(manifest.experts) == layers,
         "experts": experts == {shape.experts},
         "tied": not manifest.tied or manifest.embedding == manifest.head,

@@ -436,6 +436,10 @@ def cached_values(mixer: Mixer) -> int:
     return 2 * mixer.kv_heads * mixer.head_dim if isinstance(mixer, Attention) else 0
 
 
+def window_of(mixer: Mixer) -> int:
+    return mixer.window if isinstance(mixer, Attention) else 0
+
+
 def state_bytes(mixer: Mixer) -> int:
     """Of one sequence, in float32: the convolution's last inputs, and a delta net's matrices."""
     if isinstance(mixer, Attention):

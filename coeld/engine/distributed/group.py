@@ -57,8 +57,8 @@ class GroupStage:
             self._opened = opened.pop_all()
 
     def open(self, opening: Opening) -> list[int]:
-        recurrent = self._local.runner.manifest.state_bytes
-        return [*map(min, agreed(self._open, opening) if recurrent else self._open(opening))]
+        stateful = self._local.kv.layouts[16].state_mask
+        return [*map(min, agreed(self._open, opening) if stateful else self._open(opening))]
 
     def _open(self, opening: Opening) -> list[list[int]]:
         with self._blaming():

@@ -73,8 +73,12 @@ class Pipeline:
         return [*map(type, self.stages)] == [Rank]
 
     def open(self, opening: Opening) -> list[list[int]]:
-        """For each sequence, how many tokens each stage has cached. Raises PeerError."""
-        if self._local.runner.manifest.state_bytes:
+        """For each sequence, how many tokens each stage has cached. Raises PeerError.
+
+        With saved inputs, stages with sliding windows may differ, so that only lost layers compute
+        again. One that then lacks a window raises CacheFull, and the next attempt has no inputs.
+        """
+        if self._local.kv.layouts[16].state_mask and not self._inputs:
             return agreed(self._open, opening)
         for inputs, (number, keys) in product(self._inputs.values(), opening.sequences):
             inputs.open(number, keys)

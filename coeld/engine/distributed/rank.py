@@ -14,14 +14,14 @@ from typing import NamedTuple
 import numpy as np
 
 from coeld.common.compression.rows import Rows
-from coeld.common.errors import PeerError, PeerRefused
+from coeld.common.errors import CacheFull, PeerError, PeerRefused
 from coeld.common.ids import NodeId
 from coeld.common.layout import Stage, shares
 from coeld.common.lot_sets import LotSet, layer_set
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.mesh import Mesh
-from coeld.engine.memory.kv_cache import BlockTable, KVCache, Share
+from coeld.engine.memory.kv_cache import OS_PAGE, PAGE_TOKENS, BlockTable, KVCache, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.runner import Runner
@@ -67,9 +67,11 @@ class Rank:
     def open(self, opening: Opening) -> list[int]:
         kv, share = self._local.kv, self._share(opening)
         for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
+            if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
+                raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
             table = kv.open(number, share, keys, self._guest, limit)
             if opening.lean:
-                kv.drop_saved(table)
+                kv.drop_spare(table)
                 table, found = kv.open(number, share, keys, self._guest, limit), table
                 kv.release(found)
             if number in self.tables:

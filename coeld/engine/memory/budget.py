@@ -35,7 +35,9 @@ def share_memory(
 def _least_bytes(layout: PageLayout) -> int:
     """With recurrent layers also one state, and the saved inputs of those pages."""
     state = layout.saved - layout.states
-    return state + PAGES_MIN * (layout.bytes - state if state else layout.states)
+    if not state or layout.window:
+        return PAGES_MIN * layout.saved
+    return state + PAGES_MIN * (layout.bytes - state)
 
 
 def context_of(manifest: Manifest, setting: int, memory_bytes: int, kv_bits: int = 16) -> Context:

@@ -1,4 +1,5 @@
-"""The KV cache of a model with recurrent layers, whose state cannot be cut back.
+"""The KV cache of a model that can resume only at some positions: it has recurrent layers, whose
+state cannot be cut back, or sliding-window layers.
 
 A running sequence has a *live* state of its own. A page may hold a *checkpoint*, the state after
 its last token, and the *saved inputs* of the recurrent layers, which the kernels replay at a
@@ -11,9 +12,13 @@ a checkpoint is followed by saved inputs without a gap. Checkpoints are taken
 - at the latest full page, replacing the one before: for the next turn, and for failures.
 
 Those that no sequence needs are evicted like pages, least recently used first.
+
+The state of a sliding-window layer is the keys and values in its window, so a checkpoint spans
+several pages. What lies behind the window and in no checkpoint is evicted before any page.
 """
 
 import contextlib
+import math
 import time
 import weakref
 from collections import Counter
@@ -26,7 +31,8 @@ from numpy.typing import NDArray
 
 from coeld.common.errors import CacheFull, FrameError
 from coeld.common.store.manifest import Manifest
-from coeld.engine.batch import PRIVATE
+from coeld.common.store.shape import cached_values, window_of
+from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache, Page, Share
 
 KEEP_STATE: Final = 1
@@ -61,6 +67,8 @@ class _Sequence:
 
 
 def cache_for(manifest: Manifest) -> KVCache:
+    if manifest.window:
+        return WindowCache(manifest)
     return CheckpointCache(manifest) if manifest.state_bytes else KVCache(manifest)
 
 
@@ -69,7 +77,10 @@ class CheckpointCache(KVCache):
 
     def __init__(self, manifest: Manifest) -> None:
         super().__init__(manifest)
-        self._interval = -(-2 * manifest.state_bytes // (PAGE_TOKENS * manifest.cached_token_bytes))
+        mixers, size = [layer.mixer for layer in manifest.layers], manifest.kv_bits // 8
+        state = manifest.state_bytes + size * sum(window_of(m) * cached_values(m) for m in mixers)
+        token_bytes = size * sum(cached_values(m) for m in mixers if not window_of(m))
+        self._interval = -(-2 * state // max(1, PAGE_TOKENS * token_bytes))
         self._sequences: dict[BlockTable, _Sequence] = {}
         self._holders = Counter[Page]()
         self._idle: dict[Page, float] = {}
@@ -81,15 +92,16 @@ class CheckpointCache(KVCache):
         self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
     ) -> BlockTable:
         table = super().open(number, share, keys, guest)
+        if not share.layout.state_mask:  # the saved inputs of a pipeline stage
+            return table
         with self._lock:
             matched = table.length
-            self._in_groups.update(table.pages if share.saved else ())
+            self._in_groups.update(table.pages if share.saved or share.layout.window else ())
             for page in table.pages:  # some may have come from disk
                 if page not in self._idle:
                     self._rest(page)
-            table.length, source = _resumable(
-                table, matched if limit is None else min(matched, limit)
-            )
+            resumable = _resumable_window if share.layout.window else _resumable
+            table.length, source = resumable(table, min(matched, len(keys[:limit])))
             self._shorten(table, -(-table.length // PAGE_TOKENS))
             tail = max(0, len(keys) + 1 - REWRITTEN_TOKENS) // PAGE_TOKENS
             lasting = _resumable_within(tail, len(keys) // PAGE_TOKENS)
@@ -181,9 +193,12 @@ class CheckpointCache(KVCache):
             if self._holders[page] > 1:
                 self._holders[page] -= 1
             elif self._holders.pop(page, 0):  # else it has been removed
-                self._discard(page, temporary)
-                self._rest(page)
+                self._let_go(page, temporary)
         sequence.held = pages
+
+    def _let_go(self, page: Page, temporary: int) -> None:
+        self._discard(page, temporary)
+        self._rest(page)
 
     def _rest(self, page: Page) -> None:
         inputs = 0 if page in self._in_groups else page.layout.saved_mask
@@ -193,14 +208,13 @@ class CheckpointCache(KVCache):
     def _discard(self, page: Page, what: int) -> None:
         layout = page.layout
         if what & KEEP_STATE:
-            page.filled[layout.recurrent, :-1] = 0
+            page.filled[layout.stateful, :-1] = 0
             self._free(page, layout.states, layout.saved)
         if what & KEEP_INPUTS and page not in self._in_groups:
-            page.filled[:, -1] = 0
-            self._free(page, layout.saved, layout.bytes)
+            self._free_saved(page)
 
     def _evict(self) -> bool:
-        page = next(iter(self._idle), None)
+        page = min(self._idle, key=self._idle.__getitem__, default=None)
         if page is None or self._idle[page] > next(iter(self._unpinned.values()), float("inf")):
             return super()._evict()
         del self._idle[page]
@@ -213,10 +227,54 @@ class CheckpointCache(KVCache):
         super()._remove(page)
 
 
+class WindowCache(CheckpointCache):
+    """A sequence holds its window, and one batch more: after a failure, later pipeline stages
+    resume that much earlier."""
+
+    def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
+        """Raises CacheFull too if the window before `position` has been evicted."""
+        if (sequence := self._sequences.get(table)) is None:
+            return KVCache.extend(self, table, position, keys)
+        window = table.share.layout.window
+        first, stop = max(0, position - window) // PAGE_TOKENS, position + len(keys)
+        held = range(first - BATCH_TOKENS_MAX // PAGE_TOKENS, -(-stop // PAGE_TOKENS))
+        with self._lock:
+            table.rebuild |= position < sequence.floor
+            if table.rebuild and _resumable_window(table, position)[0] < position:
+                raise CacheFull(f"the sliding window before token {position} has been evicted")
+            self._hold(table, held)
+            KVCache.extend(self, table, position, keys)
+            self._in_groups.update(table.pages[position // PAGE_TOKENS :])
+            self._hold(table, held)
+            for index, page in enumerate(table.pages[first:], first):
+                if table.share.state & ~page.resident and not self._in_checkpoint(sequence, index):
+                    sequence.temporary[page] = KEEP_STATE
+                self._populate(page, table.share.state)
+            sequence.floor = position
+        return None
+
+    def _in_checkpoint(self, sequence: _Sequence, index: int) -> bool:
+        ends = range(index, index - (-sequence.live.layout.window // PAGE_TOKENS))
+        return any(end in sequence.lasting or (end + 1) % self._interval == 0 for end in ends)
+
+    def _let_go(self, page: Page, temporary: int) -> None:
+        self._idle[page] = -math.inf if temporary else time.monotonic()
+
+
+def _resumable_window(table: BlockTable, tokens: int) -> tuple[int, int]:
+    """The most of so many tokens whose window is present, and the window's first page."""
+    window, best, gap = table.share.layout.window, 0, 0
+    for start, page in zip(range(0, tokens, PAGE_TOKENS), table.pages, strict=False):
+        present = page.present(table.share.stateful, min(PAGE_TOKENS, tokens - start))
+        best = start + present if gap <= max(0, start + present - window) else best
+        gap = gap if present == PAGE_TOKENS else start + PAGE_TOKENS
+    return best, max(0, best - window) // PAGE_TOKENS
+
+
 def _resumable(table: BlockTable, tokens: int) -> tuple[int, int]:
     """The most of so many tokens after which the state can be restored, and the last page before
     them that has a checkpoint of all shards (-1: none)."""
-    own, best, source = table.share.recurrent, (0, -1), -1
+    own, best, source = table.share.stateful, (0, -1), -1
     missing = np.zeros_like(own)  # shards whose state before the page cannot be restored
     for index, page in enumerate(table.pages[: -(-tokens // PAGE_TOKENS)]):
         count, inputs = min(PAGE_TOKENS, tokens - index * PAGE_TOKENS), page.filled[:, -1:]

@@ -2,7 +2,8 @@
 
 A page holds 64 tokens of all layers. It is a sparse mapping: only the layers and shards that this
 device computes become memory. Pages form a tree by their keys, and a sequence pins one path in it.
-Unpinned pages stay until their memory is needed, least recently used first.
+Unpinned pages stay until their memory is needed. Their saved inputs go first, then the pages, least
+recently used first.
 
 Keys and values do not depend on who computed them, so a page serves any request, route or group.
 Pages only grow: a sequence that differs from a page in the middle continues on a copy.
@@ -24,7 +25,7 @@ from numpy.typing import NDArray
 
 from coeld.common.errors import CacheFull
 from coeld.common.store.manifest import Manifest
-from coeld.common.store.shape import Attention, Mixer, state_bytes
+from coeld.common.store.shape import Attention, Mixer, state_bytes, window_of
 from coeld.engine.batch import PRIVATE
 
 PAGE_TOKENS: Final = 64
@@ -45,13 +46,16 @@ class PageLayout:
     def __init__(self, manifest: Manifest, bits: int) -> None:
         shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
         self.bits, self.slots = bits, (shape.layers, manifest.shards + 1)
-        self.recurrent = np.array([not isinstance(mixer, Attention) for mixer in mixers])
+        self.window = manifest.window
+        self.stateful = np.array([bool(state_bytes(m) or window_of(m)) for m in mixers])
+        """The layers that keep a state. That of a sliding window is its keys and values."""
+        sizes = np.array([_kv_bytes(mixer, bits) + state_bytes(mixer) for mixer in mixers])
         self._shards = np.array(manifest.layer_shards)
         self.saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
         self._blocks = whole_pages(4 * prod(self.slots))
-        self._kv_at = [*accumulate((_kv_bytes(m, bits) for m in mixers), initial=self._blocks)]
+        self._kv_at = [*accumulate((sizes * ~self.stateful).tolist(), initial=self._blocks)]
         self.states = whole_pages(self._kv_at[-1])
-        self._state_at = [*accumulate(map(state_bytes, mixers), initial=self.states)]
+        self._state_at = [*accumulate((sizes * self.stateful).tolist(), initial=self.states)]
         self.saved = whole_pages(self._state_at[-1])
         self.bytes = self.saved + whole_pages(shape.layers * self.saved_bytes)
         self.state_mask = page_mask(self.states, self.saved - self.states)
@@ -63,13 +67,10 @@ class PageLayout:
     def share(self, shards: NDArray[np.bool_], saved: range) -> "Share":
         """Of a rank that computes `shards` (layers, shards) and saves the inputs of some layers."""
         shards = shards & (np.arange(shards.shape[1]) < self._shards[:, None])
-        attention, recurrent = shards & ~self.recurrent[:, None], shards & self.recurrent[:, None]
-        kv, state = (
-            self._of_shards(attention, self._kv_at),
-            self._of_shards(recurrent, self._state_at),
-        )
-        replayed = self._of_inputs(np.flatnonzero(recurrent.any(axis=1)).tolist())
-        return Share(self, attention, kv, self._of_inputs(saved), saved, recurrent, state, replayed)
+        full, stateful = shards & ~self.stateful[:, None], shards & self.stateful[:, None]
+        kv, state = self._of_shards(full, self._kv_at), self._of_shards(stateful, self._state_at)
+        replayed = self._of_inputs(np.flatnonzero(stateful.any(axis=1)).tolist())
+        return Share(self, full, kv, self._of_inputs(saved), saved, stateful, state, replayed)
 
     def _of_shards(self, shards: NDArray[np.bool_], starts: list[int]) -> int:
         """With the page's counts."""
@@ -94,11 +95,11 @@ class Share(NamedTuple):
 
     layout: PageLayout
     shards: NDArray[np.bool_]
-    """Of attention."""
+    """Of full attention."""
     kv: int
     saved: int
     saved_layers: range
-    recurrent: NDArray[np.bool_]
+    stateful: NDArray[np.bool_]
     """Its other shards; of some pages it also writes their state, and their layers' inputs."""
     state: int
     replayed: int
@@ -129,10 +130,12 @@ class Page:
 
     def usable(self, share: Share, keys: Sequence[int]) -> int:
         """How many of these keys it has for a rank, or can rebuild from saved inputs."""
-        if not (matching := common_prefix(self.keys, keys)):
-            return 0
-        present = np.maximum(self.filled[:, :-1], self.filled[:, -1:])
-        return int(present.min(initial=matching, where=share.shards))
+        matching = common_prefix(self.keys, keys)
+        return matching and self.present(share.shards, matching)
+
+    def present(self, shards: NDArray[np.bool_], tokens_max: int) -> int:
+        counts = np.maximum(self.filled[:, :-1], self.filled[:, -1:])
+        return int(counts.min(initial=tokens_max, where=shards))
 
 
 class BlockTable:
@@ -214,12 +217,18 @@ class KVCache:
         """The same for tokens whose saved inputs another rank sends, before the first pass."""
         self.extend(table, position, keys)
 
-    def drop_saved(self, table: BlockTable) -> None:
-        """Free the saved inputs that no other sequence may need."""
+    def drop_spare(self, table: BlockTable) -> None:
+        """Free saved inputs, and the shards of earlier routes, unless another sequence may need
+        them."""
+        share = table.share
         with self._lock:
+            while self._evict_saved():  # the sequence may yet extend into such a page
+                pass
             for page in (page for page in table.pages if {*page.users} == {table.number}):
-                page.filled[:, -1] = 0
-                self._free(page, page.layout.saved, page.layout.bytes)
+                self._free_saved(page)
+                page.filled[:, :-1] *= share.shards | share.stateful
+                for index in os_pages(page.resident & ~share.kv & ~share.state).tolist():
+                    self._free(page, index * OS_PAGE, (index + 1) * OS_PAGE)
 
     def release(self, table: BlockTable, ended: bool = False) -> None:
         """Unpin its pages. Private ones go if the sequence has `ended`."""
@@ -234,7 +243,7 @@ class KVCache:
         """Evict until so many bytes are free within the limits, or all pages are pinned."""
         with self._lock:
             most = min(self.limit_bytes, self.cached_bytes_max) - spare_bytes
-            while self.bytes > most and self._evict():
+            while self.bytes > most and (self._evict_saved() or self._evict()):
                 pass
 
     def expire(self) -> None:
@@ -254,6 +263,17 @@ class KVCache:
         with self._lock:
             tables = (table for table in self._tables if table.guest or not guests_only)
             return sum(page.bytes for page in {page for table in tables for page in table.pages})
+
+    def _evict_saved(self) -> bool:
+        """Free the saved inputs that were used least recently. False: all are in use."""
+        page = next((one for one in self._unpinned if one.resident & one.layout.saved_mask), None)
+        if page is not None:
+            (self._free_saved if page.layout.persistent else self._remove)(page)
+        return page is not None
+
+    def _free_saved(self, page: Page) -> None:
+        page.filled[:, -1] = 0
+        self._free(page, page.layout.saved, page.layout.bytes)
 
     def _evict(self) -> bool:
         """Free what was used least recently. False: all is in use."""
@@ -313,7 +333,7 @@ class KVCache:
         page = old = table.last
         if old.creator != table.number or {*old.users} != {table.number} or old.children:
             assert old.parent is not None
-            copied = old.resident & ~old.layout.state_mask
+            copied = old.resident if old.layout.window else old.resident & ~old.layout.state_mask
             self._reserve(copied.bit_count() * OS_PAGE)
             page = self._new_page(table, old.parent, old.keys[:offset])
             self._populate(page, copied)
@@ -379,7 +399,7 @@ def _may_persist(table: BlockTable, keys: list[int]) -> bool:
 def _preference(found: tuple[int, Page]) -> tuple[int, int]:
     """Of pages with equally many usable tokens, the one whose recurrent layers can replay most."""
     tokens, page = found
-    return tokens, int(page.filled[:, -1].max(initial=0, where=page.layout.recurrent))
+    return tokens, int(page.filled[:, -1].max(initial=0, where=page.layout.stateful))
 
 
 def common_prefix(one: Sequence[int], other: Sequence[int]) -> int:

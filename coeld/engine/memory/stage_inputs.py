@@ -2,7 +2,7 @@
 
 When a stage is lost, its standby prefills from these, and the stages before it compute nothing
 again. They are pages of the KV cache in a tree of their own, so the next turn of a chat finds them,
-and they are evicted like any prefix. A sequence whose earlier inputs are gone saves no later ones.
+and they are evicted first. A sequence whose earlier inputs are gone saves no later ones.
 """
 
 import contextlib
@@ -34,6 +34,7 @@ class InputLayout(PageLayout):
         self.persistent, self._hidden = False, manifest.shape.hidden
         self._input_bytes = whole_pages(4 * PAGE_TOKENS * self._hidden)
         self.bytes = self._blocks + manifest.shape.layers * self._input_bytes
+        self.state_mask, self.saved_mask = 0, page_mask(0, self.bytes)
 
     def input_of(self, layer: int) -> Share:
         nothing = np.zeros((self.slots[0], self.slots[1] - 1), np.bool_)

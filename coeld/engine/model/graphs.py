@@ -196,6 +196,7 @@ def attention(
     names = "attention_norm", "q_norm", "k_norm", "sinks", "attention_post_norm"
     norm, *others = graph.optional(p, trunk, *names)
     before = [each for each in map(shape.mixer, range(layer)) if isinstance(each, Attention)]
+    before = [each for each in before if bool(each.window) == bool(mixer.window)]
     halves, own = (
         [len(rope.inverse_frequencies) for rope in ropes],
         ropes.index(mixer.rope or shape.rope),

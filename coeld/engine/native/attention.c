@@ -29,7 +29,8 @@ static char *block_of(const Attention *job, char *page, int64_t shard, int64_t h
     const AttentionShape *shape = job->shape;
     const int64_t bits = job->pass->page.bits, index = job->which[shard] * shape->kv_heads + head;
     const int64_t earlier = 2 * keys_bytes(bits, shape->values_before) + shape->heads_before * block_bytes(bits, 0);
-    return page + job->pass->page.blocks + earlier + index * block_bytes(bits, shape->dim);
+    const int64_t region = shape->window > 0 ? job->pass->page.states : job->pass->page.blocks;
+    return page + region + earlier + index * block_bytes(bits, shape->dim);
 }
 
 /* ---- queries, keys and values ------------------------------------------------------------ */
@@ -173,10 +174,15 @@ static int project(Attention *job)
     return 1;
 }
 
-/* Recompute from saved inputs the keys and values before a segment that another rank had. */
+static int64_t window_start(const Attention *job, int64_t position)
+{
+    return job->shape->window > 0 && position >= job->shape->window ? position - job->shape->window + 1 : 0;
+}
+
+/* Recompute from saved inputs the keys and values before a segment that another rank had, or that were evicted. */
 static int rebuild(const Attention *of, const Segment *segment)
 {
-    for (int64_t at = 0; at < segment->position; at += PAGE_TOKENS) {
+    for (int64_t at = window_start(of, segment->position) / PAGE_TOKENS * PAGE_TOKENS; at < segment->position; at += PAGE_TOKENS) {
         char *page = segment->pages[at / PAGE_TOKENS];
         const int64_t count = fewer(segment->position - at, PAGE_TOKENS);
         Attention job = {of->team, of->shape, of->pass, of->shards, .segment_count = 1, .rows = count};
@@ -227,11 +233,6 @@ static float *query_in(const Attention *job, const Task *task, int64_t i, float 
 static float *projected_query(const Attention *job, const Task *task, int64_t i)
 {
     return query_in(job, task, i, job->qkv, job->width, query_stride(job->shape));
-}
-
-static int64_t window_start(const Attention *job, int64_t position)
-{
-    return job->shape->window > 0 && position >= job->shape->window ? position - job->shape->window + 1 : 0;
 }
 
 /* After the last token that a query sees. */

@@ -30,7 +30,7 @@ typedef struct {
     int64_t bits;               /* of keys and values */
     int64_t blocks;             /* (layers, KV heads) blocks, see flash.h */
     int64_t saved, saved_bytes; /* for each layer the quantized inputs of attention, and their size */
-    int64_t states;             /* of the recurrent layers, see recurrent.h */
+    int64_t states;             /* of the recurrent layers (recurrent.h), or the blocks of sliding-window layers */
 } PageLayout;
 
 /* Where a layer's mixer is in the table of shards and in a page. */
@@ -152,7 +152,7 @@ typedef struct {
     Place place;
     int64_t heads, kv_heads;                   /* of each shard */
     int64_t dim, window;                       /* 0: no window */
-    int64_t heads_before, values_before;       /* KV heads of the earlier layers, and the sum of their `dim` */
+    int64_t heads_before, values_before;       /* KV heads of the earlier layers in its region, and the sum of their `dim` */
     int64_t rope_first, rope_half, rope_all;   /* its frequencies, among those of a position in the pass's tables */
     int64_t gated, value_norm, keys_as_values; /* see Attention in coeld/common/store/shape.py */
     float scale, epsilon;

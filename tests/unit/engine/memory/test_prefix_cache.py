@@ -136,7 +136,8 @@ def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(devic
     assert turn(asked, begun_exact.tokens).reused == len(SYSTEM) + 4
 
 
-def test_the_least_recently_used_prefix_gives_way(swarm) -> None:
+def test_the_least_recently_used_prefix_gives_way(swarm, monkeypatch) -> None:
+    monkeypatch.setattr("coeld.engine.memory.kv_cache.KVCache._evict_saved", lambda _: False)
     limit(swarm, 3)
     for token in (10, 11, 12, 10, 13):
         turn(swarm[0], [token] * 9)

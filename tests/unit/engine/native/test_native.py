@@ -165,7 +165,7 @@ def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
     turns[1], session, outputs = 0, make_session(graph), []
     for first, stop in pairwise((0, *chunks, len(x))):
         segment = np.array([addresses.ctypes.data, first, stop - first, 0, 0, 0, 0])
-        told = structs.Pass(shards=table.ctypes.data, page=(bits, 64), step=STEP_FLOAT32)
+        told = structs.Pass(shards=table.ctypes.data, page=(bits, 64, 0, 0, 64), step=STEP_FLOAT32)
         told.segments, told.segment_count = segment.ctypes.data, 1
         told.cosine, told.sine = turns[0].ctypes.data, turns[1].ctypes.data
         feeds = {"x": x[first:stop], "pass": np.array([ctypes.addressof(told)])}

@@ -1,0 +1,151 @@
+"""Sliding-window layers in the KV cache, through the scheduler: alone, pipelined and in a group."""
+
+from random import Random
+
+import pytest
+
+from coeld.common.store.store import Store
+from coeld.engine.batch import BATCH_TOKENS_MAX
+from coeld.engine.memory.disk_cache import DiskCache
+from coeld.engine.memory.kv_cache import OS_PAGE, PAGE_TOKENS
+from tests.harness.importing import import_file
+from tests.harness.span_devices import CHAIN, A, B, C, gathered, random_tokens, released, routed
+from tests.harness.tiny_checkpoints import write_folder
+from tests.harness.tiny_hybrids import write_hybrid
+from tests.unit.engine.memory import test_checkpoints as recurrent
+from tests.unit.engine.memory.test_checkpoints import all_counted, begin, turn
+
+LONG = random_tokens(Random(0), 24 * PAGE_TOKENS + 9)
+SLOW = pytest.mark.slow
+swarm, exact = recurrent.swarm, recurrent.exact
+
+
+@pytest.fixture(scope="module", params=["gpt_oss", pytest.param("gemma4", marks=SLOW)])
+def tiny_store(request, tmp_path_factory) -> Store:
+    """gpt-oss gets a window that spans several pages; Gemma's is shorter than one."""
+    root = tmp_path_factory.mktemp("windows")
+    if request.param == "gemma4":
+        folder = write_hybrid(root / "m", "gemma4")
+    else:
+        changes = {"sliding_window": 100, "max_position_embeddings": 4096}
+        folder = write_folder(root / "m", "gpt_oss", **changes)
+    import_file(store := Store(root / "store"), folder, "tiny")
+    return store
+
+
+@pytest.fixture(scope="module")
+def tiny(tiny_store):
+    return tiny_store.manifest("tiny")
+
+
+def limit_to_windows(swarm, tokens: int) -> None:
+    """Leave each device memory for so many tokens of its full-attention layers and for one window;
+    none for saved inputs."""
+    swarm[0].until(swarm[0].submit(2, LONG[:3]), 1)
+    swarm[0].scheduler._chunk_tokens = lambda _stages: 128
+    window = swarm[0].model.manifest.window
+    held = (window + BATCH_TOKENS_MAX + 128) // PAGE_TOKENS + 2
+    for kv in (each.model.kv for each in swarm):
+        share = next(table.share for table in kv._tables if table.share.layout.persistent)
+        pages = (tokens // PAGE_TOKENS + 2) * share.kv.bit_count() + held * share.state.bit_count()
+        kv.limit_bytes = pages * OS_PAGE
+    swarm[0].finish()
+
+
+def evict_windows(kv) -> None:
+    """Those outside checkpoints."""
+    with kv._lock:
+        while min(kv._idle.values(), default=0) < 0:
+            kv._evict()
+
+
+def test_a_chat_holds_only_its_window_and_computes_only_what_is_new(swarm, exact, monkeypatch):
+    monkeypatch.setattr("coeld.engine.distributed.group.STRAGGLER_FACTOR", float("inf"))
+    limit_to_windows(swarm, len(LONG) + 60)
+    first = turn(swarm[0], LONG, 20)
+    assert (first.generated, first.computed_tokens <= len(LONG) + 19 + 3 * 128) == (20, True)
+    assert released(*swarm)
+    second = turn(swarm[0], [*first.tokens, 40, 41], 20)
+    assert (second.reused, second.generated) == (len(first.tokens) - 1, 20)
+    assert exact(second)
+    assert all(each.model.kv.bytes <= each.model.kv.limit_bytes for each in swarm)
+
+
+def test_a_turn_whose_reasoning_is_dropped_resumes_before_it(device, exact) -> None:
+    asked, question = device(A), LONG[:330]
+    turn(asked, [*question, 201, 202, 203], BATCH_TOKENS_MAX + 300)
+    evict_windows(asked.model.kv)
+    request = turn(asked, [*question, 7, 8, 9])
+    assert request.reused == len(question)
+    assert exact(request)
+
+
+def test_any_position_resumes_until_memory_is_needed_and_then_checkpoints_do(device, exact):
+    kv = (asked := device(A)).model.kv
+    kv._interval = 5
+    turn(asked, LONG, 1)
+    assert turn(asked, [*LONG[:200], 1], 1).reused == 200
+    evict_windows(kv)
+    request = turn(asked, [*LONG[:500], 1], 2)
+    assert request.reused == 5 * PAGE_TOKENS
+    assert exact(request)
+    assert all_counted(kv)
+
+
+def test_a_lost_rank_costs_no_prefill(device, exact) -> None:
+    devices = gathered([device(node) for node in (A, B, C)])
+    request = devices[0].until(begin(devices[0], LONG[:400], 20), 10)
+    devices[1].server.close()
+    devices[0].finish()
+    assert request.computed_tokens == 400 + 19
+    assert exact(request)
+
+
+def test_only_a_lost_stage_computes_the_context_again(device, exact, computed) -> None:
+    devices = routed([device(node) for node in (A, B, C)], CHAIN)
+    request = devices[0].until(begin(devices[0], LONG[:400], 20), 10)
+    devices[1].server.close()
+    computed.clear()
+    devices[0].finish()
+    assert [computed[layer] > 400 for layer in range(3)] == [False, True, False]
+    assert exact(request)
+
+
+def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(device, exact) -> None:
+    devices = routed([device(node) for node in (A, B, C)], CHAIN)
+    for each in devices:
+        each.model.kv._interval = 5
+    first = turn(devices[0], LONG, 2)
+    assert released(*devices)
+    evict_windows(devices[1].model.kv)
+    evict_windows(devices[0].model.kv)
+    while devices[0].model.kv._evict_saved():
+        pass
+    while len(devices[2].model.kv._unpinned) > 8:
+        devices[2].model.kv._remove(next(iter(devices[2].model.kv._unpinned)))
+    request = turn(devices[0], [*first.tokens, 5], 2)
+    assert request.computed_tokens >= len(LONG) - 5 * PAGE_TOKENS
+    assert (request.stalls_s, exact(request)) == ([], True)
+
+
+def test_a_window_that_is_used_again_survives_a_restart(device, exact, tmp_path) -> None:
+    for _ in range(2):
+        asked = device(A)
+        asked.model.kv.disk = DiskCache(tmp_path, 10**9, "model")
+        request = turn(asked, LONG[:200])
+        turn(asked, LONG[:200])
+        asked.model.kv.disk.write()
+    assert request.reused == 3 * PAGE_TOKENS
+    assert exact(request)
+
+
+@SLOW
+def test_rejected_drafts_leave_no_trace(swarm, exact) -> None:
+    recurrent.test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=SLOW) for n in range(8)])
+def test_whatever_is_evicted_the_logits_are_those_of_one_device(device, exact, monkeypatch, seed):
+    monkeypatch.setattr("coeld.engine.memory.checkpoints.BATCH_TOKENS_MAX", 0)
+    monkeypatch.setattr(recurrent, "SYSTEM", LONG)
+    recurrent.test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed)
