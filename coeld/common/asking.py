@@ -85,6 +85,10 @@ class Ask(Struct, frozen=True, kw_only=True):
     """Continue a final assistant message (prefill) instead of starting a new turn."""
     truncate: bool = False
     """Drop the oldest turns of a conversation that does not fit the context."""
+    context_tokens: int = 0
+    """A limit of the client's own: longer prompts are truncated, or else refused. 0: none."""
+    shift: bool = True
+    """False: the answer ends at that limit, too."""
     context: tuple[int, ...] | None = None
     """`Done.context` of the answer to continue from. Empty: none yet, but return one."""
     max_tokens: int | None = None

@@ -69,7 +69,7 @@ def request_for(
 ) -> Request:
     """Raises BadRequest, ContextTooLong."""
     param = "prompt" if ask.messages is None else "messages"
-    tokens_max = context.room(way.prompt, ask.max_tokens, param)
+    tokens_max = context.at_most(0 if ask.shift else ask.context_tokens).room(way.prompt, ask.max_tokens, param)
     text.check(ask.logit_bias, "logit_bias")
     text.check(ask.stop_token_ids, "stop_token_ids")
     sampler = Sampler(

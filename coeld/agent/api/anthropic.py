@@ -1,12 +1,14 @@
 """Translates requests of Anthropic's Messages API into chat requests. Pure."""
 
 from collections.abc import Iterator, Sequence
+from functools import reduce
 from itertools import groupby
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
 from coeld.agent.api import openai
+from coeld.agent.api.context_edits import Edit, edited
 from coeld.agent.api.forms import Schema, ToolName
 from coeld.agent.api.openai import json_object, typed
 from coeld.common.asking import Effort
@@ -166,6 +168,7 @@ class Body(Struct, kw_only=True):
     output_config: OutputConfig = OutputConfig()
     output_format: OutputFormat | None = None
     """The beta name of `output_config.format`."""
+    context_management: dict[str, list[Edit]] = {}
 
 
 def parse(raw: bytes) -> openai.Asked:
@@ -176,7 +179,9 @@ def parse(raw: bytes) -> openai.Asked:
             raise BadRequest(f"{name} is not supported here: leave it out.", name)
     _tag_hosted_blocks(fields.get("messages"))
     shared = openai.shared(fields) | {name: fields.get(name) for name in SHARED_FIELDS}
-    return openai.parse("chat", shared | _chat_fields(typed(fields, Body)))
+    asked = openai.parse("chat", shared | _chat_fields(body := typed(fields, Body)))
+    edits = body.context_management.get("edits", ())
+    return asked._replace(asks=tuple(reduce(edited, edits, ask) for ask in asked.asks))
 
 
 def _tag_hosted_blocks(messages: Any) -> None:

@@ -1,7 +1,8 @@
 """Ollama's /api/chat and /api/generate: requests in OpenAI's words, answers as its clients expect
 them. Pure.
 
-Ollama silently cuts a conversation that exceeds the context; here that takes `truncate: true`.
+Ollama silently cuts a conversation that exceeds the context; here that takes `truncate: true` or
+`num_ctx`.
 """
 
 import json
@@ -14,7 +15,7 @@ from msgspec import Meta, Struct, structs
 from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.keep_alive import keep_alive_s
-from coeld.agent.api.openai import MESSAGES_MAX, REPEAT_LAST_N, Asked, parse, read, shared
+from coeld.agent.api.openai import MESSAGES_MAX, REPEAT_LAST_N, Asked, parse, read, shared, typed
 from coeld.agent.api.openai_answer import logprob_json, omissions
 from coeld.common.asking import Arguments, CallBegun, Done, Reasoning, Said, Text
 from coeld.common.errors import BadRequest, CoeldError
@@ -22,6 +23,10 @@ from coeld.common.errors import BadRequest, CoeldError
 RENAMED: Final = {"thinking": "reasoning_content", "tool_name": "name"}
 """Fields of a message that OpenAI calls otherwise."""
 ROLES: Final = ("system", "developer", "user", "assistant", "tool", "function", "thinking")
+
+
+class Options(Struct):
+    num_ctx: int = 0
 
 
 class Body(Struct, kw_only=True):
@@ -33,7 +38,8 @@ class Body(Struct, kw_only=True):
     """"json", or a JSON schema."""
     options: dict[str, Any] = {}
     think: bool | Literal["low", "medium", "high", "max"] | None = None
-    truncate: bool = False
+    truncate: bool | None = None
+    shift: bool = True
     keep_alive: float | str | None = None
     logprobs: bool = False
     top_logprobs: int = 0
@@ -79,11 +85,18 @@ class Ollama(Exchange):
         if not any(source.values()):  # it only wants the model opened or closed
             self.asked = Asked(kind, body.model, False, False, ())
             return
-        said = {"model": body.model, "stream": body.stream, "truncate": body.truncate}
+        tokens = max(0, typed(body.options, Options, "options").num_ctx)
+        truncate = tokens > 0 if body.truncate is None else body.truncate
+        said = {"model": body.model, "stream": body.stream, "truncate": truncate}
         if body.logprobs:
             top = body.top_logprobs
             said |= {"logprobs": top if kind == "text" else True, "top_logprobs": top}
         self.asked = parse(kind, said | source | _sampling(body))
+        self._amend(context_tokens=tokens, shift=body.shift)
+
+    def _amend(self, **fields: Any) -> None:
+        asks = tuple(structs.replace(ask, **fields) for ask in self.asked.asks)
+        self.asked = self.asked._replace(asks=asks)
 
     def take(self, said: Said) -> bytes:
         self._said.append(said)
@@ -148,8 +161,7 @@ class Generate(Ollama):
         question = {"role": "user", "content": said.prompt, "images": said.images}
         messages = [*first, _message(question)] if said.prompt or said.images else []
         self._ask(said, "chat", {"messages": messages})
-        asks = (structs.replace(ask, context=tuple(said.context)) for ask in self.asked.asks)
-        self.asked = self.asked._replace(asks=tuple(asks))
+        self._amend(context=tuple(said.context))
 
     def _chunk(self, text: str, **more: Any) -> dict[str, Any]:
         return {**self._frame, "response": text, **more, "done": False}

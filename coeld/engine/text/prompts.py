@@ -38,11 +38,13 @@ class Prompt(NamedTuple):
 
 def prompt_for(text: Text, ask: Ask, context: Context, files: Files | None = None) -> Prompt:
     """`files`: the images, if they have been read already. Raises BadRequest, ContextTooLong."""
-    budget = context.tokens - min(ask.max_tokens or context.tokens, context.tokens // ANSWER_SHARE)
+    asked = context.at_most(ask.context_tokens)
+    budget = asked.tokens - min(ask.max_tokens or asked.tokens, asked.tokens // ANSWER_SHARE)
     build = _continued if ask.context else _fresh
     ask, files = text.images.read(ask) if files is None else (ask, files)
     prompt = build(text, ask, files, context, budget)
-    context.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
+    limit = context if ask.shift and (ask.truncate or ask.messages is None) else asked
+    limit.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
     images = text.images.placed(files, prompt.source, prompt.tokens) if files else None
     return prompt._replace(images=images)
 
@@ -95,7 +97,7 @@ def _fresh(text: Text, ask: Ask, files: Files, context: Context, budget: int) ->
     whole = starting_at(0)
     if not ask.truncate or len(whole.tokens) <= budget:
         return whole
-    cuts = list(_cuts(messages, question, max(1, context.tokens // 2)))
+    cuts = list(_cuts(messages, question, max(1, context.at_most(ask.context_tokens).tokens // 2)))
     first = bisect_left(cuts[:-1], True, key=lambda cut: len(starting_at(cut).tokens) <= budget)
     return starting_at(cuts[first])
 

@@ -61,6 +61,12 @@ class Context(NamedTuple):
         """Up to this length the tokens of a prompt are counted exactly."""
         return self.tokens + min(self.tokens, EXCESS_COUNTED)
 
+    def at_most(self, tokens: int) -> "Context":
+        """With a limit that the request sets; 0: none."""
+        why = "which the request sets by num_ctx or a context_management trigger"
+        own = Context(tokens, why, "shorten the prompt, or leave that field out.")
+        return own if 0 < tokens < self.tokens else self
+
     def room(self, prompt: Sequence[int], tokens_max: int | None, param: str) -> int:
         """How many tokens may follow a prompt, at most `tokens_max`. Raises ContextTooLong, naming
         `param`, the field that the prompt came in."""

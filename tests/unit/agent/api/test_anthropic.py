@@ -144,3 +144,35 @@ def test_an_earlier_web_search_becomes_a_note() -> None:
     _, note, answer, _ = ask(messages=messages).messages
     assert (note.role, "web_search" in note.content) == ("system", True)
     assert answer == Message(role="assistant", content="So far.\n\nYes.")
+
+
+def with_edit(**edit: Any) -> Ask:
+    """Two turns with thinking, the first of which calls a tool."""
+    first, second, third = ({"type": "thinking", "thinking": each} for each in "abc")
+    use = {"type": "tool_use", "id": "c1", "name": "f", "input": {}}
+    messages = [HELLO, turn("assistant", first, use)]
+    messages += [turn("user", {"type": "tool_result", "tool_use_id": "c1"})]
+    messages += [turn("assistant", second), HELLO, turn("assistant", third), HELLO]
+    return ask(messages=messages, context_management={"edits": [edit]})
+
+
+@pytest.mark.parametrize(
+    ("keep", "kept"),
+    [
+        ({}, "c"),
+        ({"keep": {"type": "thinking_turns", "value": 2}}, "abc"),
+        ({"keep": "all"}, "abc"),
+        ({"keep": {"type": "all"}}, "abc"),
+    ],
+)
+def test_thinking_is_cleared_as_asked(keep: dict[str, Any], kept: str) -> None:
+    messages = with_edit(type="clear_thinking_20251015", **keep).messages
+    assert "".join(one.reasoning for one in messages) == kept
+
+
+def test_other_context_edits_are_accepted_until_their_trigger() -> None:
+    clear = "clear_tool_uses_20250919"
+    assert with_edit(type=clear).context_tokens == 100_000
+    assert with_edit(type=clear, trigger={"type": "tool_uses", "value": 1}).context_tokens == 0
+    with pytest.raises(BadRequest, match="its trigger is reached"):
+        with_edit(type=clear, trigger={"type": "tool_uses", "value": 0})

@@ -62,6 +62,19 @@ def test_a_chat_is_asked_as_ollamas_clients_mean_it() -> None:
     assert (ask.temperature, ask.max_tokens, ask.top_k, ask.stop) == (0, 5, 3, ("END",))
 
 
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"options": {"num_ctx": 4096, "num_keep": 4}}, (4096, True, True)),
+        ({"options": {"num_ctx": 4096}, "truncate": False, "shift": False}, (4096, False, False)),
+        ({"options": {"num_ctx": -1}, "shift": None}, (0, False, True)),
+    ],
+)
+def test_num_ctx_truncates_unless_that_is_forbidden(fields, expected) -> None:
+    (ask,) = begun(Chat, **CHAT, **fields).asked.asks
+    assert (ask.context_tokens, ask.truncate, ask.shift) == expected
+
+
 def test_calls_and_results_find_each_other_without_an_id() -> None:
     functions = [{"name": "add", "arguments": {"a": 1}}, {"name": "add", "arguments": {"a": 2}}]
     messages = [

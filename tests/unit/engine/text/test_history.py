@@ -175,6 +175,21 @@ def test_truncation_drops_the_oldest_turns_and_rarely_moves_the_cut(family) -> N
         prompt_for(text, Ask(messages=(*messages,)), SMALL)
 
 
+def test_a_clients_own_limit_drops_old_turns_or_refuses_and_may_end_the_answer(family) -> None:
+    text, talk = (
+        family("smollm2"),
+        [one for n in range(30) for one in (user("Hi"), assistant("Yo"))],
+    )
+    ask = Ask(messages=(*talk, user("Count.")), context_tokens=128, truncate=True)
+    assert len(prompt_for(text, ask, SMALL).tokens) <= 112
+    with pytest.raises(ContextTooLong, match="128 tokens, which the request sets"):
+        prompt_for(text, replace(ask, truncate=False), SMALL)
+    assert len(prompt_for(text, replace(ask, messages=(user("word " * 200),)), SMALL).tokens) > 200
+    counted = " ".join(map(str, range(60)))
+    assert scripted(text, ask, counted, SMALL).text == counted
+    assert scripted(text, replace(ask, shift=False), counted, SMALL).reason == "length"
+
+
 def test_truncation_keeps_the_question_of_a_long_tool_loop(family) -> None:
     rounds = [one for n in range(100, 160) for one in (assistant("", n), result(n))]
     ask = Ask(messages=(user("Add them all."), *rounds), truncate=True)
