@@ -31,6 +31,7 @@ VOCABULARY = (
     "layout",
     "shares",
     "demand",
+    "context",
 )
 CORE = (*VOCABULARY, "node", "node_status", "slot", "snapshot", "summary")
 PURE = (*CORE, *STAGES, "sim")

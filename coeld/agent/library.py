@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
+from coeld.common.context import request_sizes
 from coeld.common.demand import Installed, Release
 from coeld.common.errors import CoeldError
 from coeld.common.ids import ModelHash
@@ -144,12 +145,13 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         if manifest.chat_template:
             template = store.blob_path(manifest.chat_template).read_text("utf-8", "replace")
         tokenizer = store.blob_path(manifest.tokenizer).read_bytes() if manifest.tokenizer else b""
+    token_bytes, state_bytes = request_sizes(demand)
     return structs.replace(
         sized(demand),
         disk_bytes=sum(ref.bytes for ref in manifest.blobs()),
         context_tokens=manifest.shape.context_max,
-        kv_bytes_per_token=demand.kv_bytes_per_token,
-        state_bytes=demand.state_bytes,
+        kv_bytes_per_token=token_bytes,
+        state_bytes=state_bytes,
         can_think=can_think(template),
         can_see=manifest.vision is not None,
         can_insert=can_insert(tokenizer),

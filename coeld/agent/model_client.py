@@ -199,6 +199,8 @@ class ModelClient(EngineRequests):
                 log.warning("graphs cannot be built, the present ones go on: %s", event["why"])
             case "opened":
                 self._opened(event)
+            case "context":
+                self.serves = self.serves and (self.serves[0], int(event["tokens"]))
             case "gpu":
                 before, self.gpu = self.gpu, msgspec.convert(event["status"], GpuStatus)
                 if self.gpu.state not in (before.state, "off"):

@@ -119,6 +119,7 @@ class Agent:
             config.device.battery_percent,
             where.store_dir,
             hours=config.device.hours,
+            kv_cache_mb=config.engine.kv_cache_mb,
         )
         self._name = (config.device.name or socket.gethostname())[:64]
 

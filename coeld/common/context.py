@@ -1,15 +1,77 @@
-"""How many tokens a request may have: by the model, the setting and the device's memory."""
+"""The memory that a request takes on a device, and how many tokens it may therefore have. Pure."""
 
-from typing import Final
+from bisect import bisect
+from typing import Final, NamedTuple
 
-from coeld.common.facts import STATES_PER_REQUEST
+from coeld.common.facts import STATES_PER_REQUEST, ModelDemand, buffer_bytes
+from coeld.common.lot_sets import LotSet
+from coeld.common.shares import carriers
 
 SHARED_TOKENS_MAX: Final = 1 << 17
-"""Where the setting leaves the context to the model: RoPE tables take 0.5 KB a token."""
+"""Where the setting leaves the context to the model."""
 CACHE_SHARE: Final = 0.25
-"""Of this device's memory: for the longest request, and for prefixes that no request uses."""
+"""Of a device's memory: for its part of the longest request, and for unused prefixes."""
 TOKENS_MIN: Final = 2048
 """Of the context, however little memory there is."""
+PAGE_TOKENS: Final = 64
+"""Of the KV cache; as in flash.h."""
+WINDOW_EXTRA_TOKENS: Final = 512 + PAGE_TOKENS
+"""Kept with a sliding window: a batch, and the rest of a page."""
+ENGINE_BYTES: Final = 100_000_000
+"""Python, ONNX Runtime and the graphs."""
+TOKENIZER_BYTES: Final = 900
+TOKENIZER_PEAK_BYTES: Final = 2200
+"""For each token of the vocabulary, with grammar masks; measured with Gemma 4's."""
+
+
+class CacheShare(NamedTuple):
+    """What one device keeps of a request, in bytes."""
+
+    per_token: int = 0
+    """Keys and values of full attention."""
+    per_window_token: int = 0
+    window_tokens: int = 0
+    """The most that sliding-window layers keep, with their checkpoint."""
+    state: int = 0
+    """Of recurrent layers, with their checkpoint."""
+    per_position: int = 0
+    """RoPE tables."""
+
+    def bytes(self, tokens: int, kv_bits: int = 16) -> int:
+        tokens = -(-tokens // PAGE_TOKENS) * PAGE_TOKENS
+        kv = self.per_token * tokens + self.per_window_token * min(tokens, self.window_tokens)
+        return self.state + self.per_position * tokens + (kv * 9 // 16 if kv_bits == 8 else kv)
+
+    def tokens(self, room_bytes: int, kv_bits: int = 16) -> int:
+        """The most that fit."""
+        lengths = range(PAGE_TOKENS, 1 << 30, PAGE_TOKENS)
+        return PAGE_TOKENS * bisect(lengths, room_bytes, key=lambda n: self.bytes(n, kv_bits))
+
+
+def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
+    """Of the device that computes these lots, and so the shards that they carry."""
+    full = windowed = state = window = 0
+    for layer, cache in enumerate(demand.caches):
+        in_layer = lots >> layer * demand.experts
+        own = sum(in_layer >> lot & 1 for lot in carriers(layer, demand.experts, cache.shards))
+        size = cache.token_bytes * own // cache.shards
+        full, windowed = (full, windowed + size) if cache.window else (full + size, windowed)
+        state += STATES_PER_REQUEST * cache.state_bytes * own // cache.shards
+        window = max(window, STATES_PER_REQUEST * (cache.window + WINDOW_EXTRA_TOKENS))
+    ropes = 4 * sum({cache.head_dim for cache in demand.caches}) * bool(lots)
+    return CacheShare(full, windowed, window, state, ropes)
+
+
+def overhead_bytes(demand: ModelDemand, asked: bool = False) -> int:
+    """What an engine needs beside weights and KV cache; if it is asked, also the tokenizer."""
+    return ENGINE_BYTES + buffer_bytes(demand.hidden) + asked * TOKENIZER_BYTES * demand.vocab
+
+
+def request_sizes(demand: ModelDemand) -> tuple[int, int]:
+    """In all layers: the bytes of each token, and those of one state or sliding window."""
+    share = cache_share(demand, demand.all_lots)
+    fixed = share.state + share.per_window_token * share.window_tokens
+    return share.per_token, fixed // STATES_PER_REQUEST
 
 
 def context_tokens(
@@ -20,7 +82,8 @@ def context_tokens(
     memory_bytes: int,
     kv_bits: int = 16,
 ) -> int:
-    """`setting`: engine.context_tokens, 0 for as many as can be; `memory_bytes`: of this device."""
+    """While there is no layout: an estimate from `request_sizes` and this device's memory.
+    `setting`: engine.context_tokens, 0 for as many as can be."""
     if setting:
         return min(setting, model_tokens)
     room = int(memory_bytes * CACHE_SHARE) - STATES_PER_REQUEST * state_bytes

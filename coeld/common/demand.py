@@ -53,7 +53,7 @@ class Installed(Struct, frozen=True, array_like=True):
     """The model's own limit."""
     kv_bytes_per_token: Counter = 0
     state_bytes: Counter = 0
-    """Of one sequence in all recurrent layers."""
+    """Of one sequence in all recurrent and sliding-window layers."""
     can_think: bool = False
     dimensions: Counter = 0
     """Of an embedding model's vectors; 1 for a reranker, 0 for a chat model."""

@@ -63,6 +63,10 @@ class Resources:
     sparing: bool = False
     """It runs on a battery that is low."""
     gpu: GpuOffer | None = field(default=None, kw_only=True)
+    spare_bytes: int = field(default=0, kw_only=True)
+    """Memory that the engine could have beside its budget."""
+    cache_bytes: int = field(default=0, kw_only=True)
+    """The most for the KV cache of one request; 0: not known."""
     celsius: int = 0
     """Of the hottest place that is measured; 0: not known."""
     disk_mb_per_s: int = 0
@@ -82,6 +86,16 @@ class CoreShare(NamedTuple):
 
 
 UNSHARED: Final = CoreShare(0, 0)
+
+
+class LayerCache(NamedTuple):
+    """What a request keeps in one layer, in all its shards."""
+
+    shards: int
+    token_bytes: int
+    window: int
+    state_bytes: int
+    head_dim: int
 
 
 @dataclass(frozen=True)
@@ -128,6 +142,9 @@ class ModelDemand:
     """Of one sequence in all recurrent layers."""
     draft_head_bytes: int = field(default=0, compare=False)
     """Of this device's copy. Others may have none, so only local decisions may use it."""
+    caches: tuple[LayerCache, ...] = field(default=(), hash=False, repr=False)
+    vocab: int = 0
+    context_max: int = 1 << 20
     expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
         default=(), hash=False, repr=False
     )

@@ -95,6 +95,10 @@ class Layout(Struct, frozen=True, array_like=True, dict=True):
     bidder: Node | None = None
     event: Annotated[str, Meta(max_length=EVENT_CHARS_MAX)] = ""
     """What opened the round, for people."""
+    context_tokens: tuple[Counter, Counter] = 0, 0
+    """Of the longest request, with a KV cache of 16 and of 8 bits; 0: not known."""
+    cache_bytes: Annotated[tuple[tuple[Node, Counter], ...], Meta(max_length=PARTICIPANTS_MAX)] = ()
+    """Of each holder's budget, what its standby lots leave to that request."""
 
     def blocks(self, without: Collection[NodeId] = ()) -> tuple[Block, ...] | None:
         """The primary blocks, with those of some devices replaced by their standby blocks. None if

@@ -237,6 +237,8 @@ class Record(Struct, frozen=True, array_like=True, dict=True):
     miss_exponent: Annotated[float, Meta(ge=0, le=MISS_EXPONENT_MAX)] = 0
     """As measured in its expert pool; see `Fleet.miss_exponent`."""
     disk_free_bytes: Counter = 0
+    spare_bytes: Counter = 0
+    cache_bytes: Counter = 0
 
     @property
     def slots(self) -> "tuple[Record, ...]":

@@ -69,7 +69,8 @@ def request_for(
 ) -> Request:
     """Raises BadRequest, ContextTooLong."""
     param = "prompt" if ask.messages is None else "messages"
-    tokens_max = context.at_most(0 if ask.shift else ask.context_tokens).room(way.prompt, ask.max_tokens, param)
+    context = context if ask.shift else context.at_most(ask.context_tokens)
+    tokens_max = context.room(way.prompt, ask.max_tokens, param)
     text.check(ask.logit_bias, "logit_bias")
     text.check(ask.stop_token_ids, "stop_token_ids")
     sampler = Sampler(

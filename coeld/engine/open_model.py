@@ -8,7 +8,9 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final, Literal
 
-from coeld.common.errors import PeerError
+from coeld.common.context import TOKENIZER_PEAK_BYTES
+from coeld.common.errors import Overloaded, PeerError
+from coeld.common.host.memory import read_memory
 from coeld.common.ids import Lot, NodeId
 from coeld.common.layout import ranks
 from coeld.common.lot_sets import Form
@@ -50,15 +52,17 @@ class OpenModel:
         peers: Peers | None = None,
         patience_s: float = 10.0,
         kv_bits: int = 16,
+        lazy_text: bool = False,
         on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
     ) -> None:
         """`peers`: None for a device that is alone. `on_failure` is told who does not answer."""
         self.manifest, self._store = manifest, store
+        self.demand = manifest.demand()
         self.peers = peers or Peers(Introduction("", manifest.hash, ALONE), 1.0)
         self.peers.on_failure = on_failure
         self.board, self._meetings = self.peers.board, Meetings()
         store.verify(manifest.text_blobs())
-        self.text = Text(manifest, store)
+        self.text = Text(manifest, store, lazy_text)
         self.text.images.peers = self.peers
         give_memory_back()  # reading a vocabulary takes three times what it leaves
         self.runner, self.kv = Runner(manifest, store), cache_for(manifest)
@@ -114,6 +118,14 @@ class OpenModel:
         self.offloader.pool.discard(lots)
         self.offloader.rebalance()
 
+    def load_text(self) -> None:
+        """Raises BadModelFile, Overloaded."""
+        self.kv.trim(peak := TOKENIZER_PEAK_BYTES * self.demand.vocab)
+        if self.kv.pinned_bytes() and read_memory().available_bytes < peak:
+            raise Overloaded("No memory is free for the tokenizer: ask again, or another device.")
+        self.text.load()
+        give_memory_back()
+
     def hold_draft_head(self, wanted: bool) -> None:
         """Load it once all its blobs are here, or free it. Raises BadChecksum, OSError."""
         if not wanted or (head := self.manifest.draft_head) is None:
@@ -126,7 +138,7 @@ class OpenModel:
     def hold_everything(self, narrow: Collection[int] = (), budget_bytes: int = UNLIMITED) -> None:
         """Load all experts: one device. Those of `narrow` layers are held in fewer bits.
         Raises ModelError."""
-        lots, self.offloader.budget_bytes = self.manifest.demand().lots(), budget_bytes
+        lots, self.offloader.budget_bytes = self.demand.lots(), budget_bytes
         self.load([lot for lot in lots if lot.layer in narrow], Form.REQUANTIZED)
         self.measure_memory()
         self.load([lot for lot in lots if lot.layer not in narrow])

@@ -26,6 +26,7 @@ Agent to engine (`op`):
 Engine to agent (`ev`):
     ready       {data_host, data_port, kernels: Kernels.to_json()}   first thing after start
     opened      {model: name, context_tokens, trunk_bytes, hash}
+    context     {tokens}        of the longest request, after each route table
     failed      {model, type, message}                        could not open it
     loaded      {lots}
     load_failed {lots, why}

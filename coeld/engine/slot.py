@@ -20,7 +20,6 @@ import msgspec
 
 from coeld.common.asking import Ask
 from coeld.common.errors import CoeldError, NoModel, Overloaded, PeerError
-from coeld.common.host.memory import read_memory
 from coeld.common.ids import Lot, ModelHash, NodeId
 from coeld.common.lot_sets import Form
 from coeld.common.routes import RouteTable
@@ -38,7 +37,7 @@ from coeld.engine.distributed.tls import Trust
 from coeld.engine.embeddings import Embedder
 from coeld.engine.gpu.speeds import GpuStatus
 from coeld.engine.jobs import Job, detokenize, embedding_inputs, tokenize
-from coeld.engine.memory.budget import context_of
+from coeld.engine.memory.budget import context_of, tokenizer_can_wait
 from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.model.loader import FAILURES, Loader
@@ -176,13 +175,14 @@ class Slot:
             introduction = Introduction(
                 options.swarm, manifest.hash, options.node, self._shared.trust
             )
-            with self.pausing():  # a vocabulary is read
+            with self.pausing():  # a vocabulary may be read
                 model = OpenModel(
                     manifest,
                     self._store,
                     peers=Peers(introduction, options.call_deadline_ms / 1000),
                     patience_s=options.patience_s,
                     kv_bits=options.kv_cache_bits,
+                    lazy_text=tokenizer_can_wait(manifest, options),
                     on_failure=self._call_failed,
                 )
         except FAILURES as exc:
@@ -196,10 +196,8 @@ class Slot:
         self._say_opened(model)
 
     def _configure(self, model: OpenModel) -> None:
-        options, manifest, total_bytes = self._options, model.manifest, read_memory().total_bytes
-        self._context = context_of(
-            manifest, options.context_tokens, total_bytes, options.kv_cache_bits
-        )
+        options, manifest = self._options, model.manifest
+        self._context = context_of(model.demand, options, None)
         model.scheduler.active_max = options.requests_max
         model.scheduler.speculate = options.speculation != "off"
         model.text.images.encoder.speed = lambda: self._shared.calibration.kernels.speeds(False)[1]
@@ -331,6 +329,9 @@ class Slot:
         table = self.model.board.table
         if table is not None and table.missing_bytes:
             raise not_covered(table.missing_bytes)
+        if not self.model.text.loaded:
+            with self.pausing():
+                self.model.load_text()
         return self.model
 
     def tidy(self, others_kv_bytes: int) -> None:
@@ -367,6 +368,8 @@ class Slot:
         if model is not None and table.model == model.manifest.hash:
             self.narrow = narrow_experts(model.manifest, table.requantized)
             model.follow(table)
+            self._context = context_of(model.demand, self._options, table.layout)
+            self._say("context", tokens=self._context.tokens)
             self._update_draft_head(model, wanted=False)
             self._shared.watch.notice(table.addresses)
 

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
+from coeld.common.context import CACHE_SHARE
 from coeld.common.errors import ConfigError
 from coeld.common.facts import UNSHARED, CoreShare, ModelDemand
 from coeld.common.host.memory import given_bytes
@@ -78,7 +79,9 @@ class Machine:
     share: tuple[int, float] | None = None
     """N, and the tokens per second of `coeld bench --share 1/N` with the plan's model."""
     ethernet: Ethernet | None = None
-    total_bytes: int = 0
+    spare_bytes: int = 0
+    cache_bytes: int = 0
+    """As in `Resources`; 0: not known."""
     available_bytes: int = 0
     """Of its memory, what coeld can have; 0: not known."""
 
@@ -208,7 +211,7 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,
         ethernet=profile.ethernet,
-        total_bytes=int(memory_bytes),
+        cache_bytes=int(memory_bytes * CACHE_SHARE),
         available_bytes=int(available),
         share=(some.share or 1, some.share_tokens_per_s) if some.share_tokens_per_s else None,
     )
@@ -235,6 +238,8 @@ def swarm_machines(status: Mapping[str, Any], needs: str = "engine") -> tuple[Ma
             measured=True,
             node=NodeId(member["node"]),
             links=tuple(MeasuredLink(*link) for link in member.get("links", ())),
+            spare_bytes=member.get("spare_bytes", 0),
+            cache_bytes=member.get("cache_bytes", 0),
             cores=CoreShare(*member.get("cores", UNSHARED)),
             disk_mb_per_s=(disk_mb_per_s := member.get("disk_mb_per_s", 0)),
             offload_bytes=member.get("offload_bytes" if disk_mb_per_s else "disk_free_bytes", 0),

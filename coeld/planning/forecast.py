@@ -9,13 +9,14 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Final
 
-from coeld.common.facts import ModelDemand, buffer_bytes
+from coeld.common.context import CACHE_SHARE, cache_share, overhead_bytes
+from coeld.common.facts import ModelDemand
 from coeld.common.ids import NodeId
 from coeld.common.layout import Layout, Stage, Standing, alone, ranks, shares, stages
 from coeld.common.lot_sets import LotSet
 from coeld.planning.account import DISK, NETWORK, Account, Part
 from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_between
-from coeld.planning.memory import DeviceMemory, device_memories, token_bytes
+from coeld.planning.memory import DeviceMemory, available_bytes, device_memory
 from coeld.planning.shape import WIDTHS, Shape
 from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
 from coeld.swarm.deployment.fleet import Device, Fleet, crowds_percent
@@ -140,9 +141,9 @@ def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: in
     short = demand.missing_bytes(rooms_bytes(demand, machines))
     if not all(machine.memory_known for machine in machines):
         return short
-    each = demand.trunk_bytes + buffer_bytes(demand.hidden)
+    each = demand.trunk_bytes + overhead_bytes(demand)
     spare = sum(max(0, machine.available_bytes - each) for machine in machines)
-    cache = demand.kv_bytes_per_token * context_tokens
+    cache = cache_share(demand, demand.all_lots).bytes(context_tokens)
     return max(short, demand.layers * demand.experts * demand.lot_bytes + cache - spare)
 
 
@@ -162,8 +163,8 @@ def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> 
     if layout is None or layout.offloading:
         plan = replace(plan, missing_bytes=max(1, lacking(demand, machines, usage.context_tokens)))
     if layout is None:
-        weights = [demand.trunk_bytes] * len(machines)
-        return replace(plan, memories=device_memories(demand, machines, weights))
+        bare = demand.trunk_bytes, (), node_of(0), False
+        return replace(plan, memories=tuple(device_memory(demand, m, *bare) for m in machines))
     found = _placed(plan, fleet, layout)
     if usage.split and fleet.can_group(fleet.devices) and not layout.offloading:
         grouped = auction(replace(fleet, pipelines=False))
@@ -179,6 +180,8 @@ def _fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Fl
         node: Device(
             room, m.kernel_mb_per_s, m.row_mb_per_s, m.cut_us, crowd,
             m.offload_bytes if m.disk_mb_per_s else 0, m.disk_mb_per_s, Standing.READY, m.asks,
+            available_bytes(m) - m.budget_bytes,
+            m.cache_bytes if m.node else max(m.cache_bytes, int(available_bytes(m) * CACHE_SHARE)),
         )
         for (node, m), room, crowd in zip(named.items(), rooms, crowds, strict=True)
     }  # fmt: skip
@@ -217,24 +220,20 @@ def _in_memory(
     )
     standby = demand.all_lots if node in layout.replicas else layout.standby_lots(node)
     wish = Wish(device.memory_bytes, servable, owned, layout.requantized_lots, standby=standby)
-    return Holdings(demand).allocate(wish).warm
+    cache_bytes = dict(layout.cache_bytes).get(node, 0)
+    return Holdings(demand).allocate(wish._replace(cache_bytes=cache_bytes)).warm
 
 
 def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
-    demand, tokens = plan.demand, plan.usage.context_tokens
-    weights = [
-        demand.trunk_bytes + demand.bytes_of(lots, layout.requantized_lots) for lots in plan.held
-    ]
-    per_token = [
-        token_bytes(demand, plan.route, node_of(at), at == plan.asker) for at in range(len(weights))
-    ]
-    if plan.resident:  # the pool gives way to the KV cache
-        weights = [min(n, m.budget_bytes) for n, m in zip(weights, plan.machines, strict=True)]
-        return replace(plan, memories=device_memories(demand, plan.machines, weights, per_token))
-    memories = device_memories(demand, plan.machines, weights, per_token)
-    both = zip(plan.machines, memories, strict=True)
-    missing = sum(memory.missing(tokens) for machine, memory in both if machine.memory_known)
-    return replace(plan, memories=memories, missing_bytes=missing)
+    demand, memories, missing = plan.demand, [], 0
+    for at, (machine, lots) in enumerate(zip(plan.machines, plan.held, strict=True)):
+        weights = demand.trunk_bytes + demand.bytes_of(lots, layout.requantized_lots)
+        weights = min(weights, machine.budget_bytes)  # the rest is offloaded
+        place = plan.route, node_of(at), at == plan.asker
+        memories.append(memory := device_memory(demand, machine, weights, *place))
+        missing += machine.memory_known * memory.missing(plan.usage.context_tokens)
+    missing = plan.missing_bytes if plan.resident else missing  # the pool gives way to the KV cache
+    return replace(plan, memories=tuple(memories), missing_bytes=missing)
 
 
 def _timed(plan: Forecast, model: CostModel) -> Forecast:

@@ -8,6 +8,7 @@ in the quantization type of a GGUF file.
 """
 
 from collections import Counter
+from itertools import repeat
 from math import ceil, prod
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,8 +29,8 @@ from coeld.common.store.shape import (
     Form,
     Mixer,
     activation_bytes,
-    cached_values,
     head_form,
+    layer_cache,
     matrix_bytes,
     mixer_matrices,
     mixer_shards,
@@ -107,10 +108,12 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     heads_normed_together: bool = False
     """One norm over all queries, and one over all keys: such attention is not shared."""
     mixers: tuple[Layers, ...] = ()
-    """Of all layers, where they differ."""
+    """Of all layers, where they differ. Each kind is taken to be spread evenly."""
     dense_layers: Annotated[int, Meta(ge=0, le=1024)] = 0
     """The first ones, with a block of `dense_width` neurons in place of experts."""
     dense_width: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
+    context_max: Annotated[int, Meta(ge=1, le=1 << 40)] = 1 << 20
+    """Tokens that it was trained for."""
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
     source: Line = ""
 
@@ -160,6 +163,9 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         )
         mixing = sum(n * k for mixer in mixers for _name, n, k in mixer_matrices(mixer, h))
         small = sum(_unsharded_bytes(mixer, h, storage.trunk) for mixer in mixers)
+        whole = self.heads_normed_together
+        shards = (1 if whole else mixer_shards(mixer, storage.block) for mixer in mixers)
+        caches = tuple(map(layer_cache, mixers, shards, repeat(2 if block else 4)))
         return ModelDemand(
             model=ModelHash("0" * 64),
             name=self.name,
@@ -171,12 +177,13 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             hidden=h,
             embedding_bytes=0 if self.tied else int(self.vocab * h * storage.embedding),
             head_bytes=int(self.vocab * h * storage.head),
-            kv_bytes_per_token=(2 if block else 4) * sum(map(cached_values, mixers)),
+            kv_bytes_per_token=sum(cache.token_bytes for cache in caches),
             narrow_lot_bytes=int(weights * storage.narrow),
             attention_bytes=int((mixing / self.layers + 3 * h * self.shared_width) * storage.trunk),
-            shards=1
-            if self.heads_normed_together
-            else max(mixer_shards(mixer, storage.block) for mixer in mixers),
+            shards=max(cache.shards for cache in caches),
+            caches=caches,
+            vocab=self.vocab,
+            context_max=self.context_max,
             slices=slices if self.experts > 1 else 1,
             stripes=stripes,
             saved_input_bytes=activation_bytes(h, block),
@@ -187,7 +194,9 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def _mixers(self) -> list[Mixer]:
         plain = Layers(self.layers, Attention(self.heads, self.kv_heads, self.head_dim, 0))
-        return [each.mixer for each in self.mixers or [plain] for _ in range(each.count)]
+        kinds = self.mixers or [plain]
+        places = [((n + 1) / each.count, each.mixer) for each in kinds for n in range(each.count)]
+        return [mixer for _place, mixer in sorted(places, key=lambda pair: pair[0])]
 
     @property
     def _widths(self) -> tuple[int, ...]:
@@ -237,16 +246,18 @@ def from_config(config: "Mapping[str, Any]", source: str) -> Shape:
     from coeld.importing.families.settings import Settings
 
     family = check_family("huggingface", config, source)
-    config = {"max_position_embeddings": 1, **config}  # a plan does not need it
+    config = {"max_position_embeddings": 1 << 20, **config}  # a plan can do without it
     # Of the checkpoint only the configuration is there: enough for a family to read it.
     known = SimpleNamespace(kind="huggingface", config=config, source=source, tensors={})
     settings = Settings(known, family.architecture)  # type: ignore[arg-type]
     settings.count("vocab_size", "")
     read = read_shape(settings, family, family.read(settings))
-    sizes = (structs.replace(m, rope=None) if isinstance(m, Attention) else m for m in read.mixers)
+    mixers = map(read.mixer, range(read.layers)) if read.mixers or any(read.windows) else ()
+    sizes = (structs.replace(m, rope=None) if isinstance(m, Attention) else m for m in mixers)
     return Shape(
         name=source.removeprefix(HUB).split("@")[0].split("/")[-1],
         tied=settings.flag("tie_word_embeddings", "", default=True),
+        context_max=read.context_max,
         heads_normed_together=read.qk_norm == "all",
         mixers=tuple(Layers(count, mixer) for mixer, count in Counter(sizes).items()),
         **{name: getattr(read, name) for name in SIZES},

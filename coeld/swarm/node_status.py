@@ -18,7 +18,8 @@ from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
 
-_MEASURED = "memory_budget_bytes", "cpu_load_percent", "celsius", *SPEEDS
+_MEMORY = "memory_budget_bytes", "spare_bytes", "cache_bytes"
+_MEASURED = *_MEMORY, "cpu_load_percent", "celsius", *SPEEDS
 _DISK = "disk_mb_per_s", "disk_free_bytes", "offload_bytes"
 AS_TOLD = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed", *_DISK
 """Fields of records that are shown as they are."""

@@ -11,7 +11,7 @@ from rich.table import Table
 from coeld.common.lot_sets import lot_runs
 from coeld.planning.fleet import profiles
 from coeld.planning.forecast import Forecast, changes, enough_each, limit
-from coeld.planning.memory import DeviceMemory, cached_tokens, request_tokens
+from coeld.planning.memory import DeviceMemory, cached_tokens
 from coeld.planning.shape import Shape
 from coeld.planning.toml_file import shipped
 from coeld.ui.status_command import layers_owned, table_of
@@ -77,14 +77,14 @@ def _memory_fields(memory: DeviceMemory, tokens: int) -> dict[str, int]:
     return {
         "available_bytes": memory.available,
         "held_weights_bytes": memory.weights,
-        "buffer_bytes": memory.buffers,
-        "kv_cache_bytes": memory.kv(tokens),
+        "buffer_bytes": memory.buffers + memory.tokenizer,
+        "kv_cache_bytes": memory.cache.bytes(tokens),
         "saved_input_bytes": memory.saved(tokens),
     }
 
 
 def _request_tokens(plan: Forecast) -> int:
-    return min(cached_tokens(plan.memories), request_tokens(plan.demand, plan.machines[plan.asker]))
+    return plan.layout.context_tokens[0] if plan.layout else 0
 
 
 def show(
@@ -145,9 +145,11 @@ def _show_memory(console: Console, plan: Forecast) -> None:
         console.print("Available memory is estimated: the budget and the default reserve.")
     most, saving = cached_tokens(plan.memories), cached_tokens(plan.memories, saving=True)
     saved = f" ({saving:,} with saved inputs, which are dropped first)" if saving < most else ""
+    peak_mb = plan.memories[plan.asker].tokenizer / 1e6
     console.print(
+        f"The asked device's buffers include {peak_mb:.0f} MB for the tokenizer's peak.\n"
         f"The KV cache holds {most:,} tokens of all requests together{saved}. By default one "
-        f"request may have {_request_tokens(plan):,}, or the model's limit (engine.context_tokens)."
+        f"request may have {_request_tokens(plan):,} (engine.context_tokens)."
     )
 
 

@@ -60,7 +60,8 @@ def shape_of(entry: Entry) -> Shape:
 
 def small(shape: Shape) -> Shape:
     """Each kind of layer occurs, with the heads of the real model."""
-    layers = {"Gemma-4-26B-A4B": 6}.get(shape.name, 4 if shape.mixers else 2)
+    gpt_oss = shape.name.startswith("gpt-oss")
+    layers = {"Gemma-4-26B-A4B": 6}.get(shape.name, 4 if shape.mixers and not gpt_oss else 2)
     hidden = shape.hidden if shape.name.startswith(("LFM", "OLMoE")) else 256
     widths = {key: 256 for key in ("shared_width", "dense_width") if getattr(shape, key)}
     experts = min(shape.experts, shape.top_k + 1)
@@ -130,7 +131,7 @@ class Replica:
 
     def _mixer_of(self, layer: int) -> Any:
         shape = self.shape
-        if not shape.mixers:
+        if self.architecture not in FULL_ATTENTION:
             return Attention(shape.heads, shape.kv_heads, shape.head_dim, 0)
         full = layer in FULL_ATTENTION[self.architecture] or layer == shape.layers
         return shape.mixers[full].mixer

@@ -14,12 +14,13 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
+from coeld.common.context import CACHE_SHARE
 from coeld.common.facts import GpuOffer, Resources
 from coeld.common.host.battery import read_battery, spares
 from coeld.common.host.clock import Heat, HeatSensor, strained
 from coeld.common.host.disk import blocked_for_service
 from coeld.common.host.gpu import GpuSensor
-from coeld.common.host.memory import anonymous_bytes, given_bytes, read_memory
+from coeld.common.host.memory import RESERVE_BYTES, anonymous_bytes, given_bytes, read_memory
 from coeld.common.host.small_files import ROOT
 from coeld.common.store.store import free_bytes
 
@@ -56,6 +57,7 @@ class Sensors:
         store_dir: Path,
         root: Path = ROOT,
         hours: str = "",
+        kv_cache_mb: int = 0,
     ) -> None:
         self._root, self._budget_bytes = root, budget_mb * 1_000_000
         self._battery_least_percent = battery_least_percent
@@ -64,6 +66,7 @@ class Sensors:
         """Read from the store; 0: not known."""
         self.offload_bytes = 0
         """See Resources."""
+        self._cache_bytes = kv_cache_mb * 1_000_000
         self._heat, self._gpus = HeatSensor(root), GpuSensor(root)
         self._load_percent = psutil.cpu_percent()
         self._room_bytes = float(read_memory(root).available_bytes)
@@ -85,9 +88,12 @@ class Sensors:
         pace = heat.clock_mhz / measured_mhz if 0 < heat.clock_mhz < measured_mhz else 1.0
         if eased := self._eases(heat):
             pace = min(pace, EASED_PACE)
+        cache_bytes = self._cache_bytes or int(memory.total_bytes * CACHE_SHARE)
         fresh = Resources(
             memory_budget_bytes=self._budget(),
             memory_available_bytes=memory.available_bytes,
+            spare_bytes=min(int(self._room_bytes) - self._budget(), cache_bytes + RESERVE_BYTES),
+            cache_bytes=cache_bytes,
             cpu_load_percent=min(100, max(0, round(self._load_percent))),
             kernel_mb_per_s=round(kernel * pace),
             row_mb_per_s=round(row * pace),

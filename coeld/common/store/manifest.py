@@ -22,7 +22,7 @@ from msgspec.json import format as format_json
 from msgspec.structs import asdict, replace
 
 from coeld.common.errors import BadModelFile
-from coeld.common.facts import ModelDemand
+from coeld.common.facts import LayerCache, ModelDemand
 from coeld.common.ids import ModelHash
 from coeld.common.records import VERSION_MAX, Release
 from coeld.common.shares import SHARDS_MAX, shard_count
@@ -40,7 +40,7 @@ from coeld.common.store.shape import (
     activation_form,
     attention_bytes,
     cache_dtype,
-    cached_values,
+    layer_cache,
     matrix_form,
     mixer_matrices,
     mixer_shards,
@@ -221,12 +221,17 @@ class Manifest(Record, frozen=True, dict=True):
     @property
     def cached_token_bytes(self) -> int:
         """Of keys and values of all layers."""
-        return sum(cached_values(layer.mixer) for layer in self.layers) * self.kv_bits // 8
+        return sum(cache.token_bytes for cache in self.caches)
 
     @cached_property
     def state_bytes(self) -> int:
         """Of one sequence in all recurrent layers."""
         return sum(map(state_bytes, self.shape.mixers))
+
+    @cached_property
+    def caches(self) -> tuple[LayerCache, ...]:
+        both = zip(self.layers, self.layer_shards, strict=True)
+        return tuple(layer_cache(layer.mixer, shards, self.kv_bits // 8) for layer, shards in both)
 
     @cached_property
     def window(self) -> int:
@@ -294,6 +299,9 @@ class Manifest(Record, frozen=True, dict=True):
             stripes=self.shape.stripes,
             saved_input_bytes=self.saved_input_bytes,
             state_bytes=self.state_bytes,
+            caches=self.caches,
+            vocab=self.shape.vocab,
+            context_max=self.shape.context_max,
             draft_head_bytes=self.draft_head.bytes if self.draft_head else 0,
             expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
         ).carrying()

@@ -24,6 +24,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from coeld.common.facts import LayerCache
 from coeld.common.shares import shard_count
 from coeld.common.store.layouts import COLUMNS_MAX, LAYOUTS, RUN
 
@@ -434,6 +435,11 @@ def mixer_shards(mixer: Mixer, block: int) -> int:
 def cached_values(mixer: Mixer) -> int:
     """Keys and values of one token."""
     return 2 * mixer.kv_heads * mixer.head_dim if isinstance(mixer, Attention) else 0
+
+
+def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
+    sizes = value_bytes * cached_values(mixer), window_of(mixer), state_bytes(mixer)
+    return LayerCache(shards, *sizes, mixer.head_dim if isinstance(mixer, Attention) else 0)
 
 
 def window_of(mixer: Mixer) -> int:

@@ -7,12 +7,15 @@ it may take up to half of their pool.
 
 from typing import Final
 
-from coeld.common.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_tokens
-from coeld.common.facts import buffer_bytes
-from coeld.common.host.memory import read_memory
+from coeld.common import context
+from coeld.common.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_tokens, request_sizes
+from coeld.common.facts import ModelDemand, buffer_bytes
+from coeld.common.host.memory import given_bytes, read_memory
+from coeld.common.layout import Layout
 from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import KVCache, PageLayout
 from coeld.engine.offload.offloader import Offloader
+from coeld.engine.protocol import EngineOptions
 from coeld.engine.text.tokenizer import Context
 
 PAGES_MIN: Final = 4
@@ -40,14 +43,25 @@ def _least_bytes(layout: PageLayout) -> int:
     return state + PAGES_MIN * (layout.bytes - state)
 
 
-def context_of(manifest: Manifest, setting: int, memory_bytes: int, kv_bits: int = 16) -> Context:
-    """`setting`: engine.context_tokens, 0 for as many as can be; `memory_bytes`: of this device."""
-    sizes = manifest.shape.context_max, manifest.cached_token_bytes, manifest.state_bytes
-    tokens = context_tokens(*sizes, setting, memory_bytes, kv_bits)
-    most = manifest.shape.context_max if setting else min(sizes[0], SHARED_TOKENS_MAX)
+def tokenizer_can_wait(manifest: Manifest, options: EngineOptions) -> bool:
+    """Until the first request: whether its peak will then fit beside the weights."""
+    room = read_memory().available_bytes
+    weights = min(options.budget_mb * 1_000_000 or given_bytes(room), manifest.weights_bytes)
+    return (
+        room - weights >= context.ENGINE_BYTES + context.TOKENIZER_PEAK_BYTES * manifest.shape.vocab
+    )
+
+
+def context_of(demand: ModelDemand, options: EngineOptions, layout: Layout | None) -> Context:
+    """The longest request: as set, or else as the layout has memory for."""
+    setting, bits = options.context_tokens, options.kv_cache_bits
+    sizes = demand.context_max, *request_sizes(demand)
+    pooled = layout.context_tokens[bits == 8] if layout and not setting else 0
+    most = demand.context_max if setting else min(demand.context_max, SHARED_TOKENS_MAX)
+    tokens = pooled or context_tokens(*sizes, setting, read_memory().total_bytes, bits)
     if tokens < most:
-        why = "which engine.context_tokens sets" if setting else "for which this device has memory"
-        how = "raise the setting" if setting else "set engine.context_tokens"
+        why = "which engine.context_tokens sets" if setting else "for which the devices have memory"
+        how = "raise the setting" if setting else "add a device"
         advice = f"shorten the prompt, or {how} (the model's own limit is {most})."
         return Context(tokens, why, advice)
     return Context(most, "the model's own limit", "shorten the prompt.")

@@ -31,7 +31,6 @@ from numpy.typing import NDArray
 
 from coeld.common.errors import CacheFull, FrameError
 from coeld.common.store.manifest import Manifest
-from coeld.common.store.shape import cached_values, window_of
 from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache, Page, Share
 
@@ -77,9 +76,8 @@ class CheckpointCache(KVCache):
 
     def __init__(self, manifest: Manifest) -> None:
         super().__init__(manifest)
-        mixers, size = [layer.mixer for layer in manifest.layers], manifest.kv_bits // 8
-        state = manifest.state_bytes + size * sum(window_of(m) * cached_values(m) for m in mixers)
-        token_bytes = size * sum(cached_values(m) for m in mixers if not window_of(m))
+        state = sum(each.state_bytes + each.window * each.token_bytes for each in manifest.caches)
+        token_bytes = sum(each.token_bytes for each in manifest.caches if not each.window)
         self._interval = -(-2 * state // max(1, PAGE_TOKENS * token_bytes))
         self._sequences: dict[BlockTable, _Sequence] = {}
         self._holders = Counter[Page]()

@@ -23,13 +23,12 @@ from typing import Any, Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.common.context import PAGE_TOKENS as PAGE_TOKENS
 from coeld.common.errors import CacheFull
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import Attention, Mixer, state_bytes, window_of
 from coeld.engine.batch import PRIVATE
 
-PAGE_TOKENS: Final = 64
-"""As in flash.h."""
 OS_PAGE: Final = mmap.PAGESIZE
 NO_RESERVE: Final = 0x4000
 """MAP_NORESERVE of Linux."""

@@ -90,10 +90,16 @@ def _subject(param: str) -> str:
 class Text:
     """The tokenizer and chat template of one model."""
 
-    def __init__(self, manifest: Manifest, store: Store) -> None:
+    def __init__(self, manifest: Manifest, store: Store, lazy: bool = False) -> None:
+        """`lazy`: only `images` may be used until `load` is called. Raises as that does."""
+        self.manifest, self._store, self.loaded = manifest, store, False
+        self.images = Images(manifest, store, self.ids_of)
+        if not lazy:
+            self.load()
+
+    def load(self) -> None:
         """Raises BadModelFile when the tokenizer or the template cannot be read."""
-        self.manifest = manifest
-        ref = manifest.tokenizer
+        manifest, store, ref = self.manifest, self._store, self.manifest.tokenizer
         try:
             source = store.blob_path(ref).read_text("utf-8") if ref else NO_TOKENIZER
             self.tokenizer = Tokenizer.from_str(source)
@@ -115,9 +121,9 @@ class Text:
         self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
         more = self.ids_of(GEMMA_ENDS) if self.ids_of(GEMMA_ENDS[:1]) else ()
         self.eos_tokens = tuple(dict.fromkeys((*manifest.eos_tokens, *more)))
-        self.images = Images(manifest, store, self.tokenizer)
         drop_breaks(self.tokenizer)
         self.escaper = Escaper(control_spellings(self.tokenizer, self.written, self.eos_tokens))
+        self.loaded = True
 
     def ids_of(self, spellings: Iterable[str]) -> list[int]:
         """Of those that are tokens of this model."""

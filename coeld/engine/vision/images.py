@@ -2,15 +2,13 @@
 
 import hashlib
 import threading
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from math import prod
 from typing import Any, Final
-
-from tokenizers import Tokenizer
 
 from coeld.common.asking import Ask
 from coeld.common.compression.rows import Rows
@@ -59,6 +57,7 @@ class ImageFile:
 
 Files = Mapping[str, ImageFile]
 """By mark."""
+Lookup = Callable[[list[str]], list[int]]
 
 
 def expanded(source: str, files: Files) -> str:
@@ -72,8 +71,8 @@ class Images:
     pixels_max = 1 << 22
     """engine.image_pixels_max, which the process sets for all models."""
 
-    def __init__(self, manifest: Manifest, store: Store, tokenizer: Tokenizer) -> None:
-        self._manifest, self._store, self._tokenizer = manifest, store, tokenizer
+    def __init__(self, manifest: Manifest, store: Store, ids_of: Lookup) -> None:
+        self._manifest, self._store, self._ids_of = manifest, store, ids_of
         self._vision, self.encoder = manifest.vision, VisionEncoder(store)
         self._sound: dict[bytes, None] = {}
         self._workers = ThreadPoolExecutor(REQUESTS_MAX, "vision")
@@ -123,8 +122,8 @@ class Images:
             return None
         tiles = [(file, index) for file in shown for index in range(file.layout.tiles)]
         tower, placed = shown[0].vision.tower, []
-        token = self._tokenizer.token_to_id(IMAGE_TOKEN[tower.family])
-        found = [at for at, each in enumerate(prompt) if each == token]
+        tokens = self._ids_of([IMAGE_TOKEN[tower.family]])
+        found = [at for at, each in enumerate(prompt) if each in tokens]
         grids = [[side // tower.step for side in file.layout.tile] for file, _ in tiles]
         if len(found) != sum(map(prod, grids)):
             raise BadRequest("The prompt has image tokens that belong to no image.", "messages")

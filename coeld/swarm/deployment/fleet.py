@@ -58,6 +58,9 @@ class Device:
     standing: Standing = Standing.READY
     asks: bool = True
     """Requests are expected to arrive here."""
+    spare_bytes: int = 0
+    cache_bytes: int = 0
+    """As in `Resources`."""
 
     def read_ns(self, weight_bytes: int, rows: float = 1) -> int:
         """Computing `rows` tokens on weights that are read once."""
@@ -124,6 +127,8 @@ def _device(demand: ModelDemand, record: Record, crowd_percent: int) -> Device:
         disk_bytes=record.offload_bytes,
         disk_mb_per_s=record.offload_mb_per_s,
         standing=standing_of(record),
+        spare_bytes=record.spare_bytes,
+        cache_bytes=record.cache_bytes,
     )
 
 

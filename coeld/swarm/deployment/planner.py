@@ -18,6 +18,7 @@ from coeld.common.ids import NodeId
 from coeld.common.layout import Block, Layout, Participant, Standing, ranks, shares, stages
 from coeld.common.lot_sets import layer_set
 from coeld.common.shares import GROUP_MAX, SHARDS_MAX
+from coeld.swarm.deployment.context import with_context
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.drafts import Draft, Drafter, Group, Overflow, Part, Structure
 from coeld.swarm.deployment.fleet import Fleet
@@ -56,7 +57,7 @@ def plan(fleet: Fleet, bidder: NodeId | None, present: Layout | None = None) -> 
             [Overflow.REQUANTIZE] if fleet.requantizes and fleet.demand.narrow_lot_bytes else []
         )
         found = _cheapest(Search(fleet, kind).best(bidder, present) for kind in kinds)
-    return found and _layout(fleet, found, bidder)
+    return found and with_context(fleet, _layout(fleet, found, bidder))
 
 
 def auction(fleet: Fleet) -> Layout | None:

@@ -101,6 +101,9 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
         told["memory_budget_bytes"] = budget_bytes
     if moved(me.disk_free_bytes, fresh.disk_free_bytes, *BUDGET_BAND):
         told["disk_free_bytes"] = fresh.disk_free_bytes
+    if moved(me.spare_bytes, fresh.spare_bytes, *BUDGET_BAND):
+        told["spare_bytes"] = fresh.spare_bytes
+    told["cache_bytes"] = fresh.cache_bytes
     if abs(fresh.cpu_load_percent - me.cpu_load_percent) > LOAD_POINTS:
         told["cpu_load_percent"] = fresh.cpu_load_percent
     if abs(fresh.celsius - me.celsius) > HEAT_POINTS:

@@ -46,6 +46,8 @@ class Wish(NamedTuple):
     """Answers may be waiting for `needed`."""
     settled: bool = False
     """The model is served, and no other layout is being prepared."""
+    cache_bytes: int = 0
+    """Of the room, what standby lots leave to the KV cache."""
 
 
 class Goal(NamedTuple):
@@ -191,7 +193,7 @@ class Holdings:
 
         warm = self._fitting(wish.needed, max(wish.room_bytes, wish.servable_bytes), size)
         warm |= self._fitting(coming, wish.room_bytes - size(warm), size)
-        cold = 0
+        cold, wish = 0, wish._replace(room_bytes=wish.room_bytes - wish.cache_bytes)
         if wish.servable_bytes and size(warm | wish.standby) > wish.room_bytes:
             cold = self._cold_standby(wish, warm, wish.room_bytes - size(warm))
             left = wish.room_bytes - size(warm) - self._carried(cold) - self._demand.pool_bytes_min

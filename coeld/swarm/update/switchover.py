@@ -103,6 +103,7 @@ class Switchover:
             standby=swarm.demand.all_lots if copies_all else layout.standby_lots(me),
             urgent=self._has_answered and not complete,
             settled=complete and following is None,
+            cache_bytes=dict(layout.cache_bytes).get(me, 0),
         )
 
     def _use(self, swarm: Swarm, layout: Layout) -> None:

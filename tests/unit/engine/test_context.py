@@ -4,13 +4,25 @@ from types import SimpleNamespace
 
 import pytest
 
-from coeld.common.errors import ContextTooLong
+from coeld.common.errors import ContextTooLong, Overloaded
+from coeld.common.facts import LayerCache, ModelDemand
+from coeld.common.host.memory import MemoryReading
+from coeld.engine.memory import budget
 from coeld.engine.memory.budget import SHARED_TOKENS_MAX, context_of
+from tests.harness.span_devices import PROMPT, A, B, gathered
 
 
-def model(context_max: int, token_bytes: int = 1000) -> SimpleNamespace:
-    shape = SimpleNamespace(context_max=context_max)
-    return SimpleNamespace(shape=shape, cached_token_bytes=token_bytes, state_bytes=0)
+def model(context_max: int) -> ModelDemand:
+    caches = (LayerCache(1, 1000, 0, 0, 64),)
+    return ModelDemand("0" * 64, "m", 1, 1, 1, 1, caches=caches, context_max=context_max)
+
+
+def options(context_tokens: int = 0, kv_cache_bits: int = 16) -> SimpleNamespace:
+    return SimpleNamespace(**locals(), budget_mb=0)
+
+
+def with_memory(monkeypatch, size: int) -> None:
+    monkeypatch.setattr(budget, "read_memory", lambda: MemoryReading(size, size, 0, False))
 
 
 @pytest.mark.parametrize(
@@ -19,16 +31,17 @@ def model(context_max: int, token_bytes: int = 1000) -> SimpleNamespace:
         (8192, 0, 10**9, 8192, "the model's own limit: shorten the prompt."),
         (8192, 32768, 10**9, 8192, "the model's own limit: shorten the prompt."),
         (8192, 2048, 10**9, 2048, "raise the setting (the model's own limit is 8192)"),
-        (100_000, 0, 40_000_000, 10_000, "for which this device has memory"),
-        (100_000, 0, 1000, 2048, "for which this device has memory"),
+        (100_000, 0, 40_000_000, 10_000, "for which the devices have memory"),
+        (100_000, 0, 1000, 2048, "for which the devices have memory"),
         (100_000, 50_000, 1000, 50_000, "raise the setting"),
         (1 << 20, 0, 10**12, SHARED_TOKENS_MAX, "the model's own limit"),
     ],
 )
 def test_a_prompt_that_is_too_long_is_told_whose_limit_that_is(
-    context_max: int, setting: int, memory_bytes: int, tokens: int, says: str
+    monkeypatch, context_max: int, setting: int, memory_bytes: int, tokens: int, says: str
 ) -> None:
-    context = context_of(model(context_max), setting, memory_bytes)
+    with_memory(monkeypatch, memory_bytes)
+    context = context_of(model(context_max), options(setting), None)
     assert context.tokens == tokens
     assert context.room([0] * (tokens - 5), None, "prompt") == 5
     assert context.room([0] * (tokens - 5), 3, "prompt") == 3
@@ -39,3 +52,37 @@ def test_a_prompt_that_is_too_long_is_told_whose_limit_that_is(
     assert f"{tokens + 1} tokens and exceeds the available context size of {tokens} tokens" in text
     assert "context_length_exceeded" in text, "LangChain looks for it, LiteLLM for the sentence"
     assert caught.value.param == "messages"
+
+
+def test_the_layout_decides_unless_the_setting_does(monkeypatch) -> None:
+    with_memory(monkeypatch, 1000)
+    layout = SimpleNamespace(context_tokens=(30_000, 50_000))
+    each = options(), options(kv_cache_bits=8), options(90_000), options(100)
+    found = [context_of(model(100_000), one, layout).tokens for one in each]
+    assert found == [30_000, 50_000, 90_000, 100]
+
+
+def test_a_device_computes_for_others_without_its_tokenizer(device, expected) -> None:
+    asked, other = gathered([device(A), device(B, lazy_text=True)])
+    assert (asked.answer(), other.model.text.loaded) == (expected, False)
+    other.model.load_text()
+    assert other.model.text.decode(PROMPT) == asked.model.text.decode(PROMPT)
+
+
+def test_the_tokenizer_is_not_loaded_into_memory_that_requests_hold(device, monkeypatch) -> None:
+    busy = device(A, lazy_text=True)
+    busy.until(busy.submit(), 1)
+    monkeypatch.setattr(
+        "coeld.engine.open_model.read_memory", lambda: MemoryReading(1, 1, 0, False)
+    )
+    with pytest.raises(Overloaded, match="tokenizer"):
+        busy.model.load_text()
+    busy.finish()
+    busy.model.load_text()
+
+
+@pytest.mark.parametrize(("memory_gb", "waits"), [(8, True), (2, False)])
+def test_it_is_loaded_before_the_weights_if_it_would_not_fit_after(monkeypatch, memory_gb, waits):
+    with_memory(monkeypatch, memory_gb * 10**9)
+    gemma = SimpleNamespace(weights_bytes=14 * 10**9, shape=SimpleNamespace(vocab=262_144))
+    assert budget.tokenizer_can_wait(gemma, options()) == waits

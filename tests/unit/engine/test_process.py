@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from coeld.common.routes import RouteTable
 from coeld.common.store.store import Store
 from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.engine.scheduler import WAITING_MAX
@@ -235,3 +236,17 @@ def test_a_model_that_finds_no_room_in_memory_is_not_opened(agent, tiny) -> None
     assert "memory" in failed["message"]
     resource.prlimit(agent.process.pid, resource.RLIMIT_AS, (most, most))
     open_all(agent, tiny)
+
+
+def test_the_context_follows_the_layout(tiny_store, tiny) -> None:
+    engine = Engine(tiny_store.root, context=0)
+    try:
+        engine.hear("ready")
+        open_all(engine, tiny)
+        layout = layout_of(tiny.shape, {NODE: tiny.demand().lots()}, context_tokens=(300, 500))
+        engine.follow(RouteTable(tiny.hash, layout))
+        assert engine.hear("context")["tokens"] == 300
+        engine.say("generate", id="long", prompt=[5] * 301)
+        assert engine.hear("done", "error")["tokens"] == [301, 300]
+    finally:
+        engine.close()

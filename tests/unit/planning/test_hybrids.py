@@ -47,7 +47,9 @@ def test_the_devices_share_a_requests_state() -> None:
     demand = shape("Qwen3.6-35B-A3B").quantized_demand("Q4_K")
     plan = forecast(demand, read_fleet("4xraspberry-pi-5"), Usage())
     assert plan.fits
-    assert sum(each.kv(0) for each in plan.memories) == pytest.approx(2 * demand.state_bytes, 0.01)
+    assert sum(each.cache.state for each in plan.memories) == pytest.approx(
+        2 * demand.state_bytes, 0.01
+    )
 
 
 def test_mixers_must_cover_the_layers() -> None:

@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from coeld.common import context
-from coeld.common.facts import buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES
 from coeld.engine.memory import kv_cache
 from coeld.importing.catalogue import lookup
@@ -19,11 +18,6 @@ from tests.unit.planning.test_plan import PI5, shape
 
 QWEN = shape("Qwen3-30B-A3B")
 COMMAND = ["plan", "--model", QWEN.name, "--devices", f"4x{PI5}"]
-
-
-def test_the_constants_are_the_engines() -> None:
-    assert (memory.PAGE_TOKENS, memory.REQUEST_SHARE) == (kv_cache.PAGE_TOKENS, context.CACHE_SHARE)
-    assert memory.REQUEST_TOKENS == (context.TOKENS_MIN, context.SHARED_TOKENS_MAX)
 
 
 def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None:
@@ -43,17 +37,17 @@ def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None
 def test_ranks_share_the_kv_cache_and_each_saves_all_inputs() -> None:
     demand = QWEN.quantized_demand("Q4_0")
     plan = forecast(demand, read_fleet(f"4x{PI5}"), Usage())
-    assert {(m.kv_per_token, m.saved_per_token) for m in plan.memories} == {(24_576, 48 * 2560)}
+    assert {(m.cache.per_token, m.saved_per_token) for m in plan.memories} == {(24_576, 48 * 2560)}
     for machine, each in zip(plan.machines, plan.memories, strict=True):
         assert each.weights <= machine.budget_bytes
-        assert each.spare >= RESERVE_BYTES - buffer_bytes(demand.hidden)
+        assert each.spare >= RESERVE_BYTES - context.overhead_bytes(demand, asked=True)
 
 
 def test_pipeline_stages_cache_their_layers_and_the_asked_device_saves_their_inputs() -> None:
     demand = QWEN.demand(4, 4)
     machines = [replace(machine, link="wifi") for machine in read_fleet(f"4x{PI5}")]
     memories = forecast(demand, machines, Usage()).memories
-    assert sum(each.kv_per_token for each in memories) == demand.kv_bytes_per_token
+    assert sum(each.cache.per_token for each in memories) == demand.kv_bytes_per_token
     assert [each.saved_per_token for each in memories] == [3 * 4 * demand.hidden, 0, 0, 0]
 
 
@@ -87,7 +81,7 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     told = json.loads(capsys.readouterr().out)
     assert (told["quant"], told["slices"], told["stripes"]) == ("Q4_0", 1, 4)
     assert told["kv_cache_tokens"] >= told["request_tokens"] > told["context_tokens"]
-    assert told["devices"][0]["kv_cache_bytes"] == 2048 * 24_576
+    assert told["devices"][0]["kv_cache_bytes"] == 2048 * (24_576 + 512), "with RoPE tables"
     long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000"]
     assert main(long) == 3
     said = " ".join(capsys.readouterr().out.split())
@@ -134,3 +128,28 @@ def test_with_stripes_the_busiest_of_four_reads_about_a_quarter_of_the_experts()
     before, after = (part.us / all_us for p in plans for part in p.parts if part.what == "experts")
     assert before > 0.31
     assert 0.25 <= round(after, 4) < 0.26
+
+
+def planned(name: str, fleet: str, **changes):
+    machines = [replace(machine, **changes) for machine in read_fleet(fleet)]
+    return forecast(shape(name).quantized_demand("Q4_0"), machines, Usage())
+
+
+@pytest.mark.parametrize("link", ["ethernet", "wifi"])
+@pytest.mark.parametrize(("name", "least"), [("Gemma-4-26B-A4B", 65_536), (QWEN.name, 32_768)])
+def test_four_pis_pool_their_context_and_standby_lots_leave_room_for_it(name, least, link) -> None:
+    plan = planned(name, f"4x{PI5}", link=link)
+    wide, narrow = plan.layout.context_tokens
+    assert least <= wide <= min(narrow, memory.cached_tokens(plan.memories))
+    assert all(held != owned for held, owned in zip(plan.held, plan.owned, strict=True))
+
+
+def test_each_further_device_lengthens_the_context() -> None:
+    lengths = [planned("Llama-3.2-3B", f"{n}x{PI5}").layout.context_tokens[0] for n in (1, 2, 4)]
+    assert lengths == sorted(set(lengths))
+
+
+def test_the_tokenizers_peak_counts_on_the_asked_device_only() -> None:
+    plan = planned("Gemma-4-26B-A4B", f"4x{PI5}")
+    peaks_mb = {at: each.tokenizer // 10**6 for at, each in enumerate(plan.memories)}
+    assert (peaks_mb.pop(plan.asker), {*peaks_mb.values()}) == (576, {0})

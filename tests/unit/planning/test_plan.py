@@ -95,6 +95,7 @@ def test_a_config_json_gives_the_shipped_shape() -> None:
         "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "num_experts": 128,
         "num_experts_per_tok": 8, "moe_intermediate_size": 768, "vocab_size": 151936,
         "tie_word_embeddings": False, "norm_topk_prob": True, "intermediate_size": 6144,
+        "max_position_embeddings": 40960,
     }  # fmt: skip
     found = from_config(config, "hf:Qwen/Qwen3-30B-A3B@main")
     assert found == renewed(shape("Qwen3-30B-A3B"), published=(), source="")
