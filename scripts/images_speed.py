@@ -1,7 +1,7 @@
 """The time to the first token for one image of 640 × 480 pixels, beside llama.cpp.
 
     scripts/images_speed.py qwen FOLDER                 write Qwen3.6's widths with random weights
-    scripts/images_speed.py compare CLI MODEL MMPROJ    CLI is llama-mtmd-cli; both files are GGUF
+    scripts/images_speed.py compare CLI MODEL MMPROJ    llama-mtmd-cli; GGUF files in one folder
 
 Both engines run the same files with one thread, by turns, and CPU time is compared. coeld's
 includes decoding the image and opening the encoder; llama.cpp's begins when it starts to encode.

@@ -15,6 +15,8 @@ import openai
 import pytest
 
 from coeld.common.images import IMAGES_MAX
+from coeld.common.store.shape import tensor_bytes
+from coeld.common.store.store import Store
 from coeld.ui.cli import main
 from tests.api.test_page import ANSWERED
 from tests.clients.conftest import COMMAND
@@ -128,6 +130,13 @@ def test_line_breaks_a_wrong_type_and_a_large_body_change_nothing(device, client
     assert {likelihood(client, user(each, QUESTION)) for each in (wrapped, padded)} == {expected}
     text = {"messages": [{"role": "user", "content": "a" * (9 << 20)}]}
     assert device.request("POST", "/v1/chat/completions", text)[0] == 413
+
+
+def test_the_encoder_closes_when_it_is_idle(device, client) -> None:
+    chat(client, user(image(base64.b64encode(image_file(50, 50, 9)).decode()), QUESTION))
+    manifest = Store(device.folder.parent / "store").manifest("seeing")
+    head_bytes = manifest.trunk_bytes - sum(map(tensor_bytes, manifest.trunk))
+    device.wait(lambda status: status["engine"]["stats"]["mapped_bytes"] == head_bytes)
 
 
 def test_a_tools_screenshot_is_shown(client) -> None:
