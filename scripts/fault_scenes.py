@@ -304,7 +304,8 @@ def during_transfer(folder: Path) -> Iterator[Row]:
         bench = Bench(devices, tokens=100)
         new = bench.devices[3]
         new.kill()
-        store = new.use_own_store()
+        store, first = new.use_own_store(), generation(bench)
+        bench.wait(lambda: generation(bench) > first, "the layout is made without it")
         bench.rest()
         holder = bench.owner()
         new.start()
@@ -323,6 +324,10 @@ def during_transfer(folder: Path) -> Iterator[Row]:
         size = sum(ref.bytes for ref in manifest.blobs())
         if fetched_bytes(new) != size:
             raise demo.Failed(f"{fetched_bytes(new)} bytes were fetched for {size}")
+
+
+def generation(bench: Bench) -> int:
+    return bench.asker.status()["node"]["routes"]["epoch"]
 
 
 def weights(device: LabDevice) -> dict[str, int | str]:
