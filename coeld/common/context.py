@@ -3,7 +3,7 @@
 from bisect import bisect
 from typing import Final, NamedTuple
 
-from coeld.common.facts import STATES_PER_REQUEST, ModelDemand, buffer_bytes
+from coeld.common.facts import STATES_PER_REQUEST, ModelDemand
 from coeld.common.lot_sets import LotSet
 from coeld.common.shares import carriers
 
@@ -17,11 +17,6 @@ PAGE_TOKENS: Final = 64
 """Of the KV cache; as in flash.h."""
 WINDOW_EXTRA_TOKENS: Final = 512 + PAGE_TOKENS
 """Kept with a sliding window: a batch, and the rest of a page."""
-ENGINE_BYTES: Final = 100_000_000
-"""Python, ONNX Runtime and the graphs."""
-TOKENIZER_BYTES: Final = 900
-TOKENIZER_PEAK_BYTES: Final = 2200
-"""For each token of the vocabulary, with grammar masks; measured with Gemma 4's."""
 
 
 class CacheShare(NamedTuple):
@@ -60,11 +55,6 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
         window = max(window, STATES_PER_REQUEST * (cache.window + WINDOW_EXTRA_TOKENS))
     ropes = 4 * sum({cache.head_dim for cache in demand.caches}) * bool(lots)
     return CacheShare(full, windowed, window, state, ropes)
-
-
-def overhead_bytes(demand: ModelDemand, asked: bool = False) -> int:
-    """What an engine needs beside weights and KV cache; if it is asked, also the tokenizer."""
-    return ENGINE_BYTES + buffer_bytes(demand.hidden) + asked * TOKENIZER_BYTES * demand.vocab
 
 
 def request_sizes(demand: ModelDemand) -> tuple[int, int]:

@@ -17,6 +17,11 @@ from coeld.common.lot_sets import LotSet, members
 
 STATES_PER_REQUEST: Final = 2
 """Of recurrent layers: the live state and its latest checkpoint."""
+ENGINE_BYTES: Final = 100_000_000
+"""Python, ONNX Runtime and the graphs."""
+TOKENIZER_BYTES: Final = 900
+TOKENIZER_PEAK_BYTES: Final = 2200
+"""For each token of the vocabulary, with grammar masks; measured with Gemma 4's."""
 
 
 def buffer_bytes(hidden: int) -> int:
@@ -201,6 +206,10 @@ class ModelDemand:
     def requantizable_bytes(self, room_bytes: int) -> int:
         """Of lots as they are stored that fit in a room once they are requantized."""
         return room_bytes // (self.narrow_lot_bytes or self.lot_bytes) * self.lot_bytes
+
+    def overhead_bytes(self, asked: bool = False) -> int:
+        """Of an engine beside weights and KV cache; if it is asked, with the tokenizer."""
+        return ENGINE_BYTES + buffer_bytes(self.hidden) + asked * TOKENIZER_BYTES * self.vocab
 
     def carrying(self) -> "ModelDemand":
         """With `carried_bytes` added to lots that are bare experts so far."""

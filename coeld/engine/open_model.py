@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final, Literal
 
-from coeld.common.context import TOKENIZER_PEAK_BYTES
 from coeld.common.errors import Overloaded, PeerError
+from coeld.common.facts import TOKENIZER_PEAK_BYTES
 from coeld.common.host.memory import read_memory
 from coeld.common.ids import Lot, NodeId
 from coeld.common.layout import ranks

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Final
 
-from coeld.common.context import CACHE_SHARE, cache_share, overhead_bytes
+from coeld.common.context import CACHE_SHARE, cache_share
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import NodeId
 from coeld.common.layout import Layout, Stage, Standing, alone, ranks, shares, stages
@@ -141,7 +141,7 @@ def lacking(demand: ModelDemand, machines: Sequence[Machine], context_tokens: in
     short = demand.missing_bytes(rooms_bytes(demand, machines))
     if not all(machine.memory_known for machine in machines):
         return short
-    each = demand.trunk_bytes + overhead_bytes(demand)
+    each = demand.trunk_bytes + demand.overhead_bytes()
     spare = sum(max(0, machine.available_bytes - each) for machine in machines)
     cache = cache_share(demand, demand.all_lots).bytes(context_tokens)
     return max(short, demand.layers * demand.experts * demand.lot_bytes + cache - spare)

@@ -10,9 +10,8 @@ short. See coeld.engine.memory.budget.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from coeld.common import context
-from coeld.common.context import PAGE_TOKENS, CacheShare, cache_share, overhead_bytes
-from coeld.common.facts import ModelDemand
+from coeld.common.context import PAGE_TOKENS, CacheShare, cache_share
+from coeld.common.facts import TOKENIZER_BYTES, TOKENIZER_PEAK_BYTES, ModelDemand
 from coeld.common.host.memory import RESERVE_BYTES, RESERVE_PERCENT
 from coeld.common.ids import NodeId
 from coeld.common.layout import Stage, ranks, shares
@@ -36,7 +35,7 @@ class DeviceMemory(NamedTuple):
     @property
     def spare(self) -> int:
         """For the KV cache and saved inputs; negative if the rest does not fit."""
-        kept = self.tokenizer * context.TOKENIZER_BYTES // context.TOKENIZER_PEAK_BYTES
+        kept = self.tokenizer * TOKENIZER_BYTES // TOKENIZER_PEAK_BYTES
         return self.available - self.weights - self.buffers - kept
 
     def saved(self, tokens: int) -> int:
@@ -69,7 +68,7 @@ def device_memory(
     grouped = sum(len(stage[0].layers) for stage in route if stage[1:] and node in ranks(stage))
     borders = len(route) - 1 if asked and not demand.state_bytes else 0
     saved = grouped * demand.saved_input_bytes + borders * 4 * demand.hidden
-    fixed = overhead_bytes(demand), asked * context.TOKENIZER_PEAK_BYTES * demand.vocab
+    fixed = demand.overhead_bytes(), asked * TOKENIZER_PEAK_BYTES * demand.vocab
     return DeviceMemory(available_bytes(machine), weights, *fixed, cache_share(demand, own), saved)
 
 

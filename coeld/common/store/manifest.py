@@ -49,7 +49,6 @@ from coeld.common.store.shape import (
     state_bytes,
     tensor_bytes,
     trunk_matrices,
-    window_of,
 )
 from coeld.common.store.statistics import Statistics
 from coeld.common.store.tensors import (
@@ -234,11 +233,6 @@ class Manifest(Record, frozen=True, dict=True):
         return tuple(layer_cache(layer.mixer, shards, self.kv_bits // 8) for layer, shards in both)
 
     @cached_property
-    def window(self) -> int:
-        """Tokens of the widest sliding window; 0: no layer has one."""
-        return max(window_of(layer.mixer) for layer in self.layers)
-
-    @cached_property
     def layer_shards(self) -> tuple[int, ...]:
         """Of each layer's mixer (coeld.common.shares)."""
         shape, mixers = self.shape, [layer.mixer for layer in self.layers]
@@ -392,8 +386,7 @@ def _check(manifest: Manifest) -> None:
         ),
         "post_norms": (routed and shape.shared_width and not shape.dense_layers)
         or not shape.post_norms,
-        "windows": len(shape.windows) in (0, layers)
-        and not (any(map(window_of, shape.mixers)) and manifest.state_bytes),
+        "windows": len(shape.windows) in (0, layers),
         "layers": len(manifest.trunk) == len(manifest.experts) == layers,
         "experts": experts == {shape.experts},
         "tied": not manifest.tied or manifest.embedding == manifest.head,
@@ -408,6 +401,8 @@ def _check(manifest: Manifest) -> None:
         check_trunk(shape, layer, ref)
     for ref in manifest.kinds_of_experts():
         check_expert(shape, ref)
+    if manifest.state_bytes and any(cache.window for cache in manifest.caches):
+        raise ValueError("mixers: recurrent and sliding-window layers in one model")
     for ref in manifest.text_blobs():
         check_places(ref)
     if head := manifest.draft_head:

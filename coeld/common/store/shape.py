@@ -432,18 +432,11 @@ def mixer_shards(mixer: Mixer, block: int) -> int:
     return shard_count(mixer.kv_heads, mixer.heads * mixer.head_dim, block)
 
 
-def cached_values(mixer: Mixer) -> int:
-    """Keys and values of one token."""
-    return 2 * mixer.kv_heads * mixer.head_dim if isinstance(mixer, Attention) else 0
-
-
 def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
-    sizes = value_bytes * cached_values(mixer), window_of(mixer), state_bytes(mixer)
-    return LayerCache(shards, *sizes, mixer.head_dim if isinstance(mixer, Attention) else 0)
-
-
-def window_of(mixer: Mixer) -> int:
-    return mixer.window if isinstance(mixer, Attention) else 0
+    if not isinstance(mixer, Attention):
+        return LayerCache(shards, 0, 0, state_bytes(mixer), 0)
+    token_bytes = 2 * mixer.kv_heads * mixer.head_dim * value_bytes
+    return LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim)
 
 
 def state_bytes(mixer: Mixer) -> int:

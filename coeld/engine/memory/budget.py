@@ -7,9 +7,8 @@ it may take up to half of their pool.
 
 from typing import Final
 
-from coeld.common import context
 from coeld.common.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_tokens, request_sizes
-from coeld.common.facts import ModelDemand, buffer_bytes
+from coeld.common.facts import ENGINE_BYTES, TOKENIZER_PEAK_BYTES, ModelDemand, buffer_bytes
 from coeld.common.host.memory import given_bytes, read_memory
 from coeld.common.layout import Layout
 from coeld.common.store.manifest import Manifest
@@ -47,9 +46,7 @@ def tokenizer_can_wait(manifest: Manifest, options: EngineOptions) -> bool:
     """Until the first request: whether its peak will then fit beside the weights."""
     room = read_memory().available_bytes
     weights = min(options.budget_mb * 1_000_000 or given_bytes(room), manifest.weights_bytes)
-    return (
-        room - weights >= context.ENGINE_BYTES + context.TOKENIZER_PEAK_BYTES * manifest.shape.vocab
-    )
+    return room - weights >= ENGINE_BYTES + TOKENIZER_PEAK_BYTES * manifest.shape.vocab
 
 
 def context_of(demand: ModelDemand, options: EngineOptions, layout: Layout | None) -> Context:

@@ -66,7 +66,7 @@ class _Sequence:
 
 
 def cache_for(manifest: Manifest) -> KVCache:
-    if manifest.window:
+    if any(cache.window for cache in manifest.caches):
         return WindowCache(manifest)
     return CheckpointCache(manifest) if manifest.state_bytes else KVCache(manifest)
 
@@ -232,7 +232,8 @@ class WindowCache(CheckpointCache):
     def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
         """Raises CacheFull too if the window before `position` has been evicted."""
         if (sequence := self._sequences.get(table)) is None:
-            return KVCache.extend(self, table, position, keys)
+            KVCache.extend(self, table, position, keys)
+            return
         window = table.share.layout.window
         first, stop = max(0, position - window) // PAGE_TOKENS, position + len(keys)
         held = range(first - BATCH_TOKENS_MAX // PAGE_TOKENS, -(-stop // PAGE_TOKENS))
@@ -249,7 +250,6 @@ class WindowCache(CheckpointCache):
                     sequence.temporary[page] = KEEP_STATE
                 self._populate(page, table.share.state)
             sequence.floor = position
-        return None
 
     def _in_checkpoint(self, sequence: _Sequence, index: int) -> bool:
         ends = range(index, index - (-sequence.live.layout.window // PAGE_TOKENS))

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from coeld.common.context import PAGE_TOKENS as PAGE_TOKENS
 from coeld.common.errors import CacheFull
 from coeld.common.store.manifest import Manifest
-from coeld.common.store.shape import Attention, Mixer, state_bytes, window_of
+from coeld.common.store.shape import Attention, Mixer, state_bytes
 from coeld.engine.batch import PRIVATE
 
 OS_PAGE: Final = mmap.PAGESIZE
@@ -45,8 +45,10 @@ class PageLayout:
     def __init__(self, manifest: Manifest, bits: int) -> None:
         shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
         self.bits, self.slots = bits, (shape.layers, manifest.shards + 1)
-        self.window = manifest.window
-        self.stateful = np.array([bool(state_bytes(m) or window_of(m)) for m in mixers])
+        self.window = max(cache.window for cache in manifest.caches)
+        self.stateful = np.array(
+            [bool(each.state_bytes or each.window) for each in manifest.caches]
+        )
         """The layers that keep a state. That of a sliding window is its keys and values."""
         sizes = np.array([_kv_bytes(mixer, bits) + state_bytes(mixer) for mixer in mixers])
         self._shards = np.array(manifest.layer_shards)

@@ -7,7 +7,7 @@ so it is the same on all devices and changes only with a placement round.
 
 from msgspec.structs import replace
 
-from coeld.common.context import SHARED_TOKENS_MAX, TOKENS_MIN, cache_share, overhead_bytes
+from coeld.common.context import SHARED_TOKENS_MAX, TOKENS_MIN, cache_share
 from coeld.common.layout import Layout, shares
 from coeld.common.lot_sets import LotSet
 from coeld.swarm.deployment.fleet import Fleet
@@ -21,7 +21,7 @@ def with_context(fleet: Fleet, layout: Layout) -> Layout:
         if not (device := fleet.devices[node]).cache_bytes:
             return layout
         caches[node] = cache_share(demand, lots)
-        beside[node] = device.spare_bytes - overhead_bytes(demand, device.asks)
+        beside[node] = device.spare_bytes - demand.overhead_bytes(device.asks)
         room = _room_bytes(fleet, layout, lots, device.memory_bytes, beside[node])
         rooms[node] = min(room, device.cache_bytes)
     fitting = (min(caches[n].tokens(rooms[n], bits) for n in owned) for bits in (16, 8))

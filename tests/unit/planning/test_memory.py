@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from coeld.common import context
 from coeld.common.host.memory import RESERVE_BYTES
 from coeld.engine.memory import kv_cache
 from coeld.importing.catalogue import lookup
@@ -40,7 +39,7 @@ def test_ranks_share_the_kv_cache_and_each_saves_all_inputs() -> None:
     assert {(m.cache.per_token, m.saved_per_token) for m in plan.memories} == {(24_576, 48 * 2560)}
     for machine, each in zip(plan.machines, plan.memories, strict=True):
         assert each.weights <= machine.budget_bytes
-        assert each.spare >= RESERVE_BYTES - context.overhead_bytes(demand, asked=True)
+        assert each.spare >= RESERVE_BYTES - demand.overhead_bytes(asked=True)
 
 
 def test_pipeline_stages_cache_their_layers_and_the_asked_device_saves_their_inputs() -> None:

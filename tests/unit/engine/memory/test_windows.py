@@ -43,7 +43,7 @@ def limit_to_windows(swarm, tokens: int) -> None:
     none for saved inputs."""
     swarm[0].until(swarm[0].submit(2, LONG[:3]), 1)
     swarm[0].scheduler._chunk_tokens = lambda _stages: 128
-    window = swarm[0].model.manifest.window
+    window = swarm[0].model.kv.layouts[16].window
     held = (window + BATCH_TOKENS_MAX + 128) // PAGE_TOKENS + 2
     for kv in (each.model.kv for each in swarm):
         share = next(table.share for table in kv._tables if table.share.layout.persistent)
