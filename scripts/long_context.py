@@ -1,8 +1,8 @@
 """Asks four daemons in small control groups for the longest request that they offer.
 
 The model has the widths of a real one, fewer layers and experts, and random weights. Each daemon
-measures its own memory, which is so small that it limits the context and that saved inputs must give
-way. The answer and its log-probabilities must be those of one device without a limit.
+measures its own memory, which is so small that it limits the context and that saved inputs must
+give way. The answer and its log-probabilities must be those of one device without a limit.
 """
 
 import argparse
