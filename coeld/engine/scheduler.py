@@ -21,6 +21,7 @@ from coeld.common.errors import (
     Overloaded,
     PeerError,
 )
+from coeld.common.layout import ranks
 from coeld.engine.batch import (
     BATCH_TOKENS_MAX,
     PRIVATE,
@@ -104,7 +105,8 @@ class Scheduler:
         self._flights: deque[Flight] = deque()
         self._routed: tuple[object, Route] | None = None
         """The last route, and what it was made from."""
-        self._lean = False
+        self._lean = 0
+        """How often saved inputs were dropped; while not 0, none are saved."""
         self._fitting = WAITING_MAX
         """How many requests memory was last seen to hold."""
         self._failures = self._turns = self._plain_passes = 0
@@ -173,7 +175,7 @@ class Scheduler:
         """An idle device keeps no connections, and the next request takes the best route."""
         if self._flights or not (self.pipeline and self.pipeline.local):
             self._close(abort=bool(self._flights))
-        self._fitting, self._failures, self._lean = WAITING_MAX, 0, False
+        self._fitting, self._failures, self._lean = WAITING_MAX, 0, 0
 
     def _close(self, abort: bool) -> None:
         if self.pipeline is not None:
@@ -245,7 +247,7 @@ class Scheduler:
             if request.sequence is None and not any(_leads(r, request) for r in self.active[:at])
         ]
         sequences = [(random.getrandbits(62), each.keys[: each.first_output]) for each in new]
-        found = pipeline.open(Opening(sequences, self._kv_bits, self._lean)) if new else []
+        found = pipeline.open(Opening(sequences, self._kv_bits, self._lean > 0)) if new else []
         for request, (number, keys), cached in zip(new, sequences, found, strict=True):
             request.sequence, request.cached = number, [min(n, len(keys)) for n in cached]
             request.scheduled = request.computed = min(request.cached)
@@ -391,10 +393,10 @@ class Scheduler:
             self._board.wait(version, RETRY_S)
 
     def _make_room(self) -> bool:
-        """Unpinned pages are gone already. Drop the saved inputs, then preempt the newest
-        request."""
-        if not self._lean:
-            self._lean = True
+        """Unpinned pages are gone already. Drop the saved inputs, then preempt the newest request.
+        A device that was still computing the failed batch keeps its own until it is full too."""
+        if self._lean < len(ranks(sum(self._route().stages, ()))):
+            self._lean += 1
         elif len(self.active) > 1:
             self.waiting.appendleft(self.active.pop())
             self._fitting, self.preemptions = len(self.active), self.preemptions + 1
