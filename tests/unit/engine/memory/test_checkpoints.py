@@ -161,7 +161,7 @@ def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm,
     turn(swarm[0], [3] * 9, 150)
     assert released(*swarm)
     for kv in (each.model.kv for each in swarm):
-        kv.limit_bytes = 3 * kv.bytes
+        kv.limit_bytes = 2 * kv.bytes
     requests = [begin(swarm[0], [10 + n] * 9, 150, n % 2 == 0) for n in range(6)]
     while swarm[0].scheduler.active:
         swarm[0].scheduler.turn()
