@@ -33,6 +33,8 @@ PING_IDLE_S: Final = 3.0
 """Pings end when nobody has waited for so long."""
 WAIT_S_MAX: Final = 300.0
 """For one reply of a peer that answers pings: beyond this it is stuck, not slow."""
+WARY_S: Final = 30.0
+"""After a peer was silent, its link is probably down for so long: a relay is tried sooner."""
 RTT_SAMPLES: Final = 256
 Address = tuple[str, int]
 Path = tuple[NodeId, NodeId | None]
@@ -179,17 +181,18 @@ class Peers:
 
     def connect(self, nodes: Sequence[NodeId], addresses: Sequence[Address] = ()) -> list[Peer]:
         """To all at once. Raises PeerError."""
+        direct_s = self.deadline_s / (2 if {*nodes}.isdisjoint(self.silent(WARY_S)) else 10)
         with contextlib.ExitStack() as opened:
             peers = [
                 opened.enter_context(Peer(node, address, self.introduction))
                 for node, address in zip(nodes, addresses or map(self.address, nodes), strict=True)
             ]
-            self._await_hellos(peers, self.deadline_s / 2)
+            self._await_hellos(peers, direct_s)
             for at, peer in enumerate(peers):
                 if not peer.connected and (via := self._relay_for(peer.node, peers)):
                     peers[at] = opened.enter_context(self._connect_by((peer.node, via)))
                     peer.close()
-            if silent := self._await_hellos(peers, self.deadline_s / 2):
+            if silent := self._await_hellos(peers, self.deadline_s - direct_s):
                 raise PeerSlow("no connection before the deadline", silent[0].node)
             opened.pop_all()
         return peers
@@ -234,9 +237,9 @@ class Peers:
         self.meter.doubt(node)
         self.on_failure(node, error)
 
-    def silent(self) -> list[NodeId]:
-        """The peers that have just missed the deadline."""
-        since_s = time.monotonic() - self.deadline_s
+    def silent(self, within_s: float = 0.0) -> list[NodeId]:
+        """The peers that have missed the deadline just now, or within that time."""
+        since_s = time.monotonic() - max(within_s, self.deadline_s)
         return [node for node, at_s in [*self.silent_at_s.items()] if at_s > since_s]
 
     def close(self) -> None:
