@@ -5,14 +5,18 @@ of four, which are far larger than a CPU's cache. It writes only tokens with low
 text mostly has. Its real head runs for every draft, but each drafted token is then replaced by the
 right one with a set chance, and else by a wrong one. Prompt lookup is off.
 
-Ratios are medians over pairs of answers, with their range; all times are the lab's virtual ones.
+The answers of a round are decoded by turns, pass by pass, so the host's load affects all alike.
+Ratios are medians over rounds, with their range. A group's times are the lab's virtual ones, which
+need an idle host. A single device's are its CPU time.
 """
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -30,16 +34,20 @@ from random_hybrids import FLOATS, MODELS
 from coeld.common.ids import NodeId
 from coeld.common.routes import RouteTable
 from coeld.common.store.store import Store
-from coeld.engine.bench.measure import Silent, finish
+from coeld.common.trust.door import Door
+from coeld.common.trust.swarm_key import SwarmKey, new_key
+from coeld.engine.batch import DRAFT_TOKENS_MAX
+from coeld.engine.bench.measure import Silent
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.server import PeerServer
-from coeld.engine.distributed.tls import Trust
 from coeld.engine.drafter import VOCABULARY_MIN
+from coeld.engine.model.draft_head import HeadRunner
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request
 from coeld.engine.sampler import Sampler, Sampling
+from coeld.engine.scheduler import Scheduler
 from coeld.importing.checkpoint import Checkpoint, Tensor
 from coeld.importing.draft_head_import import DraftHeadImport
 from coeld.importing.importer import import_checkpoint
@@ -49,7 +57,8 @@ from tests.harness.importing import quiet
 from tests.harness.layouts import layout_of, lots_of
 from tests.netlab import PROFILES, Lab, Machine, missing
 
-NAME, DISTINCT_LAYERS, PROMPT_TOKENS = "drafting", 4, 64
+NAME, DISTINCT_LAYERS, PROMPT_TOKENS = "drafting", 4, 16
+LATE_SHARE_MAX = 0.02
 SHAPES, LAYERS, HIDDEN, VOCAB = MODELS["qwen35moe"]
 
 
@@ -109,35 +118,62 @@ class WithoutLookup(Request):
         return []
 
 
-def serve(root: Path, host: str, credentials: str, node: NodeId) -> None:
-    """One device: tells its port, reads all addresses, then answers once for each line it reads."""
+def serve(store: Store, introduction: Introduction, server: PeerServer, door: Door) -> None:
+    """One device: tells its id and port, reads all addresses, then answers for each line."""
     use_threads(1)
     sys.setswitchinterval(0.0005)
-    manifest, trust = (store := Store(root)).manifest(NAME), Trust(credentials)
-    introduction, server = Introduction("s", manifest.hash, node, trust), PeerServer(host, 0, trust)
+    manifest, node = store.manifest(NAME), introduction.node
+    introduction = Introduction(introduction.swarm, manifest.hash, node, introduction.trust)
     model = OpenModel(manifest, store, peers=Peers(introduction, 5.0))
     server.serve(introduction, HIDDEN, model.welcome)
-    print(server.port, flush=True)
-    addresses = {NodeId(each): (host, port) for each, host, port in json.loads(input())}
+    print(json.dumps((node, door.port)), flush=True)
+    addresses = {NodeId(each): (host, port) for each, port, host in json.loads(input())}
+    if len(addresses) == 1:
+        time.monotonic = time.process_time
     layout = layout_of(manifest.shape, dict.fromkeys(addresses, manifest.demand().lots()))
     (own,) = (block for block in layout.primary if block.device == node)
     model.experts.load(lots_of(own, manifest.shape.experts))
     model.follow(RouteTable(manifest.hash, layout, addresses))
-    model.hold_draft_head(node == next(iter(addresses)))
     print("{}", flush=True)
-    scheduler, loaded, texts, drafters = model.scheduler, model.scheduler.drafter, {}, {}
-    scheduler.speculate = True
-    for rate, seed, tokens in map(json.loads, sys.stdin):
-        scheduler.drafter = rate and drafters.setdefault(rate, Rigged(loaded.head, [], rate))
-        if scheduler.drafter:
-            scheduler.drafter.text = texts[seed]
-        prompt = np.random.default_rng(seed).integers(0, VOCABULARY_MIN, PROMPT_TOKENS).tolist()
+    schedulers: dict[float, Scheduler] = {}
+    for rates, seed, tokens in map(json.loads, sys.stdin):
+        for rate in {0, *rates} - schedulers.keys():
+            made = schedulers[rate] = Scheduler(model.local, patience_s=10)
+            if rate:
+                head = HeadRunner(model.local, manifest.draft_head, store)
+                made.speculate, made.drafter = True, Rigged(head, [], rate)
+        print(
+            json.dumps(side_by_side([schedulers[r] for r in (0, *rates)], seed, tokens)), flush=True
+        )
+
+
+def side_by_side(schedulers: list[Scheduler], seed: int, tokens: int) -> list[dict[str, float]]:
+    """One answer of each. The first has no drafts, and stays ahead to supply the right tokens."""
+    prompt = np.random.default_rng(seed).integers(0, VOCABULARY_MIN, PROMPT_TOKENS).tolist()
+    requests, decode_s = [], [0.0] * len(schedulers)
+    for scheduler in schedulers:
         sampler = Sampler(Sampling(0.7, top_k=20, seed=seed))
-        finish(model, request := WithoutLookup("r", prompt, tokens, Silent(), sampler=sampler))
-        assert request.tokens == texts.setdefault(seed, request.tokens), "another text"
-        found = {"speed": (tokens - 1) / request.decode_s, "token_cost": scheduler._draft_cost}
-        found["head_ms"] = rate and 1000 * scheduler.drafter.step_s
-        print(json.dumps(found | {"drafted": request.drafted_tokens / tokens}), flush=True)
+        requests.append(WithoutLookup("r", prompt, tokens, Silent(), sampler=sampler))
+        scheduler.submit(requests[-1])
+        while not requests[-1].generated:
+            scheduler.turn()
+        if scheduler.drafter:
+            scheduler.drafter.text = requests[0].tokens
+    while running := [at for at, scheduler in enumerate(schedulers) if scheduler.active]:
+        at = min(running, key=lambda at: requests[at].generated + DRAFT_TOKENS_MAX * (at > 0))
+        started_s = time.monotonic()
+        schedulers[at].turn()
+        decode_s[at] += time.monotonic() - started_s
+    assert all(each.tokens == requests[0].tokens for each in requests), "the texts differ"
+    return [
+        {
+            "speed": (tokens - 1) / took_s,
+            "drafted": request.drafted_tokens / tokens,
+            "head_ms": 1000 * scheduler.drafter.step_s if scheduler.drafter else 0,
+            "token_cost": scheduler._draft_cost,
+        }
+        for scheduler, request, took_s in zip(schedulers, requests, decode_s, strict=True)
+    ]
 
 
 def ask(device: subprocess.Popen[str], message: object) -> Any:
@@ -148,34 +184,36 @@ def ask(device: subprocess.Popen[str], message: object) -> Any:
 @contextmanager
 def devices(store: Store, count: int, profile: str, dilation: float) -> Iterator[subprocess.Popen]:
     """The first of a tensor-parallel group."""
-    names, key = [f"d{n}" for n in range(count)], trusted.swarm("s")
+    names, key = [f"d{n}" for n in range(count)], new_key()
+    machines = [Machine()] * count if count > 1 else []
     with (
         tempfile.TemporaryDirectory() as folder,
-        Lab(names, PROFILES[profile], machines=[Machine()] * count, dilation=dilation) as lab,
+        Lab(names, PROFILES[profile], machines=machines, dilation=dilation * (count > 1)) as lab,
     ):
         started, addresses = [], []
         with lab.fast_forward():
             for name, host in lab.addresses.items():
-                identity, credentials = trusted.member(Path(folder), key)
-                words = [sys.executable, __file__, "--serve", store.root, host, credentials.path]
+                words = [sys.executable, __file__, "--serve", store.root, folder, key, host]
                 pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-                started.append(lab.start(name, [*words, identity.node], **pipes))
-                addresses.append((identity.node, host, int(started[-1].stdout.readline())))
+                started.append(lab.start(name, words, **pipes))
+            for device, host in zip(started, lab.addresses.values(), strict=True):
+                addresses.append((*json.loads(device.stdout.readline()), host))
             for device in started:
                 ask(device, addresses)
         began_s, late_s = lab.clock.now(), lab.clock.late_s()
         yield started[0]
         lost = (lab.clock.late_s() - late_s) / (lab.clock.now() - began_s)
-        print(f"threads lost {lost:.1%} to the host; above 2 %, raise --dilation", file=sys.stderr)
+        if lost > LATE_SHARE_MAX:
+            print(f"threads lost {lost:.0%} to the host: raise --dilation", file=sys.stderr)
 
 
 def rows(device: subprocess.Popen[str], arguments: argparse.Namespace) -> Iterator[str]:
-    ask(device, (0, 0, 16))  # the first pass faults the LM head in
-    found = {rate: [] for rate in (0, *arguments.rates)}
+    ask(device, ([], 0, 2))  # the first pass faults the LM head in
+    rounds = []
     for seed in range(1, arguments.rounds + 1):
-        for rate, answers in found.items():
-            answers.append(ask(device, (rate, seed, arguments.tokens)))
-            print(rate, answers[-1], file=sys.stderr, flush=True)
+        rounds.append(ask(device, (arguments.rates, seed, arguments.tokens)))
+        print(rounds[-1], file=sys.stderr, flush=True)
+    found = dict(zip((0, *arguments.rates), zip(*rounds, strict=True), strict=True))
     for rate in arguments.rates:
         pairs = zip(found[rate], found[0], strict=True)
         ratios = [drafting["speed"] / plain["speed"] for drafting, plain in pairs]
@@ -199,11 +237,14 @@ def main() -> int:
     parser.add_argument("--serve", nargs=4, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.serve:
-        serve(Path(arguments.serve[0]), *arguments.serve[1:])
+        root, folder, key, host = arguments.serve
+        with trusted.engine(Path(folder), SwarmKey("s", key), host) as engine:
+            serve(Store(Path(root)), *engine)
         return 0
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     with tempfile.TemporaryDirectory() as scratch:
         if NAME not in (store := Store(arguments.store or Path(scratch))).names():
             install(store)

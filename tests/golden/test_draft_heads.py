@@ -24,6 +24,7 @@ from tests.harness.tiny_hybrids import golden_tokens, write_hybrid
 
 TOKENS = golden_tokens().tolist()
 PROMPT = TOKENS[:150]
+SLOW = pytest.mark.slow
 ROUTES = {
     "alone": (),
     "three stages": CHAIN,
@@ -57,7 +58,7 @@ def difference(name: str, found: np.ndarray) -> float:
     return float(np.abs(found - expected).max() / np.abs(expected).max())
 
 
-@pytest.mark.parametrize("kind", ["folder", "gguf"])
+@pytest.mark.parametrize("kind", ["folder", pytest.param("gguf", marks=SLOW)])
 @pytest.mark.parametrize("name", WITH_HEADS)
 def test_float32_logits_are_those_of_llama_cpp(tmp_path, name, kind) -> None:
     folder = kind == "folder"
@@ -104,7 +105,7 @@ def sampler() -> Sampler:
     return Sampler(Sampling(0.8, top_k=2, seed=1, presence_penalty=50), PROMPT)
 
 
-@pytest.mark.parametrize("way", [*ROUTES, "three ranks"])
+@pytest.mark.parametrize("way", ["three ranks", *(pytest.param(way, marks=SLOW) for way in ROUTES)])
 def test_drafts_give_the_same_text_in_fewer_passes(device, way) -> None:
     expected, devices = (
         device(D).ask(60, PROMPT, sampler=sampler()).tokens,
@@ -152,6 +153,7 @@ def test_drafts_stop_while_the_head_is_wrong_and_resume_when_it_is_right(device)
     assert request.accepted_tokens > 20
 
 
+@SLOW
 def test_drafts_go_on_after_a_failure_and_after_another_request(device) -> None:
     expected = device(D).ask(90, PROMPT, sampler=sampler()).tokens
     asked, *_ = gathered([*map(device, (A, B, C))])

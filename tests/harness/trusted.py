@@ -31,9 +31,9 @@ def member(folder: Path, key: SwarmKey) -> tuple[Identity, Credentials]:
 
 
 @contextlib.contextmanager
-def door(credentials: Credentials) -> Iterator[Door]:
+def door(credentials: Credentials, host: str = "127.0.0.1") -> Iterator[Door]:
     """That runs in a thread of its own."""
-    opened = Door("127.0.0.1", 0, credentials)
+    opened = Door(host, 0, credentials)
     loop = asyncio.new_event_loop()
 
     async def nobody(*_: object) -> None:
@@ -58,11 +58,13 @@ def door(credentials: Credentials) -> Iterator[Door]:
 
 
 @contextlib.contextmanager
-def engine(folder: Path, key: SwarmKey) -> Iterator[tuple[Introduction, PeerServer, Door]]:
+def engine(
+    folder: Path, key: SwarmKey, host: str = "127.0.0.1"
+) -> Iterator[tuple[Introduction, PeerServer, Door]]:
     """A device whose engine is called through its one port: who it is, and where."""
     identity, credentials = member(folder, key)
     trust = Trust(str(credentials.path))
-    with door(credentials) as opened:
+    with door(credentials, host) as opened:
         server = PeerServer(f"@{opened.engine}", 0, trust)
         try:
             yield Introduction(key.name, "m", identity.node, trust), server, opened
