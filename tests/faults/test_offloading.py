@@ -12,6 +12,7 @@ import pytest
 from demo import COELD, UnixConnection
 
 from coeld.common.store.store import Store
+from coeld.engine.offload.offloader import SAMPLE_PASSES
 from tests.conftest import REAL_MODEL
 from tests.faults.test_swarm import answer, poll, swarm
 from tests.harness.importing import linked
@@ -62,9 +63,12 @@ def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None
 
 
 @pytest.mark.slow
-def test_a_plan_of_the_running_swarm_uses_the_measured_miss_rate(tmp_path) -> None:
+def test_a_plan_of_the_running_swarm_uses_the_measured_miss_rate(tmp_path, store) -> None:
+    manifest = store.manifest(REAL_MODEL)
     with swarm(tmp_path, [100]) as (device,):
-        answer(*settled([device]))
+        settled([device])
+        no_end = {"logit_bias": dict.fromkeys(manifest.eos_tokens, -100)}
+        assert [*demo.stream(device.socket, "Tell me a story.", 2 * SAMPLE_PASSES - 1, **no_end)]
         exponent = poll(lambda: device.status()["node"]["routes"]["miss_exponent"])
         words = COELD, "plan", "--swarm", "--socket", device.socket
         said = subprocess.run(words, capture_output=True, text=True, check=False).stdout
