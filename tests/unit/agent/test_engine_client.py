@@ -7,10 +7,10 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coeld.agent import engine_client, engine_requests, model_client
 from coeld.agent.engine_client import EngineClient

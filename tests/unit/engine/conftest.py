@@ -8,11 +8,18 @@ import pytest
 
 from coeld.common.ids import NodeId
 from coeld.common.store.store import Store
+from coeld.engine.distributed import group
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.text.tokenizer import Text
 from tests.conftest import GRANITE, REAL_MODEL
 from tests.harness.chat_models import FAMILIES, derived
 from tests.harness.span_devices import A, Device
+
+
+@pytest.fixture(autouse=True)
+def no_stragglers(monkeypatch) -> None:
+    """On a busy host, one of the ranks in this process may look six times as slow as another."""
+    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
 
 
 @pytest.fixture

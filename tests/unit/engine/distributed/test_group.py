@@ -134,7 +134,6 @@ def test_a_device_that_freezes_is_the_one_that_is_blamed(device, expected, monke
 
 
 def test_a_slow_rank_is_waited_for(device, expected, monkeypatch) -> None:
-    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)  # else a busy host makes it a straggler
     devices = gathered([device(node, call_deadline_s=0.5) for node in (A, B, C)])
     request, forward = half_way(devices[0]), devices[1].model.runner.forward
 
