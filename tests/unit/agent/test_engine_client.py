@@ -35,7 +35,7 @@ class Linked:
     def __init__(self, store: Store, command: tuple[str, ...] = FAKE, **options: Any) -> None:
         self.events: list[Event] = []
         self.changed = asyncio.Event()
-        settings = replace(OPTIONS, store_dir=store.root, **options)
+        settings = replace(OPTIONS, store_dir=str(store.root), **options)
         self.engine = EngineClient(settings, self.emit, command)
         self.link = self.engine.slots[0]
         self.link.assign("tiny")
@@ -170,7 +170,7 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
     monkeypatch.setattr(engine_client, "PING_S", 0.5)
 
     async def main() -> None:
-        options = {"context_tokens": 256, "calibration": calibration()}
+        options = {"context_tokens": 256, "calibration": str(calibration())}
         async with started(tiny_store, ENGINE_COMMAND, **options) as swarm:
             link = swarm.link
             link.load(link.model.lots(), Form.RESIDENT)
