@@ -250,7 +250,8 @@ class Slot:
 
     def _generate(self, ident: str, order: dict[str, Any], cancelled: threading.Event) -> Job:
         ask = msgspec.convert(order, Ask, str_keys=True)
-        ask, files = yield from self._ready_for_request().text.images.reading(ask)
+        images = self._ready_for_request().text.images
+        ask, files = (yield from images.reading(ask)) if ask.images else (ask, {})
         model = self._ready_for_request()  # the queue may have filled meanwhile
         context, budget = self._context, self._options.kl_budget
         way = way_of(model.text, ask, context, self, files)

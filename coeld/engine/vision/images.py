@@ -109,8 +109,6 @@ class Images:
 
     def reading(self, ask: Ask) -> Generator[Future[Any], None, tuple[Ask, Files]]:
         """`read` in another thread, as a step of a job (coeld.engine.jobs)."""
-        if not ask.images:
-            return ask, {}
         read = self._reader.submit(self.read, ask)
         yield read
         return read.result()
