@@ -182,7 +182,7 @@ def pipeline(repeats: int) -> Iterator[Check]:
 
 def ranks(repeats: int) -> Iterator[Check]:
     granite = Granite()
-    with granite.swarm(1) as one, granite.swarm(4) as four:
+    with granite.swarm(1) as one, granite.swarm(4, mode="tensor") as four:
         low, alone, high = by_turns(
             repeats,
             lambda: granite.ask(four, K),
