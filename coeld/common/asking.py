@@ -193,6 +193,7 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     stalls: list[float]
     wire: dict[str, Any]
     narrow: dict[str, Any]
+    prefill_split: dict[str, Any] = {}
     gpu: bool = False
     """A GPU of any device has computed a part of it."""
 

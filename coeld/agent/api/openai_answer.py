@@ -177,6 +177,7 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "prefill_s": last.prefill_s,
             "decode_s": last.decode_s,
             "decode_tokens_per_s": _speed(last.completion_tokens - 1, last.decode_s),
+            "prefill_split": last.prefill_split,
             "decode_split": last.decode_split,
             "stalls": last.stalls,
             "wire": last.wire,
