@@ -120,6 +120,7 @@ def plot(losses: dict[Case, Figures], times: dict[str, dict[Case, float]], path:
             points = [losses[case].kl for case in line], [seconds[case] for case in line]
             axes.plot(*points, "o-" if mode == "tensor" else "s--", label=f"{mode}: {method}")
         axes.set(title=profile, xlabel="measured KL, nats per token", ylim=(0, None))
+        axes.locator_params(axis="x", nbins=3)
     panels[0].set_ylabel("time to the first token, s")
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right", frameon=False)
     figure.savefig(path, metadata={"Date": None, "Creator": None})
