@@ -101,10 +101,11 @@ def plot(pairs: Pairs, ranks: int, path: Path) -> None:
     plt.rcParams |= {"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False}
     figure, panels = plt.subplots(2, figsize=(8, 3), layout="constrained")
     for axes, phase in zip(panels, pairs, strict=False):
-        left = 0.0
-        for name, ms in bar(pairs[phase], ranks).items():
+        left, parts = 0.0, bar(pairs[phase], ranks)
+        for name, ms in parts.items():
             drawn = axes.barh(phase, ms, left=left, label=name)
-            axes.bar_label(drawn, fmt="{:.2g}", label_type="center")
+            wide = ms > sum(parts.values()) / 25
+            axes.bar_label(drawn, [f"{ms:.1f}" * wide], label_type="center")
             left += ms
     panels[-1].set_xlabel("ms per token on the asked device")
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside right", frameon=False)
