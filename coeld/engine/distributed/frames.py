@@ -29,7 +29,7 @@ from coeld.common.shares import GROUP_MAX, WORK_MAX
 from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 14
+VERSION: Final = 15
 NUMERICS: Final = 3
 """Raised whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")

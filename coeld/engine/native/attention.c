@@ -161,7 +161,7 @@ static int project(Attention *job)
 {
     const int64_t all = job->count * job->rows;
     job->width = (job->q_width << job->shape->gated) + kv_outputs(job->shape);
-    job->qkv = aligned_alloc(ALIGNED, aligned((size_t)(all * (job->width + job->q_width)) * sizeof(float)));
+    job->qkv = scratch_new((size_t)(all * (job->width + job->q_width)) * sizeof(float));
     if (job->qkv == NULL)
         return 0;
     job->y = job->qkv + all * job->width;
@@ -193,7 +193,7 @@ static int rebuild(const Attention *of, const Segment *segment)
                 job.which[job.count++] = of->which[i];
         if (job.count > 0 && !project(&job))
             return 0;
-        free(job.qkv);
+        scratch_free(job.qkv);
     }
     return 1;
 }
@@ -352,7 +352,7 @@ static Totals list_tasks(const Attention *job, float *partials)
 static int run_tasks(Attention *job)
 {
     const Totals sum = list_tasks(job, NULL);
-    float *partials = aligned_alloc(ALIGNED, aligned((size_t)sum.floats * 4 + (size_t)sum.tasks * sizeof(Task)));
+    float *partials = scratch_new((size_t)sum.floats * 4 + (size_t)sum.tasks * sizeof(Task));
     if (partials == NULL)
         return 0;
     job->tasks = (Task *)(partials + sum.floats);
@@ -362,7 +362,7 @@ static int run_tasks(Attention *job)
     else
         for (int64_t i = 0; i < sum.tasks; i++)
             attend_task(job, (size_t)i);
-    free(partials);
+    scratch_free(partials);
     return 1;
 }
 
@@ -376,7 +376,7 @@ static int attend(Attention *job, Rows *attended)
     const int done = project(job) && run_tasks(job) &&
                      (output_on_gpu(job) ||
                       rows_of(job->team, attended, last, job->q_width, job->y, job->count * job->rows));
-    free(job->qkv);
+    scratch_free(job->qkv);
     return done;
 }
 

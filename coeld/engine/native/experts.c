@@ -3,7 +3,8 @@
 #include "step.h"
 
 enum {
-    BLOCK_MAX = 128,  /* neurons of a task: a multiple of every block of the last matrix */
+    BLOCK_MAX = 128,  /* neurons: a multiple of every block of the last matrix */
+    TASKS_MIN = 4,    /* for each thread, from which on a task has two such blocks and prepares its rows once */
     READING_ROWS = 4, /* computing so many takes as long as reading an expert */
     FORMS_MAX = 17    /* widths and blocks among the experts of one layer: 4 x 4, and float32 */
 };
@@ -18,7 +19,9 @@ typedef struct {
 typedef struct {
     const Team *team;
     const ExpertShape *shape;
-    int64_t count, blocks; /* of asked ones; tasks of the widest */
+    int64_t routed;        /* experts of the gates */
+    int64_t widest;        /* neurons of any */
+    int64_t count, size;   /* of asked ones; neurons of a task */
     Asked *asked;
     Term *terms, on_gpu;
     int64_t forms; /* of the first matrices so far, and the stream's rows as each wants them */
@@ -46,15 +49,17 @@ static void inner_tile(void *data, size_t task)
 {
     const Experts *job = data;
     const Processor *with = job->team->with;
-    const Asked *asked = &job->asked[(int64_t)task / job->blocks];
-    const Term *term = &job->terms[(int64_t)task / job->blocks];
-    const int64_t first = (int64_t)task % job->blocks * BLOCK_MAX, n = fewer(asked->width - first, BLOCK_MAX);
-    float pairs[AT_ONCE * 2 * BLOCK_MAX], out[BLOCK_MAX];
+    const int64_t tasks = tasks_of(job->widest, job->size), first = (int64_t)task % tasks * job->size;
+    const Asked *asked = &job->asked[(int64_t)task / tasks];
+    const Term *term = &job->terms[(int64_t)task / tasks];
+    const int64_t n = fewer(asked->width - first, job->size);
+    float pairs[AT_ONCE * 4 * BLOCK_MAX], out[2 * BLOCK_MAX];
     for (int64_t row = 0; n > 0 && row < term->count; row += AT_ONCE) {
         const int64_t some = fewer(term->count - row, AT_ONCE);
         gate_and_up(with, asked, some, term->which + row, first, n, pairs);
         for (int64_t i = 0; i < some; i++) {
-            with->swiglu(pairs + i * 2 * n, n, job->shape->activation, out);
+            for (int64_t at = 0; at < n; at += BLOCK_MAX)
+                with->swiglu(pairs + 2 * (i * n + at), fewer(n - at, BLOCK_MAX), job->shape->activation, out + at);
             rows_put(with, &term->inner, term->matrix, row + i, first, out, n);
         }
     }
@@ -78,28 +83,32 @@ static int compute_inner(Experts *job, const Stream *stream)
         if (!rows_new(&term->inner, term->matrix, job->asked[e].width, term->count))
             return 0;
     }
-    job->team->share(job->team, inner_tile, (size_t)(job->count * job->blocks), job);
+    const int plenty = job->count * tasks_of(job->widest, 2 * BLOCK_MAX) >= TASKS_MIN * job->team->threads;
+    job->size = BLOCK_MAX << plenty;
+    job->team->share(job->team, inner_tile, (size_t)(job->count * tasks_of(job->widest, job->size)), job);
     return 1;
 }
 
-/* A term for each expert, of the rows that ask it and stand for themselves; their lists lie in `which` and
- * `chosen`. */
-static void list_terms(const ExpertShape *shape, Term *terms, const Gates *gates, const int32_t *like, int64_t rows,
-                       int32_t *which, float *chosen)
+/* A term for each of the gates' experts and one for the shared expert, of the rows that ask it and stand for
+ * themselves; their lists lie in `which` and `chosen`. */
+static void list_terms(Term *terms, const Gates *gates, int shared, const int32_t *like, int64_t rows, int32_t *which,
+                       float *chosen)
 {
-    for (int64_t e = 0; e < shape->count + shape->shared; e++) {
+    for (int64_t e = 0; e < gates->count + shared; e++) {
         Term *term = &terms[e];
-        if (gates->count <= e && e < shape->count) { /* a further slice */
-            *term = term[-gates->count];
-            continue;
-        }
         *term = (Term){.which = which, .gates = chosen};
         for (int64_t row = 0; row < rows; row++) {
-            const float gate = e < shape->count ? gates->routed[row * gates->count + e] : gates->shared[row];
+            const float gate = e < gates->count ? gates->routed[row * gates->count + e] : gates->shared[row];
             if (gate != 0 && (like == NULL || like[row] == row))
                 *which++ = (int32_t)row, *chosen++ = gate, term->count++;
         }
     }
+}
+
+/* That of part `e` of the layer: all slices of an expert have the same. */
+static const Term *term_of(const Experts *job, const Term *listed, int64_t e)
+{
+    return &listed[e < job->shape->count ? e % job->routed : job->routed];
 }
 
 /* ---- who computes what: as `balanced` in test_shares.py ----------------------------------------- */
@@ -184,7 +193,7 @@ static void take(Experts *job, const Term *listed, const Part *parts, int64_t e)
 {
     const int64_t width = e < job->shape->count ? job->shape->width : job->shape->shared_width;
     job->asked[job->count] = (Asked){parts[e].first, NULL, width};
-    job->terms[job->count] = listed[e];
+    job->terms[job->count] = *term_of(job, listed, e);
     job->terms[job->count++].matrix = &parts[e].last;
 }
 
@@ -222,7 +231,7 @@ static int compute_waves(Experts *job, const Term *listed, const Part *parts, co
         while (job->count > 0)
             rows_free(&job->terms[--job->count].inner);
         if (!done || left == 0) {
-            free(sums);
+            scratch_free(sums);
             return done;
         }
     }
@@ -231,27 +240,27 @@ static int compute_waves(Experts *job, const Term *listed, const Part *parts, co
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
                   const Gates *gates)
 {
-    const int64_t rows = stream->rows, count = shape->count + shape->shared;
-    const int64_t all = rows * (gates->count + shape->shared), weights = 3 * shape->width * stream->hidden;
+    const int64_t rows = stream->rows, count = shape->count + shape->shared, lists = gates->count + 1;
+    const int64_t all = rows * lists, weights = 3 * shape->width * stream->hidden;
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
-    const size_t size = (size_t)count * (2 * sizeof(Term) + sizeof(Asked)) + (size_t)(2 * all + 2 * count + rows) * 4;
-    Term *listed = malloc(size);
+    const size_t size = (size_t)(count + lists) * sizeof(Term) + (size_t)count * sizeof(Asked) + (size_t)(2 * all + 2 * count + rows) * 4;
+    Term *listed = scratch_new(size);
     if (listed == NULL)
         return 0;
-    Experts job = {team, shape, 0, (widest + BLOCK_MAX - 1) / BLOCK_MAX, (Asked *)(listed + 2 * count), listed + count};
+    Experts job = {team, shape, gates->count, widest, .asked = (Asked *)(listed + lists + count), listed + lists};
     float *chosen = (float *)(job.asked + count);
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
     if (stream->pass->pruning.allowed > 0)
         coeld_thin_out(team->with, stream, gates->routed, gates->count, like = asking + 2 * count);
-    list_terms(shape, listed, gates, like, rows, which, chosen);
+    list_terms(listed, gates, shape->shared > 0, like, rows, which, chosen);
     for (int64_t e = 0; e < count; e++)
-        asking[e] = (int32_t)listed[e].count;
+        asking[e] = (int32_t)term_of(&job, listed, e)->count;
     Group *group = stream->pass->group;
     const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
     job.on_gpu = coeld_gpu_experts(team, shape, experts, stream, gates, asking);
     const int done = compute_waves(&job, listed, experts, stream, asking, working, like);
     for (int64_t i = 0; i < job.forms; i++)
         rows_free(&job.rounded[i]);
-    free(listed);
+    scratch_free(listed);
     return done;
 }

@@ -97,12 +97,12 @@ int coeld_head(const Team *team, const Matrix *matrix, int64_t first, int64_t n,
     Linear job = {team, matrix, first, n, rows, n, y, matrix->bits != 32 && matrix->layout == NULL};
     if (!job.fine)
         return run_linear(&job, k, x);
-    float *both = malloc((size_t)(2 * rows * k) * sizeof *both);
+    float *both = scratch_new((size_t)(2 * rows * k) * sizeof *both);
     if (both == NULL)
         return 0;
     add_lost(matrix, k, x, rows, both);
     const int done = run_linear(&job, k, both);
-    free(both);
+    scratch_free(both);
     return done;
 }
 
@@ -178,11 +178,11 @@ static float shared_gate(const Processor *with, const float *score, const float 
 static int route_rows(const Team *team, const Router *router, const Stream *stream, int64_t first, int64_t stop, float *gates)
 {
     const int64_t rows = stop - first, k = stream->hidden, n = router->experts;
-    float *scores = malloc((size_t)((2 + rows) * n) * sizeof *scores);
+    float *scores = scratch_new((size_t)((2 + rows) * n) * sizeof *scores);
     const int done = scores != NULL && coeld_linear(team, router->matrix, n, k, stream->x + first * k, rows, scores + 2 * n);
     for (int64_t row = 0; done && row < rows; row++)
         route_one(team->with, router, scores + (2 + row) * n, scores, scores + n, gates + (first + row) * n);
-    free(scores);
+    scratch_free(scores);
     return done;
 }
 

@@ -38,7 +38,7 @@ const char *coeld_use(const char *name)
 
 const char *coeld_in_use(void) { return chosen ? chosen->name : coeld_use(NULL); }
 
-enum { X, NORM, PASS, OWN, INPUTS_MAX = 9 };
+enum { X, NORM, PASS, OWN, INPUTS_MAX = 9, SCRATCH_BYTES = 256 << 10 };
 
 /* Of an operator, with the inputs that are its own; returns 0 if there is no memory. */
 struct Kernel;
@@ -168,13 +168,13 @@ static int feed_forward(const Kernel *self, const Team *team, Stream *stream, vo
         const ParallelNorms norms = {w, w + h, w + 2 * h, w + 3 * h, w + 4 * h, self->epsilon, self->layer_scale};
         return coeld_parallel_experts(team, &self->experts, parts, &router, &norms, stream);
     }
-    float *room = malloc((size_t)(stream->rows * (router.experts + 1)) * sizeof *room);
+    float *room = scratch_new((size_t)(stream->rows * (router.experts + 1)) * sizeof *room);
     if (room == NULL)
         return 0;
     const Gates gates = {router.experts, room + stream->rows, room};
     const int done = coeld_route(team, &router, stream, &gates) &&
                      coeld_experts(team, &self->experts, parts, stream, &gates);
-    free(room);
+    scratch_free(room);
     return done;
 }
 
@@ -188,13 +188,13 @@ static int run_normed(const Kernel *self, const Team *team, Stream *stream, void
 {
     float *normed = NULL;
     if (in[NORM] != NULL) {
-        stream->x = normed = aligned_alloc(ALIGNED, aligned((size_t)(stream->rows * stream->hidden) * sizeof *normed));
+        stream->x = normed = scratch_new((size_t)(stream->rows * stream->hidden) * sizeof *normed);
         if (normed == NULL)
             return 0;
         coeld_norm(team, in[X], in[NORM], self->epsilon, stream->rows, stream->hidden, normed);
     }
     const int done = self->run(self, team, stream, in + OWN);
-    free(normed);
+    scratch_free(normed);
     return done;
 }
 
@@ -210,7 +210,10 @@ static Status *compute(void *kernel, KernelContext *context)
     if (status != NULL || (status = give(self, context, shape[0], columns, &y)) != NULL)
         return status;
     Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
+    _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
+    scratch_use(scratch, sizeof scratch);
     const int done = run_normed(self, &(Team){chosen, share, self->api, context, threads}, &stream, in);
+    scratch_use(NULL, 0);
     return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
 }
 

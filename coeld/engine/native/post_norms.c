@@ -52,7 +52,7 @@ int coeld_parallel_experts(const Team *team, const ExpertShape *shape, const Par
 {
     const int64_t rows = stream->rows, hidden = stream->hidden, half = rows * hidden;
     const size_t gate_bytes = (size_t)(2 * rows * (router->experts + 1)) * sizeof(float);
-    float *x = aligned_alloc(ALIGNED, aligned((size_t)(4 * half) * sizeof *x + gate_bytes));
+    float *x = scratch_new((size_t)(4 * half) * sizeof *x + gate_bytes);
     if (x == NULL)
         return 0;
     float *y = x + 2 * half, *shared_gates = memset(y + 2 * half, 0, gate_bytes);
@@ -71,7 +71,7 @@ int coeld_parallel_experts(const Team *team, const ExpertShape *shape, const Par
     stream->pass->fusion.allowed *= 2;
     if (done)
         team->share(team, join_some, row_groups(rows), &(Joining){team->with, stream, *norms, y, y + half});
-    free(x);
+    scratch_free(x);
     return done;
 }
 

@@ -126,7 +126,7 @@ static int advance_all(Job *job)
 {
     const Recurrent *mixer = job->mixer;
     const int64_t all = job->count * job->rows, values = all * (stride_of(job) + mixer->inner);
-    job->projected = aligned_alloc(ALIGNED, aligned((size_t)(values + job->rows * 2 * mixer->heads) * sizeof(float)));
+    job->projected = scratch_new((size_t)(values + job->rows * 2 * mixer->heads) * sizeof(float));
     if (job->projected == NULL)
         return 0;
     job->y = job->projected + all * stride_of(job), job->rates = job->projected + values;
@@ -171,7 +171,7 @@ static int catch_up(const Job *of, const Segment *segment)
                 job.which[job.count++] = of->which[i];
         if (!advance_all(&job))
             return 0;
-        free(job.projected);
+        scratch_free(job.projected);
     }
     return 1;
 }
@@ -232,7 +232,7 @@ static int mix(Job *job, Rows *mixed)
     const int done = (missed ? advance_joined(job, missed) : advance_all(job)) &&
                      (output_on_gpu(job) ||
                       rows_of(job->team, mixed, last, job->mixer->inner, job->y, job->count * job->rows));
-    free(job->projected);
+    scratch_free(job->projected);
     return done;
 }
 

@@ -108,14 +108,22 @@ static int pieces_of(const Stream *stream)
     return stream->pass->group != NULL && stream->rows >= PROMPT_MIN ? PIECES : 1;
 }
 
+/* Half as wide where the ranks could not have equal shares of a prompt's tiles. */
+static int64_t tile_of_sums(const Stream *stream)
+{
+    const int64_t wide = tile_of(stream->hidden);
+    const int even = pieces_of(stream) == 1 || tasks_of(stream->hidden, wide) % stream->pass->group->count == 0;
+    return even ? wide : tile_of(stream->hidden / 2);
+}
+
 /* With the `sums` of earlier terms, or new ones: NULL if there is no memory. */
 static Sums sums_of(const Team *team, const Stream *stream, const Term *terms, int64_t count, double *sums)
 {
-    const int64_t tile = tile_of(pieces_of(stream) > 1 ? stream->hidden / 2 : stream->hidden);
+    const int64_t tile = tile_of_sums(stream);
     const int64_t all = (stream->hidden + tile - 1) / tile, values = all * tile * stream->rows;
     Sums job = {team->with, stream, terms, .count = count, .tile = tile, .tiles = all, .begins = sums == NULL,
                 .coarser = fmaxf(1, stream->pass->coarse / stream->pass->step)};
-    job.sums = sums ? sums : aligned_alloc(ALIGNED, aligned((size_t)(values + stream->rows) * sizeof *sums));
+    job.sums = sums ? sums : scratch_new((size_t)(values + stream->rows) * sizeof *sums);
     job.steps = job.sums ? (float *)(job.sums + values) : NULL;
     if (job.begins && job.sums != NULL)
         find_steps(&job);
@@ -196,6 +204,6 @@ int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *ter
     else
         reduce_directly(team, &job, group, working);
     team->share(team, finish_some, row_groups(stream->rows), &job);
-    free(sums);
+    scratch_free(sums);
     return 1;
 }

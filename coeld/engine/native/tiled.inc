@@ -209,22 +209,33 @@ static TileKernel *tile_kernel(Geometry g)
 }
 
 /* Copy one token into a batch of `tokens`. */
+ALWAYS void gather_runs(const Layout *layout, int groups, int minimums, const Rows *rows, int64_t row,
+                        Activations *restrict to, int64_t tokens)
+{
+    const int32_t zero = value_bits(layout->geometry) == 8 ? SIGNED_ZERO : layout->zero;
+    const int8_t *q = rows->q + row * rows->k;
+    const float *scale = rows->scale + row * rows->padded;
+    for (int64_t runs = rows->blocks; runs > 0; runs--, to += tokens, q += RUN) {
+        memcpy(to->q, q, RUN);
+        to->scale = *scale++;
+        if (CENTRED_BATCHES && tokens > 1 && !minimums)
+            continue;
+        for (int i = 0; i < groups; i++) {
+            const int32_t sum = groups == 1 ? sum_32(q) : sum_16(q + 16 * i);
+            if (minimums)
+                to->group[i].sum = (float)sum * to->scale;
+            else
+                to->group[i].bias = SUM_START - zero * sum;
+        }
+    }
+}
+
 static void gather_token(const Layout *layout, const Rows *rows, int64_t row, Activations *to, int64_t tokens)
 {
-    const Geometry g = layout->geometry;
-    const int32_t zero = value_bits(g) == 8 ? SIGNED_ZERO : layout->zero;
-    const int8_t *q = rows->q + row * rows->k;
-    for (int64_t run = 0; run < rows->blocks; run++, to += tokens, q += RUN) {
-        memcpy(to->q, q, RUN);
-        to->scale = rows->scale[row * rows->padded + run];
-        if (CENTRED_BATCHES && tokens > 1 && !g.minimums)
-            continue;
-        const int32_t second = sum_16(q + 16), first = sum_16(q) + (g.group == RUN ? second : 0);
-        if (g.minimums)
-            to->group[0].sum = (float)first * to->scale, to->group[1].sum = (float)second * to->scale;
-        else
-            to->group[0].bias = SUM_START - zero * first, to->group[1].bias = SUM_START - zero * second;
-    }
+    if (layout->geometry.group == RUN)
+        gather_runs(layout, 1, layout->geometry.minimums, rows, row, to, tokens);
+    else
+        gather_runs(layout, 2, layout->geometry.minimums, rows, row, to, tokens);
 }
 
 /* Write the outputs at..at+15 of one token, as far as they lie in 0..count-1. */

@@ -12,6 +12,7 @@ ALWAYS Floats splat(float x) { return vdupq_n_f32(x); }
 ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return vfmaq_f32(c, a, b); }
 ALWAYS Floats larger(Floats a, Floats b) { return vmaxq_f32(a, b); }
 ALWAYS int32_t sum_16(const int8_t *q) { return vaddlvq_s8(vld1q_s8(q)); }
+ALWAYS int32_t sum_32(const int8_t *q) { return vaddvq_s16(vpadalq_s8(vpaddlq_s8(vld1q_s8(q)), vld1q_s8(q + 16))); }
 
 /* sum += a * b[lane]. With the intrinsic, GCC reorders long sequences of these and copies registers. */
 #define MULTIPLY_ADD_LANE(sum, a, b, lane) __asm__ volatile("fmla %0.4s, %1.4s, %2.s[" #lane "]" : "+w"(sum) : "w"(a), "w"(b))

@@ -54,6 +54,13 @@ ALWAYS int32_t sum_16(const int8_t *q)
     return (int32_t)(halves[0] + halves[1]) - 16 * 128;
 }
 
+ALWAYS int32_t sum_32(const int8_t *q)
+{
+    const __m256i parts = _mm256_sad_epu8(_mm256_loadu_si256((const void *)q) ^ _mm256_set1_epi8(-128), (__m256i){0});
+    const __m128i halves = _mm256_castsi256_si128(parts) + _mm256_extracti128_si256(parts, 1);
+    return _mm_cvtsi128_si32(halves + _mm_unpackhi_epi64(halves, halves)) - 32 * 128;
+}
+
 ALWAYS Bytes broadcast_quad(const int8_t *q)
 {
     int32_t quad;

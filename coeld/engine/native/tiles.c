@@ -1,5 +1,26 @@
-/* The size of tasks, and rows of activations, rounded as a matrix wants them. */
+/* Scratch memory, the size of tasks, and rows of activations, rounded as a matrix wants them. */
 #include "tiles.h"
+
+static __thread struct {
+    char *memory;
+    size_t size, used;
+} scratch;
+
+void scratch_use(char *memory, size_t size) { scratch.memory = memory, scratch.size = size, scratch.used = 0; }
+
+void *scratch_new(size_t size)
+{
+    if ((size = aligned(size)) >= scratch.size - scratch.used)
+        return aligned_alloc(ALIGNED, size);
+    scratch.used += size;
+    return scratch.memory + scratch.used - size;
+}
+
+void scratch_free(void *memory)
+{
+    if ((uintptr_t)memory - (uintptr_t)scratch.memory >= scratch.size)
+        free(memory);
+}
 
 /* In outputs. Starting a task costs about as much as TILE_ROWS of them. */
 static int64_t duration(const Team *team, int64_t size, int64_t n, int64_t count)
@@ -34,7 +55,7 @@ int rows_new(Rows *rows, const Matrix *m, int64_t k, int64_t count)
     const int exact = m->bits == 32;
     const size_t values = aligned((size_t)(count * k * (exact ? 4 : 1)));
     const size_t scales = exact ? 0 : (size_t)(8 * count * padded(m, k));
-    char *memory = aligned_alloc(ALIGNED, values + scales);
+    char *memory = scratch_new(values + scales);
     if (memory == NULL)
         return 0;
     memset(memory + values, 0, scales);
@@ -42,7 +63,7 @@ int rows_new(Rows *rows, const Matrix *m, int64_t k, int64_t count)
     return 1;
 }
 
-void rows_free(Rows *rows) { free(rows->x ? (void *)rows->x : (void *)rows->q); }
+void rows_free(Rows *rows) { scratch_free(rows->x ? (void *)rows->x : (void *)rows->q); }
 
 Rows rows_from(const Rows *rows, int64_t first)
 {

@@ -21,6 +21,14 @@ static inline int64_t fewer(int64_t a, int64_t b) { return a < b ? a : b; }
 
 static inline size_t aligned(size_t size) { return (size + ALIGNED - 1) / ALIGNED * ALIGNED; }
 
+/* Aligned memory for as long as an operator runs, on the thread that called it; NULL: there is none. It comes from the
+ * operator's stack while that lasts, as a rule throughout decode: the heap's free lists are cold after every matrix. */
+void *scratch_new(size_t size);
+void scratch_free(void *memory);
+
+/* This thread's scratch memory from now on; none with NULL. */
+void scratch_use(char *memory, size_t size);
+
 /* Tasks of SOME_ROWS rows. */
 static inline size_t row_groups(int64_t rows) { return (size_t)((rows + SOME_ROWS - 1) / SOME_ROWS); }
 
