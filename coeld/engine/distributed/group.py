@@ -81,7 +81,11 @@ class GroupStage:
         with self._blaming(), self._accounting(batch, usage):
             self._ask(request, 8 * outputs * self._local.runner.shape.vocab)
             hidden = self._hidden_states(batch, hidden)
-            out, replies = self._rank.outputs(batch, hidden), self._replies()
+            head_began_s = time.monotonic()
+            out = self._rank.outputs(batch, hidden)
+            usage.trunk_s += (head_s := time.monotonic() - head_began_s)
+            usage.wire_s -= head_s  # `_accounting` takes all but the layers for the network
+            replies = self._replies()
             usage.gpu_passes += self._rank.used_gpu or any(reply.gpu for reply in replies)
             self._compare(zlib.crc32(hidden.data), replies)
             if batch.logits and self._layers.stop == self._local.runner.shape.layers:
