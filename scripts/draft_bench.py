@@ -30,6 +30,7 @@ import numpy as np
 from msgspec import structs
 from random_gguf import EMBEDDING_GAIN, Type, random_tensor, tensor_bytes
 from random_hybrids import FLOATS, MODELS
+from repeated_layers import import_few, repeated
 
 from coeld.common.ids import NodeId
 from coeld.common.routes import RouteTable
@@ -50,7 +51,6 @@ from coeld.engine.sampler import Sampler, Sampling
 from coeld.engine.scheduler import Scheduler
 from coeld.importing.checkpoint import Checkpoint, Tensor
 from coeld.importing.draft_head_import import DraftHeadImport
-from coeld.importing.importer import import_checkpoint
 from tests.harness import trusted
 from tests.harness.draft_heads import Rigged
 from tests.harness.importing import quiet
@@ -104,13 +104,11 @@ class RandomFile(Checkpoint):
 
 
 def install(store: Store) -> None:
-    file, times = RandomFile(), LAYERS // DISTINCT_LAYERS
-    few = import_checkpoint(store, file, "few", quiet)
+    file = RandomFile()
+    few = import_few(store, file, "few", DISTINCT_LAYERS / LAYERS)
     with store.lock():
         head = DraftHeadImport(file, few.shape, None, None).run(store, quiet)
-    shape = structs.replace(few.shape, layers=LAYERS, mixers=few.shape.mixers * times)
-    layers = {"trunk": few.trunk * times, "experts": few.experts * times}
-    store.save(structs.replace(few, name=NAME, shape=shape, draft_head=head, **layers))
+    store.save(structs.replace(repeated(few, LAYERS), name=NAME, draft_head=head))
 
 
 class WithoutLookup(Request):

@@ -22,7 +22,7 @@ from coeld.common.store.store import Store, default_store
 from tests.harness.lab_swarm import LabDevice
 from tests.netlab import Machine, missing
 
-QWEN = "qwen3-12-layers"
+QWEN = "qwen3-48-layers"
 PHASES = {"decode": (16, 49), "prefill of 512": (512, 1), "prefill of 2,048": (2048, 1)}
 """Tokens of the prompt and of the answer."""
 PARTS = {"compute": "trunk_s", "waiting": "wait_s", "network": "wire_s"}

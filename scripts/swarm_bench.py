@@ -9,8 +9,9 @@ All figures are in the devices' virtual time. The first device is asked. Modes:
 
 The profile `rooms` has two halves that are each a `lan`, with `wifi` between them.
 
-`--model qwen3-12-layers` is the shape of Qwen3-30B-A3B with random Q4_0 weights and 12 of its 48
-layers.
+`--model qwen3-48-layers` is the shape of Qwen3-30B-A3B with random Q4_0 weights. Its layers repeat
+the weights of six, which are in memory once and far larger than a CPU's cache. With fewer layers,
+the vocabulary shrinks too, so that the head keeps its share of a token.
 
 The prompt is English prose. End-of-sequence tokens are suppressed, so all answers are equally long.
 Before each answer, one device like the first gives the same answer alone: ratios are medians of
@@ -43,16 +44,19 @@ import demo
 import psutil
 import random_gguf
 from msgspec import structs
+from repeated_layers import import_few, repeated
 from tokenizers import Tokenizer
 
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
+from coeld.importing.gguf import GgufFile
 from tests.harness.lab_swarm import LabDevice, group_size, swarm_in_lab, wait_quiet
 from tests.netlab import DISKS, PROFILES, Lab, Machine, missing
 from tests.netlab.__main__ import speeds_of
 
 MODES = ("auto", "tensor", "pipeline")
 SHAPE = re.compile(r"qwen3-(\d+)-layers")
+DISTINCT_LAYERS = 6
 CONTEXT_TOKENS = 2560
 SETTLING_LINKS = {"pipeline": {"delay_s": 0.005}, "tensor": asdict(PROFILES["lan"].link)}
 PI_SPEED = 0.75
@@ -277,18 +281,19 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
-def install_shape(name: str, layers: int) -> None:
-    """The vocabulary shrinks with the layers, so that the head keeps its share of a token."""
-    with tempfile.TemporaryDirectory(dir=os.environ["COELD_STORE"]) as folder:
+def install_shape(store: Store, name: str, layers: int) -> None:
+    vocab = random_gguf.VOCAB * layers // random_gguf.LAYERS // 32 * 32
+    with tempfile.TemporaryDirectory(dir=store.root) as folder:
         path = Path(folder, f"{name}.gguf")
-        random_gguf.write(path, layers, random_gguf.VOCAB * layers // random_gguf.LAYERS // 32 * 32)
-        subprocess.run([demo.COELD, "model", "add", path], check=True, stdout=sys.stderr)
+        random_gguf.write(path, DISTINCT_LAYERS, vocab)
+        few = import_few(store, GgufFile(path), name, DISTINCT_LAYERS / random_gguf.LAYERS)
+    store.save(structs.replace(repeated(few, layers), version=few.version + 1))
 
 
 def resolve(store: Store, model: str) -> str:
     """The full name of an installed model; Granite and shapes are installed on demand."""
     if (shape := SHAPE.fullmatch(model)) and model not in store.names():
-        install_shape(model, int(shape[1]))
+        install_shape(store, model, int(shape[1]))
     names = sorted({*store.names(), demo.GRANITE})
     matches = [model] if model in names else [name for name in names if name.startswith(model)]
     if len(matches) != 1:
