@@ -15,6 +15,12 @@ from msgspec import Meta
 from coeld.common.ids import Lot, ModelHash
 from coeld.common.lot_sets import LotSet, members
 
+CHUNK_TOKENS: Final = 128
+"""Of a prompt in one batch: always in a pipeline or with losses, else at least."""
+EXPERT_ROWS: Final = 16
+"""A single stage's chunk gives each expert at least so many tokens: with fewer, reading its weights
+takes longer than multiplying them."""
+BATCH_TOKENS_MAX: Final = 512
 STATES_PER_REQUEST: Final = 2
 """Of recurrent layers: the live state and its latest checkpoint."""
 ENGINE_BYTES: Final = 100_000_000
@@ -60,7 +66,7 @@ class Resources:
     kernel_mb_per_s: int
     """Weight bytes per second that this device's own int8 kernels read in decode, in MB/s."""
     row_mb_per_s: int = 0
-    """Weight bytes × rows per microsecond of the same kernels with many rows; 0: unknown."""
+    """Bytes of 8-bit weights × rows per microsecond, with many rows; 0: unknown."""
     cut_us: int = 0
     """Work of this device's processor for a call, at both ends; 0: unknown."""
     memory_pressure_percent: int = 0
@@ -101,6 +107,7 @@ class LayerCache(NamedTuple):
     window: int
     state_bytes: int
     head_dim: int
+    heads: int = 0
 
 
 @dataclass(frozen=True)
@@ -135,6 +142,9 @@ class ModelDemand:
     """The layers in the order in which they should lose bits; empty: as they come."""
     attention_bytes: int = 0
     """Of one layer, with its shared expert if it has one: both are shared out alike."""
+    attention_weights: int = 0
+    expert_weights: int = 0
+    """How many those bytes hold, and those of a lot's expert; 0: one in each byte."""
     shards: int = 1
     """Of a layer's attention (coeld.common.shares)."""
     slices: int = 1
@@ -206,6 +216,17 @@ class ModelDemand:
     def requantizable_bytes(self, room_bytes: int) -> int:
         """Of lots as they are stored that fit in a room once they are requantized."""
         return room_bytes // (self.narrow_lot_bytes or self.lot_bytes) * self.lot_bytes
+
+    def attended(self, context_tokens: int) -> tuple[int, int]:
+        """In all layers, for one token: the KV cache's bytes that it reads, and multiply-adds."""
+        seen = [(each, min(context_tokens, each.window or context_tokens)) for each in self.caches]
+        multiply_adds = sum(2 * each.heads * each.head_dim * tokens for each, tokens in seen)
+        return sum(each.token_bytes * tokens for each, tokens in seen), multiply_adds
+
+    @property
+    def chunk_tokens(self) -> int:
+        """The least of a prompt in one batch, where one stage has all layers."""
+        return max(CHUNK_TOKENS, EXPERT_ROWS * self.experts // self.used)
 
     def overhead_bytes(self, asked: bool = False) -> int:
         """Of an engine beside weights and KV cache; if it is asked, with the tokenizer."""

@@ -12,7 +12,6 @@ from msgspec import Meta
 
 from coeld.common.compression.rows import Rows
 
-BATCH_TOKENS_MAX: Final = 512
 DRAFT_TOKENS_MAX: Final = 7
 POSITION_MAX: Final = 1 << 24
 """More than any context."""

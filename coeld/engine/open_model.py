@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Final, Literal
 
 from coeld.common.errors import Overloaded, PeerError
-from coeld.common.facts import TOKENIZER_PEAK_BYTES
+from coeld.common.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
 from coeld.common.host.memory import read_memory
 from coeld.common.ids import Lot, NodeId
 from coeld.common.layout import ranks
@@ -18,7 +18,6 @@ from coeld.common.routes import RouteTable
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import attention_bytes, tensor_bytes
 from coeld.common.store.store import Store
-from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.mesh import Meetings
@@ -57,7 +56,6 @@ class OpenModel:
     ) -> None:
         """`peers`: None for a device that is alone. `on_failure` is told who does not answer."""
         self.manifest, self._store = manifest, store
-        self.demand = manifest.demand()
         self.peers = peers or Peers(Introduction("", manifest.hash, ALONE), 1.0)
         self.peers.on_failure = on_failure
         self.board, self._meetings = self.peers.board, Meetings()
@@ -72,6 +70,7 @@ class OpenModel:
         """A measured budget leaves a reserve that holds the vision encoder; a set one does not."""
         self.experts = ExpertSet(manifest, store, self.is_answering)
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
+        self.demand = self.offloader.demand
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
         self.local = Local(self.runner, self.experts, self.kv, self.peers, self.offloader)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)

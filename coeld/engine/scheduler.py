@@ -21,9 +21,9 @@ from coeld.common.errors import (
     Overloaded,
     PeerError,
 )
+from coeld.common.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.common.layout import ranks
 from coeld.engine.batch import (
-    BATCH_TOKENS_MAX,
     PRIVATE,
     TOKEN_BITS,
     TOKEN_MASK,
@@ -43,11 +43,6 @@ from coeld.engine.request import FinishReason, Request
 
 WAITING_MAX: Final = 64
 """Requests: who comes later is refused, for it would wait for long."""
-CHUNK_TOKENS: Final = 128
-"""Of a prompt in one batch: always in a pipeline or with losses, else at least."""
-EXPERT_ROWS: Final = 16
-"""A single stage's chunk gives each expert at least so many tokens: with fewer, reading its weights
-takes longer than multiplying them."""
 CHUNK_S: Final = 0.4
 """Larger chunks are more efficient, but a new request waits for the one under way."""
 MIXED_CHUNK_TOKENS: Final = 64
@@ -92,8 +87,7 @@ class Scheduler:
         self.waiting: deque[Request] = deque()
         self.active_max = WAITING_MAX
         self.speculate = False
-        shape = local.runner.shape
-        self.chunk_tokens_min = max(CHUNK_TOKENS, EXPERT_ROWS * shape.experts // shape.top_k)
+        self.chunk_tokens_min = local.offloader.demand.chunk_tokens
         self.drafter: Drafter | None = None
         """Any thread may set it."""
         self.pipeline: Pipeline | None = None

@@ -56,7 +56,7 @@ class Account:
     def parts(self) -> tuple[Part, ...]:
         """Those that take any time. They add up to the token."""
         demand, cost, layers = self.demand, self.cost, self.demand.layers
-        cache = demand.kv_bytes_per_token * self.context
+        cache = demand.attended(self.context)[0]
         weights = f"{layers} × {_mb(demand.attention_bytes)} + {_mb(cache)} of KV cache = "
         experts = f"{layers} × {demand.used} × {_mb(demand.expert_bytes)} = "
         heads = ranks(self.route[-1]) if self.asker in ranks(self.route[-1]) else [self.asker]

@@ -34,6 +34,7 @@ from coeld.common.store.shape import (
     matrix_bytes,
     mixer_matrices,
     mixer_shards,
+    mixer_weights,
     state_bytes,
     trunk_layout,
 )
@@ -161,7 +162,7 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
         by_layer = tuple(
             tuple((size,) * self.experts * slices for size in each) for each in (stored, narrow)
         )
-        mixing = sum(n * k for mixer in mixers for _name, n, k in mixer_matrices(mixer, h))
+        mixing = mixer_weights(mixers, h, self.shared_width)
         small = sum(_unsharded_bytes(mixer, h, storage.trunk) for mixer in mixers)
         whole = self.heads_normed_together
         shards = (1 if whole else mixer_shards(mixer, storage.block) for mixer in mixers)
@@ -179,7 +180,9 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
             head_bytes=int(self.vocab * h * storage.head),
             kv_bytes_per_token=sum(cache.token_bytes for cache in caches),
             narrow_lot_bytes=int(weights * storage.narrow),
-            attention_bytes=int((mixing / self.layers + 3 * h * self.shared_width) * storage.trunk),
+            attention_bytes=int(mixing * storage.trunk),
+            attention_weights=mixing,
+            expert_weights=weights,
             shards=max(cache.shards for cache in caches),
             caches=caches,
             vocab=self.vocab,

@@ -44,6 +44,7 @@ from coeld.common.store.shape import (
     matrix_form,
     mixer_matrices,
     mixer_shards,
+    mixer_weights,
     narrow_ref,
     shared_matrices,
     state_bytes,
@@ -272,6 +273,7 @@ class Manifest(Record, frozen=True, dict=True):
         narrows = narrow_bytes < lot_bytes
         attention = [attention_bytes(ref) for ref in self.trunk]
         mean = ceil((sum(attention) - sum(dense)) / self.shape.layers)
+        shape, mixers = self.shape, [*map(self.shape.mixer, range(self.shape.layers))]
         return ModelDemand(
             model=self.hash,
             name=self.name,
@@ -288,6 +290,8 @@ class Manifest(Record, frozen=True, dict=True):
             narrow_lot_bytes=narrow_bytes if narrows else 0,
             narrow_first=narrow_first(self) if narrows else (),
             attention_bytes=mean if self.shape.mixers else max(attention),
+            attention_weights=mixer_weights(mixers, shape.hidden, shape.shared_width),
+            expert_weights=3 * shape.hidden * shape.expert_width,
             shards=self.shards,
             slices=self.shape.slices,
             stripes=self.shape.stripes,

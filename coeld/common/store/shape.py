@@ -18,6 +18,7 @@ loads such an expert makes its narrow form from the stored blob, alike on every 
 float32, which is for measuring.
 """
 
+from collections.abc import Sequence
 from math import prod
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -416,6 +417,12 @@ def mixer_matrices(mixer: Mixer, h: int, tiled: bool = False) -> Matrices:
     return *first, ("o", h, mixer.heads * mixer.head_dim)
 
 
+def mixer_weights(mixers: Sequence[Mixer], h: int, shared_width: int) -> int:
+    """Of the average layer, with its shared expert."""
+    weights = sum(n * k for mixer in mixers for _name, n, k in mixer_matrices(mixer, h))
+    return weights // len(mixers) + 3 * h * shared_width
+
+
 def shared_matrices(shape: Shape, layer: int) -> Matrices:
     h, width = shape.hidden, shape.shared_width_of(layer)
     all_three = ("shared_gate", width, h), ("shared_up", width, h), ("shared_down", h, width)
@@ -436,7 +443,7 @@ def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
     if not isinstance(mixer, Attention):
         return LayerCache(shards, 0, 0, state_bytes(mixer), 0)
     token_bytes = 2 * mixer.kv_heads * mixer.head_dim * value_bytes
-    return LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim)
+    return LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads)
 
 
 def state_bytes(mixer: Mixer) -> int:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import BadRequest
+from coeld.common.facts import CHUNK_TOKENS
 from coeld.common.host.memory import given_bytes
 from coeld.common.host.memory import read_memory as host_memory
 from coeld.common.ids import NodeId
@@ -38,7 +39,6 @@ from coeld.engine.offload.offloader import UNLIMITED
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request, Scoring
 from coeld.engine.sampler import Sampler
-from coeld.engine.scheduler import CHUNK_TOKENS
 
 SWEEPS: Final = 5
 SWEEP_BYTES: Final = 128 << 20

@@ -21,12 +21,13 @@ from msgspec import Meta, Struct
 
 from coeld.common.compression.rows import Codec, Coded, Rows, decode, encode
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.common.facts import BATCH_TOKENS_MAX
 from coeld.common.ids import NodeId
 from coeld.common.layout import Blocks, Layer
 from coeld.common.lot_sets import LAYERS_MAX
 from coeld.common.records import Host, Node, Port
 from coeld.common.shares import GROUP_MAX, WORK_MAX
-from coeld.engine.batch import BATCH_TOKENS_MAX, Batch, Natural, Opening
+from coeld.engine.batch import Batch, Natural, Opening
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 15

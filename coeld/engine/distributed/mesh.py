@@ -17,13 +17,13 @@ import numpy as np
 
 from coeld.common.compression.rows import losses_in_step
 from coeld.common.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
+from coeld.common.facts import BATCH_TOKENS_MAX
 from coeld.common.host.cgroups import cpu_cores
 from coeld.common.ids import NodeId
 from coeld.common.layout import shares
 from coeld.common.lot_sets import LotSet, from_bytes, to_bytes
 from coeld.common.shares import GROUP_MAX, borders, carriers
 from coeld.common.store.manifest import Manifest
-from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection

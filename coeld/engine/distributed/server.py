@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 from coeld.common.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
+from coeld.common.facts import BATCH_TOKENS_MAX
 from coeld.common.trust import RENEW
-from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.distributed import frames, handover
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.frames import Kind

@@ -9,10 +9,11 @@ from typing import Final
 
 from coeld.common.compression.rows import Rows, encode_for
 from coeld.common.errors import CacheFull, FrameError, Interrupted, PeerError
+from coeld.common.facts import BATCH_TOKENS_MAX
 from coeld.common.layout import Stage as Blocks
 from coeld.common.layout import covers, ranks
 from coeld.common.lot_sets import to_bytes
-from coeld.engine.batch import BATCH_TOKENS_MAX, TOKEN_MASK, Batch, Opening, Stage, Usage
+from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import take_inputs
 from coeld.engine.distributed.connection import Connection, relay

@@ -14,11 +14,10 @@ from msgspec.structs import replace
 
 from coeld.common.context import CACHE_SHARE
 from coeld.common.errors import GpuError
-from coeld.common.facts import buffer_bytes
+from coeld.common.facts import BATCH_TOKENS_MAX, buffer_bytes
 from coeld.common.host.gpu import GpuSensor
 from coeld.common.host.memory import read_memory
 from coeld.common.store.manifest import Manifest
-from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.gpu.calibration import Calibration, workloads
 from coeld.engine.gpu.client import DEADLINE_S, Client
 from coeld.engine.gpu.executor import Executor

@@ -30,8 +30,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.common.errors import CacheFull, FrameError
+from coeld.common.facts import BATCH_TOKENS_MAX
 from coeld.common.store.manifest import Manifest
-from coeld.engine.batch import BATCH_TOKENS_MAX, PRIVATE
+from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache, Page, Share
 
 KEEP_STATE: Final = 1

@@ -11,13 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
 
 from coeld.common.errors import BadChecksum, DiskFailed
-from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot
 from coeld.common.records import MISS_EXPONENT_MAX
 from coeld.common.store.manifest import Manifest
@@ -56,6 +55,7 @@ class Offloader:
         self, manifest: Manifest, store: Store, experts: ExpertSet, kv_bytes: Callable[[], int]
     ) -> None:
         self._manifest, self._store, self._experts = manifest, store, experts
+        self.demand = manifest.demand()
         self._kv_bytes, self._layouts = kv_bytes, Layouts(manifest)
         self._new_reader = partial(Reader, manifest, store, self._layouts, {})
         self._idle_readers: list[Reader] = []
@@ -159,17 +159,13 @@ class Offloader:
     def _pages_cold_lots(self) -> bool:
         return bool(self._experts.held.cold) and time.monotonic() - self._paged_s < COLD_IDLE_S
 
-    @cached_property
-    def _demand(self) -> ModelDemand:
-        return self._manifest.demand()
-
     def _expert_budget(self, more_lots: int = 0) -> int:
         """Counted as the auction does, so that what it deems to fit is resident."""
         if not self.budget_bytes:
             return UNLIMITED
         lots = len(self._experts.held.weights) + more_lots
-        fixed = self._demand.trunk_bytes + self.encoder_bytes
-        return self.budget_bytes - fixed - lots * self._demand.carried_bytes
+        fixed = self.demand.trunk_bytes + self.encoder_bytes
+        return self.budget_bytes - fixed - lots * self.demand.carried_bytes
 
     def _fits(self, more: Collection[Lot] = ()) -> bool:
         needed = self._experts.held.expert_bytes + self._experts.stored_bytes(more)

@@ -4,23 +4,27 @@ Times are whole nanoseconds.
 
 **Weights.** A pass reads each weight that it uses once; with several tokens the arithmetic may take
 longer (the roofline model: Williams, Waterman, Patterson, CACM 2009). Offloaded experts are read at
-the disk's speed when they miss the pool, which keeps the most popular ones.
+the disk's speed when they miss the pool, which keeps the most popular ones. The KV cache is read
+and multiplied in the same way.
 
 **A stage on another device** costs one call: a round trip, work at both ends, and the activations
 there and back.
 
 **A tensor-parallel layer** waits twice for its busiest rank, in attention and in the experts, and
-each time for an all-reduce: half a round trip, and some work and one vector for every peer.
+each time for an all-reduce: half a round trip, and some work and one vector for every peer. In
+prefill every rank also works on all sums of each token, and waits for the all-gather.
 
 **The head** is divided among the ranks of the last stage if the coordinator leads it.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import cache
 from itertools import permutations, starmap
 from operator import add, mul
 from typing import Final, NamedTuple
 
+from coeld.common.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.common.ids import NodeId
 from coeld.common.layout import Stage, leader, ranks
 from coeld.swarm.deployment.balance import Choice, balanced_ns, busiest_ns
@@ -36,12 +40,12 @@ ROW_VALUE_BYTES: Final = 4
 """Activations between stages travel as float32."""
 CANDIDATES_BYTES: Final = 40 * 8
 """Of a rank's largest logits and their indices, with a top-k of 40."""
+SUM_VALUE_COST: Final = 1200
+"""In multiply-adds, of one such value in prefill: packing, encrypting, adding and the next norm."""
+SCORE_COST: Final = 2
+"""Of a multiply-add in attention, which is in float32."""
 HIDING_PERCENT: Final = 33
 """Of a group's computing in prefill, during which its sums are already being sent."""
-CHUNK_ROWS: Final = 128
-"""Tokens of a prompt in one batch, as in coeld.engine.scheduler."""
-OFFLOADED_CHUNK_ROWS: Final = 512
-"""Tokens in one batch where experts are offloaded, since each batch reads them anew."""
 MISS_EXPONENTS: Final = 2, 5
 """The range of trained routers (docs/offloading.md). Until it is measured, the first is assumed."""
 PERMILLE: Final = 1000
@@ -92,10 +96,8 @@ class CostModel:
         """`offloading`: experts beyond a device's memory are read from its disk. A token reads the
         KV cache of `context_tokens`."""
         self.fleet, self.demand, self.devices = fleet, fleet.demand, fleet.devices
-        self._offloading = offloading
-        self.chunk_rows = OFFLOADED_CHUNK_ROWS if offloading else CHUNK_ROWS
-        cache_bytes = self.demand.kv_bytes_per_token * context_tokens // self.demand.layers
-        self._attention_bytes = self.demand.attention_bytes + cache_bytes
+        self._offloading, self._context_tokens = offloading, context_tokens
+        self._attended = cache(self.demand.attended)
         self._stages: dict[object, Cost] = {}
 
     def token(self, route: Sequence[Stage], coordinator: NodeId) -> Cost:
@@ -108,20 +110,23 @@ class CostModel:
 
         def batch_ns(rows: int) -> tuple[int, int]:
             calls = [self.call_ns(stage, coordinator, rows) for stage in route]
-            busy = [sum(self.stage(stage, rows)) for stage in route]
+            busy = [sum(self.stage(stage, rows, tokens // 2)) for stage in route]
             return sum(busy) + sum(calls), max(self._bottleneck_ns(route, busy), *calls)
 
-        full, rest = divmod(tokens, self.chunk_rows)
+        chunk = self.demand.chunk_tokens if len(route) == 1 else CHUNK_TOKENS
+        chunk = BATCH_TOKENS_MAX if self._offloading else min(chunk, BATCH_TOKENS_MAX)
+        full, rest = divmod(tokens, chunk)
         if not full:
             return batch_ns(rest)[0] if rest else 0
-        first_ns, next_ns = batch_ns(self.chunk_rows)
+        first_ns, next_ns = batch_ns(chunk)
         return first_ns + (full - 1) * next_ns + (batch_ns(rest)[1] if rest else 0)
 
-    def stage(self, stage: Stage, rows: int = 1) -> Cost:
+    def stage(self, stage: Stage, rows: int = 1, context_tokens: int | None = None) -> Cost:
         """One pass, without the call and the head."""
-        key = len(stage[0].layers), rows, *((block.device, block.size) for block in stage)
+        context = self._context_tokens if context_tokens is None else context_tokens
+        key = len(stage[0].layers), rows, context, *((block.device, block.size) for block in stage)
         if key not in self._stages:
-            self._stages[key] = self._stage(stage, rows)
+            self._stages[key] = self._stage(stage, rows, context)
         return self._stages[key]
 
     def call_ns(self, stage: Stage, coordinator: NodeId, rows: int = 1) -> int:
@@ -151,12 +156,17 @@ class CostModel:
         pool_bytes = max(0, memory_bytes - lots * demand.carried_bytes)
         return PERMILLE * pool_bytes // (lots * demand.expert_bytes)
 
-    def _stage(self, stage: Stage, rows: int) -> Cost:
+    def _stage(self, stage: Stage, rows: int, context_tokens: int) -> Cost:
         demand, layers, lots = self.demand, len(stage[0].layers), Counter[NodeId]()
         for block in stage:
             lots[block.device] += block.size
-        trunk_ns = self._read_ns(lots, demand.trunk_bytes // demand.layers, rows)
-        shard_ns = self._read_ns(lots, self._attention_bytes // demand.shards, rows)
+        trunk_bytes = demand.trunk_bytes // demand.layers
+        trunk_ns = self._read_ns(lots, trunk_bytes, rows * trunk_bytes)
+        weights = demand.attention_weights or demand.attention_bytes
+        cache_bytes, scores = (each // demand.layers for each in self._attended(context_tokens))
+        projections = self._read_ns(lots, demand.attention_bytes, rows * weights)
+        cache_ns = self._read_ns(lots, cache_bytes, rows * scores * SCORE_COST)
+        shard_ns = [ns // demand.shards for ns in map(add, projections, cache_ns)]
         fractions = [count / lots.total() for count in lots.values()]
         attention_ns = busiest_ns(Choice(demand.shards), fractions, shard_ns)
         per_layer = max(trunk_ns), attention_ns, self._experts_ns(lots, fractions, rows)
@@ -170,7 +180,8 @@ class CostModel:
         chosen = min(demand.routed, rows * per_token)
         choice = Choice(demand.slices * demand.stripes, demand.routed, chosen)
         size = demand.expert_bytes // demand.stripes
-        computing = self._read_ns(lots, size, rows * per_token / chosen)
+        weights = (demand.expert_weights or demand.expert_bytes) / demand.stripes
+        computing = self._read_ns(lots, size, weights * rows * per_token / chosen)
         reading = [size * 1000 // max(1, self.devices[node].disk_mb_per_s) for node in lots]
         resident = starmap(self.resident_permille, lots.items())
         missed = [miss_permille(self.fleet, each, rows) / PERMILLE for each in resident]
@@ -190,7 +201,10 @@ class CostModel:
     def _with_network(self, cost: Cost, nodes: Sequence[NodeId], layers: int, rows: int) -> Cost:
         one, count, (first, *others) = self.all_reduce(nodes), 2 * layers, nodes
         wire = count * (rows - 1) * one.wire * 2 // len(nodes)  # reduce-scatter and all-gather
-        exposed = max(0, wire - (cost.attention + cost.experts) * HIDING_PERCENT // 100)
+        hiding_ns = (cost.attention + cost.experts) * HIDING_PERCENT // 100
+        exposed = max(wire // 2 * (len(nodes) > 2), wire - hiding_ns)
+        values = count * (rows - 1) * self.demand.hidden
+        exposed += max(self._read_ns(Counter(nodes), 0, values * SUM_VALUE_COST))
         wait_us = max(3 * self.fleet.link(first, n).rtt_us + self.devices[n].cut_us for n in others)
         request_ns = (wait_us + 2 * len(others) * self.devices[first].cut_us) * 1000 // 3
         return cost._replace(all_reduces=count * sum(one) + exposed, replies=request_ns)
@@ -203,12 +217,12 @@ class CostModel:
         head_ns = head_bytes * 1000 // sum(self.devices[node].work for node in nodes)
         return Cost(head=head_ns, replies=sum(link.carry_ns(CANDIDATES_BYTES) for link in links))
 
-    def _read_ns(self, nodes: Counter[NodeId], weight_bytes: int, rows: float) -> list[int]:
+    def _read_ns(self, nodes: Counter[NodeId], size: int, multiply_adds: float) -> list[int]:
         """On each rank. Ranks compute at the same time, so those on one machine slow each other."""
         devices, together = [self.devices[node] for node in nodes], len(nodes) > 1
         percents = (device.crowd_percent if together else 100 for device in devices)
         both = zip(devices, percents, strict=True)
-        return [device.read_ns(weight_bytes, rows) * percent // 100 for device, percent in both]
+        return [device.read_ns(size, multiply_adds) * percent // 100 for device, percent in both]
 
     def _bottleneck_ns(self, route: Sequence[Stage], busy_ns: Sequence[int]) -> int:
         totals = Counter[NodeId]()

@@ -47,7 +47,7 @@ class Device:
     mb_per_s: int
     """Weights read in decode."""
     row_mb_per_s: int = 0
-    """Weights × tokens computed in prefill; 0: ROW_SPEED × mb_per_s."""
+    """Multiply-adds per microsecond in prefill, in any number of bits; 0: ROW_SPEED × mb_per_s."""
     cut_us: int = CUT_US
     """Processor time of one call between two such devices."""
     crowd_percent: int = 100
@@ -62,10 +62,9 @@ class Device:
     cache_bytes: int = 0
     """As in `Resources`."""
 
-    def read_ns(self, weight_bytes: int, rows: float = 1) -> int:
-        """Computing `rows` tokens on weights that are read once."""
-        reading = weight_bytes * 1000 // max(1, self.mb_per_s)
-        return max(reading, int(rows * weight_bytes) * 1000 // max(1, self.row_speed))
+    def read_ns(self, read_bytes: int, multiply_adds: float = 0) -> int:
+        reading = read_bytes * 1000 // max(1, self.mb_per_s)
+        return max(reading, int(multiply_adds) * 1000 // max(1, self.row_speed))
 
     @property
     def row_speed(self) -> int:

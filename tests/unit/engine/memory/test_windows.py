@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
+from coeld.common.facts import BATCH_TOKENS_MAX
 from coeld.common.store.store import Store
-from coeld.engine.batch import BATCH_TOKENS_MAX
 from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import OS_PAGE, PAGE_TOKENS
 from tests.harness.importing import import_file

@@ -7,10 +7,10 @@ from statistics import mean
 
 import pytest
 
-from coeld.common.facts import ModelDemand
+from coeld.common.facts import CHUNK_TOKENS, LayerCache, ModelDemand
 from coeld.common.ids import ModelHash
 from coeld.common.layout import Block, alone
-from coeld.swarm.deployment.cost import CHUNK_ROWS, CostModel
+from coeld.swarm.deployment.cost import SUM_VALUE_COST, CostModel
 from coeld.swarm.deployment.fleet import LAN, Device, Fleet, Link
 from coeld.swarm.deployment.price import request_ns
 
@@ -87,10 +87,21 @@ def test_an_all_reduce_takes_what_was_measured_and_more_with_every_peer() -> Non
     assert four == pytest.approx((two.latency, 3 * two.work, 3 * two.wire), abs=3)
 
 
-def test_a_long_context_is_read_with_every_token() -> None:
-    short = model([4000], 1, 1, kv_bytes_per_token=100_000)
+@pytest.mark.parametrize(("window", "more_ns"), [(0, 24_000_000), (250, 6_000_000)])
+def test_a_long_context_is_read_with_every_token_as_far_as_the_window(window, more_ns) -> None:
+    short = model([4000], 1, 1, caches=(LayerCache(1, 6000, window, 0, 64),) * LAYERS)
     long = CostModel(short.fleet, context_tokens=1000)
-    assert sum(long.stage(group(0, 1))) - sum(short.stage(group(0, 1))) == 25_000_000
+    assert sum(long.stage(group(0, 1))) - sum(short.stage(group(0, 1))) == more_ns
+
+
+def test_a_prompt_takes_as_long_in_fewer_bits_and_longer_for_its_attention() -> None:
+    def prompt_ns(tokens: int, **sizes) -> int:
+        return model([4000], 8, 8, **sizes).prompt_ns(alone("0", LAYERS, 8), "0", tokens)
+
+    assert prompt_ns(512, expert_weights=2 * 10**6) == 2 * prompt_ns(512)
+    caches = (LayerCache(1, 0, 0, 0, 125, 16),) * LAYERS
+    short, long = (prompt_ns(n, caches=caches) - prompt_ns(n) for n in (512, 1024))
+    assert (short, long) == (LAYERS * 512 * 64_000, 4 * short)
 
 
 def test_a_prompt_reads_a_lot_once_per_chunk_and_then_computes() -> None:
@@ -108,7 +119,7 @@ def test_a_pipeline_prefills_at_the_pace_of_its_longest_stage() -> None:
             Block("0", 0, border, 0, 8 * border),
             Block("1", border, LAYERS, 0, 8 * (LAYERS - border)),
         )
-        return found.prompt_ns([(first,), (second,)], "0", 100 * CHUNK_ROWS)
+        return found.prompt_ns([(first,), (second,)], "0", 100 * CHUNK_TOKENS)
 
     assert prompt_ns(12) / prompt_ns(8) == pytest.approx(1.5, rel=0.02)
 
@@ -116,9 +127,10 @@ def test_a_pipeline_prefills_at_the_pace_of_its_longest_stage() -> None:
 def test_the_sums_of_a_prompt_hide_behind_computing_unless_the_link_is_narrow() -> None:
     for link, hidden in ((LAN, True), (Link(300, 11), False)):
         token, chunk = (
-            model([4000] * 2, 8, 8, link).stage(group(0, 4, 8), n) for n in (1, CHUNK_ROWS)
+            model([4000] * 2, 8, 8, link).stage(group(0, 4, 8), n) for n in (1, CHUNK_TOKENS)
         )
-        assert (chunk.all_reduces == token.all_reduces) == hidden
+        work_ns = 2 * LAYERS * (CHUNK_TOKENS - 1) * 1024 * SUM_VALUE_COST // 32
+        assert (chunk.all_reduces == token.all_reduces + work_ns) == hidden
 
 
 def test_the_work_of_a_call_counts_twice_at_the_caller_and_once_at_the_callee() -> None:
