@@ -83,7 +83,7 @@ class Opening(NamedTuple):
 
     sequences: list[tuple[Natural, list[Natural]]]
     """A new number for each, and the keys to look up in the prefix cache."""
-    kv_bits: int = 16
+    kv_bits: Natural = 16
     lean: bool = False
     """Memory is short: drop the saved layer inputs, and save no more."""
     limits: tuple[Natural, ...] = ()
