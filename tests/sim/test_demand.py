@@ -185,4 +185,5 @@ def test_every_request_is_answered_whatever_is_asked_and_lost(seed: int) -> None
     world.run(200)
     assert all(r.done for r in world.requests.values() if r.device.node), seed
     world.run(WARM_S)
-    assert "a" in world.open_models(), seed
+    unloaded = world.all[0].node.residency.unloaded  # by a request with a keep-alive of 0
+    assert ("a" in world.open_models()) or unloaded == "a", seed
