@@ -1,12 +1,14 @@
 """One device: coeld beside llama.cpp and ik_llama.cpp on the same GGUF file.
 
-LLAMA_BENCH and IK_LLAMA_BENCH name their llama-bench programs, built for this CPU. Every round runs
+LLAMA_BENCH and IK_LLAMA_BENCH name their llama-bench programs, built for this CPU. If they are
+built for an older one, COELD_KERNELS names coeld's kernels for it, such as avx2. Every round runs
 each engine once, so a machine that slows down slows down all of them. Figures are medians.
 """
 
 import json
 import os
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +20,12 @@ from demo import COELD
 
 LENGTHS, GEN_TOKENS = (256, 4096), 32
 STREAMS, STREAM_PROMPT_TOKENS, STREAM_GEN_TOKENS = (1, 2, 4, 8, 16), 32, 48
+WITH_KERNELS = """
+import os, sys
+from coeld.engine.native import use
+from coeld.ui.cli import main
+sys.exit(main() if use(os.environ.get("COELD_KERNELS")) else "This CPU cannot run those kernels.")
+"""
 Speeds = dict[str, float]
 """Tokens per second, by what was measured."""
 
@@ -53,7 +61,7 @@ def run_coeld(model: list[Any], threads: int, only: int | None) -> Speeds:
     def bench(prompt: int, generated: int, streams: int) -> dict[str, Any]:
         sizes = "--prompt-tokens", prompt, "--gen-tokens", generated, "--streams", streams
         words = "bench", *model, "--threads", threads, "--repeats", 1, "--json", *sizes
-        return json.loads(output(COELD, *words))
+        return json.loads(output(sys.executable, "-c", WITH_KERNELS, *words))
 
     found = {}
     for length in [only] if only else LENGTHS:
