@@ -1,15 +1,15 @@
 """What further devices gain: encrypted swarms in the lab against one device that holds the model.
 
 Each device is about as fast as a Raspberry Pi 5, and each swarm chooses its own layout. Swarm and
-single device answer by turns; gains are medians of these pairs. The prediction is the cost model's,
-as in `coeld plan --swarm`, for decode and for a prompt of 2,048 tokens.
+single device answer by turns; gains are medians of these pairs. Predicted gains are those of
+`coeld plan --swarm`, from what the devices have measured of themselves and their links.
 """
 
 import argparse
 import json
-import re
 import signal
 import sys
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 from statistics import median
@@ -18,14 +18,19 @@ from typing import NamedTuple
 import demo
 from swarm_bench import PI_SPEED, TEXT, complete, request_for, resolve, swarm
 
+from coeld.common.facts import ModelDemand
 from coeld.common.store.store import Store, default_store
+from coeld.planning.fleet import swarm_machines
+from coeld.planning.forecast import Usage, forecast
+from coeld.ui.bench_swarm import split_s
 from tests.harness.lab_swarm import LabDevice
 from tests.netlab import Machine, missing
 
 QWEN = "qwen3-48-layers"
-PHASES = {"decode": (16, 49), "prefill of 512": (512, 1), "prefill of 2,048": (2048, 1)}
+PHASES = {"decode": (8, 25), "prefill of 512": (512, 1), "prefill of 2,048": (2048, 1)}
 """Tokens of the prompt and of the answer."""
-PARTS = {"compute": "trunk_s", "waiting": "wait_s", "network": "wire_s"}
+PREFILL_HEADROOM = 1.3
+"""Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
 ROOM = 1.4
 """The devices' memory for experts, over the model's."""
 
@@ -52,33 +57,40 @@ Pairs = dict[str, list[tuple[Account, Account]]]
 
 
 def account(device: LabDevice, request: dict) -> Account:
-    usage = complete(device, request)
-    phase, tokens = "decode", usage["completion_tokens"] - 1
-    if not tokens:
-        phase, tokens = "prefill", usage["prompt_tokens"]
-    parts_s = {name: usage[f"{phase}_split"][key] for name, key in PARTS.items()}
-    parts_s["overhead"] = usage[f"{phase}_s"] - sum(parts_s.values())
-    return {name: 1000 * seconds / tokens for name, seconds in parts_s.items()}
+    lab, tokens = device.lab, request["max_tokens"] - 1
+    speed = sum(machine.speed for machine in lab.machines.values())
+    with lab.dilated(lab.dilation if tokens else max(1, PREFILL_HEADROOM * speed)):
+        parts_s = split_s(complete(device, request), "decode" if tokens else "prefill")
+    return {name: 1000 * s / (tokens or len(request["prompt"])) for name, s in parts_s.items()}
 
 
 def measure(alone: LabDevice, asked: LabDevice, requests: dict[str, dict], repeats: int) -> Pairs:
-    """The longest prompt is read once."""
-    *short, longest = requests
+    """Each prompt is read once: that takes minutes."""
+    decode, *prompts = requests
     found: Pairs = {phase: [] for phase in requests}
-    for phase in [*short * repeats, longest]:
+    for phase in [decode] * repeats + prompts:
         found[phase].append((account(alone, requests[phase]), account(asked, requests[phase])))
     return found
 
 
-def report(name: str, asked: LabDevice, pairs: Pairs) -> None:
-    routes = asked.status()["node"]["routes"]
-    predicted = re.findall(r"([\d.]+) tok/s", routes["summary"])
-    cells = [name, " + ".join(str(len(stage["devices"])) for stage in routes["stages"])]
-    for both in pairs.values():
+def predicted(device: LabDevice, demand: ModelDemand, prompt_tokens: int, tokens: int) -> float:
+    """Tokens per second."""
+    status = device.status()
+    machines = [replace(m, asks=m.node == status["node"]["me"]) for m in swarm_machines(status)]
+    plan = forecast(demand, machines, Usage(prompt_tokens))
+    return plan.tokens_per_s if tokens > 1 else 1e6 * prompt_tokens / plan.prefill_us
+
+
+def report(name: str, demand: ModelDemand, devices: list[LabDevice], pairs: Pairs) -> None:
+    """`devices`: the single one, and the asked one of the swarm."""
+    stages = devices[1].status()["node"]["routes"]["stages"]
+    cells = [name, " + ".join(str(len(stage["devices"])) for stage in stages)]
+    for phase, both in pairs.items():
         speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
-        gain = median(many / one for one, many in speeds)
-        cells.append(f"{median(many for _one, many in speeds):.1f}, × {gain:.2f}")
-    print(f"| {' | '.join(cells)} | {'; '.join(predicted)} |", flush=True)
+        speed, gain = median(many for _, many in speeds), median(many / one for one, many in speeds)
+        one, many = (predicted(device, demand, *PHASES[phase]) for device in devices)
+        cells.append(f"{speed:.1f}, × {gain:.2f} ({many:.1f}, × {many / one:.2f})")
+    print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def bar(both: list[tuple[Account, Account]], ranks: int) -> Account:
@@ -125,7 +137,7 @@ def run(store: Store, model: str, names: list[str], repeats: int) -> dict[str, P
                 manifest, requests["decode"], machines, ROWS[name].profile, room=ROOM
             ) as one:
                 found[name] = measure(alone, one, requests, repeats)
-                report(name, one, found[name])
+                report(name, manifest.demand(), [alone, one], found[name])
     return found
 
 
@@ -140,8 +152,8 @@ def main() -> int:
         print(f"{reason}.", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
-    print(f"| row | ranks by stage | {' | '.join(PHASES)} | predicted |")
-    print("|---" * (3 + len(PHASES)) + "|", flush=True)
+    print(f"| tok/s, gain (predicted) | ranks by stage | {' | '.join(PHASES)} |")
+    print("|---" * (2 + len(PHASES)) + "|", flush=True)
     for model, names in groupby(arguments.only, lambda name: ROWS[name].model):
         found |= run(Store(default_store()), model, [*names], arguments.repeats)
     if arguments.json:

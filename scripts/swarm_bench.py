@@ -50,6 +50,7 @@ from tokenizers import Tokenizer
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
 from coeld.importing.gguf import GgufFile
+from coeld.ui.bench_swarm import split_s
 from tests.harness.lab_swarm import LabDevice, group_size, swarm_in_lab, wait_quiet
 from tests.netlab import DISKS, PROFILES, Lab, Machine, missing
 from tests.netlab.__main__ import speeds_of
@@ -155,9 +156,7 @@ def account_of(usage: dict) -> dict[str, float]:
     """A decoded token on the asked device: its own compute, waiting for the compute of others,
     communication, and the rest, which is scheduling and sampling."""
     split, steps = usage["decode_split"], usage["completion_tokens"] - 1
-    parts_s = {"compute": split["trunk_s"], "waiting": split["wait_s"], "network": split["wire_s"]}
-    parts_s["overhead"] = usage["decode_s"] - sum(parts_s.values())
-    account = {name: 1000 * seconds / steps for name, seconds in parts_s.items()}
+    account = {name: 1000 * seconds / steps for name, seconds in split_s(usage, "decode").items()}
     return account | {"KB": (split["sent_bytes"] + split["received_bytes"]) / steps / 1000}
 
 

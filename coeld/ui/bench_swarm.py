@@ -64,11 +64,16 @@ def _answer(args: Namespace, number: int) -> dict[str, float]:
     prompt = prompts.real_prompt(lambda t: post("/tokenize", content=t)["tokens"], number, size)
     body = {"max_tokens": args.gen_tokens + 1, "ignore_eos": True, "cache_prompt": False}
     usage = post("/v1/completions", prompt=prompt, seed=number, **body)["usage"]["x_coeld"]
-    parts_s = {name: usage["decode_split"][key] for name, key in PARTS.items()}
-    parts_s["overhead"] = usage["decode_s"] - sum(parts_s.values())
+    parts_s = split_s(usage, "decode")
     found = {f"{name}_ms": 1000 * seconds / args.gen_tokens for name, seconds in parts_s.items()}
     speeds = size / usage["prefill_s"], args.gen_tokens / usage["decode_s"]
     return dict(zip(SPEEDS, speeds, strict=True)) | found
+
+
+def split_s(usage: Json, phase: str) -> dict[str, float]:
+    """Where the time of a request's "prefill" or "decode" went, from its `x_coeld`."""
+    parts_s = {name: usage[f"{phase}_split"][key] for name, key in PARTS.items()}
+    return parts_s | {"overhead": usage[f"{phase}_s"] - sum(parts_s.values())}
 
 
 def _alone(args: Namespace, store: Store, manifest: Manifest) -> Json:
