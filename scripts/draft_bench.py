@@ -206,7 +206,7 @@ def devices(store: Store, count: int, profile: str, dilation: float) -> Iterator
 
 
 def rows(device: subprocess.Popen[str], arguments: argparse.Namespace) -> Iterator[str]:
-    ask(device, ([], 0, 2))  # the first pass faults the LM head in
+    ask(device, (arguments.rates, 0, 6))  # loads the draft heads, and faults the LM head in
     rounds = []
     for seed in range(1, arguments.rounds + 1):
         rounds.append(ask(device, (arguments.rates, seed, arguments.tokens)))
