@@ -38,7 +38,9 @@ class Messages(Exchange):
     def take(self, said: Said) -> bytes:
         match said:
             case Admitted(prompt_tokens=tokens):
-                return _event("message_start", message=self._message | {"usage": _usage(tokens)})
+                return named_event(
+                    "message_start", message=self._message | {"usage": _usage(tokens)}
+                )
             # Some models always reason; a client that did not ask expects text in the first block.
             case Reasoning(text=text) if text and self.asked.asks[0].effort != "none":
                 return self._append("thinking", text, signature="")
@@ -57,10 +59,10 @@ class Messages(Exchange):
         return self._message
 
     def alive(self) -> bytes:
-        return _event("ping")
+        return named_event("ping")
 
     def end(self) -> bytes:
-        return _event("message_stop")
+        return named_event("message_stop")
 
     def broken(self, exc: CoeldError) -> bytes:
         return b"event: error\ndata: " + bytes(as_anthropic(failure(exc)).body) + b"\n\n"
@@ -88,7 +90,7 @@ class Messages(Exchange):
         return self._block_event("delta", delta={"type": f"{kind}_delta", **fields})
 
     def _block_event(self, step: str, **fields: Any) -> bytes:
-        return _event(f"content_block_{step}", index=len(self._content) - 1, **fields)
+        return named_event(f"content_block_{step}", index=len(self._content) - 1, **fields)
 
     def _finish(self, done: Done) -> bytes:
         sequence = done.stop_sequence if done.finish_reason == "stop" else None
@@ -97,7 +99,7 @@ class Messages(Exchange):
         usage = _usage(done.prompt_tokens, done.cached_tokens, done.completion_tokens)
         totals = {"usage": usage, "x_coeld": omissions(done)}
         self._message |= {**delta, **totals}
-        return _event("message_delta", delta=delta, **totals)
+        return named_event("message_delta", delta=delta, **totals)
 
 
 def model_info(name: str, created_s: int, context_tokens: int) -> dict[str, Any]:
@@ -119,7 +121,3 @@ def _usage(prompt: int, cached: int = 0, output: int = 0) -> dict[str, int]:
         "cache_read_input_tokens": cached,
         "output_tokens": output,
     }
-
-
-def _event(kind: str, **fields: Any) -> bytes:
-    return named_event({"type": kind, **fields})

@@ -51,10 +51,14 @@ class Exchange(ABC):
         return b"data: " + bytes(failure(exc).body) + b"\n\n"
 
 
-def named_event(event: dict[str, Any]) -> bytes:
-    """A server-sent event named after its `type`."""
-    data = json.dumps(event, separators=(",", ":"))
-    return f"event: {event['type']}\ndata: {data}\n\n".encode()
+def event(value: dict[str, Any]) -> bytes:
+    """A server-sent event."""
+    return b"data: " + json.dumps(value, separators=(",", ":")).encode() + b"\n\n"
+
+
+def named_event(kind: str, /, **fields: Any) -> bytes:
+    """A server-sent event whose name is also its `type`."""
+    return f"event: {kind}\n".encode() + event({"type": kind, **fields})
 
 
 def json_line(value: dict[str, Any]) -> bytes:

@@ -3,10 +3,9 @@
 `usage.x_coeld` and `timings` say how long it took, the latter as llama.cpp does.
 """
 
-import json
 from typing import Any, Final
 
-from coeld.agent.api.exchange import Exchange
+from coeld.agent.api.exchange import Exchange, event
 from coeld.agent.api.openai import Kind, parse
 from coeld.common.asking import (
     Arguments,
@@ -226,8 +225,3 @@ def model_card(name: str, created_s: int, context_tokens: int) -> dict[str, Any]
         "owned_by": "coeld",
         "context_window": context_tokens,
     }
-
-
-def event(value: dict[str, Any]) -> bytes:
-    """A server-sent event."""
-    return b"data: " + json.dumps(value, separators=(",", ":")).encode() + b"\n\n"

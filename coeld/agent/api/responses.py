@@ -7,7 +7,6 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from coeld.agent.api.exchange import Exchange, named_event
 from coeld.agent.api.openai import (
     HOSTED_OMITTED,
     MESSAGES_MAX,
@@ -19,7 +18,7 @@ from coeld.agent.api.openai import (
 from coeld.agent.api.responses_answer import Answer, response_id
 from coeld.agent.api.responses_tools import Tools, qualified
 from coeld.common.asking import Done, Said
-from coeld.common.errors import BadRequest, CoeldError, ContextTooLong
+from coeld.common.errors import BadRequest
 
 KEPT_CHARS_MAX: Final = 16 << 20
 """Of conversations that may be gone on with, all together."""
@@ -136,11 +135,8 @@ class Conversations:
         raise BadRequest(f"{where}: {text}", where)
 
 
-class Responses(Exchange):
+class Responses(Answer):
     """One request and its response."""
-
-    refusals_in_stream = (ContextTooLong,)
-    """As with OpenAI. Codex recognizes an overflow only there."""
 
     def __init__(self, conversations: Conversations, body: bytes) -> None:
         fields = json_object(body)
@@ -154,42 +150,24 @@ class Responses(Exchange):
         self._tools = Tools(self._body.tools, items)
         self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
         self.asked = parse("chat", shared(fields) | _chat(self._body, self._messages, self._tools))
-
-    def begin(self, ident: str, now_s: float, model: str) -> None:
-        told = self._told() | {"created_at": now_s, "model": model}
-        self._answer = Answer(f"resp_{ident}", told, self._tools)
+        self._echoed = _echoed(self._body)
 
     def take(self, said: Said) -> bytes:
-        events = self._answer.take(said)
+        events = super().take(said)
         if isinstance(said, Done) and self._body.store:
-            ident, output = self._answer.whole["id"], self._answer.whole["output"]
+            ident, output = self._response["id"], self._response["output"]
             self._conversations.keep(ident, self._messages + turns(output), output)
-        return b"".join(map(named_event, events))
+        return events
 
-    def whole(self) -> dict[str, Any]:
-        return self._answer.whole
 
-    def alive(self) -> bytes:
-        """An event, because comments do not reset Codex's idle timeout."""
-        return named_event(self._answer.in_progress())
-
-    def waiting(self) -> bytes:
-        """A comment, because clients refuse any event before `response.created`."""
-        return super().alive()
-
-    def broken(self, exc: CoeldError) -> bytes:
-        code = exc.code if isinstance(exc, ContextTooLong) else "server_error"
-        return b"".join(map(named_event, self._answer.fail(code, str(exc))))
-
-    def _told(self) -> dict[str, Any]:
-        """What a response repeats of its request."""
-        names = (
-            "instructions", "previous_response_id", "store", "tools", "tool_choice", "reasoning",
-            "max_output_tokens", "temperature", "top_p", "metadata", "truncation",
-        )  # fmt: skip
-        told = {name: getattr(self._body, name) for name in names}
-        told["text"] = {"format": {"type": "text"}} | self._body.text
-        return told | {"parallel_tool_calls": self._body.parallel_tool_calls is not False}
+def _echoed(body: Body) -> dict[str, Any]:
+    names = (
+        "instructions", "previous_response_id", "store", "tools", "tool_choice", "reasoning",
+        "max_output_tokens", "temperature", "top_p", "metadata", "truncation",
+    )  # fmt: skip
+    told = {name: getattr(body, name) for name in names}
+    told["text"] = {"format": {"type": "text"}} | body.text
+    return told | {"parallel_tool_calls": body.parallel_tool_calls is not False}
 
 
 def _chat(body: Body, messages: Messages, tools: Tools) -> dict[str, Any]:
