@@ -73,11 +73,6 @@ class Answering:
         """What `work` returns; it is cancelled if the client disconnects."""
         return await run_until(_disconnect(request), work) or self.left()
 
-    def refuse(self, found: Response) -> Response:
-        """Count it."""
-        self.counters[f"refused_{found.status_code}"] += 1
-        return found
-
     def left(self) -> Response:
         """Instead of an answer to a client that has gone."""
         self.counters["abandoned"] += 1

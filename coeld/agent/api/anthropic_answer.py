@@ -1,7 +1,6 @@
 """Builds responses of Anthropic's Messages API: the message and its stream events. Pure."""
 
 import json
-from datetime import UTC, datetime
 from typing import Any, Final
 
 from coeld.agent.api.anthropic import parse
@@ -100,17 +99,6 @@ class Messages(Exchange):
         totals = {"usage": usage, "x_coeld": omissions(done)}
         self._message |= {**delta, **totals}
         return named_event("message_delta", delta=delta, **totals)
-
-
-def model_info(name: str, created_s: int, context_tokens: int) -> dict[str, Any]:
-    """The fields that Anthropic's clients read in an entry of /v1/models."""
-    return {
-        "type": "model",
-        "display_name": name,
-        "created_at": datetime.fromtimestamp(created_s, UTC).isoformat(),
-        "lifecycle": "active",
-        "max_input_tokens": context_tokens,
-    }
 
 
 def _usage(prompt: int, cached: int = 0, output: int = 0) -> dict[str, int]:

@@ -4,12 +4,8 @@ Every device tells of all, so it suffices to scrape one; `device` says whom a fi
 """
 
 import re
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
-
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from coeld.agent.api.members import celsius, held_bytes, name_of
 
@@ -17,15 +13,6 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 Status = dict[str, Any]
 Samples = Sequence[tuple[dict[str, str], float | None]] | float | None
 """Values with their labels, or one without. None: not known, so left out."""
-
-
-def routes(status: Callable[[], Awaitable[Status]]) -> list[Route]:
-    """`status` gives what /status tells."""
-
-    async def metrics(_: Request) -> Response:
-        return Response(exposition(await status()), headers={"Content-Type": CONTENT_TYPE})
-
-    return [Route("/metrics", metrics)]
 
 
 def exposition(status: Status) -> str:

@@ -30,8 +30,6 @@ class Completions(Exchange):
         prefix = "chatcmpl" if self.asked.kind == "chat" else "cmpl"
         self._frame = {"id": f"{prefix}-{ident}", "created": int(now_s), "model": model}
         self._done: list[Done] = []
-        self._begun = -1
-        """The last answer whose first chunk was made."""
         self._said: list[Said] = []
         """Of the present answer."""
         self._choices: list[dict[str, Any]] = []
@@ -45,7 +43,8 @@ class Completions(Exchange):
 
     def chunks(self, said: Said) -> list[dict[str, Any]]:
         """Chunks of a stream, perhaps none."""
-        chunks = [] if self._begun == len(self._done) else self._first()
+        opens = not self._said and self.asked.kind == "chat"
+        chunks = [self._chunk({"role": "assistant", "content": ""}, None)] if opens else []
         self._said.append(said)
         if isinstance(said, Done):
             self._choices.append(self._choice(said))
@@ -62,12 +61,6 @@ class Completions(Exchange):
 
     def whole(self) -> dict[str, Any]:
         return self._framed(self._choices, stream=False) | self._counts()
-
-    def _first(self) -> list[dict[str, Any]]:
-        self._begun = len(self._done)
-        if self.asked.kind == "text":
-            return []
-        return [self._chunk({"role": "assistant", "content": ""}, None)]
 
     def _delta(self, said: Said) -> dict[str, Any]:
         """What a chunk adds to the message."""
@@ -214,14 +207,3 @@ def timings(done: Done) -> dict[str, Any]:
 
 def _speed(tokens: int, took_s: float) -> float | None:
     return round(tokens / took_s, 2) if tokens > 0 and took_s > 0 else None
-
-
-def model_card(name: str, created_s: int, context_tokens: int) -> dict[str, Any]:
-    """An entry of /v1/models."""
-    return {
-        "id": name,
-        "object": "model",
-        "created": created_s,
-        "owned_by": "coeld",
-        "context_window": context_tokens,
-    }

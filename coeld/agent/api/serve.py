@@ -197,22 +197,17 @@ def open_unix(path: Path) -> socket.socket:
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o750)
         _clear_stale(path)
-        sock = socket.socket(socket.AF_UNIX)
         old_umask = os.umask(0o777 & ~MODE)
         try:
-            sock.bind(os.fspath(path))
-        except BaseException:
-            sock.close()
-            raise
+            return socket.create_server(os.fspath(path), family=socket.AF_UNIX, backlog=BACKLOG)
         finally:
             os.umask(old_umask)
     except OSError as exc:
+        reason = os.strerror(exc.errno) if exc.errno else exc
         raise StartError(
-            f"the socket {path} cannot be opened: {exc.strerror or exc}. Set api.socket to a path "
-            "this user may write."
+            f"the socket {path} cannot be opened: {reason}. Set api.socket to a path this user "
+            "may write."
         ) from exc
-    sock.listen(BACKLOG)
-    return sock
 
 
 def _clear_stale(path: Path) -> None:

@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -15,12 +16,12 @@ from starlette.routing import Route
 
 from coeld.agent.api import metrics, ollama, ollama_models, page, rerank, texts
 from coeld.agent.api.answering import Answering, body_of
-from coeld.agent.api.anthropic_answer import Messages, model_info
+from coeld.agent.api.anthropic_answer import Messages
 from coeld.agent.api.failures import failure, for_path, plain
 from coeld.agent.api.gate import Gate
 from coeld.agent.api.keys import Keys
 from coeld.agent.api.management import Management
-from coeld.agent.api.openai_answer import Completions, model_card
+from coeld.agent.api.openai_answer import Completions
 from coeld.agent.api.responses import Conversations, Responses
 from coeld.agent.api.serve import entrance
 from coeld.agent.checks import checks
@@ -61,7 +62,7 @@ class Api:
         app = Starlette(
             routes=[
                 *page.ROUTES,
-                *metrics.routes(self._told),
+                Route("/metrics", self._metrics),
                 Route("/v1/models", self._list),
                 Route("/v1/models/{name:path}", self._model),
                 self._answering.at("/v1/chat/completions", partial(Completions, "chat")),
@@ -101,10 +102,25 @@ class Api:
 
     def _card(self, model: Installed) -> dict[str, Any]:
         """OpenAI's and Anthropic's clients use the same route."""
-        facts = model.name, self._started_s, self._models.context_tokens(model)
-        ours = {"kind": model.kind, "state": self._models.state(model.name)}
-        inputs = {"architecture": {"input_modalities": ["text", *["image"] * model.can_see]}}
-        return model_card(*facts) | model_info(*facts) | inputs | {"x_coeld": ours}
+        context_tokens = self._models.context_tokens(model)
+        return {
+            "id": model.name,
+            "object": "model",
+            "created": self._started_s,
+            "owned_by": "coeld",
+            "context_window": context_tokens,
+            "type": "model",
+            "display_name": model.name,
+            "created_at": datetime.fromtimestamp(self._started_s, UTC).isoformat(),
+            "lifecycle": "active",
+            "max_input_tokens": context_tokens,
+            "architecture": {"input_modalities": ["text", *["image"] * model.can_see]},
+            "x_coeld": {"kind": model.kind, "state": self._models.state(model.name)},
+        }
+
+    async def _metrics(self, _: Request) -> Response:
+        text = metrics.exposition(await self._told())
+        return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
 
     async def _status(self, request: Request) -> Response:
         return JSONResponse(await self._told(model_name(request.query_params.get("model", ""))))
@@ -157,4 +173,5 @@ class Api:
 
     def _refuse(self, request: Request, found: JSONResponse) -> Response:
         """In the form that the client reads."""
-        return self._answering.refuse(for_path(request.scope["path"], found))
+        self._answering.counters[f"refused_{found.status_code}"] += 1
+        return for_path(request.scope["path"], found)

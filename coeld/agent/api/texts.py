@@ -8,8 +8,7 @@ poor substitute.
 import math
 from array import array
 from base64 import b64encode
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -21,7 +20,6 @@ from coeld.agent.api.answering import Answering, for_model
 from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import json_object, parse, read, typed
 from coeld.agent.embeddings import PATH, Order
-from coeld.agent.model_client import ModelClient
 from coeld.agent.models import Models
 from coeld.common.asking import Ask, Embedded
 from coeld.common.demand import Installed
@@ -92,12 +90,6 @@ class Texts:
                 found = await client.embed([text or " " for text in texts], bool(said.truncate))
         return model, found._replace(vectors=[_cut(v, said.dimensions) for v in found.vectors])
 
-    @asynccontextmanager
-    async def _tokenizer(self, wanted: str | None) -> AsyncIterator[ModelClient]:
-        model = await self._models.find_chat(wanted)
-        async with self._models.using(model.name) as client:
-            yield client
-
     async def _openai_embed(self, body: bytes) -> Response:
         said = read(body, EmbedBody)
         model, found = await self._embed(said)
@@ -128,11 +120,11 @@ class Texts:
         """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
         fields = json_object(body)
         said = typed(fields, TokenBody)
-        context_tokens = self._models.context_tokens(await self._models.find(said.model))
-        text = _to_tokenize(said, fields)
+        model = await self._models.find_chat(said.model)
+        context_tokens, text = self._models.context_tokens(model), _to_tokenize(said, fields)
         encoded, count = bytearray(b'{"tokens":['), 0
         async with (
-            self._tokenizer(said.model) as client,
+            self._models.using(model.name) as client,
             aclosing(client.token_chunks(*text)) as chunks,
         ):
             async for chunk in chunks:
@@ -143,15 +135,17 @@ class Texts:
 
     async def _detokenize(self, body: bytes) -> Response:
         said = read(body, TokenBody)
-        async with self._tokenizer(said.model) as client:
+        model = await self._models.find_chat(said.model)
+        async with self._models.using(model.name) as client:
             text = await client.detokenize(said.tokens)
         return JSONResponse({"prompt": text, "content": text})
 
     async def _count_tokens(self, body: bytes) -> Response:
         asked = anthropic.parse(body)
-        ask = for_model(asked.asks[0], await self._models.find_chat(asked.model), self._models)
+        model = await self._models.find_chat(asked.model)
+        ask = for_model(asked.asks[0], model, self._models)
         async with (
-            self._tokenizer(asked.model) as client,
+            self._models.using(model.name) as client,
             aclosing(client.token_chunks(ask)) as chunks,
         ):
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
