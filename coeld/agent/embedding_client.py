@@ -2,24 +2,39 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
 
 from coeld.agent.engine_requests import EngineRequests
 from coeld.common.asking import Embedded
+from coeld.common.demand import ModelName
 from coeld.common.errors import EngineGone, Starting
 from coeld.engine.protocol import EMBEDDING_SLOT
 
 KEEP_ALIVE_S: Final = 300.0
 """Unless a request sets another. Opening takes about a second."""
+TEXTS_MAX: Final = 2048
+"""Of one request, as at OpenAI."""
+
+
+class Order(Struct, frozen=True):
+    """Without texts, the model is only opened or, with a keep-alive of 0, closed."""
+
+    model: ModelName
+    texts: Annotated[list[str], Meta(max_length=TEXTS_MAX)]
+    truncate: bool = True
+    keep_alive_s: float | None = None
+    query: str = ""
+    """What a reranker compares the texts with. Each vector is then one logit."""
 
 
 class EmbeddingClient(EngineRequests):
     """Call `expire` now and then."""
 
     def __init__(self, send: Callable[[dict[str, Any]], None]) -> None:
-        super().__init__()
-        self._send_to_engine = send
+        super().__init__(EMBEDDING_SLOT, send)
         self.engine_runs = False
         self.open_until: dict[str, float] = {}
         """The open models, and when each is closed (time.monotonic)."""
@@ -27,20 +42,14 @@ class EmbeddingClient(EngineRequests):
         """The latest that a request has set, of open models."""
         self._running = Counter[str]()
 
-    async def encode(
-        self,
-        name: str,
-        texts: Sequence[str],
-        truncate: bool,
-        keep_alive_s: float | None,
-        query: str,
-    ) -> Embedded:
-        """Without texts, only open or close the model. Raises CoeldError."""
+    async def encode(self, order: Order) -> Embedded:
+        """Raises CoeldError."""
+        name, keep_alive_s = order.model, order.keep_alive_s
         self._running += Counter([name])
         try:
-            if not texts and keep_alive_s == 0:
+            if not order.texts and keep_alive_s == 0:
                 return Embedded([], 0)
-            return await self.embed(texts, truncate, model=name, query=query)
+            return await self.embed(order.texts, order.truncate, model=name, query=order.query)
         finally:
             self._running -= Counter([name])
             if keep_alive_s is not None:
@@ -56,9 +65,6 @@ class EmbeddingClient(EngineRequests):
                 self._keep_alive_s.pop(name, None)
                 self._send({"op": "close", "model": name})
 
-    def take(self, event: dict[str, Any]) -> None:
-        self._answer(event)
-
     def engine_gone(self, error: EngineGone) -> None:
         self.engine_runs = False
         self.open_until, self._keep_alive_s = {}, {}
@@ -67,9 +73,3 @@ class EmbeddingClient(EngineRequests):
     async def _until_admitted(self) -> None:
         if not self.engine_runs:
             raise Starting("no model can answer yet: the engine is starting")
-
-    def _send(self, message: dict[str, Any]) -> None:
-        self._send_to_engine(message | {"slot": EMBEDDING_SLOT})
-
-    def _tell_drained(self) -> None:
-        """Embedding models have no rollout that would wait for this."""

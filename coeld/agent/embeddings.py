@@ -5,17 +5,17 @@ request travels like weights do, as MessagePack over HTTP, and is never forwarde
 """
 
 import asyncio
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Struct
 
-from coeld.agent.embedding_client import EmbeddingClient
+from coeld.agent.embedding_client import TEXTS_MAX, EmbeddingClient, Order
 from coeld.agent.http_client import Peer, request
 from coeld.agent.tasks import run_until
 from coeld.agent.weights.transfers import Transfers
 from coeld.common.asking import Embedded
-from coeld.common.demand import Installed, ModelName
+from coeld.common.demand import Installed
 from coeld.common.errors import (
     BadRequest,
     CoeldError,
@@ -27,23 +27,10 @@ from coeld.engine.protocol import error_from_json, error_to_json
 from coeld.swarm.node import Node
 
 PATH: Final = "/embed"
-TEXTS_MAX: Final = 2048
-"""Of one request, as at OpenAI."""
 VALUE_BYTES: Final = 9
 """Of a float in MessagePack."""
 LOOK_S: Final = 1.0
 """Between two looks whether the device that computes is still there."""
-
-
-class Order(Struct, frozen=True):
-    """Without texts, the model is only opened or, with a keep-alive of 0, closed."""
-
-    model: ModelName
-    texts: Annotated[list[str], Meta(max_length=TEXTS_MAX)]
-    truncate: bool = True
-    keep_alive_s: float | None = None
-    query: str = ""
-    """What a reranker compares the texts with. Each vector is then one logit."""
 
 
 class Reply(Struct, frozen=True):
@@ -66,7 +53,9 @@ class Embeddings:
         failure: CoeldError = NoModel(f"No device that has {model.name} is there: ask again later.")
         for holder in (*here, *self._transfers.holders(model)):
             try:
-                return await (self._forward(holder, model, order) if holder else self._run(order))
+                return await (
+                    self._forward(holder, model, order) if holder else self._local.encode(order)
+                )
             except (Unavailable, ModelError) as exc:
                 failure = exc
         raise failure
@@ -74,20 +63,22 @@ class Embeddings:
     async def serve(self, body: bytes) -> bytes:
         """The reply to an order that another device has forwarded."""
         try:
-            reply = Reply(await self._run(msgspec.msgpack.decode(body, type=Order)))
+            reply = Reply(await self._local.encode(msgspec.msgpack.decode(body, type=Order)))
         except (CoeldError, msgspec.DecodeError) as exc:
             reply = Reply(error=error_to_json(exc))
         return msgspec.msgpack.encode(reply)
 
-    async def _run(self, order: Order) -> Embedded:
-        return await self._local.encode(
-            order.model, order.texts, order.truncate, order.keep_alive_s, order.query
-        )
-
     async def _forward(self, holder: Peer, model: Installed, order: Order) -> Embedded:
         size_max = (len(order.texts) + 1) * (model.dimensions + 1024) * VALUE_BYTES
-        reply = await run_until(self._gone(holder), _call(holder, order, size_max))
-        reply = reply or _unreachable(holder, "it has gone")
+        call = request(holder, PATH, size_max, msgspec.msgpack.encode(order))
+        try:
+            if (data := await run_until(self._gone(holder), call)) is None:
+                raise ConnectionError("it has gone")
+            reply = msgspec.msgpack.decode(data, type=Reply)
+        except (OSError, ModelError, msgspec.DecodeError) as exc:
+            why = str(exc) or type(exc).__name__
+            text = f"The device with this embedding model ({holder}) did not answer: {why}."
+            raise Unavailable(f"{text} Ask again.") from exc
         if reply.result is None:
             raise error_from_json(reply.error)
         return reply.result
@@ -96,16 +87,3 @@ class Embeddings:
         present, address = self._node.perception.present, (holder.host, holder.port)
         while address in ((r.blob_host, r.blob_port) for r in present()):  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
-
-
-async def _call(holder: Peer, order: Order, size_max: int) -> Reply:
-    try:
-        data = await request(holder, PATH, size_max, msgspec.msgpack.encode(order))
-        return msgspec.msgpack.decode(data, type=Reply)
-    except (OSError, ModelError, msgspec.DecodeError) as exc:
-        return _unreachable(holder, str(exc) or type(exc).__name__)
-
-
-def _unreachable(holder: Peer, why: str) -> Reply:
-    text = f"The device with this embedding model ({holder}) did not answer: {why}. Ask again."
-    return Reply(error=error_to_json(Unavailable(text)))

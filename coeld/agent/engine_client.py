@@ -261,7 +261,7 @@ class EngineClient:
             case "call_failed":
                 self._emit(msgspec.convert(event, CallFailed))
             case _ if event.get("slot") == protocol.EMBEDDING_SLOT:
-                self.embeddings.take(event)
+                self.embeddings.answer(event)
             case _:
                 self.slots[event.get("slot", 0)].take(kind, event)
 

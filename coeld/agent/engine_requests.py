@@ -7,7 +7,7 @@ The engine cannot be slowed down by a reader, so one that falls too far behind i
 import asyncio
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -24,13 +24,14 @@ BUFFERED_EVENTS_MAX: Final = 1024
 
 Buffer = asyncio.Queue[dict[str, Any] | CoeldError]
 """The events of one request, as they arrive; an error is the last."""
-Answers = AsyncGenerator[Said, None]
 
 
 class EngineRequests(ABC):
     """The part of the engine's client that programs use."""
 
-    def __init__(self) -> None:
+    def __init__(self, index: int, send: Callable[[dict[str, Any]], None]) -> None:
+        """`index`: of the engine's slot."""
+        self.index, self._send_to_engine = index, send
         self._answers: dict[str, Buffer] = {}
         self._ids = itertools.count(1)
 
@@ -38,14 +39,13 @@ class EngineRequests(ABC):
     async def _until_admitted(self) -> None:
         """Wait until requests may begin. Raises Updating, NoModel."""
 
-    @abstractmethod
-    def _send(self, message: dict[str, Any]) -> None: ...
+    def _send(self, message: dict[str, Any]) -> None:
+        self._send_to_engine(message | {"slot": self.index})
 
-    @abstractmethod
-    def _tell_drained(self) -> None:
+    def _tell_drained(self) -> None:  # noqa: B027 - only a model with a rollout waits for this
         """A request is over."""
 
-    async def ask(self, *asks: Ask) -> Answers:
+    async def ask(self, *asks: Ask) -> AsyncGenerator[Said, None]:
         """Have these answered, one after the other, and yield what is said; closing it cancels.
 
         Once a request is admitted something is said every QUIET_S, if only how far it is. It waits
@@ -109,7 +109,7 @@ class EngineRequests(ABC):
                 self._send({"op": "cancel", "id": number})
                 self._tell_drained()
 
-    def _answer(self, event: dict[str, Any]) -> None:
+    def answer(self, event: dict[str, Any]) -> None:
         """The engine has said something of a request."""
         buffer = self._answers.get(event["id"])
         if buffer is None:

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
+from coeld.agent.tasks import wait_at_most
 from coeld.common.context import request_sizes
 from coeld.common.demand import Installed, Release
 from coeld.common.errors import CoeldError
@@ -51,9 +52,7 @@ class Library:
         while True:
             await self.scan()
             looked()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
-                    await self._woken.wait()
+            await wait_at_most(self._woken, LOOK_S)
             self._woken.clear()
             for name in list(self._doomed):
                 await self._delete(name)

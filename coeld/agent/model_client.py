@@ -6,13 +6,12 @@ they would wait for experts, and are then answered by the version that is there.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 from msgspec import structs
 
-from coeld.agent.engine_requests import Answers as Answers
 from coeld.agent.engine_requests import EngineRequests
 from coeld.common.errors import (
     EngineGone,
@@ -25,17 +24,22 @@ from coeld.common.errors import (
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash
 from coeld.common.lot_sets import Form
-from coeld.common.routes import RouteTable
 from coeld.common.store.store import Store
 from coeld.engine.gpu.speeds import TROUBLES, GpuStatus
 from coeld.swarm.events import (
+    Admit,
     Drained,
+    DropLots,
+    EndRequests,
     EngineStarted,
     Event,
     LoadFailed,
+    LoadProgress,
     LotsLoaded,
     MissesMeasured,
+    SlotEffect,
     SlotEvent,
+    SwapRoutes,
     Used,
 )
 
@@ -69,9 +73,8 @@ class ModelClient(EngineRequests):
         send: Callable[[dict[str, Any]], None],
         emit: Callable[[Event], None],
     ) -> None:
-        super().__init__()
-        self.index, self.store, self._patience_s = index, store, patience_s
-        self._send_to_engine, self._emit_to_node = send, emit
+        super().__init__(index, send)
+        self.store, self._patience_s, self._emit_to_node = store, patience_s, emit
         self._address: tuple[str, int] | None = None
         """Of the engine; None while there is none."""
         self.name = ""
@@ -123,36 +126,35 @@ class ModelClient(EngineRequests):
     def _tell_drained(self) -> None:
         """Tell the node when the last request has ended and none begins."""
         if self._refusal and not self._answers:
-            self._emit(Drained())
+            self.emit(Drained())
 
     # Effects
 
     def load(self, lots: Sequence[Lot], form: Form) -> None:
         """The keeper has the lots on disk by now, which is all that Form.STORED asks for."""
         if form is Form.STORED:
-            self._emit(LotsLoaded(tuple(lots)))
+            self.emit(LotsLoaded(tuple(lots)))
         else:
             self._send({"op": "load", "lots": list(lots), "form": form})
 
-    def drop(self, lots: Iterable[Lot]) -> None:
-        self._send({"op": "drop", "lots": list(lots)})
-
-    def routes(self, table: RouteTable) -> None:
-        self._send({"op": "routes", "table": msgspec.to_builtins(table)})
-
-    def progress(self) -> None:
-        self._send({"op": "progress"})
-
-    def admit(self, refusal: str) -> None:
-        """From now on begin no requests for that reason; an empty one: begin them again."""
-        self._refusal = refusal
-        self._tell_drained()
-
-    def end_requests(self, why: str) -> None:
-        """What is under way fails."""
-        for number in self._answers:
-            self._send({"op": "cancel", "id": number})
-        self._fail_all(Updating(why))
+    def perform(self, effect: SlotEffect) -> None:
+        """The effects that do not concern the weights on disk."""
+        match effect:
+            case DropLots(lots):
+                self._send({"op": "drop", "lots": list(lots)})
+            case LoadProgress():
+                self._send({"op": "progress"})
+            case SwapRoutes(table):
+                self._send({"op": "routes", "table": msgspec.to_builtins(table)})
+            case Admit(refusal):
+                self._refusal = refusal
+                self._tell_drained()
+            case EndRequests(why):
+                for number in self._answers:
+                    self._send({"op": "cancel", "id": number})
+                self._fail_all(Updating(why))
+            case _:
+                raise AssertionError(effect)
 
     def open(self, model: ModelHash) -> None:
         """Have the engine let its model go and open this version of it."""
@@ -171,10 +173,7 @@ class ModelClient(EngineRequests):
             self._why = Starting(f"the model {name} is being opened")
         self.open_if_there()
 
-    def _send(self, message: dict[str, Any]) -> None:
-        self._send_to_engine(message | {"slot": self.index})
-
-    def _emit(self, event: SlotEvent) -> None:
+    def emit(self, event: SlotEvent) -> None:
         self._emit_to_node(structs.replace(event, slot=self.index))
 
     # The engine
@@ -192,7 +191,7 @@ class ModelClient(EngineRequests):
         """What the engine says of this slot."""
         match kind:
             case _ if "id" in event:
-                self._answer(event)
+                self.answer(event)
             case "opened" | "failed" if event["model"] != self.name:
                 pass  # it was closed meanwhile
             case "load_failed" if not event["lots"]:
@@ -211,9 +210,9 @@ class ModelClient(EngineRequests):
                 if self.trouble != self._complaint:
                     log.error("cannot open the model, trying on: %s", self.trouble)
                 self._complaint, self.serves = self.trouble, None
-                self._emit(LoadFailed((), self.trouble))
+                self.emit(LoadFailed((), self.trouble))
             case _ if kind in TOLD:
-                self._emit(msgspec.convert(event, TOLD[kind], str_keys=True))
+                self.emit(msgspec.convert(event, TOLD[kind], str_keys=True))
             case _:
                 raise FrameError(f"unknown event {kind!r}")
 
@@ -252,4 +251,4 @@ class ModelClient(EngineRequests):
             return  # it was asked for twice, or for another one meanwhile
         self._chosen = demand.model
         self.model, self.serves = demand, (demand.name, int(event["context_tokens"]))
-        self._emit(EngineStarted(demand, *self._address))
+        self.emit(EngineStarted(demand, *self._address))

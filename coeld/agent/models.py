@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coeld.agent.checks import UNLOADED
-from coeld.agent.embeddings import Embeddings, Order
+from coeld.agent.embedding_client import Order
+from coeld.agent.embeddings import Embeddings
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient

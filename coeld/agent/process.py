@@ -50,20 +50,16 @@ from coeld.common.store.store import Store, free_bytes
 from coeld.common.trust.swarm_key import SwarmKey
 from coeld.engine.protocol import ENGINE_COMMAND, EngineOptions
 from coeld.swarm.events import (
-    Admit,
     AssignSlot,
     BeginRequest,
     Connect,
     DeleteModel,
     Disconnect,
-    DropLots,
     Effect,
-    EndRequests,
     EngineStarted,
     EngineStopped,
     Event,
     LoadLots,
-    LoadProgress,
     MessageReceived,
     ModelEvent,
     OpenModel,
@@ -73,7 +69,6 @@ from coeld.swarm.events import (
     ResourcesSampled,
     Send,
     SlotEffect,
-    SwapRoutes,
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
@@ -316,16 +311,6 @@ class Agent:
             case LoadLots(lots, form):
                 if client.model:
                     keeper.load(client.model, lots, form)
-            case DropLots(lots):
-                client.drop(lots)
-            case LoadProgress():
-                client.progress()
-            case SwapRoutes(table):
-                client.routes(table)
-            case Admit(refusal):
-                client.admit(refusal)
-            case EndRequests(why):
-                client.end_requests(why)
             case OpenModel(_name, model):
                 keeper.forget()
                 client.open(model)
@@ -334,7 +319,7 @@ class Agent:
                 client.assign(name)
                 self._weights.assign(client)
             case _:
-                raise AssertionError(effect)
+                client.perform(effect)
 
     async def _sample(self) -> None:
         measured_for = object()

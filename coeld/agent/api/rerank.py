@@ -15,7 +15,7 @@ from starlette.routing import Route
 from coeld.agent.api.answering import Answering
 from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import read
-from coeld.agent.embeddings import Order
+from coeld.agent.embedding_client import Order
 from coeld.agent.models import Models
 from coeld.common.errors import BadRequest
 

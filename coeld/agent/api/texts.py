@@ -19,7 +19,8 @@ from coeld.agent.api import anthropic
 from coeld.agent.api.answering import Answering, for_model
 from coeld.agent.api.keep_alive import keep_alive_s
 from coeld.agent.api.openai import json_object, parse, read, typed
-from coeld.agent.embeddings import PATH, Order
+from coeld.agent.embedding_client import Order
+from coeld.agent.embeddings import PATH
 from coeld.agent.models import Models
 from coeld.common.asking import Ask, Embedded
 from coeld.common.demand import Installed

@@ -19,7 +19,7 @@ from coeld.common.errors import EngineGone, NoModel, Updating
 from coeld.common.lot_sets import Form
 from coeld.common.store.store import Store
 from coeld.engine.protocol import ENGINE_COMMAND
-from coeld.swarm.events import Drained, EngineStarted, EngineStopped, Event, LotsLoaded
+from coeld.swarm.events import Admit, Drained, EngineStarted, EngineStopped, Event, LotsLoaded
 from tests.fakes.run_agent import FAKE_ENGINE
 from tests.harness.engine import calibration
 from tests.unit.agent.test_engine_process import OPTIONS
@@ -67,7 +67,7 @@ class Linked:
 async def linked(store: Store, **options: Any) -> AsyncIterator[Linked]:
     """With the older version open, and admitting no requests."""
     async with started(store, **options) as made:
-        made.link.admit("a new version is rolled out")
+        made.link.perform(Admit("a new version is rolled out"))
         yield made
 
 
@@ -103,7 +103,7 @@ def test_a_request_that_comes_while_versions_change_is_answered_by_the_new_one(
             assert swarm.link.serves == ("tiny", OPTIONS.context_tokens)
             await swarm.until(lambda: swarm.opened == [1, 2])
             assert not asked.done(), "the node has not admitted requests yet"
-            swarm.link.admit("")
+            swarm.link.perform(Admit(""))
             assert await asked == (2, "you said: hello ")
 
     asyncio.run(main())
@@ -113,7 +113,7 @@ def test_a_request_is_answered_by_the_old_version_when_that_stays(two_versions) 
     async def main() -> None:
         async with linked(two_versions, patience_s=20) as swarm:
             (asked,) = await begin(swarm.ask())
-            swarm.link.admit("")
+            swarm.link.perform(Admit(""))
             assert (await asked)[0] == 1
 
     asyncio.run(main())
@@ -127,7 +127,7 @@ def test_patience_has_an_end(two_versions, monkeypatch) -> None:
             for waited in await begin(swarm.ask(), swarm.ask()):
                 with pytest.raises(Updating, match="rolled out"):
                     await waited
-            swarm.link.admit("")
+            swarm.link.perform(Admit(""))
             assert (await swarm.ask())[0] == 1
 
     asyncio.run(main())
@@ -140,7 +140,7 @@ def test_who_waits_for_a_version_that_cannot_be_opened_learns_why(
         async with linked(two_versions, patience_s=20) as swarm:
             monkeypatch.setattr(swarm.link, "_send", lambda message: None)  # this test answers
             swarm.link.open(two_versions.manifest("tiny").hash)
-            swarm.link.admit("")
+            swarm.link.perform(Admit(""))
             (asked,) = await begin(swarm.ask())
             swarm.engine._handle({"ev": "failed", "model": "tiny", "message": "a damaged blob"})
             with pytest.raises(NoModel, match="a damaged blob"):
