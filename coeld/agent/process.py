@@ -34,7 +34,7 @@ from coeld.agent.api.server import Api
 from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.installer import Installer
-from coeld.agent.joining.membership import Device, Membership
+from coeld.agent.joining.membership import Membership
 from coeld.agent.joining.reach import Openly, Reach
 from coeld.agent.models import Models
 from coeld.agent.weights.transfers import Transfers
@@ -45,6 +45,7 @@ from coeld.common.host.notify import notify
 from coeld.common.host.pause import Pause
 from coeld.common.host.places import Places, places
 from coeld.common.host.sensors import Sensors
+from coeld.common.records import Record
 from coeld.common.settings.config import Config
 from coeld.common.store.store import Store, free_bytes
 from coeld.common.trust.swarm_key import SwarmKey
@@ -150,12 +151,7 @@ class Agent:
             self._node = self._make_node()
             self._engine = EngineClient(self._engine_options(), self._deliver, self._engine_command)
             self._weights = Transfers(
-                self._engine,
-                self._node,
-                config,
-                self._deliver,
-                lambda: credentials.http if credentials else None,
-                self._called,
+                self._engine, self._node, config, lambda: credentials.http if credentials else None
             )
             self._models = Models(
                 self._engine, self._node, self._weights, config, self._deliver, self._anew.is_set
@@ -214,13 +210,9 @@ class Agent:
         self._cloned = True
         self._anew.set()
 
-    def _called(self, host: str, port: int) -> str:
-        return next((d.name for d in self._others() if (d.host, d.port) == (host, port)), host)
-
-    def _others(self) -> list[Device]:
+    def _others(self) -> list[Record]:
         """Who is there besides this device."""
-        there = self._node.perception.present()[1:]
-        return [Device(r.origin, r.name, r.blob_host, r.blob_port) for r in there if r.blob_port]
+        return [record for record in self._node.perception.present()[1:] if record.blob_port]
 
     @contextlib.contextmanager
     def _listening(self) -> Iterator[list[socket.socket]]:

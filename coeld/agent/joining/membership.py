@@ -14,7 +14,7 @@ import logging
 import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import structs
@@ -25,7 +25,7 @@ from starlette.routing import Route
 from coeld.agent import http_client
 from coeld.agent.api.local import Act, local_route
 from coeld.common.errors import BadRequest, FetchFailed
-from coeld.common.ids import NodeId
+from coeld.common.records import Record
 from coeld.common.settings.network import Swarm, joined_address
 from coeld.common.trust import swarm_key
 from coeld.common.trust.swarm_key import SwarmKey
@@ -45,15 +45,6 @@ SAID_S: Final = 0.2
 log = logging.getLogger(__name__)
 
 
-class Device(NamedTuple):
-    """One that is there, as the node knows it."""
-
-    node: NodeId
-    name: str
-    host: str
-    port: int
-
-
 class Membership:
     """Of one device, over all its lives within this process. `credentials` are set while it has a
     key and runs."""
@@ -66,7 +57,7 @@ class Membership:
         name: str,
         swarm: Swarm,
         begin_anew: Callable[[], None],
-        others: Callable[[], list[Device]],
+        others: Callable[[], list[Record]],
         retire: Callable[[str], Awaitable[None]],
     ) -> None:
         """`name`: of this device; `begin_anew`: what it says and listens to has changed; `retire`:
@@ -115,7 +106,7 @@ class Membership:
         if self.key is None:
             self._have(SwarmKey(self._swarm.name, swarm_key.new_key()))
         assert self.key is not None
-        others = [joined_address(d.host, d.port) for d in self._others()]
+        others = [joined_address(d.blob_host, d.blob_port) for d in self._others()]
         given = structs.replace(self.key, neighbours=tuple(others[: swarm_key.NEIGHBOURS_MAX - 1]))
         if brokers := self._swarm.brokers:
             only = self._swarm.brokers_only
@@ -153,10 +144,10 @@ class Membership:
         if self.key is None or self.credentials is None:
             raise BadRequest("this device is in no encrypted swarm: there is nobody to remove.")
         others, wanted = self._others(), str(body["device"])
-        removed = [d for d in others if wanted in (d.name, d.node)]
-        names = ", ".join(d.name or d.node for d in others) or "nobody"
+        removed = [d for d in others if wanted in (d.name, d.origin)]
+        names = ", ".join(d.name or d.origin for d in others) or "nobody"
         if len(removed) > 1:
-            ids = " or ".join(d.node for d in removed)
+            ids = " or ".join(d.origin for d in removed)
             raise BadRequest(f"several devices are called {wanted!r}: say which, {ids}.")
         if not removed and not body.get("gone"):
             raise BadRequest(
@@ -166,25 +157,25 @@ class Membership:
         staying = [d for d in others if d not in removed]
         new, before = structs.replace(self.key, key=swarm_key.new_key()), self.credentials.http
         if wanted:
-            await self._retire(removed[0].node if removed else wanted)
+            await self._retire(removed[0].origin if removed else wanted)
         async with asyncio.TaskGroup() as group:
-            took = {d: group.create_task(_hand(d, new, before), name="new-key") for d in staying}
-        missed = [device for device, task in took.items() if not task.result()]
+            took = [group.create_task(_hand(d, new, before), name="new-key") for d in staying]
+        missed = [device for device, task in zip(staying, took, strict=True) if not task.result()]
         for device in missed:
             self._do(self._hand_later(device, new, before))
         self._adopt(new)
         return {
             "removed": wanted,
-            "renewed": [d.name or d.node for d in staying if d not in missed],
-            "missed": [d.name or d.node for d in missed],
+            "renewed": [d.name or d.origin for d in staying if d not in missed],
+            "missed": [d.name or d.origin for d in missed],
         }
 
-    async def _hand_later(self, device: Device, key: SwarmKey, trusted: ssl.SSLContext) -> None:
+    async def _hand_later(self, device: Record, key: SwarmKey, trusted: ssl.SSLContext) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(MISSED_S):
                 while not await _hand(device, key, trusted):  # noqa: ASYNC110 - it is elsewhere
                     await asyncio.sleep(AGAIN_S)
-                log.info("%s has the swarm's new key now", device.name or device.node)
+                log.info("%s has the swarm's new key now", device.name or device.origin)
 
     # Asked for by others of the swarm
 
@@ -237,13 +228,12 @@ class Membership:
         task.add_done_callback(self._tasks.discard)
 
 
-async def _hand(device: Device, key: SwarmKey, trusted: ssl.SSLContext) -> bool:
+async def _hand(device: Record, key: SwarmKey, trusted: ssl.SSLContext) -> bool:
     """Give a device the new key, and nobody who says to be that one; whether it took it."""
     from coeld.common.trust.credentials import device_of
 
-    peer = http_client.Peer(
-        device.host, device.port, lambda: trusted, lambda der: device_of(der) == device.node
-    )
+    address, node = (device.blob_host, device.blob_port), device.origin
+    peer = http_client.Peer(*address, lambda: trusted, lambda der: device_of(der) == node)
     with contextlib.suppress(OSError, FetchFailed):
         async with asyncio.timeout(HAND_S):
             await http_client.request(peer, "/key", 0, msgspec.json.encode(key))

@@ -60,10 +60,8 @@ RESERVE_BYTES: Final = 64 << 20
 
 log = logging.getLogger(__name__)
 
-Holders = Callable[[], list[tuple[ModelHash, str, int]]]
-"""Versions of the model that other devices have on disk, and where."""
 Releases = Callable[[str], list[tuple[Release, str, int]]]
-"""By the name of a model: versions of it that other devices have whole, and where."""
+"""By the name of a model: versions of it that other devices have, and where."""
 
 
 class Keeper:
@@ -76,7 +74,7 @@ class Keeper:
         incoming: Rate,
         disk_bytes: int,
         spare_bytes: int,
-        holders: Holders,
+        holders: Releases,
         releases: Releases,
         wanted: Callable[[], Wanted],
         load: Callable[[Sequence[Lot], Form], None],
@@ -85,7 +83,8 @@ class Keeper:
         called: Callable[[str, int], str] = lambda host, _port: host,
     ) -> None:
         """`disk_bytes`: what the store may take, 0 = no limit. `spare_bytes`: copies are fetched
-        only while more than this is free. `called`: the name of the device at an address."""
+        only while more than this is free. `holders`: the versions on disk; `releases`: those that
+        are whole. `called`: the name of the device at an address."""
         self._store, self._name, self._holders = store, name, holders
         self._releases, self._load, self._emit = releases, load, emit
         self._disk_bytes, self._spare_bytes, self._wanted = disk_bytes, spare_bytes, wanted
@@ -137,7 +136,6 @@ class Keeper:
             "next": {"version": self._sought and self._sought.version, "trouble": trouble},
             "missing_blobs": len(blobs - self._store.blob_names()),
             "fetched_bytes": self._incoming.taken_bytes,
-            "deleted_bytes": self.deleted_bytes,
         }
 
     def load(self, model: ModelDemand, lots: tuple[Lot, ...], form: Form = Form.RESIDENT) -> None:
@@ -242,7 +240,8 @@ class Keeper:
             self._under_way = None
 
     def _who_has(self, model: ModelHash) -> list[Peer]:
-        return [Peer(host, port, self._tls) for has, host, port in self._holders() if has == model]
+        found = self._holders(self._name)
+        return [Peer(host, port, self._tls) for has, host, port in found if has.model == model]
 
     async def _next_order(self, model: ModelDemand) -> None:
         order = self._orders[0]
@@ -308,7 +307,7 @@ class Keeper:
         name, installed = self._name, self._name in self._store.names()
         for manifest in self._store.versions(name) if installed else ():
             await self._bring_trunk(manifest)
-        seen = Counter(model for model, *_ in self._holders())
+        seen = Counter(release.model for release, *_ in self._holders(name))
         if installed or not seen:
             return False
         model = min(seen, key=lambda model: (-seen[model], model))

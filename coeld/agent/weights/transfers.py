@@ -1,10 +1,7 @@
 """Weight transfers of a device: one server for its store, and a keeper for each open model."""
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
-
-from msgspec import structs
 
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.http_client import Peer, Tls
@@ -14,27 +11,15 @@ from coeld.agent.weights.exchange import BlobServer
 from coeld.agent.weights.keeper import Keeper
 from coeld.agent.weights.rate import rate_for
 from coeld.common.demand import Installed
-from coeld.common.ids import ModelHash
 from coeld.common.settings.config import Config
-from coeld.swarm.events import Event, SlotEvent
 from coeld.swarm.node import Node
 
 
 class Transfers:
     """Start with `run`. All keepers share one rate limit."""
 
-    def __init__(
-        self,
-        engine: EngineClient,
-        node: Node,
-        config: Config,
-        emit: Callable[[Event], None],
-        tls: Tls,
-        called: Callable[[str, int], str],
-    ) -> None:
-        """`called`: the name of the device at an address."""
-        self._slots, self._node, self._device = engine.slots, node, config.device
-        self._emit, self._tls, self._called = emit, tls, called
+    def __init__(self, engine: EngineClient, node: Node, config: Config, tls: Tls) -> None:
+        self._slots, self._node, self._device, self._tls = engine.slots, node, config.device, tls
         self.incoming = rate_for(config.network.blob_mb_per_s, engine.idle_s)
         self.server = BlobServer(
             engine.store, rate_for(config.network.blob_mb_per_s, engine.idle_s)
@@ -80,26 +65,23 @@ class Transfers:
                 await run_until(replaced.wait(), work)
             await replaced.wait()
 
+    def _called(self, host: str, port: int) -> str:
+        """The name of the device at an address."""
+        others = self._node.perception.present()[1:]
+        return next((r.name for r in others if (r.blob_host, r.blob_port) == (host, port)), host)
+
     def _keeper(self, client: ModelClient) -> Keeper:
-        node, name, index = self._node, client.name, client.index
-
-        def holders() -> list[tuple[ModelHash, str, int]]:
-            return [(release.model, host, port) for release, host, port in node.holders(name)]
-
-        def emit(event: SlotEvent) -> None:
-            self._emit(structs.replace(event, slot=index))
-
         return Keeper(
             client.store,
-            name,
+            client.name,
             self.incoming,
             self._device.disk_mb * 1_000_000,
             self._device.disk_free_mb * 1_000_000,
-            holders,
-            node.releases,
-            lambda: node.slots[index].wanted_on_disk(),
+            self._node.holders,
+            self._node.releases,
+            lambda: self._node.slots[client.index].wanted_on_disk(),
             client.load,
-            emit,
+            client.emit,
             self._tls,
             self._called,
         )

@@ -53,7 +53,7 @@ async def against(device: Device, store: Store, check: Callable[[], object]) -> 
     """Another device has both versions, and says so."""
     async with holding(store) as (holder, _server):
         newest = store.manifest("tiny")
-        device.holders = [(newest.hash, holder.host, holder.port)]
+        device.holders = [(newest.release, holder.host, holder.port)]
         device.releases = [(newest.release, holder.host, holder.port)]
         await device.until(check)
 
@@ -131,7 +131,7 @@ def test_who_tells_of_a_version_that_it_has_not_is_not_believed(tmp_path, two_ve
 
     async def main() -> None:
         async with holding(two_versions) as (holder, _server):
-            device.holders = [(second.hash, holder.host, holder.port)]
+            device.holders = [(second.release, holder.host, holder.port)]
             device.releases = [(Release(9, second.hash), holder.host, holder.port)]
             await device.until(lambda: "is not" in device.weights.status()["next"]["trouble"])
 
