@@ -86,7 +86,7 @@ class EmbeddedBroker:
         self._rules = {"topics": topics, "met": met, "lost": lost, "read_card": read_card}
         self._broker: Broker | None = None
         self._server: asyncio.Server | None = None
-        self._writers: set[_Writer] = set()
+        self._transports: set[asyncio.WriteTransport] = set()
         self.port = 0
         """That it listens on, once started."""
         self.refused = 0
@@ -94,7 +94,7 @@ class EmbeddedBroker:
 
     @property
     def clients(self) -> int:
-        return len(self._writers)
+        return len(self._transports)
 
     async def start(self) -> None:
         """Raises StartError when the address cannot be used."""
@@ -137,14 +137,14 @@ class EmbeddedBroker:
 
     def hang_up(self) -> None:
         """End all connections."""
-        for writer in self._writers:
-            writer.abort()
+        for transport in self._transports:
+            transport.abort()
 
     async def stop(self) -> None:
         if self._server:
             self._server.close()
-        for writer in list(self._writers):
-            await writer.close()
+        for transport in self._transports:
+            transport.close()
         if self._broker:
             await self._broker.shutdown()
             self._broker = None
@@ -153,18 +153,18 @@ class EmbeddedBroker:
         """One client from connection to end."""
         assert self._broker is not None
         reader, writer = _Reader(stream), _Writer(out)
-        if len(self._writers) >= CLIENTS_MAX:
+        if len(self._transports) >= CLIENTS_MAX:
             self.refused += 1
             out.transport.abort()
             return
         out.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._writers.add(writer)
+        self._transports.add(out.transport)
         try:
             await self._broker.external_connected(reader, writer, "default")
         except _PARSER_ERRORS as exc:
             reader.broken = reader.broken or repr(exc)
         finally:
-            self._writers.discard(writer)
+            self._transports.discard(out.transport)
             out.transport.abort()
             if reader.broken:
                 self.refused += 1
@@ -244,9 +244,6 @@ class _Writer(StreamWriterAdapter):  # type: ignore[misc]
 
     async def drain(self) -> None:
         """Nothing: `write` bounds the buffer."""
-
-    def abort(self) -> None:
-        self._writer.transport.abort()
 
     async def close(self) -> None:
         self._writer.transport.close()

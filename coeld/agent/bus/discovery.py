@@ -14,9 +14,9 @@ import ipaddress
 import logging
 import socket
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
-from zeroconf import Error, InterfaceChoice, IPVersion, ServiceStateChange, Zeroconf
+from zeroconf import Error, InterfaceChoice, IPVersion, ServiceStateChange
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from coeld.agent.bus.topics import NODE_ID
@@ -41,14 +41,36 @@ async def discover(
 ) -> None:
     """Announce and browse until cancelled. `found` gets node, host and MQTT port of others, also of
     one with our identity; `apart` is kept to host and swarm of those in other swarms."""
-    host, port = mqtt_address
+    strangers = {} if apart is None else apart
+    strangers.clear()
+    names: asyncio.Queue[str] = asyncio.Queue(FOUND_MAX)
+
+    def changed(service_type: str, name: str, state_change: ServiceStateChange, **_: Any) -> None:
+        gone = state_change is ServiceStateChange.Removed
+        strangers.pop(name, None)
+        if not gone and service_type == SERVICE and not names.full():
+            names.put_nowait(name)
+
+    def take(info: AsyncServiceInfo) -> None:
+        told, own = info.properties or {}, (str(_ip(mqtt_address[0])), mqtt_address[1])
+        its, node = ((told.get(key) or b"").decode(errors="replace") for key in (b"swarm", b"node"))
+        for host in info.parsed_addresses()[:2]:
+            if not (info.port and NODE_ID.match(node)) or (host, info.port) == own:
+                continue
+            if its == swarm:
+                found(NodeId(node), host, info.port)
+            elif len(strangers) < APART_MAX:
+                strangers[info.name] = {"host": host, "swarm": its}
+
     try:
-        async with opened(host) as zeroconf:
-            finder = _Finder((str(_ip(host)), port), swarm, found, {} if apart is None else apart)
+        async with opened(mqtt_address[0]) as zeroconf:
             info = announcement(SERVICE, me, mqtt_address, {"swarm": swarm, "node": me})
             await zeroconf.async_register_service(info, allow_name_change=True)
-            async with AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[finder.changed]):
-                await finder.resolve_all()
+            async with AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[changed]):
+                while True:
+                    other = AsyncServiceInfo(SERVICE, await names.get())
+                    if await other.async_request(zeroconf.zeroconf, RESOLVE_MS):
+                        take(other)
     except (OSError, ValueError, Error) as exc:
         log.warning(
             "devices on the local network cannot be discovered (%s); name them in swarm.neighbours",
@@ -89,46 +111,3 @@ def opened(host: str) -> AsyncZeroconf:
 
 def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     return ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
-
-
-class _Finder:
-    """Resolves the names that the browser sees, one after the other."""
-
-    def __init__(
-        self,
-        own: tuple[str, int],
-        swarm: str,
-        found: Callable[[NodeId, str, int], None],
-        apart: dict[str, dict[str, str]],
-    ) -> None:
-        self._own, self._swarm, self._found, self._apart = own, swarm, found, apart
-        apart.clear()
-        self._names: asyncio.Queue[tuple[Zeroconf, str]] = asyncio.Queue(FOUND_MAX)
-
-    def changed(
-        self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
-    ) -> None:
-        gone = state_change is ServiceStateChange.Removed
-        self._apart.pop(name, None)
-        if not gone and service_type == SERVICE and not self._names.full():
-            self._names.put_nowait((zeroconf, name))
-
-    async def resolve_all(self) -> None:
-        while True:
-            zeroconf, name = await self._names.get()
-            info = AsyncServiceInfo(SERVICE, name)
-            if await info.async_request(zeroconf, RESOLVE_MS):
-                self._take(info)
-
-    def _take(self, info: AsyncServiceInfo) -> None:
-        told = info.properties or {}
-        swarm, node = (
-            (told.get(key) or b"").decode(errors="replace") for key in (b"swarm", b"node")
-        )
-        for host in info.parsed_addresses()[:2]:
-            if not (info.port and NODE_ID.match(node)) or (host, info.port) == self._own:
-                continue
-            if swarm == self._swarm:
-                self._found(NodeId(node), host, info.port)
-            elif len(self._apart) < APART_MAX:
-                self._apart[info.name] = {"host": host, "swarm": swarm}

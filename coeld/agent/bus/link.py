@@ -72,7 +72,6 @@ class Link:
         self.messages = 0
         self.dropped = 0
         """Too large, or more than the inbox held."""
-        self.down_since = 0.0
         self._topics, self._me, self._card, self._tls = topics, me, card, tls
         self._on_message, self._on_change, self._rng = on_message, on_change, rng
         self._client: aiomqtt.Client | None = None
@@ -93,8 +92,8 @@ class Link:
         """Until cancelled, or until it has been down for `give_up_s` (None: never)."""
         clock = asyncio.get_running_loop().time
         pause_s, complained = PAUSE_S[0], False
-        self.down_since = clock()
-        while give_up_s is None or clock() - self.down_since < give_up_s:
+        down_since = clock()
+        while give_up_s is None or clock() - down_since < give_up_s:
             began = clock()
             try:
                 async with asyncio.timeout(None) as self._attempt:
@@ -108,7 +107,7 @@ class Link:
                     complained = True
             if self.up:
                 self.up = False
-                self.down_since = clock()
+                down_since = clock()
                 self._on_change(self)
             if clock() - began > STEADY_S:
                 pause_s = PAUSE_S[0]

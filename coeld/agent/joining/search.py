@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final
 
 from msgspec import structs
-from zeroconf import Error, IPVersion, ServiceStateChange, Zeroconf
-from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+from zeroconf import Error, IPVersion
+from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo
 
 from coeld.agent.bus.discovery import RESOLVE_MS, announcement, opened
 from coeld.common.errors import BadRequest, Unavailable
@@ -88,29 +88,21 @@ async def _places(code: str, at: str) -> AsyncGenerator[tuple[str, int], None]:
         return
     names: set[str] = set()
 
-    def changed(
-        zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
-    ) -> None:
+    def changed(name: str, **_: object) -> None:
         if name.startswith(f"{number_of(code)}-"):
             names.add(name)
 
     async with zeroconf, AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[changed]):
         while True:
             for name in list(names):
-                async for address in _resolved(zeroconf, name):
-                    yield address
+                info = AsyncServiceInfo(SERVICE, name)
+                if await info.async_request(zeroconf.zeroconf, RESOLVE_MS) and info.port:
+                    for host in info.parsed_scoped_addresses(IPVersion.All):
+                        yield host, info.port
             await asyncio.sleep(AGAIN_S / 4)
-
-
-async def _resolved(zeroconf: AsyncZeroconf, name: str) -> AsyncIterator[tuple[str, int]]:
-    info = AsyncServiceInfo(SERVICE, name)
-    if await info.async_request(zeroconf.zeroconf, RESOLVE_MS) and info.port:
-        for host in info.parsed_scoped_addresses(IPVersion.All):
-            yield host, info.port
 
 
 def _address(at: str) -> tuple[str, int]:
     """ "192.168.1.20", or with the port. Raises BadRequest."""
     has_port = (":" in at.rpartition("]")[2] and at.count(":") == 1) or "]:" in at
-    host, port = split_address("--at", at if has_port else f"{at}:{Network().mqtt_port}")
-    return host, port
+    return split_address("--at", at if has_port else f"{at}:{Network().mqtt_port}")
