@@ -16,13 +16,7 @@ from coeld.agent.tasks import run_until
 from coeld.agent.weights.transfers import Transfers
 from coeld.common.asking import Embedded
 from coeld.common.demand import Installed
-from coeld.common.errors import (
-    BadRequest,
-    CoeldError,
-    ModelError,
-    NoModel,
-    Unavailable,
-)
+from coeld.common.errors import BadRequest, CoeldError, ModelError, NoModel, Unavailable
 from coeld.engine.protocol import error_from_json, error_to_json
 from coeld.swarm.node import Node
 

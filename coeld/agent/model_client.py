@@ -13,14 +13,7 @@ import msgspec
 from msgspec import structs
 
 from coeld.agent.engine_requests import EngineRequests
-from coeld.common.errors import (
-    EngineGone,
-    FrameError,
-    ModelError,
-    NoModel,
-    Starting,
-    Updating,
-)
+from coeld.common.errors import EngineGone, FrameError, ModelError, NoModel, Starting, Updating
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import Lot, ModelHash
 from coeld.common.lot_sets import Form

@@ -7,14 +7,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from coeld.agent.api.openai import (
-    HOSTED_OMITTED,
-    MESSAGES_MAX,
-    json_object,
-    parse,
-    shared,
-    typed,
-)
+from coeld.agent.api.openai import HOSTED_OMITTED, MESSAGES_MAX, json_object, parse, shared, typed
 from coeld.agent.api.responses_answer import Answer, response_id
 from coeld.agent.api.responses_tools import Tools, qualified
 from coeld.common.asking import Done, Said
