@@ -357,7 +357,8 @@ class Models:
     def _queued(self, name: str, keep_alive_s: float | None) -> Iterator[Ticket]:
         if self._leaving() and self.state(name) != "open":
             raise Starting("no model can answer yet: this device is changing its swarm")
-        if self.state(name) != "open" and self._waiting() >= WAITING_MAX:
+        waiting = (ticket.outcome is None for ticket in self._tickets.values())
+        if self.state(name) != "open" and sum(waiting) >= WAITING_MAX:
             raise Overloaded(f"{WAITING_MAX} requests wait for models already: ask again later.")
         number = next(self._numbers)
         self._tickets[number] = Ticket(name)
@@ -372,9 +373,6 @@ class Models:
         finally:
             del self._tickets[number]
             self._emit(RequestEnded(number, name))
-
-    def _waiting(self) -> int:
-        return sum(ticket.outcome is None for ticket in self._tickets.values())
 
     async def _wait(self, ticket: Ticket) -> ModelClient | None:
         """None if the request may still not begin after QUIET_S. Raises CoeldError."""

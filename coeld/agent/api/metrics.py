@@ -53,11 +53,8 @@ def _here(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "memory_missing_bytes", "Memory the swarm lacks for the model.", table["missing_bytes"]
     yield "answers_running", "Answers under way at this device.", stats.get("requests")
     yield "answers_waiting", "Answers that wait for their turn.", stats.get("waiting")
-    yield (
-        "requests_total",
-        "Requests to this device, by their end.",
-        [({"end": end}, count) for end, count in status["api"].items() if end != "requests"],
-    )
+    ends = [({"end": end}, count) for end, count in status["api"].items() if end != "requests"]
+    yield "requests_total", "Requests to this device, by their end.", ends
     yield "prompt_tokens_total", "Tokens of prompts read.", asked.get("prompt_tokens")
     yield "tokens_total", "Tokens generated for this device.", asked.get("tokens")
     yield "token_seconds", "What a token of a lone answer takes.", _s(stats.get("token_us"))
@@ -105,11 +102,8 @@ def _devices(status: Status) -> Iterator[tuple[str, str, Samples]]:
     here = [(name, member) for name, member in members if member["status"] in ("alive", "suspect")]
     alive = [(name, member["status"] == "alive") for name, member in members]
     yield "device_alive", "1: it answers.", alive
-    yield (
-        "device_load_ratio",
-        "Of its processor.",
-        [(n, m["cpu_load_percent"] / 100) for n, m in here],
-    )
+    loads = [(name, member["cpu_load_percent"] / 100) for name, member in here]
+    yield "device_load_ratio", "Of its processor.", loads
     heat = [(name, celsius(member, status) or None) for name, member in here]
     yield "device_temperature_celsius", "Of its hottest place.", heat
     budgets = [(name, member["memory_budget_bytes"]) for name, member in here]
@@ -124,11 +118,8 @@ def _links(status: Status) -> Iterator[tuple[str, str, Samples]]:
     names = {member["node"]: _named(member, node) for member in node["members"]}
     links = [(names.get(link["node"]), link) for link in engine["links"]]
     known = [(name, link) for name, link in links if name]
-    yield (
-        "link_round_trip_seconds",
-        "From here to it.",
-        [(n, _s(link["rtt_us"])) for n, link in known],
-    )
+    round_trips = [(name, _s(link["rtt_us"])) for name, link in known]
+    yield "link_round_trip_seconds", "From here to it.", round_trips
     speeds = [(name, link["mb_per_s"] * 1e6 or None) for name, link in known]
     yield "link_bytes_per_second", "From here to it, where measured.", speeds
     peers = [(names.get(to), peer) for to, peer in engine["stats"].get("peers", {}).items()]

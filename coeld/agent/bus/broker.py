@@ -82,13 +82,13 @@ class EmbeddedBroker:
         read_card: Callable[[str, bytes], Card] = lambda _topic, will: Card.decode(will),
     ) -> None:
         """`host`: empty = it does not listen itself, and `protocol` serves connections."""
-        self._host, self._wanted_port = host, port
+        self._host = host
         self._rules = {"topics": topics, "met": met, "lost": lost, "read_card": read_card}
         self._broker: Broker | None = None
         self._server: asyncio.Server | None = None
         self._transports: set[asyncio.WriteTransport] = set()
-        self.port = 0
-        """That it listens on, once started."""
+        self.port = port
+        """That it listens on; 0 becomes a free one when it starts."""
         self.refused = 0
         """Connections that broke a rule, since the start."""
 
@@ -109,18 +109,18 @@ class EmbeddedBroker:
         )
         broker._subscriptions = Subscriptions()
         await broker.start()
-        self._broker, self.port = broker, self._wanted_port
+        self._broker = broker
         if not self._host:
             return
         try:
             self._server = await asyncio.start_server(
-                self._serve, self._host, self._wanted_port, limit=BUFFERED_BYTES_MAX
+                self._serve, self._host, self.port, limit=BUFFERED_BYTES_MAX
             )
         except OSError as exc:
             await broker.shutdown()
             reason = os.strerror(exc.errno) if exc.errno else exc
             raise StartError(
-                f"the MQTT broker cannot listen on {self._host}:{self._wanted_port}: {reason}. "
+                f"the MQTT broker cannot listen on {self._host}:{self.port}: {reason}. "
                 "Another program may use that port: choose another network.mqtt_port (0 = any "
                 "free one), or check network.host."
             ) from exc
