@@ -33,7 +33,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     parser.add_argument("--raw", action="store_true", help="continue the text, without a template")
     parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")
-    parser.set_defaults(run=run, wrong=parser.error)
 
 
 def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> None:
@@ -80,7 +79,7 @@ def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
     return {name: value for name, value in chosen.items() if value is not None}
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     if arguments.raw and arguments.think is not None:
         arguments.wrong("--think and --no-think need the chat template, which --raw leaves out")
     if arguments.raw and arguments.image:
@@ -91,7 +90,7 @@ def run(arguments: argparse.Namespace) -> int:
         if not arguments.text:
             arguments.wrong("what is the question?")
         raise BadRequest("There is no question.")
-    return ask(text, arguments, images)
+    ask(text, arguments, images)
 
 
 def _image_part(path: Path) -> dict[str, Any]:
@@ -106,7 +105,7 @@ def _image_part(path: Path) -> dict[str, Any]:
     return {"type": "image_url", "image_url": {"url": url}}
 
 
-def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any]] = ()) -> int:
+def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any]] = ()) -> None:
     body = {"seed": SEED, "stream_options": {"include_usage": True}} | sampling(arguments)
     if arguments.raw:
         url = "/v1/completions"
@@ -119,7 +118,6 @@ def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any
     socket = socket_of(arguments)
     chunks = patiently(lambda: stream(socket, url, body), arguments.wait)
     show(chunks, [], socket, arguments.max_tokens, arguments.stats)
-    return 0
 
 
 def read_question(words: list[str]) -> str:

@@ -2,14 +2,18 @@
 
 import argparse
 import json
+from collections.abc import Iterator
 from dataclasses import asdict
-from functools import partial
+from typing import TYPE_CHECKING
 
 from coeld.common.shares import GROUP_MAX
 from coeld.ui import bench_gpu
 from coeld.ui.arguments import add_measuring_options, store_of, threads_of, whole
 from coeld.ui.client import add_socket_options
 from coeld.ui.swarm_words import offloading
+
+if TYPE_CHECKING:
+    from coeld.engine.bench.measure import Speed
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -32,7 +36,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--gpu", action="store_true", help="the CPU and the GPU, side by side")
     add_measuring_options(parser)
-    parser.set_defaults(run=partial(run, parser))
 
 
 def _share(text: str) -> int:
@@ -43,17 +46,24 @@ def _share(text: str) -> int:
     return int(count)
 
 
-def run(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     if arguments.swarm:
         if arguments.gpu or (arguments.share, arguments.streams, arguments.kv_bits) != (1, 1, 16):
-            parser.error("--swarm cannot be combined with --gpu, --share, --streams or --kv-bits")
+            arguments.wrong(
+                "--swarm cannot be combined with --gpu, --share, --streams or --kv-bits"
+            )
         from coeld.ui import bench_swarm
 
-        return bench_swarm.run(arguments)
-    if arguments.model is None:
-        parser.error("the following arguments are required: model")
-    if arguments.gpu:
-        return bench_gpu.run(arguments)
+        bench_swarm.run(arguments)
+    elif arguments.model is None:
+        arguments.wrong("the following arguments are required: model")
+    elif arguments.gpu:
+        bench_gpu.run(arguments)
+    else:
+        _run_alone(arguments)
+
+
+def _run_alone(arguments: argparse.Namespace) -> None:
     from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     speed = measure.bench(
@@ -69,30 +79,33 @@ def run(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
     )
     if arguments.json:
         print(json.dumps({"model": arguments.model, **asdict(speed)}))
-        return 0
-    print(f"{arguments.model}, {speed.threads} threads, median of {arguments.repeats}")
+    else:
+        print(f"{arguments.model}, {speed.threads} threads, median of {arguments.repeats}")
+        print(*_lines(speed), sep="\n")
+
+
+def _lines(speed: "Speed") -> Iterator[str]:
     if speed.devices > 1:
-        print(
+        yield (
             f"  one of {speed.devices} devices, without their {speed.exchanges} exchanges a token: "
             "add what each takes on your network"
         )
     if speed.streams > 1:
-        print(f"  {speed.streams} requests at once; speeds are those of all together")
-    print(f"  prefill {speed.prompt_tokens:5} tokens  {speed.prefill_tokens_per_s:8.1f} tok/s")
-    print(f"  decode  {speed.gen_tokens:5} tokens  {speed.decode_tokens_per_s:8.1f} tok/s")
-    print(
+        yield f"  {speed.streams} requests at once; speeds are those of all together"
+    yield f"  prefill {speed.prompt_tokens:5} tokens  {speed.prefill_tokens_per_s:8.1f} tok/s"
+    yield f"  decode  {speed.gen_tokens:5} tokens  {speed.decode_tokens_per_s:8.1f} tok/s"
+    yield (
         f"  reads   {speed.token_bytes / 1e6:.1f} MB a token: {speed.bandwidth_share:.0%} of the "
         f"{speed.memory_mb_per_s / 1000:.1f} GB/s that memory gives"
     )
     weights_bytes = speed.weights_bytes
     if speed.offload:
         weights_bytes -= speed.offload["expert_bytes"] - speed.offload["in_memory_bytes"]
-        print(f"  disk    {offloading(speed.offload)}")
-    print(f"  load    {speed.load_s:.2f} s")
-    print(
+        yield f"  disk    {offloading(speed.offload)}"
+    yield f"  load    {speed.load_s:.2f} s"
+    yield (
         f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, of them "
         f"{weights_bytes / 1e6:.0f} MB weights and {speed.kv_bytes / 1e6:.0f} MB KV cache"
     )
     for part in speed.parts:
-        print(f"          {part.name}: {part.blobs} x {part.bytes / part.blobs / 1e6:.2f} MB")
-    return 0
+        yield f"          {part.name}: {part.blobs} x {part.bytes / part.blobs / 1e6:.2f} MB"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 KINDS: Final = {"experts": "experts", "linear": "other matrices"}
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     from coeld.engine.bench import gpu, measure  # numpy and ONNX Runtime: only when measuring
 
     if arguments.share > 1 or arguments.streams > 1:
@@ -34,7 +34,6 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         print(f"{arguments.model}, {threads} threads, median of {arguments.repeats}")
         print(*_speeds(found, *tokens), *_decisions(found), sep="\n")
-    return 0
 
 
 def _speeds(found: "BothSides", prompt_tokens: int, gen_tokens: int) -> Iterator[str]:

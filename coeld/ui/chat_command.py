@@ -32,10 +32,9 @@ Pasted lines are one message: Enter sends it."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_asking_options(parser)
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     socket = socket_of(arguments)
     system = [{"role": "system", "content": arguments.system}] if arguments.system else []
     messages: Messages = [*system]
@@ -55,7 +54,6 @@ def run(arguments: argparse.Namespace) -> int:
             print(f"coeld: there is no {word}; /help tells what there is.", file=sys.stderr)
         elif word:
             _talk(messages, text, arguments, socket)
-    return 0
 
 
 def _said(prompt: Prompt) -> str | None:

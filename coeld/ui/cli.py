@@ -1,8 +1,9 @@
 """`coeld`: parse the command line, run one subcommand, turn errors into one line and a status.
 
 Exit status: 0 done, 1 an error that is explained on stderr, 2 a wrong command line, 130 Ctrl-C.
-Every subcommand is a file whose `add_arguments` sets `run`; the file is imported when the command
-line names it, so that the daemon stays small.
+Every subcommand is a file with `add_arguments` and `run`; one with subcommands of its own sets
+`run` for each. `run` returns the exit status, or None for 0, and rejects a command line with
+`arguments.wrong`. The file is imported when the command line names it, so the daemon stays small.
 """
 
 import argparse
@@ -58,7 +59,9 @@ def parser_for(words: list[str]) -> argparse.ArgumentParser:
     for name, purpose in COMMANDS.items():
         command = commands.add_parser(name, help=purpose)
         if name == named:
-            importlib.import_module(f"coeld.ui.{name}_command").add_arguments(command)
+            module = importlib.import_module(f"coeld.ui.{name}_command")
+            command.set_defaults(run=getattr(module, "run", None), wrong=command.error)
+            module.add_arguments(command)
     return parser
 
 
@@ -68,7 +71,7 @@ def main(words: list[str] | None = None) -> int:
     words = sys.argv[1:] if words is None else words
     try:
         arguments = _parse(words)
-        status: int = arguments.run(arguments)
+        status: int = arguments.run(arguments) or 0
         sys.stdout.flush()
     except CoeldError as exc:
         print(f"coeld: {exc}", file=sys.stderr)

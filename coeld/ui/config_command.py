@@ -5,10 +5,9 @@ import argparse
 from coeld.common.settings.config import example
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.set_defaults(run=run)
+def add_arguments(_: argparse.ArgumentParser) -> None:
+    """It has none."""
 
 
-def run(_: argparse.Namespace) -> int:
+def run(_: argparse.Namespace) -> None:
     print(example(), end="")
-    return 0

@@ -53,7 +53,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     add_measuring_options(parser)
 
 
-def run_perplexity(arguments: argparse.Namespace) -> int:
+def run_perplexity(arguments: argparse.Namespace) -> None:
     from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     text = _text(arguments)
@@ -78,10 +78,9 @@ def run_perplexity(arguments: argparse.Namespace) -> int:
         print(json.dumps(result))
     else:
         print(f"perplexity {value:.4f} ± {error:.4f} over {scored} tokens, {result['seconds']} s")
-    return 0
 
 
-def run_kl(arguments: argparse.Namespace) -> int:
+def run_kl(arguments: argparse.Namespace) -> None:
     from coeld.engine.bench import gpu, measure
 
     text = _text(arguments)
@@ -106,7 +105,6 @@ def run_kl(arguments: argparse.Namespace) -> int:
             f"{100 * found.top1_agreement:.2f} %, perplexity {found.perplexity:.3f} against "
             f"{found.reference_perplexity:.3f}, over {found.tokens_scored} tokens"
         )
-    return 0
 
 
 def _text(arguments: argparse.Namespace) -> str:

@@ -21,18 +21,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--at", default="", metavar="ADDRESS", help="of that device, where mDNS does not find it"
     )
     add_socket_options(parser)
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     code, path = " ".join(arguments.code), socket_of(arguments)
     if daemon_status(path):
         swarm = post_json(path, "/join", {"code": code, "at": arguments.at})["swarm"]
-        print(f"This device is in the swarm {swarm!r} now. `coeld status` shows it coming.")
-        return 0
-    swarm = join_alone(load(arguments.config), code, arguments.at)
-    print(f"This device is in the swarm {swarm!r} now. Start it: coeld up")
-    return 0
+        advice = "`coeld status` shows it coming."
+    else:
+        swarm, advice = join_alone(load(arguments.config), code, arguments.at), "Start it: coeld up"
+    print(f"This device is in the swarm {swarm!r} now. {advice}")
 
 
 def join_alone(config: Config, code: str, at: str) -> str:

@@ -23,20 +23,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         add_socket_options(action)
 
 
-def run_add(arguments: argparse.Namespace) -> int:
+def run_add(arguments: argparse.Namespace) -> None:
     right = {"manage_models": True} if arguments.manage_models else {}
     print(post_json(socket_of(arguments), "/keys", {"add": arguments.name} | right)["key"])
     print("Give it to the program as its API key. It is not shown again.", file=sys.stderr)
-    return 0
 
 
-def run_remove(arguments: argparse.Namespace) -> int:
+def run_remove(arguments: argparse.Namespace) -> None:
     post_json(socket_of(arguments), "/keys", {"remove": arguments.name})
-    return 0
 
 
-def run_list(arguments: argparse.Namespace) -> int:
+def run_list(arguments: argparse.Namespace) -> None:
     keys = get_json(socket_of(arguments), "/keys")
     for name in keys["names"]:
         print(f"{name}  (manages models)" if name in keys.get("manage_models", ()) else name)
-    return 0

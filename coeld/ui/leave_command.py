@@ -10,14 +10,12 @@ from coeld.ui.client import add_socket_options, daemon_status, post_json, socket
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_socket_options(parser)
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     path = socket_of(arguments)
     swarm = post_json(path, "/leave")["swarm"] if daemon_status(path) else leave_alone(arguments)
     print(f"This device has left the swarm {swarm!r}, and has its key no more.")
-    return 0
 
 
 def leave_alone(arguments: argparse.Namespace) -> str:

@@ -12,12 +12,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--minutes", type=whole(1, MINUTES_MAX), metavar="N", help="default: until `coeld resume`"
     )
     add_socket_options(parser)
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     post_json(socket_of(arguments), "/pause", {"minutes": arguments.minutes})
     limit = f"for {arguments.minutes} min, or " if arguments.minutes else ""
     print(f"This device is paused {limit}until `coeld resume`.")
     print("It keeps only what no other device can hold, and can still be asked.")
-    return 0

@@ -13,15 +13,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--json", action="store_true", help="for programs")
     add_socket_options(parser)
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     body = {"device": arguments.device, "gone": arguments.gone}
     done = post_json(socket_of(arguments), "/remove", body)
     if arguments.json:
         print(json.dumps(done))
-        return 0
+        return
     print(f"{done['removed']} is out: its key opens nothing any more.")
     print(f"The new key has gone to {', '.join(done['renewed']) or 'nobody else'}.")
     if missed := done["missed"]:
@@ -29,4 +28,3 @@ def run(arguments: argparse.Namespace) -> int:
             f"Not reached: {', '.join(missed)}. Who is back within ten minutes gets it; any other "
             "device, also one that was off, has to join again (coeld leave, coeld join)."
         )
-    return 0

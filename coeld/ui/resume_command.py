@@ -7,10 +7,8 @@ from coeld.ui.client import add_socket_options, post_json, socket_of
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_socket_options(parser)
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     post_json(socket_of(arguments), "/resume")
     print("This device is not paused any more.")
-    return 0

@@ -40,10 +40,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ask_command.add_asking_options(parser, model=False)
     precision = argparse.ArgumentParser()
     precision_command.add_arguments(precision)
-    parser.set_defaults(run=run, raw=False, update=False, **vars(precision.parse_args([])))
+    parser.set_defaults(raw=False, update=False, **vars(precision.parse_args([])))
 
 
-def run(args: argparse.Namespace) -> int:
+def run(args: argparse.Namespace) -> None:
     question = ask_command.read_question(args.text)
     if args.text and not question.strip():
         raise BadRequest("The question is empty: write one, or leave it out to chat.")
@@ -53,7 +53,10 @@ def run(args: argparse.Namespace) -> int:
     )
     args.model = _installed(args, store, status)
     with _daemon(args, store) as args.socket:
-        return ask_command.ask(question, args) if question.strip() else chat_command.run(args)
+        if question.strip():
+            ask_command.ask(question, args)
+        else:
+            chat_command.run(args)
 
 
 def _installed(args: argparse.Namespace, store: Store, status: Status | None) -> str:

@@ -45,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove.set_defaults(run=_remove)
 
 
-def _install(_: argparse.Namespace) -> int:
+def _install(_: argparse.Namespace) -> None:
     _check("install")
     _run("systemd-sysusers", str(resources.files("coeld") / "systemd/coeld.conf"))
     _install_gpu()
@@ -58,7 +58,6 @@ def _install(_: argparse.Namespace) -> int:
     _run("systemctl", "restart", *NAMES)
     print("coeld runs, and starts with this machine. Install a model, if it has none:")
     print("sudo coeld model add granite-3.1-1b-a400m")
-    return 0
 
 
 def _install_gpu() -> None:
@@ -102,7 +101,7 @@ def _install_files() -> None:
         print(f"{user} may ask it from the next login on, until then: sudo coeld ask …")
 
 
-def _remove(arguments: argparse.Namespace) -> int:
+def _remove(arguments: argparse.Namespace) -> None:
     _check("remove")
     if installed := [name for name in NAMES if (UNITS / name).exists()]:
         _run("systemctl", "disable", "--quiet", "--now", *installed)
@@ -121,7 +120,6 @@ def _remove(arguments: argparse.Namespace) -> int:
         print(f"The service is gone, with all it had{kept}.")
     else:
         print("The service is gone. Its models, identity and settings stay; --purge deletes them.")
-    return 0
 
 
 def _purge() -> None:

@@ -66,7 +66,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--json", action="store_true", help="the figures as one JSON object")
     parser.add_argument("--picture", type=Path, metavar="FILE.svg", help="draw the timeline")
-    parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -22,18 +22,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--json", action="store_true", help="everything, for programs")
     form.add_argument("--watch", action="store_true", help="live, until Ctrl-C")
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     if arguments.watch:
         from coeld.ui.watch import watch
 
-        return watch(socket_of(arguments))
+        watch(socket_of(arguments))
+        return
     status = get_json(socket_of(arguments), "/status")
     if arguments.json:
         print(json.dumps(status, indent=1))
-        return 0
+        return
     from rich.console import Console
 
     console = Console(highlight=False, markup=False)
@@ -42,7 +42,6 @@ def run(arguments: argparse.Namespace) -> int:
     for part in (token, devices, models, takeover, asked, links, older, remarks):
         if shown := part(status):
             console.print(shown)
-    return 0
 
 
 def remarks(status: dict[str, Any]) -> str:

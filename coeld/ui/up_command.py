@@ -21,21 +21,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="default: ./agent.toml, then /etc/coeld/agent.toml, then what `coeld config` shows",
     )
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(arguments: argparse.Namespace) -> None:
     from coeld.agent.process import up
 
     config = load(arguments.config)
     if "NOTIFY_SOCKET" not in os.environ:  # a terminal that has gone: SIGHUP ends us
         up(config)
-        return 0
+        return
     anew = _Anew(arguments.config)
     signal.signal(signal.SIGHUP, lambda *_: anew.ask())
     up(config)
     anew.start()
-    return 0
 
 
 class _Anew:

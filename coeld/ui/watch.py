@@ -1,6 +1,7 @@
 """`coeld status --watch`: the swarm live in the terminal, from 60 columns on."""
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,24 +35,24 @@ OTHER_LINES: Final = 14
 """Above and below the devices."""
 
 
-def watch(socket: Path) -> int:
+def watch(socket: Path) -> None:
     """Show it until Ctrl-C; a daemon that is away may come back. Raises CoeldError."""
     console = Console(highlight=False)
     if not console.is_terminal:
         raise CoeldError("--watch needs a terminal. Programs read coeld status --json.")
     before: Status = {}
-    try:
-        with Live(console=console, screen=True, auto_refresh=False) as live:
-            while True:
-                try:
-                    status = get_json(socket, "/status", ANSWER_S) | {"at_s": time.monotonic()}
-                    live.update(picture(status, before, *console.size), refresh=True)
-                    before = status
-                except CoeldError as exc:
-                    live.update(str(exc), refresh=True)
-                time.sleep(LOOK_S)
-    except KeyboardInterrupt:
-        return 0
+    with (
+        suppress(KeyboardInterrupt),
+        Live(console=console, screen=True, auto_refresh=False) as live,
+    ):
+        while True:
+            try:
+                status = get_json(socket, "/status", ANSWER_S) | {"at_s": time.monotonic()}
+                live.update(picture(status, before, *console.size), refresh=True)
+                before = status
+            except CoeldError as exc:
+                live.update(str(exc), refresh=True)
+            time.sleep(LOOK_S)
 
 
 def picture(status: Status, before: Status, width: int = 80, height: int = 24) -> Group:
