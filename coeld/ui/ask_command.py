@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from coeld.common.errors import BadRequest, CoeldError
 from coeld.common.text_files import decoded
-from coeld.ui.client import add_socket_options, get_json, patiently, socket_of, stream
+from coeld.ui.client import add_socket_options, get_json, patiently, socket_of
 
 SEED: Final = 0
 """The same question gets the same answer, unless --seed says otherwise."""
@@ -106,7 +106,7 @@ def _image_part(path: Path) -> dict[str, Any]:
 
 
 def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any]] = ()) -> None:
-    body = {"seed": SEED, "stream_options": {"include_usage": True}} | sampling(arguments)
+    body: dict[str, Any] = {"seed": SEED} | sampling(arguments)
     if arguments.raw:
         url = "/v1/completions"
         body["prompt"] = text
@@ -116,7 +116,7 @@ def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any
         content = [*images, {"type": "text", "text": text}] if images else text
         body["messages"] = [*system, {"role": "user", "content": content}]
     socket = socket_of(arguments)
-    chunks = patiently(lambda: stream(socket, url, body), arguments.wait)
+    chunks = patiently(socket, url, body, arguments.wait)
     show(chunks, [], socket, arguments.max_tokens, arguments.stats)
 
 

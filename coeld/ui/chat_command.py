@@ -7,13 +7,12 @@ import argparse
 import re
 import sys
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from coeld.common.errors import BadRequest, CoeldError
 from coeld.ui.ask_command import add_asking_options, sampling, show
-from coeld.ui.client import patiently, socket_of, stream
+from coeld.ui.client import patiently, socket_of
 from coeld.ui.prompt import Prompt
 
 Messages = list[dict[str, str]]
@@ -95,11 +94,9 @@ def _fitting(
     no room for; raises CoeldError, and takes none out, when it has none for the last one alone."""
     kept = list(messages)
     while True:
-        options = {"messages": kept, "stream_options": {"include_usage": True}}
-        once = partial(stream, socket, "/v1/chat/completions", sampling(arguments) | options)
-        chunks = patiently(once, arguments.wait)
+        body = sampling(arguments) | {"messages": kept}
         try:
-            first = next(chunks)
+            chunks = patiently(socket, "/v1/chat/completions", body, arguments.wait)
             break
         except BadRequest as exc:
             if exc.code != "context_length_exceeded" or not _forget_a_turn(kept):
@@ -108,8 +105,7 @@ def _fitting(
         text = f"the context is full: the oldest {forgotten} messages are forgotten."
         print(f"coeld: {text}", file=sys.stderr)
         messages[:] = kept
-    yield first
-    yield from chunks
+    return chunks
 
 
 def _forget_a_turn(messages: Messages) -> bool:

@@ -6,8 +6,9 @@ import json
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -66,34 +67,27 @@ def _request(
     """One exchange. Raises CoeldError when nobody answers, or with what the daemon says. No silence
     may be longer than `answer_s`."""
     data = None if body is None else json.dumps(body).encode()
-    with closing(_UnixConnection(path, answer_s)) as connection:
-        try:
+    try:
+        with closing(_UnixConnection(path, answer_s)) as connection:
             connection.request(method, url, data, {"Content-Type": "application/json"})
             response = connection.getresponse()
-        except (OSError, http.client.HTTPException) as exc:
-            raise Unavailable(_nobody(path, exc)) from exc
-        if response.status != 200:
-            raise _error(response.read())
-        yield response
+            if response.status != 200:
+                raise _error(response.read())
+            yield response
+    except (OSError, http.client.HTTPException) as exc:
+        raise Unavailable(_nobody(path, exc)) from exc
 
 
 def get_json(path: Path, url: str, answer_s: float = ANSWER_S) -> dict[str, Any]:
     """Raises CoeldError."""
-    return _json(path, "GET", url, None, answer_s)
+    with _request(path, "GET", url, answer_s=answer_s) as response:
+        return dict(json.load(response))
 
 
 def post_json(path: Path, url: str, body: Any = None) -> dict[str, Any]:
     """Raises CoeldError."""
-    return _json(path, "POST", url, body, ANSWER_S)
-
-
-def _json(path: Path, method: str, url: str, body: Any, answer_s: float) -> dict[str, Any]:
-    with _request(path, method, url, body, answer_s) as response:
-        try:
-            value: dict[str, Any] = json.loads(response.read())
-        except (OSError, http.client.HTTPException) as exc:
-            raise Unavailable(_nobody(path, exc)) from exc
-        return value
+    with _request(path, "POST", url, body) as response:
+        return dict(json.load(response))
 
 
 def daemon_status(path: Path) -> dict[str, Any] | None:
@@ -117,9 +111,10 @@ def room_elsewhere(arguments: argparse.Namespace, size: int) -> str:
     return names and f" Or install it on {names}, which has room; the others fetch their shares."
 
 
-def stream(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _stream(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """The chunks of a streamed answer. Raises CoeldError, also when it breaks half way."""
-    with _request(path, "POST", url, body | {"stream": True}) as response:
+    options = {"stream": True, "stream_options": {"include_usage": True}}
+    with _request(path, "POST", url, body | options) as response:
         try:
             for line in response:
                 if line.startswith(b"data: {"):
@@ -135,9 +130,9 @@ def stream(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str, Any
 
 
 def patiently(
-    chunks: Callable[[], Iterator[dict[str, Any]]], wait_s: float
+    path: Path, url: str, body: dict[str, Any], wait_s: float
 ) -> Iterator[dict[str, Any]]:
-    """The chunks of `chunks()`, asked again for `wait_s` while the swarm cannot answer *yet*.
+    """An answer's chunks, once the first has come; asks for `wait_s` while the swarm is not ready.
 
     Says once on stderr what it waits for. Raises CoeldError, at once when waiting does not help.
     """
@@ -145,9 +140,8 @@ def patiently(
     said = ""
     while True:
         try:
-            found = chunks()
-            first = next(found)
-            break
+            chunks = _stream(path, url, body)
+            return chain([next(chunks)], chunks)
         except PASSING as exc:
             if time.monotonic() + POLL_S > deadline:
                 raise
@@ -155,8 +149,6 @@ def patiently(
                 print(f"coeld: waiting up to {wait_s:.0f} s: {exc}", file=sys.stderr)
                 said = type(exc).__name__
             time.sleep(POLL_S)
-    yield first
-    yield from found
 
 
 def _nobody(path: Path, exc: Exception) -> str:
