@@ -82,12 +82,11 @@ def _main(fd: int) -> None:
             result = _install(link, store, order["source"], order["socket"])
         else:
             result = _predict(store, order["status"])
+        outcome = "done"
     except CoeldError as exc:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        link.say("error", **error_to_json(exc))
-    else:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        link.say("done", **result)
+        outcome, result = "error", error_to_json(exc)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    link.say(outcome, **result)
 
 
 if __name__ == "__main__":

@@ -29,8 +29,6 @@ from coeld.common.store.store import Store, size_text
 from coeld.ui.client import add_socket_options, get_json, socket_of
 from coeld.ui.host_tuning import suggestions
 
-__all__ = ["machine", "run"]
-
 STATUS_S: Final = 10.0
 """For the daemon to say how it is: longer means that it hangs."""
 SWAPPED_BYTES: Final = 50_000_000

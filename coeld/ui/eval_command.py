@@ -21,11 +21,10 @@ TOKEN_BYTES: Final = 64
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     kinds = parser.add_subparsers(required=True, metavar="WHAT")
     perplexity = kinds.add_parser("perplexity", help="as llama.cpp's llama-perplexity computes it")
-    perplexity.add_argument("model", help="a model of `coeld model list`")
-    _add_common(perplexity)
     perplexity.set_defaults(run=run_perplexity)
     kl = kinds.add_parser("kl", help="how far predictions are from those of another model")
-    kl.add_argument("model", help="a model of `coeld model list`")
+    for kind in perplexity, kl:
+        kind.add_argument("model", help="a model of `coeld model list`")
     kl.add_argument("reference", help="the same one with more bits, best 32")
     kl.add_argument(
         "--narrow",
@@ -42,15 +41,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="LAYERS",
         help="compute the model on the GPU, or only its first LAYERS; not the reference",
     )
-    _add_common(kl)
     kl.set_defaults(run=run_kl)
-
-
-def _add_common(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", type=Path, help="a text, UTF-8")
-    parser.add_argument("--context", type=whole(), default=512, metavar="TOKENS")
-    parser.add_argument("--chunks", type=whole(), default=24, metavar="N")
-    add_measuring_options(parser)
+    for kind in perplexity, kl:
+        kind.add_argument("file", type=Path, help="a text, UTF-8")
+        kind.add_argument("--context", type=whole(), default=512, metavar="TOKENS")
+        kind.add_argument("--chunks", type=whole(), default=24, metavar="N")
+        add_measuring_options(kind)
 
 
 def run_perplexity(arguments: argparse.Namespace) -> None:

@@ -4,7 +4,9 @@ import argparse
 
 from coeld.common.errors import BadRequest
 from coeld.common.host.places import places
+from coeld.common.host.state_dir import locked
 from coeld.common.settings.config import load
+from coeld.common.trust import swarm_key
 from coeld.ui.client import add_socket_options, daemon_status, post_json, socket_of
 
 
@@ -20,9 +22,6 @@ def run(arguments: argparse.Namespace) -> None:
 
 def leave_alone(arguments: argparse.Namespace) -> str:
     """Without a daemon; the name of the swarm. Raises CoeldError."""
-    from coeld.common.host.state_dir import locked
-    from coeld.common.trust import swarm_key
-
     folder = places(load(arguments.config)).state_dir
     with locked(folder):
         key = swarm_key.read(folder)

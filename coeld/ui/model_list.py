@@ -10,7 +10,7 @@ from typing import Any, Final
 from coeld.common.errors import CoeldError, ModelError
 from coeld.common.facts import UNSHARED, ModelDemand
 from coeld.common.settings.config import Config, load
-from coeld.common.store.encoders import Encoders
+from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.staging import unfinished
 from coeld.common.store.store import Store, size_text
 from coeld.importing.catalogue import Entry, catalogue
@@ -29,11 +29,9 @@ STATUS_S: Final = 5.0
 
 
 def list_models(store: Store, args: argparse.Namespace) -> None:
-    names, predict = store.names(), _predictor(args)
-    encoders = Encoders(store)
-    installed = [_installed(store, name, predict) for name in names]
-    installed += [_installed_encoder(encoders, name, predict) for name in encoders.names()]
-    names += encoders.names()
+    predict, kinds = _predictor(args), (store, Encoders(store))
+    installed = [_installed(kept, name, predict) for kept in kinds for name in kept.names()]
+    names = {row["name"] for row in installed}
     entries = sorted(catalogue(), key=lambda entry: (entry.kind, entry.installed_bytes))
     listing: dict[str, list[Row]] = {
         "installed": installed,
@@ -81,12 +79,17 @@ def _fit(demand: ModelDemand | int, machines: Sequence[Machine], narrow: bool) -
     }
 
 
-def _installed(store: Store, name: str, predict: Predict) -> Row:
+def _installed(store: Store | Encoders, name: str, predict: Predict) -> Row:
     """A damaged model is listed with its error, so that it can be removed."""
     try:
         manifest = store.manifest(name)
     except ModelError as exc:
         return {"name": name, "error": str(exc)}
+    if isinstance(manifest, EncoderManifest):
+        keys = "hash", "version", "bytes", "layers", "dimensions", "source", "licence"
+        row = {"name": name, "kind": manifest.kind, "experts": 0}
+        row["context_tokens"] = manifest.tokens_max
+        return row | {key: getattr(manifest, key) for key in keys} | predict(manifest.memory_bytes)
     return {
         "name": name,
         "hash": manifest.hash,
@@ -98,16 +101,6 @@ def _installed(store: Store, name: str, predict: Predict) -> Row:
         "source": manifest.source,
         "licence": manifest.licence,
     } | predict(manifest.demand())
-
-
-def _installed_encoder(encoders: Encoders, name: str, predict: Predict) -> Row:
-    try:
-        manifest = encoders.manifest(name)
-    except ModelError as exc:
-        return {"name": name, "error": str(exc)}
-    keys = "hash", "version", "bytes", "layers", "dimensions", "source", "licence"
-    row = {"name": name, "kind": manifest.kind, "experts": 0, "context_tokens": manifest.tokens_max}
-    return row | {key: getattr(manifest, key) for key in keys} | predict(manifest.memory_bytes)
 
 
 def _available(entry: Entry, predict: Predict) -> Row:
@@ -165,11 +158,10 @@ def _fits(model: Row) -> dict[str, str]:
 
 
 def _fit_text(found: Row) -> str:
+    speed = found["tokens_per_s"]
     if found["offloading"]:
-        speed = found["tokens_per_s"]
         return f"from disk, {speed:.1f} tok/s" if speed else "from disk"
     if not found["fits"]:
         return f"{size_text(found['missing_bytes'])} short"
-    speed = found["tokens_per_s"]
     text = f"fits, {speed:.{1 if speed < 10 else 0}f} tok/s" if speed else "fits"
     return f"{text} (partly 4-bit)" if found["requantized"] else text

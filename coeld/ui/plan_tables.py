@@ -18,7 +18,7 @@ from coeld.ui.status_command import layers_owned, table_of
 
 
 def as_json(
-    plan: Forecast, shape: Shape | None, bits: int | None, quant: str | None = None
+    plan: Forecast, shape: Shape | None, bits: int | None, quant: str | None
 ) -> dict[str, Any]:
     """Everything."""
     demand, holds = plan.demand, [lots.bit_count() for lots in plan.owned]

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from coeld.agent.api.serve import FIRST_INHERITED_FD
+from coeld.agent.process import up
 from coeld.common.errors import ConfigError
 from coeld.common.settings.config import load
 
@@ -24,8 +25,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    from coeld.agent.process import up
-
     config = load(arguments.config)
     if "NOTIFY_SOCKET" not in os.environ:  # a terminal that has gone: SIGHUP ends us
         up(config)

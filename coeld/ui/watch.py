@@ -1,6 +1,7 @@
 """`coeld status --watch`: the swarm live in the terminal, from 60 columns on."""
 
 import time
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -120,16 +121,11 @@ def _strip(runs: list[list[int]], model: Status | None, width: int) -> str:
         return ""
     layers, experts = model["layers"], model["experts"]
     width = min(width, layers)
-    held = [0] * width
+    held, sizes = [0] * width, Counter(layer * width // layers for layer in range(layers))
     for layer, _, count in runs:
         held[layer * width // layers] += count
-    sizes = [0] * width
-    for layer in range(layers):
-        sizes[layer * width // layers] += experts
     steps = len(SHADES) - 1
-    return "".join(
-        SHADES[-(-count * steps // size)] for count, size in zip(held, sizes, strict=True)
-    )
+    return "".join(SHADES[-(-n * steps // (sizes[at] * experts))] for at, n in enumerate(held))
 
 
 def _link(status: Status, before: Status, node: str) -> str:

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from coeld.agent.checks import machine
 from coeld.ui.cli import COMMANDS, main, parser_for
-from coeld.ui.doctor_command import machine
 from coeld.ui.status_command import (
     asked,
     devices,
