@@ -276,21 +276,5 @@ class Report(Struct, frozen=True):
     text: str
 
 
-Effect = (
-    Publish
-    | Send
-    | Connect
-    | Disconnect
-    | LoadLots
-    | DropLots
-    | LoadProgress
-    | SwapRoutes
-    | Admit
-    | EndRequests
-    | OpenModel
-    | AssignSlot
-    | BeginRequest
-    | RefuseRequest
-    | DeleteModel
-    | Report
-)
+Admission = BeginRequest | RefuseRequest
+Effect = Publish | Send | Connect | Disconnect | SlotEffect | Admission | DeleteModel | Report

@@ -15,8 +15,8 @@ from coeld.common.ids import NodeId
 from coeld.common.records import Release
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
+    Admission,
     AssignSlot,
-    BeginRequest,
     BrokersReached,
     CallFailed,
     Effect,
@@ -27,7 +27,6 @@ from coeld.swarm.events import (
     ModelEvent,
     Moved,
     NeighbourLost,
-    RefuseRequest,
     ResourcesSampled,
     SlotEvent,
     Tick,
@@ -100,7 +99,7 @@ class Node:
         self._now = max(self._now, now + self._set_back_s)
         self.perception.hear(heard.sender, heard.message, self._now)
 
-    def admit(self, event: ModelEvent, now: float) -> list[BeginRequest | RefuseRequest]:
+    def admit(self, event: ModelEvent, now: float) -> list[Admission]:
         """Take the event ahead of gossip and placement, and return the requests that may begin or
         are refused. A `step` has to follow, which returns all other effects."""
         if self._left:
@@ -108,7 +107,7 @@ class Node:
         self._now = max(self._now, now + self._set_back_s)
         self._absorb(event, self._now)
         self._reside(self._now)
-        decided = [each for each in self._out if isinstance(each, BeginRequest | RefuseRequest)]
+        decided = [each for each in self._out if isinstance(each, Admission)]
         self._out = [each for each in self._out if each not in decided]
         return decided
 
@@ -132,8 +131,7 @@ class Node:
 
     def releases(self, name: str) -> list[tuple[Release, str, int]]:
         """Of these, the versions that they have open or are ready to go over to."""
-        told = releases(self.perception.present()[1:])
-        return [(release, host, port) for of, release, host, port in told if of == name]
+        return releases(self.perception.present()[1:], name)
 
     def status(self, slot: int = 0) -> dict[str, Any]:
         """A plain JSON value: devices, and the model, routes and owners of one slot."""

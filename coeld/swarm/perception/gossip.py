@@ -5,14 +5,7 @@ from operator import attrgetter
 
 from coeld.common.facts import NodeConfig
 from coeld.common.ids import NodeId
-from coeld.common.records import (
-    MESSAGE_BYTES_MAX,
-    OFFERED,
-    RECORDS_MAX,
-    Progress,
-    Record,
-    Release,
-)
+from coeld.common.records import MESSAGE_BYTES_MAX, OFFERED, RECORDS_MAX, Progress, Record, Release
 
 DELTA_BYTES_MAX = MESSAGE_BYTES_MAX - 1024  # beside its head
 
@@ -79,13 +72,12 @@ def parcels(records: Iterable[Record]) -> list[tuple[Record, ...]]:
     return [tuple(group) for group in groups]
 
 
-def releases(records: Iterable[Record]) -> list[tuple[str, Release, str, int]]:
-    """Which versions of which model each device has, and where it serves their blobs."""
-    found: list[tuple[str, Release, str, int]] = []
+def releases(records: Iterable[Record], name: str) -> list[tuple[Release, str, int]]:
+    """Which versions of a model each device has, and where it serves their blobs."""
+    found = []
     for record in (slot for device in records for slot in device.slots):
-        if record.blob_port:
-            told, address = record.versions, (record.blob_host, record.blob_port)
+        if record.blob_port and (told := record.versions).name == name:
             had = [Release(told.version, record.model)] if record.model else []
             had += [told.next] if told.next and told.progress is Progress.READY else []
-            found += [(told.name, release, *address) for release in had]
+            found += [(release, record.blob_host, record.blob_port) for release in had]
     return found

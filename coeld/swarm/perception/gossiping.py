@@ -35,24 +35,16 @@ from coeld.common.records import (
     Status,
 )
 from coeld.swarm.events import Effect, Publish, Report, Send
-from coeld.swarm.perception.gossip import (
-    demand,
-    first_record,
-    market,
-    newer,
-    parcels,
-    supply,
-)
+from coeld.swarm.perception.gossip import demand, first_record, market, newer, parcels, supply
 from coeld.swarm.perception.members import Member, Membership
-from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX, Address, Links, Rings
+from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX, Address, Links, neighbours_of
 from coeld.swarm.perception.spreading import News, View
+from coeld.swarm.perception.troubles import listed
 
 ASK_AGAIN_S = 0.25
 """Before asking a second device for the same record."""
 LAZY_PER_S = 32
 """What nobody waits for, in records per second of the whole swarm."""
-NAMED_MAX = 8
-"""Of devices that come at once, in the log."""
 REPORT_TWIN_S = 60.0
 """Between two complaints about another device with this identity."""
 COUNTED_S = 5.0
@@ -85,7 +77,8 @@ class Perception:
         self._beat_at = self._spoke_at = self._published_at = 0.0
         self._urgent = self._lazy = True
         self._accused_at = self._rose_at = self._twin_at = float("-inf")
-        self._rings = Rings(node)
+        self._chosen: set[NodeId] | None = None
+        """Neighbours; None after a device came or went."""
         self._links = Links(rng)
         self._rewired = False
         """Did something change that the choice of neighbours depends on?"""
@@ -218,9 +211,7 @@ class Perception:
         if now >= self._beat_at:
             self._outbox.append(Publish(self._beat(now)))
         if self._came:
-            names = ", ".join(member.called for member in self._came[:NAMED_MAX])
-            more = len(self._came) - NAMED_MAX
-            self._outbox.append(Report(f"joined: {names}{f' and {more} more' * (more > 0)}"))
+            self._outbox.append(Report(f"joined: {listed([each.called for each in self._came])}"))
             self._came.clear()
         out, self._outbox = self._outbox, []
         return out
@@ -272,7 +263,8 @@ class Perception:
         if self._rewired and (beat or self._small):
             self._rewired = False
             members, before = self.membership.members, self._links.neighbours
-            chosen = self._rings.neighbours()
+            present = (node for node, member in members.items() if member.present)
+            chosen = self._chosen = self._chosen or neighbours_of(self.me.origin, [*present])
             for node in sorted(before ^ chosen):
                 self.membership.watch(node, node in chosen, now)
             addresses = _addresses(members[node] for node in chosen)
@@ -457,8 +449,7 @@ class Perception:
                 self.market += 1  # a new life: what the old one offered is void
             return
         self.market += 1
-        self._rewired = True
-        self._rings.put(member.node, member.present)
+        self._rewired, self._chosen = True, None
         if member.present:
             self._came.append(member)
         elif before is not None:

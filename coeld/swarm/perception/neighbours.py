@@ -13,7 +13,7 @@ and then, one at a time: nothing else brings two halves of a healed partition to
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from random import Random
 
@@ -39,32 +39,15 @@ def positions(node: NodeId) -> tuple[int, ...]:
     return tuple(int.from_bytes(data[at : at + 8], "big") for at in range(0, len(data), 8))
 
 
-class Rings:
-    """The present devices other than `me`, and which of them are neighbours."""
-
-    def __init__(self, me: NodeId) -> None:
-        self._me = me
-        self._others: set[NodeId] = set()
-        self._chosen: set[NodeId] | None = set()
-        """None: to be chosen anew, when somebody asks."""
-
-    def put(self, node: NodeId, present: bool) -> None:
-        """Note whether a device is there."""
-        (self._others.add if present else self._others.discard)(node)
-        self._chosen = None
-
-    def neighbours(self) -> set[NodeId]:
-        if self._chosen is None:
-            few = len(self._others) <= NEIGHBOURS_MAX
-            self._chosen = set(self._others) if few else self._next_and_last()
-        return self._chosen
-
-    def _next_and_last(self) -> set[NodeId]:
-        chosen = set()
-        for ring, mine in enumerate(positions(self._me)):
-            ahead = [((positions(node)[ring] - mine) % 2**64, node) for node in self._others]
-            chosen |= {min(ahead)[1], max(ahead)[1]}
-        return chosen
+def neighbours_of(me: NodeId, others: Collection[NodeId]) -> set[NodeId]:
+    """`others`: the devices that are present."""
+    if len(others) <= NEIGHBOURS_MAX:
+        return set(others)
+    chosen = set()
+    for ring, mine in enumerate(positions(me)):
+        ahead = [((positions(node)[ring] - mine) % 2**64, node) for node in others]
+        chosen |= {min(ahead)[1], max(ahead)[1]}
+    return chosen
 
 
 class Links:

@@ -84,7 +84,6 @@ class View:
         self._sums = [0] * PARTS_MAX
         self._devices = 0
         self._sum = 0
-        self._whole = ""
         self._odd: dict[NodeId, int] = {}
         """Beats in a row in which a device's view was another than ours."""
         self._asked: dict[NodeId | None, float] = {}
@@ -93,9 +92,7 @@ class View:
 
     @property
     def whole(self) -> str:
-        if not self._whole:
-            self._whole = f"{self._sum & 0xFFFFFFFFFFFFFFFF:016x}"
-        return self._whole
+        return f"{self._sum & 0xFFFFFFFFFFFFFFFF:016x}"
 
     def note(self, node: NodeId, incarnation: int, seq: int, status: Status) -> None:
         """What is known of one device now; who is gone counts no more."""
@@ -110,7 +107,6 @@ class View:
             self._odd.pop(node, None)
             self._answered.pop(node, None)
             self._asked.pop(node, None)
-        self._whole = ""
         self._sum += change
         self._sums[index] += change
 

@@ -97,12 +97,10 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
         name: stepped(getattr(me, name), getattr(fresh, name)) for name in SPEEDS
     }
     told["gpu"] = fresh.gpu and GpuOffer(*map(stepped, me.gpu or (0, 0, 0, 0), fresh.gpu))
-    if moved(me.memory_budget_bytes, budget_bytes, *BUDGET_BAND):
-        told["memory_budget_bytes"] = budget_bytes
-    if moved(me.disk_free_bytes, fresh.disk_free_bytes, *BUDGET_BAND):
-        told["disk_free_bytes"] = fresh.disk_free_bytes
-    if moved(me.spare_bytes, fresh.spare_bytes, *BUDGET_BAND):
-        told["spare_bytes"] = fresh.spare_bytes
+    sizes = {"disk_free_bytes": fresh.disk_free_bytes, "spare_bytes": fresh.spare_bytes}
+    for name, size in (sizes | {"memory_budget_bytes": budget_bytes}).items():
+        if moved(getattr(me, name), size, *BUDGET_BAND):
+            told[name] = size
     told["cache_bytes"] = fresh.cache_bytes
     if abs(fresh.cpu_load_percent - me.cpu_load_percent) > LOAD_POINTS:
         told["cpu_load_percent"] = fresh.cpu_load_percent

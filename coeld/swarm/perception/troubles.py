@@ -57,6 +57,9 @@ def _budgets(demand: ModelDemand, helping: Iterable[Record]) -> Iterator[str]:
 
 
 def _names(records: Sequence[Record]) -> str:
-    names = sorted(record.name or str(record.origin) for record in records)
+    return listed(sorted(record.name or str(record.origin) for record in records))
+
+
+def listed(names: Sequence[str]) -> str:
     more = len(names) - NAMED_MAX
     return ", ".join(names[:NAMED_MAX]) + f" and {more} more" * (more > 0)

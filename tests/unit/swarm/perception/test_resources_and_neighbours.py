@@ -9,7 +9,7 @@ from msgspec.structs import replace as changed
 from coeld.common.facts import Resources
 from coeld.common.ids import NodeId
 from coeld.common.records import Record
-from coeld.swarm.perception.neighbours import Rings, positions
+from coeld.swarm.perception.neighbours import neighbours_of, positions
 from coeld.swarm.perception.telling import Squeeze, resources_told, stepped_speed
 
 
@@ -119,16 +119,9 @@ def ids(count: int) -> list[NodeId]:
     return [NodeId(f"{index:016x}") for index in range(count)]
 
 
-def rings(me: NodeId, others: list[NodeId]) -> Rings:
-    found = Rings(me)
-    for node in others:
-        found.put(node, True)
-    return found
-
-
 def test_a_small_swarm_is_a_full_mesh() -> None:
     me, *others = ids(9)
-    assert rings(me, others).neighbours() == set(others)
+    assert neighbours_of(me, others) == set(others)
 
 
 @pytest.mark.parametrize("count", [10, 11, 50, 400])
@@ -136,7 +129,7 @@ def test_in_a_large_swarm_everybody_has_few_neighbours_mutually_and_news_needs_f
     count: int,
 ) -> None:
     everyone = ids(count)
-    links = {me: rings(me, [n for n in everyone if n != me]).neighbours() for me in everyone}
+    links = {me: neighbours_of(me, [n for n in everyone if n != me]) for me in everyone}
     assert all(3 <= len(chosen) <= 8 for chosen in links.values())
     assert all(me in links[other] for me in everyone for other in links[me])
     reached, fresh, hops = {everyone[0]}, [everyone[0]], 0
@@ -154,23 +147,22 @@ def test_neighbours_are_the_next_and_the_last_on_every_ring_whoever_came_and_wen
 ) -> None:
     rng = Random(seed)
     me, *others = ids(60)
-    found, present = Rings(me), set()
+    present = set()
     for _ in range(300):
         node, there = rng.choice(others), rng.random() < 0.7
-        found.put(node, there)
         (present.add if there else present.discard)(node)
     expected = set()
     for ring in range(4):
         order = sorted([me, *present], key=lambda node: positions(node)[ring])
         at = order.index(me)
         expected |= {order[at - 1], order[(at + 1) % len(order)]}
-    assert found.neighbours() == expected
+    assert neighbours_of(me, present) == expected
 
 
 def test_one_that_joins_changes_few_links() -> None:
     me, *others = ids(100)
-    before = rings(me, others[:-1]).neighbours()
-    assert len(before & rings(me, others).neighbours()) >= 6
+    before = neighbours_of(me, others[:-1])
+    assert len(before & neighbours_of(me, others)) >= 6
 
 
 def test_news_of_one_quantity_does_not_carry_the_noise_of_another() -> None:
