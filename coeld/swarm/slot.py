@@ -232,10 +232,8 @@ class Slot:
 
     def _release(self, now: float) -> None:
         """Switch to a newer version of the model together with the other devices."""
-        idle, was_serving = (
-            not (self.placement and self.placement.holdings.busy),
-            self.rollout.serving,
-        )
+        idle = not (self.placement and self.placement.holdings.busy)
+        was_serving = self.rollout.serving
         effects = self.rollout.step(self.perception.present(), idle, now)
         if any(isinstance(effect, OpenModel) for effect in effects):
             self._close()

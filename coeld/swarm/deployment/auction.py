@@ -137,7 +137,7 @@ class Auction:
         round is over."""
         delays = triggers(swarm, self.best, offers)
         if self.best and self._drift.gains(swarm, self.best, offers, now):
-            delays[DRIFT] = GRACE_S if self.best.requantized or self.best.offloading else DRIFT_S
+            delays[DRIFT] = GRACE_S if _is_degraded(self.best) else DRIFT_S
         self._reached(self._drift.due, now)
         self._since = {trigger: self._since.get(trigger, now) for trigger in delays}
         due_at = min((self._since[each] + delay for each, delay in delays.items()), default=NEVER)
@@ -198,15 +198,14 @@ class _Drift:
             self._seen, self._next_at, me = (layout, fleet), now + DRIFT_LOOK_S, swarm.me.origin
             better = plan(fleet, None) if fleet.devices.keys() >= layout.holders | {me} else None
             limit = price_ns(fleet, layout) * (100 - DRIFT_GAIN_PERCENT) // 100 if better else 0
-            self._gains = better is not None and (better.price_ns < limit or _heals(layout, better))
+            heals = better is not None and _is_degraded(layout) and not _is_degraded(better)
+            self._gains = heals or (better is not None and better.price_ns < limit)
         return self._gains
 
 
-def _heals(layout: Layout, better: Layout) -> bool:
-    """Whether all weights would be in memory again, with all their bits."""
-    return bool(layout.offloading or layout.requantized) > bool(
-        better.offloading or better.requantized
-    )
+def _is_degraded(layout: Layout) -> bool:
+    """Whether some weights are on disk, or have lost bits."""
+    return layout.offloading or bool(layout.requantized)
 
 
 def _missing_bytes(swarm: Swarm, offers: Sequence[Record]) -> int:

@@ -53,9 +53,8 @@ def plan(fleet: Fleet, bidder: NodeId | None, present: Layout | None = None) -> 
     found = Search(fleet, Overflow.NONE).best(bidder, present)
     if found is None:
         kinds = [Overflow.OFFLOAD] if any(d.disk_bytes for d in fleet.devices.values()) else []
-        kinds += (
-            [Overflow.REQUANTIZE] if fleet.requantizes and fleet.demand.narrow_lot_bytes else []
-        )
+        if fleet.requantizes and fleet.demand.narrow_lot_bytes:
+            kinds.append(Overflow.REQUANTIZE)
         found = _cheapest(Search(fleet, kind).best(bidder, present) for kind in kinds)
     return found and with_context(fleet, _layout(fleet, found, bidder))
 
@@ -159,9 +158,8 @@ class Search:
             return [tuple(self._nodes)]
         demand, limits = self._fleet.demand, self._drafter.limits
         prefixes = (ranked[: count + 1] for count in range(len(ranked)))
-        return [p for p in prefixes if not demand.missing_bytes(map(limits.__getitem__, p))][
-            :SHARDS_MAX
-        ]
+        roomy = [p for p in prefixes if not demand.missing_bytes(map(limits.__getitem__, p))]
+        return roomy[:SHARDS_MAX]
 
     def _islands(self, nodes: Sequence[NodeId]) -> list[Group]:
         """Sets of devices with fast links among them."""
@@ -213,7 +211,7 @@ class Search:
     def _kept(self, present: Layout | None) -> Candidate | None:
         if present is None or not self._drafter.holds(present.primary):
             return None
-        if not self._is_allowed(structure_of(present.primary)):
+        if not self._is_allowed(tuple(tuple(ranks(s)) for s in stages(present.primary))):
             return None
         found = self._quoted(present.primary)
         return found and found._replace(
@@ -233,10 +231,6 @@ class Search:
                 price, replicas = quote(self._model, blocks, len(layers))
                 self._priced[blocks] = Candidate(price, blocks, layers, replicas, self._overflow)
         return self._priced[blocks]
-
-
-def structure_of(blocks: Sequence[Block]) -> Structure:
-    return tuple(tuple(ranks(stage)) for stage in stages(blocks))
 
 
 def _ordered(groups: Iterable[Iterable[NodeId]]) -> Structure:

@@ -39,9 +39,8 @@ def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Qu
             load[node] += _load_ns(model, _alone(model, node)[0][0])
     for block in blocks:
         load[block.device] += (len(askers) - len(replicas)) * _load_ns(model, block)
-    price_ns = len(askers) / sum(1 / max(1, ns) for ns in times_ns) + max(
-        load.values()
-    ) * LOAD_PERCENT / 100 / len(askers)
+    price_ns = len(askers) / sum(1 / max(1, ns) for ns in times_ns)
+    price_ns += max(load.values()) * LOAD_PERCENT / 100 / len(askers)
     factor = 1 + _unevenness(model, blocks, replicas) * UNEVEN_PERCENT / 100
     if requantized:
         factor *= REQUANTIZED_FACTOR + requantized / model.demand.layers

@@ -90,10 +90,8 @@ def _divided(
         else lot_offsets(demand, block.layers)[begin : end + 1]
     )
     for chosen in sorted(roomy[:few]), sorted(roomy[: few if few == 1 else None]):
-        caps, works = (
-            [spare[node] for node in chosen],
-            [fleet.devices[node].work for node in chosen],
-        )
+        caps = [spare[node] for node in chosen]
+        works = [fleet.devices[node].work for node in chosen]
         borders = cut(offsets, apportion(offsets[-1] - offsets[0], works, caps), caps) or []
         parts = [
             (node, a, b) for node, (a, b) in zip(chosen, pairwise(borders), strict=False) if a < b

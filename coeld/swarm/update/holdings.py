@@ -126,7 +126,9 @@ class Holdings:
         return self._why if self._barred or self.is_failing(now) else ""
 
     def loaded(self, lots: Iterable[Lot]) -> None:
-        for some, form in self._finish(lots):
+        told = lot_set(lots, self._demand.experts)
+        self.stale_reports += (told & ~self._in_flight).bit_count()
+        for some, form in self._finish(told):
             self._put(some, form)
             if some and form is not Form.STORED and not self._barred:
                 self._failures = 0
@@ -136,7 +138,7 @@ class Holdings:
         """They did not load, or were offloaded and could not be read. Returns the seconds until the
         next attempt."""
         told = lot_set(lots, self._demand.experts)
-        self._loading = [(left, form) for some, form in self._loading if (left := some & ~told)]
+        self._finish(told)
         self._put(told, None)
         self._barred, self._failures, self._why = self._barred | told, self._failures + 1, why
         self._retry_at = now + min(RETRY_S_MAX, RETRY_S * 2 ** min(self._failures - 1, 16))
@@ -267,19 +269,14 @@ class Holdings:
         return wide or self._batch(lots, Form.REQUANTIZED)
 
     def _batch(self, lots: LotSet, form: Form) -> tuple[LotSet, Form] | None:
-        return (
-            (_first(lots, BATCH_BYTES, self._demand.bytes_of) or lots & -lots, form)
-            if lots
-            else None
-        )
+        batch = _first(lots, BATCH_BYTES, self._demand.bytes_of) or lots & -lots
+        return (batch, form) if batch else None
 
     def _load(self, lots: LotSet, form: Form) -> LoadLots:
         self._loading.append((lots, form))
         return LoadLots(self._lots(lots), form)
 
-    def _finish(self, lots: Iterable[Lot]) -> list[tuple[LotSet, Form]]:
-        told = lot_set(lots, self._demand.experts)
-        self.stale_reports += (told & ~self._in_flight).bit_count()
+    def _finish(self, told: LotSet) -> list[tuple[LotSet, Form]]:
         done = [(some & told, form) for some, form in self._loading]
         self._loading = [(left, form) for some, form in self._loading if (left := some & ~told)]
         return done

@@ -25,11 +25,7 @@ def release_of(demand: ModelDemand) -> Release:
     return Release(demand.version, demand.model)
 
 
-def all_may_switch(
-    old: ModelDemand,
-    new: ModelDemand,
-    records: Collection[Record],
-) -> bool:
+def all_may_switch(old: ModelDemand, new: ModelDemand, records: Collection[Record]) -> bool:
     """Is it time to go from `old` to `new`? All who know the same records say the same."""
     able = [r for r in records if r.model == new.model or _progress(r, new) is Progress.READY]
     if new.missing_bytes(_limit_bytes(record, new) for record in able):
@@ -98,12 +94,7 @@ class Rollout:
         if self.versions.phase is Phase.DRAINING:
             self.versions = self.versions._replace(phase=Phase.DRAINED)
 
-    def step(
-        self,
-        records: Collection[Record],
-        idle: bool,
-        now: float,
-    ) -> list[Effect]:
+    def step(self, records: Collection[Record], idle: bool, now: float) -> list[Effect]:
         """What to do now; `idle`: nothing is loaded or dropped here."""
         old, new = self._open, self._next
         if old is None or new is None or self._switching:

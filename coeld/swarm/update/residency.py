@@ -55,21 +55,16 @@ REMOVAL_S: Final = 30.0
 Models = Mapping[str, Installed]
 
 
-def least_bytes(demand: ModelDemand) -> int:
-    """The least memory in the swarm with which a model's lots can be served from memory."""
-    return demand.layers * demand.experts * (demand.narrow_lot_bytes or demand.lot_bytes)
-
-
 def sized(demand: ModelDemand) -> Installed:
     """A chat model with the sizes that decide whether it fits."""
+    lots = demand.layers * demand.experts
     return Installed(
         demand.name,
         Release(demand.version, demand.model),
         trunk_bytes=demand.trunk_bytes,
-        lots_bytes=demand.layers * demand.experts * demand.lot_bytes,
-        least_bytes=least_bytes(demand),
-        offloaded_bytes=demand.layers * demand.experts * demand.carried_bytes
-        + demand.pool_bytes_min,
+        lots_bytes=lots * demand.lot_bytes,
+        least_bytes=lots * (demand.narrow_lot_bytes or demand.lot_bytes),
+        offloaded_bytes=lots * demand.carried_bytes + demand.pool_bytes_min,
         slack_bytes=demand.lot_bytes + demand.slack_bytes,
     )
 
@@ -210,18 +205,18 @@ class Residency:
         answer, or is known to lack memory."""
         assert self.store is not None
         others = records[1:]
-        models = self.models = self._models(records, now)
+        self.models = self._models(records, now)
         theirs = [want for record in others for want in record.wants]
         budgets = [record.memory_budget_bytes for record in records]
-        effects = self._refuse(models, records)
-        self._select(theirs, models, budgets, ready, now)
+        effects = self._refuse(records)
+        self._select(theirs, budgets, ready, now)
         effects += self._begin(theirs, now)
         if self._queue(theirs, now):
-            self._select(theirs, models, budgets, ready, now)
+            self._select(theirs, budgets, ready, now)
             effects += self._begin(theirs, now)
             self._queue(theirs, now)
         effects += self._close({name for record in others for name in record.in_use})
-        effects += self._open(models, budgets, now) + self._delete()
+        effects += self._open(budgets, now) + self._delete()
         self._summarize(theirs, now)
         return effects
 
@@ -267,14 +262,14 @@ class Residency:
 
     # Requests
 
-    def _refuse(self, models: Models, records: Sequence[Record]) -> list[Effect]:
+    def _refuse(self, records: Sequence[Record]) -> list[Effect]:
         """Requests for a model that is gone, or that is not worth closing another one for."""
         effects: list[Effect] = []
         for name, use in self.uses.items():
-            if not use.waiting or (name in models and name in self.residents):
+            if not use.waiting or (name in self.models and name in self.residents):
                 continue
-            missing = missing_bytes(models[name], records) if name in models else 0
-            if missing or name not in models:
+            missing = missing_bytes(self.models[name], records) if name in self.models else 0
+            if missing or name not in self.models:
                 effects += [RefuseRequest(request, missing) for request in use.waiting]
                 use.waiting = []
                 use.release()
@@ -355,16 +350,11 @@ class Residency:
         return Priority.IDLE if name in self.residents and use.keep_alive_s is None else None
 
     def _select(
-        self,
-        theirs: Sequence[Want],
-        models: Models,
-        budgets: Collection[int],
-        ready: Collection[int],
-        now: float,
+        self, theirs: Sequence[Want], budgets: Collection[int], ready: Collection[int], now: float
     ) -> None:
-        self._selected = select([*theirs, *self._wants(theirs, now)], models, budgets)
+        self._selected = select([*theirs, *self._wants(theirs, now)], self.models, budgets)
         for name, resident in self.residents.items():
-            resident.model = models.get(name, resident.model)
+            resident.model = self.models.get(name, resident.model)
             resident.loaded = name in self._selected and (resident.loaded or resident.slot in ready)
             if resident.loaded and not resident.load_s:
                 resident.load_s = now - resident.since
@@ -383,13 +373,13 @@ class Residency:
                 use.release()
         return effects
 
-    def _open(self, models: Models, budgets: Collection[int], now: float) -> list[Effect]:
+    def _open(self, budgets: Collection[int], now: float) -> list[Effect]:
         effects: list[Effect] = []
         for name in (name for name in self._selected if name not in self.residents):
             residents = self.residents.values()
-            if fit_together([models[name], *(each.model for each in residents)], budgets):
+            if fit_together([self.models[name], *(each.model for each in residents)], budgets):
                 slot = min({*range(SLOTS_MAX)} - {each.slot for each in residents})
-                self.residents[name] = Resident(models[name], slot, now)
+                self.residents[name] = Resident(self.models[name], slot, now)
                 effects.append(AssignSlot(name, slot=slot))
         return effects
 
