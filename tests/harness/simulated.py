@@ -25,6 +25,7 @@ from coeld.swarm.events import (
     ReleaseFound,
     Report,
     ResourcesSampled,
+    SwapRoutes,
 )
 from coeld.swarm.sim.device import Device as PlainDevice
 from coeld.swarm.sim.device import Spec
@@ -54,6 +55,10 @@ class Device(PlainDevice):
     refusal: str = ""
     requests: list[Request] = field(default_factory=list)
     open_s: float = OPEN_S
+    engines: int = 0
+    """Engine processes started so far."""
+    tables: int = 0
+    """Route tables that its engine was sent."""
 
 
 class World(PlainWorld):
@@ -155,6 +160,8 @@ class World(PlainWorld):
                 device.chosen = device.found[model].demand
                 self._empty(device)
                 self.after(device.open_s, self.start_engine, device, device.life)
+            case SwapRoutes():
+                device.tables += 1
             case Report(text):
                 self.reports.append((self.now, device.id, text))
 

@@ -41,11 +41,9 @@ def _safety(world: World, device: Device, effect: Effect) -> None:
 
 def same_knowledge(world: World) -> None:
     """Everybody knows everybody who is there, nobody else, and the newest record of each."""
-    nodes = [device.node for device in world.up() if device.node is not None]
-    truth = {
-        (node.node_id, node.perception.me.incarnation, node.perception.me.seq) for node in nodes
-    }
-    for node in nodes:
+    own = [node.perception.me for node in world.nodes()]
+    truth = {(record.origin, record.incarnation, record.seq) for record in own}
+    for node in world.nodes():
         known = {(r.origin, r.incarnation, r.seq) for r in node.perception.present()}
         assert known == truth, f"{node.node_id} differs from the truth in {len(known ^ truth)}"
         assert not node.perception.suspects(), f"{node.node_id} suspects somebody at rest"
@@ -53,9 +51,8 @@ def same_knowledge(world: World) -> None:
 
 def no_storm(world: World, messages_per_device_s: float) -> None:
     """At rest a device sends its beats to its neighbours, and little else."""
-    config = world.config
     neighbours = min(len(world.devices) - 1, NEIGHBOURS_MAX)
-    beats = neighbours * 1000 / config.heartbeat_ms
+    beats = neighbours * 1000 / world.config.heartbeat_ms
     assert messages_per_device_s <= 1.5 * beats, f"{messages_per_device_s:.1f} messages at rest"
 
 
@@ -63,11 +60,7 @@ def covered(world: World) -> bool:
     """Does every engine have a route on which all lots are really served?"""
     for device in (each for each in world.up() if each.spec.engine):
         table = device.table
-        if (
-            table is None
-            or table.layout is None
-            or not (blocks := table.layout.blocks(table.absent))
-        ):
+        if not (table and table.layout and (blocks := table.layout.blocks(table.absent))):
             return False
         owned = shares(blocks, table.layout.experts).items()
         if any(lots & ~world.devices[node].serving for node, lots in owned):

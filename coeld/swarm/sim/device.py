@@ -72,8 +72,7 @@ class Device:
     life: int = 0
     node: Node | None = None
     engine: int = 0
-    """Counts engine processes; 0: none runs."""
-    engines: int = 0
+    """Identifies its engine process; 0: none runs."""
     held: dict[Form, LotSet] = field(default_factory=lambda: dict.fromkeys(Form, 0))
     loading: LotSet = 0
     table: RouteTable | None = None
@@ -87,8 +86,6 @@ class Device:
     sent_messages: int = 0
     lots_loaded: int = 0
     """Into memory."""
-    tables: int = 0
-    """That its engine was sent."""
     pace: float = 1.0
     """Seconds of its clock per second."""
     ahead_s: float = 0.0

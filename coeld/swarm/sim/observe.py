@@ -59,8 +59,8 @@ class Sample:
 class Observer:
     """Attach it before anybody starts."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, world: World, progress: Callable[[str], None] = lambda _: None) -> None:
+        self.world, self._progress = world, progress
         self.deaths: list[Death] = []
         self.news: list[News] = []
         self.samples: list[Sample] = []
@@ -69,8 +69,7 @@ class Observer:
         self.false_dead: set[tuple[NodeId, int, int]] = set()
         self.false_suspects: set[tuple[NodeId, int, int]] = set()
         self.excused_until = float("-inf")
-        self.on_sample: Callable[[], None] = lambda: None
-        self._began = world.now
+        self.began = world.now
         self._sampled_at, self._sampled_bytes = world.now, 0
         world.watchers.append(self._said)
 
@@ -88,23 +87,18 @@ class Observer:
         return False
 
     def mark(self, text: str) -> None:
-        self.marks.append((self.world.now - self._began, text))
+        self.marks.append((self.world.now - self.began, text))
+        self._show()
 
     def crash(self, device: Device, silent: bool) -> None:
         self.deaths.append(Death(device, device.life, self.world.now, silent))
         self.world.crash(device, noticed=not silent)
 
     def follow(self, device: Device) -> None:
-        """The device has just changed its record: measure how that spreads."""
+        """The device has just changed its record: measure how that spreads, through `heard`."""
         assert device.node is not None
-        if self._heard not in self.world.observers:
-            self.world.observers.append(self._heard)
         me = device.node.perception.me
         self.news.append(News(device.id, me.seq, self.world.now, {device.id: 0}))
-
-    def follow_no_more(self) -> None:
-        """News have reached everybody: most of what is heard from now on is something else."""
-        self.world.observers.clear()
 
     def _open(self) -> list[Death]:
         recent = self.world.now - 30
@@ -114,11 +108,10 @@ class Observer:
         for death in self._open():
             if death.device.life != death.life:
                 continue  # it is back: who did not notice never will
-            believe = [
-                self._gone(device, death)
-                for device in self.world.up()
-                if device.stalls is None  # what a pinned device makes of it is its own affair
-            ]
+            # What a pinned device makes of it is its own affair.
+            nodes = [d.node for d in self.world.up() if d.node and d.stalls is None]
+            known = (node.perception.membership.members.get(death.device.id) for node in nodes)
+            believe = [member is None or not member.present for member in known]
             if death.first_s is None and any(believe):
                 death.first_s = self.world.now - death.at
             if all(believe):
@@ -126,26 +119,26 @@ class Observer:
         if self.world.now - self._sampled_at >= SAMPLE_S - 1e-9:
             self._sample()
 
-    def _gone(self, device: Device, death: Death) -> bool:
-        assert device.node is not None
-        member = device.node.perception.membership.members.get(death.device.id)
-        return member is None or member.status >= Status.DEAD
-
     def _sample(self) -> None:
         world = self.world
-        views = Counter(d.node.perception.view for d in world.up() if d.node is not None)
+        views = Counter(node.perception.view for node in world.nodes())
         sent = sum(device.sent_bytes for device in world.devices.values())
         passed_s = world.now - self._sampled_at
         self.samples.append(
             Sample(
-                world.now - self._began,
+                world.now - self.began,
                 max(views.values(), default=0) / max(1, len(world.up())),
                 (sent - self._sampled_bytes) / passed_s / max(1, len(world.up())),
                 moves(world),
             )
         )
         self._sampled_at, self._sampled_bytes = world.now, sent
-        self.on_sample()
+        self._show()
+
+    def _show(self) -> None:
+        phase, passed_s = self.marks[-1][1] if self.marks else "", self.world.now - self.began
+        up = len(self.world.up())
+        self._progress(f"{phase}: {passed_s:.0f} virtual seconds passed, {up} devices up")
 
     # ---- what is said and heard ----------------------------------------------------------------
 
@@ -162,7 +155,7 @@ class Observer:
                 dead = entry.status == Status.DEAD
                 (self.false_dead if dead else self.false_suspects).add(verdict)
 
-    def _heard(self, device: Device, event: Event) -> None:
+    def heard(self, device: Device, event: Event) -> None:
         if not isinstance(event, MessageReceived) or not isinstance(event.message, Delta):
             return
         for news in self.news:
@@ -181,16 +174,13 @@ def moves(world: World) -> int:
 
 def all_met(world: World) -> bool:
     """Does everybody know of everybody?"""
-    nodes = [device.node for device in world.up() if device.node is not None]
-    others = len(world.devices) - 1
-    return len(nodes) > others and all(
-        node.perception.membership.present_count == others for node in nodes
-    )
+    counts = [node.perception.membership.present_count for node in world.nodes()]
+    return counts == [len(world.devices) - 1] * len(world.devices)
 
 
 def same_view(world: World) -> bool:
     """Does everybody know the same? By the nodes' own fingerprints: quick, not a proof."""
-    views = {device.node.perception.view for device in world.up() if device.node is not None}
+    views = {node.perception.view for node in world.nodes()}
     return len(views) == 1 and len(world.up()) == len(world.devices)
 
 

@@ -66,7 +66,7 @@ def simulate(plan: Plan, progress: Callable[[str], None] = lambda text: None) ->
 
 class _Run:
     def __init__(self, plan: Plan, progress: Callable[[str], None]) -> None:
-        self.plan, self.faults, self.progress = plan, plan.faults, progress
+        self.plan, self.faults = plan, plan.faults
         self.rng = Random(f"scenario/{plan.seed}")
         engines = plan.engines if plan.engines is not None else min(plan.nodes // 2, 16)
         lots = 2 * len(MODEL.lots()) // max(1, engines) + MODEL.experts
@@ -74,38 +74,25 @@ class _Run:
         specs = [Spec(budget, engine=index < engines) for index in range(plan.nodes)]
         self.world = World(plan.seed, specs)
         self.world.introductions = min(INTRODUCTIONS, plan.nodes - 1)
-        self.began = self.world.now
-        self.observer = Observer(self.world)
-        self.observer.on_sample = self._show
+        self.observer = Observer(self.world, progress)
         checkers.watch(self.world)
         self.figures: dict[str, Any] = {"nodes": plan.nodes, "seed": plan.seed}
 
     def outcome(self) -> Outcome:
-        violations = []
+        observer, violations = self.observer, []
         try:
             for part in (self._form, self._rest, self._news, self._suffer, self._heal):
                 part()
         except AssertionError as exc:
-            violations.append(f"{exc} ({self.world.now - self.began:.1f} s after the start)")
+            violations.append(f"{exc} ({self.world.now - observer.began:.1f} s after the start)")
         self._count()
         self.figures["violations"] = violations
         self.figures["trace_sha256"] = self.world.fingerprint()
-        observer = self.observer
-        crashes = [death.at - self.began for death in observer.deaths]
+        crashes = [death.at - observer.began for death in observer.deaths]
         return Outcome(self.figures, observer.samples, observer.marks, crashes, violations)
 
-    def _begin(self, what: str) -> None:
-        self.observer.mark(what)
-        self._show()
-
-    def _show(self) -> None:
-        """How far it is, twice per virtual second."""
-        passed_s, up = self.world.now - self.began, len(self.world.up())
-        phase = self.observer.marks[-1][1]
-        self.progress(f"{phase}: {passed_s:.0f} virtual seconds passed, {up} devices up")
-
     def _form(self) -> None:
-        self._begin("form")
+        self.observer.mark("form")
         self.faults.skew_clocks(self.world, self.rng)
         self.faults.begin(self.world, self.rng)
         start = self.world.now
@@ -123,7 +110,7 @@ class _Run:
             self.figures["form_bytes_per_node"] = self._sent() // self.plan.nodes
 
     def _rest(self) -> None:
-        self._begin("rest")
+        self.observer.mark("rest")
         start = self.world.now
         loaded = -1
         while moves(self.world) > loaded or not same_view(self.world):
@@ -145,16 +132,17 @@ class _Run:
 
     def _news(self) -> None:
         """Devices without a model tell of a new address, which everybody wants to know."""
-        self._begin("news")
+        self.observer.mark("news")
         news = self.observer.news
         quiet = [d for d in self.world.up() if not d.spec.engine]
+        self.world.observers.append(self.observer.heard)
         for number in range(NEWS if quiet else 0):
             device = self.rng.choice(quiet)
             self.world.feed(device, EngineStarted(None, f"{device.id}.local", 9001 + number))
             self.observer.follow(device)
             told = self.observer.run(10, lambda: len(news[-1].hops) == self.plan.nodes)
             assert told, "news did not reach everybody in 10 s"
-        self.observer.follow_no_more()
+        self.world.observers.clear()  # it would slow down all later messages
         hops = [max(one.hops.values()) for one in news]
         spread_s = [one.last_at - one.at for one in news]
         self.figures["rounds_to_all"] = max(hops, default=None)
@@ -162,16 +150,16 @@ class _Run:
         self.figures["news_s_max"] = quantile(spread_s, 1)
 
     def _suffer(self) -> None:
-        self._begin("trouble")
+        self.observer.mark("trouble")
         loaded = moves(self.world)
         third_s = self.plan.minutes * 60 / 3
         self._crashes(third_s)
         if self.faults.partition or self.faults.asym:
-            self._begin("cut")
+            self.observer.mark("cut")
             self.observer.excused_until = float("inf")
             self.faults.cut(self.world, self.rng)
             self.observer.run(third_s)
-            self._begin("joined")
+            self.observer.mark("joined")
             self.world.split([])
             self.observer.excused_until = self.world.now + EXCUSED_S
         else:
@@ -200,7 +188,7 @@ class _Run:
             self.world.start(device)
 
     def _heal(self) -> None:
-        self._begin("heal")
+        self.observer.mark("heal")
         self.faults.end(self.world)
         for device in self.world.devices.values():
             self._back(device)
@@ -230,4 +218,4 @@ class _Run:
         self.figures["false_dead"] = len(observer.false_dead)
         self.figures["false_suspects"] = len(observer.false_suspects)
         self.figures["bytes_sent_per_node"] = self._sent() // self.plan.nodes
-        self.figures["virtual_s"] = round(self.world.now - self.began, 1)
+        self.figures["virtual_s"] = round(self.world.now - observer.began, 1)

@@ -69,9 +69,9 @@ class World:
         self.demand = demand
         self.network = Network()
         self.config = config or NodeConfig()
-        self.devices = {
-            id: Device(id, spec) for id, spec in zip(_ids(seed, len(specs)), specs, strict=True)
-        }
+        hashes = (hashlib.sha256(f"{seed}/{index}".encode()) for index in range(len(specs)))
+        ids = (NodeId(each.hexdigest()[:16]) for each in hashes)
+        self.devices = {id: Device(id, spec) for id, spec in zip(ids, specs, strict=True)}
         self.introductions = 0
         """How many others each device finds when it starts."""
         self.link: Callable[[NodeId, NodeId], Link] = lambda _source, _target: LAN
@@ -93,6 +93,9 @@ class World:
     def up(self) -> list[Device]:
         return [device for device in self.devices.values() if device.node is not None]
 
+    def nodes(self) -> list[Node]:
+        return [device.node for device in self.devices.values() if device.node is not None]
+
     def start(self, device: Device) -> None:
         """A new life: fresh node, higher incarnation, engine a little later."""
         device.life += 1
@@ -105,9 +108,8 @@ class World:
             self._listen(device.id, other)
         for listener in list(self._listeners[device.id]):  # their shells come back to its broker
             self.after(LINK_S, self._listen, device.id, listener)
-        spec = device.spec
-        self.feed(device, ResourcesSampled(spec.resources()))
-        if spec.engine:
+        self.feed(device, ResourcesSampled(device.spec.resources()))
+        if device.spec.engine:
             self.after(ENGINE_S, self.start_engine, device, device.life)
 
     def start_all(self, within_s: float = 0.3) -> None:
@@ -117,19 +119,15 @@ class World:
     def acquaint(self) -> None:
         """Tell everybody who is up of everybody: the short way to a swarm that has formed."""
         devices = self.up()
-        records = [d.node.perception.told for d in devices if d.node is not None]
+        records = tuple(node.perception.told for node in self.nodes())
         for index, device in enumerate(devices):
             teller = devices[index - 1].id
-            self.feed(
-                device, MessageReceived(teller, Delta(self.config.swarm, teller, 1, (*records,)))
-            )
+            self.feed(device, MessageReceived(teller, Delta(self.config.swarm, teller, 1, records)))
 
     def start_engine(self, device: Device, life: int) -> None:
-        if device.node is not None and device.life == life and not device.engine:
-            device.engines += 1
-            device.engine = device.engines
-            demand = device.demand = self.demand
-            self.feed(device, EngineStarted(demand, f"{device.id}.local", 9000))
+        if device.node is not None and device.life == life:
+            device.engine, device.demand = life, self.demand
+            self.feed(device, EngineStarted(self.demand, f"{device.id}.local", 9000))
 
     def crash(self, device: Device, noticed: bool = True) -> None:
         """kill -9 of everything on a device; `noticed`: links are reset, else it just goes dark."""
@@ -181,7 +179,7 @@ class World:
         for observer in self.observers:
             observer(device, event)
         if node.deadline != device.deadline:
-            self._wake(device)
+            self._wake(device, node.deadline)
 
     def _feed_life(self, device: Device, life: int, event: Event) -> None:
         if device.life == life:
@@ -195,12 +193,9 @@ class World:
             stalls.ends = stalls.begins + length_s
         return stalls.ends - self.now if self.now >= stalls.begins else 0.0
 
-    def _wake(self, device: Device) -> None:
+    def _wake(self, device: Device, deadline: float) -> None:
         """Have a Tick at the node's deadline, a little late as real timers are."""
-        node = device.node
-        if node is None:
-            return
-        device.deadline = node.deadline
+        device.deadline = deadline
         due = (device.deadline - device.ahead_s) / device.pace
         if self.now < device.tick_at <= due + LATE_S_MAX:
             return
@@ -215,7 +210,7 @@ class World:
         if device.node.deadline <= device.clock(self.now):
             self.feed(device, Tick())
         else:
-            self._wake(device)
+            self._wake(device, device.node.deadline)
 
     def _perform(self, device: Device, effect: Effect) -> None:
         for watcher in self.watchers:
@@ -237,7 +232,7 @@ class World:
             case SwapRoutes(table):
                 if table.addresses.keys() - (device.table.addresses if device.table else {}).keys():
                     self.after(PROBE_S, self.measure_links, device)
-                device.table, device.tables = table, device.tables + 1
+                device.table = table
 
     def _say(self, device: Device, listeners: Collection[NodeId], message: Message) -> None:
         data = encode(message)
@@ -297,10 +292,3 @@ class World:
             device.hold(lots, order.form)
             device.lots_loaded += len(order.lots) * (order.form >= Form.RESIDENT)
             self.feed(device, LotsLoaded(order.lots))
-
-
-def _ids(seed: int, count: int) -> list[NodeId]:
-    return [
-        NodeId(hashlib.sha256(f"{seed}/{index}".encode()).hexdigest()[:16])
-        for index in range(count)
-    ]
