@@ -35,15 +35,18 @@ def describe(slot: Slot) -> dict[str, Any]:
     what is wrong between devices."""
     view, state, swarm = slot.perception, slot.placement, slot.swarm
     perception, demand = view.device, state.demand if state else None
-    placed = _placed(state, swarm) if state and swarm else {}
+    placed, takeovers, owners = {}, {}, {}
+    if state and swarm:
+        placed, takeovers = _placed(state, swarm), _takeovers(state, swarm)
+        owners = {n: lot_runs(swarm.serving(n), swarm.demand.experts) for n in swarm.records}
     return {
         "me": perception.me.origin,
         "incarnation": perception.me.incarnation,
-        "members": _members(view, _takeovers(state, swarm) if state and swarm else {}),
+        "members": _members(view, takeovers),
         "model": _model(demand),
         "routes": NO_ROUTES | placed,
         "troubles": [*troubles(demand, view.present()), *filter(None, [slot.lost_weights()])],
-        "owners": _owners(swarm) if swarm else {},
+        "owners": owners,
         "counters": {
             **perception.counters,
             "table_full": perception.membership.ignored_full,
@@ -60,10 +63,6 @@ def predicted_token_us(slot: Slot) -> int | None:
         return None
     found = predict(swarm, layout, route_of(swarm, layout, state.switchover.failover.absent))
     return found and found.token_us
-
-
-def _owners(swarm: Swarm) -> dict[NodeId, list[list[int]]]:
-    return {node: lot_runs(swarm.serving(node), swarm.demand.experts) for node in swarm.records}
 
 
 def _takeovers(state: Placement, swarm: Swarm) -> dict[NodeId, float | None]:

@@ -2,8 +2,7 @@
 
 import argparse
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -170,19 +169,16 @@ def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint
     return checkpoint.open_projector() or checkpoint
 
 
-@contextmanager
 def _opened(
     source: ModelSource, staging: Staging, progress: Report
-) -> Iterator[tuple["Checkpoint", "Download | None"]]:
+) -> AbstractContextManager[tuple["Checkpoint", "Download | None"]]:
     if isinstance(source.location, Path):
         from coeld.importing.encoder_import import open_local
 
-        yield open_local(source.location), None
-    else:
-        from coeld.importing.hub import open_hub
+        return nullcontext((open_local(source.location), None))
+    from coeld.importing.hub import open_hub
 
-        with open_hub(source.location, staging, progress) as opened:
-            yield opened
+    return open_hub(source.location, staging, progress)
 
 
 def _reserve(name: str, size: int, staging: Staging, download: "Download | None") -> None:

@@ -104,14 +104,13 @@ def _report_encoder(store: Store, manifest: EncoderManifest, seconds: float) -> 
     )
 
 
-def _list(args: argparse.Namespace) -> int:
+def _list(args: argparse.Namespace) -> None:
     from coeld.ui.model_list import list_models  # imports the planner
 
     list_models(store_of(args), args)
-    return 0
 
 
-def _remove(args: argparse.Namespace) -> int:
+def _remove(args: argparse.Namespace) -> None:
     store = store_of(args)
     kept = Encoders(store) if args.name in Encoders(store).names() else store
     installed, remains = args.name in kept.names(), unfinished(store)
@@ -119,14 +118,13 @@ def _remove(args: argparse.Namespace) -> int:
         remove_unfinished(store, args.name)
         print(f"removed the unfinished import of {args.name} ({size_text(remains[args.name])})")
         if args.unfinished or not installed:
-            return 0
+            return
     if _is_answering(args, store):
         print(f"waiting for the answers of {args.name} to end", file=sys.stderr, flush=True)
         while _is_answering(args, store):
             time.sleep(POLL_S)
     kept.remove(args.name)
     print(f"removed {args.name} from {store.root}")
-    return 0
 
 
 def _is_answering(args: argparse.Namespace, store: Store) -> bool:

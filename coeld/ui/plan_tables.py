@@ -210,9 +210,8 @@ def _weights_bytes(plan: Forecast) -> int:
 
 def _lots_bytes(plan: Forecast, index: int) -> int:
     """Of the lots that a device would own."""
-    return plan.demand.bytes_of(
-        plan.owned[index], plan.layout.requantized_lots if plan.layout else 0
-    )
+    requantized = plan.layout.requantized_lots if plan.layout else 0
+    return plan.demand.bytes_of(plan.owned[index], requantized)
 
 
 def _devices(plan: Forecast) -> Table:

@@ -1,8 +1,10 @@
 """What `/status` says of the swarm, in the words of `coeld status` and `--watch`. Pure."""
 
-from typing import Any
+from typing import Any, Final
 
 from coeld.agent.api.members import name_of
+
+PROGRESS: Final = {"fetching": "is being fetched", "ready": "is on disk", "failed": "cannot be had"}
 
 
 def served(status: dict[str, Any]) -> str:
@@ -70,12 +72,7 @@ def _version(versions: dict[str, Any]) -> str:
     if versions["requests"] != "serving":
         text += ", ends its answers" if versions["requests"] == "draining" else ", answers ended"
     if versions["next"]:
-        progress = {
-            "fetching": "is being fetched",
-            "ready": "is on disk",
-            "failed": "cannot be had",
-        }[versions["progress"]]
-        text += f"; version {versions['next']} {progress}"
+        text += f"; version {versions['next']} {PROGRESS[versions['progress']]}"
     return text
 
 

@@ -40,7 +40,7 @@ def world_of(seed: int, demand, specs, link: Link = LAN, **options) -> World:
     world = World(seed, specs, demand, **options)
     world.link = lambda _source, _target: link
     world.introductions = min(3, len(specs) - 1)
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     return world
 
 

@@ -41,7 +41,7 @@ def swarm(seed: int) -> World:
     room = MODEL.trunk_bytes + 32 * MODEL.lot_bytes
     specs = [Spec(room, engine=index < ENGINES) for index in range(NODES)]
     world = World(seed, specs, SMALL)
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     return world
 
 

@@ -69,7 +69,7 @@ def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, narrow
         4 * EXPERTS * demand.narrow_lot_bytes if narrows else demand.bytes_of(demand.all_lots) // 3
     )
     world = World(seed, [Spec(demand.trunk_bytes + room + 24 * 10**6)] * 4, demand)
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     victim = world.device(seed % 4)
     for event in world.start_all, lambda: world.crash(victim), lambda: world.start(victim):
         event()

@@ -30,7 +30,7 @@ def budget(layers: float) -> int:
 def settled(seed: int, layers: list[float], config: NodeConfig | None = None) -> World:
     """Devices with room for so many layers as they are stored."""
     world = World(seed, [Spec(budget(room)) for room in layers], DEMAND, config=config)
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     world.start_all()
     world.run(10)
     checkers.at_rest(world)

@@ -29,7 +29,7 @@ def spec(layers: float, disk: int = SSD, disk_bytes: int = 10**9) -> Spec:
 
 def settled(seed: int, specs: list[Spec], config: NodeConfig | None = None) -> World:
     world = World(seed, specs, DEMAND, config=config)
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     world.start_all()
     world.run(15)
     checkers.at_rest(world)

@@ -30,7 +30,7 @@ def swarm(seed: int, rooms: list[int], **config: int) -> World:
     """A swarm at rest on the old version, each device with room for so many lots."""
     specs = [Spec(OLD.trunk_bytes + room * OLD.lot_bytes) for room in rooms]
     world = World(seed, specs, OLD, NodeConfig(**config))
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     world.watchers.append(nobody_is_left_alone)
     world.start_all()
     world.run(6)
@@ -108,7 +108,7 @@ def test_a_swarm_whose_layers_are_narrow_goes_over_as_well(seed: int) -> None:
     old, new = (replace(d, narrow_lot_bytes=200_000, narrow_first=first) for d in (OLD, NEW))
     specs = [Spec(old.trunk_bytes + rng.randint(24, 30) * old.lot_bytes) for _ in range(3)]
     world = World(seed, specs, old)
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     world.start_all()
     world.run(8)
     assert world.layout.requantized, f"seed={seed}"

@@ -26,7 +26,7 @@ def budget(lots: int) -> int:
 
 def swarm(seed: int, lots: list[int], **kwargs: object) -> World:
     world = World(seed, [Spec(budget(count)) for count in lots], **kwargs)  # type: ignore[arg-type]
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     world.start_all()
     return world
 
@@ -177,7 +177,7 @@ def test_eight_devices_under_random_faults_break_no_promise_and_heal(seed: int) 
         for _ in range(8)
     ]
     world = World(seed, specs, SMALL, seeds=(0, 3))
-    checkers.watch(world)
+    world.watchers.append(checkers.safety)
     world.start_all()
     world.run(1)
     chaos.torment(world, 10, rng)

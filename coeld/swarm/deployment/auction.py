@@ -13,7 +13,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from coeld.common.demand import COUNTER_MAX
-from coeld.common.ids import NodeId
 from coeld.common.layout import EVENT_CHARS_MAX, Layout, decode_layout
 from coeld.common.records import Record
 from coeld.swarm.deployment.fleet import fleet_of, participants
@@ -75,7 +74,8 @@ class Auction:
         self.due = NEVER
         self._hear(swarm, now)
         if self._reached(self._opens_at, now):
-            offers = participants(swarm.demand, swarm.records.values(), self._incumbents())
+            incumbents = {each.device for each in self.best.participants} if self.best else set()
+            offers = participants(swarm.demand, swarm.records.values(), incumbents)
             if self._is_triggered(swarm, offers, now):
                 self._open_round(swarm, offers, now)
             elif self.best and self.best.generation > self._bid_in and now < self._closes_at:
@@ -98,9 +98,6 @@ class Auction:
 
     def _has(self, record: Record, layout: Layout) -> bool:
         return any(bid == layout.data or self._decoded.get(bid) == layout for bid in record.bids)
-
-    def _incumbents(self) -> set[NodeId]:
-        return {each.device for each in self.best.participants} if self.best else set()
 
     def _reached(self, at: float, now: float) -> bool:
         """If it is not that late yet, another step is due then."""

@@ -98,9 +98,8 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
     }
     told["gpu"] = fresh.gpu and GpuOffer(*map(stepped, me.gpu or (0, 0, 0, 0), fresh.gpu))
     sizes = {"disk_free_bytes": fresh.disk_free_bytes, "spare_bytes": fresh.spare_bytes}
-    for name, size in (sizes | {"memory_budget_bytes": budget_bytes}).items():
-        if moved(getattr(me, name), size, *BUDGET_BAND):
-            told[name] = size
+    sizes["memory_budget_bytes"] = budget_bytes
+    told |= {n: size for n, size in sizes.items() if moved(getattr(me, n), size, *BUDGET_BAND)}
     told["cache_bytes"] = fresh.cache_bytes
     if abs(fresh.cpu_load_percent - me.cpu_load_percent) > LOAD_POINTS:
         told["cpu_load_percent"] = fresh.cpu_load_percent

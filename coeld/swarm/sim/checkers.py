@@ -1,6 +1,6 @@
 """What must hold in every simulated swarm, stated without looking into the nodes' reasoning.
 
-`watch` checks safety at every effect: budgets, and that layouts cover the model. `at_rest` checks
+`safety` checks at every effect: budgets, and that layouts cover the model. `at_rest` checks
 liveness after faults have ended: one layout everywhere, loaded if the model fits, and the right
 number of missing bytes if it does not. `same_knowledge` compares what everybody knows with the
 truth, `no_storm` what is said at rest with what has to be said.
@@ -14,12 +14,8 @@ from coeld.swarm.sim.device import Device
 from coeld.swarm.sim.world import World
 
 
-def watch(world: World) -> None:
-    """Check safety from now on; violations raise AssertionError where they happen."""
-    world.watchers.append(_safety)
-
-
-def _safety(world: World, device: Device, effect: Effect) -> None:
+def safety(world: World, device: Device, effect: Effect) -> None:
+    """For `World.watchers`: violations raise AssertionError where they happen."""
     demand = device.demand or world.demand
     if isinstance(effect, LoadLots):
         lots = lot_set(effect.lots, demand.experts)

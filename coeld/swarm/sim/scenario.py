@@ -75,7 +75,7 @@ class _Run:
         self.world = World(plan.seed, specs)
         self.world.introductions = min(INTRODUCTIONS, plan.nodes - 1)
         self.observer = Observer(self.world, progress)
-        checkers.watch(self.world)
+        self.world.watchers.append(checkers.safety)
         self.figures: dict[str, Any] = {"nodes": plan.nodes, "seed": plan.seed}
 
     def outcome(self) -> Outcome:

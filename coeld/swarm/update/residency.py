@@ -203,7 +203,6 @@ class Residency:
     def step(self, records: Sequence[Record], ready: Collection[int], now: float) -> list[Effect]:
         """`records`: of all present devices, this one first. `ready`: the slots whose model can
         answer, or is known to lack memory."""
-        assert self.store is not None
         others = records[1:]
         self.models = self._models(records, now)
         theirs = [want for record in others for want in record.wants]

@@ -43,7 +43,7 @@ def hub(folder: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
 def coeld(store: Store, *words: object) -> None:
     line = [*map(str, words), "--store", str(store.root)]
     args = parser_for(line).parse_args(line)
-    assert args.run(args) == 0
+    assert (args.run(args) or 0) == 0
 
 
 def edit(path: Path, change) -> None:
