@@ -34,6 +34,7 @@ from coeld.importing.families.family import (
     as_shared,
     feed_forward,
     read_attention,
+    stacked,
     tensor,
 )
 from coeld.importing.families.rope import FACTORS, read_rope
@@ -125,7 +126,7 @@ def draw(checkpoint: Checkpoint, family: Family, slices: int | None) -> Blueprin
     norm = _norm(settings, traits, root + traits.final_norm[0], traits.final_norm[1], h)
     joined = settings.has(f"blk.{shape.dense_layers}.{JOINED}weight")
     feed = partial(_gguf_expert, joined) if gguf else family.expert
-    experts = [feed(h, traits, expert) for expert in range(traits.experts)]
+    experts = [feed(shape, traits, expert) for expert in range(shape.experts)]
     for expert in experts:
         for name in expert.keys() & {"down", "down.b"}:
             expert[name] = expert[name].scaled(traits.residual_scale)
@@ -162,8 +163,10 @@ def _embedding(settings: Settings) -> str:
 def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
     """In a dense model as if the feed-forward block were one expert. Needs no tensors."""
     first = _first_attention(settings, traits)
-    if traits.top_k > traits.experts:
-        settings.bad("num_experts_per_tok", "expert_used_count", traits.top_k)
+    experts = top_k = 1
+    if traits.routing:
+        experts = settings.count(traits.experts_key, "expert_count")
+        top_k = settings.count(traits.top_k_key, "expert_used_count", of=range(1, experts + 1))
     rows = (settings.shape(_embedding(settings)) or (1,))[0]  # `_check` misses it
     epsilon = None if settings.gguf else traits.norm_epsilon
     shape = Shape(
@@ -173,8 +176,8 @@ def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
         heads=first.heads,
         kv_heads=first.kv_heads,
         head_dim=first.head_dim,
-        experts=traits.experts,
-        top_k=traits.top_k,
+        experts=experts,
+        top_k=top_k,
         expert_width=traits.width,
         vocab=settings.count("vocab_size", "vocab_size", rows),
         context_max=settings.count("max_position_embeddings", "context_length"),
@@ -256,8 +259,8 @@ def _trunk(settings: Settings, family: Family, traits: Traits, shape: Shape, lay
         trunk |= _attention(settings, traits, mixer, h)
     rest: dict[str, Source] = {}
     if shape.routes(layer):
-        weight = tensor(settings, f"{router}.weight", "ffn_gate_inp.weight", traits.experts, h)
-        bias = tensor(settings, f"{router}.bias", "ffn_gate_inp.bias", traits.experts)
+        weight = tensor(settings, f"{router}.weight", "ffn_gate_inp.weight", shape.experts, h)
+        bias = tensor(settings, f"{router}.bias", "ffn_gate_inp.bias", shape.experts)
         rest = {"router.w": weight} | ({"router.b": bias} if traits.router_bias else {})
     if traits.shared_width and "shared_gate" not in own:
         gguf = settings.gguf
@@ -269,10 +272,8 @@ def _trunk(settings: Settings, family: Family, traits: Traits, shape: Shape, lay
 
 
 def _norm(settings: Settings, traits: Traits, in_folder: str, in_gguf: str, size: int) -> Source:
-    source, offset = (
-        tensor(settings, f"{in_folder}.weight", f"{in_gguf}.weight", size),
-        traits.norm_offset,
-    )
+    source = tensor(settings, f"{in_folder}.weight", f"{in_gguf}.weight", size)
+    offset = traits.norm_offset
     return source.then(lambda w: w + np.float32(offset)) if offset and not settings.gguf else source
 
 
@@ -324,10 +325,10 @@ def _gguf_shared(settings: Settings, h: int, traits: Traits) -> Expert:
     return shared
 
 
-def _gguf_expert(joined: bool, h: int, traits: Traits, expert: int) -> Expert:
+def _gguf_expert(joined: bool, shape: Shape, traits: Traits, expert: int) -> Expert:
     """One tensor for all experts of a layer, or one block in a dense layer. `joined`: the rows of
     "up" follow those of "gate" in one tensor."""
-    width = traits.width
+    h, width = shape.hidden, shape.expert_width
     if traits.routing is None:
         return feed_forward("ffn_{}.weight", h, width)
     own = feed_forward("ffn_{}_exps.weight", h, width)
@@ -337,12 +338,8 @@ def _gguf_expert(joined: bool, h: int, traits: Traits, expert: int) -> Expert:
         for end, of in {"": "weight", ".b": "bias"}.items():
             if f"gate{end}" in own:
                 both = Source(JOINED + of, (2 * width, *own[f"gate{end}"].shape[1:]))
-                own[f"gate{end}"] = both.then(lambda rows: rows[:width])
-                own[f"up{end}"] = both.then(lambda rows: rows[width:])
-    return {
-        name: replace(source, shape=(traits.experts, *source.shape), index=expert)
-        for name, source in own.items()
-    }
+                own[f"gate{end}"], own[f"up{end}"] = both.split(width)
+    return stacked(own, shape.experts, expert)
 
 
 def _tensors(blueprint: Blueprint) -> Iterator[tuple[str, tuple[int, ...]]]:

@@ -75,6 +75,10 @@ class Source:
         """The same, with what it gives changed once more."""
         return replace(self, change=lambda value: change(self.change(value)))
 
+    def split(self, at: int) -> "tuple[Source, Source]":
+        """Its first `at` rows, and the others."""
+        return self.then(lambda rows: rows[:at]), self.then(lambda rows: rows[at:])
+
     def scaled(self, factor: float) -> "Source":
         """The same, with what it gives multiplied by `factor`."""
         return replace(self, scale=self.scale * factor)
@@ -115,8 +119,8 @@ class Traits:
     width: int
     """Neurons of an expert, or of the dense feed-forward block."""
     routing: Routing | None = None
-    experts: int = 1
-    top_k: int = 1
+    experts_key: str = "num_experts"
+    top_k_key: str = "num_experts_per_tok"
     shared_width: int = 0
     shared_score: bool = False
     """The shared expert's output is times a sigmoid of a score of its own."""
@@ -142,8 +146,8 @@ class Traits:
     """Prefixes of tensors that are not imported: vision towers, draft heads."""
 
 
-Feed = Callable[[int, Traits, int], Expert]
-"""(hidden size, traits, expert) to that expert's tensors."""
+Feed = Callable[[Shape, Traits, int], Expert]
+"""(shape with whole experts, traits, expert) to that expert's tensors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,24 +195,27 @@ def feed_forward(names: str, h: int, width: int, called: Sequence[str] = PARTS) 
 
 def named_experts(names: str, called: Sequence[str] = PARTS) -> Feed:
     """Hugging Face's way in most families: `#` in `names` is the expert."""
-    return lambda h, traits, index: feed_forward(
-        names.replace("#", str(index)), h, traits.width, called
+    return lambda shape, _traits, index: feed_forward(
+        names.replace("#", str(index)), shape.hidden, shape.expert_width, called
     )
 
 
-def fused_experts(prefix: str) -> Feed:
-    """All experts of a layer in two tensors; the rows of up follow those of gate."""
+def fused_block(names: str, h: int, width: int, called: Sequence[str]) -> Expert:
+    """As `feed_forward`, with two tensors: in the first, the rows of up follow those of gate."""
+    gate, up = Source(names.format(called[0]), (2 * width, h)).split(width)
+    return {"gate": gate, "up": up, "down": Source(names.format(called[1]), (h, width))}
 
-    def expert(h: int, traits: Traits, index: int) -> Expert:
-        width = traits.width
-        both = Source(f"{prefix}gate_up_proj", (traits.experts, 2 * width, h), index)
-        return {
-            "gate": both.then(lambda rows: rows[:width]),
-            "up": both.then(lambda rows: rows[width:]),
-            "down": Source(f"{prefix}down_proj", (traits.experts, h, width), index),
-        }
 
-    return expert
+def stacked(block: Expert, experts: int, index: int) -> Expert:
+    """One expert, where each tensor of the block holds all experts along a first dimension."""
+    return {name: replace(s, shape=(experts, *s.shape), index=index) for name, s in block.items()}
+
+
+def fused_experts(names: str, called: Sequence[str] = ("gate_up", "down")) -> Feed:
+    """All experts of a layer in the two tensors of a `fused_block`."""
+    return lambda shape, _traits, index: stacked(
+        fused_block(names, shape.hidden, shape.expert_width, called), shape.experts, index
+    )
 
 
 DENSE: Final = named_experts("mlp.{}_proj.weight")

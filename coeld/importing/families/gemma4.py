@@ -22,7 +22,7 @@ from coeld.importing.families.family import (
     tensor,
 )
 from coeld.importing.families.rope import plain_frequencies, read_factors, rounded_rope
-from coeld.importing.families.settings import COUNT_MAX, Settings, is_number
+from coeld.importing.families.settings import COUNTS, Settings, is_number
 
 GEGLU = Activation(alpha=2 * sqrt(2 / pi), cubic=0.044715)
 NORMS = {
@@ -61,8 +61,7 @@ def read(settings: Settings) -> Traits:
         activation=GEGLU,
         width=settings.count("moe_intermediate_size", "expert_feed_forward_length"),
         routing=Routing("softmax", renormalise=True),
-        experts=settings.count("num_experts", "expert_count"),
-        top_k=settings.count("top_k_experts", "expert_used_count"),
+        top_k_key="top_k_experts",
         shared_width=settings.count("intermediate_size", "feed_forward_length"),
         post_norms=True,
         logit_cap=settings.number(*capping) if settings.value(*capping) else 0.0,
@@ -82,17 +81,13 @@ def _mixers(settings: Settings, window_dim: int) -> tuple[Attention, ...]:
     slides[-1] &= settings.gguf  # as transformers does
     heads = settings.count("num_attention_heads", "attention.head_count")
     window = settings.count("sliding_window", "attention.sliding_window")
-    keys = "num_key_value_heads", "attention.head_count_kv"
-    counts = settings.per_layer(*keys, layers, int)
-    if counts is None or not all(0 < count <= COUNT_MAX for count in counts):
-        settings.bad(*keys, counts)
     for key in "attention.value_length_swa", "rope.dimension_count_swa":
         settings.require("", key, window_dim)
     return tuple(
         Attention(heads, count, window_dim, window, value_norm=True)
         if slides[at]
         else _full(settings, at, heads, count)
-        for at, count in enumerate(counts)
+        for at, count in enumerate(settings.kv_heads(COUNTS))
     )
 
 
@@ -103,12 +98,8 @@ def _full(settings: Settings, at: int, heads: int, kv_heads: int) -> Attention:
     fewer = settings.count("num_global_key_value_heads", "", kv_heads)
     sizes = {"head_dim": dim, "num_key_value_heads": fewer if same else kv_heads}
     if (listed := settings.value("per_layer_config", "")) is not None:  # as transformers 5 saves it
-        sizes = _listed(
-            settings,
-            listed,
-            at,
-            {"head_dim": settings.count("head_dim", ""), "num_key_value_heads": kv_heads},
-        )
+        usual = {"head_dim": settings.count("head_dim", ""), "num_key_value_heads": kv_heads}
+        sizes = _listed(settings, listed, at, usual)
     dim, kv_heads = sizes.values()
     for key in "attention.value_length", "rope.dimension_count":
         settings.require("", key, dim)
@@ -124,7 +115,7 @@ def _listed(settings: Settings, listed: Any, at: int, usual: dict[str, int]) -> 
     if (
         not isinstance(own, dict)
         or own.keys() - usual.keys()
-        or not all(type(n) is int and 0 < n <= COUNT_MAX for n in own.values())
+        or not all(type(n) is int and n in COUNTS for n in own.values())
     ):
         settings.refuse("per_layer_config", listed)
     return usual | own
@@ -136,11 +127,8 @@ def _rope(settings: Settings, dim: int, full: bool) -> Rope:
         plain = plain_frequencies(settings.number("", key, theta), dim)
         return rounded_rope(plain / read_factors(settings, dim) if full else plain)
     both = settings.value("rope_parameters", "")
-    own = (
-        both.get("full_attention" if full else "sliding_attention")
-        if isinstance(both, dict)
-        else None
-    )
+    kind = "full_attention" if full else "sliding_attention"
+    own = both.get(kind) if isinstance(both, dict) else None
     rest = dict(own) if isinstance(own, dict) else {}
     theta, part = rest.pop("rope_theta", None), rest.pop("partial_rotary_factor", 1) if full else 1
     if rest != {"rope_type": "proportional" if full else "default"} or not (
@@ -162,4 +150,4 @@ def layer(settings: Settings, shape: Shape, _at: int) -> dict[str, Source]:
     }
 
 
-FAMILY = Family("gemma4", "gemma4", read, fused_experts("experts."), layer=layer)
+FAMILY = Family("gemma4", "gemma4", read, fused_experts("experts.{}_proj"), layer=layer)

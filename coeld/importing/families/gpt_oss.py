@@ -6,7 +6,7 @@ columns of gate and up alternating; or, as published, not transposed and in MXFP
 ramp of YaRN is not rounded (llama.cpp's is, GGUF or not).
 """
 
-from coeld.common.store.shape import Activation, Routing
+from coeld.common.store.shape import Activation, Routing, Shape
 from coeld.importing.families.family import Expert, Family, Source, Traits
 from coeld.importing.families.settings import Settings
 
@@ -33,8 +33,7 @@ def read(settings: Settings) -> Traits:
         ),
         width=settings.count("intermediate_size", "expert_feed_forward_length"),
         routing=Routing("softmax", renormalise=True),
-        experts=settings.count("num_local_experts", "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
+        experts_key="num_local_experts",
         ffn_norm=("post_attention_layernorm", "post_attention_norm"),
         router="mlp.router",
         router_bias=True,
@@ -42,8 +41,8 @@ def read(settings: Settings) -> Traits:
     )
 
 
-def expert(h: int, traits: Traits, index: int) -> Expert:
-    width, count = traits.width, traits.experts
+def expert(shape: Shape, traits: Traits, index: int) -> Expert:
+    h, width, count = shape.hidden, shape.expert_width, shape.experts
     matrix = _packed if traits.packed else _transposed
     both = matrix("gate_up_proj", count, 2 * width, h, index)
     biases = Source("mlp.experts.gate_up_proj_bias", (count, 2 * width), index)

@@ -6,12 +6,14 @@ the same model, with the configuration and the names of its hybrid siblings.
 
 from dataclasses import replace
 
-from coeld.importing.families.family import DENSE, Expert, Family, Source, Traits
+from coeld.common.store.shape import Shape
+from coeld.importing.families.family import DENSE, Expert, Family, Traits, fused_block
 from coeld.importing.families.settings import Settings
 
 MAMBA = """mamba_chunk_size mamba_conv_bias mamba_d_conv mamba_d_head mamba_d_state mamba_expand
 mamba_n_groups mamba_n_heads mamba_proj_bias time_step_limit time_step_min time_step_max init_method
 ssm.conv_kernel ssm.state_size ssm.group_count ssm.inner_size ssm.time_step_rank"""
+CALLED = "input", "output"
 
 
 def read(settings: Settings) -> Traits:
@@ -46,20 +48,8 @@ def read_fourth(settings: Settings) -> Traits:
     return replace(read_dense(settings), width=settings.count("shared_intermediate_size", ""))
 
 
-def fused_block(
-    name: str, h: int, width: int, experts: tuple[int, ...] = (), index: int | None = None
-) -> Expert:
-    """Gate and up in one tensor, gate's rows first."""
-    both = (f"{name}.input_linear.weight", (*experts, 2 * width, h), index)
-    return {
-        "gate": Source(*both, lambda rows: rows[:width]),
-        "up": Source(*both, lambda rows: rows[width:]),
-        "down": Source(f"{name}.output_linear.weight", (*experts, h, width), index),
-    }
-
-
-def _shared_mlp(h: int, traits: Traits, _index: int) -> Expert:
-    return fused_block("shared_mlp", h, traits.width)
+def _shared_mlp(shape: Shape, _traits: Traits, _index: int) -> Expert:
+    return fused_block("shared_mlp.{}_linear.weight", shape.hidden, shape.expert_width, CALLED)
 
 
 FAMILY = Family("granite", "granite", read_dense, DENSE)

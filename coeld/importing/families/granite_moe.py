@@ -8,31 +8,25 @@ from dataclasses import replace
 
 from coeld.common.store.shape import Routing
 from coeld.importing.families import granite
-from coeld.importing.families.family import Expert, Family, Traits
-from coeld.importing.families.settings import Settings
+from coeld.importing.families.family import Expert, Family, Traits, fused_block, fused_experts
+from coeld.importing.families.settings import SIZES, Settings
 
 
 def read(settings: Settings) -> Traits:
-    shared = settings.value("shared_intermediate_size", "expert_shared_feed_forward_length")
+    shared = "shared_intermediate_size", "expert_shared_feed_forward_length"
     return replace(
         granite.read(settings),
         routing=Routing("softmax", renormalise=True),
-        experts=settings.count("num_local_experts", "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
-        shared_width=settings.count("shared_intermediate_size", "expert_shared_feed_forward_length")
-        if shared
-        else 0,
+        experts_key="num_local_experts",
+        shared_width=settings.count(*shared, 0, SIZES),
         router="block_sparse_moe.router.layer",
     )
 
 
-def expert(h: int, traits: Traits, index: int) -> Expert:
-    return granite.fused_block("block_sparse_moe", h, traits.width, (traits.experts,), index)
-
-
 def shared(h: int, traits: Traits) -> Expert:
-    return granite.fused_block("shared_mlp", h, traits.shared_width)
+    return fused_block("shared_mlp.{}_linear.weight", h, traits.shared_width, granite.CALLED)
 
 
-FAMILY = Family("granitemoe", "granitemoe", read, expert, shared)
-SHARED = Family("granitemoeshared", "granitemoe", read, expert, shared)
+EXPERTS = fused_experts("block_sparse_moe.{}_linear.weight", granite.CALLED)
+FAMILY = Family("granitemoe", "granitemoe", read, EXPERTS, shared)
+SHARED = Family("granitemoeshared", "granitemoe", read, EXPERTS, shared)

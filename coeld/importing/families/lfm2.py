@@ -6,7 +6,7 @@ The MoE models begin with dense layers, and choose experts by sigmoid scores plu
 from dataclasses import replace
 from functools import partial
 
-from coeld.common.store.shape import TAPS_MAX, Attention, Routing, Shape, ShortConv
+from coeld.common.store.shape import Attention, Routing, Shape, ShortConv
 from coeld.importing.families.family import (
     Family,
     Source,
@@ -17,7 +17,7 @@ from coeld.importing.families.family import (
     read_attention,
     tensor,
 )
-from coeld.importing.families.settings import COUNT_MAX, Settings
+from coeld.importing.families.settings import SIZES, TAPS, Settings
 
 UNUSED = """block_dim block_norm_eps block_mlp_init_scale block_out_init_scale block_use_xavier_init
 conv_dim conv_dim_out conv_use_xavier_init num_heads tie_embedding attention.layer_norm_epsilon"""
@@ -45,9 +45,7 @@ def read_moe(settings: Settings) -> Traits:
         settings, settings.count("moe_intermediate_size", "expert_feed_forward_length")
     )
     keys = "num_dense_layers", "leading_dense_block_count"
-    dense = 0 if settings.value(*keys) == 0 else settings.count(*keys, 2)
-    if dense >= len(traits.mixers):
-        settings.bad(*keys, dense)
+    dense = settings.count(*keys, 2, range(len(traits.mixers)))
     width = settings.count("intermediate_size", "feed_forward_length")
     return replace(
         traits,
@@ -57,8 +55,6 @@ def read_moe(settings: Settings) -> Traits:
             scale=settings.number("routed_scaling_factor", "expert_weights_scale", 1.0),
             epsilon=1e-6,
         ),
-        experts=settings.count("num_experts", "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
         dense_layers=dense,
         dense_width=width if dense else 0,
         router="feed_forward.gate",
@@ -69,9 +65,7 @@ def _traits(settings: Settings, width: int) -> Traits:
     settings.ignore(UNUSED)
     for key, wanted in {"conv_bias": False, "block_use_swiglu": True, "use_pos_enc": True}.items():
         settings.require(key, "", wanted)
-    taps = settings.count("conv_L_cache", "shortconv.l_cache", 3)
-    if not 1 < taps <= TAPS_MAX:
-        settings.bad("conv_L_cache", "shortconv.l_cache", taps)
+    taps = settings.count("conv_L_cache", "shortconv.l_cache", 3, TAPS)
     conv = ShortConv(settings.count("hidden_size", "embedding_length"), taps)
     return Traits(
         mixers=tuple(read_attention(settings, n) if n else conv for n in _kv_heads(settings)),
@@ -87,16 +81,9 @@ def _traits(settings: Settings, width: int) -> Traits:
 
 def _kv_heads(settings: Settings) -> list[int]:
     """Of each layer; 0 in a convolution."""
-    layers, keys = (
-        settings.count("num_hidden_layers", "block_count"),
-        ("num_key_value_heads", "attention.head_count_kv"),
-    )
-    counts = settings.per_layer(*keys, layers, int)
-    if counts is None or not all(0 <= count <= COUNT_MAX for count in counts):
-        settings.bad(*keys, counts)
-    listed = settings.value("full_attn_idxs", "")
+    counts, listed = settings.kv_heads(SIZES), settings.value("full_attn_idxs", "")
     attends = settings.layers_of_type("full_attention", "conv") or [
-        not isinstance(listed, list) or at in listed for at in range(layers)
+        not isinstance(listed, list) or at in listed for at in range(len(counts))
     ]
     return [count * each for count, each in zip(counts, attends, strict=True)]
 

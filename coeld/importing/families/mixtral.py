@@ -13,8 +13,7 @@ def read(settings: Settings) -> Traits:
         windows=settings.windows(lambda _layer: True),
         width=settings.count("intermediate_size", "feed_forward_length"),
         routing=Routing("softmax", renormalise=True),
-        experts=settings.count("num_local_experts", "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
+        experts_key="num_local_experts",
         router="block_sparse_moe.gate",
     )
 

@@ -13,8 +13,6 @@ def read(settings: Settings) -> Traits:
         qk_norm="all",
         width=settings.count("intermediate_size", "feed_forward_length"),
         routing=Routing("softmax", renormalise=settings.flag("norm_topk_prob", "", default=False)),
-        experts=settings.count("num_experts", "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
     )
 
 

@@ -11,7 +11,6 @@ from coeld.importing.families.settings import Settings
 
 
 def read(settings: Settings) -> Traits:
-    experts = settings.count("num_experts", "expert_count")
     full = settings.value("max_window_layers", "")
     dense = settings.count("intermediate_size", "feed_forward_length", 1)
     top_k = settings.count("num_experts_per_tok", "expert_used_count")
@@ -23,8 +22,6 @@ def read(settings: Settings) -> Traits:
         ),
         width=settings.count("moe_intermediate_size", "expert_feed_forward_length", width),
         routing=Routing("softmax", renormalise=settings.flag("norm_topk_prob", "", default=False)),
-        experts=experts,
-        top_k=top_k,
         shared_width=settings.count(
             "shared_expert_intermediate_size", "expert_shared_feed_forward_length", dense
         ),

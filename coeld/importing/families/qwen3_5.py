@@ -5,6 +5,7 @@ norms as w for a factor of 1 + w, and a delta net's value heads grouped by key h
 converter adds the 1 and reorders the heads, and models here are as it writes them.
 """
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,7 +14,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from coeld.common.store.shape import TAPS_MAX, DeltaNet, Rope, Routing, Shape
+from coeld.common.store.shape import DeltaNet, Rope, Routing, Shape
 from coeld.importing.families import qwen2_moe
 from coeld.importing.families.family import (
     DENSE,
@@ -23,10 +24,11 @@ from coeld.importing.families.family import (
     Traits,
     fused_experts,
     read_attention,
+    tensor,
 )
 from coeld.importing.families.qwen3_moe import EXPERTS
 from coeld.importing.families.rope import read_rope
-from coeld.importing.families.settings import Settings, is_number
+from coeld.importing.families.settings import TAPS, Settings, is_number
 
 AXES = frozenset(("mrope_section", "mrope_interleaved", "partial_rotary_factor"))
 
@@ -43,8 +45,6 @@ def read_moe(settings: Settings) -> Traits:
     return replace(
         _traits(settings, settings.count("moe_intermediate_size", "expert_feed_forward_length")),
         routing=Routing("softmax", renormalise=True),
-        experts=settings.count("num_experts", "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
         shared_width=settings.count(*shared),
         shared_score=True,
         packed=any(
@@ -62,19 +62,13 @@ def _traits(settings: Settings, width: int) -> Traits:
     settings.require("output_gate_type", "", "swish")
     settings.require("attention_bias", "", False)
     blocks = settings.count("num_hidden_layers", "block_count")
-    drafts = (
-        settings.count("", "nextn_predict_layers")
-        if settings.value("", "nextn_predict_layers")
-        else 0
-    )
+    drafts = settings.count("", "nextn_predict_layers", 0, range(blocks))
     interval = settings.count("full_attention_interval", "full_attention_interval", 4)
     recurrent = (
         settings.layers_of_type("linear_attention", "full_attention")
         or settings.per_layer("", "attention.recurrent_layers", blocks, bool)
         or [(layer + 1) % interval > 0 for layer in range(blocks)]
     )
-    if drafts >= blocks:
-        settings.bad("", "nextn_predict_layers", drafts)
     attention, delta = structs.replace(read_attention(settings), gated=True), _delta_net(settings)
     draft_blocks = (f"blk.{layer}." for layer in range(blocks - drafts, blocks))
     return Traits(
@@ -94,17 +88,13 @@ def _delta_net(settings: Settings) -> DeltaNet:
     settings.require(
         "linear_value_head_dim", "ssm.inner_size", dim * (heads if settings.gguf else 1)
     )
-    taps = settings.count("linear_conv_kernel_dim", "ssm.conv_kernel")
-    if not 1 < taps <= TAPS_MAX:
-        settings.bad("linear_conv_kernel_dim", "ssm.conv_kernel", taps)
+    taps = settings.count("linear_conv_kernel_dim", "ssm.conv_kernel", of=TAPS)
     return DeltaNet(settings.count("linear_num_key_heads", "ssm.group_count"), heads, dim, taps)
 
 
 def _rope(settings: Settings, head_dim: int) -> Rope:
-    parameters, part = (
-        settings.value("rope_parameters", ""),
-        settings.number("partial_rotary_factor", "", 0.25),
-    )
+    part = settings.number("partial_rotary_factor", "", 0.25)
+    parameters = settings.value("rope_parameters", "")
     if isinstance(parameters, dict):
         part = parameters.get("partial_rotary_factor", part)
     if not is_number(part) or part > 1:
@@ -116,64 +106,57 @@ def _rope(settings: Settings, head_dim: int) -> Rope:
 def layer(settings: Settings, shape: Shape, at: int) -> dict[str, Source]:
     if not isinstance(mixer := shape.mixer(at), DeltaNet):
         return {}
-    return (
-        _in_gguf(settings, mixer, shape.hidden, at)
-        if settings.gguf
-        else _in_folder(mixer, shape.hidden)
-    )
+    h, heads, values = shape.hidden, mixer.value_heads, mixer.value_heads * mixer.head_dim
 
-
-def _in_gguf(settings: Settings, mixer: DeltaNet, h: int, at: int) -> dict[str, Source]:
-    heads, values = mixer.value_heads, mixer.value_heads * mixer.head_dim
-
-    def pair(joined: str, first: tuple[str, int], second: tuple[str, int]) -> list[Source]:
-        """Newer files of dense models join the rows of two matrices."""
+    def pair(joined: str, first: tuple[str, int], second: tuple[str, int]) -> Iterable[Source]:
+        """Newer GGUF files of dense models join the rows of two matrices."""
         if not settings.has(f"blk.{at}.{joined}.weight"):
             return [Source(f"{name}.weight", (rows, h)) for name, rows in (first, second)]
-        both, end = Source(f"{joined}.weight", (first[1] + second[1], h)), first[1]
-        return [both.then(lambda rows: rows[:end]), both.then(lambda rows: rows[end:])]
+        return Source(f"{joined}.weight", (first[1] + second[1], h)).split(first[1])
 
-    qkv, z = pair("attn_qkv_gate", ("attn_qkv", mixer.channels), ("attn_gate", values))
-    beta, alpha = pair("ssm_beta_alpha", ("ssm_beta", heads), ("ssm_alpha", heads))
+    def in_folder(name: str, rows: int, first: int = 0) -> Source:
+        order = partial(reordered, mixer, first=first)
+        return Source(f"linear_attn.in_proj_{name}.weight", (rows, h), change=order)
+
+    if settings.gguf:
+        qkv, z = pair("attn_qkv_gate", ("attn_qkv", mixer.channels), ("attn_gate", values))
+        beta, alpha = pair("ssm_beta_alpha", ("ssm_beta", heads), ("ssm_alpha", heads))
+    else:
+        qkv, z = in_folder("qkv", mixer.channels, mixer.channels - values), in_folder("z", values)
+        beta, alpha = in_folder("b", heads), in_folder("a", heads)
+    return delta_net_tensors(settings, mixer, h, qkv, z, alpha, beta)
+
+
+def delta_net_tensors(
+    settings: Settings, mixer: DeltaNet, h: int, qkv: Source, z: Source, alpha: Source, beta: Source
+) -> dict[str, Source]:
+    """All of them, given the input projections with their value heads reordered."""
+    heads, values = mixer.value_heads, mixer.value_heads * mixer.head_dim
+
+    def source(in_folder: str, in_gguf: str, *sizes: int) -> Source:
+        return tensor(settings, f"linear_attn.{in_folder}", in_gguf, *sizes)
+
+    def order(rows: NDArray[Any], first: int = 0) -> NDArray[Any]:
+        converted = settings.gguf and not mixer.grouped_output
+        return rows if converted else reordered(mixer, rows, first)
+
+    out = source("out_proj.weight", "ssm_out.weight", h, values)
+    kernel = (mixer.taps,) if settings.gguf else (1, mixer.taps)
+    taps = source("conv1d.weight", "ssm_conv1d.weight", mixer.channels, *kernel)
+    decay = source("A_log", "ssm_a", heads)
+    if not settings.gguf:
+        decay = decay.then(lambda a_log: np.asarray(-np.exp(a_log, dtype="f8"), "f4"))
     return {
         "in": qkv,
         "z": z,
-        "o": Source("ssm_out.weight", (h, values)),
+        "o": out if mixer.grouped_output else out.then(lambda w: order(w.T).T),
         "alpha": alpha,
         "beta": beta,
-        "taps": Source("ssm_conv1d.weight", (mixer.channels, mixer.taps), change=np.transpose),
-        "decay": Source("ssm_a", (heads,)),
-        "decay_bias": Source("ssm_dt.bias", (heads,)),
-        "head_norm": Source("ssm_norm.weight", (mixer.head_dim,)),
+        "taps": taps.then(lambda w: order(w.reshape(-1, mixer.taps), mixer.channels - values).T),
+        "decay": decay.then(order),
+        "decay_bias": source("dt_bias", "ssm_dt.bias", heads).then(order),
+        "head_norm": source("norm.weight", "ssm_norm.weight", mixer.head_dim),
     }
-
-
-def _in_folder(mixer: DeltaNet, h: int) -> dict[str, Source]:
-    heads, values = mixer.value_heads, mixer.value_heads * mixer.head_dim
-    order, after_keys = (
-        partial(reordered, mixer),
-        partial(reordered, mixer, first=mixer.channels - values),
-    )
-
-    def source(name: str, *shape: int) -> Source:
-        return Source(f"linear_attn.{name}", shape)
-
-    taps = source("conv1d.weight", mixer.channels, 1, mixer.taps)
-    return {
-        "in": source("in_proj_qkv.weight", mixer.channels, h).then(after_keys),
-        "z": source("in_proj_z.weight", values, h).then(order),
-        "o": source("out_proj.weight", h, values).then(lambda w: order(w.T).T),
-        "alpha": source("in_proj_a.weight", heads, h).then(order),
-        "beta": source("in_proj_b.weight", heads, h).then(order),
-        "taps": taps.then(lambda w: after_keys(w[:, 0]).T),
-        "decay": source("A_log", heads).then(decay_of).then(order),
-        "decay_bias": source("dt_bias", heads).then(order),
-        "head_norm": source("norm.weight", mixer.head_dim),
-    }
-
-
-def decay_of(a_log: NDArray[Any]) -> NDArray[Any]:
-    return np.asarray(-np.exp(a_log, dtype="f8"), "f4")
 
 
 def reordered(mixer: DeltaNet, rows: NDArray[Any], first: int = 0) -> NDArray[Any]:
@@ -182,8 +165,10 @@ def reordered(mixer: DeltaNet, rows: NDArray[Any], first: int = 0) -> NDArray[An
     return np.concatenate([rows[:first], heads.swapaxes(0, 1).reshape(rows[first:].shape)])
 
 
-def expert(h: int, traits: Traits, index: int) -> Expert:
-    return (fused_experts("mlp.experts.") if traits.packed else EXPERTS)(h, traits, index)
+def expert(shape: Shape, traits: Traits, index: int) -> Expert:
+    return (fused_experts("mlp.experts.{}_proj") if traits.packed else EXPERTS)(
+        shape, traits, index
+    )
 
 
 FAMILY = Family("qwen3_5", "qwen35", read, DENSE, layer=layer)

@@ -11,8 +11,6 @@ EXPERTS = named_experts("mlp.experts.#.{}_proj.weight")
 
 
 def read(settings: Settings) -> Traits:
-    # The configuration's attribute has two names.
-    experts = "num_experts" if settings.value("num_experts", "") else "num_local_experts"
     settings.value("intermediate_size", "")  # of dense layers: there are none
     if not settings.flag("use_qk_norm", "", default=True):
         settings.refuse("use_qk_norm", False)
@@ -24,8 +22,7 @@ def read(settings: Settings) -> Traits:
         routing=Routing(
             "softmax", renormalise=settings.flag("norm_topk_prob", "", default=settings.gguf)
         ),
-        experts=settings.count(experts, "expert_count"),
-        top_k=settings.count("num_experts_per_tok", "expert_used_count"),
+        experts_key="num_experts" if settings.value("num_experts", "") else "num_local_experts",
     )
 
 

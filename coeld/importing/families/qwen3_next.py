@@ -57,20 +57,7 @@ def layer(settings: Settings, shape: Shape, at: int) -> dict[str, Source]:
         packed = source("in_proj_qkvz.weight", "ssm_in.weight", mixer.channels + values, h)
         qkv, z = split(packed, 2 + group, group)
     beta, alpha = split(source("in_proj_ba.weight", "ssm_ba.weight", 2 * heads, h), group, group)
-    kernel = (mixer.taps,) if settings.gguf else (1, mixer.taps)
-    taps = source("conv1d.weight", "ssm_conv1d.weight", mixer.channels, *kernel)
-    decay = source("A_log", "ssm_a", heads)
-    return {
-        "in": qkv,
-        "z": z,
-        "o": source("out_proj.weight", "ssm_out.weight", h, values),
-        "alpha": alpha,
-        "beta": beta,
-        "taps": taps.then(lambda w: after_keys(w.reshape(-1, mixer.taps)).T),
-        "decay": (decay if settings.gguf else decay.then(qwen3_5.decay_of)).then(order),
-        "decay_bias": source("dt_bias", "ssm_dt.bias", heads).then(order),
-        "head_norm": source("norm.weight", "ssm_norm.weight", mixer.head_dim),
-    }
+    return qwen3_5.delta_net_tensors(settings, mixer, h, qkv, z, alpha, beta)
 
 
 FAMILY = Family("qwen3_next", "qwen3next", read, qwen3_5.expert, qwen2_moe.shared, layer)

@@ -10,9 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 from coeld.common.errors import UnsupportedModel
+from coeld.common.store.shape import TAPS_MAX
 from coeld.importing.checkpoint import Checkpoint, impossible
 
 COUNT_MAX: Final = 1 << 20
+COUNTS, SIZES, TAPS = range(1, COUNT_MAX + 1), range(COUNT_MAX + 1), range(2, TAPS_MAX + 1)
 NUMBER_MAX: Final = 1e12
 """The largest there are: rotary bases of models for a million tokens, 3.6e9."""
 
@@ -135,11 +137,19 @@ class Settings:
             self.refuse("layer_types", unknown[0])
         return None if types is None else [kind == wanted for kind in types]
 
-    def count(self, huggingface: str, gguf: str, default: int | None = None) -> int:
-        """A whole number, 1 to COUNT_MAX. Raises BadModelFile."""
-        return self._checked(
-            huggingface, gguf, default, lambda n: type(n) is int and 0 < n <= COUNT_MAX
-        )
+    def count(
+        self, huggingface: str, gguf: str, default: int | None = None, of: range = COUNTS
+    ) -> int:
+        """A whole number in the range `of`. Raises BadModelFile."""
+        return self._checked(huggingface, gguf, default, lambda n: type(n) is int and n in of)
+
+    def kv_heads(self, of: range) -> list[int]:
+        """For each layer, a number in the range `of`. Raises BadModelFile."""
+        keys = "num_key_value_heads", "attention.head_count_kv"
+        counts = self.per_layer(*keys, self.count("num_hidden_layers", "block_count"), int)
+        if counts is None or not all(count in of for count in counts):
+            self.bad(*keys, counts)
+        return counts
 
     def number(self, huggingface: str, gguf: str, default: float | None = None) -> float:
         """A positive number. Raises BadModelFile."""
