@@ -70,6 +70,9 @@ class Folder:
         """A JSON object. Raises BadModelFile, ModelError."""
         return parse_object(self.text(name), lambda what: self._bad(f"{name} {what}"))
 
+    def json_if_any(self, name: str) -> dict[str, Any]:
+        return self.json(name) if self.has(name) else {}
+
     def _bad(self, what: str) -> NoReturn:
         raise unusable(self.source, "model", what)
 

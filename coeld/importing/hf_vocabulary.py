@@ -40,95 +40,59 @@ def read_vocabulary(folder: Folder, config: Mapping[str, Any], rows: int) -> Voc
             f"{folder.source} has tokens up to {max(tokens.values())} for {rows} rows of the "
             "embedding. The files do not belong together; get them again."
         )
-    return _Special(folder, config, tokenizer, rows).read(data)
+    own, generation = map(folder.json_if_any, ("tokenizer_config.json", "generation_config.json"))
 
+    def named(key: str) -> int | None:
+        text = _text(own.get(key))
+        if text is not None and (not isinstance(text, str) or text not in tokens):
+            raise impossible(folder.source, key, own[key], NO_TOKEN)
+        return None if text is None else tokens[text]
 
-class _Special:
-    """Finds the special tokens."""
-
-    def __init__(
-        self, folder: Folder, config: Mapping[str, Any], tokenizer: Tokenizer, rows: int
-    ) -> None:
-        self._folder, self._model, self._tokenizer, self._rows = folder, config, tokenizer, rows
-        self._tokens: dict[str, int] = tokenizer.get_vocab(with_added_tokens=True)
-        self._config = self._optional("tokenizer_config.json")
-        self._generation = self._optional("generation_config.json")
-
-    def read(self, data: bytes) -> Vocabulary:
-        bos = self._named("bos_token")
-        if bos is None and "bos_token" not in self._config:
-            bos = next(iter(self._numbered("bos_token_id")), None)
-        control = {
-            token.content: index
-            for index, token in self._tokenizer.get_added_tokens_decoder().items()
-            if token.special
-        }
-        eos = self._named("eos_token")
-        named = (eos, *self._numbered("eos_token_id"))
-        template = self._chat_template() or ""
-        return Vocabulary(
-            json=data,
-            bos_token=bos,
-            eos_tokens=end_tokens(named, control, eos),
-            add_bos=bos is not None and self._add_bos(bos),
-            chat_template=checked(template, self._others(), self._folder.source) or None,
-            sampling=recommended(self._generation),
-        )
-
-    def _optional(self, name: str) -> dict[str, Any]:
-        return self._folder.json(name) if self._folder.has(name) else {}
-
-    def _text(self, key: str) -> Any:
-        """Of a token given as a text, or as an object around it."""
-        value = self._config.get(key)
-        return value.get("content") if isinstance(value, dict) else value
-
-    def _named(self, key: str) -> int | None:
-        text = self._text(key)
-        if text is None:
-            return None
-        if not isinstance(text, str) or text not in self._tokens:
-            raise impossible(self._folder.source, key, self._config[key], NO_TOKEN)
-        return self._tokens[text]
-
-    def _others(self) -> dict[str, str]:
-        """Texts of the special tokens besides BOS and EOS."""
-        found = {key: self._text(key) for key in OTHER_TOKENS}
-        return {key: text for key, text in found.items() if isinstance(text, str)}
-
-    def _numbered(self, key: str) -> list[int]:
+    def numbered(key: str) -> list[int]:
         """Tokens given as an id or a list of ids."""
-        value = self._generation.get(key)
-        if value is None:
-            value = self._model.get(key)
+        value = config.get(key) if generation.get(key) is None else generation[key]
         found = value if isinstance(value, list) else [] if value is None else [value]
-        if any(type(index) is not int or not 0 <= index < self._rows for index in found):
-            raise impossible(self._folder.source, key, value, NO_TOKEN)
+        if any(type(index) is not int or not 0 <= index < rows for index in found):
+            raise impossible(folder.source, key, value, NO_TOKEN)
         return found
 
-    def _add_bos(self, bos: int) -> bool:
-        """As the configuration says, else as the tokenizer does."""
-        said = self._config.get("add_bos_token")
-        if isinstance(said, bool):
-            return said
-        ids: list[int] = self._tokenizer.encode("", add_special_tokens=True).ids
-        return ids[:1] == [bos]
+    bos = named("bos_token") if "bos_token" in own else next(iter(numbered("bos_token_id")), None)
+    eos, added = named("eos_token"), tokenizer.get_added_tokens_decoder()
+    control = {token.content: index for index, token in added.items() if token.special}
+    others = {key: text for key in OTHER_TOKENS if isinstance(text := _text(own.get(key)), str)}
+    return Vocabulary(
+        json=data,
+        bos_token=bos,
+        eos_tokens=end_tokens((eos, *numbered("eos_token_id")), control, eos),
+        add_bos=bos is not None and _add_bos(own.get("add_bos_token"), tokenizer, bos),
+        chat_template=checked(_chat_template(folder, own), others, folder.source) or None,
+        sampling=recommended(generation),
+    )
 
-    def _chat_template(self) -> str | None:
-        """A file of its own, else a text or a list of named texts in the configuration."""
-        if self._folder.has("chat_template.jinja"):
-            try:
-                return self._folder.text("chat_template.jinja").decode() or None
-            except UnicodeDecodeError as exc:
-                raise BadModelFile(
-                    f"chat_template.jinja of {self._folder.source} is not UTF-8."
-                ) from exc
-        found = self._config.get("chat_template")
-        if isinstance(found, list):
-            named = {t.get("name"): t.get("template") for t in found if isinstance(t, dict)}
-            found = named.get("default")
-        if found is not None and not isinstance(found, str):
-            raise BadModelFile(
-                f"the chat_template in tokenizer_config.json of {self._folder.source} is no text."
-            )
-        return found or None
+
+def _text(token: Any) -> Any:
+    """Of a token given as a text, or as an object around it."""
+    return token.get("content") if isinstance(token, dict) else token
+
+
+def _add_bos(said: Any, tokenizer: Tokenizer, bos: int) -> bool:
+    """As the configuration says, else as the tokenizer does."""
+    return said if isinstance(said, bool) else tokenizer.encode("").ids[:1] == [bos]
+
+
+def _chat_template(folder: Folder, config: Mapping[str, Any]) -> str:
+    """A file of its own, else a text or a list of named texts in the configuration."""
+    if folder.has("chat_template.jinja"):
+        try:
+            return folder.text("chat_template.jinja").decode()
+        except UnicodeDecodeError as exc:
+            raise BadModelFile(f"chat_template.jinja of {folder.source} is not UTF-8.") from exc
+    found = config.get("chat_template")
+    if isinstance(found, list):
+        named = {t.get("name"): t.get("template") for t in found if isinstance(t, dict)}
+        found = named.get("default")
+    if found is not None and not isinstance(found, str):
+        raise BadModelFile(
+            f"the chat_template in tokenizer_config.json of {folder.source} is no text."
+        )
+    return found or ""

@@ -7,27 +7,25 @@ interrupted import goes on where it was; everything is deterministic, so it ends
 
 import hashlib
 import json
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Final
 
 from msgspec import structs
 
 from coeld.common.errors import ModelError
 from coeld.common.store.manifest import Manifest, parse_manifest
-from coeld.common.store.onnx_blobs import Blob
-from coeld.common.store.shape import (
-    BlobRef,
-)
+from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store, check_name
 from coeld.importing.calibration import Calibration, calibration_tokens
 from coeld.importing.checkpoint import Checkpoint
 from coeld.importing.draft_head_import import DraftHeadImport
+from coeld.importing.families.drawing import Blueprint
 from coeld.importing.journal import Journal
 from coeld.importing.precision import Precision as Precision
 from coeld.importing.precision import plan_import
 from coeld.importing.requantizer import Requantizer
 from coeld.importing.stripes import in_lot_order
+from coeld.importing.transcoder import Transcoder
 from coeld.importing.vision_import import VisionImport
 from coeld.importing.vocabulary import Vocabulary
 
@@ -60,8 +58,48 @@ def import_checkpoint(
     with store.lock():
         before = require_new(store, name, update)
         precision = precision or Precision()
-        extras = vision, draft_head
-        return _Import(store, checkpoint, name, precision, progress, before, *extras).run()
+        plan, builder = plan_import(checkpoint, precision)
+        words = checkpoint.vocabulary(plan.shape.vocab) or NO_WORDS
+        progress(0, checkpoint.bytes, "checking the source")
+        journal = Journal(store, _journal_key(plan, precision))
+        written = sum(ref.bytes for refs in journal.parts.values() for ref in refs)
+        store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
+        layers = _write_parts(store, plan, builder, words, journal, progress)
+        drafter = draft_head.run(store, progress) if draft_head else None
+        encoder = vision.run(store, progress) if vision else None
+        checkpoint.verify()
+        manifest = Manifest(
+            name=name,
+            source=checkpoint.source,
+            licence=checkpoint.licence,
+            shape=plan.shape,
+            tied=plan.tied,
+            embedding=journal.parts["head" if plan.tied else "embedding"][0],
+            head=journal.parts["head"][0],
+            trunk=tuple(layer[0] for layer in layers),
+            experts=tuple(in_lot_order(plan, layer[1:]) for layer in layers),
+            tokenizer=store.put(words.json) if words.json else None,
+            chat_template=store.put(words.chat_template.encode()) if words.chat_template else None,
+            bos_token=words.bos_token,
+            eos_tokens=words.eos_tokens,
+            add_bos=words.add_bos,
+            statistics=precision.statistics,
+            version=before.version + 1 if before else 1,
+            sampling=words.sampling,
+            vision=encoder,
+            draft_head=drafter,
+        )
+        if before and structs.replace(manifest, version=before.version).hash == before.hash:
+            journal.remove()
+            raise ModelError(
+                f"this is what version {before.version} of {name} consists of: there is nothing "
+                "to update."
+            )
+        parse_manifest(manifest.to_json())  # what could not be opened must not be installed
+        store.save(manifest)
+        journal.remove()
+        progress(checkpoint.bytes, checkpoint.bytes, "done")
+        return manifest
 
 
 def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:
@@ -88,113 +126,40 @@ def require_new(store: Store, name: str, update: bool = False) -> Manifest | Non
     )
 
 
-@dataclass
-class _Import:
-    """One run of an import; the store is locked."""
+def _journal_key(plan: Blueprint, precision: Precision) -> str:
+    """Of everything that the blobs depend on."""
+    options = precision.bits, precision.trunk_bits, plan.slices
+    store_format = "4, by stripe" if plan.shape.stripes > 1 else 3
+    parts = (store_format, plan.checkpoint.fingerprint(), *options)
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
-    _store: Store
-    _checkpoint: Checkpoint
-    _name: str
-    _precision: Precision
-    _progress: Progress
-    _before: Manifest | None
-    _vision: VisionImport | None
-    _draft_head: DraftHeadImport | None
 
-    def __post_init__(self) -> None:
-        self._blueprint, self._builder = plan_import(self._checkpoint, self._precision)
-        self._shape = self._blueprint.shape
-        self._words = self._checkpoint.vocabulary(self._shape.vocab) or NO_WORDS
-        layers = [f"layer {index}" for index in range(self._shape.layers)]
-        self._parts = ["head", *([] if self._blueprint.tied else ["embedding"]), *layers]
-
-    def run(self) -> Manifest:
-        self._progress(0, self._checkpoint.bytes, "checking the source")
-        journal = Journal(self._store, self._key())
-        self._store.require_free(self._wanted_bytes(journal.parts))
-        self._write_parts(journal)
-        head = self._draft_head.run(self._store, self._progress) if self._draft_head else None
-        vision = self._vision.run(self._store, self._progress) if self._vision else None
-        self._checkpoint.verify()
-        manifest = structs.replace(self._manifest(journal.parts), vision=vision, draft_head=head)
-        before = self._before
-        if before and structs.replace(manifest, version=before.version).hash == before.hash:
-            journal.remove()
-            raise ModelError(
-                f"this is what version {before.version} of {self._name} consists of: there "
-                "is nothing to update."
-            )
-        parse_manifest(manifest.to_json())  # what could not be opened must not be installed
-        self._store.save(manifest)
-        journal.remove()
-        self._progress(self._checkpoint.bytes, self._checkpoint.bytes, "done")
-        return manifest
-
-    def _key(self) -> str:
-        """Of everything that the blobs depend on."""
-        options = self._precision.bits, self._precision.trunk_bits, self._blueprint.slices
-        store_format = "4, by stripe" if self._shape.stripes > 1 else 3
-        parts = (store_format, self._checkpoint.fingerprint(), *options)
-        return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
-
-    def _write_parts(self, journal: Journal) -> None:
-        calibration, total = self._calibrate(journal), self._checkpoint.bytes
-        for number, part in enumerate(self._parts):
-            self._progress(total * number // len(self._parts), total, part)
-            if part in journal.parts:
-                continue
-            blobs = self._build(part)
-            journal.record(part, [self._store.put(*b.pieces, tensors=b.tensors) for b in blobs])
-            if calibration is not None:
-                journal.save_state(calibration.layers, calibration.states.tobytes())
-            self._checkpoint.release()
-
-    def _calibrate(self, journal: Journal) -> Calibration | None:
-        """None where nothing is rounded, or no text can be fed: nothing is smoothed then."""
-        builder, saved = self._builder, journal.state()
-        if not (isinstance(builder, Requantizer) and builder.rounds and self._words.json):
-            return None
+def _write_parts(
+    store: Store,
+    plan: Blueprint,
+    builder: Requantizer | Transcoder,
+    words: Vocabulary,
+    journal: Journal,
+    progress: Progress,
+) -> list[list[BlobRef]]:
+    """Write what the journal lacks; returns the blobs of each layer. Nothing is smoothed where
+    nothing is rounded, or no text can be fed."""
+    layers = {f"layer {index}": index for index in range(plan.shape.layers)}
+    calibration, saved = None, journal.state()
+    if isinstance(builder, Requantizer) and builder.rounds and words.json:
         if saved and not all(f"layer {index}" in journal.parts for index in range(saved[0])):
             saved = None
-        tokens = calibration_tokens(self._words.json)
-        builder.calibration = Calibration(self._blueprint, tokens, saved)
-        return builder.calibration
-
-    def _text(self, data: bytes) -> BlobRef | None:
-        return self._store.put(data) if data else None
-
-    def _build(self, part: str) -> Iterator[Blob]:
-        if part.startswith("layer "):
-            yield from self._builder.layer_blobs(int(part.removeprefix("layer ")))
-        else:
-            yield self._builder.vocabulary_blob(part)
-
-    def _wanted_bytes(self, journal: dict[str, list[BlobRef]]) -> int:
-        """About what is still to be written."""
-        total = installed_bytes(self._checkpoint, self._precision) + len(self._words.json)
-        return max(0, total - sum(ref.bytes for refs in journal.values() for ref in refs))
-
-    def _manifest(self, refs: dict[str, list[BlobRef]]) -> Manifest:
-        words = self._words
-        layers = [refs[f"layer {index}"] for index in range(self._shape.layers)]
-        (head,) = refs["head"]
-        (embedding,) = refs.get("embedding", [head])
-        return Manifest(
-            name=self._name,
-            source=self._checkpoint.source,
-            licence=self._checkpoint.licence,
-            shape=self._shape,
-            tied=self._blueprint.tied,
-            embedding=embedding,
-            head=head,
-            trunk=tuple(layer[0] for layer in layers),
-            experts=tuple(in_lot_order(self._blueprint, layer[1:]) for layer in layers),
-            tokenizer=self._text(words.json),
-            chat_template=self._text((words.chat_template or "").encode()),
-            bos_token=words.bos_token,
-            eos_tokens=words.eos_tokens,
-            add_bos=words.add_bos,
-            statistics=self._precision.statistics,
-            version=self._before.version + 1 if self._before else 1,
-            sampling=words.sampling,
-        )
+        calibration = builder.calibration = Calibration(plan, calibration_tokens(words.json), saved)
+    parts, total = ["head", *([] if plan.tied else ["embedding"]), *layers], plan.checkpoint.bytes
+    for number, part in enumerate(parts):
+        progress(total * number // len(parts), total, part)
+        if part in journal.parts:
+            continue
+        layer = layers.get(part)
+        blobs = [builder.vocabulary_blob(part)] if layer is None else builder.layer_blobs(layer)
+        journal.record(part, [store.put(*b.pieces, tensors=b.tensors) for b in blobs])
+        del blobs  # the head's blob is large
+        if calibration is not None:
+            journal.save_state(calibration.layers, calibration.states.tobytes())
+        plan.checkpoint.release()
+    return [journal.parts[part] for part in layers]

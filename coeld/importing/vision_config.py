@@ -185,7 +185,7 @@ def _tower(checkpoint: Checkpoint, family: Family, keys: _Keys, shape: Shape) ->
 
 
 def _folder_keys(folder: HfFolder) -> dict[str, Any]:
-    alone, combined = (folder.json(name) if folder.has(name) else {} for name in PROCESSORS)
+    alone, combined = map(folder.json_if_any, PROCESSORS)
     processor = _object(combined.get("image_processor")) or alone
     vision = folder.config["vision_config"]
     outer = {"scale_factor": folder.config.get("scale_factor")}
