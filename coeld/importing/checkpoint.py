@@ -62,12 +62,8 @@ class Checkpoint(ABC):
         """Size of all files with tensors."""
         self.open_projector: Callable[[], Checkpoint | None] = lambda: None
         """Opens the mmproj file beside a GGUF file on the hub."""
-        self._files: list[Path] = []
+        self.files: list[Path] = []
         """All on which an import depends."""
-
-    @property
-    def files(self) -> list[Path]:
-        return [*self._files]
 
     @abstractmethod
     def vocabulary(self, rows: int) -> Vocabulary | None:
@@ -80,7 +76,7 @@ class Checkpoint(ABC):
         """Identifies everything that an import depends on, and marks the import's start. Names the
         journal of an interrupted import."""
         self._consumed.clear()
-        contents = "".join(f"{p.name}\0{self._access.identity(p)}\n" for p in sorted(self._files))
+        contents = "".join(f"{p.name}\0{self._access.identity(p)}\n" for p in sorted(self.files))
         return sha256(os.fsencode(contents)).hexdigest()
 
     def release(self) -> None:
@@ -100,7 +96,7 @@ class Checkpoint(ABC):
             raise unusable(path, "model", f"tensor {twice[0]!r} occurs twice, also in {other}")
         self.tensors |= tensors
         self.bytes += self._access.size(path)
-        self._files.append(path)
+        self.files.append(path)
 
     def read(self, name: str, start: int = 0, stop: int | None = None) -> NDArray[np.float32]:
         """Rows start..stop along the first dimension, as float32, a new array: (stop - start, ...).

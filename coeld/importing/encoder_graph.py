@@ -126,10 +126,8 @@ class EncoderGraph(GraphBuilder):
         """(1, n, hidden) to (1, dimensions)."""
         match self._config.pooling:
             case "rank":
-                hidden, (dense, activation, score) = (
-                    self._size.hidden_size,
-                    self._config.family.head,
-                )
+                dense, activation, score = self._config.family.head
+                hidden = self._size.hidden_size
                 first = self._op("Gather", x, self._ints(0), axis=1)
                 x = self._op(activation, self._linear(first, dense, hidden, hidden, exact=True))
                 x = self._linear(x, score, 1, hidden, exact=True)

@@ -21,8 +21,8 @@ from coeld.importing.encoder_config import (
 from coeld.importing.encoder_graph import EncoderGraph
 from coeld.importing.files import LOCAL, Files
 from coeld.importing.folder import Folder, read_config
+from coeld.importing.gguf import GgufFile
 from coeld.importing.hf_folder import HfFolder
-from coeld.importing.open_checkpoint import open_checkpoint
 
 SESSION_BYTES: Final = 32 << 20
 TOKEN_BYTES: Final = 1200
@@ -39,12 +39,17 @@ class EncoderFolder(HfFolder):
 
 
 def open_local(path: Path) -> Checkpoint:
-    """A file or folder with a model of either kind. Raises ModelError, OSError."""
-    if path.is_dir():
-        config = read_config(path, path.resolve().name)
-        if is_encoder(config, (path / MODULES).exists()):
-            return EncoderFolder(path)
-    checkpoint = open_checkpoint(path)
+    """A folder, or any part of a GGUF file, with a model of either kind. Raises ModelError."""
+    try:
+        if path.is_dir():
+            config = read_config(path, path.resolve().name)
+            embeds = is_encoder(config, (path / MODULES).exists())
+            return EncoderFolder(path) if embeds else HfFolder(path)
+        if path.exists() and not path.is_file():
+            raise ModelError(f"{path} is neither a file nor a folder.")
+        checkpoint = GgufFile(path)
+    except OSError as exc:
+        raise ModelError(f"cannot open {exc.filename or path}: {exc.strerror}.") from exc
     refuse_gguf_encoder(checkpoint)
     return checkpoint
 

@@ -34,7 +34,7 @@ KEYS_MAX: Final = 10_000
 TENSORS_MAX: Final = 100_000
 DIMENSIONS_MAX: Final = 4
 NAME_BYTES_MAX: Final = 1024
-ALIGNMENT_MAX: Final = 1 << 20
+ALIGNMENTS: Final = {1 << bit for bit in range(21)}
 ARRAY_MAX: Final = 4_000_000
 PART_NAME: Final = re.compile(r"(.+)-([0-9]{5})-of-([0-9]{5})\.gguf")
 """How llama.cpp names the parts of a split file."""
@@ -169,11 +169,7 @@ class _Header:
 
     def _placed(self, found: list[tuple[str, tuple[int, ...], int, int]]) -> dict[str, Tensor]:
         alignment = self.metadata.get("general.alignment", 32)
-        if (
-            type(alignment) is not int
-            or not 1 <= alignment <= ALIGNMENT_MAX
-            or alignment & (alignment - 1)
-        ):
+        if type(alignment) is not int or alignment not in ALIGNMENTS:
             self.bad(f"its alignment is {alignment!r}")
         data = -(-self._at // alignment) * alignment
         free_from, tensors = data, dict[str, Tensor]()

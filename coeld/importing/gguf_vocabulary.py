@@ -147,17 +147,9 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
         ]
     control = {tokens[index]: index for index in range(vocab) if types[index] == CONTROL}
     model = _byte_pairs(file, pre, tokens) if kind == "gpt2" else _spm(file, kind, tokens, types)
-    parts = {
-        "version": "1.0",
-        "truncation": None,
-        "padding": None,
-        "added_tokens": _added(tokens, types),
-        "normalizer": model["normalizer"],
-        "pre_tokenizer": model["pre_tokenizer"],
-        "post_processor": None,
-        "decoder": model["decoder"],
-        "model": model["model"],
-    }
+    # The order of the keys is part of the model's hash.
+    parts: dict[str, Any] = {"version": "1.0", "truncation": None, "padding": None}
+    parts |= {"added_tokens": _added(tokens, types), **model}
     begins = kind in (SPM, GEMMA) or pre in WHOLE_WORDS_FIRST
     bos, eos = _token(file, "bos", vocab), _token(file, "eos", vocab)
     if kind == SPM:  # whose files may leave out the usual ones
@@ -204,11 +196,11 @@ def _merges(file: Checkpoint) -> list[tuple[str, ...]]:
 
 def _byte_pairs(file: Checkpoint, pre: str, tokens: list[str]) -> dict[str, Any]:
     steps = PRE_TOKENIZERS[pre]
+    sequence = {"type": "Sequence", "pretokenizers": steps}
     return {
         "normalizer": {"type": "NFC"} if pre in COMPOSED else None,
-        "pre_tokenizer": steps[0]
-        if len(steps) == 1
-        else {"type": "Sequence", "pretokenizers": steps},
+        "pre_tokenizer": steps[0] if len(steps) == 1 else sequence,
+        "post_processor": None,
         "decoder": _byte_level(use_regex=True),
         "model": {
             **BPE,
@@ -264,12 +256,11 @@ def _spm(file: Checkpoint, kind: str, tokens: list[str], types: list[int]) -> di
     return {
         "normalizer": {"type": "Sequence", "normalizers": [*begin, space]},
         "pre_tokenizer": None,
+        "post_processor": None,
         "decoder": {"type": "Sequence", "decoders": decoders},
         "model": {
             **BPE,
-            "unk_token": next(
-                (t for t, each in zip(tokens, types, strict=True) if each == UNKNOWN), None
-            ),
+            "unk_token": tokens[types.index(UNKNOWN)] if UNKNOWN in types else None,
             "fuse_unk": True,
             "byte_fallback": all(f"<0x{byte:02X}>" in vocabulary for byte in range(256)),
             "vocab": vocabulary,

@@ -45,7 +45,7 @@ class HfFolder(Checkpoint, Folder):
         self.config: Mapping[str, Any] = read_config(folder, self.source)
         check_quantization(self.config, self.source)
         self.licence = self._licence()
-        self._files += [self.path(name) for name in (CONFIG, *TEXTS) if self.has(name)]
+        self.files += [self.path(name) for name in (CONFIG, *TEXTS) if self.has(name)]
         for name in [WHOLE] if files.exists(folder / WHOLE) else shards(self):
             self._add(self.path(name), read_header(self.path(name), files))
 

@@ -7,7 +7,7 @@ multipliers are stored beside the weights. Matrices that the source holds as flo
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import prod
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,12 +22,21 @@ from coeld.engine.model.quantizer import quantize_tiled
 from coeld.importing import ggml_blocks
 from coeld.importing.allocation import trunk_bytes
 from coeld.importing.families.drawing import Blueprint
-from coeld.importing.families.family import PARTS, Source
+from coeld.importing.families.family import Source
 from coeld.importing.requantizer import Requantizer
 from coeld.importing.stripes import lot_blobs, with_small_router, with_whole_bias
 
 CHUNK: Final = 1 << 20
 """Weights converted at a time, so that they stay in the CPU's cache."""
+
+
+class _Group(NamedTuple):
+    """Tensors that are read together, and (N, K) of those that are matrices."""
+
+    sources: dict[str, Source]
+    matrices: dict[str, tuple[int, int]]
+    prefix: str = ""
+    bits: int | None = None
 
 
 class Transcoder:
@@ -51,14 +60,17 @@ class Transcoder:
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
         """The trunk, then the lots in `built_order`."""
-        plan, prefix = self._plan, self._plan.prefix(layer)
-        yield next(self._float32.layer_blobs(layer)) if self._float32 else self._trunk(layer)
-        yield from lot_blobs(plan, layer, self._parts(prefix))
+        if self._float32:
+            yield next(self._float32.layer_blobs(layer))
+        else:
+            shape = self._plan.shape
+            yield linear_blob("trunk", with_small_router(self._read(self._trunk(layer)), shape))
+        yield from lot_blobs(self._plan, layer, self._parts(self._plan.prefix(layer)))
 
     def _parts(self, prefix: str) -> Iterator[Weights]:
         plan = self._plan
         for sources in plan.expert_sources:
-            expert = self._read(sources, self._expert_matrices(), prefix)
+            expert = self._read(self._expert(sources, prefix))
             for index in range(plan.slices):
                 part = {name: _slice(name, w, index, plan.slices) for name, w in expert.items()}
                 yield with_whole_bias(part, expert, plan.shape)
@@ -67,46 +79,36 @@ class Transcoder:
         plan = self._plan
         prefixes = [plan.prefix(layer) for layer in range(plan.shape.layers)]
         routed = prefixes[plan.shape.dense_layers :]
-        one = sum(self._bytes(plan.expert_sources[0], self._expert_matrices(), p) for p in routed)
+        one = sum(self._bytes(self._expert(plan.expert_sources[0], p)) for p in routed)
         experts = one * len(plan.expert_sources)
         if self._float32:
             return experts + trunk_bytes(plan, FLOAT_BITS)
-        trunk = sum(self._bytes(*self._of_trunk(layer)) for layer in range(plan.shape.layers))
+        trunk = sum(self._bytes(self._trunk(layer)) for layer in range(plan.shape.layers))
         ends = {"head": plan.head} | ({} if plan.tied else {"embedding": plan.embedding})
         sizes = dict.fromkeys(ends, (plan.shape.vocab, plan.shape.hidden))
-        return experts + trunk + self._bytes(ends | {"norm": plan.norm}, sizes, "")
+        return experts + trunk + self._bytes(_Group(ends | {"norm": plan.norm}, sizes))
 
-    def _trunk(self, layer: int) -> Blob:
-        weights = self._read(*self._of_trunk(layer))
-        return linear_blob("trunk", with_small_router(weights, self._plan.shape))
-
-    def _of_trunk(
-        self, layer: int
-    ) -> tuple[dict[str, Source], dict[str, tuple[int, int]], str, int | None]:
-        """The arguments of `_read` and `_bytes`, with q, k and v apart."""
+    def _trunk(self, layer: int) -> _Group:
+        """With q, k and v apart."""
         sources = {
             name.replace("qkv", part): source
             for name, sources in self._plan.trunk_sources[layer].items()
             for part, source in zip("qkv", sources, strict=False)
         }
         matrices = {name: (n, k) for name, n, k in trunk_matrices(self._plan.shape, True, layer)}
-        return sources, matrices, self._plan.prefix(layer), self._trunk_bits
+        return _Group(sources, matrices, self._plan.prefix(layer), self._trunk_bits)
 
-    def _expert_matrices(self) -> dict[str, tuple[int, int]]:
-        """Of an expert before it is sliced."""
+    def _expert(self, sources: dict[str, Source], prefix: str) -> _Group:
+        """Before it is sliced."""
         hidden, width = self._plan.shape.hidden, self._plan.shape.part_width * self._plan.slices
-        return dict(zip(PARTS, [(width, hidden), (width, hidden), (hidden, width)], strict=True))
+        matrices = {"gate": (width, hidden), "up": (width, hidden), "down": (hidden, width)}
+        return _Group(sources, matrices, prefix)
 
     def _layout(self, source: Source, prefix: str, bits: int | None = None) -> str:
         return f"Q{bits}_0" if bits else source.kind(self._checkpoint, prefix) or "Q8_0"
 
-    def _bytes(
-        self,
-        sources: dict[str, Source],
-        matrices: dict[str, tuple[int, int]],
-        prefix: str,
-        bits: int | None = None,
-    ) -> int:
+    def _bytes(self, group: _Group) -> int:
+        sources, matrices, prefix, bits = group
         return sum(
             prod(LAYOUTS[self._layout(source, prefix, bits)].shape(*matrices[name]))
             if name in matrices
@@ -114,13 +116,8 @@ class Transcoder:
             for name, source in sources.items()
         )
 
-    def _read(
-        self,
-        sources: dict[str, Source],
-        matrices: dict[str, tuple[int, int]],
-        prefix: str,
-        bits: int | None = None,
-    ) -> Weights:
+    def _read(self, group: _Group) -> Weights:
+        sources, matrices, prefix, bits = group
         floats = {
             n: s.read(self._checkpoint, prefix) for n, s in sources.items() if n not in matrices
         }

@@ -12,10 +12,10 @@ from coeld.common.store.manifest import parse_manifest
 from coeld.common.store.shape import expert_matrices, matrix_form
 from coeld.common.store.store import Store
 from coeld.engine.bench.measure import logits_of
+from coeld.importing.encoder_import import open_local
 from coeld.importing.families import blueprint
 from coeld.importing.importance import measure
 from coeld.importing.importer import Precision
-from coeld.importing.open_checkpoint import open_checkpoint
 from coeld.ui.cli import main
 from tests.golden.test_families import imported_logits
 from tests.harness.importing import import_file, quiet
@@ -64,7 +64,7 @@ def test_two_devices_with_a_half_each_say_what_one_says(sliced) -> None:
 
 
 def test_each_slice_is_measured_and_has_a_width_of_its_own(wide, tmp_path) -> None:
-    plan = blueprint(open_checkpoint(wide))
+    plan = blueprint(open_local(wide))
     shape, statistics = plan.shape, measure(plan, TOKENS[0].tolist(), "text", quiet)
     assert all(row[: shape.routed] == row[shape.routed :] for row in statistics.popularity)
     row = (8, 4, *[2] * (shape.experts - 2))

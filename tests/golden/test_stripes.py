@@ -15,10 +15,10 @@ from coeld.common.store.shape import expert_matrices, matrix_form
 from coeld.common.store.store import Store
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.open_model import OpenModel
+from coeld.importing.encoder_import import open_local
 from coeld.importing.families import blueprint
 from coeld.importing.importance import measure
 from coeld.importing.importer import Precision, installed_bytes
-from coeld.importing.open_checkpoint import open_checkpoint
 from coeld.planning.shape import Shape
 from tests.harness.experts import summed
 from tests.harness.importing import import_file, quiet
@@ -139,7 +139,7 @@ def test_any_placement_with_replicas_gives_the_bits_of_one_device(sources, tmp_p
 
 
 def test_each_lot_is_measured_and_has_a_width_of_its_own(sources, tmp_path) -> None:
-    plan = blueprint(open_checkpoint(sources["biased"]))
+    plan = blueprint(open_local(sources["biased"]))
     shape, statistics = plan.shape, measure(plan, [*TOKENS], "text", quiet)
     assert sum(statistics.popularity[0]) == pytest.approx(shape.top_k, rel=1e-3)
     row = (8, 4, *[32] * (shape.experts - 2))
@@ -171,7 +171,7 @@ def test_a_plan_of_the_file_type_has_the_sizes_of_the_import(sources, tmp_path, 
         "saved_input_bytes",
     ]:
         assert getattr(planned, name) == getattr(stored, name), name
-    assert installed_bytes(open_checkpoint(sources[kind]), Precision()) > manifest.weights_bytes
+    assert installed_bytes(open_local(sources[kind]), Precision()) > manifest.weights_bytes
 
 
 @pytest.mark.parametrize(

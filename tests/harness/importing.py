@@ -7,8 +7,8 @@ from typing import Any
 
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.store import Store
+from coeld.importing.encoder_import import open_local
 from coeld.importing.importer import Progress, import_checkpoint
-from coeld.importing.open_checkpoint import open_checkpoint
 
 
 def quiet(done: int, total: int, what: str) -> None:
@@ -18,7 +18,7 @@ def quiet(done: int, total: int, what: str) -> None:
 def import_file(
     store: Store, path: Path, name: str, progress: Progress = quiet, **options: Any
 ) -> Manifest:
-    checkpoint = open_checkpoint(path)
+    checkpoint = open_local(path)
     return import_checkpoint(store, checkpoint, name, progress, **options)
 
 

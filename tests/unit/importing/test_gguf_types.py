@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from coeld.common.errors import BadModelFile
+from coeld.importing.encoder_import import open_local
 from coeld.importing.families import blueprint
 from coeld.importing.gguf import SUPPORTED_TYPES, GgufFile
-from coeld.importing.open_checkpoint import open_checkpoint
 from tests.fakes.memory_checkpoint import gguf_spelling
 from tests.harness.tiny_files import Type, write_gguf
 from tests.reference.ggml_blocks import BLOCKS, random_block
@@ -100,7 +100,7 @@ def test_parts_are_one_checkpoint_whichever_is_named(parts: Path, tmp_path: Path
     assert len(files) > 3
     fingerprints = set()
     for path in (files[0], files[2], files[-1]):
-        found = open_checkpoint(path)
+        found = open_local(path)
         assert set(found.tensors) == set(whole.tensors)
         for name in found.tensors:
             np.testing.assert_array_equal(found.read(name), whole.read(name))

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from coeld.common.errors import BadModelFile, ModelError, UnsupportedModel
 from coeld.importing import files
+from coeld.importing.encoder_import import open_local
 from coeld.importing.families import blueprint
 from coeld.importing.hf_folder import HfFolder
-from coeld.importing.open_checkpoint import open_checkpoint
 from coeld.importing.safetensors_file import HEADER_BYTES_MAX, read_header
 from tests.harness.tiny_checkpoints import (
     FAMILIES,
@@ -162,7 +162,7 @@ def test_the_licence_is_that_of_the_card(tmp_path: Path, card: str, licence: str
 
 def bad(folder: Path, says: str, kind: type[ModelError] = BadModelFile) -> None:
     with pytest.raises(ModelError, match=says) as caught:
-        open_checkpoint(folder)
+        open_local(folder)
     assert type(caught.value) is kind
 
 
@@ -244,7 +244,7 @@ def test_what_is_no_file_is_not_waited_for(folder: Path, name: str) -> None:
     os.mkfifo(folder / name)
     bad(folder, f"{name} is not a file")
     with pytest.raises(ModelError, match="neither a file nor a folder"):
-        open_checkpoint(folder / name)
+        open_local(folder / name)
 
 
 def test_an_index_that_names_no_files_is_refused(folder: Path) -> None:

@@ -156,9 +156,9 @@ def test_loud_rows_are_followed_apart() -> None:
 
 
 def test_a_text_too_short_to_say_anything_is_refused(tiny_gguf) -> None:
-    from coeld.importing.open_checkpoint import open_checkpoint
+    from coeld.importing.encoder_import import open_local
 
-    checkpoint = open_checkpoint(tiny_gguf)
+    checkpoint = open_local(tiny_gguf)
     words = checkpoint.vocabulary(checkpoint.tensors["token_embd.weight"].shape[0])
     assert words is not None
     with pytest.raises(BadRequest, match="tokens"):
