@@ -16,11 +16,11 @@ Inside, every value is valid.
 """
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from functools import cached_property
 from itertools import pairwise
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Raw, Struct
@@ -417,7 +417,7 @@ def _check(message: Message) -> None:
 def _check_record(record: Record) -> None:
     _require(record.name.isprintable(), "a name is not printable")
     _require(not any(slot.more for slot in record.more), "slots within a slot")
-    _ascending([link.node for link in record.links], "links")
+    _require(all(a.node < b.node for a, b in pairwise(record.links)), "links are not ascending")
     _require(0 <= record.cores.percent <= 100, "a share of cores above all")
     _require(all(link.rtt_us <= link.rtt_p99_us for link in record.links), "a percentile too low")
 
@@ -429,7 +429,3 @@ def _require(valid: bool, fault: str) -> None:
 
 def _distinct(nodes: Sequence[NodeId]) -> None:
     _require(len(set(nodes)) == len(nodes), "a device is named twice")
-
-
-def _ascending(items: Iterable[Any], what: str) -> None:
-    _require(all(a < b for a, b in pairwise(items)), f"{what} are not ascending")

@@ -99,7 +99,5 @@ def carried(rows: NDArray[np.float64]) -> NDArray[np.float32]:
     average = float(squares.mean()) / max(1, len(rows))
     mean = (squares + PRIOR_ROWS * average) / (len(rows) + PRIOR_ROWS)
     floor = max(average * QUIET**2, 1e-30)
-    found: NDArray[np.float32] = np.exp2(np.round(4 * np.log2(np.maximum(mean, floor))) / 4).astype(
-        "f4"
-    )
-    return found
+    found: NDArray[np.float64] = np.exp2(np.round(4 * np.log2(np.maximum(mean, floor))) / 4)
+    return found.astype(np.float32)

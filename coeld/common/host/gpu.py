@@ -34,11 +34,11 @@ class Gpu:
     """None: not known of this one."""
 
     name: str
-    load_percent: int | None
-    memory_total_bytes: int | None
-    memory_free_bytes: int | None
-    celsius: int | None
-    clock_mhz: int | None
+    load_percent: int | None = None
+    memory_total_bytes: int | None = None
+    memory_free_bytes: int | None = None
+    celsius: int | None = None
+    clock_mhz: int | None = None
 
 
 class GpuSensor:
@@ -95,7 +95,7 @@ def _render_nodes(root: Path) -> list[Gpu]:
         if vendor := VENDORS.get(text(device / "vendor")):
             total, used = (number(device / f"mem_info_vram_{name}") for name in ("total", "used"))
             own, free = (total, total - used) if total >= DEDICATED_BYTES_MIN else (None, None)
-            found.append(Gpu(f"{vendor} GPU", None, own, free, None, None))
+            found.append(Gpu(f"{vendor} GPU", None, own, free))
     return found
 
 
@@ -109,13 +109,6 @@ def _jetson(root: Path) -> list[Gpu]:
     hertz = number(clocks[0] / "cur_freq") if clocks else 0
     zones = (root / "sys/class/thermal").glob("thermal_zone*")
     heat = [number(zone / "temp", -1) for zone in zones if "gpu" in text(zone / "type").lower()]
-    return [
-        Gpu(
-            model,
-            min(100, number(load) // 10),
-            None,
-            None,
-            round(heat[0] / 1000) if heat and heat[0] > 0 else None,
-            hertz // 1_000_000 or None,
-        )
-    ]
+    celsius = round(heat[0] / 1000) if heat and heat[0] > 0 else None
+    percent = min(100, number(load) // 10)
+    return [Gpu(model, percent, celsius=celsius, clock_mhz=hertz // 1_000_000 or None)]

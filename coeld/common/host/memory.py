@@ -62,13 +62,8 @@ def _fields(path: Path) -> dict[str, int]:
 
 
 def _pressure_percent(root: Path) -> int | None:
-    files = [root / "proc/pressure/memory"]
-    own = [ring for ring, version in rings("memory", root) if version == 2]
-    files += [ring / "memory.pressure" for ring in own[:1]]
-    return max((found for found in map(_full_percent, files) if found is not None), default=None)
-
-
-def _full_percent(path: Path) -> int | None:
-    """avg60 of the line "full", as whole percent."""
-    found = re.search(r"^full .*avg60=(\d+\.?\d*)", text(path), re.MULTILINE)
-    return min(100, round(float(found[1]))) if found else None
+    """The largest avg60 of the lines "full", as whole percent."""
+    own = [ring / "memory.pressure" for ring, version in rings("memory", root) if version == 2]
+    lines = "\n".join(map(text, (root / "proc/pressure/memory", *own[:1])))
+    found = re.findall(r"^full .*avg60=(\d+\.?\d*)", lines, re.MULTILINE)
+    return min(100, round(max(map(float, found)))) if found else None

@@ -39,7 +39,6 @@ from coeld.common.store.shape import (
     activation_bytes,
     activation_form,
     attention_bytes,
-    cache_dtype,
     layer_cache,
     matrix_form,
     mixer_matrices,
@@ -207,7 +206,7 @@ class Manifest(Record, frozen=True, dict=True):
     @property
     def kv_bits(self) -> int:
         """Of cached keys and values, unless 8 are asked for; a float32 model always has 32."""
-        return 32 if cache_dtype(self.trunk[0]) == "float32" else 16
+        return 32 if self.trunk[0].tensors["o.w"].dtype == "float32" else 16
 
     @cached_property
     def saved_input_bytes(self) -> int:

@@ -368,11 +368,6 @@ def matrix_bytes(n: int, k: int, form: Form) -> int:
     return 4 * n * k if form.bits == 32 else n * k * form.bits // 8 + 4 * n * k // form.block
 
 
-def cache_dtype(trunk_layer: BlobRef) -> Literal["float16", "float32"]:
-    """Of keys and values: only a trunk that was imported in float32 deserves more than float16."""
-    return "float32" if trunk_layer.tensors["o.w"].dtype == "float32" else "float16"
-
-
 def tensor_bytes(ref: BlobRef) -> int:
     """Bytes of the weights in a blob, without the ONNX framing around them."""
     return sum(tensor.bytes for tensor in ref.tensors.values())

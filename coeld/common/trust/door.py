@@ -26,7 +26,7 @@ from uvicorn.server import ServerState
 from coeld.common.errors import CoeldError
 from coeld.common.host.address import listen
 from coeld.common.trust import DATA, RENEW
-from coeld.common.trust.credentials import MQTT, Credentials
+from coeld.common.trust.credentials import HTTP, MQTT, Credentials
 from coeld.common.trust.invitation import JOIN
 
 TLS: Final = b"\x16"
@@ -65,8 +65,12 @@ class Door:
     async def run(self, http: Starlette, mqtt: Callable[[], asyncio.Protocol], join: Talk) -> None:
         """Let devices in until cancelled: to `http`, to what `mqtt` makes for each, to `join`."""
         loop = asyncio.get_running_loop()
-        weights = _Weights(http)
-        self._inner = {"coeld-http": weights.protocol, MQTT: mqtt}
+        config = uvicorn.Config(
+            http, http="h11", lifespan="off", log_config=None, access_log=False, server_header=False
+        )
+        config.load()
+        state = ServerState()
+        self._inner = {HTTP: lambda: H11Protocol(config, state, {}), MQTT: mqtt}
         self._join = join
         try:
             async with asyncio.TaskGroup() as group:
@@ -83,7 +87,9 @@ class Door:
                     self._strangers += Counter((host,))  # which forgets those that have none
                     group.create_task(self._greet(sock, host), name="greet")
         finally:
-            weights.close()
+            for connection in list(state.connections):
+                if transport := cast(H11Protocol, connection).transport:
+                    transport.abort()
 
     def close(self) -> None:
         self._to_engine.close()
@@ -154,30 +160,6 @@ class _Agreed(asyncio.Protocol):
         protocol = self._inner[wanted]()
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
-
-
-class _Weights:
-    """HTTP for connections that are accepted already."""
-
-    def __init__(self, app: Starlette) -> None:
-        self._config = uvicorn.Config(
-            app,
-            http=H11Protocol,
-            lifespan="off",
-            log_config=None,
-            access_log=False,
-            server_header=False,
-        )
-        self._config.load()
-        self._state = ServerState()
-
-    def protocol(self) -> asyncio.Protocol:
-        return H11Protocol(self._config, self._state, {})
-
-    def close(self) -> None:
-        for connection in list(self._state.connections):
-            if transport := cast(H11Protocol, connection).transport:
-                transport.abort()
 
 
 async def _first_byte(sock: socket.socket) -> bytes:

@@ -50,10 +50,10 @@ def new_code() -> str:
 def read_code(text: str) -> str:
     """As it was meant, however it was typed. Raises BadRequest."""
     parts = re.findall(r"[a-z]+|\d+", text.lower())
-    if len(parts) != 4 or not parts[3].isdigit() or (strange := {*parts[:3]}.difference(WORDS)):
-        unknown = (
-            f" ({', '.join(sorted(strange))}?)" if len(parts) == 4 and parts[3].isdigit() else ""
-        )
+    shaped = len(parts) == 4 and parts[3].isdigit()
+    strange = sorted({*parts[:3]}.difference(WORDS)) if shaped else []
+    if strange or not shaped:
+        unknown = f" ({', '.join(strange)}?)" if strange else ""
         raise BadRequest(
             f"{text!r} is no code of an invitation{unknown}: it has three words and a number, like "
             '"maple-otter-river-42". `coeld invite` shows one on a device of the swarm.'
