@@ -16,19 +16,13 @@ class Journal:
     def __init__(self, store: Store, key: str) -> None:
         self._path = store.partial / f"{key}.journal"
         self._state = store.partial / f"{key}.state.journal"
-        self.parts = {
-            part: refs for part, refs in self._read().items() if all(map(store.has, refs))
-        }
+        self.parts: dict[str, list[BlobRef]] = {}
         """Those whose blobs are still in the store."""
-
-    def _read(self) -> dict[str, list[BlobRef]]:
-        """A line that a crash cut short is ignored."""
-        parts = {}
         for line in self._path.read_bytes().splitlines() if self._path.exists() else []:
-            with suppress(msgspec.MsgspecError, ValueError):
+            with suppress(msgspec.MsgspecError, ValueError):  # a crash has cut it short
                 part, refs = msgspec.json.decode(line, type=tuple[str, list[BlobRef]])
-                parts[part] = refs
-        return parts
+                if all(map(store.has, refs)):
+                    self.parts[part] = refs
 
     def record(self, part: str, refs: list[BlobRef]) -> None:
         with disk_errors(self._path.parent), self._path.open("ab") as log:

@@ -135,8 +135,9 @@ def family_of(checkpoint: Checkpoint) -> Family | None:
 
 def read_vision_config(checkpoint: Checkpoint, family: Family, shape: Shape) -> VisionConfig:
     """`shape`: of the language model. Raises BadModelFile, UnsupportedModel."""
-    given = _folder_keys(checkpoint) if isinstance(checkpoint, HfFolder) else _file_keys(checkpoint)
-    known = {KEYS.get(key, key): value for key, value in given.items() if value is not None}
+    given = _folder_keys(checkpoint) if isinstance(checkpoint, HfFolder) else checkpoint.config
+    bare = {key.removeprefix("clip.vision."): value for key, value in given.items()}
+    known = {KEYS.get(key, key): value for key, value in bare.items() if value is not None}
     keys = _checked(checkpoint, known, _Keys)
     if keys.hidden_act != "gelu_pytorch_tanh" or keys.hidden_size % (4 * keys.num_attention_heads):
         raise UnsupportedModel(
@@ -191,10 +192,6 @@ def _folder_keys(folder: HfFolder) -> dict[str, Any]:
     outer = {"scale_factor": folder.config.get("scale_factor")}
     rope = _object(vision.get("rope_parameters"))
     return outer | _object(processor.get("size")) | processor | rope | _object(vision)
-
-
-def _file_keys(file: Checkpoint) -> dict[str, Any]:
-    return {key.removeprefix("clip.vision."): value for key, value in file.config.items()}
 
 
 def _names(checkpoint: Checkpoint) -> dict[str, str]:

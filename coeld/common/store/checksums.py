@@ -77,15 +77,15 @@ def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool
             found = _crc32(file, piece, found)
         if file.tell() != sum(map(len, memory)) or file.read(1):
             return False
-    return found == kept or _sha256(memory) == sha256
+    return found == kept or pieces_sha256(memory) == sha256
 
 
 def is_sound_copy(path: Path, content: memoryview, sha256: str) -> bool:
     """The same of what has been read from a file."""
-    return crc32(content) == _kept(path) or _sha256([content]) == sha256
+    return crc32(content) == _kept(path) or pieces_sha256([content]) == sha256
 
 
-def _sha256(pieces: Sequence[memoryview]) -> str:
+def pieces_sha256(pieces: Sequence[bytes | memoryview]) -> str:
     digest = hashlib.sha256()
     for piece in pieces:
         digest.update(piece)

@@ -37,7 +37,7 @@ from coeld.common.errors import (
 )
 from coeld.common.ids import ModelHash
 from coeld.common.store import folders
-from coeld.common.store.checksums import is_sound, keep_crc32
+from coeld.common.store.checksums import is_sound, keep_crc32, pieces_sha256
 from coeld.common.store.manifest import Manifest, parse_manifest
 from coeld.common.store.shape import BlobRef, TensorRef
 
@@ -390,10 +390,7 @@ class Store:
     ) -> BlobRef:
         """Store a blob, given in pieces. One that is here is read, and written again when it is
         damaged. Raises DiskFull."""
-        digest = hashlib.sha256()
-        for piece in pieces:
-            digest.update(piece)
-        ref = BlobRef(digest.hexdigest(), sum(map(len, pieces)), tensors or {})
+        ref = BlobRef(pieces_sha256(pieces), sum(map(len, pieces)), tensors or {})
         if not self.read(ref):
             self._write(self.blob_path(ref), pieces, 0o444)
         return ref

@@ -34,8 +34,7 @@ AXES = frozenset(("mrope_section", "mrope_interleaved", "partial_rotary_factor")
 
 
 def read(settings: Settings) -> Traits:
-    width = settings.count("intermediate_size", "feed_forward_length")
-    return _traits(settings, width)
+    return _traits(settings, settings.count("intermediate_size", "feed_forward_length"))
 
 
 def read_moe(settings: Settings) -> Traits:

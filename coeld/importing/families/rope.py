@@ -7,7 +7,8 @@ ramp's ends rounded outwards) and its tensor `rope_freqs.weight`, which divides 
 YaRN: Peng et al., arXiv 2309.00071.
 """
 
-from collections.abc import Set
+from collections.abc import Callable, Set
+from functools import partial
 from math import ceil, floor, log, pi
 from typing import Any, Final, cast
 
@@ -48,7 +49,8 @@ def read_rope(
     family takes care of.
     """
     parameters = _gguf(settings, theta) if settings.gguf else _huggingface(settings, theta, read)
-    base = _number(settings, parameters, "rope_theta")
+    number = partial(_number, settings, parameters)
+    base = number("rope_theta")
     if base <= 1:
         settings.bad("rope_theta", "rope.freq_base", base)
     plain = plain_frequencies(base, head_dim)
@@ -57,11 +59,12 @@ def read_rope(
         case "none" | "default":
             frequencies = plain
         case "linear":
-            frequencies = plain / _number(settings, parameters, "factor")
+            frequencies = plain / number("factor")
         case "llama3":
-            frequencies = _llama3(settings, parameters, plain)
+            frequencies = _llama3(settings, number, plain)
         case _:
-            frequencies, scale = _yarn(settings, parameters, plain, truncate)
+            whole = parameters.get("truncate")
+            frequencies, scale = _yarn(number, plain, truncate if whole is None else whole is True)
     if settings.gguf and settings.has(FACTORS):
         frequencies = frequencies / read_factors(settings, head_dim)
     return rounded_rope(frequencies, scale)
@@ -94,6 +97,7 @@ def _gguf(settings: Settings, theta: float) -> dict[str, Any]:
         settings.refuse("rope.scaling.type", kind)
     if kind == "none" and factor not in (None, 0.0, 1.0):
         settings.refuse("rope.scaling.factor", factor)
+    context = settings.value("", "rope.scaling.original_context_length")
     return {
         "rope_type": kind,
         "rope_theta": settings.number("", "rope.freq_base", theta),
@@ -101,10 +105,7 @@ def _gguf(settings: Settings, theta: float) -> dict[str, Any]:
         "beta_fast": settings.value("", "rope.scaling.yarn_beta_fast"),
         "beta_slow": settings.value("", "rope.scaling.yarn_beta_slow"),
         "truncate": settings.value("", "rope.scaling.yarn_truncate"),
-        "original_max_position_embeddings": settings.value(
-            "", "rope.scaling.original_context_length"
-        )
-        or settings.count("", "context_length"),
+        "original_max_position_embeddings": context or settings.count("", "context_length"),
     }
 
 
@@ -140,11 +141,11 @@ def _number(
     return float(cast(float, value))
 
 
-def _llama3(settings: Settings, parameters: dict[str, Any], plain: Doubles) -> Doubles:
-    factor = _number(settings, parameters, "factor")
-    low = _number(settings, parameters, "low_freq_factor")
-    high = _number(settings, parameters, "high_freq_factor")
-    context = _number(settings, parameters, "original_max_position_embeddings")
+def _llama3(settings: Settings, number: Callable[..., float], plain: Doubles) -> Doubles:
+    factor = number("factor")
+    low = number("low_freq_factor")
+    high = number("high_freq_factor")
+    context = number("original_max_position_embeddings")
     if high <= low:
         settings.bad("rope_parameters.high_freq_factor", "", high)
     turns = context * plain / (2 * pi)
@@ -153,24 +154,20 @@ def _llama3(settings: Settings, parameters: dict[str, Any], plain: Doubles) -> D
     return blended
 
 
-def _yarn(
-    settings: Settings, parameters: dict[str, Any], plain: Doubles, truncate: bool
-) -> tuple[Doubles, float]:
-    base = _number(settings, parameters, "rope_theta")
-    factor = _number(settings, parameters, "factor")
-    context = _number(settings, parameters, "original_max_position_embeddings")
+def _yarn(number: Callable[..., float], plain: Doubles, truncate: bool) -> tuple[Doubles, float]:
+    base = number("rope_theta")
+    factor = number("factor")
+    context = number("original_max_position_embeddings")
     default_scale = 0.1 * log(factor) + 1 if factor > 1 else 1.0
-    scale = _number(settings, parameters, "attention_factor", default_scale)
-    whole = parameters.get("truncate")
-    truncate = truncate if whole is None else whole is True
+    scale = number("attention_factor", default_scale)
     dim = 2 * len(plain)
 
     def where(turns: float) -> float:
         """The frequency, as a fractional index, that turns so often within the context."""
         return dim * log(context / (turns * 2 * pi)) / (2 * log(base))
 
-    low = where(_number(settings, parameters, "beta_fast", 32))
-    high = where(_number(settings, parameters, "beta_slow", 1))
+    low = where(number("beta_fast", 32))
+    high = where(number("beta_slow", 1))
     low, high = (floor(low), ceil(high)) if truncate else (low, high)
     low, high = max(low, 0), min(high, dim - 1)
     high = high + 0.001 if low == high else high
