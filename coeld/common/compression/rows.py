@@ -103,10 +103,6 @@ class Encoded:
     error: float
     """e as defined above: computed, not assumed, except for the constant of half precision."""
 
-    @property
-    def size(self) -> int:
-        return sum(piece.nbytes for piece in self.pieces)
-
 
 Coded = tuple[Codec, Encoded]
 

@@ -36,6 +36,10 @@ def rows_like_activations(seed: int, rows: int, hidden: int) -> np.ndarray:
     return x.astype(np.float32)
 
 
+def size_of(encoded: Encoded) -> int:
+    return sum(piece.nbytes for piece in encoded.pieces)
+
+
 def received(codec: Codec, encoded: Encoded, like: np.ndarray) -> np.ndarray:
     out = np.full_like(like, np.nan)
     decode(codec, b"".join(encoded.pieces), out)
@@ -55,7 +59,7 @@ def test_error_and_size_are_those_that_were_said(codec: Codec, seed: int) -> Non
     else:
         assert found == pytest.approx(encoded.error, rel=1e-3, abs=1e-6)
     least, most = payload_bytes(codec, *x.shape)
-    assert least <= encoded.size <= most
+    assert least <= size_of(encoded) <= most
 
 
 def test_float32_is_not_copied_and_half_precision_saturates() -> None:
@@ -74,7 +78,7 @@ def test_steps_err_as_told_and_cost_about_the_entropy(error: float) -> None:
     assert encoded.error == pytest.approx(error, rel=0.1)
     _values, counts = np.unique(np.rint(x / (error * 12**0.5)), return_counts=True)
     share = counts / counts.sum()
-    assert encoded.size * 8 / x.size <= -(share * np.log2(share)).sum() + 0.5
+    assert size_of(encoded) * 8 / x.size <= -(share * np.log2(share)).sum() + 0.5
 
 
 def test_steps_keep_exceptions_exactly() -> None:
@@ -123,7 +127,7 @@ def test_what_is_sent_is_within_the_error_allowed(seed: int) -> None:
     error = float(np.exp(rng.uniform(-9, -1)))
     coded = encode_for(FAR, x, error)
     assert coded is not None
-    assert coded[1].size <= 2 * x.size + 4 * len(x)
+    assert size_of(coded[1]) <= 2 * x.size + 4 * len(x)
     assert relative_error(x, received(*coded, x)) <= max(error, 3e-4) * 1.001
 
 
