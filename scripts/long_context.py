@@ -1,8 +1,8 @@
 """Asks four daemons in small control groups for the longest request that they offer.
 
-The model has the widths of a real one, fewer layers and experts, and random weights. Each daemon
-measures its own memory, which is so small that it limits the context and that saved inputs must
-give way. The answer and its log-probabilities must be those of one device without a limit.
+The model has the widths and experts of a real one, fewer layers, and random weights. Each daemon has
+about that share of 8 GB, which limits the context and makes saved inputs give way.
+The answer and its log-probabilities must be those of one device without a limit.
 """
 
 import argparse
@@ -30,9 +30,9 @@ from coeld.planning.toml_file import shipped
 from tests.harness.replicas import Replica
 from tests.netlab import cgroups
 
-MODEL, DEVICES, EXPERTS, VOCAB, ANSWER_TOKENS = "long", 4, 32, 8192, 8
+MODEL, DEVICES, VOCAB, ANSWER_TOKENS = "long", 4, 8192, 8
 ANSWER_S_MAX = 3600
-SIZES = {"Qwen3-30B-A3B": (4, 610), "Gemma-4-26B-A4B": (6, 810)}
+SIZES = {"Qwen3-30B-A3B": (3, 800), "Gemma-4-26B-A4B": (6, 1560)}
 """Layers, and the megabytes of each control group."""
 
 
@@ -91,7 +91,7 @@ def running(folder: Path, count: int, memory_mb: int) -> Iterator[list[Device]]:
 
 def install(folder: Path, name: str, layers: int) -> None:
     shape = parse_shape(shipped("shapes")[name], name)
-    path = Replica(replace(shape, layers=layers, experts=EXPERTS, vocab=VOCAB)).write(folder / "f")
+    path = Replica(replace(shape, layers=layers, vocab=VOCAB)).write(folder / "f")
     subprocess.run([COELD, "model", "add", path.rename(folder / f"{MODEL}.gguf")], check=True)
 
 
