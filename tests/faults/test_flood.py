@@ -20,8 +20,9 @@ import psutil
 import pytest
 from demo import Device
 
+from coeld.common.layout import Block
 from coeld.common.store.store import Store
-from coeld.engine.batch import Batch, Opening, Segment
+from coeld.engine.batch import PRIVATE, Batch, Opening, Segment
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.frames import HEADER, NUMERICS, VERSION, Kind
 from tests.faults.test_swarm import answer, poll, swarm
@@ -58,11 +59,13 @@ def broken_frames(rng: Random, node: dict[str, Any], hidden: int) -> Iterator[by
                 yield HEADER.pack(b"CoEL", VERSION, Kind.MESSAGE, 1 << 30)
             case 2:  # a right call for a random part of the model, some bytes of it flipped
                 layer = rng.randrange(node["model"]["layers"] + 2)
+                lots = node["model"]["experts"]
                 x = np.ones((rng.choice((1, 2, 30)), hidden), np.float32)
+                keys = [PRIVATE | 7777] * len(x)  # peers are trusted with the shared prefix cache
                 requests = (
-                    frames.Lead(layer, layer + 1, False),
+                    frames.Lead((Block(node["me"], layer, layer + 1, 0, lots),), ()),
                     frames.Open(Opening([(1, [])])),
-                    frames.Forward(Batch([Segment(1, 0, [1] * len(x), 1)]), frames.pack_rows(x)),
+                    frames.Forward(Batch([Segment(1, 0, keys, 1)]), frames.pack_rows(x)),
                 )
                 call = bytearray(b"".join(p for r in requests for p in frames.pack_message(r)))
                 for _flip in range(rng.randrange(3)):
