@@ -50,7 +50,7 @@ def test_a_swarm_answers_through_a_partition_and_is_whole_again_when_it_heals(tm
 
 
 def test_a_disk_with_a_budget_keeps_to_it_and_no_answer_suffers(tmp_path, store) -> None:
-    budget = 110  # of 147 MB; what a device needs itself is about 105
+    budget = 122  # of 147 MB; a device needs up to 120 for the trunk, its share and its standby
     with swarm_in_lab(tmp_path, [demo.budget_mb(3)] * 3, "lan") as devices:
         small = devices[2]
         small.kill()
