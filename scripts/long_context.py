@@ -1,8 +1,8 @@
 """Asks four daemons in small control groups for the longest request that they offer.
 
-The model has the widths and experts of a real one, fewer layers, and random weights. Each daemon has
-about that share of 8 GB, which limits the context and makes saved inputs give way.
-The answer and its log-probabilities must be those of one device without a limit.
+The model has the widths and experts of a real one, fewer layers, and random weights. Each daemon
+measures its own memory, which is so small that it limits the context and that saved inputs must
+give way. The answer and its log-probabilities must be those of one device without a limit.
 """
 
 import argparse
@@ -32,7 +32,7 @@ from tests.netlab import cgroups
 
 MODEL, DEVICES, VOCAB, ANSWER_TOKENS = "long", 4, 8192, 8
 ANSWER_S_MAX = 3600
-SIZES = {"Qwen3-30B-A3B": (3, 800), "Gemma-4-26B-A4B": (6, 1560)}
+SIZES = {"Qwen3-30B-A3B": (3, 800), "Gemma-4-26B-A4B": (6, 1850)}
 """Layers, and the megabytes of each control group."""
 
 
