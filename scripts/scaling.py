@@ -73,22 +73,24 @@ def measure(alone: LabDevice, asked: LabDevice, requests: dict[str, dict], repea
     return found
 
 
-def predicted(device: LabDevice, demand: ModelDemand, prompt_tokens: int, tokens: int) -> float:
-    """Tokens per second."""
+def predicted(device: LabDevice, demand: ModelDemand, prompt: int, tokens: int) -> list[float]:
+    """Tokens per second of that device alone with enough memory, and of its swarm."""
     status = device.status()
     machines = [replace(m, asks=m.node == status["node"]["me"]) for m in swarm_machines(status)]
-    plan = forecast(demand, machines, Usage(prompt_tokens))
-    return plan.tokens_per_s if tokens > 1 else 1e6 * prompt_tokens / plan.prefill_us
+    alone = [
+        replace(m, budget_bytes=2 * demand.bytes_of(demand.all_lots)) for m in machines if m.asks
+    ]
+    plans = (forecast(demand, each, Usage(prompt)) for each in (alone, machines))
+    return [plan.tokens_per_s if tokens > 1 else 1e6 * prompt / plan.prefill_us for plan in plans]
 
 
-def report(name: str, demand: ModelDemand, devices: list[LabDevice], pairs: Pairs) -> None:
-    """`devices`: the single one, and the asked one of the swarm."""
-    stages = devices[1].status()["node"]["routes"]["stages"]
+def report(name: str, demand: ModelDemand, asked: LabDevice, pairs: Pairs) -> None:
+    stages = asked.status()["node"]["routes"]["stages"]
     cells = [name, " + ".join(str(len(stage["devices"])) for stage in stages)]
     for phase, both in pairs.items():
         speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
         speed, gain = median(many for _, many in speeds), median(many / one for one, many in speeds)
-        one, many = (predicted(device, demand, *PHASES[phase]) for device in devices)
+        one, many = predicted(asked, demand, *PHASES[phase])
         cells.append(f"{speed:.1f}, × {gain:.2f} ({many:.1f}, × {many / one:.2f})")
     print(f"| {' | '.join(cells)} |", flush=True)
 
@@ -137,7 +139,7 @@ def run(store: Store, model: str, names: list[str], repeats: int) -> dict[str, P
                 manifest, requests["decode"], machines, ROWS[name].profile, room=ROOM
             ) as one:
                 found[name] = measure(alone, one, requests, repeats)
-                report(name, manifest.demand(), [alone, one], found[name])
+                report(name, manifest.demand(), one, found[name])
     return found
 
 

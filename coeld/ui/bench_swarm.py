@@ -31,7 +31,7 @@ A decoded token in the swarm, in ms: compute {compute_ms}, waiting for peers {wa
 network {network_ms}, overhead {overhead_ms}.\n\n```json\n{json}\n```"""
 
 
-def run(args: Namespace) -> int:
+def run(args: Namespace) -> None:
     _warm_up, *answers = (_answer(args, number) for number in range(args.repeats + 1))
     swarm = {key: round(median(answer[key] for answer in answers), 2) for key in answers[0]}
     status = get_json(socket_of(args), f"/status?model={quote(args.model or '')}")
@@ -51,7 +51,6 @@ def run(args: Namespace) -> int:
         "swarm": swarm | _predicted(manifest, machines, usage),
     }
     print(json.dumps(report) if args.json else _markdown(report))
-    return 0
 
 
 def _answer(args: Namespace, number: int) -> dict[str, float]:

@@ -69,8 +69,8 @@ SHAPE: Final = Shape(
 CUTS: Final = 24
 COLD_BYTES: Final = 32 << 20
 """Read before each cut: more than most caches hold."""
-GRAPHS: Final = 1.4
-"""What a graph takes to send a row and to go on with the answer, by what plain sockets take."""
+OVERHEAD: Final = 4
+"""Of an engine's encrypted call over the best time of plain sockets; fitted to scripts/scaling."""
 WITHIN_S: Final = 5.0
 REST_S: Final = 0.01
 """Before each cut where a quota allows less than a core: then it has something left to grant."""
@@ -256,7 +256,7 @@ def cut_us() -> int:
             row_us = _there_and_back_us(near, far)
     except OSError:  # no loopback, or nothing comes through it in time
         return 0
-    return max(1, round(GRAPHS * row_us / min(1.0, cpu_cores() or 1.0)))
+    return max(1, round(OVERHEAD * row_us / min(1.0, cpu_cores() or 1.0)))
 
 
 def _there_and_back_us(near: socket.socket, far: socket.socket) -> float:

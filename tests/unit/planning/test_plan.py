@@ -396,9 +396,9 @@ def test_wired_devices_work_in_step_and_one_on_wifi_has_the_layers_that_do_not_f
 def test_a_device_with_two_gigabytes_helps_with_a_large_model() -> None:
     demand, three = shape("Qwen3-30B-A3B").demand(4), read_fleet(f"3x{PI5}")
     small = parse_fleet(f'[[device]]\nprofile = "{PI5}"\nmemory_gb = 2', "t")
-    found = forecast(demand, three + small, Usage())
+    found, before = (forecast(demand, each, Usage(2048)) for each in (three + small, three))
     assert found.owned[3]
-    assert found.token_us < forecast(demand, three, Usage()).token_us
+    assert found.prefill_us + 512 * found.token_us < before.prefill_us + 512 * before.token_us
 
 
 def test_a_lost_share_is_read_as_fast_as_the_disk_is_unless_replicas_cover_it() -> None:

@@ -258,10 +258,10 @@ def test_both_ends_of_a_cut_are_measured_and_a_quota_counts(
     monkeypatch.setattr(timing, "_there_and_back_us", noted_us)
     monkeypatch.setattr(timing, "cpu_cores", lambda: 0.0)
     assert (
-        timing.cut_us() == round(timing.GRAPHS * worked_us[0]) > 10
+        timing.cut_us() == round(timing.OVERHEAD * worked_us[0]) > 10
     )  # sending and receiving alone take that
     monkeypatch.setattr(timing, "cpu_cores", lambda: 0.25)
-    assert timing.cut_us() == round(timing.GRAPHS * worked_us[1] * 4)
+    assert timing.cut_us() == round(timing.OVERHEAD * worked_us[1] * 4)
 
 
 def test_without_loopback_nothing_is_known_of_cuts(monkeypatch: pytest.MonkeyPatch) -> None:
