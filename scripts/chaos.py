@@ -25,7 +25,6 @@ from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
 from random import Random
-from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -271,13 +270,13 @@ def _stats(device: LabDevice) -> dict:
 
 def grown(sizes: Sequence[Size]) -> str:
     """What a part had more of in the last quarter of a long run than in the second; empty:
-    nothing."""
+    nothing. The least of each counts: pings keep a connection for some seconds after a fault."""
     quarter = len(sizes) // 4
     if quarter == 0:
         return ""
     early, late = sizes[quarter : 2 * quarter], sizes[-quarter:]
     for what in ("rss_bytes", "files"):
-        before, after = (median(getattr(size, what) for size in some) for some in (early, late))
+        before, after = (min(getattr(size, what) for size in some) for some in (early, late))
         if after > FLAT * before:
             return f"{what} grew from {before:,.0f} to {after:,.0f}"
     return ""
