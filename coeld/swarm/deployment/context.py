@@ -8,6 +8,7 @@ so it is the same on all devices and changes only with a placement round.
 from msgspec.structs import replace
 
 from coeld.common.context import SHARED_TOKENS_MAX, TOKENS_MIN, cache_share
+from coeld.common.facts import buffer_bytes
 from coeld.common.layout import Layout, shares
 from coeld.common.lot_sets import LotSet
 from coeld.swarm.deployment.fleet import Fleet
@@ -21,7 +22,9 @@ def with_context(fleet: Fleet, layout: Layout) -> Layout:
         if not (device := fleet.devices[node]).cache_bytes:
             return layout
         caches[node] = cache_share(demand, lots)
-        beside[node] = device.spare_bytes - demand.overhead_bytes(device.asks)
+        # The cache's limit leaves a batch's buffers free, also while a prefill has them in use.
+        margin = buffer_bytes(demand.hidden)
+        beside[node] = device.spare_bytes - demand.overhead_bytes(device.asks) - margin
         room = _room_bytes(fleet, layout, lots, device.memory_bytes, beside[node])
         rooms[node] = min(room, device.cache_bytes)
     fitting = (min(caches[n].tokens(rooms[n], bits) for n in owned) for bits in (16, 8))
