@@ -32,7 +32,7 @@ from tests.netlab import cgroups
 
 MODEL, DEVICES, VOCAB, ANSWER_TOKENS = "long", 4, 8192, 8
 ANSWER_S_MAX = 3600
-SIZES = {"Qwen3-30B-A3B": (3, 800), "Gemma-4-26B-A4B": (6, 1939)}
+SIZES = {"Qwen3-30B-A3B": (3, 1030), "Gemma-4-26B-A4B": (6, 1939)}
 """Layers, and the megabytes of each control group."""
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from coeld.common.facts import buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES
 from coeld.engine.memory import kv_cache
 from coeld.importing.catalogue import lookup
@@ -141,6 +142,8 @@ def test_four_pis_pool_their_context_and_standby_lots_leave_room_for_it(name, le
     wide, narrow = plan.layout.context_tokens
     assert least <= wide <= min(narrow, memory.cached_tokens(plan.memories))
     assert all(held != owned for held, owned in zip(plan.held, plan.owned, strict=True))
+    free = min(each.spare - each.cache.bytes(wide) for each in plan.memories)
+    assert free >= buffer_bytes(plan.demand.hidden)  # the engine keeps them free during a prefill
 
 
 def test_each_further_device_lengthens_the_context() -> None:
