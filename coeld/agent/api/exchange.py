@@ -51,14 +51,10 @@ class Exchange(ABC):
         return b"data: " + bytes(failure(exc).body) + b"\n\n"
 
 
-def event(value: dict[str, Any]) -> bytes:
-    """A server-sent event."""
-    return b"data: " + json.dumps(value, separators=(",", ":")).encode() + b"\n\n"
-
-
 def named_event(kind: str, /, **fields: Any) -> bytes:
     """A server-sent event whose name is also its `type`."""
-    return f"event: {kind}\n".encode() + event({"type": kind, **fields})
+    data = json.dumps({"type": kind, **fields}, separators=(",", ":"))
+    return f"event: {kind}\ndata: {data}\n\n".encode()
 
 
 def json_line(value: dict[str, Any]) -> bytes:

@@ -9,6 +9,7 @@ holds our own options, and in `usage`: how long it took, and what travelled.
 
 import json
 import re
+from collections.abc import Callable
 from itertools import islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
@@ -267,8 +268,7 @@ def _chat(said: Chat) -> dict[str, Any]:
         given = {"add_generation_prompt": said.add_generation_prompt}
         _refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in said.documents)
-    attachments = Attachments()
-    messages, images = attachments.settled(_conversation(said.messages, attachments))
+    messages, images = _with_images(said.messages)
     return {
         "messages": messages,
         "images": images,
@@ -329,13 +329,20 @@ def _repetition(said: Body) -> dict[str, Any]:
     }
 
 
-def _conversation(turns: list[Turn], attachments: Attachments) -> tuple[Message, ...]:
+def _with_images(turns: list[Turn]) -> tuple[tuple[Message, ...], dict[str, bytes]]:
+    if not any(isinstance(turn.content, list) for turn in turns):
+        return _conversation(turns, lambda turn: str(turn.content or "")), {}
+    attachments = Attachments()
+    return attachments.settled(_conversation(turns, lambda turn: _text(turn, attachments)))
+
+
+def _conversation(turns: list[Turn], text_of: Callable[[Turn], str]) -> tuple[Message, ...]:
     """As the engine takes it. Raises BadRequest, naming the field."""
     open_calls: list[Call] = []
     """Without a result yet."""
     messages = []
     for index, turn in enumerate(turns):
-        where, text = f"messages[{index}]", _text(turn, attachments)
+        where, text = f"messages[{index}]", text_of(turn)
         if turn.role in ("tool", "function"):
             messages.append(_result(turn, text, open_calls))
             continue

@@ -3,9 +3,10 @@
 `usage.x_coeld` and `timings` say how long it took, the latter as llama.cpp does.
 """
 
+import json
 from typing import Any, Final
 
-from coeld.agent.api.exchange import Exchange, event
+from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai import Kind, parse
 from coeld.common.asking import Arguments, CallBegun, Done, Logprob, Reasoning, Said, Text
 
@@ -199,3 +200,8 @@ def timings(done: Done) -> dict[str, Any]:
 
 def _speed(tokens: int, took_s: float) -> float | None:
     return round(tokens / took_s, 2) if tokens > 0 and took_s > 0 else None
+
+
+def event(value: dict[str, Any]) -> bytes:
+    """A server-sent event."""
+    return b"data: " + json.dumps(value, separators=(",", ":")).encode() + b"\n\n"
