@@ -9,9 +9,9 @@ import onnxruntime as ort
 from tokenizers import Encoding, Tokenizer
 
 from coeld.common.errors import BadRequest, ContextTooLong
+from coeld.common.host.heap import give_memory_back
 from coeld.common.store.encoders import EncoderManifest, Encoders
 from coeld.common.store.store import Store
-from coeld.engine.memory.heap import give_memory_back
 
 DIGITS: Final = 7
 """Of a float32."""

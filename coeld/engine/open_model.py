@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 from coeld.common.errors import Overloaded, PeerError
 from coeld.common.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
+from coeld.common.host.heap import give_memory_back
 from coeld.common.host.memory import read_memory
 from coeld.common.ids import Lot, NodeId
 from coeld.common.layout import ranks
@@ -27,7 +28,6 @@ from coeld.engine.drafter import Drafter
 from coeld.engine.gpu.accelerator import Accelerator
 from coeld.engine.memory.budget import share_memory
 from coeld.engine.memory.checkpoints import cache_for
-from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.model.draft_head import HeadRunner
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.runner import Runner

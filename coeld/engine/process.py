@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.common.demand import SLOTS_MAX
+from coeld.common.host.heap import give_memory_back, resident_bytes
 from coeld.common.store.store import Store
 from coeld.engine.bench.calibrate import Calibration
 from coeld.engine.distributed.client import Peers
@@ -24,7 +25,6 @@ from coeld.engine.distributed.link_monitor import Watch
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import Trust
 from coeld.engine.embedding_worker import EmbeddingWorker
-from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.open_model import OpenModel
 from coeld.engine.protocol import EMBEDDING_SLOT, EngineOptions, Link

@@ -20,6 +20,7 @@ import msgspec
 
 from coeld.common.asking import Ask
 from coeld.common.errors import CoeldError, NoModel, Overloaded, PeerError
+from coeld.common.host.heap import give_memory_back
 from coeld.common.ids import Lot, ModelHash, NodeId
 from coeld.common.lot_sets import Form
 from coeld.common.routes import RouteTable
@@ -39,7 +40,6 @@ from coeld.engine.gpu.speeds import GpuStatus
 from coeld.engine.jobs import Job, detokenize, embedding_inputs, tokenize
 from coeld.engine.memory.budget import context_of, tokenizer_can_wait
 from coeld.engine.memory.disk_cache import DiskCache
-from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.model.loader import FAILURES, Loader
 from coeld.engine.open_model import OpenModel
 from coeld.engine.protocol import EngineOptions, error_to_json

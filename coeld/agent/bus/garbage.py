@@ -9,6 +9,8 @@ import gc
 import sys
 from typing import Final
 
+from coeld.common.host.heap import give_memory_back
+
 GROWTH_BLOCKS: Final = 2000
 """Python allocations; a few closed connections leave that many."""
 PAUSE_S: Final = 30.0
@@ -16,7 +18,7 @@ PAUSE_S: Final = 30.0
 
 
 class Collector:
-    """Runs a full collection when the heap has grown since the last one."""
+    """Runs a full collection when the heap has grown, and returns the freed memory."""
 
     def __init__(self, now_s: float) -> None:
         self._blocks, self._collected_s = sys.getallocatedblocks(), now_s
@@ -25,4 +27,5 @@ class Collector:
         grown = sys.getallocatedblocks() - self._blocks >= GROWTH_BLOCKS
         if grown and now_s - self._collected_s >= PAUSE_S:
             gc.collect()
+            give_memory_back()
             self._blocks, self._collected_s = sys.getallocatedblocks(), now_s

@@ -26,11 +26,11 @@ from onnxruntime.capi import onnxruntime_pybind11_state as state
 from coeld.common.errors import FrameError
 from coeld.common.host.cgroups import cpu_cores
 from coeld.common.host.clock import allowed_mhz
+from coeld.common.host.heap import give_memory_back
 from coeld.common.host.memory import read_memory
 from coeld.common.host.small_files import recall, remember
 from coeld.engine.bench.kernel_speeds import Kernels
 from coeld.engine.bench.timing import measure
-from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.native import library, use
 

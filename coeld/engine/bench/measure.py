@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import BadRequest
 from coeld.common.facts import CHUNK_TOKENS
+from coeld.common.host.heap import give_memory_back, resident_bytes
 from coeld.common.host.memory import given_bytes
 from coeld.common.host.memory import read_memory as host_memory
 from coeld.common.ids import NodeId
@@ -32,7 +33,6 @@ from coeld.engine.bench.prompts import AS_ANSWERS, real_prompts
 from coeld.engine.distributed.frames import Plan, RankInfo
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
-from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.model.graphs import use_threads
 from coeld.engine.native import read_memory
 from coeld.engine.offload.offloader import UNLIMITED

@@ -22,11 +22,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
+from coeld.common.host.heap import keep_out_of_swap
 from coeld.common.store.onnx_blobs import by_stripe, describe
 from coeld.common.store.shape import ALIGN, DOWN, BlobRef, activation_form
 from coeld.common.store.store import Store
 from coeld.common.store.tiles import Tiled
-from coeld.engine.memory.heap import keep_out_of_swap
 from coeld.engine.native.structs import layout_address
 
 Array = NDArray[Any]

@@ -15,7 +15,7 @@ from functools import cache
 from itertools import chain
 from typing import Any, Final
 
-from coeld.engine.memory.heap import keep_out_of_swap
+from coeld.common.host.heap import keep_out_of_swap
 from coeld.engine.native import library
 
 REQUESTS_MAX: Final = 512

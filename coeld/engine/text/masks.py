@@ -15,7 +15,7 @@ from tokenizers import Tokenizer
 
 from coeld.common.asking import Form
 from coeld.common.errors import BadRequest
-from coeld.engine.memory.heap import give_memory_back
+from coeld.common.host.heap import give_memory_back
 from coeld.engine.text.dialects import MARKS
 from coeld.engine.text.schemas import cause_of
 

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 
 from coeld.common.compression.rows import Rows
 from coeld.common.errors import BadChecksum, ModelError, Overloaded
+from coeld.common.host.heap import give_memory_back
 from coeld.common.host.memory import read_memory
 from coeld.common.store.store import Store, size_text
 from coeld.common.store.vision import Tower, Vision
 from coeld.engine.bench.calibrate import UNABLE
 from coeld.engine.encoder import open_graph
-from coeld.engine.memory.heap import give_memory_back
 from coeld.engine.vision.layouts import Pixels
 
 FLOAT_COST: Final = 3

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from coeld.common.errors import CacheFull
+from coeld.common.host.heap import give_memory_back, resident_bytes
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory import kv_cache
-from coeld.engine.memory.heap import give_memory_back, resident_bytes
 from coeld.engine.memory.kv_cache import OS_PAGE, PAGE_TOKENS, KVCache
 
 
