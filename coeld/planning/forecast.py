@@ -19,7 +19,7 @@ from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_b
 from coeld.planning.memory import DeviceMemory, available_bytes, device_memory
 from coeld.planning.shape import WIDTHS, Shape
 from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
-from coeld.swarm.deployment.fleet import Device, Fleet, crowds_percent
+from coeld.swarm.deployment.fleet import Device, Fleet, crowds_percent, leveled
 from coeld.swarm.deployment.planner import auction
 from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.update.holdings import Holdings, Wish
@@ -186,7 +186,7 @@ def _fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Usage) -> Fl
         for (node, m), room, crowd in zip(named.items(), rooms, crowds, strict=True)
     }  # fmt: skip
     links = {(a, b): link_between(named[a], named[b]) for a, b in permutations(named, 2)}
-    return Fleet(demand, devices, links, usage.spans, miss_exponent=usage.miss_exponent)
+    return Fleet(demand, leveled(devices), links, usage.spans, miss_exponent=usage.miss_exponent)
 
 
 def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import combinations
 from statistics import median_low
 from typing import Final, NamedTuple
@@ -22,6 +22,8 @@ FAST_LINK_US: Final = 2000
 lose packets, all ranks wait for each, and the price does not know of that."""
 ROOM_WANTED: Final = 2
 """Times the model's size: in a large swarm, slower devices beyond this take no part in a round."""
+EQUAL_WITHIN: Final = 1.25
+"""Speeds that differ by less count as equal: measurements vary by ±10 %."""
 INCUMBENT_BONUS: Final = 3
 """A device must be so many times as fast as a participant to displace it: more than noise."""
 
@@ -110,7 +112,18 @@ def fleet_of(demand: ModelDemand, records: Collection[Record]) -> Fleet:
     links = {(a, b): both_ways(told.get((a, b)), told.get((b, a))) or LAN for a, b in pairs}
     pipelines = not any(record.spans_off for record in records)
     requantizes = not any(record.stays_wide for record in records)
-    return Fleet(demand, devices, links, pipelines, requantizes, miss_exponent(records))
+    return Fleet(demand, leveled(devices), links, pipelines, requantizes, miss_exponent(records))
+
+
+def leveled(devices: Mapping[NodeId, Device]) -> dict[NodeId, Device]:
+    """With each speed as the median of those near it, so that equal devices get equal shares."""
+
+    def level(device: Device, name: str) -> int:
+        own, speeds = getattr(device, name), (getattr(each, name) for each in devices.values())
+        return median_low(n for n in speeds if own / EQUAL_WITHIN <= n <= own * EQUAL_WITHIN)
+
+    names = "mb_per_s", "row_mb_per_s", "cut_us"
+    return {node: replace(d, **{n: level(d, n) for n in names}) for node, d in devices.items()}
 
 
 def miss_exponent(records: Iterable[Record]) -> float:

@@ -4,8 +4,8 @@ Memory, speeds, links and demand are measured often and are never twice the same
 were gossiped, lots would move for noise. So one band decides for all of them: a figure is told
 again only when it has left the band around what was told last, and then as the nearest power of
 STEP, so that equal devices bid equally and the tie is broken by a hash instead of by measurement
-error. (For the same reason speeds that a device learns while it works are never told.) Memory is
-told as it is, for lots have to fit in; its band is narrower.
+error. (For the same reason speeds that a device learns while it works are never told.) Memory and
+the processor's speeds decide the shares, so they are told as they are, with narrower bands.
 """
 
 import math
@@ -31,6 +31,7 @@ BAND: Final = STEP**1.1
 """Half a step is rounding, the rest is wider than noise of ±10 %."""
 BUDGET_BAND: Final = 0.9, 1.25
 """Less memory is urgent, more is not; together wider than noise of ±10 %."""
+SPEED_BAND: Final = 1 / 1.3, 1.3
 LOAD_POINTS: Final = 20
 HEAT_POINTS: Final = 7
 PRESSED_PERCENT: Final = 10
@@ -93,9 +94,8 @@ def resources_told(me: Record, fresh: Resources, budget_bytes: int) -> dict[str,
     Each quantity keeps what was told of it unless it left its own band: else one quantity's news
     would carry the noise of the others.
     """
-    told: dict[str, Any] = {
-        name: stepped(getattr(me, name), getattr(fresh, name)) for name in SPEEDS
-    }
+    speeds = {name: getattr(fresh, name) for name in SPEEDS}
+    told = {n: speed for n, speed in speeds.items() if moved(getattr(me, n), speed, *SPEED_BAND)}
     told["gpu"] = fresh.gpu and GpuOffer(*map(stepped, me.gpu or (0, 0, 0, 0), fresh.gpu))
     sizes = {"disk_free_bytes": fresh.disk_free_bytes, "spare_bytes": fresh.spare_bytes}
     sizes["memory_budget_bytes"] = budget_bytes

@@ -1,5 +1,8 @@
 """What the planner makes of what devices say of themselves."""
 
+from random import Random
+
+import pytest
 from msgspec.structs import replace
 
 from coeld.common.facts import UNSHARED, CoreShare, ModelDemand
@@ -21,6 +24,16 @@ def record(node: NodeId, speed: int = 4000, **fields) -> Record:
 def test_a_prefill_speed_that_is_not_measured_is_assumed() -> None:
     first, second = fleet_of(DEMAND, [record(A, row_mb_per_s=12_000), record(B)]).devices.values()
     assert (first.row_speed, second.row_speed) == (12_000, 8 * 4000)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_noise_leaves_equal_devices_equal_and_unequal_ones_in_proportion(seed: int) -> None:
+    rng = Random(seed)
+    slow = rng.uniform(1000, 20_000)
+    speeds = [round(slow * times * rng.uniform(0.9, 1.1)) for times in (2, 1, 1, 1)]
+    records = [record(NodeId(f"{n:016x}"), speed) for n, speed in enumerate(speeds)]
+    works = [device.work for device in fleet_of(DEMAND, records).devices.values()]
+    assert works == [speeds[0], *[sorted(speeds[1:])[1]] * 3]
 
 
 def test_devices_that_share_cores_are_slower_together_than_alone() -> None:

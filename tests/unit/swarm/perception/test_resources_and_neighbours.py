@@ -10,7 +10,7 @@ from coeld.common.facts import Resources
 from coeld.common.ids import NodeId
 from coeld.common.records import Record
 from coeld.swarm.perception.neighbours import neighbours_of, positions
-from coeld.swarm.perception.telling import Squeeze, resources_told, stepped_speed
+from coeld.swarm.perception.telling import Squeeze, resources_told
 
 
 class Told:
@@ -65,19 +65,19 @@ def test_a_low_battery_and_arithmetic_that_slows_down_are_told_alone() -> None:
     assert not told.sample(replace(base, row_mb_per_s=44_000), 0.0)
     assert told.sample(replace(base, row_mb_per_s=16_000), 0.0)
     speeds = told.record.kernel_mb_per_s, told.record.row_mb_per_s
-    assert speeds == (stepped_speed(4000), stepped_speed(16_000))
+    assert speeds == (4000, 16_000)
     assert told.sample(replace(base, row_mb_per_s=16_000, sparing=True), 0.0)
     assert told.record.sparing
 
 
-def test_work_for_cuts_is_told_in_steps_like_speeds() -> None:
+def test_work_for_cuts_is_told_like_speeds() -> None:
     told = Told()
     base = Resources(1000, 1000, 10, 4000, 40_000, cut_us=600)
     assert told.sample(base, 0.0)
-    assert told.record.cut_us == stepped_speed(600)
+    assert told.record.cut_us == 600
     assert not told.sample(replace(base, cut_us=700), 0.0)
     assert told.sample(replace(base, cut_us=1500), 0.0)
-    assert told.record.cut_us == stepped_speed(1500)
+    assert told.record.cut_us == 1500
 
 
 def test_pressure_takes_half_of_the_budget_in_steps_and_calm_gives_it_back() -> None:
@@ -104,15 +104,6 @@ def test_a_shrunken_budget_is_told() -> None:
     assert told.sample(Resources(1000, 1000, 0, 4000), 0.0)
     assert told.sample(Resources(1000, 1000, 0, 4000, memory_pressure_percent=50), 2.0)
     assert told.record.memory_budget_bytes == 800
-
-
-def test_almost_equal_devices_tell_equal_speeds() -> None:
-    speeds = set()
-    for speed in range(3000, 3600, 50):
-        told = Told()
-        told.sample(Resources(1, 1, 0, speed), 0.0)
-        speeds.add(told.record.kernel_mb_per_s)
-    assert len(speeds) == 1
 
 
 def ids(count: int) -> list[NodeId]:
