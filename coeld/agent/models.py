@@ -379,7 +379,6 @@ class Models:
         until_s = time.monotonic() + QUIET_S
         while ticket.outcome is None:
             if error := self._hopeless(ticket):
-                self._emit(UnloadRequested(ticket.name))
                 raise error
             if time.monotonic() >= until_s:
                 return None
