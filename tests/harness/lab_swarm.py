@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, reduce
 from itertools import pairwise
 from pathlib import Path
 from typing import Self
@@ -25,10 +25,12 @@ from typing import Self
 import demo
 import psutil
 from demo import COELD, Device, UnixConnection
+from msgspec.structs import replace
 
 from coeld.common.store.store import default_store
 from coeld.common.trust import swarm_key
 from coeld.common.trust.swarm_key import SwarmKey
+from coeld.engine.bench.kernel_speeds import Kernels
 from tests.harness.mosquitto import MOSQUITTO
 from tests.netlab import PROFILES, Lab, Machine
 
@@ -37,22 +39,38 @@ BROKER = "broker"
 """The device that runs mosquitto, where a swarm has one."""
 ANSWER_S_MAX = 60.0
 STOP_S_MAX = 5.0
+MEASUREMENTS = 3
 ALWAYS: dict[str, str] = {}
 """Further lines of every device's agent.toml, by section."""
 
 
 @cache
-def calibration(speed: float) -> bytes:
-    """What an engine measures on a dilated device of that speed. Equal devices get the same file:
-    each measuring for itself, they would differ by the host's noise."""
+def _measured() -> tuple[dict, Kernels]:
+    """The conditions and speeds of a device with a whole host core: the best of a few
+    measurements, as an engine has them after a while."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        Lab(["device"], PROFILES["lan"], machines=[Machine(speed)]) as lab,
+        Lab(["device"], PROFILES["lan"], machines=[Machine(1)], dilation=1) as lab,
     ):
-        path = Path(folder, "calibration.json")
-        if lab.start("device", [sys.executable, "-c", demo.MEASURE, path, "1"]).wait():
-            raise demo.Failed("the kernels could not be measured")
-        return path.read_bytes()
+        path, found = Path(folder, "calibration.json"), []
+        for _ in range(MEASUREMENTS):
+            if lab.start("device", [sys.executable, "-c", demo.MEASURE, path, "1"]).wait():
+                raise demo.Failed("the kernels could not be measured")
+            stored = json.loads(path.read_text())
+            found.append(Kernels.from_json(stored["value"]))
+    return stored["depends_on"], reduce(Kernels.or_better, found)
+
+
+def calibration(speed: float) -> bytes:
+    """An engine's calibration file at that speed. If each device measured for itself, they would
+    differ by the host's noise."""
+    depends_on, kernels = _measured()
+    timings = {
+        kind: [replace(run, us=round(run.us / speed)) for run in runs]
+        for kind, runs in kernels.timings.items()
+    }
+    scaled = replace(kernels, timings=timings, cut_us=round(kernels.cut_us / speed))
+    return json.dumps({"depends_on": depends_on, "value": scaled.to_json()}).encode()
 
 
 class LabDevice(Device):
