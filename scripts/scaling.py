@@ -31,21 +31,21 @@ PHASES = {"decode": (8, 25), "prefill of 512": (512, 1), "prefill of 2,048": (20
 """Tokens of the prompt and of the answer."""
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
-ROOM = 1.4
-"""The devices' memory for experts, over the model's."""
 
 
 class Row(NamedTuple):
     model: str
     profile: str
     speeds: tuple[float, ...]
+    room: float = 1.4
+    """The devices' memory for experts, over the model's."""
 
 
 ROWS = {
     "lan-4": Row(QWEN, "lan", (1, 1, 1, 1)),
     "lan-2": Row(QWEN, "lan", (1, 1)),
     "wifi-4": Row(QWEN, "wifi", (1, 1, 1, 1)),
-    "mixed": Row(QWEN, "lan", (1, 0.5, 0.5, 0.5)),
+    "mixed": Row(QWEN, "lan", (1, 0.5, 0.5, 0.5), room=4),  # any subset holds the model
     "granite-4": Row(demo.GRANITE, "lan", (1, 1, 1, 1)),
     "granite-2": Row(demo.GRANITE, "lan", (1, 1)),
 }
@@ -134,10 +134,9 @@ def run(store: Store, model: str, names: list[str], repeats: int) -> dict[str, P
     }
     with swarm(manifest, requests["decode"], [Machine(PI_SPEED)]) as alone:
         for name in names:
-            machines = [Machine(PI_SPEED * speed) for speed in ROWS[name].speeds]
-            with swarm(
-                manifest, requests["decode"], machines, ROWS[name].profile, room=ROOM
-            ) as one:
+            row = ROWS[name]
+            machines = [Machine(PI_SPEED * speed) for speed in row.speeds]
+            with swarm(manifest, requests["decode"], machines, row.profile, room=row.room) as one:
                 found[name] = measure(alone, one, requests, repeats)
                 report(name, manifest.demand(), one, found[name])
     return found

@@ -68,7 +68,7 @@ class Resources:
     row_mb_per_s: int = 0
     """Bytes of 8-bit weights × rows per microsecond, with many rows; 0: unknown."""
     cut_us: int = 0
-    """Work of this device's processor for a call, at both ends; 0: unknown."""
+    """Work of this device's processor for a call from another one; 0: unknown."""
     memory_pressure_percent: int = 0
     """0..100: of the last minute, in which everything that could run waited for memory."""
     sparing: bool = False

@@ -10,7 +10,6 @@ from coeld.common.layout import Stage, leader, ranks
 from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.cost import (
     CANDIDATES_BYTES,
-    PEER_PERCENT,
     PERMILLE,
     SUM_VALUE_BITS,
     CostModel,
@@ -139,7 +138,7 @@ def _link_source(machine: Machine) -> str:
     assumed = f"{machine.link} is assumed to have a round trip of {rtt_us} µs and {mb_per_s} MB/s"
     if machine.ethernet and machine.link == "ethernet":
         assumed += f" ({machine.ethernet.source})"
-    work = f"work for a peer is {PEER_PERCENT} % of cut_us = {machine.cut_us}"
+    work = f"work is in proportion to cut_us = {machine.cut_us}"
     return f"{'links as measured' if machine.links else assumed}, {work} ({machine.cut_source})"
 
 

@@ -48,7 +48,7 @@ class Kernels(Struct, frozen=True):
     clock_mhz: Number = 0
     """The clock that the processor was allowed meanwhile; 0: unknown."""
     cut_us: Number = 0
-    """Work of this device's processor for one cut, at both ends (coeld.engine.bench.timing)."""
+    """Work of this device's processor for one cut (coeld.engine.bench.timing)."""
     remembered: bool = False
     """Measured by an earlier engine on this machine."""
     name: str = ""

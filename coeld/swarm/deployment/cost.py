@@ -1,6 +1,6 @@
 """The cost model: what a token and a prompt take on a layout. Bids, plans and status use it. Pure.
 
-Times are whole nanoseconds.
+Times are whole nanoseconds. The percentages are fitted to scripts/scaling.
 
 **Weights.** A pass reads each weight that it uses once; with several tokens the arithmetic may take
 longer (the roofline model: Williams, Waterman, Patterson, CACM 2009). Offloaded experts are read at
@@ -11,7 +11,7 @@ and multiplied in the same way.
 there and back.
 
 **A tensor-parallel layer** waits twice for its busiest rank, in attention and in the experts, and
-each time for an all-reduce: half a round trip, and some work and one vector for every peer. In
+each time for an all-reduce: half a round trip, some work, and one vector for every peer. In
 prefill every rank also works on all sums of each token, and waits for the all-gather.
 
 **The head** is divided among the ranks of the last stage if the coordinator leads it.
@@ -32,8 +32,10 @@ from coeld.swarm.deployment.fleet import Fleet
 
 CALL_NS: Final = 70_000
 """One more graph call in the engine (ONNX Runtime from Python, measured on x86-64)."""
-PEER_PERCENT: Final = 25
-"""Of `Device.cut_us`: the work of an all-reduce for each peer."""
+FIXED_PERCENT, PEER_PERCENT = 30, 14
+"""Of `Device.cut_us`: the work of an all-reduce, and what each peer adds."""
+PIPELINE_PERCENT: Final = 117
+"""Of a stage's time in prefill: its chunks are smaller, and their times vary with the context."""
 SUM_VALUE_BITS: Final = 13
 """Of one value in an all-reduce."""
 ROW_VALUE_BYTES: Final = 4
@@ -111,6 +113,7 @@ class CostModel:
         def batch_ns(rows: int) -> tuple[int, int]:
             calls = [self.call_ns(stage, coordinator, rows) for stage in route]
             busy = [sum(self.stage(stage, rows, tokens // 2)) for stage in route]
+            busy = [ns * PIPELINE_PERCENT // 100 for ns in busy] if len(route) > 1 else busy
             return sum(busy) + sum(calls), max(self._bottleneck_ns(route, busy), *calls)
 
         chunk = self.demand.chunk_tokens if len(route) == 1 else CHUNK_TOKENS
@@ -130,11 +133,10 @@ class CostModel:
         return self._stages[key]
 
     def call_ns(self, stage: Stage, coordinator: NodeId, rows: int = 1) -> int:
-        """Two thirds of a call's work are the caller's."""
         if (callee := leader(stage, coordinator)) == coordinator:
             return 0
         link, devices = self.fleet.link(coordinator, callee), self.devices
-        waited_us = link.rtt_us + (2 * devices[coordinator].cut_us + devices[callee].cut_us) // 3
+        waited_us = link.rtt_us + 2 * devices[coordinator].cut_us + devices[callee].cut_us
         sent_bytes = 2 * rows * self.demand.hidden * ROW_VALUE_BYTES
         return waited_us * 1000 + CALL_NS + link.carry_ns(sent_bytes)
 
@@ -142,9 +144,10 @@ class CostModel:
         """By the worst link and the slowest processor of at least two devices."""
         links, peers = {self.fleet.link(*pair) for pair in permutations(nodes, 2)}, len(nodes) - 1
         sent_bytes = peers * self.demand.hidden * SUM_VALUE_BITS // 8
+        percent = FIXED_PERCENT + peers * PEER_PERCENT
         return AllReduce(
             latency=max(link.rtt_us for link in links) * 1000 // 2,
-            work=peers * max(self.devices[n].cut_us for n in nodes) * 1000 * PEER_PERCENT // 100,
+            work=max(self.devices[n].cut_us for n in nodes) * 1000 * percent // 100,
             wire=max(link.carry_ns(sent_bytes) for link in links),
         )
 

@@ -51,7 +51,7 @@ class Device:
     row_mb_per_s: int = 0
     """Multiply-adds per microsecond in prefill, in any number of bits; 0: ROW_SPEED × mb_per_s."""
     cut_us: int = CUT_US
-    """Processor time of one call between two such devices."""
+    """Processor time that a call from another device takes it; the caller needs twice that."""
     crowd_percent: int = 100
     """Above 100 where several devices share the cores of one machine."""
     disk_bytes: int = 0

@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from math import prod
 from typing import Final, NamedTuple
 
 from coeld.common.ids import NodeId
@@ -26,17 +27,27 @@ class Quote(NamedTuple):
     """Devices that have room for the whole model, and answer faster alone."""
 
 
+class Times(NamedTuple):
+    """Per generated token. A device that can answer alone compares the products of both: a faster
+    prefill must make up for a slower decode, which is all that a short chat would notice."""
+
+    request_ns: int
+    """With its part of the prompt."""
+    decode_ns: int
+
+
 def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Quote:
     """By the mean speed of all devices that requests may arrive at, so that a slow one counts for
     little. `requantized` counts layers."""
     route, load, times_ns, replicas = stages(blocks), Counter[NodeId](), [], []
     askers = [node for node, device in model.devices.items() if device.asks] or [*model.devices]
     for node in askers:
-        alone_ns, shared_ns = _alone_ns(model, node), request_ns(model, route, node)
-        times_ns.append(min(shared_ns, alone_ns or shared_ns))
-        if alone_ns and alone_ns < shared_ns:
+        found, own = times(model, route, node), _alone_times(model, node)
+        if own and prod(own) < prod(found):
+            found = own
             replicas.append(node)
             load[node] += _load_ns(model, _alone(model, node)[0][0])
+        times_ns.append(found.request_ns)
     for block in blocks:
         load[block.device] += (len(askers) - len(replicas)) * _load_ns(model, block)
     price_ns = len(askers) / sum(1 / max(1, ns) for ns in times_ns)
@@ -47,16 +58,16 @@ def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Qu
     return Quote(round(price_ns * factor), tuple(replicas))
 
 
-def request_ns(model: CostModel, route: Sequence[Stage], coordinator: NodeId) -> int:
-    """One generated token and its part of the prompt."""
+def times(model: CostModel, route: Sequence[Stage], coordinator: NodeId) -> Times:
+    token_ns = sum(model.token(route, coordinator))
     prompt_ns = model.prompt_ns(route, coordinator, PROMPT_TOKENS)
-    return sum(model.token(route, coordinator)) + prompt_ns // ANSWER_TOKENS
+    return Times(token_ns + prompt_ns // ANSWER_TOKENS, token_ns)
 
 
-def _alone_ns(model: CostModel, node: NodeId) -> int | None:
+def _alone_times(model: CostModel, node: NodeId) -> Times | None:
     if model.demand.missing_bytes([model.devices[node].memory_bytes]):
         return None
-    return request_ns(model, _alone(model, node), node)
+    return times(model, _alone(model, node), node)
 
 
 def _alone(model: CostModel, node: NodeId) -> tuple[Stage]:

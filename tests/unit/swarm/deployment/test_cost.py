@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from itertools import combinations, pairwise, permutations
+from operator import le
 from random import Random
 from statistics import mean
 
@@ -12,7 +13,7 @@ from coeld.common.ids import ModelHash
 from coeld.common.layout import Block, alone
 from coeld.swarm.deployment.cost import SUM_VALUE_COST, CostModel
 from coeld.swarm.deployment.fleet import LAN, Device, Fleet, Link
-from coeld.swarm.deployment.price import request_ns
+from coeld.swarm.deployment.price import times
 
 LAYERS = 16
 
@@ -80,11 +81,12 @@ def test_of_a_dense_layer_the_slowest_rank_counts() -> None:
     assert experts_ms(model([4000, 1000], 8, 8), group(0, 6, 8)) == 2
 
 
-def test_an_all_reduce_takes_what_was_measured_and_more_with_every_peer() -> None:
+def test_an_all_reduce_takes_half_a_round_trip_and_more_work_and_bytes_with_every_peer() -> None:
     found = model([4000] * 4, 1, 1)
-    two, four = found.all_reduce("01"), found.all_reduce("0123")
-    assert sum(two) == pytest.approx(180_000, rel=0.06)
-    assert four == pytest.approx((two.latency, 3 * two.work, 3 * two.wire), abs=3)
+    two, three, four = map(found.all_reduce, ("01", "012", "0123"))
+    assert two == (150_000, 26_400, 15_127)
+    assert three.work - two.work == four.work - three.work == 8400
+    assert (four.latency, four.wire) == pytest.approx((two.latency, 3 * two.wire), abs=3)
 
 
 @pytest.mark.parametrize(("window", "more_ns"), [(0, 24_000_000), (250, 6_000_000)])
@@ -137,7 +139,7 @@ def test_the_work_of_a_call_counts_twice_at_the_caller_and_once_at_the_callee() 
     base = model([4000] * 2, 8, 8)
     devices = {**base.devices, "0": replace(base.devices["0"], cut_us=360)}
     slow = CostModel(replace(base.fleet, devices=devices))
-    for caller, callee, more_us in ("0", "1", 200), ("1", "0", 100):
+    for caller, callee, more_us in ("0", "1", 600), ("1", "0", 300):
         (stage,) = alone(callee, LAYERS, 8)
         assert slow.call_ns(stage, caller) - base.call_ns(stage, caller) == more_us * 1000
 
@@ -150,4 +152,4 @@ def test_faster_devices_or_links_never_make_a_route_dearer(seed: int) -> None:
         [group(0, *sorted(rng.sample(range(1, 8), 3)), 8)],
     )
     for better in model([2 * s for s in speeds], 8, 2), model(speeds, 8, 2, Link(99, 300)):
-        assert request_ns(better, route, "0") <= request_ns(model(speeds, 8, 2), route, "0")
+        assert all(map(le, times(better, route, "0"), times(model(speeds, 8, 2), route, "0")))

@@ -8,10 +8,12 @@ import pytest
 
 from coeld.common.facts import ModelDemand
 from coeld.common.ids import ModelHash
-from coeld.common.layout import Standing, decode_layout, shares, stages
-from coeld.swarm.deployment.fleet import Device, Fleet, Link
+from coeld.common.layout import Standing, alone, decode_layout, shares, stages
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.fleet import LAN, Device, Fleet, Link
 from coeld.swarm.deployment.partition import cut
 from coeld.swarm.deployment.planner import auction, plan
+from coeld.swarm.deployment.price import times
 from tests.harness.fleets import WIFI, granite, qwen
 
 
@@ -78,6 +80,21 @@ def equal_fleet(demand, count: int, share: float, link: Link) -> Fleet:
 def test_over_slow_links_only_the_layers_that_do_not_fit_whole_are_divided() -> None:
     route = stages(auction(equal_fleet(qwen(), 5, 0.203, WIFI)).primary)
     assert [(len(stage), len(stage[0].layers)) for stage in route] == [*[(1, 9)] * 5, (5, 3)]
+
+
+@pytest.mark.parametrize("slowdown", [2, 3, 4, 8])
+@pytest.mark.parametrize("link", [LAN, WIFI])
+def test_slow_devices_hardly_slow_down_one_that_holds_the_model(slowdown, link) -> None:
+    fleet = equal_fleet(qwen(), 4, 1.1, link)
+    fast, device = next(iter(fleet.devices.items()))
+    slow = replace(device, mb_per_s=device.mb_per_s // slowdown, cut_us=500 * slowdown)
+    fleet = replace(fleet, devices=dict.fromkeys(fleet.devices, slow) | {fast: device})
+    layout, model = auction(fleet), CostModel(fleet)
+    own = times(model, alone(fast, fleet.demand.layers, fleet.demand.experts), fast)
+    shared = times(model, stages(layout.primary), fast)
+    used = own if fast in layout.replicas else shared
+    assert used.request_ns <= own.request_ns
+    assert used.decode_ns <= own.decode_ns / 0.85
 
 
 def test_the_layout_in_use_stays_unless_another_gains_clearly() -> None:
