@@ -69,7 +69,7 @@ SHAPE: Final = Shape(
 CUTS: Final = 24
 COLD_BYTES: Final = 32 << 20
 """Read before each cut: more than most caches hold."""
-OVERHEAD: Final = 6
+OVERHEAD: Final = 7
 """Of an engine's encrypted call over the best time of plain sockets; fitted to scripts/scaling."""
 WITHIN_S: Final = 5.0
 REST_S: Final = 0.01
