@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from coeld.agent.engine_client import EngineClient
 from coeld.agent.process import Agent
 from coeld.common.host.places import places
 from coeld.common.settings.config import load
-from tests.fakes.agents import ROOT, Device, running, serving
+from tests.fakes.agents import ROOT, START_S, Device, running, serving
 from tests.fakes.fake_model import install
 from tests.fakes.run_agent import FAKE_ENGINE
 
@@ -53,7 +54,8 @@ def agree(devices: list[Device]) -> list[dict[str, Any]]:
     def settled(status: dict[str, Any]) -> bool:
         return serving(status) and members(status) == count
 
-    for _ in range(200):
+    deadline = time.monotonic() + START_S
+    while time.monotonic() < deadline:
         found = [device.wait(settled) for device in devices]
         if len({status["node"]["routes"]["fingerprint"] for status in found}) == 1:
             return found

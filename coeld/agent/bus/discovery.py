@@ -1,9 +1,9 @@
 """Neighbours on the local network: announce this device over mDNS and listen for others.
 
-Service type `_coeld._tcp.local.`, one instance per device, named by its node id; swarm and node id
-are in a TXT record, because a name that is taken (by a copied identity, or by oneself before a
-quick restart) is changed. A device bound to loopback announces itself there only, any other on all
-its interfaces, over IPv4 and IPv6. What it announces is its one address: whoever hears of it on a
+Service type `_coeld._tcp.local.`, one instance per device. Its name is made of the node id and the
+address, since mDNS can miss that a copied identity announces the same name. Swarm and node id are
+in a TXT record. A device bound to loopback announces itself there only, any other on all its
+interfaces, over IPv4 and IPv6. What it announces is its one address: whoever hears of it on a
 network from which that cannot be reached tries for a while and forgets it. Without multicast (some
 containers, some networks) there is a warning and the configured neighbours still work.
 """
@@ -13,6 +13,7 @@ import contextlib
 import ipaddress
 import logging
 import socket
+import zlib
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -64,7 +65,8 @@ async def discover(
 
     try:
         async with opened(mqtt_address[0]) as zeroconf:
-            info = announcement(SERVICE, me, mqtt_address, {"swarm": swarm, "node": me})
+            name = f"{me}-{zlib.crc32(repr(mqtt_address).encode()):08x}"
+            info = announcement(SERVICE, name, mqtt_address, {"swarm": swarm, "node": me})
             await zeroconf.async_register_service(info, allow_name_change=True)
             async with AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[changed]):
                 while True:
