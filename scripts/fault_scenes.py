@@ -29,6 +29,8 @@ Ready = Callable[[Bench], None]
 CONTEXT_TOKENS = 2000
 GROUP_AIMS_S = 0.7, 1.5
 """For the pause after a kill in a group with standby: with a short context, and a long one."""
+GROUP_ONLY = "spans = false"
+"""For Granite, a group and a pipeline cost about the same."""
 PIPELINE_AIM_S, PIPELINE_AIM_PREFILLS = 1.0, 0.3
 """In a pipeline: so long, plus that share of one device's time to prefill the context."""
 
@@ -54,7 +56,7 @@ def contexts() -> dict[str, str]:
 
 def group(folder: Path) -> Iterator[Row]:
     """Four tensor-parallel ranks with room for a standby of everything."""
-    with swarm(folder, [budget_mb(0.6)] * 4) as devices:
+    with swarm(folder, [budget_mb(0.6)] * 4, swarm=GROUP_ONLY) as devices:
         bench = Bench(devices, tokens=60)
         for (context, prompt), aim_s in zip(contexts().items(), GROUP_AIMS_S, strict=True):
             bench.use_prompt(prompt)
@@ -166,13 +168,11 @@ def disk_links(folder: Path) -> Iterator[Row]:
 
 
 def slow_group(folder: Path, left: str, share: float) -> Iterator[Row]:
-    """Devices so slow that they choose tensor parallelism."""
-
     def ready(bench: Bench) -> None:
         bench.rest()
         bench.wait(lambda: group_size(bench.asker) > 1, "they form a group", 120.0)
 
-    with swarm(folder, [budget_mb(share)] * 4, speed=0.3) as devices:
+    with swarm(folder, [budget_mb(share)] * 4, speed=0.3, swarm=GROUP_ONLY) as devices:
         yield from devices_fail(Bench(devices), left, ready)
 
 

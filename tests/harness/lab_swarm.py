@@ -173,7 +173,8 @@ def swarm_in_lab(
             swarm = f'brokers = ["mqtt://{lab.addresses[BROKER]}:{MQTT_PORT}"]'
             sections["swarm"] = f"{swarm}\n{sections.get('swarm', '')}"
         for section, more in ALWAYS.items():
-            sections[section] = f"{more}\n{sections.get(section, '')}"
+            if more not in (own := sections.get(section, "")):
+                sections[section] = f"{more}\n{own}"
         for device, budget_mb in zip(devices, budgets_mb, strict=True):
             device.configure_in(lab, budget_mb, **sections)
             if key:
