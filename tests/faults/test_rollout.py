@@ -23,6 +23,8 @@ from tests.reference.tiny_gguf import write_tiny_llama
 pytestmark = pytest.mark.swarm
 LAYERS, THIRD_MB = 6, 9
 PROMPT, CONTEXT, TOKENS, FEW = "the", 2048, 1800, 100
+CHOICES = 8
+"""Of the first request, which has to outlast the transfer of the new version."""
 SIZE = {"layers": LAYERS, "hidden": 256, "width": 4096, "context": CONTEXT}
 
 
@@ -49,9 +51,9 @@ class RealDevice(Device):
         status, answer = self.request("POST", "/v1/completions", body)
         return status, answer["choices"][0]["text"] if status == 200 else answer["error"]
 
-    def stream(self, tokens: int) -> Iterator[str]:
-        """The pieces of an answer, as they come. Raises AssertionError when it breaks."""
-        body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True}
+    def stream(self, tokens: int, n: int = 1) -> Iterator[str]:
+        """The pieces of the first choice, as they come. Raises AssertionError when it breaks."""
+        body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True, "n": n}
         with closing(UnixConnection(self.socket, timeout=90)) as connection:
             connection.request("POST", "/v1/completions", json.dumps(body).encode())
             response = connection.getresponse()
@@ -61,7 +63,7 @@ class RealDevice(Device):
                 if line.startswith(b"data: ") and data != "[DONE]":
                     chunk = json.loads(data)
                     assert "error" not in chunk, chunk
-                    yield from (choice["text"] for choice in chunk["choices"])
+                    yield from (each["text"] for each in chunk["choices"] if not each["index"])
 
 
 def versions(status: dict[str, Any]) -> dict[str, Any]:
@@ -135,14 +137,14 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
         asker = devices[1]
         pieces: list[str] = []
         began = time.monotonic()
-        answer = threads.submit(lambda: [pieces.append(piece) for piece in asker.stream(TOKENS)])
+        answer = threads.submit(lambda: [*map(pieces.append, asker.stream(TOKENS, CHOICES))])
         asker.wait(lambda _: bool(pieces))
         install(both, tmp_path / "d0" / "store")
         asker.wait(lambda status: versions(status)["requests"] == "draining", within_s=60)
         assert not answer.done(), f"the answer took only {time.monotonic() - began:.1f} s"
         devices[2].wait(lambda status: versions(status)["requests"] != "serving")
         waits = threads.submit(lambda: "".join(devices[2].stream(FEW)))
-        answer.result(60)
+        answer.result(90)
         assert "".join(pieces) == old
         for device in devices:
             told = device.wait(
