@@ -71,7 +71,7 @@ class Links:
         return [self._connect(node, addresses[node]) for node in fresh]
 
     def review(self, gone: Mapping[NodeId, Address], now: float) -> list[Effect]:
-        """Once per heartbeat: leave strangers, knock at one of those who are gone."""
+        """Once per heartbeat: leave strangers, and now and then knock."""
         effects: list[Effect] = []
         self.heard = {node: at for node, at in self.heard.items() if now - at <= LINGER_S}
         strangers = (self.heard.keys() | self._wanted.keys()) - self.neighbours
@@ -83,11 +83,19 @@ class Links:
                     for known in (self.heard, self._wanted, self._strangers):
                         known.pop(node, None)
         if now >= self._knock_at:
-            if self._knock_at > float("-inf") and gone:
-                node = self._rng.choice(sorted(gone))
-                effects.append(self._connect(node, gone[node]))
+            effects += self._knock(gone) if self._knock_at > float("-inf") else []
             self._knock_at = now + KNOCK_S * self._rng.uniform(0.5, 1.5)
         return effects
+
+    def _knock(self, gone: Mapping[NodeId, Address]) -> list[Connect]:
+        """At one of those who are gone, and at neighbours that are only heard through others: the
+        link to them may have been given up."""
+        unheard = self._wanted.keys() & self.neighbours - self.heard.keys()
+        found = [self._connect(node, self._wanted[node]) for node in sorted(unheard)]
+        if gone:
+            node = self._rng.choice(sorted(gone))
+            found.append(self._connect(node, gone[node]))
+        return found
 
     def _connect(self, node: NodeId, address: Address) -> Connect:
         self._wanted[node] = address

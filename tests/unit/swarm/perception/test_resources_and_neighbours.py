@@ -9,7 +9,8 @@ from msgspec.structs import replace as changed
 from coeld.common.facts import Resources
 from coeld.common.ids import NodeId
 from coeld.common.records import Record
-from coeld.swarm.perception.neighbours import neighbours_of, positions
+from coeld.swarm.events import Connect
+from coeld.swarm.perception.neighbours import KNOCK_S, Links, neighbours_of, positions
 from coeld.swarm.perception.telling import Squeeze, resources_told
 
 
@@ -169,3 +170,13 @@ def test_heat_is_told_when_it_has_moved_by_some_degrees() -> None:
     warm = [Resources(10**6, 10**7, 10, 4000, celsius=degrees) for degrees in (48, 55, 41, 56)]
     assert [told.sample(fresh, 0.0) for fresh in warm] == [True, False, False, True]
     assert told.record.celsius == 56
+
+
+def test_a_neighbour_that_is_not_heard_directly_is_connected_to_again() -> None:
+    heard, unheard = ids(2)
+    links, effects = Links(Random(0)), []
+    links.choose({heard, unheard}, {heard: (1, "a", 1884), unheard: (1, "b", 1884)})
+    for now in range(round(1.5 * KNOCK_S) + 1):
+        links.heard[heard] = now
+        effects += links.review({}, now)
+    assert {*effects} == {Connect(unheard, "b", 1884)}
