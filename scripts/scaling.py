@@ -27,6 +27,8 @@ from tests.harness.lab_swarm import LabDevice
 from tests.netlab import Machine, missing
 
 QWEN = "qwen3-48-layers"
+HALF_QWEN = "qwen3-24-layers"
+"""Where every device is to have room for the whole model: budgets cannot exceed the host's."""
 PHASES = {"decode": (8, 25), "prefill of 512": (512, 1), "prefill of 2,048": (2048, 1)}
 """Tokens of the prompt and of the answer."""
 PREFILL_HEADROOM = 1.3
@@ -45,7 +47,7 @@ ROWS = {
     "lan-4": Row(QWEN, "lan", (1, 1, 1, 1)),
     "lan-2": Row(QWEN, "lan", (1, 1)),
     "wifi-4": Row(QWEN, "wifi", (1, 1, 1, 1)),
-    "mixed": Row(QWEN, "lan", (1, 0.5, 0.5, 0.5), room=4),  # any subset holds the model
+    "mixed": Row(HALF_QWEN, "lan", (1, 0.5, 0.5, 0.5), room=4),
     "granite-4": Row(demo.GRANITE, "lan", (1, 1, 1, 1)),
     "granite-2": Row(demo.GRANITE, "lan", (1, 1)),
 }

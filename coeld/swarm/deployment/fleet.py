@@ -1,7 +1,7 @@
 """The planner's input: the offers of the devices, taken from their records. Pure."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations
 from statistics import median_low
@@ -118,12 +118,19 @@ def fleet_of(demand: ModelDemand, records: Collection[Record]) -> Fleet:
 def leveled(devices: Mapping[NodeId, Device]) -> dict[NodeId, Device]:
     """With each speed as the median of those near it, so that equal devices get equal shares."""
 
-    def level(device: Device, name: str) -> int:
-        own, speeds = getattr(device, name), (getattr(each, name) for each in devices.values())
+    def level(device: Device, speed: Callable[[Device], int]) -> int:
+        own, speeds = speed(device), map(speed, devices.values())
         return median_low(n for n in speeds if own / EQUAL_WITHIN <= n <= own * EQUAL_WITHIN)
 
-    names = "mb_per_s", "row_mb_per_s", "cut_us"
-    return {node: replace(d, **{n: level(d, n) for n in names}) for node, d in devices.items()}
+    return {
+        node: replace(
+            device,
+            mb_per_s=level(device, lambda each: each.mb_per_s),
+            row_mb_per_s=level(device, lambda each: each.row_mb_per_s),
+            cut_us=level(device, lambda each: each.cut_us),
+        )
+        for node, device in devices.items()
+    }
 
 
 def miss_exponent(records: Iterable[Record]) -> float:
