@@ -7,12 +7,14 @@ from msgspec.structs import replace
 
 from coeld.common.layout import ranks, stages
 from coeld.common.records import Delta, Record
+from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.deployment.fleet import LAN, Link
 from coeld.swarm.deployment.triggers import DRIFT_S, GRACE_S
 from coeld.swarm.events import DropLots, LoadLots, MessageReceived
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.world import ENGINE_S, PROBE_S
+from coeld.swarm.snapshot import Swarm
 from tests.harness.fleets import LINKS, WIFI, agreed, granite, qwen, settle, spec, started, world_of
 from tests.harness.seeds import seeds
 from tests.harness.simulated import unbroken
@@ -162,6 +164,17 @@ def test_a_layout_outlives_its_bidder_and_reaches_a_device_that_restarts() -> No
         world.run(0.5)
         world.start(carrier)
         assert settle(world).layout == layout
+
+
+def test_a_restarted_device_does_not_outbid_a_layout_that_has_not_reached_it_yet() -> None:
+    world = started(0, granite(), [spec(granite(), 0.6)] * 4)
+    me, other, *_ = (r for d in world.up() if not (r := d.node.perception.me).bids)
+    swarm, auction = Swarm(granite(), (replace(me, serving=b"", epoch=0), other)), Auction(0)
+    for now in range(int(GRACE_S)):
+        auction.step(swarm, now)
+    assert auction.best is None
+    auction.step(swarm, GRACE_S + 1)
+    assert auction.best.generation == world.layout.generation + 1
 
 
 @both_links

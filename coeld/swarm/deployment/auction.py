@@ -153,6 +153,8 @@ class Auction:
         waits_s = gather_s if unmeasured or swarm.opening or not swarm.complete else 0.0
         if self.best is None and swarm.demand.missing_bytes(map(swarm.room_bytes, nodes)):
             waits_s = max(waits_s, SHORTAGE_OPENING_S if swarm.opening else SHORTAGE_S)
+        if self.best is None and any(record.serving for record in swarm.records.values()):
+            waits_s = GRACE_S  # a layout is in use, and a bid would replace it: it is yet to arrive
         return waits_s + position * STAGGER_S
 
     def _open_round(self, swarm: Swarm, offers: Sequence[Record], now: float) -> None:
