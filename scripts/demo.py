@@ -293,7 +293,7 @@ def wait_settled(devices: list[Device], members: int, since: float) -> float:
 
 
 def wait_quiet(devices: Sequence[Device]) -> None:
-    """Until links are measured, the placement has followed, and routes were stable for QUIET_S."""
+    """Until links are measured, and routes and loaded weights were stable for QUIET_S."""
     first = devices[0]
     deadline_s, since_s, before = first.now() + QUIET_S_MAX, first.now(), None
     while first.now() - since_s < QUIET_S:
@@ -302,7 +302,7 @@ def wait_quiet(devices: Sequence[Device]) -> None:
         nodes = [(device.status() or {}).get("node", {}) for device in devices]
         alive = [m for m in nodes[0].get("members", ()) if m["status"] == "alive"]
         probed = len(alive) == 1 or all(member["probed"] for member in alive)
-        now = [node.get("routes") for node in nodes]
+        now = [node.get("routes") for node in nodes], [member["serving"] for member in alive]
         if not probed or now != before or not settled([*devices], len(devices)):
             since_s, before = first.now(), now
         first.sleep(0.5)  # a status request is real work for a device with a third of a core
