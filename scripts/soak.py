@@ -4,8 +4,8 @@ In each round something happens in the middle of an answer: a fault, or a device
 removed, and joins again. When the swarm is whole another question is asked, and all rest. Every
 question has to get the text of the undisturbed swarm, or a refusal that says why; and processes
 that live all the time have at most 2 % more memory and handles in the last quarter than in the
-second (the least of each: what comes and goes with routes is no leak), plus INTERNED_MB. No log may
-hold a traceback. Exit status 1 if that is not so.
+second (the least of each: what comes and goes with routes is no leak). No log may hold a traceback.
+Exit status 1 if that is not so.
 """
 
 import argparse
@@ -39,9 +39,6 @@ REST_S = 10.0
 """At least, before sizes are taken."""
 HAPPENINGS = (*LOCAL, "loss", "leave", "leave", "remove")
 FLAT = 1.02
-INTERNED_MB = 0.96
-"""Python 3.11 doubles its table of interned strings once, after some 16,000 short-lived ones.
-pathlib makes that many in half an hour of reading sensors."""
 
 
 class Held(NamedTuple):
@@ -137,8 +134,7 @@ def is_flat(name: str, held: Sequence[Held]) -> bool:
     early, late = held[: 2 * quarter][-quarter:], held[-quarter:]
     floors = (map(min, zip(*some, strict=True)) for some in (early, late))
     pairs = list(zip(*floors, strict=True))
-    once = INTERNED_MB, 0
-    flat = all(b <= FLAT * a + step for (a, b), step in zip(pairs, once, strict=True))
+    flat = all(after <= FLAT * before for before, after in pairs)
     cells = " | ".join(f"{before:.4g} to {after:.4g}" for before, after in pairs)
     print(f"| {name} | {cells} | {'flat' if flat else 'GROWS'} |")
     return flat
