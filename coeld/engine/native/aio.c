@@ -69,13 +69,23 @@ static char *contiguous_pages(size_t size)
     return pages;
 }
 
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static char *stock; /* contiguous pages that no mapping has got yet */
+static size_t left;
+
+void coeld_release_stock(void)
+{
+    pthread_mutex_lock(&lock);
+    if (left > 0)
+        munmap(stock, left);
+    left = 0;
+    pthread_mutex_unlock(&lock);
+}
+
 /* Replace the pages of a mapping by physically contiguous ones, if the system has huge pages. A direct read then has
  * one or two DMA segments instead of one for each page. The content is undefined. */
 int64_t coeld_make_contiguous(int64_t address, int64_t bytes)
 {
-    static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-    static char *stock;
-    static size_t left;
     const size_t size = rounded_up((size_t)bytes, (size_t)getpagesize());
     int64_t result = -ENOMEM;
     pthread_mutex_lock(&lock);

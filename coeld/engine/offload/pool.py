@@ -19,7 +19,7 @@ from coeld.common.store.manifest import Manifest
 from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.native.structs import PART_FIELDS
 from coeld.engine.offload.layouts import Layouts
-from coeld.engine.offload.read_queue import new_buffer
+from coeld.engine.offload.read_queue import new_buffer, release_stock
 
 GAIN: Final = 1 / 32
 """Of the moving average, after the first passes."""
@@ -104,6 +104,8 @@ class ExpertPool:
         """Evict what exceeds the room, or all that is not in use."""
         with self._lock:
             self._evict(0 if empty else self.room())
+        if empty:
+            release_stock()
 
     def discard(self, lots: Iterable[Lot]) -> None:
         """Evict the parts of these lots that are not in use."""

@@ -88,6 +88,11 @@ def new_buffer(size: int) -> mmap.mmap:
     return buffer
 
 
+def release_stock() -> None:
+    """Free the contiguous pages that are kept for the next buffers: up to 8 MB."""
+    _native().coeld_release_stock()
+
+
 def address_of(buffer: mmap.mmap) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
 

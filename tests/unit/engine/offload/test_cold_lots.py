@@ -3,10 +3,11 @@
 import numpy as np
 import pytest
 
+from coeld.common.host.heap import resident_bytes
 from coeld.common.lot_sets import Form
 from coeld.engine import scheduler
 from coeld.engine.bench.measure import logits_of
-from coeld.engine.offload import offloader
+from coeld.engine.offload import offloader, read_queue
 from tests.harness.span_devices import CHAIN, HIGH, LOTS, LOW, A, B, C, D, gathered, routed
 
 
@@ -76,3 +77,12 @@ def test_the_pool_lets_go_of_their_experts_when_they_are_idle(device, monkeypatc
     monkeypatch.setattr(offloader, "COLD_IDLE_S", 0.0)
     settled(made.model)
     assert made.model.offloader.pool.bytes == 0
+
+
+def test_an_emptied_pool_keeps_no_spare_pages(device) -> None:
+    pool = device(A).model.offloader.pool
+    pool.trim(empty=True)
+    read_queue.new_buffer(4096).close()
+    before = resident_bytes()
+    pool.trim(empty=True)
+    assert before - resident_bytes() > 7e6
