@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from coeld.common.host.small_files import ROOT, number, text
+from coeld.common.host.small_files import ROOT, matching, number, text
 
 RECOVERED_PERCENT: Final = 5
 """Above the threshold, before a device that spares its battery no longer does."""
@@ -24,15 +24,15 @@ class Battery:
 
 def read_battery(root: Path = ROOT) -> Battery | None:
     """None: this machine has none."""
-    supplies = sorted((root / "sys/class/power_supply").glob("*"))
-    own = [supply for supply in supplies if text(supply / "scope") != "Device"]
+    supplies = matching(root, "sys/class/power_supply/*")
+    own = [supply for supply in supplies if text(f"{supply}/scope") != "Device"]
     plugged = any(
-        number(supply / "online") for supply in own if text(supply / "type") in ("Mains", "USB")
+        number(f"{supply}/online") for supply in own if text(f"{supply}/type") in ("Mains", "USB")
     )
     charges = [
-        (number(supply / "capacity"), text(supply / "status"))
+        (number(f"{supply}/capacity"), text(f"{supply}/status"))
         for supply in own
-        if text(supply / "type") == "Battery" and text(supply / "capacity").isdigit()
+        if text(f"{supply}/type") == "Battery" and text(f"{supply}/capacity").isdigit()
     ]
     if not charges:
         return None

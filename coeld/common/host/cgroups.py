@@ -20,7 +20,7 @@ Controller = Literal["cpu", "memory"]
 def rings(controller: Controller, root: Path = ROOT) -> list[tuple[Path, int]]:
     """The groups in which the controller limits this process, innermost first: each one's
     directory, and its version."""
-    return _rings(controller, root, text(root / "proc/self/cgroup"))
+    return _rings(controller, root, text(f"{root}/proc/self/cgroup"))
 
 
 @lru_cache(maxsize=4)
@@ -89,14 +89,14 @@ def memory_limit(root: Path = ROOT) -> tuple[int, int]:
     }
     for ring, version in rings("memory", root):
         used_file, *limit_files = names[version]
-        for limit in (number(ring / file) for file in limit_files):
+        for limit in (number(f"{ring}/{file}") for file in limit_files):
             if 0 < limit < 1 << 60:  # version 1 says "no limit" with a huge number
-                used = number(ring / used_file) - _page_cache(ring / "memory.stat")
+                used = number(f"{ring}/{used_file}") - _page_cache(f"{ring}/memory.stat")
                 found.append((limit, max(used, 0)))
     return min(found, key=lambda group: group[0] - group[1], default=(0, 0))
 
 
-def _page_cache(path: Path) -> int:
+def _page_cache(path: str) -> int:
     values = dict(line.split(" ", 1) for line in text(path).splitlines() if " " in line)
     lists = ("active_file", "inactive_file")
     sizes = (values.get(f"total_{name}", values.get(name, "")) for name in lists)

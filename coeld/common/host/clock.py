@@ -12,10 +12,11 @@ get_throttled.
 
 import re
 from dataclasses import dataclass
+from os.path import basename, dirname
 from pathlib import Path
 from typing import Final
 
-from coeld.common.host.small_files import ROOT, number, text
+from coeld.common.host.small_files import ROOT, matching, number, text
 
 CPU: Final = "sys/devices/system/cpu"
 PI_THROTTLED: Final = "sys/devices/platform/soc*/soc*:firmware/get_throttled"
@@ -96,36 +97,36 @@ def allowed_mhz(root: Path = ROOT, slowed: bool = False) -> int:
 def pi_complaints(root: Path = ROOT) -> tuple[str, ...]:
     """What a Raspberry Pi's firmware complains of now; nothing elsewhere."""
     flags = 0
-    for word in map(text, root.glob(PI_THROTTLED)):
+    for word in map(text, matching(root, PI_THROTTLED)):
         flags |= int(word, 16) if re.fullmatch("(0x)?[0-9a-fA-F]+", word) else 0
-    for sensor in (root / "sys/class/hwmon").glob("hwmon*"):
-        if text(sensor / "name") == "rpi_volt":
-            flags |= number(sensor / "in0_lcrit_alarm") & 1
+    for sensor in matching(root, "sys/class/hwmon/hwmon*"):
+        if text(f"{sensor}/name") == "rpi_volt":
+            flags |= number(f"{sensor}/in0_lcrit_alarm") & 1
     return tuple(name for bit, name in enumerate(PI_NAMES) if flags >> bit & 1)
 
 
 def _mean_mhz(root: Path, file: str) -> int:
     total, cores = 0, 0
-    for policy in sorted((root / CPU / "cpufreq").glob("policy*")):
-        khz = number(policy / file) or number(policy / "cpuinfo_max_freq")
-        count = len(text(policy / "related_cpus").split()) or 1
+    for policy in matching(root, f"{CPU}/cpufreq/policy*"):
+        khz = number(f"{policy}/{file}") or number(f"{policy}/cpuinfo_max_freq")
+        count = len(text(f"{policy}/related_cpus").split()) or 1
         total, cores = total + khz * count, cores + count
     return total // cores // 1000 if cores else 0
 
 
 def _throttle_count(root: Path) -> int:
     """How often the cores and the whole package of an x86 processor have slowed themselves down."""
-    files = (root / CPU).glob("cpu[0-9]*/thermal_throttle/*_throttle_count")
+    files = matching(root, f"{CPU}/cpu[0-9]*/thermal_throttle/*_throttle_count")
     return sum(map(number, files))
 
 
 def _hottest(root: Path) -> tuple[int | None, str, int | None]:
     """Degrees, name and limit of the hottest thermal zone; without zones, of hwmon's sensors."""
-    zones = sorted((root / "sys/class/thermal").glob("thermal_zone*"))
-    found = [(number(zone / "temp", UNREAD), text(zone / "type"), zone) for zone in zones]
+    zones = matching(root, "sys/class/thermal/thermal_zone*")
+    found = [(number(f"{zone}/temp", UNREAD), text(f"{zone}/type"), zone) for zone in zones]
     found = found or [
-        (number(at, UNREAD), text(at.parent / "name"), at.with_name(f"{at.name[:-5]}max"))
-        for at in sorted((root / "sys/class/hwmon").glob("hwmon*/temp*_input"))
+        (number(at, UNREAD), text(f"{dirname(at)}/name"), f"{at.removesuffix('input')}max")
+        for at in matching(root, "sys/class/hwmon/hwmon*/temp*_input")
     ]
     sane = [one for one in found if SANE_MC[0] <= one[0] <= SANE_MC[1]]
     if not sane:
@@ -135,16 +136,16 @@ def _hottest(root: Path) -> tuple[int | None, str, int | None]:
     return round(hottest / 1000), where, round(limit / 1000) if limit > 0 else None
 
 
-def _passive(zone: Path) -> int:
+def _passive(zone: str) -> int:
     """The temperature at which throttling starts, in thousandths of a degree; 0: unknown.
 
     That is the lowest passive trip point bound to a cooling device. Without bindings it is the
     highest, because lower ones may be mere notifications.
     """
     bound, unbound = [], []
-    for kind in zone.glob("trip_point_*_type"):
-        trip = kind.name.split("_")[2]
-        if text(kind) == "passive" and (limit := number(zone / f"trip_point_{trip}_temp")) > 0:
+    for kind in matching(zone, "trip_point_*_type"):
+        trip = basename(kind).split("_")[2]
+        if text(kind) == "passive" and (limit := number(f"{zone}/trip_point_{trip}_temp")) > 0:
             devices = _cooling_devices(zone, trip)
             if not devices:
                 unbound.append(limit)
@@ -153,7 +154,7 @@ def _passive(zone: Path) -> int:
     return min(bound, default=max(unbound, default=0))
 
 
-def _cooling_devices(zone: Path, trip: str) -> set[str]:
+def _cooling_devices(zone: str, trip: str) -> set[str]:
     """Types of the cooling devices bound to a trip point."""
-    bindings = (path for path in zone.glob("cdev*_trip_point") if text(path) == trip)
-    return {text(zone / path.name.removesuffix("_trip_point") / "type") for path in bindings}
+    bindings = (path for path in matching(zone, "cdev*_trip_point") if text(path) == trip)
+    return {text(path.removesuffix("_trip_point") + "/type") for path in bindings}

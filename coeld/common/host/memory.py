@@ -38,7 +38,7 @@ class MemoryReading:
 
 
 def read_memory(root: Path = ROOT) -> MemoryReading:
-    known = _fields(root / "proc/meminfo")
+    known = _fields(f"{root}/proc/meminfo")
     total, available = known.get("MemTotal", 0), known.get("MemAvailable", 0)
     limit, used = memory_limit(root)
     if limit:
@@ -51,11 +51,11 @@ def read_memory(root: Path = ROOT) -> MemoryReading:
 def anonymous_bytes(pid: int, root: Path = ROOT) -> int:
     """Memory of a process that nothing else could use, file mappings excluded; 0: no process.
     What was swapped out is still its own."""
-    fields = _fields(root / f"proc/{pid}/status")
+    fields = _fields(f"{root}/proc/{pid}/status")
     return fields.get("RssAnon", 0) + fields.get("VmSwap", 0)
 
 
-def _fields(path: Path) -> dict[str, int]:
+def _fields(path: str) -> dict[str, int]:
     """Lines like "MemTotal:  123 kB", in bytes; others are left out."""
     found = re.findall(r"^(\w+):\s*(\d+) kB$", text(path), re.MULTILINE)
     return {name: int(value) * 1024 for name, value in found}
@@ -63,7 +63,7 @@ def _fields(path: Path) -> dict[str, int]:
 
 def _pressure_percent(root: Path) -> int | None:
     """The largest avg60 of the lines "full", as whole percent."""
-    own = [ring / "memory.pressure" for ring, version in rings("memory", root) if version == 2]
-    lines = "\n".join(map(text, (root / "proc/pressure/memory", *own[:1])))
+    own = [f"{ring}/memory.pressure" for ring, version in rings("memory", root) if version == 2]
+    lines = "\n".join(map(text, (f"{root}/proc/pressure/memory", *own[:1])))
     found = re.findall(r"^full .*avg60=(\d+\.?\d*)", lines, re.MULTILINE)
     return min(100, round(max(map(float, found)))) if found else None

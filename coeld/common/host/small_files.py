@@ -2,11 +2,14 @@
 such files of our own: among them measurements, remembered under everything they depend on.
 
 All sensors take a root directory, so that tests can hand them recorded trees; a file that is not
-there, or holds something else than expected, reads as nothing.
+there, or holds something else than expected, reads as nothing. What is read in every sample
+has its path as a string: pathlib interns each part of a path, and that churn makes Python's table
+of interned strings grow by a megabyte.
 """
 
 import contextlib
 import errno
+import glob
 import json
 import os
 from pathlib import Path
@@ -19,22 +22,26 @@ FILE_BYTES_MAX: Final = 64 * 1024
 """Read of one: several times the longest in /proc and /sys that is looked at."""
 
 
-def text(path: Path) -> str:
+def text(path: Path | str) -> str:
     """A small file's text without the end of its line; "" if it is missing or unreadable."""
     try:
-        with path.open("rb") as file:
+        with open(path, "rb") as file:
             data = file.read(FILE_BYTES_MAX) or b""  # None on EAGAIN: a powered-off Jetson sensor
             return data.decode(errors="replace").strip("\0\n ")
     except OSError:
         return ""
 
 
-def number(path: Path, unknown: int = 0) -> int:
+def number(path: Path | str, unknown: int = 0) -> int:
     """A file that holds one whole number; `unknown` if it is not there or holds something else."""
     try:
         return int(text(path))
     except ValueError:
         return unknown
+
+
+def matching(folder: Path | str, pattern: str) -> list[str]:
+    return sorted(glob.glob(f"{glob.escape(str(folder))}/{pattern}"))
 
 
 def replace_file(path: Path, text: str) -> None:

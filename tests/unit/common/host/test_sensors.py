@@ -15,6 +15,7 @@ import pytest
 
 from coeld.agent.api.metrics import exposition
 from coeld.agent.checks import machine
+from coeld.common.host import small_files
 from coeld.common.host.battery import Battery, read_battery, spares
 from coeld.common.host.cgroups import cpu_cores, memory_limit
 from coeld.common.host.clock import HeatSensor, allowed_mhz, strained
@@ -454,12 +455,14 @@ def test_a_hot_orin_with_powered_off_zones_takes_less_work(
 ) -> None:
     thermal_zone(tmp_path, "cpu-thermal", 95, {99: "cpufreq-cpu0", 70: "hot-surface-alert"})
     thermal_zone(tmp_path, "tj-thermal", 95, {})
-    off, real_open = thermal_zone(tmp_path, "cv0-thermal", 120, {}) / "temp", Path.open
+    off, real_open = thermal_zone(tmp_path, "cv0-thermal", 120, {}) / "temp", open
 
-    def fake_open(path: Path, *args: Any, **options: Any) -> Any:
-        return io.BufferedReader(PoweredOff()) if path == off else real_open(path, *args, **options)
+    def fake_open(path: Path | str, *args: Any, **options: Any) -> Any:
+        if Path(path) == off:
+            return io.BufferedReader(PoweredOff())
+        return real_open(path, *args, **options)
 
-    monkeypatch.setattr(Path, "open", fake_open)
+    monkeypatch.setattr(small_files, "open", fake_open, raising=False)
     heat = sensors(tmp_path).status()["heat"]
     assert (heat["celsius"], heat["limit_celsius"], heat["eased"]) == (95, 99, True)
 
@@ -471,3 +474,14 @@ def test_unknown_memory_pressure_is_not_reported_as_zero(tmp_path: Path, psi: bo
     memory = next(machine(found))
     assert ("psi=1" not in memory.found, memory.advice) == (psi, "")
     assert ("memory_pressure_ratio 0" in exposition(swarm(member(0)) | {"sensors": found})) == psi
+
+
+def test_a_sample_interns_no_strings(tmp_path: Path, monkeypatch) -> None:
+    groups = {"proc/self/cgroup": "0::/a\n", "sys/fs/cgroup/a/memory.max": "4000000000\n"}
+    tree(tmp_path, PI | LAPTOP | groups | {"proc/meminfo": MEMINFO, "store/format": ""})
+    sampled, interned = sensors(tmp_path), []
+    sampled.sample(engine_pid=1)
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.intern", lambda text: interned.append(text) or text)
+        sampled.sample(engine_pid=1)
+    assert interned == []
