@@ -115,6 +115,8 @@ ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, cons
         const Eight first = AT(b + i), second = AT(b + i + 8);
 #pragma GCC unroll 4
         for (int r = 0; r < rows; r++) {
+            if (rows > 1) /* the next rows: hardware prefetchers stop at the end of each page */
+                __builtin_prefetch((const char *)a + ((rows + r) * stride + i) * (halved ? 2 : 4), 0, 2);
             even[r] += EIGHT_OF(a, halved, r * stride + i) * first;
             odd[r] += EIGHT_OF(a, halved, r * stride + i + 8) * second;
         }
