@@ -98,7 +98,15 @@ def _likely(logits: NDArray[np.float32], sampling: Sampling) -> NDArray[np.int64
         if share > 1:
             ordered, share = _largest(logits, len(logits)), sampling.top_p
     count = _place(_weights(ordered, sampling), share) + 1
-    least = ordered[count - 1]
+    return _down_to(ordered[count - 1], logits, count)
+
+
+def top_tokens(logits: NDArray[np.float32], count: int) -> NDArray[np.int64]:
+    """Those that top-k leaves, by id."""
+    return _down_to(_largest(logits, count)[-1], logits, count)
+
+
+def _down_to(least: float, logits: NDArray[np.float32], count: int) -> NDArray[np.int64]:
     tokens = np.flatnonzero(logits >= least)
     if len(tokens) > count:  # of equals those with the lowest ids
         equal = np.flatnonzero(logits[tokens] == least)

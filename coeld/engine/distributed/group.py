@@ -29,6 +29,7 @@ from coeld.engine.distributed.frames import Plan, RankInfo, Reply
 from coeld.engine.distributed.mesh import Meetings, Mesh
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.model.graphs import Table
+from coeld.engine.sampler import top_tokens
 
 JUDGED_US: Final = 2_000_000
 """Of decoding, over which the ranks' speeds are compared."""
@@ -230,11 +231,10 @@ class GroupStage:
 
 
 def pack_logits(logits: Rows, top: int) -> tuple[frames.Activations, bytes | None]:
-    """All, or in each row the `top` largest and their equals, with their indices."""
+    """All, or in each row the `top` largest with their indices."""
     if not logits.size or not 0 < 8 * top < logits.shape[1]:
         return frames.pack_rows(logits), None
-    least = logits.max(1) if top == 1 else np.partition(logits, -top, 1)[:, -top]
-    indices = np.flatnonzero(logits >= least[:, None])
+    indices = np.hstack([at * len(row) + top_tokens(row, top) for at, row in enumerate(logits)])
     return frames.pack_rows(logits.reshape(1, -1)[:, indices]), indices.astype("<i4").tobytes()
 
 

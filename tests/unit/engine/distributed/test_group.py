@@ -233,11 +233,11 @@ def test_ranks_send_only_the_logits_that_the_sampler_can_choose(device, top_k: i
     assert asked.ask(sampler=Sampler(sampling)).tokens == expected
 
 
-def test_logits_equal_to_the_last_candidate_travel_too() -> None:
+def test_of_equal_logits_only_those_that_the_sampler_would_keep_travel() -> None:
     logits = np.tile(np.arange(40, dtype=np.float32) // 3, (2, 1))
     output, indices = pack_logits(logits, 2)
     found = unpack_logits(Reply(output=output, indices=indices), 2, 40)
-    assert np.array_equal(found, np.where(logits >= 12, logits, -np.inf))
+    assert np.array_equal(found, np.where(np.isin(range(40), (36, 39)), logits, -np.inf))
     with pytest.raises(FrameError, match="beyond"):
         unpack_logits(Reply(output=output, indices=indices), 1, 40)
 
