@@ -10,6 +10,7 @@ from coeld.common.layout import Stage, leader, ranks
 from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.cost import (
     CANDIDATES_BYTES,
+    LAYER_PERCENT,
     PERMILLE,
     SUM_VALUE_BITS,
     CostModel,
@@ -60,7 +61,7 @@ class Account:
         experts = f"{layers} × {demand.used} × {_mb(demand.expert_bytes)} = "
         heads = ranks(self.route[-1]) if self.asker in ranks(self.route[-1]) else [self.asker]
         found = (
-            self._read("norms and routers", cost.trunk, "", demand.trunk_bytes),
+            self._trunk(),
             self._read(
                 "attention", cost.attention, weights, layers * demand.attention_bytes + cache
             ),
@@ -79,6 +80,10 @@ class Account:
             waits[stage[0].device] += sum(self.model.stage(stage))
         ((device, ns),) = waits.most_common(1)
         return f"a token waits {ns / 1e6:.1f} ms for {self.machines[device].name}"
+
+    def _trunk(self) -> Part:
+        terms = f"{self.demand.layers} × {LAYER_PERCENT} % of cut_us for small operators + "
+        return self._read("norms and routers", self.cost.trunk, terms, self.demand.trunk_bytes)
 
     def _read(self, what: str, ns: int, terms: str, size: int, at: Sequence[NodeId] = ()) -> Part:
         machines = [self.machines[device] for device in at or self.devices]

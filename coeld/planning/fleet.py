@@ -22,6 +22,7 @@ from coeld.common.records import CUT_US_MAX, MeasuredLink
 from coeld.common.shares import GROUP_MAX
 from coeld.common.toml_text import Line, parse_toml, read_toml
 from coeld.planning.toml_file import shipped
+from coeld.swarm.deployment.cost import LAYER_PERCENT
 from coeld.swarm.deployment.fleet import CUT_US, Link, both_ways
 
 DEVICES_MAX: Final = 64
@@ -255,8 +256,9 @@ def as_benched(machine: Machine, demand: ModelDemand) -> Machine:
     count, tokens_per_s = machine.share
     layer_bytes = demand.attention_bytes + demand.used * demand.expert_bytes
     read_mb = (demand.trunk_bytes + (demand.layers * layer_bytes + demand.head_bytes) / count) / 1e6
-    speed = max(1, round(read_mb * tokens_per_s))
-    source = f"coeld bench --share 1/{count}: {read_mb:,.0f} MB × {tokens_per_s:g} tok/s"
+    fixed_s = demand.layers * machine.cut_us * LAYER_PERCENT / 100 / 1e6
+    speed = max(1, round(read_mb / max(1 / tokens_per_s - fixed_s, 0.5 / tokens_per_s)))
+    source = f"coeld bench --share 1/{count}: {read_mb:,.0f} MB at {tokens_per_s:g} tok/s"
     rows = max(speed, machine.row_mb_per_s)
     return replace(machine, kernel_mb_per_s=speed, row_mb_per_s=rows, measured=True, source=source)
 

@@ -32,7 +32,9 @@ from coeld.swarm.deployment.fleet import Fleet
 
 CALL_NS: Final = 70_000
 """One more graph call in the engine (ONNX Runtime from Python, measured on x86-64)."""
-FIXED_PERCENT, PEER_PERCENT = 30, 14
+LAYER_PERCENT: Final = 30
+"""Of `Device.cut_us`, which also runs on cold caches: a layer's work beside reading weights."""
+FIXED_PERCENT, PEER_PERCENT = 15, 14
 """Of `Device.cut_us`: the work of an all-reduce, and what each peer adds."""
 PIPELINE_PERCENT: Final = 117
 """Of a stage's time in prefill: its chunks are smaller, and their times vary with the context."""
@@ -172,7 +174,8 @@ class CostModel:
         shard_ns = [ns // demand.shards for ns in map(add, projections, cache_ns)]
         fractions = [count / lots.total() for count in lots.values()]
         attention_ns = busiest_ns(Choice(demand.shards), fractions, shard_ns)
-        per_layer = max(trunk_ns), attention_ns, self._experts_ns(lots, fractions, rows)
+        fixed_ns = max(self.devices[node].cut_us for node in lots) * 1000 * LAYER_PERCENT // 100
+        per_layer = max(trunk_ns) + fixed_ns, attention_ns, self._experts_ns(lots, fractions, rows)
         cost = Cost(*(layers * ns for ns in per_layer))
         return self._with_network(cost, [*lots], layers, rows) if len(lots) > 1 else cost
 

@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from math import prod
+from math import isqrt
 from typing import Final, NamedTuple
 
 from coeld.common.ids import NodeId
@@ -28,12 +28,17 @@ class Quote(NamedTuple):
 
 
 class Times(NamedTuple):
-    """Per generated token. A device that can answer alone compares the products of both: a faster
-    prefill must make up for a slower decode, which is all that a short chat would notice."""
+    """Per generated token."""
 
     request_ns: int
     """With its part of the prompt."""
     decode_ns: int
+    """All that a short chat would notice."""
+
+    @property
+    def mean_ns(self) -> int:
+        """Geometric, so a faster prefill must make up for a slower decode."""
+        return isqrt(self.request_ns * self.decode_ns)
 
 
 def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Quote:
@@ -43,11 +48,11 @@ def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Qu
     askers = [node for node, device in model.devices.items() if device.asks] or [*model.devices]
     for node in askers:
         found, own = times(model, route, node), _alone_times(model, node)
-        if own and prod(own) < prod(found):
+        if own and own.mean_ns < found.mean_ns:
             found = own
             replicas.append(node)
             load[node] += _load_ns(model, _alone(model, node)[0][0])
-        times_ns.append(found.request_ns)
+        times_ns.append(found.mean_ns)
     for block in blocks:
         load[block.device] += (len(askers) - len(replicas)) * _load_ns(model, block)
     price_ns = len(askers) / sum(1 / max(1, ns) for ns in times_ns)

@@ -16,6 +16,8 @@ from coeld.swarm.deployment.fleet import LAN, Device, Fleet, Link
 from coeld.swarm.deployment.price import times
 
 LAYERS = 16
+FIXED_NS = LAYERS * 18_000
+"""Of a pass, with a `cut_us` of 60."""
 
 
 def model(speeds, experts: int, used: int, link: Link = LAN, memory: int = 0, **sizes) -> CostModel:
@@ -84,7 +86,7 @@ def test_of_a_dense_layer_the_slowest_rank_counts() -> None:
 def test_an_all_reduce_takes_half_a_round_trip_and_more_work_and_bytes_with_every_peer() -> None:
     found = model([4000] * 4, 1, 1)
     two, three, four = map(found.all_reduce, ("01", "012", "0123"))
-    assert two == (150_000, 26_400, 15_127)
+    assert two == (150_000, 17_400, 15_127)
     assert three.work - two.work == four.work - three.work == 8400
     assert (four.latency, four.wire) == pytest.approx((two.latency, 3 * two.wire), abs=3)
 
@@ -100,7 +102,8 @@ def test_a_prompt_takes_as_long_in_fewer_bits_and_longer_for_its_attention() -> 
     def prompt_ns(tokens: int, **sizes) -> int:
         return model([4000], 8, 8, **sizes).prompt_ns(alone("0", LAYERS, 8), "0", tokens)
 
-    assert prompt_ns(512, expert_weights=2 * 10**6) == 2 * prompt_ns(512)
+    fixed_ns = 512 // CHUNK_TOKENS * FIXED_NS
+    assert prompt_ns(512, expert_weights=2 * 10**6) - fixed_ns == 2 * (prompt_ns(512) - fixed_ns)
     caches = (LayerCache(1, 0, 0, 0, 125, 16),) * LAYERS
     short, long = (prompt_ns(n, caches=caches) - prompt_ns(n) for n in (512, 1024))
     assert (short, long) == (LAYERS * 512 * 64_000, 4 * short)
@@ -109,8 +112,8 @@ def test_a_prompt_takes_as_long_in_fewer_bits_and_longer_for_its_attention() -> 
 def test_a_prompt_reads_a_lot_once_per_chunk_and_then_computes() -> None:
     found, route = model([4000], 8, 8), alone("0", LAYERS, 8)
     one, many, more = (found.prompt_ns(route, "0", rows) for rows in (1, 256, 512))
-    assert one == LAYERS * 8 * 250_000
-    assert (many, more) == (32 * one, 64 * one)
+    assert one == FIXED_NS + (read_ns := LAYERS * 8 * 250_000)
+    assert (many, more) == (256 // CHUNK_TOKENS * FIXED_NS + 32 * read_ns, 2 * many)
 
 
 def test_a_pipeline_prefills_at_the_pace_of_its_longest_stage() -> None:

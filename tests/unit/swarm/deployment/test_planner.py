@@ -103,3 +103,15 @@ def test_the_layout_in_use_stays_unless_another_gains_clearly() -> None:
     for speed, stays in (12_500, True), (40_000, False):
         faster = replace(fleet, devices={**fleet.devices, first: replace(device, mb_per_s=speed)})
         assert (plan(faster, first, present).primary == present.primary) == stays
+
+
+@pytest.mark.parametrize("count", [2, 3, 4])
+def test_a_small_model_on_a_cable_decodes_no_slower_than_on_one_device(count: int) -> None:
+    fleet = equal_fleet(granite(), count, 1.4 / count, Link(226, 115))
+    devices = {
+        node: replace(device, mb_per_s=13_300, row_mb_per_s=75_000, cut_us=500)
+        for node, device in fleet.devices.items()
+    }
+    model, first = CostModel(fleet := replace(fleet, devices=devices)), min(devices)
+    own = times(model, alone(first, fleet.demand.layers, fleet.demand.experts), first)
+    assert times(model, stages(auction(fleet).primary), first).decode_ns <= own.decode_ns
