@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coeld.common.context import PAGE_TOKENS, CacheShare, cache_share
-from coeld.common.facts import TOKENIZER_BYTES, TOKENIZER_PEAK_BYTES, ModelDemand
+from coeld.common.facts import TOKENIZER_BYTES, TOKENIZER_PEAK_BYTES, ModelDemand, buffer_bytes
 from coeld.common.host.memory import RESERVE_BYTES, RESERVE_PERCENT
 from coeld.common.ids import NodeId
 from coeld.common.layout import Stage, ranks, shares
@@ -26,7 +26,7 @@ class DeviceMemory(NamedTuple):
     weights: int
     """With replicas."""
     buffers: int
-    """With the engine itself."""
+    """With the engine itself, and what the KV cache's limit leaves free during a prefill."""
     tokenizer: int
     """At its peak, for which cached prefixes are evicted; 0 unless the device is asked."""
     cache: CacheShare
@@ -68,7 +68,8 @@ def device_memory(
     grouped = sum(len(stage[0].layers) for stage in route if stage[1:] and node in ranks(stage))
     borders = len(route) - 1 if asked and not demand.state_bytes else 0
     saved = grouped * demand.saved_input_bytes + borders * 4 * demand.hidden
-    fixed = demand.overhead_bytes(), asked * TOKENIZER_PEAK_BYTES * demand.vocab
+    margin = buffer_bytes(demand.hidden)
+    fixed = demand.overhead_bytes() + margin, asked * TOKENIZER_PEAK_BYTES * demand.vocab
     return DeviceMemory(available_bytes(machine), weights, *fixed, cache_share(demand, own), saved)
 
 

@@ -142,8 +142,11 @@ def test_four_pis_pool_their_context_and_standby_lots_leave_room_for_it(name, le
     wide, narrow = plan.layout.context_tokens
     assert least <= wide <= min(narrow, memory.cached_tokens(plan.memories))
     assert all(held != owned for held, owned in zip(plan.held, plan.owned, strict=True))
-    free = min(each.spare - each.cache.bytes(wide) for each in plan.memories)
-    assert free >= buffer_bytes(plan.demand.hidden)  # the engine keeps them free during a prefill
+    for each in plan.memories:
+        used = (
+            each.weights + plan.demand.overhead_bytes(each.tokenizer > 0) + each.cache.bytes(wide)
+        )
+        assert each.available - used >= buffer_bytes(plan.demand.hidden)  # free during a prefill
 
 
 def test_each_further_device_lengthens_the_context() -> None:
