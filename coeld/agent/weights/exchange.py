@@ -26,6 +26,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
 
 from coeld.agent.http_client import Connection, Peer, request
 from coeld.agent.weights.rate import Rate
@@ -93,24 +94,29 @@ class BlobServer:
         headers = {"Content-Length": str(size - start)}
         if asked:
             headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
-        return StreamingResponse(
-            self._pieces(path, start, size),
-            206 if asked else 200,
-            headers,
-            "application/octet-stream",
-        )
+        pieces = self._pieces(request, path, range(start, size))
+        return _BlobResponse(pieces, 206 if asked else 200, headers, "application/octet-stream")
 
-    async def _pieces(self, path: Path, start: int, size: int) -> AsyncIterator[bytes]:
-        """The rest of a blob. Reading may wait for a slow disk: in a thread."""
+    async def _pieces(self, request: Request, path: Path, rest: range) -> AsyncIterator[bytes]:
+        """The rest of a blob, until the caller hangs up. A disk may be slow: read in a thread."""
         with path.open("rb") as file:
-            file.seek(start)
-            for _ in range(start, size, CHUNK_BYTES):
+            file.seek(rest.start)
+            for offset in rest[::CHUNK_BYTES]:
+                if offset > rest.start and await request.is_disconnected():
+                    return
                 chunk = await asyncio.to_thread(file.read, CHUNK_BYTES)
                 step = PIECE_BYTES if self.rate.bytes_per_s else CHUNK_BYTES
                 for at in range(0, len(chunk), step):
                     piece = chunk[at : at + step]
                     await self.rate.take(len(piece))
                     yield piece
+
+
+class _BlobResponse(StreamingResponse):
+    """Without the task group that watches for a disconnect: a tenth of a sender's CPU time."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self.stream_response(send)
 
 
 async def fetch_manifest(model: str, holders: Sequence[Peer]) -> Manifest:

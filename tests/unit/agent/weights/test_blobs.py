@@ -4,8 +4,9 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 
+import psutil
 import pytest
 
 from coeld.agent import http_client
@@ -20,6 +21,7 @@ from coeld.common.store.checksums import file_sha256
 from coeld.common.store.manifest import Manifest
 from coeld.common.store.shape import BlobRef
 from coeld.common.store.store import Store
+from tests.fakes.bus import eventually
 
 NO_LIMIT = Rate(0)
 
@@ -406,3 +408,22 @@ def test_an_empty_device_is_not_asked_for_every_blob(tiny_store, tiny, empty) ->
     asyncio.run(main())
     assert complete(empty, tiny)
     assert len(asked) <= 2 * exchange.STREAMS < len(tiny.blobs())
+
+
+def test_a_blob_is_not_read_on_for_a_caller_that_has_hung_up(empty) -> None:
+    with empty.lock():
+        ref = empty.put(bytes(64 << 20))
+
+    def is_open() -> bool:
+        return any(ref.sha256 in file.path for file in psutil.Process().open_files())
+
+    async def main() -> int:
+        async with holding(empty) as (holder, server):
+            with closing(http_client.Connection(holder)) as connection:
+                await connection.request(f"/blobs/{ref.sha256}", ref.bytes)
+                await connection.read(1)
+                assert is_open()
+            await eventually(lambda: not is_open())
+            return server.rate.taken_bytes
+
+    assert asyncio.run(main()) < ref.bytes / 2
