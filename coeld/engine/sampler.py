@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.common.compression.rows import Rows
 from coeld.engine.batch import DRAFT_TOKENS_MAX
 
 SEED_MASK: Final = (1 << 64) - 1
@@ -97,16 +98,12 @@ def _likely(logits: NDArray[np.float32], sampling: Sampling) -> NDArray[np.int64
         share *= _sum(_weights(logits, sampling)) / _sum(_weights(ordered, sampling))
         if share > 1:
             ordered, share = _largest(logits, len(logits)), sampling.top_p
-    count = _place(_weights(ordered, sampling), share) + 1
-    return _down_to(ordered[count - 1], logits, count)
+    return top_tokens(logits, _place(_weights(ordered, sampling), share) + 1, ordered)
 
 
-def top_tokens(logits: NDArray[np.float32], count: int) -> NDArray[np.int64]:
-    """Those that top-k leaves, by id."""
-    return _down_to(_largest(logits, count)[-1], logits, count)
-
-
-def _down_to(least: float, logits: NDArray[np.float32], count: int) -> NDArray[np.int64]:
+def top_tokens(logits: Rows, count: int, ordered: Rows | None = None) -> NDArray[np.int64]:
+    """Those that top-k leaves, by id. `ordered`: the largest logits, if they are known."""
+    least = (_largest(logits, count) if ordered is None else ordered)[count - 1]
     tokens = np.flatnonzero(logits >= least)
     if len(tokens) > count:  # of equals those with the lowest ids
         equal = np.flatnonzero(logits[tokens] == least)

@@ -59,9 +59,10 @@ class Account:
         cache = demand.attended(self.context)[0]
         weights = f"{layers} × {_mb(demand.attention_bytes)} + {_mb(cache)} of KV cache = "
         experts = f"{layers} × {demand.used} × {_mb(demand.expert_bytes)} = "
+        fixed = f"{layers} × {LAYER_PERCENT} % of cut_us for small operators + "
         heads = ranks(self.route[-1]) if self.asker in ranks(self.route[-1]) else [self.asker]
         found = (
-            self._trunk(),
+            self._read("norms and routers", cost.trunk, fixed, demand.trunk_bytes),
             self._read(
                 "attention", cost.attention, weights, layers * demand.attention_bytes + cache
             ),
@@ -80,10 +81,6 @@ class Account:
             waits[stage[0].device] += sum(self.model.stage(stage))
         ((device, ns),) = waits.most_common(1)
         return f"a token waits {ns / 1e6:.1f} ms for {self.machines[device].name}"
-
-    def _trunk(self) -> Part:
-        terms = f"{self.demand.layers} × {LAYER_PERCENT} % of cut_us for small operators + "
-        return self._read("norms and routers", self.cost.trunk, terms, self.demand.trunk_bytes)
 
     def _read(self, what: str, ns: int, terms: str, size: int, at: Sequence[NodeId] = ()) -> Part:
         machines = [self.machines[device] for device in at or self.devices]

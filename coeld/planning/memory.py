@@ -68,8 +68,8 @@ def device_memory(
     grouped = sum(len(stage[0].layers) for stage in route if stage[1:] and node in ranks(stage))
     borders = len(route) - 1 if asked and not demand.state_bytes else 0
     saved = grouped * demand.saved_input_bytes + borders * 4 * demand.hidden
-    margin = buffer_bytes(demand.hidden)
-    fixed = demand.overhead_bytes() + margin, asked * TOKENIZER_PEAK_BYTES * demand.vocab
+    buffers = demand.overhead_bytes() + buffer_bytes(demand.hidden)
+    fixed = buffers, asked * TOKENIZER_PEAK_BYTES * demand.vocab
     return DeviceMemory(available_bytes(machine), weights, *fixed, cache_share(demand, own), saved)
 
 

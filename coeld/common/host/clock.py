@@ -116,8 +116,7 @@ def _mean_mhz(root: Path, file: str) -> int:
 
 def _throttle_count(root: Path) -> int:
     """How often the cores and the whole package of an x86 processor have slowed themselves down."""
-    files = matching(root, f"{CPU}/cpu[0-9]*/thermal_throttle/*_throttle_count")
-    return sum(map(number, files))
+    return sum(map(number, matching(root, f"{CPU}/cpu[0-9]*/thermal_throttle/*_throttle_count")))
 
 
 def _hottest(root: Path) -> tuple[int | None, str, int | None]:

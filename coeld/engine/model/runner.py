@@ -121,9 +121,8 @@ class Runner:
             return np.zeros((len(x), len(tokens)), F32)
         told = structs.Pass(first_logit=tokens.start, logits=len(tokens))
         told.gpu = ctypes.addressof(self.gpu)
-        out: Rows = self._head.ort.run(["y"], {"x": x, "pass": np.array([ctypes.addressof(told)])})[
-            0
-        ]
+        feeds = {"x": x, "pass": np.array([ctypes.addressof(told)])}
+        out: Rows = self._head.ort.run(["y"], feeds)[0]
         return out
 
     def _sessions(self, layers: range) -> list[Session]:

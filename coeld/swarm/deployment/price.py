@@ -33,11 +33,10 @@ class Times(NamedTuple):
     request_ns: int
     """With its part of the prompt."""
     decode_ns: int
-    """All that a short chat would notice."""
 
     @property
     def mean_ns(self) -> int:
-        """Geometric, so a faster prefill must make up for a slower decode."""
+        """Geometric: a faster prefill must make up for a slower decode, which short chats feel."""
         return isqrt(self.request_ns * self.decode_ns)
 
 
