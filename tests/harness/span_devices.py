@@ -114,9 +114,9 @@ def random_tokens(rng: Random, count: int) -> list[int]:
 def becomes(condition) -> bool:
     """Other devices' threads act on a closed connection a moment later."""
     deadline = time.monotonic() + DEADLINE_S
-    while not condition() and time.monotonic() < deadline:
+    while not (met := condition()) and time.monotonic() < deadline:
         threading.Event().wait(0.002)
-    return condition()
+    return met
 
 
 def released(*devices: Device) -> bool:
