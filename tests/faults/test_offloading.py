@@ -95,15 +95,16 @@ def test_a_damaged_expert_is_fetched_again_and_the_answer_goes_on(tmp_path, stor
         device.configure(port, ports[0], 45, threads=1)
         device.start()
     try:
-        asker, _other = settled(devices)
+        asker = max(settled(devices), key=lambda device: offload(device)["lots"])
+        damaged = own[devices.index(asker)]
         expected, manifest = answer(asker, tokens=40)[0], store.manifest(REAL_MODEL)
         layer = asker.status()["node"]["owners"][asker.status()["node"]["me"]][0][0]
         for ref in (refs := manifest.experts[layer]):
-            own[0].blob_path(ref).unlink()
-            own[0].blob_path(ref).write_bytes(bytes(ref.bytes))
+            damaged.blob_path(ref).unlink()
+            damaged.blob_path(ref).write_bytes(bytes(ref.bytes))
         assert answer(asker, tokens=40)[0] == expected
+        poll(lambda: any(map(damaged.read, refs)))  # the answer need not wait for the fetch
         assert asker.status()["weights"]["fetched_bytes"] > 0
-        assert any(map(own[0].read, refs))
         assert asker.status()["engine"]["restarts"] == 0
     finally:
         demo.stop(devices)
