@@ -1,9 +1,9 @@
 """Cold lots: attention in memory, experts read from disk only when a pass needs them."""
 
 import numpy as np
+import psutil
 import pytest
 
-from coeld.common.host.heap import resident_bytes
 from coeld.common.lot_sets import Form
 from coeld.engine import scheduler
 from coeld.engine.bench.measure import logits_of
@@ -83,6 +83,6 @@ def test_an_emptied_pool_keeps_no_spare_pages(device) -> None:
     pool = device(A).model.offloader.pool
     pool.trim(empty=True)
     read_queue.new_buffer(4096).close()
-    before = resident_bytes()
+    before = psutil.Process().memory_full_info().uss
     pool.trim(empty=True)
-    assert before - resident_bytes() > 7e6
+    assert before - psutil.Process().memory_full_info().uss > 7e6
