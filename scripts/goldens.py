@@ -18,7 +18,9 @@ import os
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import torch
@@ -59,7 +61,15 @@ def load(folder: Path | str) -> transformers.PreTrainedModel:
     )
     if wrong := {what: names for what, names in report.items() if names}:
         sys.exit(f"{folder}: transformers and the checkpoint disagree: {wrong}")
+    break_ties_by_position(sys.modules[type(model).__module__])
     return model.eval()
+
+
+def break_ties_by_position(modeling: ModuleType) -> None:
+    """Makes an indexer prefer earlier blocks among equals. Many score exactly 0, and `torch.topk`
+    does not define which of those it takes."""
+    if select := getattr(modeling, "select_topk_indices", None):
+        modeling.select_topk_indices = partial(select, deterministic=True)
 
 
 def logits(model: transformers.PreTrainedModel, tokens: np.ndarray) -> np.ndarray:
@@ -126,7 +136,10 @@ def text_only(folder: Path, name: str) -> Path:
     (folder / "config.json").write_text(json.dumps(tiny_hybrids.text_of(name)))
     tensors = tiny_hybrids.tensors_of(name).items()
     own = {key: w for key, w in tensors if key not in tiny_hybrids.SKIPPED.values()}
-    write_shards(folder, {key.replace("language_model.", ""): ("F32", w) for key, w in own.items()})
+    write_shards(
+        folder,
+        tiny_hybrids.stored({key.replace("language_model.", ""): w for key, w in own.items()}),
+    )
     return folder
 
 
@@ -135,7 +148,7 @@ def main() -> int:
     parser.add_argument(
         "families",
         nargs="*",
-        default=[*FAMILIES, *tiny_hybrids.HYBRIDS, "vision", "trained"],
+        default=[*FAMILIES, *tiny_hybrids.CONFIGS, "vision", "trained"],
         metavar="FAMILY",
     )
     parser.add_argument("--granite", default=GRANITE, metavar="FOLDER", help="a local copy")
@@ -152,7 +165,7 @@ def main() -> int:
         if name == "vision":
             worst = max(worst, *(vision(family, args.check) for family in tiny_vision.SPECIAL))
             continue
-        if name in tiny_hybrids.HYBRIDS:
+        if name in tiny_hybrids.CONFIGS:
             worst = max(worst, hybrid(name, args.check))
             continue
         with tempfile.TemporaryDirectory() as scratch:

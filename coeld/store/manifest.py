@@ -62,10 +62,10 @@ from coeld.store.vision import Vision
 from coeld.wire.demand import Replaced
 from coeld.wire.records import VERSION_MAX, Release
 
-FORMATS: Final = (2, 3, 4, 5)
+FORMATS: Final = (2, 3, 4, 5, 6)
 """Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers,
-format 5 layers that differ. A model is written in the lowest format that holds it, so that its hash
-stays the same and older releases open it."""
+format 5 layers that differ, format 6 the mechanisms of Qwen4. A model is written in the lowest
+format that holds it, so that its hash stays the same and older releases open it."""
 LATER_KEYS: Final[dict[str, object]] = {
     "slices": 1,
     "stripes": 1,
@@ -74,6 +74,8 @@ LATER_KEYS: Final[dict[str, object]] = {
     "dense_width": 0,
     "post_norms": False,
     "logit_cap": 0,
+    "streams": None,
+    "ngrams": None,
     "cubic": 0,
     "epsilon": 0,
 }
@@ -139,7 +141,7 @@ class Manifest(Record, frozen=True, dict=True):
             del value[key]
         shape = value["shape"]
         for part in shape, shape["activation"], shape["routing"] or {}:
-            for key in [key for key in LATER_KEYS if part.get(key) == LATER_KEYS[key]]:
+            for key in [key for key in LATER_KEYS if part.get(key, ...) == LATER_KEYS[key]]:
                 del part[key]
         if self.format > 2:
             value["layers"] = to_builtins(self.layers)
@@ -147,6 +149,8 @@ class Manifest(Record, frozen=True, dict=True):
 
     @cached_property
     def format(self) -> int:
+        if self.shape.streams:
+            return 6
         if self.shape.mixers:
             return 5
         if self.shape.stripes > 1:
@@ -394,6 +398,9 @@ def _check(manifest: Manifest) -> None:
         ),
         "post_norms": (routed and shape.shared_width and not shape.dense_layers)
         or not shape.post_norms,
+        "streams": not shape.streams or (shape.mixers and not shape.post_norms),
+        "ngrams": not (ngrams := shape.ngrams)
+        or (shape.streams and ngrams.layer < layers and ngrams.heads % (ngrams.size - 1) == 0),
         "windows": len(shape.windows) in (0, layers),
         "layers": len(manifest.trunk) == len(manifest.experts) == layers,
         "experts": experts == {shape.experts},

@@ -156,7 +156,7 @@ def _moe_attributes(activation: Activation) -> dict[str, Any]:
 
 def linear_blob(name: str, weights: Weights, form: MatrixFormat = FLOAT_FORM) -> Blob:
     """Builds a blob that maps m.in (n, K) to m.out (n, N) for every matrix `m`, with its bias, and
-    outputs other weights unchanged. `form` applies to the quantized row-major matrices."""
+    outputs other weights unchanged. The quantized row-major matrices have the bits of `form`."""
     graph = TiledGraph(_refs(weights))
     nodes, inputs, outputs = graph.nodes, [], []
     for key, value in weights.items():
@@ -169,10 +169,11 @@ def linear_blob(name: str, weights: Weights, form: MatrixFormat = FLOAT_FORM) ->
         elif end == "w":
             scale = weights.get(f"{matrix}.s")
             n = value.shape[0]
-            k = value.shape[1] if scale is None else scale.shape[1] * form.block
+            own = None if scale is None else form._replace(block=8 * value.shape[2] // form.bits)
+            k = value.shape[1] * (own.block if own else 1)
             inputs.append(_floats(f"{matrix}.in", "n", k))
             outputs.append(_floats(f"{matrix}.out", "n", n))
-            nodes += _linear(matrix, n, k, form if scale is not None else None, weights)
+            nodes += _linear(matrix, n, k, own, weights)
         elif end not in ("s", "b"):
             outputs.append(_floats(f"{key}.out", *value.shape))
             nodes.append(OnnxNode("Identity", [key], [f"{key}.out"]))

@@ -22,12 +22,18 @@ from collections.abc import Sequence
 from math import prod
 from typing import Annotated, Final, Literal, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from coeld.sizing.facts import LayerCache
 from coeld.sizing.shares import shard_count
+from coeld.store.fields import NUMBER_MAX, Amount, Factor, Taps
+from coeld.store.fields import Count as Count
+from coeld.store.fields import Matrices as Matrices
+from coeld.store.fields import Record as Record
+from coeld.store.fields import Size as Size
 from coeld.store.layouts import COLUMNS_MAX, LAYOUTS, RUN
+from coeld.store.qwen4 import Indexer, Ngrams, Streams
 
 ALIGN: Final = 64
 """Every weight begins at a multiple of this many bytes."""
@@ -67,22 +73,8 @@ RATES: Final = "alpha", "beta"
 """Names the small matrices of a delta net, which every device holds whole."""
 STATE_COLUMNS: Final = 32
 """A delta net's heads are a multiple of this wide; as in delta_net.c."""
-TAPS_MAX: Final = 16
-"""A convolution has at most this many taps."""
 
 BYTES_PER_DTYPE: Final = {"uint8": 1, "bfloat16": 2, "float32": 4}
-
-NUMBER_MAX: Final = 1 << 40
-"""No dimension comes close to this bound, which keeps arithmetic on a damaged manifest small."""
-
-Count = Annotated[int, Meta(ge=1, lt=NUMBER_MAX)]
-Size = Annotated[int, Meta(ge=0, lt=NUMBER_MAX)]
-Factor = Annotated[float, Meta(gt=0, lt=NUMBER_MAX)]
-Amount = Annotated[float, Meta(ge=0, lt=NUMBER_MAX)]
-
-
-class Record(Struct, frozen=True, forbid_unknown_fields=True):
-    """Every part of a manifest derives from this class. Its types say what a file may hold."""
 
 
 class TensorRef(Record, frozen=True, omit_defaults=True):
@@ -178,6 +170,8 @@ class Attention(Record, frozen=True, tag="gqa", omit_defaults=True):
     """Each value head is normalized by an RMSNorm without a weight."""
     keys_as_values: bool = False
     """There is no v matrix: values are the keys before their norm and rotation."""
+    indexer: Indexer | None = None
+    """Selects the tokens that all heads attend to. None means all tokens."""
 
     @property
     def projections(self) -> tuple[int, ...]:
@@ -195,9 +189,11 @@ class DeltaNet(Record, frozen=True, tag="gated_delta_net", omit_defaults=True):
     key_heads: Count
     value_heads: Count
     head_dim: Count
-    taps: Annotated[int, Meta(ge=2, le=TAPS_MAX)]
+    taps: Taps
     grouped_output: bool = False
     """The output projection's columns list the value heads by key head instead."""
+    sigmoid_gate: bool = False
+    """The output gate is a sigmoid instead of SiLU."""
 
     @property
     def channels(self) -> int:
@@ -209,14 +205,12 @@ class ShortConv(Record, frozen=True, tag="short_conv"):
     """Describes LFM2's gated convolution; see coeld/engine/native/operators/short_conv.c."""
 
     channels: Count
-    taps: Annotated[int, Meta(ge=2, le=TAPS_MAX)]
+    taps: Taps
 
 
 Mixer = Attention | DeltaNet | ShortConv
 """A mixer exchanges information between tokens. The last two kinds are recurrent: they keep a state
 of constant size in place of keys and values."""
-Matrices = tuple[tuple[str, int, int], ...]
-"""Lists matrices as (name, N, K)."""
 
 
 class Shape(Record, frozen=True):
@@ -273,6 +267,14 @@ class Shape(Record, frozen=True):
     these two together are normed, and each has an input norm of its own, as has the router."""
     logit_cap: Amount = 0.0
     """Logits become cap * tanh(logits / cap); 0: they stay."""
+    streams: Streams | None = None
+    """None means one residual stream, with a norm before each block."""
+    ngrams: Ngrams | None = None
+
+    @property
+    def residual_width(self) -> int:
+        """Counts the values of a token's hidden state between layers and after the last."""
+        return self.hidden * (self.streams.count if self.streams else 1)
 
     def mixer(self, layer: int) -> Mixer:
         if self.mixers:
@@ -404,8 +406,19 @@ def expert_matrices(shape: Shape, tiled: bool = False) -> Matrices:
 def trunk_matrices(shape: Shape, tiled: bool = False, layer: int = 0) -> Matrices:
     """Returns the matrices of a trunk layer that may be quantized. The first reads its input."""
     h, mixer = shape.hidden, shape.mixer(layer)
-    rates = [(n, mixer.value_heads, h) for n in RATES] if isinstance(mixer, DeltaNet) else []
-    return *mixer_matrices(mixer, h, tiled), *shared_matrices(shape, layer), *rates
+    whole = [(n, mixer.value_heads, h) for n in RATES] if isinstance(mixer, DeltaNet) else []
+    if isinstance(mixer, Attention) and mixer.indexer:
+        whole += mixer.indexer.matrices(h)
+    if shape.streams:
+        whole += shape.streams.matrices(h, "attention") + shape.streams.matrices(h, "ffn")
+    if shape.ngrams and shape.ngrams.layer == layer:
+        whole += shape.ngrams.matrices(h, shape.residual_width)
+    return *mixer_matrices(mixer, h, tiled), *shared_matrices(shape, layer), *whole
+
+
+def output_matrices(shape: Shape) -> Matrices:
+    """Returns the matrices that the head's blob has besides the head."""
+    return shape.streams.matrices(shape.hidden, "output") if shape.streams else ()
 
 
 def mixer_matrices(mixer: Mixer, h: int, tiled: bool = False) -> Matrices:

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from coeld.store.shape import Amount, Count, Record
+from coeld.store.fields import Amount, Count, Record
 
 LEVELS: Final = 8
 EVEN: Final = 4

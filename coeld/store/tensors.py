@@ -5,6 +5,7 @@ E routed. (N, K) are matrices in any form, other tensors float32; what is in [ ]
 
 - embedding: `embedding` (V, H).
 - head: `head` (V, H), `norm` (H,). With tied embeddings, head and embedding are the same blob.
+  With C streams `norm` is (C*H,), and there are `output_down` and `output_up`, as in a layer.
 - trunk[l]: `attention_norm`, `ffn_norm` (H,); the mixer's output projection `o`, [`o.b` (H,)];
   - attention: `qkv` (Q+2*KV, H), rows of q and k ordered for half-rotated rotary embedding,
     [`qkv.b`]; with qk_norm `q_norm`, `k_norm`, (head_dim,) each, or (Q,) and (KV,);
@@ -17,7 +18,12 @@ E routed. (N, K) are matrices in any form, other tensors float32; what is in [ ]
   - with a shared expert `shared_gate`, `shared_up` (S, H), `shared_down` (H, S),
     [`shared_score` (1, H): its output is times sigmoid(x @ shared_score)];
   - with post_norms `attention_post_norm` and PARALLEL_NORMS (H,), and `layer_scale` (1,), which
-    multiplies the layer's output.
+    multiplies the layer's output;
+  - with an indexer `index_q` (heads*dim, H), `index_k` (dim, H), `index_q_norm`, `index_k_norm`;
+  - with C streams both norms are (C*H,), and each of the blocks `attention` and `ffn` has the
+    matrices `…_down` (rank, C*H) and `…_up` (C*H, rank), and float32 `…_inject` (C, C*H);
+  - in the layer of the n-grams `ngram_key` (C*H, width), `ngram_value` (H, width), NGRAM_NORMS
+    (C*H,) and `ngram_taps` (taps, C*H).
 - experts[l][e]: `fc1` (2*I, H), rows of gate and up alternating (gate 0, up 0, gate 1, ...),
   [`fc1.b` (1, 2*I)]; `fc2` (H, I), [`fc2.b` (1, H)].
 
@@ -40,6 +46,7 @@ from coeld.store.shape import (
     activation_form,
     expert_matrices,
     matrix_form,
+    output_matrices,
     state_bytes,
     trunk_matrices,
 )
@@ -52,6 +59,7 @@ PARALLEL_NORMS: Final = (
     "ffn_post_norm",
 )
 """The order is that of coeld/engine/native/operators/post_norms.c."""
+NGRAM_NORMS: Final = "ngram_key_norm", "ngram_query_norm", "ngram_conv_norm"
 HEAD_DIM_STEP: Final = 16
 """The attention kernel needs heads whose width is a multiple of this."""
 HEAD_STATE_BYTES_MAX: Final = 1 << 20
@@ -66,6 +74,9 @@ def runs(shape: Shape, mixer: Mixer) -> bool:
     if isinstance(mixer, Attention):
         rotated = 2 * len((mixer.rope or shape.rope).inverse_frequencies)
         whole = mixer.heads % mixer.kv_heads == mixer.head_dim % HEAD_DIM_STEP == 0
+        if indexer := mixer.indexer:
+            whole &= indexer.head_dim % HEAD_DIM_STEP == mixer.window == 0
+            whole &= rotated <= indexer.head_dim
         return whole and rotated <= mixer.head_dim
     if isinstance(mixer, DeltaNet):
         whole = mixer.value_heads % mixer.key_heads == mixer.head_dim % STATE_COLUMNS == 0
@@ -74,7 +85,8 @@ def runs(shape: Shape, mixer: Mixer) -> bool:
 
 
 def check_ends(shape: Shape, head: BlobRef, embedding: BlobRef | None) -> None:
-    _check_blob(head, [("head", shape.vocab, shape.hidden)], {"norm": (shape.hidden,)})
+    matrices = ("head", shape.vocab, shape.hidden), *output_matrices(shape)
+    _check_blob(head, matrices, {"norm": (shape.residual_width,)})
     if embedding is not None:
         _check_blob(embedding, [("embedding", shape.vocab, shape.hidden)], {})
 
@@ -105,8 +117,13 @@ def check_expert(shape: Shape, blob: BlobRef) -> None:
 
 
 def _trunk_floats(shape: Shape, layer: int) -> Floats:
-    h = shape.hidden
-    needed: Floats = {"attention_norm": (h,), "ffn_norm": (h,)}
+    h, width = shape.hidden, shape.residual_width
+    needed: Floats = {"attention_norm": (width,), "ffn_norm": (width,)}
+    if shape.streams:
+        needed |= dict.fromkeys(("attention_inject", "ffn_inject"), (shape.streams.count, width))
+    if shape.ngrams and shape.ngrams.layer == layer:
+        needed |= dict.fromkeys(NGRAM_NORMS, (width,))
+        needed["ngram_taps"] = (shape.ngrams.taps, width)
     if shape.routes(layer):
         needed["router.w"] = (shape.routed, h)
     if shape.post_norms:
@@ -119,7 +136,10 @@ def _mixer_floats(shape: Shape, mixer: Mixer) -> Floats:
     if isinstance(mixer, Attention):
         q, k = (mixer.heads, mixer.kv_heads) if shape.qk_norm == "all" else (1, 1)
         norms: Floats = {"q_norm": (q * mixer.head_dim,), "k_norm": (k * mixer.head_dim,)}
-        return {} if shape.qk_norm == "none" else norms
+        norms = {} if shape.qk_norm == "none" else norms
+        if mixer.indexer:
+            norms |= dict.fromkeys(("index_q_norm", "index_k_norm"), (mixer.indexer.head_dim,))
+        return norms
     found: Floats = {"taps": (mixer.taps, mixer.channels)}
     if isinstance(mixer, DeltaNet):
         found |= dict.fromkeys(("decay", "decay_bias"), (mixer.value_heads,))

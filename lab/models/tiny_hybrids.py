@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from lab.models.tiny_checkpoints import Arrays, _Draw, write_shards, write_tokenizer
+from lab.models.tiny_checkpoints import Arrays, Stored, _Draw, write_shards, write_tokenizer
 from lab.models.tiny_configs import HIDDEN, LOGITS, VOCAB
 
 LENGTH = 2100
@@ -84,6 +84,10 @@ GEMMA = (
         "use_bidirectional_attention": "vision",
     }
 )
+
+
+def golden_tokens() -> np.ndarray:
+    return (np.random.PCG64(99).random_raw(LENGTH) % np.uint64(VOCAB)).astype(np.int64)
 
 
 def _multimodal(name: str, architecture: str, text: dict[str, Any], tied: bool) -> dict[str, Any]:
@@ -159,13 +163,54 @@ HYBRIDS: dict[str, dict[str, Any]] = {
         "use_gated_attention": True,
     },
 }
+END_OF_TEXT = int(golden_tokens()[20])
+"""Qwen4's n-grams end at this token, which is among those whose golden logits are stored."""
+STREAMS = {"hc_count": 4, "hc_lowrank": 64, "linear_num_value_heads": 8, "indexer_kv_heads": 1}
+INDEXER = {"indexer_n_heads": 4, "indexer_head_dim": 32, "indexer_compress_ratio": 4}
+NGRAMS = {
+    "eos_token_id": [END_OF_TEXT, 2],
+    "heads_per_ngram": 2,
+    "layer_types": ["linear_attention", "linear_attention", "full_attention"],
+    "make_ngram_vocab_size_divisible_by": 128,
+    "ngram_size": 3,
+    "ngram_vocab_size_base": 200,
+    "ple_conv_kernel_size": 4,
+    "ple_embed_dim": HIDDEN,
+    "ple_layer_ids": [2],
+    "seed": 1234,
+    "split_ngram_parts": 4,
+}
+HEAD_ROWS = 211, 223, 227, 229
+"""The first primes from `ngram_vocab_size_base` on."""
+QWEN4 = {
+    "qwen4_moe": _multimodal(
+        "qwen4_moe",
+        "Qwen4Moe",
+        QWEN_MOE
+        | STREAMS
+        | INDEXER
+        | NGRAMS
+        | {"indexer_budget": 64, "output_gate_type": "sigmoid"},
+        False,
+    ),
+    "qwen4": _multimodal(
+        "qwen4",
+        "Qwen4",
+        QWEN
+        | STREAMS
+        | INDEXER
+        | {"hc_count": 3, "indexer_budget": 2048, "intermediate_size": 1024},
+        True,
+    ),
+}
+CONFIGS = HYBRIDS | QWEN4
 IN_GGUF = [name for name in HYBRIDS if name != "minicpm5_moe"]
 """llama.cpp converts these."""
 SKIPPED = {"qwen3_5": "model.visual.pos_embed.weight", "gemma4": "model.vision_tower.std_bias"}
 
 
 def text_of(name: str) -> dict[str, Any]:
-    return HYBRIDS[name].get("text_config", HYBRIDS[name])
+    return CONFIGS[name].get("text_config", CONFIGS[name])
 
 
 def _block(draw: _Draw, names: str, width: int, called=("gate", "up", "down"), gain=0.6) -> Arrays:
@@ -242,6 +287,65 @@ def _qwen_next(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
     return found
 
 
+def _gates(draw: _Draw, config: dict[str, Any], module: str, inject: bool = True) -> Arrays:
+    """The norm makes up for gates of a half on average."""
+    count, rank = config["hc_count"], config["hc_lowrank"]
+    found = {
+        "hc_norm": draw.around(1.0, 0.3, count * HIDDEN),
+        "input_mix_weight_down": draw.matrix(rank, count * HIDDEN, 0.6 * count),
+        "input_mix_weight_up": draw.matrix(count * HIDDEN, rank, 1.2),
+    }
+    if inject:
+        found["block_inject_weight"] = draw.matrix(count, count * HIDDEN, 0.5 * count)
+    return {f"{module}.{name}.weight": value for name, value in found.items()}
+
+
+def _ngram_table(draw: _Draw, config: dict[str, Any]) -> Arrays:
+    """Its multipliers are not those of its seed: a checkpoint's own count."""
+    width, embedded = config["hc_count"] * HIDDEN, config["ple_embed_dim"]
+    shards = np.split(draw.normal(896, embedded // len(HEAD_ROWS)), config["split_ngram_parts"])
+    table = {f"ngram_embedding.shard_{at}.weight": rows for at, rows in enumerate(shards)} | {
+        "layer_multipliers": np.array([23703573157769011, 20109073645365017, 8052911324071003]),
+        "ngram_heads_vocab_sizes": np.array(HEAD_ROWS),
+        "ngram_heads_offsets": np.cumsum([0, *HEAD_ROWS[:-1]]),
+    }
+    found = {f"ple_embedding.{name}": value for name, value in table.items()} | {
+        "key_proj.weight": draw.matrix(width, embedded, 1.0),
+        "value_proj.weight": draw.matrix(HIDDEN, embedded, 0.6),
+        "conv1d.weight": draw.around(0.0, 0.2, width, 1, config["ple_conv_kernel_size"]),
+    }
+    found |= _norms(draw, "norm_key norm_query norm_conv", 0.2, width)
+    return {f"ple.{name}": value for name, value in found.items()}
+
+
+def _qwen4(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
+    attends = config["layer_types"][at] == "full_attention"
+    found = _qwen(draw, config, attends)
+    del found["input_layernorm.weight"], found["post_attention_layernorm.weight"]
+    found |= _gates(draw, config, "attn_hyper_connection")
+    found |= _gates(draw, config, "mlp_hyper_connection")
+    if attends:
+        module, dim = "self_attn.indexer", config["indexer_head_dim"]
+        rows = (config["indexer_n_heads"] + 1) * dim
+        found[f"{module}.index_qk_proj.weight"] = draw.matrix(rows, HIDDEN, 1.0)
+        found |= _norms(draw, f"{module}.q_layernorm {module}.k_layernorm", 0.0, dim)
+    return found | (_ngram_table(draw, config) if at + 1 in config.get("ple_layer_ids", ()) else {})
+
+
+def _qwen4_ends(draw: _Draw, config: dict[str, Any], root: str, norm: np.ndarray) -> Arrays:
+    """Returns the gates before the head, whose weights lie around `norm`, and the draft head."""
+    count, found = config["hc_count"], _gates(draw, config, f"{root}hyper_connection_mixer", False)
+    own = f"{root}hyper_connection_mixer.hc_norm.weight"
+    found[own] = (found[own] + 1) * np.tile(norm, count) - 1
+    layer = _qwen4(draw, config, config["layer_types"].index("full_attention"))
+    found |= {f"mtp.layers.0.{name}": value for name, value in layer.items()}
+    found |= _gates(draw, config, "mtp.hyper_connection_mixer", False)
+    found |= _norms(draw, "mtp.pre_fc_norm_embedding", 0.0)
+    found |= _norms(draw, "mtp.pre_fc_norm_hidden", 0.0, count * HIDDEN)
+    parts = "embedding", "hidden"
+    return found | {f"mtp.fc_{part}.weight": draw.matrix(HIDDEN, HIDDEN, 0.7) for part in parts}
+
+
 def _lfm(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
     found, called = _norms(draw, "operator_norm ffn_norm", 1.0), ("w1", "w3", "w2")
     if at % 2:
@@ -296,11 +400,11 @@ def _gemma(draw: _Draw, _config: dict[str, Any], at: int) -> Arrays:
 @cache
 def tensors_of(name: str) -> Arrays:
     draw, config, family = (
-        _Draw(20 + [*HYBRIDS].index(name)),
+        _Draw(20 + [*CONFIGS].index(name)),
         text_of(name),
         name.removesuffix("_moe"),
     )
-    root = "model." if config is HYBRIDS[name] else "model.language_model."
+    root = "model." if config is CONFIGS[name] else "model.language_model."
     size, embedding = HIDDEN**-0.5 if family == "gemma4" else 1.0, draw.normal(VOCAB, HIDDEN)
     found = {f"{root}embed_tokens.weight": embedding * np.float32(size)}
     norm, logits = draw.around(1.0, 0.2, HIDDEN), np.float32(LOGITS / HIDDEN**0.5 / size)
@@ -314,26 +418,30 @@ def tensors_of(name: str) -> Arrays:
     layer = {
         "qwen3_5": _qwen,
         "qwen3_next": _qwen_next,
+        "qwen4": _qwen4,
         "lfm2": _lfm,
         "gemma4": _gemma,
         "minicpm5": _minicpm,
     }[family]
     for at in range(3):
         found |= {f"{root}layers.{at}.{n}": value for n, value in layer(draw, config, at).items()}
-    if "qwen" in family:
+    if family == "qwen4":
+        del found[f"{root}norm.weight"]
+        found |= _qwen4_ends(draw, config, root, norm)
+    elif "qwen" in family:
         found |= {f"mtp.layers.0.{n}": value for n, value in layer(draw, config, 1).items()}
         found |= _norms(draw, "mtp.norm mtp.pre_fc_norm_hidden mtp.pre_fc_norm_embedding", 0.0)
         found["mtp.fc.weight"] = draw.matrix(HIDDEN, 2 * HIDDEN, 1.0)
     return found | ({SKIPPED[family]: draw.normal(4, 32)} if family in SKIPPED else {})
 
 
-def golden_tokens() -> np.ndarray:
-    return (np.random.PCG64(99).random_raw(LENGTH) % np.uint64(VOCAB)).astype(np.int64)
+def stored(tensors: Arrays) -> Stored:
+    return {key: ("I64" if w.dtype == np.int64 else "F32", w) for key, w in tensors.items()}
 
 
 def write_hybrid(folder: Path, name: str) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "config.json").write_text(json.dumps(HYBRIDS[name], indent=2))
-    write_shards(folder, {key: ("F32", value) for key, value in tensors_of(name).items()})
+    (folder / "config.json").write_text(json.dumps(CONFIGS[name], indent=2))
+    write_shards(folder, stored(tensors_of(name)))
     write_tokenizer(folder)
     return folder

@@ -13,7 +13,7 @@ from coeld.engine.open_model import OpenModel
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.importer import Precision
-from coeld.importing.quantize.calibration import CalibrationPass, rms_norm
+from coeld.importing.quantize.calibration import CalibrationPass, head_input
 from coeld.importing.quantize.calibration import logits_of as exact_logits
 from coeld.store.store import Store
 from coeld.ui.cli import main
@@ -103,9 +103,9 @@ def test_the_calibration_computes_the_same_with_smoothed_weights(folders, name) 
         second.trunk(first.trunk(plan.trunk(layer)))
         for index in plan.experts_of(layer):
             second.expert(index, first.expert(index, plan.expert(layer, index)))
-    norm, head = plan.norm.read(plan.checkpoint), plan.head.read(plan.checkpoint)
+    head = plan.head.read(plan.checkpoint)
     for states in first.states, second.states:
-        normed = rms_norm(states, norm, plan.shape.norm_epsilon)
+        normed = head_input(plan, states)
         assert difference(name, exact_logits(plan.shape, normed, head)) < 1e-4
 
 

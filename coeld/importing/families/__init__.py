@@ -25,6 +25,7 @@ from coeld.importing.families import (
     qwen3_5,
     qwen3_moe,
     qwen3_next,
+    qwen4,
 )
 from coeld.importing.families.drawing import Blueprint, build_blueprint
 from coeld.importing.families.family import Family
@@ -47,6 +48,9 @@ FAMILIES: Final[tuple[Family, ...]] = (
     qwen3_5.FAMILY,
     qwen3_5.MOE,
     qwen3_next.FAMILY,
+    qwen4.FAMILY,
+    qwen4.MOE,
+    qwen4.EXPERIMENTAL,
     lfm2.FAMILY,
     lfm2.MOE,
     gemma4.FAMILY,

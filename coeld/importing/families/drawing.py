@@ -36,7 +36,14 @@ from coeld.importing.families.family import (
 from coeld.importing.families.rope import FACTORS, read_rope
 from coeld.importing.families.settings import Settings
 from coeld.importing.formats.checkpoint import Checkpoint
-from coeld.store.shape import HEAD_BLOCK, STATE_COLUMNS, Attention, Shape, trunk_matrices
+from coeld.store.shape import (
+    HEAD_BLOCK,
+    STATE_COLUMNS,
+    Attention,
+    Shape,
+    output_matrices,
+    trunk_matrices,
+)
 from coeld.store.slices import slice_count, stripe_count
 from coeld.store.tensors import HEAD_DIM_STEP, runs
 
@@ -62,6 +69,8 @@ class Blueprint:
     embedding: TensorSource
     head: TensorSource
     norm: TensorSource
+    output_gates: dict[str, TensorSource]
+    """Holds the sources of `output_matrices`."""
     trunk_sources: tuple[Trunk, ...]
     """Holds the sources of each layer's trunk."""
     expert_sources: tuple[Expert, ...]
@@ -122,12 +131,12 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
     traits = family.read(settings)
     shape = read_shape(settings, family, traits)
     block = min(_block(shape), traits.block_max)
-    gguf, h = settings.gguf, shape.hidden
+    gguf, h, width = settings.gguf, shape.hidden, shape.residual_width
     root = "" if gguf else _root(settings)
     embedding = TensorSource(_embedding(settings), (shape.vocab, h))
     head = TensorSource("output.weight" if gguf else "lm_head.weight", embedding.shape)
     tied = settings.flag("tie_word_embeddings", "", default=not settings.has(head.name))
-    norm = _norm(settings, traits, root + traits.final_norm[0], traits.final_norm[1], h)
+    norm = _norm(settings, traits, root + traits.final_norm[0], traits.final_norm[1], width)
     joined = settings.has(f"blk.{shape.dense_layers}.{JOINED}weight")
     feed = partial(_gguf_expert, joined) if gguf else family.expert
     experts = [feed(shape, traits, expert) for expert in range(shape.experts)]
@@ -143,6 +152,7 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
         embedding=embedding,
         head=embedding if tied else head,
         norm=norm.scaled(traits.logits_scale),
+        output_gates=_output_gates(root + traits.output_gates[gguf], shape),
         trunk_sources=tuple(
             _trunk(settings, family, traits, shape, at) for at in range(shape.layers)
         ),
@@ -153,6 +163,13 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
     settings.refuse_unread_keys()
     _check(blueprint, traits.skipped)
     return blueprint if slices else blueprint.striped(block)
+
+
+def _output_gates(prefix: str, shape: Shape) -> dict[str, TensorSource]:
+    return {
+        name: TensorSource(f"{prefix}{name.removeprefix('output_')}.weight", (n, k))
+        for name, n, k in output_matrices(shape)
+    }
 
 
 def _root(settings: Settings) -> str:
@@ -201,6 +218,8 @@ def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
         dense_width=traits.dense_width,
         post_norms=traits.post_norms,
         logit_cap=traits.logit_cap,
+        streams=traits.streams,
+        ngrams=traits.ngrams,
     )
     if odd := next((mixer for mixer in shape.mixers if not runs(shape, mixer)), None):
         raise UnsupportedModel(
@@ -354,7 +373,8 @@ def _gguf_expert(joined: bool, shape: Shape, traits: Traits, expert: int) -> Exp
 
 def _tensors(blueprint: Blueprint) -> Iterator[tuple[str, tuple[int, ...]]]:
     """Yields the names and shapes of all tensors that are needed, some of them several times."""
-    for source in (blueprint.embedding, blueprint.head, blueprint.norm):
+    ends = blueprint.embedding, blueprint.head, blueprint.norm
+    for source in (*ends, *blueprint.output_gates.values()):
         yield source.name, source.shape
     experts = [source for expert in blueprint.expert_sources for source in expert.values()]
     experts += [source.beside for source in experts if source.beside is not None]

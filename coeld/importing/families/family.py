@@ -14,6 +14,7 @@ from coeld.importing.families.settings import Settings
 from coeld.importing.formats import mxfp4
 from coeld.importing.formats.checkpoint import Checkpoint, finite
 from coeld.importing.formats.ggml_blocks import PARSERS
+from coeld.store.qwen4 import Ngrams, Streams
 from coeld.store.shape import Activation, Attention, Mixer, Rope, Routing, Shape
 
 Floats = NDArray[np.float32]
@@ -139,8 +140,12 @@ class Traits:
     dense_width: int = 0
     post_norms: bool = False
     logit_cap: float = 0.0
+    streams: Streams | None = None
+    ngrams: Ngrams | None = None
     epsilon_key: str = "rms_norm_eps"
     final_norm: tuple[str, str] = ("norm", "output_norm")
+    output_gates: tuple[str, str] = ("", "")
+    """With streams, the names of the head's gate matrices are this and "down" or "up"."""
     norm_offset: float = 0.0
     """In Hugging Face folders, this is added to the weights of the norms that all families have."""
     skipped: tuple[str, ...] = ()

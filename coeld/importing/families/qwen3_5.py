@@ -32,18 +32,34 @@ from coeld.importing.families.settings import TAPS, Settings, is_number
 from coeld.store.shape import DeltaNet, Rope, Routing, Shape
 
 AXES = frozenset(("mrope_section", "mrope_interleaved", "partial_rotary_factor"))
+ROTATED, FULL = 0.25, "full_attention"
 
 
 def read(settings: Settings) -> Traits:
-    return _traits(settings, settings.count("intermediate_size", "feed_forward_length"))
+    settings.require("output_gate_type", "", "swish")
+    return dense_traits(settings)
 
 
 def read_moe(settings: Settings) -> Traits:
+    settings.require("output_gate_type", "", "swish")
+    return moe_traits(settings)
+
+
+def dense_traits(settings: Settings, rotated: float = ROTATED, attention: str = FULL) -> Traits:
+    """`rotated` is the default part of a head that RoPE turns, and `attention` another name of the
+    attention layers."""
+    width = settings.count("intermediate_size", "feed_forward_length")
+    return _traits(settings, width, rotated, attention)
+
+
+def moe_traits(settings: Settings, rotated: float = ROTATED, attention: str = FULL) -> Traits:
+    """The arguments are those of `dense_traits`."""
+    width = settings.count("moe_intermediate_size", "expert_feed_forward_length")
     settings.ignore("intermediate_size")
     settings.require("norm_topk_prob", "", True)
     shared = "shared_expert_intermediate_size", "expert_shared_feed_forward_length"
     return replace(
-        _traits(settings, settings.count("moe_intermediate_size", "expert_feed_forward_length")),
+        _traits(settings, width, rotated, attention),
         routing=Routing("softmax", renormalise=True),
         shared_width=settings.count(*shared),
         shared_score=True,
@@ -54,18 +70,17 @@ def read_moe(settings: Settings) -> Traits:
     )
 
 
-def _traits(settings: Settings, width: int) -> Traits:
+def _traits(settings: Settings, width: int, rotated: float, attention_type: str) -> Traits:
     settings.ignore(
         "mamba_ssm_dtype mtp_num_hidden_layers mtp_use_dedicated_embeddings rope.dimension_sections"
     )
     settings.require("attn_output_gate", "", True)
-    settings.require("output_gate_type", "", "swish")
     settings.require("attention_bias", "", False)
     blocks = settings.count("num_hidden_layers", "block_count")
     drafts = settings.count("", "nextn_predict_layers", 0, range(blocks))
     interval = settings.count("full_attention_interval", "full_attention_interval", 4)
     recurrent = (
-        settings.layers_of_type("linear_attention", "full_attention")
+        settings.layers_of_type("linear_attention", FULL, attention_type)
         or settings.per_layer("", "attention.recurrent_layers", blocks, bool)
         or [(layer + 1) % interval > 0 for layer in range(blocks)]
     )
@@ -74,7 +89,7 @@ def _traits(settings: Settings, width: int) -> Traits:
     draft_blocks = (f"blk.{layer}." for layer in range(blocks - drafts, blocks))
     return Traits(
         mixers=tuple(delta if each else attention for each in recurrent[: blocks - drafts]),
-        rope=_rope(settings, attention.head_dim),
+        rope=_rope(settings, attention.head_dim, rotated),
         qk_norm="head",
         width=width,
         norm_offset=1.0,
@@ -93,8 +108,8 @@ def _delta_net(settings: Settings) -> DeltaNet:
     return DeltaNet(settings.count("linear_num_key_heads", "ssm.group_count"), heads, dim, taps)
 
 
-def _rope(settings: Settings, head_dim: int) -> Rope:
-    part = settings.number("partial_rotary_factor", "", 0.25)
+def _rope(settings: Settings, head_dim: int, default_part: float) -> Rope:
+    part = settings.number("partial_rotary_factor", "", default_part)
     parameters = settings.value("rope_parameters", "")
     if isinstance(parameters, dict):
         part = parameters.get("partial_rotary_factor", part)

@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 
 from coeld.errors import UnsupportedModel
 from coeld.importing.formats.checkpoint import Checkpoint, impossible
-from coeld.store.shape import TAPS_MAX
+from coeld.store.fields import TAPS_MAX
 
 COUNT_MAX: Final = 1 << 20
 COUNTS, SIZES, TAPS = range(1, COUNT_MAX + 1), range(COUNT_MAX + 1), range(2, TAPS_MAX + 1)
@@ -132,11 +132,11 @@ class Settings:
             self.bad(huggingface, gguf, found)
         return values
 
-    def layers_of_type(self, wanted: str, other: str) -> list[bool] | None:
-        """Returns which layers config.json's `layer_types` calls `wanted`, and not `other`."""
+    def layers_of_type(self, wanted: str, *others: str) -> list[bool] | None:
+        """Returns which layers `layer_types` calls `wanted`, not one of `others`."""
         layers = self.count("num_hidden_layers", "block_count")
         types = self.per_layer("layer_types", "", layers, str)
-        if unknown := sorted({*(types or ())} - {wanted, other}):
+        if unknown := sorted({*(types or ())} - {wanted, *others}):
             self.refuse("layer_types", unknown[0])
         return None if types is None else [kind == wanted for kind in types]
 

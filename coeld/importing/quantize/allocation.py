@@ -11,7 +11,14 @@ from typing import Final
 
 from coeld.compression.budget import WidthOption, solve
 from coeld.importing.families.drawing import Blueprint
-from coeld.store.shape import MatrixFormat, expert_matrices, head_form, matrix_bytes, trunk_matrices
+from coeld.store.shape import (
+    MatrixFormat,
+    expert_matrices,
+    head_form,
+    matrix_bytes,
+    output_matrices,
+    trunk_matrices,
+)
 from coeld.store.statistics import Statistics
 
 Table = tuple[tuple[int, ...], ...]
@@ -92,7 +99,9 @@ def trunk_bytes(blueprint: Blueprint, trunk_bits: int) -> int:
     form = MatrixFormat(trunk_bits, blueprint.block)
     head = head_form(shape.hidden, trunk_bits)
     copies = 1 if blueprint.tied else 2
-    total = copies * matrix_bytes(shape.vocab, shape.hidden, head) + 4 * shape.hidden
+    total = copies * matrix_bytes(shape.vocab, shape.hidden, head) + 4 * shape.residual_width
+    gates = head._replace(block=min(head.block, blueprint.block))
+    total += sum(matrix_bytes(n, k, gates) for _name, n, k in output_matrices(shape))
     for layer, trunk in enumerate(blueprint.trunk_sources):
         sizes = {
             name: matrix_bytes(n, k, form) for name, n, k in trunk_matrices(shape, False, layer)

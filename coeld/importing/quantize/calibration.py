@@ -7,7 +7,8 @@ expert is given and with which weight, from which its width follows (`importance
 Experts are handed in one by one, and only the rows that chose an expert run through it. Smoothing
 is folded where that is exact: into norms, and into the rows of v and up that produce what o and
 down read. Not into routed experts' down: too few rows of a short text reach one expert to know its
-loudest channels; and not where the activation is not linear in up.
+loudest channels; and not where the activation is not linear in up. Attention is dense: the text
+is shorter than an indexer's budget.
 
 Everything is float64, because of the hash: the imported weights must be the same on every machine,
 and the noise of float32 sums would now and then choose another expert or another quarter octave.
@@ -24,6 +25,7 @@ from tokenizers import Tokenizer
 
 from coeld.compression.weights import channel_mean_squares, smoothing
 from coeld.importing.families.drawing import Blueprint
+from coeld.store.qwen4 import Ngrams
 from coeld.store.shape import RATES, Activation, Attention, DeltaNet, Routing, Shape
 
 TOKENS_MAX: Final = 256
@@ -76,8 +78,12 @@ class CalibrationPass:
         self.layers = saved[0] if saved else 0
         """Counts the layers seen so far."""
         states = np.frombuffer(saved[1]).copy() if saved else _embed(blueprint, tokens)
-        self.states: Doubles = states.reshape(len(tokens), shape.hidden)
-        """Holds the residual stream, (tokens, H)."""
+        self.states: Doubles = states.reshape(len(tokens), shape.residual_width)
+        """Holds the residual streams side by side."""
+        self.ngram_rows: Floats | None = None
+        """Holds the tokens' rows of the n-gram table. Without them the table is left out."""
+        self._injection: Doubles = np.ones((len(tokens), 1))
+        """Holds the weight with which the current block's output joins each stream."""
         self.rows: Doubles = np.zeros((len(tokens), shape.hidden))
         """Holds the smoothed input of the layer's experts, (tokens, H)."""
         self.gates: Doubles = np.zeros((len(tokens), 1))
@@ -93,10 +99,11 @@ class CalibrationPass:
         """Runs the next layer's trunk, and returns equivalent weights with smoothed channels."""
         self.layers += 1
         shape, smooth = self._shape, dict(weights)
-        normed = rms_norm(self.states, weights["attention_norm"], shape.norm_epsilon)
-        into = smoothing(np.abs(normed).max(0))
-        smooth["attention_norm"] = weights["attention_norm"] / into
-        for name in weights.keys() & {"qkv", "in", "z", *RATES}:
+        if shape.ngrams and shape.ngrams.layer == self.layers - 1 and self.ngram_rows is not None:
+            rows = self.ngram_rows[: len(self.states)].astype(np.float64)
+            self.states += _ngram_output(shape, shape.ngrams, self.states, rows, weights)
+        normed, into = self._block_input("attention", weights, smooth)
+        for name in weights.keys() & {"qkv", "in", "z", "index_q", "index_k", *RATES}:
             smooth[name] = weights[name] * into
         mixer = shape.mixer(self.layers - 1)
         if isinstance(mixer, Attention):
@@ -111,9 +118,29 @@ class CalibrationPass:
         y = times(mixed, weights["o"]) + weights.get("o.b", 0)
         if shape.post_norms:
             y = rms_norm(y, weights["attention_post_norm"], shape.norm_epsilon)
-        self.states += y
+        self.states += self._injected(y)
         self._before_experts(weights, smooth)
         return smooth
+
+    def _block_input(self, block: str, weights: Weights, smooth: Weights) -> tuple[Doubles, Floats]:
+        """Returns a block's input and its smoothing factors, which it folds into the norm."""
+        shape, norm = self._shape, f"{block}_norm"
+        normed = rms_norm(self.states, weights[norm], shape.norm_epsilon, shape.hidden)
+        x = _mixed_streams(shape, normed, weights, block)
+        into = smoothing(np.abs(x).max(0))
+        into_streams = np.resize(into, shape.residual_width)
+        smooth[norm] = weights[norm] / into_streams
+        if shape.streams:
+            logits = times(normed, weights[f"{block}_inject"])
+            self._injection = 2 * sigmoid(logits / shape.streams.count)
+            for name in f"{block}_down", f"{block}_inject":
+                smooth[name] = weights[name] * into_streams
+        return x, into
+
+    def _injected(self, y: Doubles, tokens: NDArray[np.intp] | None = None) -> Doubles:
+        """Returns what the output for these tokens, or the first ones, adds to the streams."""
+        weights = self._injection[: len(y)] if tokens is None else self._injection[tokens]
+        return (weights[:, :, None] * y[:, None]).reshape(len(y), self._shape.residual_width)
 
     def carried(self, own: int) -> tuple[Floats, Floats]:
         """Returns the mean squares of the inputs of gate and up, and of down, for slice `own` of
@@ -127,17 +154,16 @@ class CalibrationPass:
         if self._parallel:
             other.states = self._parallel.output(self._shape.norm_epsilon, error)
         else:
-            other.states = self.states[: len(error)] + error
+            other.states = self.states[: len(error)] + self._injected(error)
         return other
 
     def _before_experts(self, weights: Weights, smooth: Weights) -> None:
         """Runs the router and the shared expert, which also read the normed rows."""
         shape, epsilon = self._shape, self._shape.norm_epsilon
-        normed = rms_norm(self.states, weights["ffn_norm"], epsilon)
-        self._into_ffn = into = smoothing(np.abs(normed).max(0))
+        normed, into = self._block_input("ffn", weights, smooth)
+        self._into_ffn = into
         self.rows = normed / into
         self.into_gate = channel_mean_squares(self.rows)
-        smooth["ffn_norm"] = weights["ffn_norm"] / into
         if shape.post_norms:
             self._route(weights, rms_norm(self.states, weights["router_norm"], epsilon))
             normed = rms_norm(self.states, weights["shared_norm"], epsilon)
@@ -152,7 +178,7 @@ class CalibrationPass:
             smooth[name] = weights[name] * into
         self._route(weights, normed)
         if "shared_gate" in weights:
-            self.states += self._shared(weights, smooth, normed, into)
+            self.states += self._injected(self._shared(weights, smooth, normed, into))
 
     def _route(self, weights: Weights, normed: Doubles) -> None:
         shape = self._shape
@@ -179,7 +205,7 @@ class CalibrationPass:
         chosen = np.flatnonzero(self.gates[:, index])
         y = self._feed(weights, self.rows[chosen], self._into_ffn, self._shape.routing is None)
         total = self._parallel.routed if self._parallel else self.states
-        total[chosen] += y * self.gates[chosen, index, None]
+        total[chosen] += self._injected(y * self.gates[chosen, index, None], chosen)
         self._experts_left -= 1
         if self._parallel and not self._experts_left:
             self.states = self._parallel.output(self._shape.norm_epsilon)
@@ -200,6 +226,40 @@ class CalibrationPass:
                 weights["up.b"] = weights["up.b"] / into_down
             weights["down"] = weights["down"] * into_down
         return y
+
+
+def head_input(blueprint: Blueprint, states: Doubles) -> Doubles:
+    """Returns what the LM head reads of the states after the last layer. Raises BadModelFile."""
+    shape, checkpoint = blueprint.shape, blueprint.checkpoint
+    gates = {name: source.read(checkpoint) for name, source in blueprint.output_gates.items()}
+    normed = rms_norm(states, blueprint.norm.read(checkpoint), shape.norm_epsilon, shape.hidden)
+    return _mixed_streams(shape, normed, gates, "output")
+
+
+def _mixed_streams(shape: Shape, normed: Doubles, weights: Weights, block: str) -> Doubles:
+    """Returns a block's input (tokens, H), given the normed streams."""
+    if not shape.streams:
+        return normed
+    low = times(normed, weights[f"{block}_down"]) / shape.streams.count
+    gated = sigmoid(times(low * sigmoid(low), weights[f"{block}_up"])) * normed
+    mean: Doubles = gated.reshape(len(normed), -1, shape.hidden).mean(1)
+    return mean
+
+
+def _ngram_output(
+    shape: Shape, ngrams: Ngrams, states: Doubles, rows: Doubles, weights: Weights
+) -> Doubles:
+    """Returns what the table's `rows` add to the streams."""
+    n, h, epsilon = len(states), shape.hidden, shape.norm_epsilon
+    keys = rms_norm(times(rows, weights["ngram_key"]), weights["ngram_key_norm"], epsilon, h)
+    queries = rms_norm(states, weights["ngram_query_norm"], epsilon, h)
+    scores = (keys * queries).reshape(n, -1, h).sum(-1, keepdims=True) / np.sqrt(h)
+    gates = sigmoid(np.sign(scores) * np.sqrt(np.maximum(np.abs(scores), 1e-6)))
+    gated: Doubles = (gates * times(rows, weights["ngram_value"])[:, None]).reshape(n, -1)
+    taps = np.zeros((ngrams.reach + 1, shape.residual_width), np.float32)
+    taps[:: ngrams.size] = weights["ngram_taps"]
+    mixed = _convolved(rms_norm(gated, weights["ngram_conv_norm"], epsilon, h), taps)
+    return gated + mixed * sigmoid(mixed)
 
 
 def _smooth_values(mixer: Attention, mixed: Doubles, smooth: Weights) -> None:
@@ -280,14 +340,16 @@ def _delta_net(mixer: DeltaNet, normed: Doubles, weights: Weights, epsilon: floa
         state += k[at].swapaxes(1, 2) * ((v[at] - k[at] @ state) * beta[at, :, None, None])
         out[at] = q[at] @ state
     z = times(normed, weights["z"])
-    y = rms_norm(out.reshape(n, -1), weights["head_norm"], epsilon, d) * z * sigmoid(z)
+    y = rms_norm(out.reshape(n, -1), weights["head_norm"], epsilon, d)
+    y = (y if mixer.sigmoid_gate else y * z) * sigmoid(z)
     return y.reshape(n, -1, keys, d).swapaxes(1, 2).reshape(n, -1) if mixer.grouped_output else y
 
 
 def _embed(blueprint: Blueprint, tokens: list[int]) -> Doubles:
     embedding, checkpoint = blueprint.embedding, blueprint.checkpoint
     found = [checkpoint.read(embedding.name, token, token + 1) for token in tokens]
-    return np.concatenate(found).astype(np.float64) * blueprint.shape.embedding_scale
+    shape, rows = blueprint.shape, np.concatenate(found).astype(np.float64)
+    return np.tile(rows * shape.embedding_scale, shape.residual_width // shape.hidden)
 
 
 def neurons(expert: Weights, index: int, count: int) -> Weights:
@@ -318,7 +380,8 @@ def rms_norm(x: Doubles, weight: Floats, epsilon: float, width: int | None = Non
     """Normalizes over the last dimension, or over each piece of `width` of it."""
     pieces = x.reshape(len(x), -1, width or x.shape[-1])
     mean_square = np.mean(pieces**2, axis=-1, keepdims=True)
-    normed: Doubles = (pieces / np.sqrt(mean_square + epsilon) * weight).reshape(x.shape)
+    factors = weight.reshape(-1, pieces.shape[-1])
+    normed: Doubles = (pieces / np.sqrt(mean_square + epsilon) * factors).reshape(x.shape)
     return normed
 
 

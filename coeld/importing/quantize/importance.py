@@ -39,9 +39,9 @@ from coeld.importing.quantize.calibration import (
     Floats,
     Weights,
     feed,
+    head_input,
     logits_of,
     neurons,
-    rms_norm,
 )
 from coeld.store.statistics import Statistics
 
@@ -169,10 +169,9 @@ class _Run:
         """Returns the KL divergence of each probe's predictions. The head is read twice, in
         pieces."""
         plan, shape = self._blueprint, self._blueprint.shape
-        norm = plan.norm.read(plan.checkpoint)
         size = min(PROBE_TOKENS, len(self._exact.rows))
         finals = [
-            rms_norm(states.states[:size], norm, shape.norm_epsilon)
+            head_input(plan, states.states[:size])
             for states in (self._exact, *(probe.states for probe in self.probes))
         ]
         totals = [np.full(len(finals[0]), -np.inf) for _ in finals]

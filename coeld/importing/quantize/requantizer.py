@@ -53,6 +53,9 @@ class Requantizer:
         )
         if name == "head":
             weights["norm"] = plan.norm.read(plan.checkpoint)
+            for gate, source in plan.output_gates.items():
+                own = form._replace(block=min(form.block, plan.block))
+                weights |= matrix(source.read(plan.checkpoint), gate, own)
         return linear_blob(name, weights, form)
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:

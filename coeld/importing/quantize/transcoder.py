@@ -23,7 +23,7 @@ from coeld.importing.quantize.stripes import lot_blobs, with_small_router, with_
 from coeld.store import tiles
 from coeld.store.layouts import LAYOUTS, TILE_ROWS
 from coeld.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
-from coeld.store.shape import trunk_matrices
+from coeld.store.shape import output_matrices, trunk_matrices
 from coeld.store.tiles import Tiled
 
 CHUNK: Final = 1 << 20
@@ -56,8 +56,8 @@ class Transcoder:
         read = partial(self._checkpoint.read_bytes if kind else self._checkpoint.read, source.name)
         layout = self._layout(source, "")
         data = self._tile(source.name, layout, read, *source.shape)
-        norm = {"norm": self._plan.norm.read(self._checkpoint)} if name == "head" else {}
-        return linear_blob(name, {f"{name}.w": Tiled(data, layout), **norm})
+        others = self._read(self._before_head()) if name == "head" else {}
+        return linear_blob(name, {f"{name}.w": Tiled(data, layout), **others})
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
         """Yields the trunk, then the lots in `built_order`."""
@@ -87,7 +87,12 @@ class Transcoder:
         trunk = sum(self._bytes(self._trunk(layer)) for layer in range(plan.shape.layers))
         ends = {"head": plan.head} | ({} if plan.tied else {"embedding": plan.embedding})
         sizes = dict.fromkeys(ends, (plan.shape.vocab, plan.shape.hidden))
-        return experts + trunk + self._bytes(_Group(ends | {"norm": plan.norm}, sizes))
+        return experts + trunk + self._bytes(_Group(ends, sizes)) + self._bytes(self._before_head())
+
+    def _before_head(self) -> _Group:
+        """Returns the tensors that make the head's input."""
+        matrices = {name: (n, k) for name, n, k in output_matrices(self._plan.shape)}
+        return _Group({"norm": self._plan.norm} | self._plan.output_gates, matrices)
 
     def _trunk(self, layer: int) -> _Group:
         """Returns the tensors of a layer's trunk, with q, k and v apart."""

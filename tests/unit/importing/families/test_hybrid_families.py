@@ -5,13 +5,14 @@ from itertools import product
 
 import numpy as np
 import pytest
+from msgspec import structs
 
 from coeld.errors import ModelError, UnsupportedModel
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import check_quantization
 from lab.models.hybrid_gguf import converted
 from lab.models.memory_checkpoint import MemoryCheckpoint, huggingface
-from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, tensors_of, text_of
+from lab.models.tiny_hybrids import CONFIGS, IN_GGUF, tensors_of, text_of
 
 WEIRD = None, -1, 0, 1, 1 << 70, 0.5, "", "x", True, [], [{}], [0, 0, 0], {}, {"full_attention": 1}
 
@@ -22,14 +23,14 @@ def folder(name: str, **changes) -> MemoryCheckpoint:
     return MemoryCheckpoint("huggingface", text_of(name) | changes, tensors)
 
 
-@pytest.mark.parametrize("name", HYBRIDS)
+@pytest.mark.parametrize("name", CONFIGS)
 def test_a_language_model_alone_has_the_shape_that_it_has_beside_a_vision_tower(name) -> None:
-    nested = MemoryCheckpoint("huggingface", HYBRIDS[name], tensors_of(name))
+    nested = MemoryCheckpoint("huggingface", CONFIGS[name], tensors_of(name))
     assert blueprint(folder(name)).shape == blueprint(nested).shape
 
 
 @pytest.mark.parametrize(
-    ("name", "spelling"), [*product(HYBRIDS, [folder]), *product(IN_GGUF, [converted])]
+    ("name", "spelling"), [*product(CONFIGS, [folder]), *product(IN_GGUF, [converted])]
 )
 def test_weird_values_give_a_model_error_or_a_model(name, spelling) -> None:
     checkpoint, refused = spelling(name), 0
@@ -62,6 +63,16 @@ def test_weird_values_give_a_model_error_or_a_model(name, spelling) -> None:
         ("qwen3_5_moe", "mlp_only_layers", [0]),
         ("qwen3_next", "norm_topk_prob", False),
         ("qwen3_next", "use_sliding_window", True),
+        ("qwen3_5_moe", "output_gate_type", "sigmoid"),
+        ("qwen4", "ple_layer_ids", [1]),
+        ("qwen4_moe", "hc_count", 9),
+        ("qwen4_moe", "hidden_act", "gelu"),
+        ("qwen4_moe", "indexer_compress_ratio", 8),
+        ("qwen4_moe", "indexer_kv_heads", 2),
+        ("qwen4_moe", "ngram_size", 5),
+        ("qwen4_moe", "output_gate_type", "tanh"),
+        ("qwen4_moe", "ple_layer_ids", [1, 2]),
+        ("qwen4_moe", "ple_layer_ids", [3]),
     ],
 )
 def test_what_would_be_computed_differently_is_refused_by_name(name, key, value) -> None:
@@ -81,6 +92,18 @@ def test_gemmas_heads_may_be_given_per_layer() -> None:
         "gemma4", per_layer_config=full, global_head_dim=None, num_global_key_value_heads=None
     )
     assert blueprint(listed).shape == blueprint(folder("gemma4")).shape
+
+
+def test_qwen4s_ngrams_end_at_the_first_end_token_of_the_language_model() -> None:
+    config = CONFIGS["qwen4_moe"] | {"eos_token_id": 2}
+    shape = blueprint(MemoryCheckpoint("huggingface", config, tensors_of("qwen4_moe"))).shape
+    assert shape.ngrams.eos_token == text_of("qwen4_moe")["eos_token_id"][0] != 2
+
+
+def test_qwen4s_preview_differs_only_in_its_names() -> None:
+    kinds = ["linear_attention", "linear_attention", "indexed_attention"]
+    preview = blueprint(folder("qwen4_moe", model_type="qwen4_exp_text", layer_types=kinds)).shape
+    assert structs.replace(preview, family="qwen4_moe") == blueprint(folder("qwen4_moe")).shape
 
 
 def test_minicpms_dense_layers_may_be_listed() -> None:
