@@ -1,13 +1,8 @@
 """Encodes and decodes rows of activations, within a permitted error. Pure.
 
-Three things make rows smaller, and share one budget (`kl_budget`):
-
-- **steps**: each row is rounded to multiples of a step of its own, and the steps are coded;
-- **pruning**: an expert is not asked about rows in whose sum it hardly counts;
-- **fusion**: a row that is nearly another one is not sent; the other one's answer stands for both.
-
-The ranks of a tensor-parallel group do all three in their kernels (`all_reduce_losses`). Calls to
-pipeline stages have these codecs:
+Each row is rounded to multiples of a step of its own, and the steps are coded. The ranks of a
+tensor-parallel group do that in their kernels (`all_reduce_step`). Calls to pipeline stages have
+these codecs:
 
 | codec | payload for rows (n, H) | bits per value |
 |---|---|---|
@@ -48,13 +43,6 @@ Rows = NDArray[np.float32]
 Squares = NDArray[np.float64]
 """These have one value per row, so the shape (n,)."""
 
-SENSITIVITY_FUSED: Final = 0.22
-SENSITIVITY_PRUNED: Final = 0.12
-"""These are c of the rows that enter the experts of an inner layer, and of the experts' outputs,
-measured on SmolLM2 with white noise."""
-THINNING_SHARE: Final = 0.2
-"""Pruning takes this share of the error budget of one all-reduce of a layer, and fusion of the
-other's."""
 SENSITIVITY_HOP: Final = 4.0
 """This is c of the residual stream, measured as 1.0 to 2.6 between layers and 4.6 after the
 last."""
@@ -120,12 +108,10 @@ def error_allowed(kl: float, transfers: int, sensitivity: float) -> float:
     return min((kl / (transfers * sensitivity)) ** 0.5, ERROR_MAX)
 
 
-def all_reduce_losses(error: float, devices: int) -> tuple[float, float, float]:
-    """Return the step of an all-reduce's sums, and the squared errors of pruning and fusion, if it
-    may cost as much as a hop with that `error`. Each device errs by step / sqrt(12)."""
-    thinning = THINNING_SHARE * SENSITIVITY_HOP * error * error
-    step = error * sqrt((1 - THINNING_SHARE) * SENSITIVITY_HOP / SENSITIVITY_SUM * 12 / devices)
-    return step, min(0.25, thinning / SENSITIVITY_PRUNED), min(0.25, thinning / SENSITIVITY_FUSED)
+def all_reduce_step(error: float, devices: int) -> float:
+    """Return the step of an all-reduce's sums, if it may cost as much as a hop with that `error`.
+    Each device errs by step / sqrt(12)."""
+    return error * sqrt(SENSITIVITY_HOP / SENSITIVITY_SUM * 12 / devices)
 
 
 def kl_of_hop(sent: float, received: float) -> float:
@@ -135,12 +121,7 @@ def kl_of_hop(sent: float, received: float) -> float:
 
 def kl_of_all_reduces(error: float, count: int) -> float:
     """Estimate the nats lost by `count` sums that are rounded to the steps that `error` allows."""
-    return count * SENSITIVITY_HOP * (1 - THINNING_SHARE) * error**2
-
-
-def kl_of_thinning(pruned: float, fused: float) -> float:
-    """Estimate the nats lost by pruning and fusion, from their sums of squared errors."""
-    return SENSITIVITY_PRUNED * pruned + SENSITIVITY_FUSED * fused
+    return count * SENSITIVITY_HOP * error**2
 
 
 def encode_for(link: LinkSpeed | None, x: Rows, error: float) -> Coded | None:

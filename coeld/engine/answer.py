@@ -300,8 +300,8 @@ def _wire(request: Request) -> dict[str, float]:
         "kl_estimate": round(sum(u.kl_sum for u in both) / max(1, request.computed_tokens), 6),
         "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
         "float32_bytes": round(sum(4 * u.values for u in both)),
-        "pruned_pairs": sum(u.pruned_pairs for u in both),
-        "fused_rows": sum(u.fused_rows for u in both),
+        "pruned_pairs": 0,
+        "fused_rows": 0,
     }
 
 

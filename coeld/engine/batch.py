@@ -8,7 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final, NamedTuple, Protocol
 
+import numpy as np
 from msgspec import Meta
+from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 
@@ -24,6 +26,8 @@ Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Bounded = Annotated[int, Meta(ge=0, le=POSITION_MAX)]
 IMAGES_MAX: Final = 1024
 """One sequence has at most this many images."""
+UNPRUNED: Final = 255
+"""A token with this limit uses all its experts, as in layers.h."""
 
 
 class ImageSpan(NamedTuple):
@@ -50,6 +54,20 @@ class ImageSpan(NamedTuple):
         return not self.bidirectional and not self.row_frequencies
 
 
+class Pruning(NamedTuple):
+    """Limits the experts of a sequence's tokens from position `start` to before `stop`."""
+
+    start: Bounded
+    stop: Bounded
+    experts: bytes
+    """Gives the most routed experts of a token in each layer; 0 skips the shared expert, too. The
+    model's last layer has no entry: only tokens with outputs reach its experts."""
+
+    def within(self, position: int, count: int) -> range:
+        """Return which of `count` tokens from `position` on are pruned, counted from the first."""
+        return range(max(0, self.start - position), max(0, min(count, self.stop - position)))
+
+
 class Segment(NamedTuple):
     """Holds consecutive tokens of one sequence: a chunk of a prompt, or one token and its draft."""
 
@@ -62,6 +80,21 @@ class Segment(NamedTuple):
     """The next segment may replace this many of its last tokens."""
     images: Annotated[tuple[ImageSpan, ...], Meta(max_length=IMAGES_MAX)] = ()
     """Lists the images of the whole sequence that are not `plain`, in order."""
+    pruning: Pruning | None = None
+
+
+def expert_limits(segments: Sequence[Segment], layers: int) -> NDArray[np.uint8] | None:
+    """Return the limit of each token in all but the last layer, as an array (layers - 1, tokens),
+    or None if no segment is pruned."""
+    if not any(segment.pruning for segment in segments):
+        return None
+    limits = []
+    for segment in segments:
+        limits.append(np.full((layers - 1, len(segment.keys)), UNPRUNED, np.uint8))
+        if pruning := segment.pruning:
+            rows = pruning.within(segment.position, len(segment.keys))
+            limits[-1][:, rows] = np.frombuffer(pruning.experts, np.uint8)[:, None]
+    return np.hstack(limits)
 
 
 class Batch(NamedTuple):
@@ -120,8 +153,6 @@ class Usage:
     """Counts the layers that were computed tensor-parallel."""
     kl_sum: float = 0.0
     """Holds the estimated loss in nats, summed over tokens."""
-    pruned_pairs: int = 0
-    fused_rows: int = 0
     gpu_passes: int = 0
     """Counts the passes of a stage that used a GPU, or cached tokens that one may have computed."""
     hidden: Rows | None = None

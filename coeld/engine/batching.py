@@ -2,8 +2,8 @@
 
 A batch holds the next token of each decoding request, then short prompts, then a chunk of the
 oldest long prompt. The request that has waited longest decides which others may join it: all must
-want the same kind of output and skip the same pipeline stages. A lossy prompt has batches of its
-own. A request's logits do not depend on the other requests in its batch.
+want the same kind of output and skip the same pipeline stages. A prompt with quantized transfers
+has batches of its own. A request's logits do not depend on the other requests in its batch.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 from coeld.engine.batch import PRIVATE
 from coeld.engine.request import Request
 from coeld.sizing.context import PAGE_TOKENS
-from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
+from coeld.sizing.facts import BATCH_TOKENS_MAX
 
 MIXED_CHUNK_TOKENS: Final = 64
-"""Limits a chunk while other requests wait for their next token, or all its logits are wanted."""
+"""Limits a chunk while other requests wait for their next token, and its rows of logits."""
 
 _BY_TURN: Final = attrgetter("turn")
 
@@ -50,7 +50,6 @@ def next_batch(
     error = _error(first, error_allowed)
     if error:
         ready = [first]
-        chunk_tokens = CHUNK_TOKENS
     else:
         key = _batch_key(first)
         ready = [r for r in ready if _batch_key(r) == key and not _error(r, error_allowed)]
@@ -100,7 +99,10 @@ def _chunks(
     for request in sorted(prefills, key=lambda request: left[request] > chunk_tokens):
         wants_all_logits = request.wants_logits and request.first_output < len(request.tokens) - 1
         delays_others = left[request] > chunk_tokens and (used > 0 or others_decode)
-        if wants_all_logits or delays_others:
+        if wants_all_logits:
+            unscored = max(0, request.first_output - request.scheduled)
+            room = min(room, unscored + MIXED_CHUNK_TOKENS)
+        if delays_others:
             room = min(room, MIXED_CHUNK_TOKENS)
         if room <= 0:
             break
@@ -117,7 +119,7 @@ def _chunks(
 def _error(request: Request, error_allowed: Callable[[float], float]) -> float:
     """Return the error that the request's next tokens may have. Only prompts may have any."""
     lossy = request.kl_budget > 0 and not is_decoding(request)
-    return error_allowed(request.kl_budget) if lossy else 0.0
+    return error_allowed(request.transfer_budget) if lossy else 0.0
 
 
 def _batch_key(request: Request) -> tuple[bool, list[bool]]:

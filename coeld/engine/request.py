@@ -2,12 +2,13 @@
 
 import random
 import threading
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import Final, Literal, Protocol
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import PRIVATE, TOKEN_BITS, Segment, Usage
+from coeld.engine.batch import PRIVATE, TOKEN_BITS, Pruning, Segment, Usage
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.sampler import Sampler
 from coeld.engine.speculation import DRAFT_GAIN_MIN, prompt_lookup
@@ -17,6 +18,9 @@ from coeld.wire.requests import PromptProgress
 
 REPLAY_TOKENS_MIN: Final = 8
 """This many tokens are computed in the time of one, because reading the weights dominates."""
+TRANSFER_SHARE: Final = 0.1
+"""Quantized transfers get this share of a pruned request's KL budget, and pruning the rest. Their
+size grows only with the logarithm: a tenth of the budget costs less than two bits per value."""
 FinishReason = Literal["stop", "length"]
 
 
@@ -50,7 +54,8 @@ class Request:
     """If this is true, the request uses the prefix cache and adds to it."""
     eos_tokens: frozenset[int] = frozenset()
     kl_budget: float = 0.0
-    """Its prompt may lose this many nats per token in transfers."""
+    """Its answer may lose this many nats per token, by pruning and in transfers."""
+    pruning: Pruning | None = None
     images: PromptImages | None = None
     cancelled: threading.Event = field(default_factory=threading.Event)
 
@@ -58,8 +63,11 @@ class Request:
     """Holds the prompt and what was generated: all that is needed to resume anywhere."""
     keys: list[int] = field(default_factory=list)
     """Holds each token with the tag under which it was last computed, or is looked up. Requests
-    share a tag while the same layers are requantized; lossy tokens get a private one."""
+    share a tag while the same layers are requantized."""
     tag: int = 0
+    salt: int = 0
+    """It is mixed into the tag of a request that may lose something, so that its pages serve only
+    requests with the same budget and schedule."""
     sequence: int | None = None
     """This is its number in the pipeline, while it is open there."""
     route: object = None
@@ -80,6 +88,8 @@ class Request:
     """The prefix cache had this many tokens of the prompt."""
     computed_tokens: int = 0
     """The count includes replayed and rejected tokens."""
+    pruned_tokens: int = 0
+    """This many of the tokens that it has sent into the pipeline were pruned."""
     drafted_tokens: int = 0
     accepted_tokens: int = 0
     prefill_s: float = 0.0
@@ -112,6 +122,19 @@ class Request:
         return len(self.tokens) - 1
 
     @property
+    def reusable(self) -> int:
+        """Return how many tokens may come from the prefix cache. The end of a pruned prompt must
+        not: a longer prompt may have left those tokens there, pruned."""
+        if self.pruning and self.reached <= self.pruning.stop:
+            return self.pruning.stop
+        return self.first_output
+
+    @property
+    def transfer_budget(self) -> float:
+        """Return the part of its KL budget that quantized transfers may use."""
+        return self.kl_budget * (TRANSFER_SHARE if self.pruning else 1)
+
+    @property
     def wants_logits(self) -> bool:
         return True
 
@@ -133,6 +156,9 @@ class Request:
     def begin(self, shared_tag: int) -> None:
         """Compute its cache keys, when it is first admitted."""
         self.tag = shared_tag
+        if self.kl_budget or self.pruning:
+            losses = repr((self.kl_budget, self.pruning and self.pruning.experts))
+            self.salt = (zlib.crc32(losses.encode()) >> 2 | 1) << TOKEN_BITS
         if not self.cache_prompt:
             self.make_private()
         self.keys = self._keys(self.tokens, 0)
@@ -164,7 +190,7 @@ class Request:
         self.scheduled = self.computed = 0
 
     def _keys(self, tokens: list[int], first: int) -> list[int]:
-        keys = [self.tag | token for token in tokens]
+        keys = [self.tag ^ self.salt | token for token in tokens]
         return self.images.salted(keys, first) if self.images else keys
 
     def make_private(self) -> None:
@@ -181,7 +207,10 @@ class Request:
         self.scheduled = stop
         outputs = max(0, stop - max(first, self.first_output)) + len(draft)
         spans = self.images.spans if self.images else ()
-        return Segment(self.sequence, first, keys, outputs, len(draft), spans)
+        pruned = len(self.pruning.within(first, count)) if self.pruning else 0
+        self.pruned_tokens += pruned
+        pruning = self.pruning if pruned else None
+        return Segment(self.sequence, first, keys, outputs, len(draft), spans, pruning)
 
     def draft(self, token_cost: float, gain_min: float = DRAFT_GAIN_MIN) -> list[int]:
         """Return a draft by prompt lookup, which is empty unless it pays."""
@@ -220,7 +249,7 @@ class Request:
         if token in self.eos_tokens:
             return "stop"
         self.tokens.append(token)
-        self.keys.append(self.tag | token)
+        self.keys.append(self.tag ^ self.salt | token)
         if self.listener.token(token) or self.sampler.complete:
             return "stop"
         return "length" if self.generated >= self.tokens_max or self.sampler.repeats else None

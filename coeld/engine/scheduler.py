@@ -188,7 +188,7 @@ class Scheduler:
         tag = self._shared_tag()
         segments, tops = [], []
         for request, count in plan.counts.items():
-            if plan.error or request.tag != tag:
+            if request.tag != tag:
                 request.make_private()
             segment = request.segment(count, draft)
             segments.append(segment)
@@ -255,7 +255,7 @@ class Scheduler:
         new = ready_to_open(self.active)
         if not new:
             return
-        sequences = [(random.getrandbits(62), each.keys[: each.first_output]) for each in new]
+        sequences = [(random.getrandbits(62), each.keys[: each.reusable]) for each in new]
         opening = Opening(sequences, self._kv_bits, lean=not self._recovery.saves_inputs)
         found = pipeline.open(opening)
         for request, (number, keys), cached in zip(new, sequences, found, strict=True):

@@ -16,8 +16,7 @@ from coeld.ids import Lot, ModelHash
 from coeld.sizing.lot_sets import LotSet, members
 
 CHUNK_TOKENS: Final = 128
-"""A batch has this many tokens of a prompt in a pipeline or with lossy activations, and otherwise
-at least as many."""
+"""A batch has this many tokens of a prompt in a pipeline, and otherwise at least as many."""
 EXPERT_ROWS: Final = 16
 """A single stage's chunk gives each expert at least so many tokens: with fewer, reading its weights
 takes longer than multiplying them."""

@@ -31,7 +31,6 @@ WAYS = {"tensor": 2, "pipeline": 3}
 class Figures(NamedTuple):
     bits: float
     """For a value on the wire."""
-    fused_rows: float
     kl_estimate: float
     kl: float
     top1: float
@@ -79,7 +78,7 @@ def measured(model: OpenModel, tokens: Sequence[int], exact: np.ndarray, budget:
     kl = (np.exp(exact) * (exact - found)).sum(-1, dtype=np.float64).mean()
     top1 = (found.argmax(-1) == exact.argmax(-1)).mean()
     bits = 8 * (weighed.sent_bytes + weighed.received_bytes) / weighed.values
-    return Figures(bits, judged.fused_rows, judged.kl_sum / len(tokens), float(kl), float(top1))
+    return Figures(bits, judged.kl_sum / len(tokens), float(kl), float(top1))
 
 
 def undisturbed(

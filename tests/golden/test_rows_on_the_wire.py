@@ -18,4 +18,3 @@ def test_what_is_lost_is_within_the_budget_and_about_what_was_estimated(real_sto
     assert 0.4 * found.kl_estimate < found.kl < 1.5 * found.kl_estimate
     assert max(found.kl, found.kl_estimate) <= BUDGET
     assert share <= 0.32
-    assert (found.fused_rows > 0) == (way == "tensor")

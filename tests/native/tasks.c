@@ -30,7 +30,7 @@ int main(int argc, char **argv)
         memset(y[1], 0, sizeof y[1]);
         most_tasks = 0, coeld_linear(&team, &matrix, n, K, x, ROWS, to[0]);
         printf("%d %zu ", threads, most_tasks / row_groups(ROWS));
-        most_tasks = 0, coeld_add_terms(&team, &(Stream){&pass, NULL, NULL, to[1], ROWS, n, 1}, &term, 1, 0, NULL);
+        most_tasks = 0, coeld_add_terms(&team, &(Stream){&pass, NULL, NULL, to[1], ROWS, n, 1}, &term, 1, 0);
         printf("%zu %d\n", most_tasks, memcmp(y[0], to, sizeof y[0]) == 0);
     }
     return 0;

@@ -1,4 +1,4 @@
-"""Real engines on devices of their own, over a slow link: steps, pruning and fusion at work."""
+"""Real engines on devices of their own, over a slow link: quantized all-reduces."""
 
 from pathlib import Path
 
@@ -15,18 +15,17 @@ from tests.harness.lab_engines import engines_in
 REASON = missing()
 pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
 SLOW = Profile(Link(delay_s=0.002), port_bps=4e6, mtu=1500)
-MONOTONOUS = "the " * 80
-"""Its rows are nearly the same."""
+PROMPT = "the " * 80
 
 
 def lost_on_the_wire(asked: Engine, budget: float) -> dict:
     """What an answer says of it."""
-    _text, done = asked.answer(str(budget), prompt=MONOTONOUS, max_tokens=1, kl_budget=budget)
+    _text, done = asked.answer(str(budget), prompt=PROMPT, max_tokens=1, kl_budget=budget)
     assert done["ev"] == "done", done
     return done["wire"]
 
 
-def test_within_a_budget_rows_are_quantised_pruned_and_fused(tmp_path: Path) -> None:
+def test_within_a_budget_rows_are_quantised(tmp_path: Path) -> None:
     """All but one expert of each layer are at another rank."""
     manifest = import_file(Store(tmp_path), write_folder(tmp_path / "olmoe", "olmoe"), "olmoe")
     lots = manifest.demand().lots()
@@ -44,6 +43,4 @@ def test_within_a_budget_rows_are_quantised_pruned_and_fused(tmp_path: Path) -> 
     assert exact["rows_bytes"] < exact["float32_bytes"]
     assert exact["pruned_pairs"] == exact["fused_rows"] == exact["kl_estimate"] == 0
     assert found["rows_bytes"] < min(0.5 * found["float32_bytes"], exact["rows_bytes"])
-    assert found["pruned_pairs"] > 0
-    assert found["fused_rows"] > 0
     assert 0 < found["kl_estimate"] <= 0.05

@@ -21,7 +21,7 @@ from typing import Final
 
 import numpy as np
 
-from coeld.compression.rows import Rows, kl_of_all_reduces, kl_of_thinning
+from coeld.compression.rows import Rows, kl_of_all_reduces
 from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import send_inputs
@@ -195,11 +195,7 @@ class GroupStage:
         usage.received_bytes += group.received_bytes
         usage.values += group.values
         tokens = sum(len(segment.keys) for segment in batch.segments)
-        pruning, fusion = self._mesh.last_pass.pruning, self._mesh.last_pass.fusion
         usage.kl_sum += kl_of_all_reduces(batch.error, 2 * layers * tokens)
-        usage.kl_sum += kl_of_thinning(pruning.made, fusion.made)
-        usage.pruned_pairs += pruning.count
-        usage.fused_rows += fusion.count
         for peer in self._others:
             local.peers.count_pass(peer, took_s, large=tokens > 2 * len(batch.segments))
         if tokens == 1:

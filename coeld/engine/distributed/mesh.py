@@ -31,7 +31,7 @@ from typing import Final
 
 import numpy as np
 
-from coeld.compression.rows import all_reduce_losses
+from coeld.compression.rows import all_reduce_step
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection
@@ -128,8 +128,6 @@ class Mesh:
         self.members = self.group.members[:count]
         for member, info, buffer in zip(self.members, plan.ranks, self._buffers, strict=True):
             member.wire, member.work, member.buffer = -1, info.work, buffer.ctypes.data
-        self.last_pass = structs.Pass()
-        """The kernels leave the losses of the last pass here."""
         self._tabled: weakref.ref[Held] | None = None
         self._links: list[Connection] = []
         self._interruption = ""
@@ -180,10 +178,9 @@ class Mesh:
             self._tabled = weakref.ref(held)
             for table, holders in zip(self._tables, self._holders, strict=True):
                 table[..., -1] = holders
-        args = self.last_pass = self._runner.pass_args(*self._tables)
+        args = self._runner.pass_args(*self._tables)
         args.group = ctypes.addressof(self.group)
-        losses = all_reduce_losses(error, len(self.members))
-        args.coarse, args.pruning.allowed, args.fusion.allowed = losses
+        args.coarse = all_reduce_step(error, len(self.members))
         self.group.since_us = time.monotonic_ns() // 1000
         self._began = self.members[self.rank].busy_us, time.process_time()
         return args

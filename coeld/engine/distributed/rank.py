@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
+from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage, expert_limits
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache
@@ -119,6 +119,8 @@ class Rank:
         else:
             args = runner.pass_args(held.experts, held.shards)
         args.segments, args.segment_count = described.ctypes.data, len(segments)
+        if (limits := expert_limits(segments, runner.shape.layers)) is not None:
+            args.limits, args.pruned_layers = limits.ctypes.data, len(limits)
         args.page = self.tables[segments[0].sequence].share.layout.for_kernels
         if hidden is None:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])

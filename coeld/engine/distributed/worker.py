@@ -173,9 +173,10 @@ class Worker:
             or (batch.error and distinct > 1)
         ):
             raise FrameError(f"a batch that cannot be: {tokens} tokens of {distinct} sequences")
-        for number, position, keys, outputs, draft, images in batch.segments:
+        for number, position, keys, outputs, draft, images, pruning in batch.segments:
             fits = position <= self._lengths.get(number, -1) and outputs <= len(keys) > draft
             fits &= all(one.stop <= other.start for one, other in pairwise(images))
+            fits &= pruning is None or len(pruning.experts) == runner.shape.layers - 1
             known = max(key & TOKEN_MASK for key in keys) < runner.shape.vocab
             if not fits or not known or position + len(keys) > runner.positions:
                 raise FrameError(f"a segment that cannot be, at position {position}")

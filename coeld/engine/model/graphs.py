@@ -271,6 +271,7 @@ def _feed_forward(
         "FeedForward",
         [x, norm, "pass", router or "", *others],
         [out],
+        layer=layer,
         first_part=layer * (shape.parts + manifest.shared_slices),
         count=shape.parts,
         shared=shared,

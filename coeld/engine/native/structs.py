@@ -48,10 +48,6 @@ def _describe(name: str, multiplier: float) -> KvLayout:
     return KvLayout(geometry, layout.zero, multiplier * layout.unit, table)
 
 
-class Loss(Structure):
-    _fields_ = ("allowed", c_float), ("made", c_float), ("count", c_int64)
-
-
 class PagerHooks(Structure):
     _fields_ = ("next", NEXT_WAVE), *int64_fields("asking wave parts")
 
@@ -61,8 +57,7 @@ class Pass(Structure):
         *int64_fields("experts shards group pager gpu cosine sine segments segment_count"),
         *int64_fields("first_logit logits"),
         ("page", c_int64 * 5),
-        ("pruning", Loss),
-        ("fusion", Loss),
+        *int64_fields("limits pruned_layers"),
         ("step", c_float),
         ("coarse", c_float),
     )

@@ -55,9 +55,8 @@ def check(plan: BatchPlan, active: list[Request], chunk_tokens: int) -> None:
     lossy = [request for request in batch if request.kl_budget and not is_decoding(request)]
     assert plan.error == (error_allowed(lossy[0].kl_budget) if lossy else 0)
     assert not lossy or len(batch) == 1
-    limit = CHUNK_TOKENS if lossy else chunk_tokens
     has_image = any(request.images for request in batch)
-    assert sum(plan.counts.values()) <= (BATCH_TOKENS_MAX if has_image else limit)
+    assert sum(plan.counts.values()) <= (BATCH_TOKENS_MAX if has_image else chunk_tokens)
 
     for request, count in plan.counts.items():
         start, stop = request.scheduled, request.scheduled + count

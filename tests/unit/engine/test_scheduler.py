@@ -116,15 +116,17 @@ def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, seed: in
         assert np.array_equal(request.sampler.logits, expected), f"{seed=}"
 
 
-def test_a_lossy_prompt_has_batches_of_its_own_and_serves_nobody(device, expected, batches) -> None:
+def test_a_lossy_prompt_has_batches_of_its_own_and_serves_no_exact_one(
+    device, expected, batches
+) -> None:
     asked, _ = gathered([device(A), device(B)])
     exact = asked.submit()
     lossy = [asked.submit(3, [7] * 300, kl_budget=0.05, cache_prompt=True) for _ in range(2)]
     asked.finish()
     assert exact.listener.tokens == expected
     assert {len(batch.segments) for batch in batches if batch.error} == {1}
-    assert [request.reused for request in lossy] == [0, 0]
-    assert all(0 < each.prefill_usage.kl_sum / 300 <= 0.05 for each in lossy)
+    assert [request.reused for request in lossy] == [0, 299]
+    assert 0 < lossy[0].prefill_usage.kl_sum / 300 <= 0.05 * (1 + 1e-6)
     assert asked.ask(1, [7] * 300, cache_prompt=True).reused == 0
 
 

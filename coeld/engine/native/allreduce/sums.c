@@ -11,7 +11,6 @@ typedef struct {
     const Processor *with;
     const Stream *stream;
     const Term *terms;
-    const int32_t *like;
     int64_t count, tile, tiles; /* of terms; outputs of a tile; how many there are */
     int64_t first;              /* the tile of task 0; after the last tile comes tile 0 */
     int64_t size;               /* outputs of a task: a tile, which is the same on all ranks, or a part of one */
@@ -91,10 +90,9 @@ static void finish_some(void *data, size_t task)
     const Sums *job = data;
     const int64_t rows = job->stream->rows, hidden = job->stream->hidden, first = (int64_t)task * SOME_ROWS;
     for (int64_t row = first; row < fewer(first + SOME_ROWS, rows); row++) {
-        const int64_t from = job->like ? job->like[row] : row;
-        const float step = job->steps[from] * job->coarser;
+        const float step = job->steps[row] * job->coarser;
         for (int64_t at = 0; at < hidden; at += job->tile) {
-            const double *sums = job->sums + at * rows + from * job->tile;
+            const double *sums = job->sums + at * rows + row * job->tile;
             const float *residual = job->stream->residual ? job->stream->residual + row * hidden + at : NULL;
             float *y = job->stream->y + row * hidden + at;
             for (int64_t j = 0, n = fewer(hidden - at, job->tile); j < n; j++)
@@ -183,19 +181,18 @@ int coeld_add_early_terms(const Team *team, const Stream *stream, const Term *te
     return *sums != NULL;
 }
 
-int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
-                    const int32_t *like)
+int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working)
 {
-    return coeld_add_last_terms(team, stream, terms, count, working, like, NULL);
+    return coeld_add_last_terms(team, stream, terms, count, working, NULL);
 }
 
 int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
-                         const int32_t *like, double *sums)
+                         double *sums)
 {
     Sums job = sums_of(team, stream, terms, count, sums);
     if ((sums = job.sums) == NULL)
         return 0;
-    job.like = like, job.ends = 1;
+    job.ends = 1;
     Group *group = stream->pass->group;
     if (group == NULL)
         add_piece(team, &job, job.tiles);

@@ -396,11 +396,11 @@ int coeld_add_shards(const Team *team, const Stream *stream, const Part *shards,
                      uint64_t working, const Rows *inner, const Term *on_gpu)
 {
     if (on_gpu->count > 0)
-        return coeld_add_terms(team, stream, on_gpu, 1, working, NULL);
+        return coeld_add_terms(team, stream, on_gpu, 1, working);
     Term terms[SHARDS_MAX];
     for (int64_t i = 0; i < count; i++)
         terms[i] = (Term){&shards[which[i]].last, rows_from(inner, i * stream->rows), stream->rows, NULL, NULL};
-    return coeld_add_terms(team, stream, terms, count, working, NULL);
+    return coeld_add_terms(team, stream, terms, count, working);
 }
 
 int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream)

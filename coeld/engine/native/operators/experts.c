@@ -89,17 +89,16 @@ static int compute_inner(Experts *job, const Stream *stream)
     return 1;
 }
 
-/* A term for each of the gates' experts and one for the shared expert, of the rows that ask it and stand for
- * themselves; their lists lie in `which` and `chosen`. */
-static void list_terms(Term *terms, const Gates *gates, int shared, const int32_t *like, int64_t rows, int32_t *which,
-                       float *chosen)
+/* A term for each of the gates' experts and one for the shared expert, of the rows that ask it; their lists lie
+ * in `which` and `chosen`. */
+static void list_terms(Term *terms, const Gates *gates, int shared, int64_t rows, int32_t *which, float *chosen)
 {
     for (int64_t e = 0; e < gates->count + shared; e++) {
         Term *term = &terms[e];
         *term = (Term){.which = which, .gates = chosen};
         for (int64_t row = 0; row < rows; row++) {
             const float gate = e < gates->count ? gates->routed[row * gates->count + e] : gates->shared[row];
-            if (gate != 0 && (like == NULL || like[row] == row))
+            if (gate != 0)
                 *which++ = (int32_t)row, *chosen++ = gate, term->count++;
         }
     }
@@ -212,7 +211,7 @@ static int64_t take_resident(Experts *job, const Term *listed, const Part *parts
 }
 
 static int compute_waves(Experts *job, const Term *listed, const Part *parts, const Stream *stream,
-                         const int32_t *asking, uint64_t working, const int32_t *like)
+                         const int32_t *asking, uint64_t working)
 {
     Pager *pager = stream->pass->pager;
     int64_t left = take_resident(job, listed, parts, asking, pager);
@@ -225,7 +224,7 @@ static int compute_waves(Experts *job, const Term *listed, const Part *parts, co
         if (rows > 0 && job->on_gpu.count > 0) /* in the place of an expert that it contains */
             job->terms[job->count++] = job->on_gpu;
         if (done && left == 0)
-            done = coeld_add_last_terms(job->team, stream, job->terms, job->count, working, like, sums), sums = NULL;
+            done = coeld_add_last_terms(job->team, stream, job->terms, job->count, working, sums), sums = NULL;
         else if (done && job->count > 0)
             done = coeld_add_early_terms(job->team, stream, job->terms, job->count, &sums);
         while (job->count > 0)
@@ -243,22 +242,20 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     const int64_t rows = stream->rows, count = shape->count + shape->shared, lists = gates->count + 1;
     const int64_t all = rows * lists, weights = 3 * shape->width * stream->hidden;
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
-    const size_t size = (size_t)(count + lists) * sizeof(Term) + (size_t)count * sizeof(Asked) + (size_t)(2 * all + 2 * count + rows) * 4;
+    const size_t size = (size_t)(count + lists) * sizeof(Term) + (size_t)count * sizeof(Asked) + (size_t)(2 * all + 2 * count) * 4;
     Term *listed = scratch_new(size);
     if (listed == NULL)
         return 0;
     Experts job = {team, shape, gates->count, widest, .asked = (Asked *)(listed + lists + count), listed + lists};
     float *chosen = (float *)(job.asked + count);
-    int32_t *which = (int32_t *)(chosen + all), *asking = which + all, *like = NULL;
-    if (stream->pass->pruning.allowed > 0)
-        coeld_thin_out(team->with, stream, gates->routed, gates->count, like = asking + 2 * count);
-    list_terms(listed, gates, shape->shared > 0, like, rows, which, chosen);
+    int32_t *which = (int32_t *)(chosen + all), *asking = which + all;
+    list_terms(listed, gates, shape->shared > 0, rows, which, chosen);
     for (int64_t e = 0; e < count; e++)
         asking[e] = (int32_t)term_of(&job, listed, e)->count;
     Group *group = stream->pass->group;
     const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
     job.on_gpu = coeld_gpu_experts(team, shape, experts, stream, gates, asking);
-    const int done = compute_waves(&job, listed, experts, stream, asking, working, like);
+    const int done = compute_waves(&job, listed, experts, stream, asking, working);
     for (int64_t i = 0; i < job.forms; i++)
         rows_free(&job.rounded[i]);
     scratch_free(listed);

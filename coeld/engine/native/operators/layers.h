@@ -64,12 +64,6 @@ typedef struct {
     const uint8_t *keep; /* for each page, KEEP_STATE and KEEP_INPUTS */
 } Segment;
 
-/* Squared relative errors: of an average row at most, and the sum of those that were made, by so many. */
-typedef struct {
-    float allowed, made;
-    int64_t count;
-} Loss;
-
 /* Supplies offloaded experts, whose Part in a Pass has no weights, in waves as they arrive in memory. */
 typedef struct {
     /* Returns the number of parts in the next wave, which stay valid until the next call; -1: the pass has failed. A
@@ -91,7 +85,8 @@ typedef struct {
     int64_t segment_count;
     int64_t first_logit, logits; /* this rank's part of the vocabulary */
     PageLayout page;
-    Loss pruning, fusion; /* only a batch of one segment may lose anything */
+    const uint8_t *limits; /* (pruned_layers, rows): see Stream */
+    int64_t pruned_layers; /* the model's first so many layers have limits */
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
 } Pass;
@@ -107,6 +102,7 @@ typedef struct {
     float *y;
     int64_t rows, hidden;
     float unit; /* without a residual: what stands in for its magnitude */
+    const uint8_t *limits; /* (rows), or NULL: the most routed experts of each; 0: no feed-forward block at all */
 } Stream;
 
 /* y (rows, n) = x (rows, k) @ W.T + b. All return 0 if there is no memory. */
@@ -149,8 +145,7 @@ typedef struct {
     Activation activation;
 } ExpertShape;
 
-/* Adds gate * expert(x) of each. Experts that are `gates->count` apart are slices or stripes of one. Where
- * the pass may lose something, gates are thinned out. */
+/* Adds gate * expert(x) of each. Experts that are `gates->count` apart are slices or stripes of one. */
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
                   const Gates *gates);
 
@@ -168,6 +163,19 @@ typedef struct {
 
 /* Writes the segments' keys and values to their pages, and adds what each shard attends to. */
 int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream);
+
+/* ---- prompt tokens with fewer experts: pruning.c --------------------------------------------- */
+
+enum { UNPRUNED = 255 }; /* as a limit; as in coeld/engine/batch.py */
+
+/* Reduce each row of gates (rows, experts) to its limit, which is not 0. */
+void coeld_prune_gates(float *gates, const uint8_t *limits, int64_t rows, int64_t experts);
+
+/* Make `active` a stream of the rows whose limit is not 0; there may be none. 0: no memory. */
+int coeld_gather_active(const Stream *all, Stream *active);
+
+/* Copy its results back, and free it. The other rows become their residual times `scale`. */
+void coeld_scatter_active(const Stream *all, const Stream *active, float scale);
 
 /* ---- blocks whose output is normed before it is added: post_norms.c ------------------------- */
 

@@ -178,6 +178,19 @@ static int feed_forward(const Kernel *self, const Team *team, Stream *stream, vo
     return done;
 }
 
+/* Rows that skip the block are neither computed nor sent. If all do, there is no all-reduce. */
+static int pruned_feed_forward(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+{
+    if (self->place.layer < stream->pass->pruned_layers)
+        stream->limits = stream->pass->limits + self->place.layer * stream->rows;
+    Stream active;
+    if (!coeld_gather_active(stream, &active))
+        return 0;
+    const int done = active.rows == 0 || feed_forward(self, team, &active, own);
+    coeld_scatter_active(stream, &active, self->layer_scale);
+    return done;
+}
+
 static int experts(const Kernel *self, const Team *team, Stream *stream, void *const *own)
 {
     stream->residual = own[0];
@@ -304,8 +317,8 @@ static const Operator operators[] = {
     {ASKED, "DeltaNet", delta_net, "fFlfllfff",
      {OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim), RECURRENT(grouped)}},
     {ASKED, "ShortConv", short_conv, "fFlf", {OF_RECURRENT}},
-    {ASKED, "FeedForward", feed_forward, "fFlLFFFF",
-     {OF_EXPERTS, COUNT("first_part", first_part), COUNT("shared", experts.shared),
+    {ASKED, "FeedForward", pruned_feed_forward, "fFlLFFFF",
+     {OF_EXPERTS, COUNT("layer", place.layer), COUNT("first_part", first_part), COUNT("shared", experts.shared),
       COUNT("shared_width", experts.shared_width), COUNT("routed", router.experts), COUNT("chosen", router.chosen),
       COUNT("sigmoid", router.sigmoid), COUNT("renormalise", router.renormalise), REAL("scale", router.scale),
       REAL("router_epsilon", router.epsilon), REAL("epsilon", epsilon), REAL("layer_scale", layer_scale)}},

@@ -66,9 +66,7 @@ int coeld_parallel_experts(const Team *team, const ExpertShape *shape, const Par
     memcpy(x, stream->x, (size_t)half * sizeof *x);
     coeld_norm(team, stream->residual, norms->shared, norms->epsilon, rows, hidden, x + half);
     both.rows = 2 * rows;
-    stream->pass->fusion.allowed /= 2; /* it is per row */
     done = done && coeld_experts(team, shape, experts, &both, &gates);
-    stream->pass->fusion.allowed *= 2;
     if (done)
         team->share(team, join_some, row_groups(rows), &(Joining){team->with, stream, *norms, y, y + half});
     scratch_free(x);

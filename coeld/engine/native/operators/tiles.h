@@ -79,19 +79,13 @@ typedef struct {
     float *gates;   /* NULL: all 1 */
 } Term;
 
-/* y = residual + these terms, and those of the other devices that are `working` (a bit for each place). Row i
- * gets the sum of row like[i]; NULL: its own. 0: no memory. */
-int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
-                    const int32_t *like);
+/* y = residual + these terms, and those of the other devices that are `working` (a bit for each place). 0: no memory. */
+int coeld_add_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working);
 
 /* The same in several calls, so that weights need not be in memory all at once. `sums` is NULL at first; the last
  * call frees it. */
 int coeld_add_early_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, double **sums);
 int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, uint64_t working,
-                         const int32_t *like, double *sums);
-
-/* Spare work and bytes within what a pass may lose: gates (rows, count) become 0 where they hardly count, and
- * for a row that is nearly an earlier one, which `like` (rows) then names. */
-void coeld_thin_out(const Processor *with, const Stream *stream, float *gates, int64_t count, int32_t *like);
+                         double *sums);
 
 #endif

@@ -54,6 +54,7 @@ def forward(*segments, hidden=None, **batch) -> Forward:
         ([*OPENED, forward((1, 0, [5], 2))], "a segment that cannot be"),
         ([*OPENED, forward((1, 0, [10**6], 1))], "a segment that cannot be"),
         ([*OPENED, forward((1, 0, [5], 1, 0, [(0, 9, 9), (1, 9, 9)]))], "a segment that cannot be"),
+        ([*OPENED, forward((1, 0, [5], 1, 0, (), (0, 1, b"1")))], "a segment that cannot be"),
         ([*OPENED, forward((1, 0, [], 0))], "malformed"),
         ([*OPENED, forward((1, 0, [5] * 513, 1))], "a batch that cannot be"),
         ([*OPENED, forward((1, 0, [5], 1), (1, 0, [5], 1))], "a batch that cannot be"),
