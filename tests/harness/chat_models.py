@@ -57,11 +57,21 @@ MINICPM = f'{TOOLS}{{# <param name=" #}}{turns(ALL_CALLS)}{NO_THINKING}'
 QWEN = [
     AddedToken(m, special=False) for m in ("<tool_call>", "</tool_call>", "<think>", "</think>")
 ]
+QWEN4 = (
+    "{% set effort = reasoning_effort | default('off' if enable_thinking is false else 'xhigh') %}"
+    "{{ raise_exception('effort') if effort not in ('off', 'low', 'high', 'xhigh') }}"
+    "{{ raise_exception('conflict') if enable_thinking is sameas (effort == 'off') }}"
+    "Reasoning effort is set to {{ effort }}.{# <parameter= #}"
+    f"{TOOLS}{turns(ALL_CALLS)}<think>"
+    "{{ '</think>' if effort == 'off' else '\\n' }}"
+)
+"""This follows what vLLM and SGLang say of the template, which was not seen."""
 FAMILIES: dict[str, tuple[str, list[Any]]] = {
     "qwen": (f"{TOOLS}<think><tool_call>{turns(ALL_CALLS)}", QWEN),
     "qwen-thinking": (f"{TOOLS}<tool_call>{turns(ALL_CALLS)}<think>\n", QWEN),
     "qwen-coder": (f"{TOOLS}<tool_call><parameter={turns(ALL_CALLS)}", QWEN),
     "qwen3.5": (f"{TOOLS}{NO_QUERY}<tool_call><parameter={turns(ALL_CALLS)}<think>\n", QWEN),
+    "qwen4": (QWEN4, ["<tool_call>", "</tool_call>", "<think>", "</think>"]),
     "lfm": (
         f"List of tools: {TOOLS}{{# </think> #}}{turns()}",
         ["<|tool_call_start|>", "<|tool_call_end|>", *QWEN[2:]],

@@ -18,12 +18,13 @@ from jinja2 import Template, TemplateError
 from msgspec.structs import replace
 
 from coeld.engine.text import history
+from coeld.engine.text.efforts import effort_variables
 from coeld.engine.text.history import Messages
 from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
 from coeld.engine.text.tokenizer import ModelText
 from coeld.errors import BadRequest
 from coeld.wire.images import marks_in, split
-from coeld.wire.requests import Call, Effort, GenerationRequest, Message, Tool
+from coeld.wire.requests import Call, GenerationRequest, Message, Tool
 
 TEMPLATE_ERRORS: Final = (
     *(TemplateError, TypeError, ValueError, LookupError, AttributeError),
@@ -32,16 +33,6 @@ TEMPLATE_ERRORS: Final = (
 """A template's code raises these for messages that it was not written for."""
 ID: Final = re.compile(r"[a-zA-Z0-9]{9}")
 """Mistral's templates demand call ids of this form."""
-EFFORTS: Final[dict[Effort, str]] = {
-    "none": "low",
-    "minimal": "low",
-    "low": "low",
-    "medium": "medium",
-    "high": "high",
-    "xhigh": "high",
-    "max": "high",
-}
-"""Maps each effort to gpt-oss's word for it."""
 TOOLS: Final = """You can call these tools:
 %s
 To call one, write nothing but this, with its name and its arguments as JSON:
@@ -92,7 +83,7 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
         instructions.append(DOCUMENTS % "\n\n".join(map(_document_text, documents)))
     if instructions:
         messages = tuple(history.with_instructions(messages, "\n\n".join(instructions)))
-    variables = _thinking(ask.effort) | ask.template | text.special_tokens
+    variables = effort_variables(text.written, ask) | ask.template | text.special_tokens
     variables["documents"] = documents or None
     try:
         if text.knows_tools and (keywords := support.unprinted_keywords):
@@ -240,14 +231,6 @@ def _document_text(document: Mapping[str, Any]) -> str:
 def offered(ask: GenerationRequest) -> tuple[Tool, ...]:
     """Return the tools that may be called."""
     return () if ask.tool_choice == "none" else ask.tools
-
-
-def _thinking(effort: Effort | None) -> dict[str, Any]:
-    """Return the variables that set the reasoning effort in the templates of several families."""
-    if effort is None:
-        return {}
-    thinks = effort != "none"
-    return {"enable_thinking": thinks, "thinking": thinks, "reasoning_effort": EFFORTS[effort]}
 
 
 def _tool(tool: Tool, text_defaults: bool = False) -> dict[str, Any]:

@@ -4,8 +4,10 @@ A format is recognized by the markers in the chat template. A model whose templa
 support is instructed to use the Hermes format.
 """
 
+from collections.abc import Collection
 from typing import Final, Literal, NamedTuple
 
+from coeld.engine.text.efforts import OFF, levels_of
 from coeld.store.capabilities import CHANNEL, THINKING
 from coeld.wire.requests import OutputFormat, Tool
 
@@ -38,6 +40,8 @@ class Dialect(NamedTuple):
     to close; an opener without it is only mentioned there. None: no call ends reasoning."""
     tags: tuple[str, ...] = ()
     """Tokens of calls that also occur in ordinary text, as in `#include <functional>`."""
+    token_only: bool = False
+    """Only the opener's own token begins a call. Spelled out, it is text."""
 
 
 HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",), call_head='\n{"name":')
@@ -54,6 +58,8 @@ QWEN_CODER: Final = Dialect(
     "xml", ("<tool_call>", FUNCTION), ("</tool_call>",), call_head=f"\n{FUNCTION}"
 )
 """Also Qwen3.5 and 3.6."""
+QWEN4: Final = Dialect("xml", ("<tool_call>",), ("</tool_call>",), token_only=True)
+"""Qwen4's own parser takes neither a bare function nor a call within reasoning for a call."""
 MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",), listed=True)
 MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))
 LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
@@ -119,10 +125,14 @@ class Expected(NamedTuple):
         return self.dialect.openers[0] + head if self.tools and head is not None else ""
 
 
-def dialect_of(template: str) -> Dialect:
+def dialect_of(template: str, added_tokens: Collection[str]) -> Dialect:
+    """Qwen4's template differs from those of its predecessors in having the effort "off"."""
     if "tools" not in template:
         return HERMES
-    return next((dialect for sign, dialect in SIGNS if sign in template), HERMES)
+    found = next((dialect for sign, dialect in SIGNS if sign in template), HERMES)
+    if found is QWEN_CODER and OFF in levels_of(template) and QWEN4.openers[0] in added_tokens:
+        return QWEN4
+    return found
 
 
 def thoughts_after(prompt: str, prefill: str, template: str) -> Thoughts | None:

@@ -126,7 +126,10 @@ class _Rules:
     def _text_or_calls(self) -> Iterator[str]:
         yield TEXT
         for opener in self._dialect.openers:
-            yield f"{self._text_until(opener)} {self._calls(opener)}"
+            if self._dialect.token_only:
+                yield f"{TEXT} {self._mark(opener)} {self._calls(opener)}"
+            else:
+                yield f"{self._text_until(opener)} {self._calls(opener)}"
         if self._dialect.syntax == "json":
             yield f"{self._unmarked_call(FENCE)} {self._after_call()}"
             in_list = rf"{FENCE}\[{SPACE}"

@@ -62,8 +62,9 @@ class OutputParser:
         self._steps = (_harmony if expected.dialect is HARMONY else _plain)(self._source, expected)
 
     def push(self, text: str) -> list[OutputPiece]:
-        """Add text, and return the pieces that are certain now."""
+        """Add the text of a token, and return the pieces that are certain now."""
         self._source.text += text
+        self._source.latest = text
         next(self._steps, None)
         found = self._source.pieces
         self._source.pieces = []
@@ -85,6 +86,8 @@ class _Source:
 
     def __init__(self) -> None:
         self.text = ""
+        self.latest = ""
+        """This is the text of the latest token."""
         self.over = False
         """Nothing more comes."""
         self.cut = False
@@ -139,6 +142,16 @@ def _until(source: _Source, kind: Kind, marks: Sequence[str]) -> Generator[None,
         yield
 
 
+def _until_token(source: _Source, mark: str) -> Steps:
+    """Emit text until this mark comes as one token, and leave the mark unread."""
+    while not source.latest.endswith(mark):
+        source.emit("text", source.take(len(source.text)))
+        if source.over:
+            return
+        yield
+    source.emit("text", source.take(len(source.text) - len(mark)))
+
+
 def _peek(source: _Source, marks: Collection[str]) -> Generator[None, None, str]:
     """Return the mark that comes next after spaces, or was cut off; "" if there is none."""
     while True:
@@ -168,6 +181,9 @@ def _plain(source: _Source, expected: Expected) -> Steps:
         if (yield from _peek(source, openers)):
             return
         openers = ()
+    if openers and expected.dialect.token_only:
+        yield from _until_token(source, openers[0])
+        return
     at_start = expected.thoughts or not thought  # as the grammar sees it
     if thought and expected.dialect is GRANITE and (yield from _skip(source, RESPONSE)):
         mark = yield from _until(source, "text", [*openers, END_RESPONSE])

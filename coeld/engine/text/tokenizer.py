@@ -124,7 +124,8 @@ class ModelText:
         added = self.tokenizer.get_added_tokens_decoder().items()
         self.control = {token.content: index for index, token in added if token.special}
         channels = {CHANNEL, MESSAGE} <= self.control.keys()
-        self.dialect = HARMONY if channels else dialect_of(self.written)
+        spellings = {token.content for _, token in added}
+        self.dialect = HARMONY if channels else dialect_of(self.written, spellings)
         self.knows_tools = "tools" in self.written
         self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
         more = self.ids_of(GEMMA_ENDS) if self.ids_of(GEMMA_ENDS[:1]) else ()

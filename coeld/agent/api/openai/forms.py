@@ -110,7 +110,7 @@ class ToolFields(Struct, kw_only=True):
     tool_choice: Literal["auto", "none", "required", "any"] | ToolChoiceObject = "auto"
     function_call: Literal["auto", "none"] | FunctionName = "auto"
     parallel_tool_calls: bool | None = None
-    reasoning_effort: Effort | None = None
+    reasoning_effort: Effort | Literal["off"] | None = None
     chat_template_kwargs: dict[str, Any] = {}
     reasoning: ReasoningOptions | bool = ReasoningOptions()
     thinking: ReasoningOptions | bool = ReasoningOptions()
@@ -195,7 +195,8 @@ def tools_of(params: ToolFields) -> dict[str, Any]:
 
 def _effort(params: ToolFields) -> Effort | None:
     """Return the reasoning effort, from the first of its fields that is given."""
-    given = [params.reasoning_effort, params.think, params.enable_thinking]
+    named: Effort | None = "none" if params.reasoning_effort == "off" else params.reasoning_effort
+    given = [named, params.think, params.enable_thinking]
     for one in params.reasoning, params.thinking:
         if isinstance(one, bool):
             given.append(one)

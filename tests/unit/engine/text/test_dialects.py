@@ -49,6 +49,7 @@ DOCUMENTED = [
     ("minicpm-plain", f"<think>\nHm.\n</think>\n\n{PARAMS}{PARAMS}"),
     ("qwen3.5", f"Hm.\n</think>\n\n{XML}\n{XML}"),
     ("qwen3.5", f"Hm.\n{XML}\n{XML}"),
+    ("qwen4", f"Hm.\n</think>\n\n{XML}\n{XML}"),
     ("qwen", f"<think>\nHm.\n{HERMES}"),
     ("plain-markers", f"<think>Hm.{HERMES}"),
     ("lfm", f"<think>Hm.<|tool_call_start|>[{PYTHON}]<|tool_call_end|>"),
@@ -92,6 +93,7 @@ WRITTEN = [
     ("granite", f'```json\n{{\n  "name": "light",\n  "arguments": {ARGS}\n}}\n```'),
     ("qwen", f"<think>\nHm.\n</think>\n\nSure.\n{HERMES}"),
     ("qwen", f"<think>\nHm.\n</think>\n\n{CALL}"),
+    ("qwen4", f"Hm.\n</think>\n\nSure.\n\n{XML}"),
     ("qwen-coder", "Sure.\n\n" + XML.removeprefix("<tool_call>\n")),
     ("gpt-oss", f"{ANALYSIS}<|channel|>commentary<|message|>Sure.{NEXT}{HARMONY}"),
 ]
@@ -226,7 +228,7 @@ def test_one_call_where_the_client_or_the_template_allows_no_more(family) -> Non
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in NAMES if name not in ("qwen-coder", "qwen3.5", "minicpm-plain")]
+    "name", sorted({*NAMES} - {"qwen-coder", "qwen3.5", "qwen4", "minicpm-plain"})
 )
 @pytest.mark.parametrize("seed", range(3))
 def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, seed: int) -> None:
@@ -237,6 +239,17 @@ def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, se
     assert heard.reason == "tool_calls"
     for tool, arguments in heard.calls:
         validate(arguments, SCHEMAS[tool])
+
+
+def test_only_its_own_token_after_the_reasoning_begins_a_call_of_qwen4(family) -> None:
+    text, bare = family("qwen4"), XML.removeprefix("<tool_call>\n").removesuffix("</tool_call>")
+    spelled = [*text.tokens("<tool"), *text.tokens(f"_call>\n{bare}")]
+    heard = scripted(text, ASK, [*text.tokens(f"{XML}</think>{bare}"), *spelled])
+    assert (heard.reasoning, heard.calls, heard.reason) == (XML, [], "stop")
+    assert heard.text == f"{bare}<tool_call>\n{bare}"
+    heard = scripted(text, replace(ASK, effort="none"), [*spelled, *text.tokens(XML)])
+    assert (heard.reasoning, heard.calls) == ("", [LIGHT])
+    assert heard.text == f"<tool_call>\n{bare}".rstrip()
 
 
 def test_templates_tell_whether_a_model_can_think(family) -> None:

@@ -155,6 +155,31 @@ def test_efforts_and_variables_reach_the_template(family) -> None:
         prompt_of(with_template(text, "{{ nothing.at.all }}"), ask)
 
 
+@pytest.mark.parametrize(
+    ("named", "levels"),
+    [
+        ("'medium'", "low low low medium high high high"),
+        ("'xhigh', 'medium', 'low'", "low low low medium xhigh xhigh xhigh"),
+        ('"off", "low", "high", "xhigh"', "off low low high high xhigh xhigh"),
+    ],
+    ids=["gpt-oss", "Qwen3.8", "Qwen4"],
+)
+def test_each_effort_becomes_a_level_that_the_template_has(family, named, levels) -> None:
+    source = "{{ reasoning_effort if [" + named + "] }}"
+    text = with_template(family("qwen"), source)
+    text.written = source
+    efforts = "none", "minimal", "low", "medium", "high", "xhigh", "max"
+    asks = (GenerationRequest(messages=(user("hi"),), effort=effort) for effort in efforts)
+    assert [prompt_of(text, ask) for ask in asks] == levels.split()
+
+
+@pytest.mark.parametrize(("effort", "thinks"), [("high", False), ("none", True), (None, False)])
+def test_qwen4_gets_no_level_that_contradicts_the_requests_variable(family, effort, thinks) -> None:
+    variables = {"enable_thinking": thinks}
+    ask = GenerationRequest(messages=(user("hi"),), effort=effort, template=variables)
+    assert prompt_of(family("qwen4"), ask).endswith("<think>\n" if thinks else "</think>")
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_a_final_assistant_message_is_continued(family, name: str) -> None:
     messages = system("Be kind."), user("Capital?"), assistant("It is")

@@ -179,6 +179,7 @@ def test_a_tool_result_is_kept_when_its_call_was_trimmed_from_the_history() -> N
         ({"thinking": {"type": "disabled"}}, "none"),
         ({"enable_thinking": False}, "none"),
         ({"think": True}, "medium"),
+        ({"reasoning_effort": "off"}, "none"),
         ({"reasoning": {}}, None),
     ],
 )

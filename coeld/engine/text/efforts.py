@@ -1,0 +1,41 @@
+"""Translates a request's reasoning effort into the variables of a chat template. Pure.
+
+Families name their levels differently, and their templates refuse other names: gpt-oss has low,
+medium and high, Qwen3.8 low, medium and xhigh, and Qwen4 off, low, high and xhigh.
+"""
+
+import re
+from typing import Any, Final
+
+from coeld.wire.requests import Effort, GenerationRequest
+
+OFF: Final = "off"
+USUAL_LEVELS: Final = frozenset(("low", "medium", "high"))
+QUOTED_LEVEL: Final = re.compile(r"""['"](off|low|medium|high|xhigh)['"]""")
+NEAREST: Final[dict[Effort, tuple[str, ...]]] = {
+    "none": (OFF, "low"),
+    "minimal": ("low",),
+    "low": ("low",),
+    "medium": ("medium", "high"),
+    "high": ("high", "xhigh"),
+    "xhigh": ("xhigh", "high"),
+    "max": ("xhigh", "high"),
+}
+"""Each effort becomes the first of these levels that the template has."""
+
+
+def levels_of(template: str) -> frozenset[str]:
+    """Return a template's levels. One that goes beyond the usual levels spells out its own."""
+    named = frozenset(QUOTED_LEVEL.findall(template))
+    return named if "xhigh" in named else USUAL_LEVELS
+
+
+def effort_variables(template: str, ask: GenerationRequest) -> dict[str, Any]:
+    """Return the variables that set the reasoning effort in the templates of several families."""
+    if ask.effort is None:
+        return {}
+    levels, nearest, thinks = levels_of(template), NEAREST[ask.effort], ask.effort != "none"
+    if OFF in levels and ask.template.get("enable_thinking", thinks) != thinks:
+        return {}  # the request's own variable wins, and a level would contradict it
+    level = next((one for one in nearest if one in levels), nearest[-1])
+    return {"enable_thinking": thinks, "thinking": thinks, "reasoning_effort": level}
