@@ -1,6 +1,7 @@
 """Writes a checkpoint that is in memory as a GGUF file, in one part or several, or any type."""
 
 from pathlib import Path
+from typing import Any
 
 import gguf
 import numpy as np
@@ -8,6 +9,16 @@ import numpy as np
 from lab.models.memory_checkpoint import MemoryCheckpoint
 
 Type = gguf.GGMLQuantizationType
+HASH_CONSTANTS = ".ple.layer_multipliers", ".ple.head_offsets", ".ple.head_vocab_sizes"
+
+
+def add_key(writer: gguf.GGUFWriter, key: str, value: Any) -> None:
+    """Writes a value in the type on which llama.cpp insists."""
+    own = gguf.GGUFValueType.get_type(value)
+    if key.endswith(HASH_CONSTANTS):
+        writer.add_key_value(key, value, own, own.UINT64)
+    else:
+        writer.add_key_value(key, value, own.UINT32 if own is own.INT32 and value >= 0 else own)
 
 
 def write_gguf(
@@ -18,9 +29,7 @@ def write_gguf(
     writer = gguf.GGUFWriter(path, architecture, split_max_tensors=split_tensors)
     for key, value in checkpoint.config.items():
         if key != "general.architecture":
-            own = gguf.GGUFValueType.get_type(value)
-            unsigned = own is own.INT32 and value >= 0  # llama.cpp insists on it
-            writer.add_key_value(key, value, own.UINT32 if unsigned else own)
+            add_key(writer, key, value)
     for name, tensor in checkpoint.tensors.items():
         value = np.ascontiguousarray(tensor, np.float32)
         if value.ndim > 1 and value.shape[-1] >= 32 and "_inp" not in name and kind is not Type.F32:

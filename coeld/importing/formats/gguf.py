@@ -10,6 +10,7 @@ Format: https://github.com/ggml-org/ggml/blob/master/docs/gguf.md, versions 2 an
 
 import re
 import struct
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -38,6 +39,11 @@ ALIGNMENTS: Final = {1 << bit for bit in range(21)}
 ARRAY_MAX: Final = 4_000_000
 PART_NAME: Final = re.compile(r"(.+)-([0-9]{5})-of-([0-9]{5})\.gguf")
 """Matches llama.cpp's names for the parts of a split file."""
+TABLE: Final = "per_layer_token_embd.weight"
+TABLE_FILE: Final = re.compile(r"(^|/|(?<!no)-)ple[-.][^/]*(?<=\.)gguf$", re.IGNORECASE)
+"""Matches llama.cpp's names for a file with only the n-gram table: ple-NAME.gguf, NAME-ple.gguf."""
+TABLE_KEYS: Final = ("general.name", ".ple.layer_multipliers", ".ple.head_vocab_sizes")
+"""A table's file must agree with its model's on the keys that end like these."""
 
 SCALARS: Final = dict(enumerate("BbHhIif?")) | dict(enumerate("Qqd", 10))
 """Maps metadata value types to struct codes."""
@@ -50,8 +56,11 @@ class GgufFile(Checkpoint):
 
     kind: Kind = "gguf"
 
-    def __init__(self, path: Path, files: Files = LOCAL) -> None:
-        """`path` names the file, or any of its parts.
+    def __init__(
+        self, path: Path, files: Files = LOCAL, tables: Callable[[], Iterable[Path]] | None = None
+    ) -> None:
+        """`path` names the file, or any of its parts. If the model lacks its n-gram table, `tables`
+        lists the files that may hold it; by default, those in the same folder.
 
         Raises BadModelFile or UnsupportedModel; OSError when the file cannot be opened.
         """
@@ -63,6 +72,15 @@ class GgufFile(Checkpoint):
             self._add(part.path, part.tensors)
         self.config, self.source = parts[0].metadata, parts[0].path.name
         self.licence = expect(self, "general.license", str, lambda _: True, "unknown")
+        if self.config.get(f"{self.config.get('general.architecture')}.ple.layers"):
+            if self.tensors.keys() == {TABLE}:
+                raise BadModelFile(
+                    f"{self.source} holds only an n-gram table. Name the model's other file: the "
+                    "table is found beside it."
+                )
+            if TABLE not in self.tensors:
+                found = _table_of(parts[0], tables() if tables else _tables_beside(path), files)
+                self._add(found.path, found.tensors)
 
     def vocabulary(self, rows: int) -> Vocabulary | None:
         return read_vocabulary(self, rows)
@@ -89,6 +107,28 @@ def _all_parts(found: "_Header", files: Files) -> "list[_Header]":
             part.bad(f"it is called part {number + 1} of {count}, and says {stated}")
         parts.append(part)
     return parts
+
+
+def _tables_beside(path: Path) -> list[Path]:
+    return [other for other in path.parent.iterdir() if TABLE_FILE.search(other.name)]
+
+
+def _table_of(model: "_Header", candidates: Iterable[Path], files: Files) -> "_Header":
+    """Returns the header of the model's table file. Of several quantizations, that is the one which
+    is named like the model, or else the smallest. Raises BadModelFile."""
+    twin = PART_NAME.sub(r"\1.gguf", model.path.name).replace("no-ple", "ple")
+    keys = [key for key in model.metadata if key.endswith(TABLE_KEYS)]
+    paths = sorted(candidates, key=lambda path: (path.name != twin, files.size(path), path))
+    for path in paths:
+        found = _Header(path, files)
+        same = all(found.metadata.get(key) in (None, model.metadata[key]) for key in keys)
+        if same and found.tensors.keys() == {TABLE}:
+            return found
+    others = f" Not of this model: {', '.join(path.name for path in paths)}." if paths else ""
+    raise BadModelFile(
+        f"{model.path.name} was converted without its n-gram table, which the model needs. Put the "
+        f"table's file in the same folder, as ple-NAME.gguf or NAME-ple.gguf.{others}"
+    )
 
 
 class _Header:

@@ -13,7 +13,7 @@ from coeld.importing.families.settings import text_config
 from coeld.importing.formats.checkpoint import Checkpoint, Kind, unusable
 from coeld.importing.formats.files import LOCAL, Files
 from coeld.importing.formats.folder import CONFIG, Folder, read_config
-from coeld.importing.formats.hf_vocabulary import read_vocabulary
+from coeld.importing.formats.hf_vocabulary import COMPATIBLE, read_vocabulary
 from coeld.importing.formats.safetensors_file import read_header
 from coeld.importing.formats.vocabulary import Vocabulary
 
@@ -46,6 +46,8 @@ class HfFolder(Checkpoint, Folder):
         check_quantization(self.config, self.source)
         self.licence = self._licence()
         self.files += [self.path(name) for name in (CONFIG, *TEXTS) if self.has(name)]
+        compatible = self.subfolder(COMPATIBLE)
+        self.files += [compatible.path(name) for name in TEXTS if compatible.has(name)]
         for name in [WHOLE] if files.exists(folder / WHOLE) else shards(self):
             self._add(self.path(name), read_header(self.path(name), files))
 

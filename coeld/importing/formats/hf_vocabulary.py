@@ -3,6 +3,9 @@
 tokenizer.json is taken as it is, but for padding and truncation, which some checkpoints left in it
 from training. Special tokens are found where transformers finds them: tokenizer_config.json, then
 generation_config.json and config.json, as texts or ids.
+
+Qwen4's own tokenizer is Python code, which is never run. Its folder has the usual files in
+tokenizer-compat/, and these take precedence.
 """
 
 from collections.abc import Mapping
@@ -16,6 +19,7 @@ from coeld.importing.formats.folder import Folder
 from coeld.importing.formats.vocabulary import Vocabulary, compiled, end_tokens, recommended
 from coeld.store.chat_template import checked
 
+COMPATIBLE = "tokenizer-compat"
 OLD_FILES = ("tokenizer.model", "vocab.json", "spiece.model")
 NO_TOKEN = "is no token"
 OTHER_TOKENS = ("unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
@@ -24,21 +28,19 @@ OTHER_TOKENS = ("unk_token", "sep_token", "pad_token", "cls_token", "mask_token"
 def read_vocabulary(folder: Folder, config: Mapping[str, Any], rows: int) -> Vocabulary | None:
     """Returns the folder's tokenizer, or None. `config` is the model's, and `rows` counts the
     embedding's rows. Raises BadModelFile, UnsupportedModel."""
-    if not folder.has("tokenizer.json"):
-        if old := next(filter(folder.has, OLD_FILES), None):
-            raise UnsupportedModel(
-                f"{folder.source} has its tokenizer in {old} only. coeld reads tokenizer.json; "
-                "transformers writes it: AutoTokenizer.from_pretrained(...).save_pretrained(...)."
-            )
+    holder = _holder(folder, "tokenizer.json")
+    if not holder.has("tokenizer.json"):
+        _refuse_other_tokenizers(folder)
         return None
-    data, tokenizer = compiled(folder.json("tokenizer.json"), folder.source)
+    data, tokenizer = compiled(holder.json("tokenizer.json"), folder.source)
     tokens: dict[str, int] = tokenizer.get_vocab(with_added_tokens=True)
     if max(tokens.values(), default=0) >= rows:
         raise BadModelFile(
             f"{folder.source} has tokens up to {max(tokens.values())} for {rows} rows of the "
             "embedding. The files do not belong together; get them again."
         )
-    own, generation = map(folder.json_if_any, ("tokenizer_config.json", "generation_config.json"))
+    own = _holder(folder, "tokenizer_config.json").json_if_any("tokenizer_config.json")
+    generation = folder.json_if_any("generation_config.json")
 
     def named(key: str) -> int | None:
         text = _text(own.get(key))
@@ -70,6 +72,26 @@ def read_vocabulary(folder: Folder, config: Mapping[str, Any], rows: int) -> Voc
     )
 
 
+def _holder(folder: Folder, name: str) -> Folder:
+    """Returns the folder from which this file of the tokenizer is read."""
+    inner = folder.subfolder(COMPATIBLE)
+    return inner if inner.has(name) else folder
+
+
+def _refuse_other_tokenizers(folder: Folder) -> None:
+    """Raises UnsupportedModel if a folder without tokenizer.json has a tokenizer all the same."""
+    if old := next(filter(folder.has, OLD_FILES), None):
+        raise UnsupportedModel(
+            f"{folder.source} has its tokenizer in {old} only. coeld reads tokenizer.json; "
+            "transformers writes it: AutoTokenizer.from_pretrained(...).save_pretrained(...)."
+        )
+    if folder.json_if_any("tokenizer_config.json").get("auto_map"):
+        raise UnsupportedModel(
+            f"the tokenizer of {folder.source} is Python code, which coeld never runs, and there "
+            f"is no {COMPATIBLE}/tokenizer.json. Download that folder too, or use a GGUF file."
+        )
+
+
 def _text(token: Any) -> Any:
     """Returns the text of a token that is given as a text, or as an object around it."""
     return token.get("content") if isinstance(token, dict) else token
@@ -82,9 +104,9 @@ def _add_bos(configured: Any, tokenizer: Tokenizer, bos: int) -> bool:
 
 def _chat_template(folder: Folder, config: Mapping[str, Any]) -> str:
     """Reads the template from its own file, or else from the configuration."""
-    if folder.has("chat_template.jinja"):
+    if (holder := _holder(folder, "chat_template.jinja")).has("chat_template.jinja"):
         try:
-            return folder.text("chat_template.jinja").decode()
+            return holder.text("chat_template.jinja").decode()
         except UnicodeDecodeError as exc:
             raise BadModelFile(f"chat_template.jinja of {folder.source} is not UTF-8.") from exc
     found = config.get("chat_template")

@@ -34,7 +34,7 @@ from coeld.importing.encoders.vision_import import choose_projector
 from coeld.importing.families import blueprint, check_family
 from coeld.importing.formats.checkpoint import Checkpoint, unusable
 from coeld.importing.formats.folder import CONFIG, TEXT_BYTES_MAX, Folder, read_config
-from coeld.importing.formats.gguf import GgufFile
+from coeld.importing.formats.gguf import TABLE_FILE, GgufFile
 from coeld.importing.formats.hf_folder import (
     CARD,
     INDEX,
@@ -45,6 +45,7 @@ from coeld.importing.formats.hf_folder import (
     check_quantization,
     shards,
 )
+from coeld.importing.formats.hf_vocabulary import COMPATIBLE
 from coeld.importing.progress import Progress
 from coeld.importing.sources.catalogue import CatalogueEntry
 from coeld.importing.sources.download import Download
@@ -129,7 +130,8 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
     except UnknownModel as exc:
         raise repository.offline or exc from None
     paths = [download.add(repository.files[name]) for name in names]
-    checkpoint = GgufFile(paths[0], download)
+    tables = [file for name, file in repository.files.items() if TABLE_FILE.search(name)]
+    checkpoint = GgufFile(paths[0], download, lambda: map(download.add, tables))
     checkpoint.source = f"{repository.title}:{names[0]}"
     refuse_gguf_encoder(checkpoint)
     if projector := choose_projector(names[0], repository.files):
@@ -140,7 +142,8 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
 
 def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
     folder, title, files = download.folder, repository.title, repository.files
-    complete = files.keys() >= {CONFIG, "tokenizer.json"} and files.keys() & {WHOLE, INDEX}
+    tokenizers = {"tokenizer.json", f"{COMPATIBLE}/tokenizer.json"}
+    complete = CONFIG in files and files.keys() & tokenizers and files.keys() & {WHOLE, INDEX}
     if repository.offline and not complete:
         raise repository.offline
     _save(repository, folder, CONFIG)
@@ -156,7 +159,7 @@ def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
         if name not in files:
             raise repository.offline or unusable(title, "model", f"{name[:200]!r} is missing")
         download.add(files[name])
-    for name in (CARD, *TEXTS, *PROCESSORS):
+    for name in (CARD, *TEXTS, *PROCESSORS, *(f"{COMPATIBLE}/{text}" for text in TEXTS)):
         _save(repository, folder, name)
     return (EncoderFolder if embeds else HfFolder)(folder, title, download)
 

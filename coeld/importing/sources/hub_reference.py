@@ -19,9 +19,11 @@ REFERENCE: Final = re.compile(
 )
 PAGE: Final = re.compile(r"([^/]+/[^/]+)/(tree|blob|resolve)/([^/]+)(?:/(.+))?")
 SUFFIX: Final = re.compile(r"(?:-\d{5}-of-\d{5})?\.gguf$", re.IGNORECASE)
-COMPANION: Final = re.compile(r"mmproj|imatrix$|^(?:eagle3|mtp)-", re.IGNORECASE)
+COMPANION: Final = re.compile(
+    r"mmproj|imatrix$|^(?:eagle3|mtp)-|(?:^|/|(?<!no)-)ple(?:[-.]|$)", re.IGNORECASE
+)
 """Matches GGUF files that are not the model: vision projectors, importance matrices, draft
-heads."""
+heads, n-gram tables."""
 DEFAULT_TAGS: Final = ("Q4_K_M", "MXFP4", "Q4_0", "Q8_0")
 
 

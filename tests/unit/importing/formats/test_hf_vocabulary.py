@@ -41,6 +41,22 @@ def test_what_the_files_say_about_tokens(folder: Path) -> None:
     assert Tokenizer.from_str(found.json.decode()).encode(text).ids == original.encode(text).ids
 
 
+def test_a_tokenizer_in_python_is_replaced_by_the_compatible_one_or_refused(folder: Path) -> None:
+    before, compatible = read(folder), folder / "tokenizer-compat"
+    change(folder, "tokenizer_config.json", chat_template=None)
+    compatible.mkdir()
+    for name in "tokenizer.json", "tokenizer_config.json":
+        (folder / name).rename(compatible / name)
+    (compatible / "chat_template.jinja").write_text(CHAT_TEMPLATE)
+    code = {"auto_map": {"AutoTokenizer": ["tokenization_qwen4.Qwen4Tokenizer", None]}}
+    (folder / "tokenizer_config.json").write_text(json.dumps(code))
+    assert read(folder) == before
+    assert compatible / "tokenizer.json" in HfFolder(folder).files
+    (compatible / "tokenizer.json").unlink()
+    with pytest.raises(UnsupportedModel, match=r"Python code.*tokenizer-compat"):
+        read(folder)
+
+
 def test_what_the_maker_recommends_for_sampling_is_kept_if_it_can_be_meant(folder: Path) -> None:
     values = {"temperature": 0.6, "top_k": 20, "top_p": 7.0, "min_p": "low", "do_sample": True}
     change(folder, "generation_config.json", **values)

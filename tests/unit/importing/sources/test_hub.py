@@ -124,6 +124,15 @@ def test_a_model_is_fetched_imported_and_called_by_its_commit(hub, store, folder
     assert not (tmp_path / "cache").exists()
 
 
+def test_the_tokenizer_is_fetched_from_its_own_folder(hub, store, folder, tmp_path) -> None:
+    moved = hub.repositories["tiny/moved"] = shutil.copytree(folder, tmp_path / "moved")
+    (moved / "tokenizer-compat").mkdir()
+    for name in "tokenizer.json", "tokenizer_config.json":
+        (moved / name).rename(moved / "tokenizer-compat" / name)
+    local = add(Store(tmp_path / "local"), str(folder))
+    assert add(store, "hf:tiny/moved").blobs() == local.blobs()
+
+
 @pytest.mark.parametrize("fault", [None, "drop", "whole"])
 def test_a_gguf_file_gives_what_its_local_copy_gives(hub, store, gguf, expected, fault) -> None:
     hub.faults[FILE] = fault
