@@ -28,7 +28,8 @@ from coeld.engine.text.tokenizer import Context
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
 from lab.daemons.driver import COELD
-from lab.models import random_gguf, random_hybrids
+from lab.models import random_hybrids
+from lab.models.chat_formats import CHATML
 
 QUESTION, MARK, ROUNDS = "What is this?", "7" * 24, 3
 HIDDEN, WIDTH, LAYERS, OUTPUT = 1152, 4304, 27, 2048
@@ -37,13 +38,9 @@ TEXT_LAYERS = 4
 
 def qwen(folder: str) -> None:
     """The whole encoder, in Q8_0 where the widths allow it, and a tenth of the language model."""
-    random_gguf.SPECIAL = [
-        "<|vision_start|>",
-        "<|image_pad|>",
-        "<|vision_end|>",
-        *random_gguf.SPECIAL,
-    ]
-    random_hybrids.write(Path(folder, "qwen.gguf"), "qwen35moe", TEXT_LAYERS)
+    special = "<|vision_start|>", "<|image_pad|>", "<|vision_end|>", *CHATML.special
+    chat = CHATML._replace(special=special)
+    random_hybrids.write(Path(folder, "qwen.gguf"), "qwen35moe", TEXT_LAYERS, chat=chat)
     writer, rng = (
         gguf.GGUFWriter(Path(folder, "mmproj-qwen.gguf"), "clip"),
         np.random.default_rng(0),

@@ -16,18 +16,16 @@ import numpy as np
 from gguf import GGMLQuantizationType as Type
 from tokenizers.pre_tokenizers import ByteLevel
 
+from lab.models.chat_formats import CHATML, ChatFormat
+
 LAYERS, HIDDEN, HEADS, KV_HEADS, HEAD_DIM = 48, 2048, 32, 4, 128
 EXPERTS, TOP_K, EXPERT_WIDTH, VOCAB, CONTEXT = 128, 8, 768, 151_936, 40_960
 DEVIATION = 0.02
 EMBEDDING_GAIN = 1024
 """Otherwise all tokens end up with the same hidden state, and choose the same few experts."""
-SPECIAL = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 EOS = VOCAB - 1
-TEMPLATE = (
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
-)
 SCALES = {Type.Q4_0: (0, 4.6), Type.Q4_K: (0, 265), Type.Q6_K: (-1, 18.5 * 74)}
+SCALES |= {Type.Q8_0: (0, 74), Type.IQ4_NL: (0, 67)}
 """Which float16 of a block is its scale, and the deviation of random blocks at a scale of one."""
 
 Shape = tuple[int, ...]
@@ -66,9 +64,11 @@ def weights_bytes(layers: int) -> int:
 def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape, gain: int = 1) -> np.ndarray:
     if len(shape) == 1:
         return np.ones(shape, np.float32)
-    if kind == Type.F32:
-        router = rng.standard_normal(shape, np.float32) * np.float32(DEVIATION)
-        return (router.view(np.uint32) & 0xFFFF0000).view(np.float32)
+    if kind in (Type.F32, Type.BF16):
+        bits = (rng.standard_normal(shape, np.float32) * np.float32(DEVIATION)).view(np.uint32)
+        if kind == Type.BF16:
+            return (bits >> 16).astype(np.uint16)
+        return (bits & 0xFFFF0000).view(np.float32)
     raw = rng.bit_generator.random_raw(tensor_bytes(kind, shape) // 8)
     column, deviation = SCALES[kind]
     blocks = raw.view(np.uint16).reshape(-1, gguf.GGML_QUANT_SIZES[kind][1] // 2)
@@ -80,20 +80,26 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape, gain: int 
     return raw.view(np.uint8)
 
 
-def add_vocabulary(writer: gguf.GGUFWriter, size: int = VOCAB) -> None:
-    """A byte-level BPE of full size: all bytes, then lowercase strings of growing length."""
+def byte_pairs(size: int) -> tuple[list[str], list[str]]:
+    """Returns the tokens and merges of a byte-level BPE: all bytes, then lowercase strings of
+    growing length."""
     alphabet = sorted(ByteLevel.alphabet())
     spellings = (itertools.product(string.ascii_lowercase, repeat=n) for n in (2, 3, 4))
-    count = size - len(alphabet) - len(SPECIAL)
-    words = [*map("".join, itertools.islice(itertools.chain(*spellings), count))]
+    words = [*map("".join, itertools.islice(itertools.chain(*spellings), size - len(alphabet)))]
+    return [*alphabet, *words], [f"{word[:-1]} {word[-1]}" for word in words]
+
+
+def add_vocabulary(writer: gguf.GGUFWriter, size: int = VOCAB, chat: ChatFormat = CHATML) -> None:
+    """The special tokens come last."""
+    tokens, merges = byte_pairs(size - len(chat.special))
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("qwen2")
-    writer.add_token_list([*alphabet, *words, *SPECIAL])
-    normal = [gguf.TokenType.NORMAL] * (size - len(SPECIAL))
-    writer.add_token_types(normal + [gguf.TokenType.CONTROL] * len(SPECIAL))
-    writer.add_token_merges([f"{word[:-1]} {word[-1]}" for word in words])
+    writer.add_token_list([*tokens, *chat.special])
+    normal = [gguf.TokenType.NORMAL] * len(tokens)
+    writer.add_token_types(normal + [gguf.TokenType.CONTROL] * len(chat.special))
+    writer.add_token_merges(merges)
     writer.add_eos_token_id(size - 1)
-    writer.add_chat_template(TEMPLATE)
+    writer.add_chat_template(chat.template)
 
 
 def add_shape(writer: gguf.GGUFWriter, layers: int) -> None:

@@ -16,6 +16,7 @@ import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Type
 
+from lab.models.chat_formats import CHATML, QWEN4, ChatFormat
 from lab.models.random_gguf import (
     EMBEDDING_GAIN,
     Shape,
@@ -23,11 +24,16 @@ from lab.models.random_gguf import (
     random_tensor,
     tensor_bytes,
 )
+from lab.models.tiny_files import add_key
 
 Model = tuple[dict[str, Any], dict[str, Shape], list[dict[str, Shape]]]
 """Metadata, the tensors outside the layers besides the embedding, and those of each layer."""
 Tensor = tuple[str, Type, Shape]
 FLOATS = "ffn_gate_inp", "conv1d", "shortconv.conv"
+OWN_TYPES = {"q_proj": Type.BF16, "k_proj": Type.BF16, "per_layer_token_embd": Type.IQ4_NL}
+"""These are the types of Qwen4's indexer and n-gram table in files of 4 bits."""
+TABLE_ROWS_PER_TOKEN = 4
+"""A hash head has this many rows for each token of the vocabulary, a tenth of the real number."""
 
 
 def attention(h: int, q: int, kv: int, dim: int, inner: int) -> dict[str, Shape]:
@@ -78,6 +84,39 @@ def qwen_next(layers: int, vocab: int) -> Model:
     return keys | routed(512, 10, 512) | {"feed_forward_length": 5120}, ends, each
 
 
+def qwen4(layers: int, vocab: int) -> Model:
+    """Qwen4-35B-A3B, with the sizes of its shape file, but a smaller n-gram table."""
+    keys, ends, each = qwen(layers, vocab)
+    h, wide, rank, rows = 2048, 4 * 2048, 256, TABLE_ROWS_PER_TOKEN * vocab
+    keys |= {"hyper_connection.count": 4, "hyper_connection.low_rank": rank}
+    indexer = {"head_count": 4, "key_length": 128, "top_k": 2048}
+    keys |= {f"attention.indexer.{key}": value for key, value in indexer.items()}
+    keys["attention.compress_ratios"] = [4 * ("attn_q" in layer) for layer in each]
+    sizes = [rows - 2 * head - 1 for head in range(16)]
+    table = {"layers": [1], "ngram_size": 3, "heads_per_ngram": 8, "conv_kernel": 4}
+    table |= {"eos_token_id": vocab - 3, "head_vocab_sizes": sizes}
+    table["head_offsets"] = [sum(sizes[:head]) for head in range(16)]
+    table["layer_multipliers"] = [0x1A2B_3C4D_5E6F, 0x0F1E_2D3C_4B5B, 0x1357_9BDF_2469]
+    keys |= {f"ple.{key}": value for key, value in table.items()}
+    keys["embedding_length_per_layer_input"] = 128
+    for layer in each:
+        del layer["attn_norm"], layer["post_attention_norm"]
+        for name in "hc_attn", "hc_ffn":
+            layer |= {f"{name}_norm": (wide,), f"{name}_up": (wide, rank)}
+            layer[f"{name}_down_inject"] = rank + 4, wide
+        if "attn_q" in layer:
+            layer |= {"indexer.q_proj": (512, h), "indexer.k_proj": (128, h)}
+            layer |= {"indexer.q_norm": (128,), "indexer.k_norm": (128,)}
+        else:
+            del layer["attn_qkv"], layer["attn_gate"], layer["ssm_beta"], layer["ssm_alpha"]
+            layer |= {"attn_qkv_gate": (8192 + 4096, h), "ssm_beta_alpha": (64, h)}
+    each[1] |= {"ple_key": (wide, h), "ple_value": (h, h), "ple_conv1d": (wide, 4)}
+    each[1] |= dict.fromkeys(("ple_norm_key", "ple_norm_query", "ple_norm_conv"), (wide,))
+    ends["output_hc_norm"] = (4 * ends.pop("output_norm")[0],)
+    ends |= {"output_hc_down": (rank, wide), "output_hc_up": (wide, rank)}
+    return keys, ends | {"per_layer_token_embd": (16 * rows, 128)}, each
+
+
 def lfm(layers: int, _vocab: int) -> Model:
     """LFM2.5-8B-A1B."""
     h, kv, dense = 2048, [8 * (at % 4 == 2) for at in range(layers)], -(-layers // 12)
@@ -117,6 +156,7 @@ def gemma(layers: int, _vocab: int) -> Model:
 MODELS: dict[str, tuple[Callable[[int, int], Model], int, int, int]] = {
     "qwen35moe": (qwen, 40, 2048, 248_320),
     "qwen3next": (qwen_next, 48, 2048, 151_936),
+    "qwen4exp": (qwen4, 40, 2048, 248_320),
     "lfm2moe": (lfm, 24, 2048, 128_000),
     "gemma4": (gemma, 30, 2816, 262_144),
 }
@@ -126,6 +166,7 @@ MODELS: dict[str, tuple[Callable[[int, int], Model], int, int, int]] = {
 def listed(name: str, shape: Shape, head: str, kind: Type) -> Tensor:
     exact = len(shape) == 1 or name.endswith(FLOATS)
     whole = name if name.endswith(("ssm_a", ".bias", ".scale")) else f"{name}.weight"
+    kind = OWN_TYPES.get(name.rpartition(".")[2], kind)
     return whole, Type.F32 if exact else Type.Q6_K if name == head else kind, shape
 
 
@@ -139,7 +180,12 @@ def tensors(architecture: str, layers: int, vocab: int, kind: Type) -> list[Tens
 
 
 def write(
-    path: Path, architecture: str, layers: int, vocab: int = 0, matrices: Type = Type.Q4_0
+    path: Path,
+    architecture: str,
+    layers: int,
+    vocab: int = 0,
+    matrices: Type = Type.Q4_0,
+    chat: ChatFormat | None = None,
 ) -> None:
     make, all_layers, hidden, all_vocab = MODELS[architecture]
     vocab = vocab or all_vocab * layers // all_layers // 256 * 256
@@ -148,10 +194,8 @@ def write(
     keys |= {"rope.freq_base": 1e6, "attention.layer_norm_rms_epsilon": 1e-6}
     writer, rng = gguf.GGUFWriter(path, architecture), np.random.default_rng(0)
     for key, value in keys.items():
-        kind = gguf.GGUFValueType.get_type(value)
-        kind = gguf.GGUFValueType.UINT32 if type(value) is int else kind
-        writer.add_key_value(f"{architecture}.{key}", value, kind)
-    add_vocabulary(writer, vocab)
+        add_key(writer, f"{architecture}.{key}", value)
+    add_vocabulary(writer, vocab, chat or (QWEN4 if architecture == "qwen4exp" else CHATML))
     for name, kind, shape in listing:
         writer.add_tensor_info(name, shape, np.dtype(np.float32), tensor_bytes(kind, shape), kind)
     writer.write_header_to_file()
