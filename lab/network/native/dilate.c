@@ -46,7 +46,7 @@ typedef struct timespec Time;
 #define EVENT_AGE_MAX_NS (2 * MILLISECOND) /* an older event is not what woke a thread */
 #define SLICE_REAL_NS (100 * MILLISECOND)  /* timed waits notice a new factor within this */
 #define TCP_TIMER_MAX_US 200000            /* the kernel's limit */
-enum { SHARERS_MAX = 4, DISK_BYTES_MIN = 1 << 16, AIO_MAX = 4096, RTO_MIN_US = 45, DELACK_MAX_US = 46 };
+enum { SHARERS_MAX = 4, DISK_BYTES_MIN = 1 << 16, AIO_MAX = 512, AIO_CONTEXTS_MAX = 1024, RTO_MIN_US = 45, DELACK_MAX_US = 46 };
 
 static Clock *lab;
 static Device *device;
@@ -431,30 +431,40 @@ int setsockopt(int fd, int level, int name, const void *value, socklen_t size)
 
 /* ---- system calls without a wrapper in libc ---------------------------------------------- */
 
-/* When this process's asynchronous reads are complete, in the order of their submission. */
-static int64_t aio_due_ns[AIO_MAX];
-static _Atomic int64_t aio_submitted, aio_completed;
+/* When the asynchronous reads of one context are complete, in the order of their submission. */
+typedef struct { _Atomic long context; int64_t submitted, completed, due_ns[AIO_MAX]; } Reads;
+
+static Reads *reads_of(long context)
+{
+    static Reads all[AIO_CONTEXTS_MAX];
+    for (Reads *each = all; each < all + AIO_CONTEXTS_MAX; each++)
+        if (each->context == context || atomic_compare_exchange_strong(&each->context, &(long){0}, context))
+            return each;
+    abort();
+}
 
 static long aio_submit(long context, long count, struct iocb **requests)
 {
     pace();
     const long taken = REAL(syscall)(SYS_io_submit, context, count, requests);
+    Reads *reads = reads_of(context);
     for (long i = 0; i < taken; i++)
-        aio_due_ns[aio_submitted++ % AIO_MAX] = book_disk(me.now_ns, requests[i]->aio_nbytes);
+        reads->due_ns[reads->submitted++ % AIO_MAX] = book_disk(me.now_ns, requests[i]->aio_nbytes);
     return taken;
 }
 
 static long aio_events(long context, long least, long most, struct io_event *events, const Time *timeout)
 {
-    const int64_t deadline = after(timeout), first = aio_completed, pending = min(most, aio_submitted - first);
+    Reads *reads = reads_of(context);
+    const int64_t deadline = after(timeout), first = reads->completed, pending = min(most, reads->submitted - first);
     if (least > 0 && pending > 0)
-        resume_at(min(deadline, aio_due_ns[(first + min(least, pending) - 1) % AIO_MAX]));
+        resume_at(min(deadline, reads->due_ns[(first + min(least, pending) - 1) % AIO_MAX]));
     pace();
     long due = 0;
-    while (due < pending && aio_due_ns[(first + due) % AIO_MAX] <= me.now_ns)
+    while (due < pending && reads->due_ns[(first + due) % AIO_MAX] <= me.now_ns)
         due++;
     const long count = due ? REAL(syscall)(SYS_io_getevents, context, due, due, events, timeout) : 0;
-    aio_completed += max(0, count);
+    reads->completed += max(0, count);
     return count;
 }
 
