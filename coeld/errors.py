@@ -151,6 +151,10 @@ class DiskFailed(PeerRefused):
     """A device cannot read an offloaded expert."""
 
 
+class RowsMissing(PeerRefused):
+    """No disk that can be reached has some rows of the model's n-gram table."""
+
+
 class Interrupted(PeerRefused):
     """A group has lost the rank in `node`. The next attempt uses that rank's standby."""
 

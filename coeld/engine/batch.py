@@ -110,6 +110,8 @@ class Batch(NamedTuple):
     unscored: Bounded = 0
     """This many first outputs are wanted only in `Usage.hidden`; no logits are returned for
     them."""
+    ngrams: bytes = b""
+    """Holds the tokens' rows of the model's n-gram table, if it has one, as they are stored."""
 
 
 class Opening(NamedTuple):

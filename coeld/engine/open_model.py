@@ -22,7 +22,10 @@ from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.model.draft_head import HeadRunner
 from coeld.engine.model.experts import ExpertSet
+from coeld.engine.model.ngram_rows import check_type
 from coeld.engine.model.runner import Runner
+from coeld.engine.ngrams.lookup import RowLookup
+from coeld.engine.ngrams.prefetch import RowPrefetcher
 from coeld.engine.offload.offloader import UNLIMITED, Offloader
 from coeld.engine.scheduler import Scheduler
 from coeld.engine.text.tokenizer import Context, ModelText
@@ -83,6 +86,9 @@ class OpenModel:
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
         self.local = Local(self.runner, self.experts, self.kv, self.peers, self.offloader)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
+        if table := manifest.ngram_table:
+            check_type(table)
+            self.scheduler.ngrams = RowPrefetcher(table, store, self.peers)
         self.gpu = Accelerator(manifest, self.runner.gpu)
 
     def configure(self, options: EngineOptions, kernels: Callable[[], Kernels]) -> None:
@@ -202,7 +208,9 @@ class OpenModel:
         self.offloader.settle()
 
     def welcome(self, connection: Connection) -> Worker:
-        return Worker(self.local, self._meetings, connection, self.text.images.serve)
+        table = self.manifest.ngram_table
+        look_up = RowLookup(table, self._store, self.peers).serve if table else None
+        return Worker(self.local, self._meetings, connection, self.text.images.serve, look_up)
 
     def measure_memory(self) -> None:
         """Divide the available memory among KV cache, expert pool and GPU, from any thread."""

@@ -17,7 +17,7 @@ from typing import Final
 from coeld.engine.distributed.board import RouteBoard, not_covered
 from coeld.engine.distributed.router import Route
 from coeld.engine.request import FinishReason, Request
-from coeld.errors import CacheFull, CoeldError, NotCovered, Overloaded, PeerError
+from coeld.errors import CacheFull, CoeldError, NotCovered, Overloaded, PeerError, RowsMissing
 from coeld.wire.layout import ranks
 
 ATTEMPTS_MIN: Final = 4
@@ -80,6 +80,9 @@ class Recovery:
         table = self._board.table
         if table is not None and table.missing_bytes:
             return not_covered(table.missing_bytes)
+        if isinstance(error, RowsMissing):
+            advice = "Bring back a device that has it, or run the model's `coeld model add` again."
+            return NotCovered(f"The model cannot answer: {error}. {advice}")
         if request.setbacks > SETBACKS_MAX:
             what = "The devices that run this model's layers fail one after the other"
         else:

@@ -24,6 +24,7 @@ from coeld.engine.distributed.router import Route, Router
 from coeld.engine.drafter import Drafter, with_history
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.stage_inputs import InputLayout, StageInputs
+from coeld.engine.ngrams.prefetch import RowPrefetcher
 from coeld.engine.pass_times import PassTimes
 from coeld.engine.prompt_images import embed_with_images
 from coeld.engine.recovery import Recovery, record_progress
@@ -70,6 +71,7 @@ class Scheduler:
         self.speculate = False
         self.drafter: Drafter | None = None
         """Any thread may set it."""
+        self.ngrams: RowPrefetcher | None = None
 
         self.active: list[Request] = []
         self.waiting: deque[Request] = deque()
@@ -169,6 +171,8 @@ class Scheduler:
 
         stages, hidden = self._stages(requests, batch, pipeline)
         usage, started_s = Usage(), time.monotonic()
+        if self.ngrams:
+            batch = batch._replace(ngrams=self.ngrams.rows(requests, batch.segments))
         images = [request.images for request in requests]
         if stages.start == 0 and any(images):
             hidden = embed_with_images(batch.segments, images, self._local.runner.embed)
@@ -277,6 +281,8 @@ class Scheduler:
         self.active.remove(request)
         if request.images:
             request.images.cancel()
+        if self.ngrams:
+            self.ngrams.forget(request)
         if self.pipeline is not None and request.sequence is not None:
             self.pipeline.free(request.sequence)
         request.sequence = None
@@ -340,6 +346,8 @@ class Scheduler:
         """An idle device keeps no connections, and the next request takes the best route."""
         if self._flights or not (self.pipeline and self.pipeline.local):
             self._close(abort=bool(self._flights))
+        if self.ngrams:
+            self.ngrams.rest()
         self._fitting = WAITING_MAX
         self._recovery.reset()
 

@@ -18,6 +18,7 @@ from coeld.importing.families.drawing import Blueprint
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.vocabulary import Vocabulary
 from coeld.importing.journal import Journal
+from coeld.importing.ngram_import import ngram_import, stored_embeddings
 from coeld.importing.progress import Progress
 from coeld.importing.quantize.calibration import CalibrationPass, calibration_tokens
 from coeld.importing.quantize.precision import Precision as Precision
@@ -26,6 +27,7 @@ from coeld.importing.quantize.requantizer import Requantizer
 from coeld.importing.quantize.stripes import in_lot_order
 from coeld.importing.quantize.transcoder import Transcoder
 from coeld.store.manifest import Manifest, parse_manifest
+from coeld.store.ngram_table import NgramTable
 from coeld.store.shape import BlobRef
 from coeld.store.staging import NothingToInstall
 from coeld.store.store import Store, check_name
@@ -64,7 +66,9 @@ def import_checkpoint(
         journal = Journal(store, _journal_key(plan, precision))
         written = sum(ref.bytes for refs in journal.parts.values() for ref in refs)
         store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
-        layers = _write_parts(store, plan, builder, words, journal, progress)
+        ngrams = ngram_import(plan, precision)
+        table = ngrams.run(store, journal, progress) if ngrams else None
+        layers = _write_parts(store, plan, builder, words, table, journal, progress)
         drafter = draft_head.run(store, progress) if draft_head else None
         encoder = vision.run(store, progress) if vision else None
         checkpoint.verify()
@@ -89,6 +93,7 @@ def import_checkpoint(
             vision=encoder,
             draft_head=drafter,
             replaces=replaced_by_update(before.hash, before.replaces) if before else (),
+            ngram_table=table,
         )
         if before and (repair or _is_same(manifest, before)):
             journal.remove()
@@ -113,7 +118,9 @@ def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:
     plan, builder = plan_import(checkpoint, precision)
     blobs = 4 + plan.shape.layers * (1 + plan.shape.experts)
     padding = builder.padding_bytes() if isinstance(builder, Requantizer) else 0
-    return builder.weights_bytes() + padding + blobs * FRAMING_BYTES
+    table = ngram_import(plan, precision)
+    table_bytes = table.installed_bytes if table else 0
+    return builder.weights_bytes() + padding + blobs * FRAMING_BYTES + table_bytes
 
 
 def require_new(store: Store, name: str, update: bool = False) -> Manifest | None:
@@ -142,6 +149,7 @@ def _write_parts(
     plan: Blueprint,
     builder: Requantizer | Transcoder,
     words: Vocabulary,
+    table: NgramTable | None,
     journal: Journal,
     progress: Progress,
 ) -> list[list[BlobRef]]:
@@ -153,7 +161,9 @@ def _write_parts(
     if isinstance(builder, Requantizer) and builder.rounds and words.json:
         if saved and not all(f"layer {index}" in journal.parts for index in range(saved[0])):
             saved = None
-        calibration = CalibrationPass(plan, calibration_tokens(words.json), saved)
+        tokens = calibration_tokens(words.json)
+        calibration = CalibrationPass(plan, tokens, saved)
+        calibration.ngram_rows = stored_embeddings(table, store, tokens) if table else None
         builder.calibration = calibration
     parts = ["head", *layers] if plan.tied else ["head", "embedding", *layers]
     total = plan.checkpoint.bytes

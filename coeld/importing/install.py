@@ -63,7 +63,6 @@ def _import(
 ) -> Manifest | EncoderManifest:
     from coeld.importing.encoders.encoder_import import EncoderFolder, EncoderImport
     from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
-    from coeld.importing.quantize.precision import Precision
 
     repair = options.damaged and not options.update
     may_exist = options.update or repair
@@ -86,9 +85,7 @@ def _import(
         if is_encoder:
             raise _taken(name, "an embedding model")
         if options.budget_bytes:
-            # Choosing within a budget reads all weights: until then, 8 bits are the upper bound.
-            precision = Precision(8, options.trunk_bits, slices=options.slices)
-            size = min(installed_bytes(checkpoint, precision), options.budget_bytes)
+            size = _size_within(checkpoint, options.budget_bytes, options)
         else:
             precision = choose_precision(checkpoint, _with_bits(options, source, checkpoint), hooks)
             size = installed_bytes(checkpoint, precision)
@@ -111,6 +108,19 @@ def _import(
             vision=vision,
             draft_head=head,
         )
+
+
+def _size_within(checkpoint: "Checkpoint", budget_bytes: int, options: InstallOptions) -> int:
+    """Choosing within a budget reads all weights: until then, 8 bits are the upper bound. The
+    budget is one of memory, so an n-gram table comes on top."""
+    from coeld.importing.families import blueprint
+    from coeld.importing.importer import installed_bytes
+    from coeld.importing.ngram_import import ngram_import
+    from coeld.importing.quantize.precision import Precision
+
+    table = ngram_import(blueprint(checkpoint, options.slices), Precision(4))
+    widest = installed_bytes(checkpoint, Precision(8, options.trunk_bits, slices=options.slices))
+    return min(widest, budget_bytes + (table.installed_bytes if table else 0))
 
 
 def _vision_if_any(

@@ -80,6 +80,7 @@ def _fit_budget(
     checkpoint: "Checkpoint", budget_bytes: int, options: InstallOptions, hooks: InstallHooks
 ) -> "Precision":
     from coeld.importing.families import blueprint
+    from coeld.importing.ngram_import import ngram_import
     from coeld.importing.quantize.allocation import Allocation
     from coeld.importing.quantize.importance import measure, sample
     from coeld.importing.quantize.precision import BLOCK_OF_3_BITS, DEFAULT_BITS, Precision
@@ -97,7 +98,9 @@ def _fit_budget(
             "--bits 8, 4, 3 or 2 instead, or put its tokenizer.json beside the weights."
         )
     tokens = sample(vocabulary.json, read_calibration_text(options.calibration_text))
-    statistics = measure(plan, tokens, options.calibration_text.name, progress_in_bytes)
+    table = ngram_import(plan, Precision())
+    rows = table.embeddings(tokens) if table else None
+    statistics = measure(plan, tokens, options.calibration_text.name, progress_in_bytes, rows)
     possible = sorted(bits for bits in BUDGET_WIDTHS if bits != 3 or plan.block >= BLOCK_OF_3_BITS)
     allocation = Allocation(plan, trunk_bits, statistics, possible)
     chosen = allocation.fit(budget_bytes)

@@ -27,8 +27,8 @@ class BlobTotals:
 
 
 def footprint(manifest: Manifest) -> list[BlobTotals]:
-    """Returns the parts of a model: embedding, head, trunk layers, and the experts of each
-    width."""
+    """Returns the parts of a model: embedding, head, trunk layers, the experts of each width, and
+    the n-gram table."""
     shape = manifest.shape
     parts = [_part("head and embedding" if manifest.tied else "head", [manifest.head])]
     if not manifest.tied:
@@ -39,7 +39,11 @@ def footprint(manifest: Manifest) -> list[BlobTotals]:
         names = {form_name(ref, *matrix) for matrix in expert_matrices(shape, ref.tiled)}
         widths[" and ".join(sorted(names))].append(ref)
     used = Fraction(shape.top_k, shape.experts)
-    return parts + [_part(f"experts, {name}", widths[name], used) for name in sorted(widths)]
+    parts += [_part(f"experts, {name}", widths[name], used) for name in sorted(widths)]
+    if table := manifest.ngram_table:
+        name = f"n-gram table on disk, {table.type}"
+        parts.append(BlobTotals(name, len(table.parts), table.bytes, table.token_bytes))
+    return parts
 
 
 def _part(name: str, refs: Sequence[BlobRef], read: Fraction = Fraction(1)) -> BlobTotals:

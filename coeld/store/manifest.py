@@ -27,6 +27,7 @@ from coeld.sizing.facts import LayerCache, ModelDemand
 from coeld.sizing.shares import SHARDS_MAX, shard_count
 from coeld.store.draft_head import DraftHead
 from coeld.store.layer_specs import LayerSpec, layer_spec
+from coeld.store.ngram_table import NgramTable, check_table
 from coeld.store.shape import (
     NARROW_BITS,
     SHARED,
@@ -118,11 +119,13 @@ class Manifest(Record, frozen=True, dict=True):
     replaces: Replaced = ()
     """Lists the versions that it is an update of, newest first. Only these may be deleted for
     it."""
+    ngram_table: NgramTable | None = None
+    """Is present if, and only if, the shape has n-grams. It is never loaded into memory."""
 
     def of_draft_head(self, head: DraftHead) -> "Manifest":
         """Returns the head's layer as a model, with this model's embedding and LM head."""
         layer = replace(self, shape=head.shape, trunk=(head.trunk,), experts=(head.experts,))
-        return replace(layer, statistics=None, vision=None, draft_head=None)
+        return replace(layer, statistics=None, vision=None, draft_head=None, ngram_table=None)
 
     def to_json(self) -> str:
         return format_json(json.dumps(self._value(), sort_keys=True), indent=1)
@@ -137,6 +140,8 @@ class Manifest(Record, frozen=True, dict=True):
         ]
         if self.version == 1:
             del value["version"]
+        if self.ngram_table is None:
+            del value["ngram_table"]
         for key in [key for key in OPTIONAL_KEYS if not value[key]]:
             del value[key]
         shape = value["shape"]
@@ -199,7 +204,8 @@ class Manifest(Record, frozen=True, dict=True):
 
     def blobs(self) -> list[BlobRef]:
         """Returns every blob once."""
-        extras = (ref for part in (self.vision, self.draft_head) if part for ref in part.blobs())
+        parts = self.vision, self.draft_head, self.ngram_table
+        extras = (ref for part in parts if part for ref in part.blobs())
         return _once([*self.trunk_blobs(), *self.expert_blobs(), *self.text_blobs(), *extras])
 
     @property
@@ -412,6 +418,7 @@ def _check(manifest: Manifest) -> None:
     for what, holds in rules.items():
         if not holds:
             raise ValueError(f"{what}: contradicts the rest")
+    check_table(shape, manifest.ngram_table)
     check_ends(shape, manifest.head, None if manifest.tied else manifest.embedding)
     for layer, ref in enumerate(manifest.trunk):
         check_trunk(shape, layer, ref)

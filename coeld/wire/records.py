@@ -69,6 +69,8 @@ LINKS_MAX: Final = 64
 """A device measures and advertises its links to at most so many others."""
 ADDRESSES_MAX: Final = 16
 """A device advertises at most so many addresses."""
+TABLE_PARTS_MAX: Final = 4096
+"""An n-gram table has at most so many parts."""
 RTT_US_MAX: Final = 60_000_000
 MB_PER_S_MAX: Final = 1_000_000
 CUT_US_MAX: Final = 10**7
@@ -166,6 +168,18 @@ class MeasuredLink(NamedTuple):
     """Large transfers reach this. The engine reports 0 until the link has limited one."""
 
 
+class TableHolding(NamedTuple):
+    """Describes what a device's disk has of a model's n-gram table."""
+
+    parts: Annotated[int, Meta(ge=1, le=TABLE_PARTS_MAX)]
+    part_bytes: Counter
+    """The whole table has so many parts of at most this size."""
+    held: Annotated[bytes, Meta(max_length=TABLE_PARTS_MAX // 8)]
+    """Has a bit for each part that is on the disk."""
+    full: bool
+    """The disk has no room for another part."""
+
+
 class ModelRecord(Struct, frozen=True, array_like=True):
     """Advertises the model in one slot of a device. The defaults describe an empty slot.
 
@@ -197,6 +211,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     """Its expert pool measured this; see `Fleet.miss_exponent`."""
     request_rates: Rates = NO_REQUESTS
     """They are only displayed: placement does not depend on them."""
+    table: TableHolding | None = None
+    """It is None for a model without an n-gram table, and until the store has been checked."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -211,7 +227,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
 
     def supply(self) -> tuple[object, ...]:
         """Return the values that routes and version switches depend on."""
-        return self.hash, self.versions, self.serving, self.requantized, self.prepared
+        return self.hash, self.versions, self.serving, self.requantized, self.prepared, self.table
 
 
 NO_MODEL: Final = ModelRecord()

@@ -270,15 +270,22 @@ def run_share(
     ranks = tuple(RankInfo(node, 1, ("", 0), to_bytes(model.experts.held.bits)) for node in nodes)
     rank = Rank(model.local, layers, Mesh(model.runner, GroupPlan(0, 0, ranks, blocks)), False)
     rank.open(Opening([(number, []) for number in range(len(prompts))], kv_bits))
+    row_bytes = table.token_bytes if (table := model.manifest.ngram_table) else 0
+
+    def forward(segments: list[Segment]) -> Rows:
+        """A rank gets the n-gram table's rows from its leader, so any will do."""
+        ngrams = bytes(row_bytes * sum(len(segment.keys) for segment in segments))
+        return rank.forward(Batch(segments, ngrams=ngrams), None, Usage())
+
     started, last = time.perf_counter(), [prompt[-1] for prompt in prompts]
     for number, prompt in enumerate(prompts):
         for at in range(0, length, CHUNK_TOKENS):
             chunk = Segment(number, at, prompt[at : at + CHUNK_TOKENS], at + CHUNK_TOKENS >= length)
-            rank.forward(Batch([chunk]), None, Usage())
+            forward([chunk])
     prefilled = time.perf_counter()
     for at in range(length, length + gen_tokens):
-        batch = Batch([Segment(number, at, [token], 1) for number, token in enumerate(last)])
-        last = rank.forward(batch, None, Usage()).argmax(1).tolist()
+        segments = [Segment(number, at, [token], 1) for number, token in enumerate(last)]
+        last = forward(segments).argmax(1).tolist()
     found = prefilled - started, time.perf_counter() - prefilled, model.kv.bytes
     rank.close()
     model.kv.flush()

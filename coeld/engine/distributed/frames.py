@@ -169,6 +169,13 @@ class Encode(PeerMessage):
     """They are RGB, row by row."""
 
 
+class Lookup(PeerMessage):
+    """Read these rows of the n-gram table, as far as your disk has them."""
+
+    ids: bytes
+    """They are little-endian int64."""
+
+
 class PeerReply(PeerMessage):
     """Has the fields that its request asks for."""
 
@@ -185,6 +192,8 @@ class PeerReply(PeerMessage):
     """See Usage.gpu_passes."""
     quote: tuple[Seconds, Seconds] = (0.0, 0.0)
     """See VisionEncoder.quote."""
+    ngrams: bytes = b""
+    """Has a byte for each row of a `Lookup`, 1 if it was found, and then the rows that were."""
 
 
 Request = (
@@ -200,6 +209,7 @@ Request = (
     | Free
     | Flush
     | Encode
+    | Lookup
 )
 _REQUESTS: Final = msgspec.msgpack.Decoder(Request)
 _REPLIES: Final = msgspec.msgpack.Decoder(PeerReply)

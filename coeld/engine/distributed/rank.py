@@ -21,6 +21,7 @@ from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache
 from coeld.engine.memory.page_layout import OS_PAGE, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
+from coeld.engine.model.ngram_rows import decode_rows
 from coeld.engine.model.runner import Runner
 from coeld.engine.offload.offloader import Offloader
 from coeld.errors import CacheFull, PeerError, PeerRefused
@@ -125,12 +126,12 @@ class Rank:
         if hidden is None:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
         longest = max(each.position + len(each.keys) for each in segments)
-        rows = _output_rows(segments)
+        rows, ngrams = _output_rows(segments), self._ngrams(batch)
         paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
         is_decode = len(rows) == len(hidden) and not batch.unscored
         with paging(len(rows) if is_decode else 0) as pager:
             args.pager = pager
-            out = runner.forward(self.layers, hidden, args, longest, rows or [0])
+            out = runner.forward(self.layers, hidden, args, longest, rows or [0], ngrams)
         if self._mesh:
             self._mesh.end()
         return out
@@ -157,6 +158,13 @@ class Rank:
             self._mesh.close()
         while self.tables:
             self._local.kv.release(self.tables.popitem()[1])
+
+    def _ngrams(self, batch: Batch) -> Rows | None:
+        """Return the tokens' n-gram embeddings, if one of these layers takes them."""
+        ngrams, table = self._local.runner.shape.ngrams, self._local.runner.manifest.ngram_table
+        if ngrams and table and ngrams.layer in self.layers:
+            return decode_rows(table, batch.ngrams)
+        return None
 
     def _share(self, opening: Opening) -> Share:
         layout, layers = self._local.kv.layouts[opening.kv_bits], self.layers

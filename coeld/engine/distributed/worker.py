@@ -36,8 +36,9 @@ class Worker:
         meetings: Meetings,
         connection: Connection,
         encode: Callable[[frames.Encode], PeerReply],
+        look_up: Callable[[frames.Lookup], PeerReply] | None,
     ) -> None:
-        self._encode = encode
+        self._encode, self._look_up = encode, look_up
         self._local, self._meetings, self._connection = local, meetings, connection
         self._stage: Stage | None = None
         self._rank: Rank | None = None
@@ -61,6 +62,8 @@ class Worker:
                 self._relay(self._local.peers.address(node))
             case frames.Encode():
                 return self._encode(request)
+            case frames.Lookup() if self._look_up:
+                return self._look_up(request)
             case frames.Flush():
                 self._local.kv.flush()
             case frames.Free(sequences) if self._stage is not None:
@@ -173,6 +176,9 @@ class Worker:
             or (batch.error and distinct > 1)
         ):
             raise FrameError(f"a batch that cannot be: {tokens} tokens of {distinct} sequences")
+        table = runner.manifest.ngram_table
+        if len(batch.ngrams) != (tokens * table.token_bytes if table else 0):
+            raise FrameError(f"{len(batch.ngrams)} bytes of n-gram rows for {tokens} tokens")
         for number, position, keys, outputs, draft, images, pruning in batch.segments:
             fits = position <= self._lengths.get(number, -1) and outputs <= len(keys) > draft
             fits &= all(one.stop <= other.start for one, other in pairwise(images))

@@ -98,10 +98,18 @@ class Runner:
         return None if self._ended_s is None else time.monotonic() - self._ended_s
 
     def forward(
-        self, layers: range, x: Rows, args: structs.Pass, tokens: int, outputs: Sequence[int]
+        self,
+        layers: range,
+        x: Rows,
+        args: structs.Pass,
+        tokens: int,
+        outputs: Sequence[int],
+        ngrams: Rows | None = None,
     ) -> Rows:
         """Return the hidden states after these layers; after the model's last, only the rows
-        `outputs`. `tokens` is the length of the longest sequence."""
+        `outputs`. `tokens` is the length of the longest sequence. `ngrams` holds the tokens'
+        n-gram embeddings, if one of these layers takes them."""
+        assert ngrams is None or len(ngrams) == len(x)
         thread = threading.get_ident()
         self._running.add(thread)
         self.passes += 1

@@ -43,7 +43,7 @@ class ReadQueue:
         if self._context:
             weakref.finalize(self, _destroy, self._context).atexit = False
 
-    def submit(self, tag: int, file: int, buffer: mmap.mmap, extents: Extents) -> int:
+    def submit(self, tag: int, file: int, buffer: mmap.mmap | memoryview, extents: Extents) -> int:
         """Returns the number of requests. The file may then be closed. Raises OSError."""
         count = len(extents.pairs)
         self.in_flight += count
@@ -95,7 +95,7 @@ def release_stock() -> None:
     _native().coeld_release_stock()
 
 
-def address_of(buffer: mmap.mmap) -> int:
+def address_of(buffer: mmap.mmap | memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
 
 

@@ -55,6 +55,8 @@ class Checkpoint(ABC):
         self._access = files
         self._consumed: dict[str, set[tuple[int, int]]] = {}
         """Records for each tensor the (offset, length) of the reads since the import began."""
+        self._discarded: dict[str, int] = {}
+        """This many leading bytes of these tensors will not be read again."""
         self.tensors: dict[str, Tensor] = {}
         self.bytes = 0
         """Gives the size of all files with tensors."""
@@ -75,14 +77,24 @@ class Checkpoint(ABC):
         """Identifies everything that an import depends on, and marks the import's start. Names the
         journal of an interrupted import."""
         self._consumed.clear()
+        self._discarded.clear()
         contents = "".join(f"{p.name}\0{self._access.identity(p)}\n" for p in sorted(self.files))
         return sha256(os.fsencode(contents)).hexdigest()
 
     def release(self) -> None:
         """Lets the source free the tensors that were read in full, which are in the store now."""
         read = {name: sum(size for _, size in reads) for name, reads in self._consumed.items()}
-        left = (tensor for name, tensor in self.tensors.items() if read.get(name, 0) < tensor.bytes)
-        self._access.retain([(tensor.path, tensor.offset, tensor.bytes) for tensor in left])
+        left = [
+            (tensor, self._discarded.get(name, 0))
+            for name, tensor in self.tensors.items()
+            if read.get(name, 0) < tensor.bytes
+        ]
+        self._access.retain([(t.path, t.offset + done, t.bytes - done) for t, done in left])
+
+    def discard_rows(self, name: str, stop: int) -> None:
+        """Lets `release` free the rows before `stop`, of a tensor too large to be on disk twice."""
+        tensor = self.tensors[name]
+        self._discarded[name] = stop * tensor.bytes // tensor.shape[0]
 
     def verify(self) -> None:
         """Finishes the source before the manifest is saved. Downloads were verified before

@@ -72,14 +72,21 @@ def sample(tokenizer: bytes, text: str) -> list[int]:
 
 
 def measure(
-    blueprint: Blueprint, tokens: Sequence[int], text: str, progress: Progress
+    blueprint: Blueprint,
+    tokens: Sequence[int],
+    text: str,
+    progress: Progress,
+    ngram_rows: NDArray[np.float32] | None = None,
 ) -> Statistics:
     """Measures what each width of each expert costs on `tokens`, reading every weight once.
 
-    `text` names the calibration text for people. Raises BadModelFile, UnsupportedModel.
+    `text` names the calibration text for people, and `ngram_rows` is as in CalibrationPass.
+    Raises BadModelFile, UnsupportedModel.
     """
     shape = blueprint.shape
-    run = _Run(blueprint, CalibrationPass(blueprint, list(tokens)))
+    exact = CalibrationPass(blueprint, list(tokens))
+    exact.ngram_rows = ngram_rows
+    run = _Run(blueprint, exact)
     for layer in range(shape.layers):
         progress(layer, shape.layers + 1, "measuring")
         run.layer(layer)

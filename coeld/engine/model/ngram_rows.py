@@ -1,0 +1,27 @@
+"""Decodes rows of a model's n-gram table. They are read and sent as stored, in a ggml type."""
+
+import numpy as np
+
+from coeld.compression.rows import Rows
+from coeld.errors import BadModelFile
+from coeld.store.ngram_table import NgramTable
+
+
+def decode_rows(table: NgramTable, data: bytes) -> Rows:
+    """Return the n-gram embeddings (tokens, heads * dim) of the tokens whose rows are given."""
+    import gguf  # it takes 7 MB, which other models are spared
+
+    kind = gguf.GGMLQuantizationType[table.type]
+    values: Rows = gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind)
+    return values.reshape(len(data) // table.token_bytes, table.heads * table.dim)
+
+
+def check_type(table: NgramTable) -> None:
+    """Raises BadModelFile unless the table's rows can be decoded."""
+    try:
+        decode_rows(table, bytes(table.token_bytes))
+    except (KeyError, ValueError, NotImplementedError) as exc:
+        raise BadModelFile(
+            f"the rows of the model's n-gram table, {table.dim} values of type {table.type} in "
+            f"{table.row_bytes} bytes, cannot be decoded. Remove the model and add it again."
+        ) from exc

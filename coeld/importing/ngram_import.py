@@ -1,0 +1,194 @@
+"""Finds the n-gram table of Qwen4 in a checkpoint, and streams it into the store part by part.
+
+A GGUF file has the table as one tensor and the hash's constants as metadata. A Hugging Face folder
+has it in shards of consecutive rows, and the constants as tensors.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Type
+from msgspec import ValidationError, convert
+from msgspec.structs import replace
+
+from coeld.engine.model.ngram_rows import decode_rows
+from coeld.engine.ngrams.hashing import row_ids
+from coeld.engine.ngrams.reader import TableReader
+from coeld.errors import BadChecksum, BadModelFile
+from coeld.importing.families.drawing import Blueprint
+from coeld.importing.formats import ggml_blocks
+from coeld.importing.formats.checkpoint import Checkpoint, finite, unusable
+from coeld.importing.journal import Journal
+from coeld.importing.progress import Progress
+from coeld.importing.quantize.precision import DEFAULT_BITS, Precision
+from coeld.store import ngram_table
+from coeld.store.checksums import crc32
+from coeld.store.ngram_table import PAGE_BYTES, PAYLOAD_BYTES, NgramTable, check_hash
+from coeld.store.qwen4 import Ngrams
+from coeld.store.store import Store
+from coeld.store.tiles import Bytes, Floats
+
+ROWS: Final = re.compile(
+    r"per_layer_token_embd\.weight|.*\.ple_embedding\.ngram_embedding\.(?:shard_(\d+)\.)?weight"
+)
+CONSTANTS: Final = {
+    "multipliers": ("layer_multipliers", "layer_multipliers"),
+    "head_rows": ("ngram_heads_vocab_sizes", "head_vocab_sizes"),
+    "head_offsets": ("ngram_heads_offsets", "head_offsets"),
+}
+"""Names the fields of NgramTable in Hugging Face folders and in GGUF files."""
+STEP_PAGES: Final = 256
+"""The rows of this many pages are converted at once: 7 MB as float32."""
+
+
+class NgramImport:
+    """Imports a table. It reads no rows until `run`. Raises BadModelFile."""
+
+    def __init__(
+        self, source: Checkpoint, ngrams: Ngrams, vocab: int, precision: Precision
+    ) -> None:
+        self._source = source
+        self._shards = _shards(source, ngrams.head_dim)
+        self._kept = source.tensors[self._shards[0]].type
+        self._type = _stored_type(self._kept, ngrams.head_dim, precision)
+        fields = {field: _constant(source, *names) for field, names in CONSTANTS.items()} | {
+            "eos_token": ngrams.eos_token,
+            "dim": ngrams.head_dim,
+            "type": self._type.name,
+            "row_bytes": _row_bytes(self._type, ngrams.head_dim),
+            "part_pages": ngram_table.PART_PAGES,
+            "parts": (),
+        }
+        try:
+            self._table = table = convert(fields, NgramTable)
+            check_hash(table, ngrams, vocab)
+        except (ValidationError, ValueError) as exc:
+            raise unusable(source.source, "model", f"its n-gram hash is invalid ({exc})") from exc
+        if (rows := sum(source.tensors[name].shape[0] for name in self._shards)) < table.rows:
+            what = f"its n-gram table has {rows} rows, and its hash needs {table.rows}"
+            raise unusable(source.source, "model", what)
+        self.installed_bytes = table.bytes
+
+    def run(self, store: Store, journal: Journal, progress: Progress) -> NgramTable:
+        """Write the parts that the journal lacks. The caller holds the store's lock. Raises
+        ModelError."""
+        table, parts = self._table, []
+        for number, first in enumerate(range(0, table.rows, table.part_rows)):
+            progress(number * table.part_pages * PAGE_BYTES, table.bytes, "n-gram table")
+            name, stop = f"n-gram table {number}", min(first + table.part_rows, table.rows)
+            if name not in journal.parts:
+                journal.record(name, [store.put(self._part(first, stop).reshape(-1).data)])
+                for shard, _start, end in self._ranges(first, stop):
+                    self._source.discard_rows(shard, end)
+                self._source.release()
+            parts += journal.parts[name]
+        return replace(table, parts=tuple(parts))
+
+    def embeddings(self, tokens: Sequence[int]) -> Floats:
+        """Return the n-gram embeddings of a text from the source. Raises ModelError."""
+        distinct, places = np.unique(row_ids(self._table, (), tokens), return_inverse=True)
+        rows = [self._source.read(*next(self._ranges(at, at + 1))) for at in distinct.tolist()]
+        return np.concatenate(rows)[places].reshape(len(tokens), -1)
+
+    def _part(self, first: int, stop: int) -> Bytes:
+        """Return the pages that hold these rows."""
+        page_rows, row_bytes = self._table.page_rows, self._table.row_bytes
+        pages = np.zeros((-(-(stop - first) // page_rows), PAGE_BYTES), np.uint8)
+        strides = PAGE_BYTES, row_bytes, 1
+        places: Bytes = np.ndarray((len(pages), page_rows, row_bytes), "u1", pages, strides=strides)
+        for start in range(first, stop, STEP_PAGES * page_rows):
+            end = min(start + STEP_PAGES * page_rows, stop)
+            rows = np.concatenate([self._rows(*each) for each in self._ranges(start, end)])
+            places[np.divmod(np.arange(start - first, end - first), page_rows)] = rows
+        numbered = enumerate(pages[:, :PAYLOAD_BYTES], first // page_rows)
+        pages[:, PAYLOAD_BYTES:].view("<u4")[:, 0] = [crc32(page.data, n) for n, page in numbered]
+        return pages
+
+    def _ranges(self, first: int, stop: int) -> Iterator[tuple[str, int, int]]:
+        """Yield the shards that hold these rows of the table, each with its own first and stop."""
+        for name in self._shards:
+            count = self._source.tensors[name].shape[0]
+            if first < count and stop > 0:
+                yield name, max(0, first), min(count, stop)
+            first, stop = first - count, stop - count
+
+    def _rows(self, name: str, first: int, stop: int) -> Bytes:
+        """Return rows of a shard in the stored type. Raises BadModelFile."""
+        source, kind = self._source, self._type.name
+        if kind == self._kept:
+            rows = source.read_bytes(name, first, stop)
+        else:
+            with np.errstate(over="ignore"):  # a scale that overflows is found below
+                values = source.read(name, first, stop).reshape(1, -1)
+                rows = gguf.quants.quantize(values, self._type).view(np.uint8)
+        if kind not in ggml_blocks.PARSERS:
+            finite(gguf.quants.dequantize(rows.reshape(1, -1), self._type), name, source.source)
+            return rows.reshape(stop - first, -1)
+        try:
+            ggml_blocks.parse(kind, rows)
+        except OverflowError:
+            raise unusable(source.source, "model", f"{name} has an infinite scale") from None
+        return rows.reshape(stop - first, -1)
+
+
+def ngram_import(plan: Blueprint, precision: Precision) -> NgramImport | None:
+    """Return the import of a model's table, or None if it has none. Raises BadModelFile."""
+    ngrams = plan.shape.ngrams
+    return NgramImport(plan.checkpoint, ngrams, plan.shape.vocab, precision) if ngrams else None
+
+
+def stored_embeddings(table: NgramTable, store: Store, tokens: Sequence[int]) -> Floats:
+    """Return the n-gram embeddings of a text from an imported table, whose source may have been
+    freed. Raises BadChecksum."""
+    ids = row_ids(table, (), tokens).reshape(-1)
+    rows, found = TableReader(table, store).read(ids)
+    if not found.all():
+        raise BadChecksum(store.damage_message([table.parts[ids[~found][0] // table.part_rows]]))
+    return decode_rows(table, rows.tobytes())
+
+
+def _shards(source: Checkpoint, dim: int) -> list[str]:
+    """Return the tensors that hold the rows, in order."""
+    found = sorted((int(m[1] or 0), m[0]) for m in map(ROWS.fullmatch, source.tensors) if m)
+    if not found and source.kind == "gguf":
+        raise BadModelFile(
+            f"{source.source} has no tensor per_layer_token_embd.weight: its n-gram table is in "
+            "another file. Put that file, ple-*.gguf, into the same folder."
+        )
+    if not found or [number for number, _name in found] != list(range(len(found))):
+        raise unusable(source.source, "model", "shards of its n-gram table are missing")
+    for _number, name in found:
+        if (shape := source.tensors[name].shape)[1:] != (dim,):
+            raise unusable(
+                source.source, "model", f"{name} has the shape {shape}, not rows of {dim}"
+            )
+    return [name for _number, name in found]
+
+
+def _constant(source: Checkpoint, tensor: str, key: str) -> Any:
+    """Return a list of integers. They have up to 63 bits, and must never pass through floats."""
+    if source.kind == "gguf":
+        return source.config.get(f"{source.config.get('general.architecture')}.ple.{key}")
+    names = [name for name in source.tensors if name.endswith(f".ple_embedding.{tensor}")]
+    found = source.tensors[names[0]] if len(names) == 1 else None
+    if found is None or found.shape[0] > ngram_table.HEADS_MAX or found.bytes != 8 * found.shape[0]:
+        raise unusable(source.source, "model", f"it has no list of 64-bit integers {tensor}")
+    return source.read_bytes(names[0]).view("<i8").reshape(-1).tolist()
+
+
+def _stored_type(kept: str, dim: int, precision: Precision) -> Type:
+    """A GGUF file's rows keep their type, unless fewer bits are asked for. Others get 32 or 8 bits
+    like the experts, and 4 if the experts have fewer than 8."""
+    bits = precision.bits or DEFAULT_BITS
+    wanted = Type.F32 if bits == 32 or dim % 32 else Type.Q8_0 if bits == 8 else Type.Q4_0
+    if kept and (precision.bits is None or _row_bytes(Type[kept], dim) <= _row_bytes(wanted, dim)):
+        return Type[kept]
+    return wanted
+
+
+def _row_bytes(kind: Type, dim: int) -> int:
+    block, block_bytes = gguf.GGML_QUANT_SIZES[kind]
+    return int(dim // block * block_bytes)
