@@ -86,6 +86,8 @@ def _can_answer(status: Status) -> bool:
     engine, routes = status["engine"], status["node"]["routes"]
     if engine["trouble"] == UNLOADED or _has_only_encoders(status):
         return True
+    if status["node"]["lost_weights"]:
+        return False
     return not engine["trouble"] and 0 < routes["total"] == routes["covered"]
 
 
@@ -121,6 +123,9 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
     if failing := [one for one in present(status) if one["failing"]]:
         summary = f"Some weights cannot be loaded on {_names(failing)}."
         yield Verdict("degraded", summary, "Run `coeld doctor --fix` there.")
+    if at_risk := status["node"]["table_at_risk"]:
+        summary = f"The disks are too small for a second copy of {_model(status)}'s n-gram table."
+        yield Verdict("degraded", summary, _sentence(at_risk))
     if status["node"]["routes"]["narrow"]:
         summary = f"Memory is short, so parts of {_model(status)} run in 4 bits: answers are worse."
         yield Verdict(

@@ -10,7 +10,7 @@ from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.demand import Aliases, Install, Installed
-from coeld.wire.records import MeasuredLink, Message, RolloutProgress
+from coeld.wire.records import MeasuredLink, Message, RolloutProgress, TableHolding
 from coeld.wire.routes import RouteTable
 
 
@@ -113,6 +113,13 @@ class Used(SlotEvent, frozen=True):
 class MissesMeasured(SlotEvent, frozen=True):
     exponent: float
     """See `Fleet.miss_exponent`."""
+
+
+class TableChecked(SlotEvent, frozen=True):
+    """This device's disk has these parts of the n-gram table of the model with this hash."""
+
+    model: ModelHash
+    holding: TableHolding
 
 
 class ReleaseFound(SlotEvent, frozen=True):

@@ -8,7 +8,7 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes, lot_runs
 from coeld.swarm.deployment.fleet import miss_exponent
 from coeld.swarm.deployment.standby import takeover_s
-from coeld.swarm.perception.problems import problems
+from coeld.swarm.perception.problems import problems, table_at_risk
 from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Offer, Swarm
 from coeld.swarm.summary import predict, route_of, summary
@@ -38,15 +38,16 @@ def describe(slot: Slot) -> dict[str, Any]:
     if state and swarm:
         placed, takeovers = _placed(state, swarm), _takeovers(state, swarm)
         owners = {n: lot_runs(swarm.serving(n), swarm.demand.experts) for n in swarm.records}
-    lost = slot.lost_weights()
+    lost, at_risk = slot.lost_weights(), table_at_risk(demand, slot.offers())
     return {
         "me": perception.me.origin,
         "incarnation": perception.me.incarnation,
         "members": _members(slot, takeovers),
         "model": _model(demand),
         "routes": NO_ROUTES | placed,
-        "troubles": [*problems(demand, slot.offers()), *filter(None, [lost])],
+        "troubles": [*problems(demand, slot.offers()), *filter(None, [lost, at_risk])],
         "lost_weights": lost,
+        "table_at_risk": at_risk,
         "owners": owners,
         "counters": {
             **perception.counters,

@@ -24,10 +24,11 @@ from coeld.swarm.events import (
     SlotEffect,
     SlotEvent,
     SwapRoutes,
+    TableChecked,
     Used,
 )
 from coeld.swarm.perception.gossiping import Perception
-from coeld.swarm.perception.problems import lost_weights, problems
+from coeld.swarm.perception.problems import lost_table, lost_weights, problems
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.snapshot import Offer, Swarm, offer_for
 from coeld.swarm.summary import summary
@@ -158,7 +159,8 @@ class Slot:
             return ""
         members = self.perception.membership.members.values()
         gone = [self.offer_of(each.record) for each in members if each.record and not each.present]
-        return lost_weights(self.placement.demand, self.offers(), gone)
+        demand, offers = self.placement.demand, self.offers()
+        return lost_weights(demand, offers, gone) or lost_table(demand, offers, gone)
 
     def reconsider(self) -> None:
         """Decide again in the next `decide`, even if no record has changed."""
@@ -237,6 +239,7 @@ class Slot:
             state.auction.missing_bytes,
             max(1, me.budget_bytes) if me.device.offload_bytes else 0,
             state.holdings.draft_head,
+            {n: o.model.table.held for n, o in swarm.records.items() if o.model.table},
         )
         if table == state.table or not (layout or table.missing_bytes or _cold_start(swarm)):
             return
@@ -300,6 +303,8 @@ class Slot:
                 self._advertise_versions()
             case MissesMeasured(found) if moved(self.record.miss_exponent, found, 0.9, 1.1):
                 self.advertise(updated(self.record, miss_exponent=round(found, 1)), urgent=False)
+            case TableChecked(model, holding) if model == self.record.hash:
+                self.advertise(updated(self.record, table=holding))
             case Used():
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)

@@ -30,7 +30,7 @@ def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[
         "at_s": at_s,
         "node": {
             "me": nodes[-1], "members": [one | {"versions": versions} for one in members],
-            "model": MODEL, "routes": routes, "lost_weights": "",
+            "model": MODEL, "routes": routes, "lost_weights": "", "table_at_risk": "",
             "owners": dict.fromkeys(nodes, runs),
         },
         "engine": {

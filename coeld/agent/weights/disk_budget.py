@@ -12,6 +12,7 @@ from typing import Final
 
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.errors import DiskFull
+from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.update.disk import StoredBlob, Wanted
 
@@ -75,11 +76,16 @@ class DiskBudget:
         own = manifest.name, manifest.hash
         others = [each for each in self._store.models() if (each.name, each.hash) != own]
         used = {ref.sha256 for other in others for ref in other.blobs()}
-        refs = {ref.sha256: ref for layer in manifest.experts for ref in layer}
-        here = [ref for name, ref in refs.items() if name not in used and self._store.has(ref)]
+
+        def is_own(ref: BlobRef) -> bool:
+            return ref.sha256 not in used and self._store.has(ref)
+
+        here = [*filter(is_own, {ref.sha256: ref for ref in manifest.expert_blobs()}.values())]
         self._rng.shuffle(here)  # so that small disks keep different parts
         blobs = [StoredBlob(ref.sha256, ref.bytes, self._index.lots[ref.sha256]) for ref in here]
-        deleted = self._wanted().to_delete(blobs, excess_bytes)
+        table = manifest.ngram_table.parts if manifest.ngram_table else ()
+        parts = {at: StoredBlob(r.sha256, r.bytes, ()) for at, r in enumerate(table) if is_own(r)}
+        deleted = self._wanted().to_delete(blobs, excess_bytes, parts)
         size = sum(blob.bytes for blob in deleted)
         if deleted:
             self._store.delete(blob.sha256 for blob in deleted)

@@ -7,7 +7,8 @@ others have. So one device imports a model and the others get it. Once it is ope
    tried again or taken over by another device.
 2. Deleting what exceeds the disk's budget (`disk_budget.py`).
 3. A newer version (`upgrade.py`).
-4. The rest of the open model, while the disk has room to spare. A device that dies then takes no
+4. Parts of the open model's n-gram table, if it has one (`table_sync.py`).
+5. The rest of the open model, while the disk has room to spare. A device that dies then takes no
    weights with it, and a lot that moves is there already. The order is random, so that disks too
    small for all of it hold different parts.
 """
@@ -27,6 +28,7 @@ from coeld.agent.weights.blob_index import BlobIndex
 from coeld.agent.weights.disk_budget import DiskBudget
 from coeld.agent.weights.downloader import Downloader, Releases
 from coeld.agent.weights.rate import Rate
+from coeld.agent.weights.table_sync import TableSync
 from coeld.agent.weights.upgrade import Upgrader
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError
 from coeld.ids import Lot
@@ -34,7 +36,7 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.swarm.events import LoadFailed, SlotEvent
+from coeld.swarm.events import LoadFailed, SlotEvent, TableChecked
 from coeld.swarm.update.disk import Wanted
 
 POLL_S: Final = 1.0
@@ -98,6 +100,7 @@ class ModelSync:
             store, name, incoming, self.budget, holders, preempted=lambda: bool(self._orders)
         )
         self._upgrader = Upgrader(store, self._downloader, releases, wanted, emit)
+        self._table = TableSync(store, self._downloader, self.budget)
 
     @property
     def fetching(self) -> str:
@@ -148,6 +151,8 @@ class ModelSync:
         called when it may have become possible to open it."""
         while True:
             opened = model()
+            if opened is not None:
+                self._report_table(opened)
             if opened is None:
                 await self._attempt(_SyncJob.FIND_MODEL, None)
                 fetched()
@@ -158,6 +163,12 @@ class ModelSync:
                 continue
             self._ordered.clear()
             await wait_at_most(self._ordered, POLL_S)
+
+    def _report_table(self, model: ModelDemand) -> None:
+        """Report which parts are here. The engine deletes those that it finds damaged."""
+        with contextlib.suppress(ModelError, OSError):  # the jobs meet it again, and report it
+            if holding := self._table.holding(self._index.use(model)):
+                self._emit(TableChecked(model.model, holding))
 
     async def _next_order(self, model: ModelDemand) -> None:
         """Fetch and load the first order's lots. `forget` may drop the order meanwhile."""
@@ -233,13 +244,14 @@ class ModelSync:
 
     async def _copy(self, model: ModelDemand) -> bool:
         """Fetch more of the open model: first this device's share, so that fetching overlaps with
-        loading, then its standby, then what only one other device serves."""
+        loading, then its standby, the n-gram table, and what only one other device serves."""
         manifest = self._index.use(model)
         lots_of = self._index.lots
         blobs = manifest.blobs()
         rest = self._downloader.missing(blobs)
         if not rest:
             return False
+        self._table.measure_room(manifest)
         wanted = self._wanted()
         standby = wanted.standby if wanted.settled else ()
         for lots in wanted.kept, standby:
@@ -248,6 +260,8 @@ class ModelSync:
                 return await self._downloader.fetch_optional(manifest, own)
         if not wanted.settled:
             return False
+        if self._table.missing(manifest):  # spare experts would take the room that it may need
+            return await self._table.fetch(manifest, wanted.table)
         copies = {sha256: wanted.copies(lots) for sha256, lots in lots_of.items()}
         if 0 < self.budget.limit_bytes < sum(ref.bytes for ref in blobs):
             # A copy that nobody serves may not be deleted, and would block this device's own share.

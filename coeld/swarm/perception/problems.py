@@ -4,10 +4,13 @@ Problems that only one device can see are reported by its engine, its links and 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import reduce
+from operator import or_
 
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes
 from coeld.swarm.snapshot import Offer
+from coeld.wire.records import TableHolding
 
 NAMED_MAX = 8
 """One sentence names at most so many devices."""
@@ -37,6 +40,55 @@ def lost_weights(demand: ModelDemand, present: Sequence[Offer], gone: Sequence[O
         f"Some weights of {demand.name} cannot be loaded, and left with {names}. Bring that back,"
         " or remove the model and add it again"
     )
+
+
+def lost_table(demand: ModelDemand, present: Sequence[Offer], gone: Sequence[Offer]) -> str:
+    """Explain that parts of the model's n-gram table are on no present device, or return ""."""
+    tables = _tables(demand, present)
+    if not tables or any(offer.model.opening for offer in present):
+        return ""
+    own = tables[0][1]
+    lost = (1 << own.parts) - 1 & ~reduce(or_, (from_bytes(table.held) for _, table in tables))
+    if not lost:
+        return ""
+    had = [offer for offer, table in _tables(demand, gone) if from_bytes(table.held) & lost]
+    remedy = (
+        f"Bring back {_names(had)}, or repair" if had else "Start a device that has it, or repair"
+    )
+    return (
+        f"No present device has {_size(lost, own)} of the n-gram table of {demand.name}."
+        f" {remedy} the model: run its `coeld model add` again"
+    )
+
+
+def table_at_risk(demand: ModelDemand | None, present: Sequence[Offer]) -> str:
+    """Explain that only one of several devices has parts of the model's n-gram table, and that the
+    others have no room for them; or return ""."""
+    tables = _tables(demand, present) if demand else []
+    once = twice = 0
+    for _, table in tables:
+        twice |= once & from_bytes(table.held)
+        once |= from_bytes(table.held)
+    single = once & ~twice
+    lacking = [(offer, table) for offer, table in tables if single & ~from_bytes(table.held)]
+    if not lacking or not all(table.full for _, table in lacking):
+        return ""
+    return (
+        f"{_size(single, lacking[0][1])} of the n-gram table is on one device only, and answers"
+        " stop if that fails. Free disk space or raise device.disk_mb on"
+        f" {_names([offer for offer, _ in lacking])}"
+    )
+
+
+def _tables(demand: ModelDemand, offers: Sequence[Offer]) -> list[tuple[Offer, TableHolding]]:
+    """Return what the devices with the model hold of its table, or [] until all have said so."""
+    with_model = [offer for offer in offers if offer.model.hash == demand.model]
+    found = [(offer, offer.model.table) for offer in with_model if offer.model.table]
+    return found if len(found) == len(with_model) else []
+
+
+def _size(parts: int, table: TableHolding) -> str:
+    return f"{max(1, round(parts.bit_count() * table.part_bytes / 1e6)):,} MB"
 
 
 def _settings(with_model: Sequence[Offer]) -> Iterator[str]:

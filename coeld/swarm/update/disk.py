@@ -7,11 +7,12 @@ from typing import NamedTuple
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotSet, members
 from coeld.swarm.snapshot import Swarm
+from coeld.swarm.update.table_parts import COPIES, TableCopies, parts_by_disk
 from coeld.wire.layout import Layout
 
 
 class StoredBlob(NamedTuple):
-    """Describes a file of expert weights on this disk; equal experts share one."""
+    """Describes a file of weights on this disk; equal experts share one."""
 
     sha256: str
     bytes: int
@@ -29,24 +30,39 @@ class Wanted(NamedTuple):
     """It counts the devices with other disks that serve each lot; a missing lot has none."""
     settled: bool = True
     """All holders serve their shares. Until then, copies would take their links and processors."""
+    table: TableCopies = TableCopies()
 
     def copies(self, lots: Iterable[Lot]) -> int:
         """Return how many other disks certainly have the rarest of these lots."""
         return min(self.servers.get(lot, 0) for lot in lots)
 
-    def to_delete(self, blobs: Iterable[StoredBlob], excess_bytes: int) -> list[StoredBlob]:
+    def to_delete(
+        self,
+        blobs: Iterable[StoredBlob],
+        excess_bytes: int,
+        table_parts: Mapping[int, StoredBlob] | None = None,
+    ) -> list[StoredBlob]:
         """Return blobs to delete, in order, to free `excess_bytes` or as much as is allowed.
 
         Only blobs that other devices serve may go, because a device never deletes what it serves.
         Those with more copies go first, and among equals the last. `blobs` come in an order
         specific to this device, so that small disks keep different parts.
+
+        Parts of the n-gram table that remain on two disks go before the experts. Those that remain
+        on one go last: that this device can load its share matters more than their second copy.
         """
         able = [blob for blob in blobs if not any(lot in self.kept for lot in blob.lots)]
         able.sort(key=lambda blob: self.copies(blob.lots))
+        experts = [blob for blob in reversed(able) if self.copies(blob.lots) > 0]
+        parts = table_parts or {}
+        spare = {at: parts[at] for at in self.table.deletable(parts, COPIES)}
+        second = [parts[at] for at in self.table.deletable(parts, 1) if at not in spare]
         chosen: list[StoredBlob] = []
-        while able and excess_bytes > 0 and self.copies(able[-1].lots) > 0:
-            chosen.append(able.pop())
-            excess_bytes -= chosen[-1].bytes
+        for blob in *spare.values(), *experts, *second:
+            if excess_bytes <= 0:
+                break
+            chosen.append(blob)
+            excess_bytes -= blob.bytes
         return chosen
 
 
@@ -64,4 +80,12 @@ def wanted(swarm: Swarm, kept: LotSet, layouts: Sequence[Layout]) -> Wanted:
     for layout in layouts:
         standby |= layout.standby_lots(swarm.me.origin)
     settled = bool(layouts) and not swarm.lacking(layouts[-1], swarm.gone(layouts[-1]))
-    return Wanted({*members(kept, experts)}, {*members(standby, experts)}, others, settled)
+    host = swarm.me.device.host
+    disks = parts_by_disk(o for n, o in swarm.records.items() if n not in swarm.suspects)
+    return Wanted(
+        {*members(kept, experts)},
+        {*members(standby, experts)},
+        others,
+        settled,
+        TableCopies(host, disks),
+    )

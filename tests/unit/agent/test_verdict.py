@@ -117,6 +117,8 @@ SITUATIONS = {
         "degraded: Some weights cannot be loaded on kitchen.",
         "",
     ),
+    "one copy of the table": ({"node.table_at_risk": "64 MB"}, "degraded: The disks are too", ""),
+    "no copy of the table": ({"node.lost_weights": "No device"}, "unavailable: Some weights", ""),
     "too little memory": (SHORT, "unavailable: The devices have too little", "coeld invite"),
     "the needed one is away": (UNPLUGGED | SHORT, f"unavailable: {AWAY}, and the rest cannot", ""),
     "the only model is away": (UNPLUGGED | EMPTY, f"unavailable: {AWAY}", ""),

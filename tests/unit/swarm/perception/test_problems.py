@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand
-from coeld.swarm.perception.problems import lost_weights, problems
+from coeld.swarm.perception.problems import lost_table, lost_weights, problems, table_at_risk
 from coeld.swarm.snapshot import Offer
 from coeld.wire.demand import Installed
-from coeld.wire.records import DeviceRecord, ModelRecord, Release, Versions
+from coeld.wire.records import DeviceRecord, ModelRecord, Release, TableHolding, Versions
 
 DEMAND = ModelDemand(ModelHash("5e" * 32), "small", 2, 4, 1000, 50_000_000)
 ONE, TWO, THREE = (
@@ -73,3 +73,28 @@ def test_who_left_with_weights_that_nobody_can_load_is_named() -> None:
         DEMAND, [in_model(stuck, failing=False)], [owner]
     )  # it is still loading
     assert not lost_weights(DEMAND, [stuck, owner], [other])
+
+
+def holding(offer: Offer, parts: int, full: bool = False) -> Offer:
+    return in_model(offer, table=TableHolding(4, 64_000_000, bytes([parts]), full))
+
+
+def test_parts_of_the_table_that_no_device_has_are_named_with_who_had_them() -> None:
+    present, gone = [holding(ONE, 0b0001), holding(TWO, 0b0011)], holding(THREE, 0b1111)
+    assert "128 MB of the n-gram table of small. Bring back pi-c," in lost_table(
+        DEMAND, present, [gone]
+    )
+    assert "Start a device that has it" in lost_table(DEMAND, present, [])
+    assert not lost_table(DEMAND, [*present, gone], [])
+    assert not lost_table(DEMAND, [*present, THREE], []), "it has not checked its store yet"
+    assert not lost_table(DEMAND, [ONE, TWO], [gone])
+
+
+def test_a_single_copy_of_the_table_is_a_problem_once_no_disk_has_room_for_another() -> None:
+    whole, full = holding(ONE, 0b1111), holding(TWO, 0b0011, full=True)
+    found = table_at_risk(DEMAND, [whole, full, holding(THREE, 0b0100, full=True)])
+    assert found.startswith("64 MB of the n-gram table is on one device only")
+    assert found.endswith("on pi-b, pi-c")
+    assert not table_at_risk(DEMAND, [whole, full, holding(THREE, 0b0100)])
+    assert not table_at_risk(DEMAND, [whole, full, holding(THREE, 0b1100, full=True)])
+    assert not table_at_risk(DEMAND, [holding(ONE, 0b1111, full=True)])
