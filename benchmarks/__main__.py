@@ -10,6 +10,7 @@ BENCHMARKS = {
     "single.image_speed": "time to the first token for an image, beside llama.cpp",
     "distributed.swarm": "a model over several devices in the lab (root)",
     "distributed.scaling": "what two and four devices gain over one (root)",
+    "distributed.dllama": "the cost of sharing, beside distributed-llama's (root)",
     "distributed.codecs": "what lossy activations gain and cost (root)",
     "distributed.drafts": "what a draft head gains at a set acceptance rate (root)",
     "distributed.transfer": "throughput and CPU cost of weight transfers",
