@@ -27,12 +27,12 @@ from coeld.engine.model.graphs import (
     layers_graph,
     make_session,
 )
+from coeld.engine.model.tiled_rows import tiled_rows
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
 from coeld.store.manifest import Manifest
 from coeld.store.shape import SHARDED, BlobRef
 from coeld.store.store import Store
-from coeld.store.tiles import Tiled, dequantize
 
 F32: Final = np.float32
 ROPE_STEP: Final = 1024
@@ -149,8 +149,8 @@ class Runner:
         """Return the embeddings (n, H) of these tokens."""
         w, s = self._embedding
         ids = np.asarray(tokens, np.int64)
-        layout = self._embedding_layout
-        rows: Rows = dequantize(Tiled(w, layout), ids) if layout else w[ids].astype(F32, copy=False)
+        layout, hidden = self._embedding_layout, self.shape.hidden
+        rows = tiled_rows(w, layout, hidden, tokens) if layout else w[ids].astype(F32, copy=False)
         if s is not None:  # 8 bits in blocks, as of every row-major head
             rows -= F32(128)
             rows *= s[ids][..., None]

@@ -18,8 +18,10 @@ of float32 additions, and attention merges partitions of 256 tokens at fixed pos
 """
 
 import ctypes
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,6 +38,14 @@ def library() -> str:
             "wheel of coeld, or install it again where there is a C compiler (apt install gcc)."
         )
     return str(found)
+
+
+@cache
+def function(name: str, result: str, parameters: str) -> Callable[..., Any]:
+    """Return a function of the kernels. Each letter is a type: p a pointer, i an int64, s bytes."""
+    types: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int64, "s": ctypes.c_char_p}
+    prototype = ctypes.CFUNCTYPE(types.get(result), *(types[letter] for letter in parameters))
+    return prototype((name, ctypes.CDLL(library())))
 
 
 def use(name: str | None) -> str | None:

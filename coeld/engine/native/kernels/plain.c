@@ -81,6 +81,25 @@ static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, in
     }
 }
 
+/* out (count, k) = these rows of a tiled matrix, bit for bit as `dequantize` of coeld/store/tiles.py gives them. */
+void coeld_dequantize(const uint8_t *w, const Layout *layout, int64_t k, const int64_t *rows, int64_t count, float *out)
+{
+    const Geometry g = layout->geometry;
+    const Record size = record_of(g);
+    for (const int64_t *row = rows; row < rows + count; row++)
+        for (int64_t run = 0; run < k / RUN; run++) {
+            const uint8_t *record = w + (*row / TILE_ROWS * (k / RUN) + run) / size.runs * size.bytes;
+            const int lane = (int)(*row % TILE_ROWS), within = (int)(run % size.runs);
+            const uint8_t *lines = record + size.codes + within * g.bits * LINE + 4 * lane;
+            for (int i = 0, group = within * groups_per_run(g); i < RUN; group++) {
+                const float scale = group_scale(g, record, group, lane);
+                const float minimum = g.minimums ? group_minimum(g, record, group, lane) : -0.0f;
+                for (const int stop = i + g.group; i < stop; i++)
+                    *out++ = ((float)tiled_value(layout, lines, i) * scale + minimum) * layout->multiplier;
+            }
+        }
+}
+
 static int usable(void) { return 1; }
 
 const Processor coeld_plain = {"plain", usable, round_row, multiply, multiply_tiled, FLOATS, FLASH};
