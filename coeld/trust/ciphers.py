@@ -4,6 +4,7 @@ Raspberry Pi 4, AES-GCM is slower than a gigabit link and ChaCha20 is several ti
 import _ssl
 import ctypes
 import ssl
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +14,7 @@ OP_PRIORITIZE_CHACHA: Final = 1 << 21
 """This option of OpenSSL makes a server agree to ChaCha20 if the client lists it first."""
 
 
+@cache
 def has_aes() -> bool:
     lines = CPU.read_text(errors="replace").splitlines() if CPU.exists() else []
     return any("aes" in line.split() for line in lines if line.startswith(("flags", "Features")))

@@ -1,4 +1,4 @@
-"""wire.c loads libssl at run time and builds without its headers: compare what it copies."""
+"""The kernels load OpenSSL at run time and build without its headers: compare what they copy."""
 
 import re
 import subprocess
@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-WIRE = (Path(__file__).parents[2] / "coeld/engine/native/allreduce/wire.c").read_text()
+FOLDER = Path(__file__).parents[2] / "coeld/engine/native/allreduce"
+WIRE, SEAL = ((FOLDER / name).read_text() for name in ("wire.c", "seal.c"))
 HEADERS = "".join(f"#include <openssl/{name}.h>\n" for name in ("err", "evp", "ssl", "x509"))
 CONSTANTS = {
     "RECORD_BYTES": "SSL3_RT_MAX_PLAIN_LENGTH",
@@ -22,6 +23,8 @@ CONSTANTS = {
     "BOTH_SHOW_CERTIFICATES": "SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT",
     "WANT_READ": "SSL_ERROR_WANT_READ",
     "WANT_WRITE": "SSL_ERROR_WANT_WRITE",
+    "GET_TAG": "EVP_CTRL_AEAD_GET_TAG",
+    "SET_TAG": "EVP_CTRL_AEAD_SET_TAG",
 }
 POINTEES = {
     "trust": "SSL_CTX",
@@ -36,8 +39,14 @@ POINTEES = {
     "SSL_new": "SSL",
     "SSL_get0_verified_chain": "STACK_OF(X509)",
     "EVP_sha256": "const EVP_MD",
+    "context": "EVP_CIPHER_CTX",
+    "cipher": "EVP_CIPHER",
+    "engine": "ENGINE",
+    "EVP_CIPHER_CTX_new": "EVP_CIPHER_CTX",
+    "EVP_aes_256_gcm": "const EVP_CIPHER",
+    "EVP_chacha20_poly1305": "const EVP_CIPHER",
 }
-"""What wire.c's `void *` stand for, by the name of the parameter or of the function."""
+"""What their `void *` stand for, by the name of the parameter or of the function."""
 
 
 def errors(code: str) -> str:
@@ -52,7 +61,7 @@ def mismatches(wire: str) -> str:
     names = {*re.findall(r"(\w+) =", enum)} - {"SOCKETS_MAX"}
     checks = [(name, f"{name} == ({CONSTANTS[name]})") for name in names]
     functions = re.findall(r"^ +use\((.*?), (\w+), (\(.*\))\)", wire, re.MULTILINE)
-    assert len(functions) == wire.count("use(") > 20
+    assert len(functions) == wire.count("use(") > 5
     for result, name, parameters in functions:
         result = result.replace("void *", POINTEES.get(name, "void") + " *")
         parameters = re.sub(
@@ -61,7 +70,8 @@ def mismatches(wire: str) -> str:
         checks += [
             (name, f"__builtin_types_compatible_p(__typeof__({name}), {result} {parameters})")
         ]
-    return errors(enum + "".join(f'_Static_assert({test}, "{name}");\n' for name, test in checks))
+    asserts = "".join(f'_Static_assert({test}, "{name}");\n' for name, test in checks)
+    return errors(f"typedef const unsigned char *Bytes;\n{enum}{asserts}")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -71,7 +81,7 @@ def headers() -> None:
 
 
 def test_constants_and_prototypes_are_those_of_openssl() -> None:
-    assert mismatches(WIRE) == ""
+    assert mismatches(WIRE) == mismatches(SEAL) == ""
 
 
 @pytest.mark.parametrize(

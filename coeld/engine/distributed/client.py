@@ -101,6 +101,17 @@ class Peer(Connection):
         with self._lock:
             super().flush()
 
+    def send_now(self, pieces: frames.Pieces) -> bool:
+        """Queue a frame, and return whether the socket took all of it. Raises PeerError."""
+        try:
+            with self._lock:
+                self.queue(pieces)
+                super().flush()
+        except PeerError as exc:
+            exc.node = self.node
+            raise
+        return not self._out
+
     def pump(self) -> None:
         """Send and receive what can be without waiting. Raises PeerError."""
         try:
@@ -221,6 +232,12 @@ class Peers:
         for peer in peers:
             peer.pump()
         self._wait(peers, lambda peer: peer.sending)
+
+    def broadcast(self, peers: Sequence[Peer], request: frames.Request) -> None:
+        """Send all the same request, which is not answered. Raises PeerError."""
+        pieces = frames.pack_message(request)
+        if unsent := [peer for peer in peers if not peer.send_now(pieces)]:
+            self._wait(unsent, lambda peer: peer.sending)
 
     def replies(self, peers: Sequence[Peer]) -> list[PeerReply]:
         """Wait for the next reply of each peer. Raises PeerError; Interrupted only if no peer has

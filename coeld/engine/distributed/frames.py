@@ -31,7 +31,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 16
+VERSION: Final = 17
 NUMERICS: Final = 3
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -41,6 +41,8 @@ BALLAST_BYTES: Final = 1 << 18
 CONTROL_BYTES_MAX: Final = 16 << 20
 """A message without its activations has at most this size, which holds the keys of the longest
 context."""
+SECRET_BYTES: Final = 32
+"""This equals SEAL_KEY_BYTES of seal.h."""
 REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Interrupted, Regroup)}
 Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
 Pieces = list[bytes | memoryview]
@@ -82,6 +84,14 @@ class RankInfo(NamedTuple):
     """It has these lots in memory beside its blocks, encoded as in coeld.sizing.lot_sets."""
 
 
+class GroupKey(NamedTuple):
+    """Holds what native/allreduce/seal.h needs. Each group has a new secret."""
+
+    secret: Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+    chacha: bool
+    """The cipher is ChaCha20-Poly1305, because a rank's processor has no instructions for AES."""
+
+
 class PeerPing(PeerMessage): ...
 
 
@@ -113,6 +123,8 @@ class GroupPlan(PeerMessage):
     rank: Natural
     ranks: Annotated[tuple[RankInfo, ...], Meta(max_length=GROUP_MAX)]
     blocks: Blocks
+    key: GroupKey | None = None
+    """An encrypted swarm seals the group's all-reduces with this key."""
 
 
 class Meet(PeerMessage):
@@ -141,6 +153,9 @@ class Inputs(PeerMessage):
 
 
 class Forward(PeerMessage):
+    """Compute a batch. A stage replies with its outputs. A rank does not reply: its results travel
+    like its sums, and if it fails, it refuses the next `PeerPing` with the reason."""
+
     batch: Batch
     hidden: Activations | None
 
@@ -181,12 +196,10 @@ class PeerReply(PeerMessage):
 
     held: bytes = b""
     """See RankInfo.held."""
+    aes: bool = False
+    """Its processor has instructions for AES."""
     cached: tuple[Natural, ...] = ()
     output: Activations | None = None
-    indices: bytes | None = None
-    """If `output` is one row of only some logits, these are their flat int32 indices."""
-    checksum: int = 0
-    """It covers a rank's hidden states after its last layer."""
     computed_us: Natural = 0
     gpu: bool = False
     """See Usage.gpu_passes."""
@@ -211,6 +224,7 @@ Request = (
     | Encode
     | Lookup
 )
+_KINDS: Final = {kind.value: kind for kind in FrameKind}
 _REQUESTS: Final = msgspec.msgpack.Decoder(Request)
 _REPLIES: Final = msgspec.msgpack.Decoder(PeerReply)
 
@@ -222,11 +236,11 @@ def parse_header(data: bytes | memoryview, message_bytes_max: int) -> Header:
         raise FrameError("not a coeld data connection: the magic bytes are wrong")
     if version != VERSION:
         raise FrameError(f"the peer speaks version {version} of the data path, this one {VERSION}")
-    if kind not in FrameKind.__members__.values():
+    if kind not in _KINDS:
         raise FrameError(f"unknown kind of frame {kind}")
     if size > (TEXT_BYTES_MAX if kind in (FrameKind.HELLO, FrameKind.ERROR) else message_bytes_max):
         raise FrameError(f"frame out of limits: {FrameKind(kind).name} of {size} bytes")
-    return Header(FrameKind(kind), size)
+    return Header(_KINDS[kind], size)
 
 
 def pack(kind: FrameKind, payload: bytes, version: int = VERSION) -> Pieces:

@@ -11,8 +11,8 @@ that decodes STRAGGLER_FACTOR times slower than the fastest, if its standby is i
 
 import contextlib
 import random
+import secrets
 import time
-import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import reduce
@@ -26,13 +26,13 @@ from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import send_inputs
 from coeld.engine.distributed.client import Peer
-from coeld.engine.distributed.frames import GroupPlan, PeerReply, RankInfo
+from coeld.engine.distributed.frames import GroupKey, GroupPlan, PeerReply, RankInfo
 from coeld.engine.distributed.mesh import Meetings, Mesh
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.model.graphs import Table
-from coeld.engine.sampler import top_tokens
 from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
 from coeld.sizing.lot_sets import to_bytes
+from coeld.trust.ciphers import has_aes
 from coeld.wire.layout import StageBlocks, ranks
 
 JUDGED_US: Final = 2_000_000
@@ -57,8 +57,8 @@ class GroupStage:
         with self._blaming(), contextlib.ExitStack() as opened:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
             self._ask(frames.Enquiry(stage, requantized))
-            held = [to_bytes(own), *(reply.held for reply in self._replies())]
-            self._mesh = self._form(stage, held, opened)
+            offers = [PeerReply(held=to_bytes(own), aes=has_aes()), *self._replies()]
+            self._mesh = self._form(stage, offers, opened)
             self._rank = Rank(local, self._layers, self._mesh, guest)
             self._opened = opened.pop_all()
 
@@ -81,24 +81,25 @@ class GroupStage:
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         if self._decoded_us >= JUDGED_US:
             self._exclude_straggler()
-        batch = batch._replace(error=float(np.float32(batch.error)))
-        outputs = sum(segment.outputs for segment in batch.segments) - batch.unscored
+        if batch.error:
+            batch = batch._replace(error=float(np.float32(batch.error)))
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden))
-        with self._blaming(), self._accounting(batch, usage):
-            self._ask(request, 8 * outputs * self._local.runner.shape.vocab)
-            hidden = self._hidden_states(batch, hidden)
-            head_began_s = time.monotonic()
-            out = self._rank.outputs(batch, hidden)
-            head_s = time.monotonic() - head_began_s
-            usage.trunk_s += head_s
-            usage.wire_s -= head_s  # `_accounting` takes all but the layers for the network
-            replies = self._replies()
-            usage.gpu_passes += self._rank.used_gpu or any(reply.gpu for reply in replies)
-            self._compare(zlib.crc32(hidden.data), replies)
-            if batch.logits and self._layers.stop == self._local.runner.shape.layers:
-                usage.hidden = hidden
-                return self._gathered(out, replies, usage)
-            return out
+        group, before, started_s = self._mesh.group, self._work(), time.monotonic()
+        group.sent_bytes = group.received_bytes = group.values = 0
+        with self._blaming():
+            self._local.peers.broadcast(self._others, request)
+            try:
+                hidden, logits = self._rank.forward_in_group(batch, hidden)
+            except Interrupted:  # a rank has left: its refusal, or its silence, says why
+                self._mesh.abort()
+                self._ping()
+                raise
+            self._compare_checksums()
+        self._account(batch, usage, before, time.monotonic() - started_s)
+        if logits is None:
+            return self._rank.outputs(batch, hidden)
+        usage.hidden = hidden
+        return logits
 
     def free(self, sequences: Sequence[int]) -> None:
         self._rank.free(sequences)
@@ -114,18 +115,21 @@ class GroupStage:
         self._opened.close()
 
     def _form(
-        self, stage: StageBlocks, held: Sequence[bytes], opened: contextlib.ExitStack
+        self, stage: StageBlocks, offers: Sequence[PeerReply], opened: contextlib.ExitStack
     ) -> Mesh:
         peers, table = self._local.peers, self._local.peers.board.table
         participants = table.layout.participants if table and table.layout else ()
         known = {each.device: each.work for each in participants}
         works = [known.get(node, min(known.values(), default=1)) for node in self._nodes]
         addresses = ("", 0), *(peers.announced(peer.node) for peer in self._others)
-        infos = tuple(map(RankInfo, self._nodes, works, addresses, held))
-        number = random.getrandbits(62)
-        mesh = Mesh(self._local.runner, GroupPlan(number, 0, infos, stage))
+        infos = tuple(map(RankInfo, self._nodes, works, addresses, (o.held for o in offers)))
+        number, key = random.getrandbits(62), None
+        if peers.introduction.trust is not None:
+            chacha = not all(offer.aes for offer in offers)
+            key = GroupKey(secrets.token_bytes(frames.SECRET_BYTES), chacha)
+        mesh = Mesh(self._local.runner, GroupPlan(number, 0, infos, stage, key))
         for rank, peer in enumerate(self._others, 1):
-            peer.ask(GroupPlan(number, rank, infos, stage))
+            peer.ask(GroupPlan(number, rank, infos, stage, key))
         peers.flush(self._others)
         opened.enter_context(contextlib.closing(mesh)).connect(peers, Meetings())
         self._replies()
@@ -144,49 +148,24 @@ class GroupStage:
         if replaceable and STRAGGLER_FACTOR * speeds[slowest] < max(speeds.values()):
             raise Regroup("it is far slower than the other ranks", self._nodes[slowest])
 
-    def _hidden_states(self, batch: Batch, hidden: Rows | None) -> Rows:
-        try:
-            return self._rank.hidden_states(batch, hidden)
-        except Interrupted:  # a rank has left: its reply, or its silence, says why
-            self._mesh.abort()
-            self._replies()
-            raise
-
-    def _compare(self, checksum: int, replies: Sequence[PeerReply]) -> None:
+    def _compare_checksums(self) -> None:
         """Ranks that have diverged may have cached wrong keys and values."""
-        checksums = [checksum, *(reply.checksum for reply in replies)]
+        checksums = [report.checksum for report in self._mesh.reports]
         if len({*checksums}) == 1:
             return
         self._local.kv.flush()
         self._post(frames.Flush())
-        self._ask(frames.PeerPing())
-        self._replies()
+        self._ping()
         usual = Counter(checksums).most_common(1)[0][0]
         odd = next(node for node, each in zip(self._nodes, checksums, strict=True) if each != usual)
         raise Regroup("ranks have diverged: it computed other hidden states", odd)
 
-    def _gathered(self, own: Rows, replies: Sequence[PeerReply], usage: Usage) -> Rows:
-        parts = [own]
-        for peer, reply, tokens in zip(
-            self._others, replies, self._mesh.vocabulary[1:], strict=True
-        ):
-            try:
-                parts.append(unpack_logits(reply, len(own), len(tokens)))
-            except FrameError as exc:
-                raise FrameError(str(exc), peer.node) from exc
-            size = len(reply.output.data) if reply.output else 0
-            usage.received_bytes += size
-            usage.values += size // 4
-        return np.hstack(parts)
-
-    @contextlib.contextmanager
-    def _accounting(self, batch: Batch, usage: Usage) -> Iterator[None]:
+    def _account(self, batch: Batch, usage: Usage, before: Table, took_s: float) -> None:
+        """Add a pass to `usage`. `before` is the ranks' work when it began."""
         local, group, layers = self._local, self._mesh.group, len(self._layers)
-        before, started_s = self._work(), time.monotonic()
-        group.sent_bytes = group.received_bytes = group.values = 0
-        yield
-        took_s, work = time.monotonic() - started_s, self._work() - before
-        busy_s = (work[1] / 1e6).clip(0, took_s).tolist()
+        work = self._work() - before
+        busy_s = [min(max(us / 1e6, 0.0), took_s) for us in work[1].tolist()]
+        usage.gpu_passes += any(report.used_gpu for report in self._mesh.reports)
         usage.trunk_s += busy_s[0]
         usage.wait_s += max(busy_s) - busy_s[0]
         usage.wire_s += took_s - max(busy_s)
@@ -205,10 +184,15 @@ class GroupStage:
     def _work(self) -> Table:
         return np.array([(each.weights, each.busy_us) for each in self._mesh.members]).T
 
-    def _ask(self, request: frames.Request, output_bytes: int = 0) -> None:
+    def _ask(self, request: frames.Request) -> None:
         for peer in self._others:
-            peer.ask(request, output_bytes)
+            peer.ask(request)
         self._local.peers.flush(self._others)
+
+    def _ping(self) -> None:
+        """Wait until all ranks have handled what was sent to them. Raises PeerError."""
+        self._ask(frames.PeerPing())
+        self._replies()
 
     def _post(self, request: frames.Request) -> None:
         for peer in self._others:
@@ -234,23 +218,3 @@ class GroupStage:
             if exc.node is not None:
                 self._local.peers.count_failure(exc.node, exc)
             raise Interrupted(f"{exc.node or 'this device'}: {exc}", exc.node) from exc
-
-
-def pack_logits(logits: Rows, top: int) -> tuple[frames.Activations, bytes | None]:
-    """Pack all logits, or the `top` largest of each row with their indices."""
-    if not logits.size or not 0 < 8 * top < logits.shape[1]:
-        return frames.pack_rows(logits), None
-    indices = np.hstack([at * len(row) + top_tokens(row, top) for at, row in enumerate(logits)])
-    return frames.pack_rows(logits.reshape(1, -1)[:, indices]), indices.astype("<i4").tobytes()
-
-
-def unpack_logits(reply: PeerReply, rows: int, width: int) -> Rows:
-    """Return the logits, with -inf for those that were left out. Raises FrameError."""
-    if reply.indices is None:
-        return frames.unpack_rows(reply.output, rows, width)
-    indices = np.frombuffer(reply.indices, "<u4", len(reply.indices) // 4)
-    if indices.max(initial=0) >= rows * width:
-        raise FrameError("an index beyond the logits")
-    logits = np.full(rows * width, -np.inf, np.float32)
-    logits[indices] = frames.unpack_rows(reply.output, 1, len(indices))[0]
-    return logits.reshape(rows, width)

@@ -16,6 +16,10 @@ per token, packed without loss into about 13 bits per value. Gemma norms its sum
 their step follows the norm's epsilon instead; its routed and shared experts travel as two vectors
 of one all-reduce.
 
+In an encrypted swarm a rank seals what it sends once, with the group's key, and writes that to each
+socket without TLS. A pass ends with one more exchange, in which each rank sends the leader its
+logits and a checksum of its hidden states.
+
 A replicated expert or stripe goes to the rank that would finish first. The busiest rank then hands
 stripes to other holders while that shortens the layer.
 """
@@ -31,7 +35,7 @@ from typing import Final
 
 import numpy as np
 
-from coeld.compression.rows import all_reduce_step
+from coeld.compression.rows import Rows, all_reduce_step
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection
@@ -40,7 +44,7 @@ from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.model.experts import Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.runner import Runner
-from coeld.engine.native import structs
+from coeld.engine.native import function, structs
 from coeld.engine.native.structs import Fault
 from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
 from coeld.host.cgroups import cpu_cores
@@ -58,10 +62,12 @@ WAITING_MAX: Final = 2 * GROUP_MAX
 """At most this many connections wait for a group to take them."""
 TILE_MAX: Final = 256
 """A token's sums are padded by at most this much, as in tiles.h."""
+MESSAGE_SPARE_BYTES: Final = 64
+"""A buffer holds this much beside a row of logits, as in step.h."""
 FAULTS: Final = {
     Fault.GONE: (Interrupted, "has left the group"),
     Fault.LATE: (PeerSlow, "is silent"),
-    Fault.WRONG: (FrameError, "has sent sums of another all-reduce or shape, or NaN"),
+    Fault.WRONG: (FrameError, "has sent data of another exchange or shape, altered data, or NaN"),
 }
 
 
@@ -120,9 +126,15 @@ class Mesh:
         self._holders = self._tables = _holders(owned, self.held, runner.manifest)
         self.shards = self._holders[1] == 1 << plan.rank
         works = [each.work for each in plan.ranks]
-        self.vocabulary = [range(*ends) for ends in pairwise(borders(shape.vocab, works))]
+        self._borders = (ctypes.c_int64 * (count + 1))(*borders(shape.vocab, works))
+        self.vocabulary = [range(*ends) for ends in pairwise(self._borders)]
+        self.reports = (structs.RankReport * count)()
+        """On the leader, this holds what each rank has said of the last pass."""
+        self._results = structs.PassResults(
+            borders=ctypes.addressof(self._borders), reports=ctypes.addressof(self.reports)
+        )
         rows = BATCH_TOKENS_MAX * (2 if shape.post_norms else 1)
-        room = 9 * rows * (shape.hidden + TILE_MAX)
+        room = max(9 * rows * (shape.hidden + TILE_MAX), 4 * shape.vocab + MESSAGE_SPARE_BYTES)
         self._buffers = sparse_array((count, room), np.uint8)
         self.group = structs.Group(plan.rank, count, room, exchange=plan.group)
         self.members = self.group.members[:count]
@@ -152,10 +164,22 @@ class Mesh:
         self._links = [connection for connection, _via in links.values()]
         hops = [(plan.ranks[rank].node, via) for rank, (_connection, via) in links.items()]
         silence = Silence(peers, hops, opened_s, 2 if me else 1)  # the leader gives up first
-        self.use({rank: link.wire for rank, (link, _via) in links.items()}, silence)
+        wires = {  # a relay ends TLS, and forwards only what is inside
+            rank: link.sock.fileno() if plan.key and via is None else link.wire
+            for rank, (link, via) in links.items()
+        }
+        self.use(wires, silence)
 
     def use(self, wires: Mapping[int, int], silence: Silence) -> None:
+        """Exchange with the other ranks over these connections. Raises PeerRefused."""
         nodes = [each.node for each in self._plan.ranks]
+        if key := self._plan.key:
+            self.group.seal = (
+                function("seal_new", "p", "sii")(key.secret, key.chacha, self.rank) or 0
+            )
+            if not self.group.seal:
+                raise PeerRefused("OpenSSL cannot set up the group's cipher")
+            self._opened.callback(function("seal_free", "", "p"), self.group.seal)
 
         def silent(polls: int, awaited: int) -> int:
             try:
@@ -187,19 +211,43 @@ class Mesh:
 
     def end(self) -> None:
         """Finish a pass. Raises PeerError if its result is of no use."""
-        group, me = self.group, self.members[self.rank]
+        me = self.members[self.rank]
         busy_us, cpu_s = self._began
         if self._quota:  # its pauses fall between all-reduces, and look like waiting for others
             granted_us = int((time.process_time() - cpu_s) * 1e6 / self._quota)
             me.busy_us = max(me.busy_us, busy_us + granted_us)
+        self._raise_fault()
+
+    def gather_results(
+        self, checksum: int, used_gpu: bool, own: Rows | None, top: int
+    ) -> Rows | None:
+        """Send this rank's report and its `own` part of the logits to the leader. There, return the
+        logits of all ranks; all but the `top` largest of a row may be -inf. Raises PeerError."""
+        results, logits = self._results, None
+        self.reports[self.rank] = structs.RankReport(checksum, used_gpu)
+        results.rows = 0
+        if own is not None:
+            vocab = self._runner.shape.vocab
+            results.rows, results.top, results.own = len(own), min(top, vocab), own.ctypes.data
+            if self.rank == 0:
+                logits = np.empty((len(own), vocab), np.float32)
+                results.logits = logits.ctypes.data
+        exchange = function("coeld_gather_results", "", "pp")
+        exchange(ctypes.addressof(self.group), ctypes.addressof(results))
+        self._raise_fault()
+        return logits
+
+    def _raise_fault(self) -> None:
+        group = self.group
         if self._interruption:
             raise Interrupted(self._interruption)
+        if not group.fault:
+            return
         node = self._plan.ranks[group.culprit].node
         if group.fault == Fault.REJECTED:
             raise PeerRefused(f"{node} has rejected this device's sums")
-        if group.fault:
-            kind, what = FAULTS[group.fault]
-            raise kind(f"{node} {what}", node)
+        kind, what = FAULTS[group.fault]
+        raise kind(f"{node} {what}", node)
 
     def abort(self) -> None:
         for link in self._links:

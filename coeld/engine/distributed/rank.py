@@ -7,6 +7,7 @@ layer (coeld.engine.distributed.mesh).
 import contextlib
 import time
 import traceback
+import zlib
 from collections.abc import Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
@@ -91,6 +92,15 @@ class Rank:
         usage.trunk_s += time.monotonic() - started_s
         usage.gpu_passes += self.used_gpu
         return out
+
+    def forward_in_group(self, batch: Batch, hidden: Rows | None) -> tuple[Rows, Rows | None]:
+        """Run a pass with the other ranks, and bring its results to the leader. Return the hidden
+        states and, on the leader, the logits if the batch has any here. Raises PeerError."""
+        assert self._mesh is not None
+        hidden = self.hidden_states(batch, hidden)
+        logits = self.outputs(batch, hidden) if batch.logits and self._last else None
+        checksum = zlib.crc32(hidden.data)
+        return hidden, self._mesh.gather_results(checksum, self.used_gpu, logits, batch.top)
 
     @property
     def used_gpu(self) -> bool:

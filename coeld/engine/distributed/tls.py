@@ -13,7 +13,6 @@ from functools import cache
 from types import SimpleNamespace
 from typing import Any, Final
 
-from coeld.engine.distributed.sockets import arrives
 from coeld.engine.native import library
 from coeld.errors import StartError
 from coeld.ids import NodeId
@@ -31,18 +30,13 @@ _INT64, _SIZE, _TEXT, _POINTER = (
 )
 
 
-class _Piece(ctypes.Structure):
-    """Mirrors struct iovec."""
-
-    _fields_ = (("base", _TEXT), ("size", _SIZE))
-
-
 FUNCTIONS: Final[dict[str, tuple[Any, ...]]] = {
     "trust": (_POINTER, _TEXT, ctypes.c_int, ctypes.POINTER(_TEXT)),
     "secure": (_INT64, _POINTER, ctypes.c_int, ctypes.c_int),
     "free": (None, _INT64),
-    "send": (_INT64, _INT64, ctypes.POINTER(_Piece), _SIZE),
+    "send": (_INT64, _INT64, _TEXT, _SIZE),
     "receive": (_INT64, _INT64, _POINTER, _SIZE),
+    "wait": (_INT64, _INT64, _POINTER, _SIZE),
     "peer": (ctypes.c_int, _INT64, _TEXT),
     "why": (_TEXT, _INT64),
 }
@@ -119,19 +113,16 @@ class Secure(socket.socket):
             self.send(self._first)
             self._first = b""
         data = b"".join(buffers)
-        piece = _Piece(data, len(data))
-        return self._moved(_wire().send(self.wire, ctypes.byref(piece), 1))
+        return self._moved(_wire().send(self.wire, data, len(data)))
 
     def recv_into(self, buffer: Any, _size: int = 0, flags: int = 0) -> int:
-        """Waits without MSG_DONTWAIT. Raises BlockingIOError, ConnectionError, also at the end."""
+        """Wait, unless `flags` is MSG_DONTWAIT. Raises BlockingIOError, and ConnectionError also at
+        the end."""
         if self._first:
             raise BlockingIOError
         room = ctypes.byref(ctypes.c_char.from_buffer(buffer))
-        while True:
-            count = _wire().receive(self.wire, room, len(buffer))
-            if count or flags & socket.MSG_DONTWAIT:
-                return self._moved(count)
-            arrives(self, None)
+        receive = _wire().receive if flags else _wire().wait
+        return self._moved(receive(self.wire, room, len(buffer)))
 
     def _moved(self, count: int) -> int:
         if count > 0:

@@ -2,7 +2,6 @@
 
 import contextlib
 import time
-import zlib
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
@@ -13,14 +12,14 @@ from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import take_inputs
 from coeld.engine.distributed.connection import Connection, relay
 from coeld.engine.distributed.frames import PeerReply
-from coeld.engine.distributed.group import pack_logits
 from coeld.engine.distributed.mesh import MEET_S, Meetings, Mesh
 from coeld.engine.distributed.pipeline import local_stage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.sockets import dial, peer_error
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError
+from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.sizing.lot_sets import to_bytes
+from coeld.trust.ciphers import has_aes
 from coeld.wire.layout import StageBlocks, covers, ranks
 
 SEQUENCES_MAX: Final = 64
@@ -46,15 +45,25 @@ class Worker:
         self._layers = range(0)
         self._lengths: dict[int, int] = {}
         self._kv_bits = 0
+        self._refusal: PeerRefused | None = None
+        """Explains why this rank has left its group, until the leader asks."""
 
     def handle(self, request: frames.Request) -> PeerReply | None:
         """Raises PeerRefused, which ends the stage; any other PeerError ends the connection."""
         match request:
+            case frames.Forward() if self._rank is not None:
+                try:
+                    self._compute(request)
+                except PeerRefused as exc:
+                    self._refusal = exc.with_traceback(None)
             case frames.PeerPing():
+                if self._refusal is not None:
+                    raise self._refusal
                 return PeerReply()
             case frames.Enquiry(blocks, requantized):
                 self._check_stage(blocks)
-                return PeerReply(held=to_bytes(self._local.replicated_lots(blocks, requantized)))
+                held = self._local.replicated_lots(blocks, requantized)
+                return PeerReply(held=to_bytes(held), aes=has_aes())
             case frames.Meet():
                 within_s = MEET_S + self._local.peers.deadline_s
                 self._meetings.attend(request, self._connection, within_s)
@@ -92,7 +101,7 @@ class Worker:
 
     def _compute(
         self, request: frames.Lead | frames.GroupPlan | frames.Open | frames.Inputs | frames.Forward
-    ) -> PeerReply:
+    ) -> PeerReply | None:
         try:
             if isinstance(request, frames.Lead | frames.GroupPlan):
                 return self._begin(request)
@@ -146,25 +155,18 @@ class Worker:
         self._lengths[sent.sequence] = length
         return PeerReply(cached=(length,))
 
-    def _forward(self, stage: Stage, request: frames.Forward) -> PeerReply:
-        batch, started_s = request.batch, time.monotonic()
+    def _forward(self, stage: Stage, request: frames.Forward) -> PeerReply | None:
+        batch = request.batch
         hidden = self._checked(batch, request.hidden)
         if self._rank is not None:
-            return self._rank_forward(self._rank, batch, hidden)
-        usage = Usage()
+            self._rank.forward_in_group(batch, hidden)
+            return None
+        usage, started_s = Usage(), time.monotonic()
         out = stage.forward(batch._replace(logits=False, error=0.0), hidden, usage)
         computed_us = int((time.monotonic() - started_s) * 1e6)
         coded = encode_for(self._connection.link(), out, batch.error) if batch.error else None
         output = frames.pack_rows(out, coded)
         return PeerReply(output=output, computed_us=computed_us, gpu=usage.gpu_passes > 0)
-
-    def _rank_forward(self, rank: Rank, batch: Batch, hidden: Rows | None) -> PeerReply:
-        hidden = rank.hidden_states(batch, hidden)
-        reply = PeerReply(checksum=zlib.crc32(hidden.data))
-        if batch.logits and self._layers.stop == self._local.runner.shape.layers:
-            reply.output, reply.indices = pack_logits(rank.outputs(batch, hidden), batch.top)
-        reply.gpu = rank.used_gpu
-        return reply
 
     def _checked(self, batch: Batch, packed: frames.Activations | None) -> Rows | None:
         """Return the batch's hidden states. Raises FrameError."""

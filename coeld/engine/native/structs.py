@@ -1,6 +1,6 @@
 """Mirrors the kernels' arguments, which layers.h and step.h declare and explain."""
 
-from ctypes import CFUNCTYPE, Structure, addressof, c_float, c_int32, c_int64, c_uint8
+from ctypes import CFUNCTYPE, Structure, addressof, c_float, c_int32, c_int64, c_uint8, c_uint32
 from enum import IntEnum
 from typing import Any, Final
 
@@ -76,10 +76,18 @@ class GroupMember(Structure):
 class Group(Structure):
     _fields_ = (
         *int64_fields("me count room exchange fault culprit since_us"),
-        *int64_fields("sent_bytes received_bytes values"),
+        *int64_fields("sent_bytes received_bytes values seal"),
         ("silent", SILENT),
         ("members", GroupMember * GROUP_MAX),
     )
+
+
+class RankReport(Structure):
+    _fields_ = ("checksum", c_uint32), ("used_gpu", c_uint32)
+
+
+class PassResults(Structure):
+    _fields_ = int64_fields("rows top borders own logits reports")
 
 
 class Fault(IntEnum):

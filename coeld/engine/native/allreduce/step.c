@@ -1,4 +1,5 @@
 #include "step.h"
+#include "seal.h"
 #include "wire.h"
 
 #include <poll.h>
@@ -39,7 +40,8 @@ uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weig
 
 /* ---- an exchange ------------------------------------------------------------------------- */
 
-/* Before each piece of what a device sends: values `first`..., in so many bytes. None: a rejection. */
+/* Before each piece of what a device sends: values `first`..., in so many bytes, with their seal. None: a
+ * rejection. */
 typedef struct {
     uint32_t exchange, first, count, bytes;
     int64_t busy_us;
@@ -59,25 +61,28 @@ static void fail(Group *group, const Member *culprit, int fault)
         return;
     group->fault = fault, group->culprit = culprit - group->members;
     if (fault == WRONG && culprit->sent == culprit->until)
-        wire_send(culprit->wire, &(struct iovec){&(Tag){0}, sizeof(Tag)}, 1);
+        wire_send(culprit->wire, &(Tag){0}, sizeof(Tag));
 }
 
-/* Where the bytes of the next piece go. */
-static char *next_piece(Group *group)
+char *coeld_message(Group *group)
 {
     const Member *me = &group->members[group->me];
     return me->buffer + me->have + sizeof(Tag);
 }
 
+/* Put a tag before the bytes at `coeld_message`, and seal them. */
 static void queue_piece(Group *group, int64_t first, int64_t count, int64_t bytes)
 {
     Member *me = &group->members[group->me];
-    const int64_t now_us = clock_us();
+    const int64_t now_us = clock_us(), size = (int64_t)sizeof(Tag) + bytes + (group->seal ? SEAL_BYTES : 0);
     me->busy_us += now_us - group->since_us;
     group->since_us = now_us;
-    const Tag tag = {(uint32_t)group->exchange, (uint32_t)first, (uint32_t)count, (uint32_t)bytes, me->busy_us};
+    const Tag tag = {(uint32_t)group->exchange, (uint32_t)first, (uint32_t)count, (uint32_t)(size - sizeof tag), me->busy_us};
     memcpy(me->buffer + me->have, &tag, sizeof tag);
-    me->have += (int64_t)sizeof tag + bytes;
+    if (group->seal == NULL || seal_encrypt(group->seal, me->buffer + me->have, sizeof tag, size))
+        me->have += size;
+    else
+        fail(group, me, GONE);
 }
 
 /* Send what can be without waiting; whether more is left. */
@@ -85,8 +90,8 @@ static int hand_out(Group *group, Member *other)
 {
     if (other->wire < 0 || other->sent == other->until)
         return 0;
-    const struct iovec rest = {group->members[group->me].buffer + other->sent, (size_t)(other->until - other->sent)};
-    const int64_t some = wire_send(other->wire, &rest, 1);
+    const char *rest = group->members[group->me].buffer + other->sent;
+    const int64_t some = wire_send(other->wire, rest, (size_t)(other->until - other->sent));
     if (some < 0)
         fail(group, other, GONE);
     else
@@ -94,14 +99,19 @@ static int hand_out(Group *group, Member *other)
     return other->sent < other->until;
 }
 
+/* Where the pieces of an exchange go. */
+typedef struct {
+    Reader *read;
+    void *data;
+} Sink;
+
 /* Use the piece that a device's buffer begins with; 0: not yet. */
-static int use_piece(Group *group, Member *other, double *sums)
+static int use_piece(Group *group, Member *other, Sink sink)
 {
     Tag tag;
     if (other->have < (int64_t)sizeof tag)
         return 0;
     memcpy(&tag, other->buffer, sizeof tag);
-    const char *bytes = other->buffer + sizeof tag;
     const int64_t size = (int64_t)sizeof tag + tag.bytes, due = other->due - other->taken;
     if (tag.count == 0)
         fail(group, other, REJECTED);
@@ -109,7 +119,9 @@ static int use_piece(Group *group, Member *other, double *sums)
         fail(group, other, WRONG);
     if (group->fault || other->have < size)
         return 0;
-    if (!coeld_unpack(bytes, tag.bytes, sums + tag.first, tag.count))
+    const int64_t rank = other - group->members, bytes = (int64_t)tag.bytes - (group->seal ? SEAL_BYTES : 0);
+    if ((group->seal != NULL && !seal_decrypt(group->seal, rank, other->buffer, sizeof tag, size)) ||
+        !sink.read(sink.data, rank, tag.first, tag.count, other->buffer + sizeof tag, bytes))
         fail(group, other, WRONG);
     other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
     memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
@@ -118,10 +130,10 @@ static int use_piece(Group *group, Member *other, double *sums)
 
 /* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. The socket is read
  * only if poll has found it `readable`: a read that fails costs nearly as much as one that succeeds. */
-static int take_in(Group *group, Member *other, double *sums, int readable)
+static int take_in(Group *group, Member *other, Sink sink, int readable)
 {
     while (other->wire >= 0 && other->taken < other->due && !group->fault) {
-        if (use_piece(group, other, sums))
+        if (use_piece(group, other, sink))
             continue;
         if (!readable && !wire_pending(other->wire))
             return 1;
@@ -138,14 +150,14 @@ static int take_in(Group *group, Member *other, double *sums, int readable)
 
 /* Everything goes out and comes in at once: two devices that only sent a long prompt would wait for each
  * other. Returns one that is waited for, and in `polled` for what of each; NULL: nobody. */
-static Member *trade(Group *group, double *sums, struct pollfd *polled)
+static Member *trade(Group *group, Sink sink, struct pollfd *polled)
 {
     Member *awaited = NULL;
     for (int64_t i = 0; i < group->count; i++) {
         Member *other = &group->members[i];
         if (polled[i].revents) {
             const int out = hand_out(group, other);
-            const int in = take_in(group, other, sums, polled[i].fd >= 0);
+            const int in = take_in(group, other, sink, polled[i].fd >= 0);
             const short wanted = (short)(out * POLLOUT | in * POLLIN);
             polled[i] = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
         }
@@ -154,14 +166,14 @@ static Member *trade(Group *group, double *sums, struct pollfd *polled)
     return group->fault ? NULL : awaited;
 }
 
-static void exchange(Group *group, double *sums)
+static void exchange(Group *group, Sink sink)
 {
     struct pollfd polled[GROUP_MAX];
     for (int64_t i = 0; i < group->count; i++)
         polled[i] = (struct pollfd){-1, 0, !group->fault};
     group->members[group->me].busy_us += clock_us() - group->since_us;
     int64_t polls = 0;
-    for (Member *awaited; (awaited = trade(group, sums, polled)) != NULL;) {
+    for (Member *awaited; (awaited = trade(group, sink, polled)) != NULL;) {
         polls = poll(polled, (nfds_t)group->count, POLL_MS) == 0 ? polls + 1 : 0;
         const int64_t failed = polls > 0 ? group->silent(polls, awaited - group->members) : -1;
         if (failed >= 0)
@@ -174,6 +186,13 @@ static void exchange(Group *group, double *sums)
     group->since_us = clock_us();
 }
 
+/* ---- sums -------------------------------------------------------------------------------- */
+
+static int add_sums(void *sums, int64_t rank, int64_t first, int64_t count, const char *from, int64_t bytes)
+{
+    return (void)rank, coeld_unpack(from, bytes, (double *)sums + first, count);
+}
+
 void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first, int64_t stop, int tightly)
 {
     const Member *me = &group->members[group->me];
@@ -181,7 +200,7 @@ void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first
         return;
     if (to != EVERY_RANK)
         group->members[to].sent = me->have;
-    queue_piece(group, first, stop - first, coeld_pack(sums + first, stop - first, next_piece(group), tightly));
+    queue_piece(group, first, stop - first, coeld_pack(sums + first, stop - first, coeld_message(group), tightly));
     for (int64_t i = 1; i < group->count; i++) { /* each to another one first, so that no port gets all at once */
         Member *other = &group->members[(group->me + i) % group->count];
         if (to == EVERY_RANK || other == &group->members[to])
@@ -194,7 +213,7 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first
 {
     for (int64_t i = 0; i < group->count; i++)
         group->members[i].taken = first, group->members[i].due = working >> i & 1 ? stop : first;
-    exchange(group, sums);
+    exchange(group, (Sink){add_sums, sums});
 }
 
 void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly)
@@ -205,5 +224,21 @@ void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int t
         if (group->members[i].wire >= 0)
             memset(sums + borders[i], 0, (size_t)(borders[i + 1] - borders[i]) * sizeof *sums);
     }
-    exchange(group, sums);
+    exchange(group, (Sink){add_sums, sums});
+}
+
+/* ---- messages to the leader -------------------------------------------------------------- */
+
+void coeld_send_to_leader(Group *group, int64_t bytes)
+{
+    queue_piece(group, 0, 1, bytes);
+    group->members[0].until = group->members[group->me].have;
+    coeld_take_sums(group, 0, NULL, 0, 0);
+}
+
+void coeld_take_from_ranks(Group *group, Reader *read, void *data)
+{
+    for (int64_t i = 0; i < group->count; i++)
+        group->members[i].taken = 0, group->members[i].due = 1;
+    exchange(group, (Sink){read, data});
 }

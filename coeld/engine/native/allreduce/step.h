@@ -7,6 +7,7 @@
 #include "../operators/layers.h"
 
 enum { GROUP_MAX = 32, POLL_MS = 20, EVERY_RANK = -1 };
+enum { MESSAGE_SPARE_BYTES = 64 }; /* of a buffer: for a tag, a seal and a RankReport */
 
 /* Why a group is over. A device that has sent something WRONG is notified, and has then been REJECTED. */
 enum { SOUND, GONE, LATE, WRONG, REJECTED };
@@ -29,6 +30,7 @@ typedef struct Group {
     int64_t fault, culprit;
     int64_t since_us; /* when this device last went on computing */
     int64_t sent_bytes, received_bytes, values; /* so far */
+    struct Seal *seal;                          /* see seal.h; NULL: nothing is encrypted here */
     /* Called after every POLL_MS without data, with the number of such calls in a row and a rank that is waited
      * for. Returns a rank that has failed, or -1 to wait on. */
     int64_t (*silent)(int64_t polls, int64_t awaited);
@@ -48,6 +50,31 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first
 
 /* All-gather: rank i has the sums from borders[i] to borders[i + 1], and afterwards every rank has all. */
 void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly);
+
+/* Takes a piece that `rank` has sent: its values from `first` on, in so many bytes. 0: they are not what is due. */
+typedef int Reader(void *data, int64_t rank, int64_t first, int64_t count, const char *from, int64_t bytes);
+
+/* An exchange in which every other rank sends the leader one message, which it has written to `coeld_message`. */
+char *coeld_message(Group *group);
+void coeld_send_to_leader(Group *group, int64_t bytes);
+void coeld_take_from_ranks(Group *group, Reader *read, void *data);
+
+/* What a rank says of its pass. */
+typedef struct {
+    uint32_t checksum, used_gpu;
+} RankReport;
+
+typedef struct {
+    int64_t rows, top;      /* only the `top` largest logits of a row are needed; 0: all */
+    const int64_t *borders; /* rank i has the logits of tokens borders[i] to borders[i + 1] */
+    const float *own;       /* (rows, this rank's tokens) */
+    float *logits;          /* (rows, all tokens), on the leader only */
+    RankReport *reports;        /* (ranks); each rank fills in its own */
+} PassResults;
+
+/* End a pass: the leader gets all reports and logits, with -inf for those that are not needed. A buffer must hold one
+ * row of logits and MESSAGE_SPARE_BYTES. */
+void coeld_gather_results(Group *group, const PassResults *results);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2
  * for each 128 that are begun. `tightly`: a bit or two fewer for each, in more time. */

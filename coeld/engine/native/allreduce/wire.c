@@ -1,7 +1,8 @@
 #include "wire.h"
+#include "libssl.h"
 
-#include <dlfcn.h>
 #include <errno.h>
+#include <poll.h>
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -55,21 +56,14 @@ enum {
     use(unsigned long, ERR_peek_error, (void))                                                          \
     use(const char *, ERR_reason_error_string, (unsigned long error))
 
-#define DECLARE(type, name, arguments) static type(*name) arguments;
 FUNCTIONS(DECLARE)
 
 static int found;
 
 static void find_functions(void)
 {
-    static const char *const names[] = {"libssl.so.3", "libssl.so.4", "libssl.so.1.1"};
-    void *library = NULL;
-    for (size_t i = 0; i < sizeof names / sizeof *names && library == NULL; i++)
-        library = dlopen(names[i], RTLD_NOW | RTLD_LOCAL);
-    found = library != NULL;
-#define FIND(type, name, arguments) \
-    found = found && (name = (type(*) arguments)(intptr_t)dlsym(library, #name)) != NULL;
-    FUNCTIONS(FIND)
+    void *library = open_libssl();
+    found = library != NULL FUNCTIONS(AND_FIND);
 }
 
 static const char *reason(const char *otherwise)
@@ -111,7 +105,6 @@ typedef struct {
     void *ssl;
     int socket;
     const char *why;
-    char out[RECORD_BYTES]; /* small pieces go into one record */
 } Secure;
 
 static Secure *secure(int64_t wire) { return wire < SOCKETS_MAX ? NULL : (Secure *)(intptr_t)wire; }
@@ -157,39 +150,21 @@ static int64_t bytes(Secure *one, int returned)
     return -1;
 }
 
-static int64_t send_plain(int socket, const struct iovec *pieces, size_t count)
-{
-    const struct msghdr message = {.msg_iov = (struct iovec *)(intptr_t)pieces, .msg_iovlen = count};
-    const ssize_t sent = sendmsg(socket, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
-    return sent >= 0 ? sent : errno == EAGAIN || errno == EINTR ? 0 : -1;
-}
-
-int64_t wire_send(int64_t wire, const struct iovec *pieces, size_t count)
+int64_t wire_send(int64_t wire, const void *from, size_t size)
 {
     Secure *one = secure(wire);
-    if (one == NULL)
-        return send_plain((int)wire, pieces, count);
-    int64_t sent = 0;
-    size_t at = 0; /* of the first piece */
-    while (count > 0) {
-        size_t size = 0, from = at;
-        for (size_t i = 0; i < count && size < RECORD_BYTES; i++, from = 0) {
-            const size_t left = pieces[i].iov_len - from, room = RECORD_BYTES - size;
-            const size_t some = left < room ? left : room;
-            memcpy(one->out + size, (const char *)pieces[i].iov_base + from, some);
-            size += some;
-        }
-        if (size == 0)
-            return sent;
-        ERR_clear_error();
-        const int64_t taken = bytes(one, SSL_write(one->ssl, one->out, (int)size));
-        if (taken <= 0)
-            return sent > 0 ? sent : taken;
-        sent += taken;
-        for (at += (size_t)taken; count > 0 && at >= pieces->iov_len; pieces++, count--)
-            at -= pieces->iov_len;
+    if (one == NULL) {
+        const ssize_t sent = send((int)wire, from, size, MSG_DONTWAIT | MSG_NOSIGNAL);
+        return sent >= 0 ? sent : errno == EAGAIN || errno == EINTR ? 0 : -1;
     }
-    return sent;
+    int64_t sent = 0, taken = 1;
+    while ((size_t)sent < size && taken > 0) {
+        const size_t left = size - (size_t)sent;
+        ERR_clear_error();
+        taken = bytes(one, SSL_write(one->ssl, (const char *)from + sent, left < RECORD_BYTES ? (int)left : RECORD_BYTES));
+        sent += taken > 0 ? taken : 0;
+    }
+    return sent > 0 || size == 0 ? sent : taken;
 }
 
 int64_t wire_receive(int64_t wire, void *to, size_t room)
@@ -207,6 +182,16 @@ int64_t wire_receive(int64_t wire, void *to, size_t room)
         have += got > 0 ? got : 0;
     }
     return have > 0 ? have : got;
+}
+
+int64_t wire_wait(int64_t wire, void *to, size_t room)
+{
+    int64_t got = wire_pending(wire) ? wire_receive(wire, to, room) : 0;
+    while (got == 0) {
+        poll(&(struct pollfd){wire_socket(wire), POLLIN, 0}, 1, -1);
+        got = wire_receive(wire, to, room);
+    }
+    return got;
 }
 
 int wire_peer(int64_t wire, char node[WIRE_NODE_BYTES])

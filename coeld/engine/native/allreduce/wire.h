@@ -1,8 +1,8 @@
 /* Connections to other devices: plain sockets, or TLS 1.3 that lets in members of one swarm alone.
  *
  * To all who read and write one it is a number: that of a socket, or the address of what
- * `wire_secure` made round one, which is never so small. It belongs to one thread at a time. Nothing
- * here waits, and the handshake happens in the first calls by itself.
+ * `wire_secure` made round one, which is never so small. It belongs to one thread at a time. Only
+ * `wire_wait` waits, and the handshake happens in the first calls by itself.
  *
  * The cryptography is libssl's (OpenSSL 1.1.1 or later), found at run time: without it `wire_trust`
  * says so, and there are no connections but plain ones. */
@@ -11,7 +11,6 @@
 
 #include <stddef.h>
 #include <stdint.h>
-#include <sys/uio.h>
 
 enum { WIRE_NODE_BYTES = 17 }; /* with its end */
 
@@ -30,8 +29,11 @@ int wire_pending(int64_t wire);
 
 /* How many bytes were taken, or have come; 0: none can be just now; -1: the connection is over. What
  * could not be sent has to be offered again as it is. */
-int64_t wire_send(int64_t wire, const struct iovec *pieces, size_t count);
+int64_t wire_send(int64_t wire, const void *from, size_t size);
 int64_t wire_receive(int64_t wire, void *to, size_t room);
+
+/* Like wire_receive, but it waits for the first byte. */
+int64_t wire_wait(int64_t wire, void *to, size_t room);
 
 /* Whether the handshake is over; then `node` is whose certificate the other end has shown. */
 int wire_peer(int64_t wire, char node[WIRE_NODE_BYTES]);

@@ -15,8 +15,7 @@ from coeld.engine.batch import Batch, Opening, Segment
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.distributed import group
 from coeld.engine.distributed.client import Silence
-from coeld.engine.distributed.frames import GroupPlan, PeerReply, RankInfo
-from coeld.engine.distributed.group import pack_logits, unpack_logits
+from coeld.engine.distributed.frames import GroupPlan, RankInfo
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.distributed.worker import Worker
@@ -231,15 +230,6 @@ def test_ranks_send_only_the_logits_that_the_sampler_can_choose(device, top_k: i
     sampling = Sampling(1.5, top_p=0.95, top_k=top_k, seed=3)
     expected = device(D).ask(sampler=Sampler(sampling)).tokens
     assert asked.ask(sampler=Sampler(sampling)).tokens == expected
-
-
-def test_of_equal_logits_only_those_that_the_sampler_would_keep_travel() -> None:
-    logits = np.tile(np.arange(40, dtype=np.float32) // 3, (2, 1))
-    output, indices = pack_logits(logits, 2)
-    found = unpack_logits(PeerReply(output=output, indices=indices), 2, 40)
-    assert np.array_equal(found, np.where(np.isin(range(40), (36, 39)), logits, -np.inf))
-    with pytest.raises(FrameError, match="beyond"):
-        unpack_logits(PeerReply(output=output, indices=indices), 1, 40)
 
 
 def test_an_owner_that_was_not_in_the_group_reads_the_tokens_first(device, expected) -> None:
