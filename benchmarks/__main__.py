@@ -8,6 +8,7 @@ BENCHMARKS = {
     "single.arm_cycles": "estimated speed of the kernels on a Cortex-A76 or A72",
     "single.image_quality": "SmolVLM's answers against those of transformers",
     "single.image_speed": "time to the first token for an image, beside llama.cpp",
+    "single.sparse_attention": "Qwen4's sparse attention against dense attention",
     "distributed.swarm": "a model over several devices in the lab (root)",
     "distributed.scaling": "what two and four devices gain over one (root)",
     "distributed.dllama": "the cost of sharing, beside distributed-llama's (root)",

@@ -26,7 +26,7 @@ class CacheShare(NamedTuple):
     """Describes what one device keeps of a request, in bytes."""
 
     per_token: int = 0
-    """This covers the keys and values of full attention."""
+    """This covers the keys and values of full attention, and the index keys of sparse attention."""
     per_window_token: int = 0
     window_tokens: int = 0
     """Sliding-window layers keep at most this many tokens, with their checkpoint."""
@@ -74,13 +74,14 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
         state += STATES_PER_REQUEST * cache.state_bytes * own // cache.shards
         window = max(window, STATES_PER_REQUEST * (cache.window + WINDOW_EXTRA_TOKENS))
     dims = {cache.head_dim for cache in demand.caches if cache.head_dim}
+    index_dims = {cache.indexer.head_dim for cache in demand.caches if cache.indexer}
     return CacheShare(
         per_token=full,
         per_window_token=windowed,
         window_tokens=window,
         state=state,
         per_position=4 * sum(dims) if lots else 0,
-        head_dim=min(dims, default=1),
+        head_dim=min(dims | index_dims, default=1),
     )
 
 

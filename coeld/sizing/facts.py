@@ -105,6 +105,18 @@ class CoreShare(NamedTuple):
 UNSHARED: Final = CoreShare(0, 0)
 
 
+class IndexCache(NamedTuple):
+    """Describes the indexer of sparse attention (coeld.store.qwen4), of which each shard has a
+    copy."""
+
+    budget: int
+    block: int
+    heads: int
+    head_dim: int
+    token_bytes: int
+    """The index keys take this part of the layer's `token_bytes`."""
+
+
 class LayerCache(NamedTuple):
     """Describes what a request keeps in one layer, in all its shards."""
 
@@ -114,6 +126,18 @@ class LayerCache(NamedTuple):
     state_bytes: int
     head_dim: int
     heads: int = 0
+    indexer: IndexCache | None = None
+
+    def attended(self, context_tokens: int) -> tuple[int, int]:
+        """Return the bytes that one token reads, and its multiply-adds."""
+        size, seen = self.token_bytes, min(context_tokens, self.window or context_tokens)
+        index_bytes = index_work = 0
+        if index := self.indexer:
+            size, seen = size - index.token_bytes, min(seen, index.budget)
+            scored = context_tokens // index.block if seen < context_tokens else 0
+            index_bytes = scored * index.token_bytes
+            index_work = scored * self.shards * index.heads * index.head_dim
+        return size * seen + index_bytes, 2 * self.heads * self.head_dim * seen + index_work
 
 
 @dataclass(frozen=True)
@@ -238,9 +262,8 @@ class ModelDemand:
 
     def attended(self, context_tokens: int) -> tuple[int, int]:
         """Return the KV cache's bytes that one token reads in all layers, and its multiply-adds."""
-        seen = [(each, min(context_tokens, each.window or context_tokens)) for each in self.caches]
-        multiply_adds = sum(2 * each.heads * each.head_dim * tokens for each, tokens in seen)
-        return sum(each.token_bytes * tokens for each, tokens in seen), multiply_adds
+        layers = [cache.attended(context_tokens) for cache in self.caches]
+        return sum(size for size, _ in layers), sum(work for _, work in layers)
 
     def prefill_work(self, first: int, stop: int) -> int:
         """Estimate the multiply-adds for these positions of a prompt. Later tokens cost more,

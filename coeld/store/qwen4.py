@@ -4,6 +4,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from coeld.sizing.facts import IndexCache
 from coeld.store.fields import NUMBER_MAX, Count, Matrices, Record, Size, Taps
 
 STREAMS_MAX: Final = 8
@@ -77,3 +78,7 @@ class Indexer(Record, frozen=True):
 
     def matrices(self, hidden: int) -> Matrices:
         return ("index_q", self.heads * self.head_dim, hidden), ("index_k", self.head_dim, hidden)
+
+    def cache(self, shards: int, value_bytes: int) -> IndexCache:
+        token_bytes = shards * self.head_dim * value_bytes
+        return IndexCache(self.budget, INDEX_BLOCK, self.heads, self.head_dim, token_bytes)

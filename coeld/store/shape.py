@@ -459,7 +459,9 @@ def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
     if not isinstance(mixer, Attention):
         return LayerCache(shards, 0, 0, state_bytes(mixer), 0)
     token_bytes = 2 * mixer.kv_heads * mixer.head_dim * value_bytes
-    return LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads)
+    index = mixer.indexer.cache(shards, value_bytes) if mixer.indexer else None
+    token_bytes += index.token_bytes if index else 0
+    return LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads, index)
 
 
 def state_bytes(mixer: Mixer) -> int:

@@ -71,33 +71,48 @@ static int tiled_differs(const Processor *with, Geometry g, int64_t rows, int ex
 #define LISTED(bits, group, scales, minimums, table_bits) {bits, group, SCALE_##scales, minimums, table_bits},
 static const Geometry geometries[] = {GEOMETRIES(LISTED)};
 
-/* Two partitions from storing keys and values to the merged result, with windows and unequal lengths. */
+/* Two partitions from storing keys and values to the merged result, with windows and unequal lengths. The second one
+ * is sparse. The scores of a page of index keys follow the result. */
 static void attention(const Processor *with, int64_t count, int64_t bits, int64_t dim, unsigned seed, float *out)
 {
     static float blocks[PARTITION_PAGES][2 * PAGE_TOKENS * DIM_MAX], next[QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA)];
-    float x[DIM_MAX], q[QUERIES_MAX * DIM_MAX];
+    static float index[PAGE_TOKENS * DIM_MAX];
+    float x[DIM_MAX], q[QUERIES_MAX * DIM_MAX] = {0};
     srand(seed);
     for (int64_t i = 0; i < count + 2 * PARTITION; i++) {
         for (int j = 0; j < dim; j++)
             x[j] = (float)(rand() % 2001 - 1000) / (j % 7 ? 300 : 3e8f);
         const int64_t token = (i - count) / 2;
-        if (i < count)
+        if (i < count) {
             with->scale_query(x, dim, 0.3f, bits, q + i * dim);
-        else
-            with->store_cached((char *)blocks[token / PAGE_TOKENS], bits, dim, (i - count) % 2, token % PAGE_TOKENS, x);
+            continue;
+        }
+        char *block = (char *)blocks[token / PAGE_TOKENS];
+        const int64_t at = token % PAGE_TOKENS;
+        with->store_cached((i - count) % 2 ? value_entry(block, bits, dim, at) : key_entry(block, bits, dim, at, 0), bits, dim, x);
+        with->store_cached(index_entry((char *)index, bits, dim, at), bits, dim, x);
+    }
+    MicroBlock selected[PARTITION / MICRO_TOKENS];
+    for (int i = 0; i < PARTITION / MICRO_TOKENS; i++) {
+        selected[i].block = (char *)blocks[rand() % PARTITION_PAGES];
+        selected[i].token = rand() % PAGE_MICROS * MICRO_TOKENS;
     }
     Partition part = {bits, dim, count, q, {(char *)blocks[0], (char *)blocks[1], (char *)blocks[2], (char *)blocks[3]}};
     for (int second = 0, first = rand() % 100; second < 2; second++) {
         for (int i = 0; i < count; i++)
             part.first[i] = second ? 0 : first + i, part.stop[i] = second ? first + i + (i == count - 1) : PARTITION;
+        part.selected = second ? selected : NULL;
         with->attend(&part, second ? next : out);
     }
     with->merge(out, next, count, dim);
+    float *scores = out + count * (dim + PARTIAL_EXTRA);
+    with->score_index(&(IndexQueries){bits, dim, 3, (count + 2) / 3, q, PAGE_MICROS}, (char *)index, NULL, scores);
+    with->add_cached(index_entry((char *)index, bits, dim, 5), bits, dim, out);
 }
 
 static int attention_differs(const Processor *with, int64_t count, int64_t bits, int64_t dim)
 {
-    static float out[2][QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA)];
+    static float out[2][QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA + PAGE_MICROS)];
     const unsigned seed = (unsigned)rand();
     attention(&coeld_plain, count, bits, dim, seed, out[0]);
     attention(with, count, bits, dim, seed, out[1]);

@@ -43,7 +43,8 @@ class PageLayout:
         )
         """Marks the layers that keep a state. The state of a sliding window is its keys and
         values."""
-        sizes = np.array([_kv_bytes(mixer, bits) + state_bytes(mixer) for mixer in mixers])
+        layers = zip(mixers, manifest.layer_shards, strict=True)
+        sizes = np.array([kv_bytes(each, bits, n) + state_bytes(each) for each, n in layers])
         counts = np.array(manifest.layer_shards)[:, None]
         self.shards: Shards = np.arange(manifest.shards) < counts
         self.shard_bytes = self.shards * (sizes[:, None] // counts)
@@ -75,9 +76,15 @@ class PageLayout:
         return reduce(or_, (page_mask(self.saved + layer * size, size) for layer in layers), 0)
 
 
-def _kv_bytes(mixer: Mixer, bits: int) -> int:
-    heads, dim = (mixer.kv_heads, mixer.head_dim) if isinstance(mixer, Attention) else (0, 0)
-    return heads * 2 * PAGE_TOKENS * (dim * bits // 8 + 4 * (bits == 8))
+def kv_bytes(mixer: Mixer, bits: int, shards: int) -> int:
+    """Return the size of a layer's keys and values in one page, as flash.h lays them out. In sparse
+    attention each shard also has the index keys."""
+    if not isinstance(mixer, Attention):
+        return 0
+    vectors = [mixer.head_dim] * 2 * mixer.kv_heads
+    if mixer.indexer:
+        vectors += [mixer.indexer.head_dim] * shards
+    return PAGE_TOKENS * sum(dim * bits // 8 + 4 * (bits == 8) for dim in vectors)
 
 
 class ShardOrder:

@@ -206,6 +206,9 @@ def attention(
     norm, *others = graph.optional(p, trunk, *names)
     halves = [len(rope.inverse_frequencies) for rope in ropes]
     own = ropes.index(mixer.rope or shape.rope)
+    if indexer := mixer.indexer:
+        others += [graph.matrix(p, trunk, *each) for each in indexer.matrices(shape.hidden)]
+        others += graph.optional(p, trunk, "index_q_norm", "index_k_norm")
     return graph.add(
         "Attention",
         [x, norm, "pass", *others],
@@ -222,6 +225,9 @@ def attention(
         keys_as_values=mixer.keys_as_values,
         normed_together=shape.qk_norm == "all",
         scale=float(shape.attention_scale),
+        index_heads=indexer.heads if indexer else 0,
+        index_dim=indexer.head_dim if indexer else 0,
+        budget=indexer.budget if indexer else 0,
         **_mixer_attributes(shape, shards, layer, trunk, slots),
     )
 

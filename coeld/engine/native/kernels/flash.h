@@ -4,23 +4,31 @@
  * results are merged in order. Prefill, decode and any number of threads therefore give the same bits.
  *
  * Queries and probabilities are rounded to 13 significant bits, so their products with keys and values of 16 or
- * 8 bits are exact in float32. Processors with and without fused multiply-add then agree too. */
+ * 8 bits are exact in float32. Processors with and without fused multiply-add then agree too.
+ *
+ * Sparse attention (operators/indexer.c) sees selected micro-blocks of four tokens. They are gathered into the layout
+ * of a page, so the same kernels compute it as dense attention over a shorter context. */
 #ifndef COELD_FLASH_H
 #define COELD_FLASH_H
 
+#include <stddef.h>
 #include <stdint.h>
 
 enum {
     PAGE_TOKENS = 64,
     PARTITION_PAGES = 4,
     PARTITION = PARTITION_PAGES * PAGE_TOKENS,
-    QUERIES_MAX = 48 /* per call */
+    QUERIES_MAX = 48, /* per call */
+    MICRO_TOKENS = 4, /* of a micro-block: INDEX_BLOCK in coeld/store/qwen4.py */
+    PAGE_MICROS = PAGE_TOKENS / MICRO_TOKENS
 };
 
 #define NO_SCORE -1e30f
 
 /* One KV head in one page is a block: keys (dim, PAGE_TOKENS), then values (PAGE_TOKENS, dim), in float32,
- * float16 or int8. With int8, float32 scales follow: one per key, then one per value. */
+ * float16 or int8. With int8, float32 scales follow: one per key, then one per value.
+ *
+ * In sparse attention the keys are (PAGE_MICROS, dim, MICRO_TOKENS), so that a micro-block is contiguous. */
 static inline int64_t keys_bytes(int64_t bits, int64_t dim) { return PAGE_TOKENS * dim * bits / 8; }
 
 static inline int64_t block_bytes(int64_t bits, int64_t dim)
@@ -28,12 +36,61 @@ static inline int64_t block_bytes(int64_t bits, int64_t dim)
     return 2 * keys_bytes(bits, dim) + (bits == 8 ? 2 * PAGE_TOKENS * 4 : 0);
 }
 
+/* Where one cached vector is. */
+typedef struct {
+    char *values;
+    int64_t stride; /* in values */
+    float *scale;   /* of int8 */
+} CacheEntry;
+
+static inline float *block_scales(const char *block, int64_t bits, int64_t dim)
+{
+    return (float *)(block + 2 * keys_bytes(bits, dim));
+}
+
+static inline CacheEntry key_entry(char *block, int64_t bits, int64_t dim, int64_t token, int sparse)
+{
+    const int64_t stride = sparse ? MICRO_TOKENS : PAGE_TOKENS, at = token / stride * stride * dim + token % stride;
+    return (CacheEntry){block + at * bits / 8, stride, block_scales(block, bits, dim) + token};
+}
+
+static inline CacheEntry value_entry(char *block, int64_t bits, int64_t dim, int64_t token)
+{
+    char *values = block + keys_bytes(bits, dim) + token * dim * bits / 8;
+    return (CacheEntry){values, 1, block_scales(block, bits, dim) + PAGE_TOKENS + token};
+}
+
+/* The index keys of a page take half as much as a block, with one entry for each token. The last token of a
+ * micro-block has its pooled key; these come first, as (dim, PAGE_MICROS). The other tokens have their raw keys,
+ * because a sequence may resume at any token. With int8, a float32 scale for each entry follows, in that order. */
+static inline CacheEntry index_entry(char *index, int64_t bits, int64_t dim, int64_t token)
+{
+    float *scales = (float *)(index + keys_bytes(bits, dim));
+    const int64_t micro = token / MICRO_TOKENS, raw = PAGE_MICROS + token - micro;
+    if (token % MICRO_TOKENS == MICRO_TOKENS - 1)
+        return (CacheEntry){index + micro * bits / 8, PAGE_MICROS, scales + micro};
+    return (CacheEntry){index + raw * dim * bits / 8, 1, scales + raw};
+}
+
+/* Index queries of some tokens, and their scores of micro-blocks. */
+typedef struct {
+    int64_t bits, dim, heads, count;
+    const float *q; /* (count, heads, dim), from `scale_query` */
+    int64_t stride; /* from one token's scores to the next one's */
+} IndexQueries;
+
+typedef struct {
+    const char *block;
+    int64_t token; /* its first, in the page */
+} MicroBlock;
+
 /* Queries that share a KV head, and one partition of that head. */
 typedef struct {
     int64_t bits, dim, count; /* dim is a multiple of 16 */
     const float *q;           /* (count, dim), from `scale_query` */
     const char *blocks[PARTITION_PAGES];
     int32_t first[QUERIES_MAX], stop[QUERIES_MAX]; /* the tokens that each query sees; both ascending */
+    const MicroBlock *selected; /* sparse attention has these in place of `blocks`: ascending, for whole pages */
 } Partition;
 
 /* A query's partial result is `dim` weighted sums of values, then these. Scores are base-2 logarithms. */

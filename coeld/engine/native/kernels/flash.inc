@@ -140,34 +140,133 @@ ALWAYS void widen_block(const char *from, int64_t size, int bits, const char *ne
     }
 }
 
-/* `next` is the block that is read after this one. */
+/* `next` is the block that is read after this one, or NULL. */
 static void cached_product(Product p, int64_t bits, const char *next)
 {
     const int64_t size = p.depth * p.n;
     if (bits == 32 || p.rows < WIDEN_FROM) {
-        for (int64_t i = 0; i < size * bits / 8; i += 64)
+        for (int64_t i = 0; next != NULL && i < size * bits / 8; i += 64)
             __builtin_prefetch(next + i, 0, 2);
         (bits == 32 ? product_32 : bits == 16 ? product_16 : product_8)(p);
         return;
     }
     Floats widened[size / WIDTH];
+    next = next ? next : p.b;
     bits == 16 ? widen_block(p.b, size, 16, next, widened) : widen_block(p.b, size, 8, next, widened);
     p.b = (const char *)widened;
     product_widened(p);
 }
 
-ALWAYS Floats int8_scales(const Partition *part, int values, int64_t token)
+/* ---- gathering the micro-blocks of sparse attention ------------------------------------------
+ *
+ * Each cache line that is copied prefetches one of the `next` page, so copying hides behind the wait for memory. */
+
+typedef int32_t Words __attribute__((vector_size(16), aligned(4), may_alias));
+enum { LINE_WORDS = 64 / sizeof(Words) };
+
+/* The keys or the values of PAGE_MICROS micro-blocks. */
+typedef struct {
+    const char *at[PAGE_MICROS];
+} Scattered;
+
+/* Those of one page of a partition: keys (`values` 0) or values (1). */
+static Scattered scattered(const Partition *part, int values, int64_t page)
 {
-    const char *scales = part->blocks[token / PAGE_TOKENS] + 2 * keys_bytes(8, part->dim);
-    return LANES_AT((const float *)scales + values * PAGE_TOKENS + token % PAGE_TOKENS);
+    Scattered found;
+    for (int i = 0; i < PAGE_MICROS; i++) {
+        const MicroBlock *micro = &part->selected[page * PAGE_MICROS + i];
+        found.at[i] = micro->block + (values * PAGE_TOKENS + micro->token) * part->dim * part->bits / 8;
+    }
+    return found;
+}
+
+/* Transpose keys to (dim, PAGE_TOKENS). A vector holds `n` channels of one micro-block, and interleaving n such vectors
+ * log2(n) times gives one channel of n micro-blocks in each. */
+ALWAYS void gather_keys(const Scattered *keys, const Scattered *next, int bits, int64_t dim, Words *to)
+{
+    const int n = 32 / bits;
+    const Words low = n == 2 ? (Words){0, 1, 4, 5} : (Words){0, 4, 1, 5};
+    for (int first = 0; first < PAGE_MICROS; first += n)
+        for (int64_t line = 0; line < dim / n; line += LINE_WORDS) {
+            const Words *from[4];
+            for (int i = 0; i < n; i++) {
+                from[i] = (const Words *)keys->at[first + i];
+                __builtin_prefetch((const Words *)next->at[first + i] + line, 0, 2);
+            }
+#pragma GCC unroll 4
+            for (int64_t at = line; at < line + LINE_WORDS; at++) {
+                Words v[4], w[4];
+                for (int i = 0; i < n; i++)
+                    v[i] = from[i][at];
+                for (int round = 1; round < n; round *= 2) {
+                    for (int i = 0; i < n; i++)
+                        w[i] = __builtin_shuffle(v[i / 2], v[i / 2 + n / 2], low + i % 2 * 2);
+                    for (int i = 0; i < n; i++)
+                        v[i] = w[i];
+                }
+                for (int i = 0; i < n; i++)
+                    to[((at * n + i) * PAGE_MICROS + first) / n] = v[i];
+            }
+        }
+}
+
+/* `size`: the bytes of each micro-block, a multiple of 64. */
+static void gather_values(const Scattered *values, const Scattered *next, int64_t size, char *to)
+{
+    for (int i = 0; i < PAGE_MICROS; i++) {
+        const char *from = values->at[i], *ahead = next->at[i];
+        for (int64_t at = 0; at < size; at += 64, to += 64) {
+            __builtin_prefetch(ahead + at, 0, 2);
+            memcpy(to, from + at, 64);
+        }
+    }
+}
+
+/* ---- one partition ------------------------------------------------------------------------- */
+
+/* Multiply with the keys (`values` 0) or values (1) of one page of a partition, and prefetch what is read next. */
+static void page_product(const Partition *part, Product p, int values, int64_t page, int64_t first, int64_t last)
+{
+    const int64_t bits = part->bits, dim = part->dim, size = keys_bytes(bits, dim);
+    const int next_values = values || page == last;
+    const int64_t next = page < last ? page + 1 : values ? last : first;
+    if (part->selected == NULL) {
+        p.b = part->blocks[page] + values * size;
+        cached_product(p, bits, part->blocks[next] + next_values * size);
+        return;
+    }
+    const Scattered own = scattered(part, values, page), ahead = scattered(part, next_values, next);
+    _Alignas(64) char room[size];
+    if (values)
+        gather_values(&own, &ahead, size / PAGE_MICROS, room);
+    else if (bits == 16)
+        gather_keys(&own, &ahead, 16, dim, (Words *)room);
+    else if (bits == 8)
+        gather_keys(&own, &ahead, 8, dim, (Words *)room);
+    else
+        gather_keys(&own, &ahead, 32, dim, (Words *)room);
+    p.b = room;
+    cached_product(p, bits, NULL);
+}
+
+/* Collect the scales of int8 keys and values for the tokens begin..end-1 of a partition. */
+static void collect_scales(const Partition *part, int64_t begin, int64_t end, float (*scales)[PARTITION])
+{
+    for (int64_t t = begin; t < end; t += MICRO_TOKENS) {
+        const MicroBlock micro = part->selected ? part->selected[t / MICRO_TOKENS]
+                                                : (MicroBlock){part->blocks[t / PAGE_TOKENS], t % PAGE_TOKENS};
+        const float *from = block_scales(micro.block, 8, part->dim) + micro.token;
+        for (int values = 0; values < 2; values++)
+            memcpy(scales[values] + t, from + values * PAGE_TOKENS, MICRO_TOKENS * sizeof *from);
+    }
 }
 
 /* Turn the scores begin..end-1 (multiples of 16) of one query into unnormalized probabilities. */
-ALWAYS void softmax(const Partition *part, int bits, int64_t query, int64_t begin, int64_t end, float *scores,
-                    float *totals)
+ALWAYS void softmax(const Partition *part, int bits, int64_t query, int64_t begin, int64_t end,
+                    float (*scales)[PARTITION], float *scores, float *totals)
 {
     for (int64_t t = begin; bits == 8 && t < end; t += WIDTH)
-        LANES_AT(scores + t) *= int8_scales(part, 0, t);
+        LANES_AT(scores + t) *= LANES_AT(scales[0] + t);
     for (int64_t t = begin; t < part->first[query]; t++)
         scores[t] = 2 * NO_SCORE;
     for (int64_t t = part->stop[query]; t < end; t++)
@@ -186,7 +285,7 @@ ALWAYS void softmax(const Partition *part, int bits, int64_t query, int64_t begi
             const int64_t at = t + v * WIDTH;
             const Floats p = power_of_two(LANES_AT(scores + at) - tops);
             sums[v] += p;
-            LANES_AT(scores + at) = bits == 32 ? p : in_13_bits(bits == 8 ? p * int8_scales(part, 1, at) : p);
+            LANES_AT(scores + at) = bits == 32 ? p : in_13_bits(bits == 8 ? p * LANES_AT(scales[1] + at) : p);
         }
     Eight halves[2];
     memcpy(halves, sums, sizeof halves);
@@ -198,23 +297,23 @@ static void attend(const Partition *part, float *partial)
 {
     const int64_t count = part->count, dim = part->dim, bits = part->bits, stride = dim + PARTIAL_EXTRA;
     const int64_t first = part->first[0] / PAGE_TOKENS, stop = part->stop[count - 1];
-    const int64_t last = (stop - 1) / PAGE_TOKENS, values = keys_bytes(bits, dim);
-    _Alignas(64) float scores[QUERIES_MAX][PARTITION + 16];
+    const int64_t last = (stop - 1) / PAGE_TOKENS, begin = first * PAGE_TOKENS, end = (stop + 15) & ~15;
+    _Alignas(64) float scores[QUERIES_MAX][PARTITION + 16], scales[2][PARTITION];
     for (int64_t i = first; i <= last; i++) {
-        float *to = *scores + i * PAGE_TOKENS;
-        const Product p = {part->q, part->blocks[i], to, count, PAGE_TOKENS, dim, dim, PARTITION + 16, 0};
-        cached_product(p, bits, i < last ? part->blocks[i + 1] : part->blocks[first] + values);
+        const Product p = {part->q, NULL, *scores + i * PAGE_TOKENS, count, PAGE_TOKENS, dim, dim, PARTITION + 16, 0};
+        page_product(part, p, 0, i, first, last);
     }
+    if (bits == 8)
+        collect_scales(part, begin, end, scales);
     for (int64_t r = 0; r < count; r++) {
-#define SOFTMAX(bits) softmax(part, bits, r, first * PAGE_TOKENS, (stop + 15) & ~15, scores[r], partial + r * stride + dim)
+#define SOFTMAX(bits) softmax(part, bits, r, begin, end, scales, scores[r], partial + r * stride + dim)
         bits == 16 ? SOFTMAX(16) : bits == 8 ? SOFTMAX(8) : SOFTMAX(32);
 #undef SOFTMAX
     }
     for (int64_t i = first; i <= last; i++) {
         const int64_t tokens = i < last ? PAGE_TOKENS : stop - i * PAGE_TOKENS;
-        const float *from = *scores + i * PAGE_TOKENS;
-        const Product p = {from, part->blocks[i] + values, partial, count, dim, tokens, PARTITION + 16, stride, i > first};
-        cached_product(p, bits, part->blocks[i + (i < last)] + values);
+        const Product p = {*scores + i * PAGE_TOKENS, NULL, partial, count, dim, tokens, PARTITION + 16, stride, i > first};
+        page_product(part, p, 1, i, first, last);
     }
 }
 
@@ -251,28 +350,50 @@ ALWAYS Half to_half(float x)
     return (Half)((sign >> 16 & 0x8000) | (bits < 113u << 23 ? steps - (126u << 23) : normal));
 }
 
-/* Write one token's key (`values` 0) or value (1) into a block. */
-static void store_cached(char *block, int64_t bits, int64_t dim, int values, int64_t token, const float *x)
+static void store_cached(CacheEntry to, int64_t bits, int64_t dim, const float *x)
 {
-    char *to = block + values * keys_bytes(bits, dim);
-    const int64_t at = values ? token * dim : token, stride = values ? 1 : PAGE_TOKENS;
     if (bits == 32) {
         for (int64_t i = 0; i < dim; i++)
-            ((float *)to)[at + i * stride] = x[i];
+            ((float *)to.values)[i * to.stride] = x[i];
     } else if (bits == 16) {
         Half halves[dim];
         for (int64_t i = 0; i < dim; i++)
             halves[i] = to_half(x[i]);
         for (int64_t i = 0; i < dim; i++)
-            ((Half *)to)[at + i * stride] = halves[i];
+            ((Half *)to.values)[i * to.stride] = halves[i];
     } else {
         float top = 1e-20f;
         for (int64_t i = 0; i < dim; i++)
             top = most(least(fabsf(x[i]), 65504), top);
         for (int64_t i = 0; i < dim; i++)
-            ((int8_t *)to)[at + i * stride] = (int8_t)rintf(most(least(x[i] * (127 / top), 127), -127));
-        ((float *)(block + 2 * keys_bytes(8, dim)))[values * PAGE_TOKENS + token] = top / 127;
+            ((int8_t *)to.values)[i * to.stride] = (int8_t)rintf(most(least(x[i] * (127 / top), 127), -127));
+        *to.scale = top / 127;
     }
 }
 
-#define FLASH attend, merge, scale_query, store_cached
+/* Add a cached vector, whose stride is 1, to `sums`. */
+static void add_cached(CacheEntry from, int64_t bits, int64_t dim, float *sums)
+{
+    for (int64_t i = 0; i < dim; i += WIDTH)
+        LANES_AT(sums + i) += load_cached(from.values, i, (int)bits) * (bits == 8 ? *from.scale : 1);
+}
+
+/* Score the micro-blocks of one page for each token: the sum over heads of relu(q . k). `next` is read after `index`. */
+static void score_index(const IndexQueries *queries, const char *index, const char *next, float *scores)
+{
+    const int64_t bits = queries->bits, dim = queries->dim, rows = queries->count * queries->heads;
+    const float *scales = (const float *)(index + keys_bytes(bits, dim));
+    _Alignas(64) float products[rows][PAGE_MICROS];
+    cached_product((Product){queries->q, index, *products, rows, PAGE_MICROS, dim, dim, PAGE_MICROS, 0}, bits, next);
+    for (int64_t row = 0; row < rows; row += queries->heads, scores += queries->stride)
+        for (int at = 0; at < PAGE_MICROS; at += WIDTH) {
+            Floats sum = {0};
+            for (int64_t head = 0; head < queries->heads; head++) {
+                const Floats product = LANES_AT(products[row + head] + at);
+                sum += (Floats)((Ints)product & (product > 0));
+            }
+            LANES_AT(scores + at) = bits == 8 ? sum * LANES_AT(scales + at) : sum;
+        }
+}
+
+#define FLASH attend, merge, scale_query, store_cached, add_cached, score_index

@@ -74,7 +74,9 @@ typedef struct {
     void (*attend)(const Partition *part, float *partial);
     void (*merge)(float *so_far, const float *next, int64_t count, int64_t dim);
     void (*scale_query)(const float *q, int64_t dim, float scale, int64_t bits, float *to);
-    void (*store_cached)(char *block, int64_t bits, int64_t dim, int values, int64_t token, const float *x);
+    void (*store_cached)(CacheEntry to, int64_t bits, int64_t dim, const float *x);
+    void (*add_cached)(CacheEntry from, int64_t bits, int64_t dim, float *sums);
+    void (*score_index)(const IndexQueries *queries, const char *index, const char *next, float *scores);
 } Processor;
 
 extern const Processor coeld_plain, coeld_avx2, coeld_avxvnni, coeld_avx512, coeld_vnni, coeld_neon,

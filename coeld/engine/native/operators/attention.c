@@ -1,35 +1,11 @@
 /* The attention of a layer for a batch: projections, writing the KV cache, and dividing the work among threads. */
+#include "attention.h"
 #include "gpu.h"
-#include "pages.h"
 #include "../allreduce/step.h"
 
 #define LOG2_E 1.44269504f
 
 enum { SERIAL_WORK = 1 << 17 }; /* multiplications that are not worth waking other threads for */
-
-/* Some shards of one layer, for some segments. */
-typedef struct {
-    const Team *team;
-    const AttentionShape *shape;
-    const Pass *pass;
-    const Part *shards;
-    int64_t count, which[SHARDS_MAX];
-    const Segment *segments;
-    int64_t segment_count, rows;
-    Rows x;
-    int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with their gates, keys and values */
-    float *qkv, *y;         /* (count, rows, width) and (count, rows, q_width) */
-    struct Task *tasks;
-    const float *input; /* `x` before rounding; NULL when saved inputs are projected */
-    Term on_gpu;        /* the output projection, if the GPU has computed it */
-} Attention;
-
-static char *block_of(const Attention *job, const Page *page, int64_t shard, int64_t head)
-{
-    const AttentionShape *shape = job->shape;
-    const int64_t region = shape->window > 0 ? job->pass->page.states : job->pass->page.blocks;
-    return shard_in(&shape->place, page, region, job->which[shard]) + head * block_bytes(job->pass->page.bits, shape->dim);
-}
 
 /* ---- queries, keys and values ------------------------------------------------------------ */
 
@@ -88,32 +64,6 @@ static int output_on_gpu(Attention *job)
     return job->on_gpu.count > 0;
 }
 
-static int64_t image_stop(const ImageSpan *image) { return image->start + image->rows * image->columns; }
-
-/* The cosines, then the sines, by which the sequence's token `at` is rotated. */
-static void rope_angles(const Attention *job, const Segment *segment, int64_t at, float *angles)
-{
-    const AttentionShape *shape = job->shape;
-    int64_t position = at, offsets[3] = {0}, counts[3] = {0}; /* of time, row and column */
-    for (int64_t i = 0; i < segment->image_count && segment->images[i].start <= at; i++) {
-        const ImageSpan *image = &segment->images[i];
-        const int64_t index = at - image->start, rows = image->rows, columns = image->columns;
-        if (image->row_frequencies == 0)
-            continue;
-        if (at >= image_stop(image)) {
-            position -= rows * columns - (rows > columns ? rows : columns);
-            continue;
-        }
-        position -= index, offsets[1] = index / columns, offsets[2] = index % columns;
-        counts[1] = image->row_frequencies, counts[2] = image->column_frequencies;
-    }
-    for (int64_t i = 0; i < shape->rope_half; i++) {
-        const int64_t own = position + (i / 3 < counts[i % 3] ? offsets[i % 3] : 0);
-        angles[i] = job->pass->cosine[own * shape->rope_all + shape->rope_first + i];
-        angles[shape->rope_half + i] = job->pass->sine[own * shape->rope_all + shape->rope_first + i];
-    }
-}
-
 /* Norm and RoPE of some heads of one row, `stride` apart. */
 static void apply_rope(const Attention *job, float *x, int64_t heads, int64_t stride, const float *norm, const float *angles)
 {
@@ -130,13 +80,13 @@ static void store_some(void *data, size_t task)
 {
     const Attention *job = data;
     const AttentionShape *shape = job->shape;
+    const Processor *with = job->team->with;
     const int64_t dim = shape->dim, kv_width = shape->kv_heads * dim, first = (int64_t)task * SOME_ROWS;
+    const int64_t bits = job->pass->page.bits;
+    const int sparse = shape->indexer.budget > 0;
     for (int64_t i = first; i < fewer(first + SOME_ROWS, job->count * job->rows); i++) {
-        const Segment *segment = job->segments;
-        int64_t at = i % job->rows;
-        for (; at >= segment->count; segment++)
-            at -= segment->count;
-        at += segment->position;
+        int64_t at;
+        const Segment *segment = segment_of(job, i % job->rows, &at);
         float *q = job->qkv + i * job->width, *k = q + (job->q_width << shape->gated), raw_keys[kv_width];
         float *v = shape->keys_as_values ? memcpy(raw_keys, k, sizeof raw_keys) : k + kv_width;
         float angles[2 * shape->rope_half];
@@ -146,10 +96,9 @@ static void store_some(void *data, size_t task)
         for (int64_t head = 0; head < shape->kv_heads; head++) {
             char *block = block_of(job, &segment->pages[at / PAGE_TOKENS], i / job->rows, head);
             if (shape->value_norm)
-                job->team->with->norm(v + head * dim, dim, NULL, shape->epsilon);
-            for (int values = 0; values < 2; values++)
-                job->team->with->store_cached(block, job->pass->page.bits, dim, values, at % PAGE_TOKENS,
-                                              (values ? v : k) + head * dim);
+                with->norm(v + head * dim, dim, NULL, shape->epsilon);
+            with->store_cached(key_entry(block, bits, dim, at % PAGE_TOKENS, sparse), bits, dim, k + head * dim);
+            with->store_cached(value_entry(block, bits, dim, at % PAGE_TOKENS), bits, dim, v + head * dim);
         }
     }
 }
@@ -167,6 +116,8 @@ static int project(Attention *job)
     if (job->input == NULL || !project_on_gpu(job))
         job->team->share(job->team, project_tile, (size_t)tasks, job);
     job->team->share(job->team, store_some, row_groups(all), job);
+    if (job->shape->indexer.budget > 0)
+        coeld_store_index(job);
     for (int64_t i = 0; i < job->count * job->segment_count; i++)
         mark_filled(&job->shape->place, &job->segments[i / job->count], job->which[i % job->count]);
     return 1;
@@ -246,8 +197,53 @@ static int64_t window_stop(const Attention *job, const Segment *segment, int64_t
 
 static int32_t within_partition(int64_t token) { return (int32_t)(token < 0 ? 0 : fewer(token, PARTITION)); }
 
+/* List the micro-blocks in one partition of what query `i` sees. Its last page is padded with the first one. */
+static void list_selected(const Attention *job, const Task *task, int64_t i, int64_t index, int64_t tokens, MicroBlock *to)
+{
+    const Indexer *indexer = &job->shape->indexer;
+    const int64_t position = position_of(job, task, i), budget = indexer->budget / MICRO_TOKENS;
+    const int64_t row = task->row + position - task->segment->position, count = tasks_of(tokens, MICRO_TOKENS);
+    for (int64_t j = 0; j < count; j++) {
+        int64_t micro = index * (PARTITION / MICRO_TOKENS) + j;
+        if (selects(indexer, position))
+            micro = micro < budget ? job->selected[row * budget + micro] : position / MICRO_TOKENS;
+        const Page *page = &task->segment->pages[micro / PAGE_MICROS];
+        to[j] = (MicroBlock){block_of(job, page, task->shard, task->head), micro % PAGE_MICROS * MICRO_TOKENS};
+    }
+    for (int64_t j = count; j % PAGE_MICROS; j++)
+        to[j] = to[count / PAGE_MICROS * PAGE_MICROS];
+}
+
+/* In sparse attention, partitions divide the tokens that a query sees. Beyond the budget, only the heads of one token
+ * see the same ones. */
+static void attend_selected(const Attention *job, const Task *task, const float *q, int64_t index, float *partial)
+{
+    const Indexer *indexer = &job->shape->indexer;
+    const int64_t dim = job->shape->dim, group = group_size(job), stride = dim + PARTIAL_EXTRA;
+    const int apart = selects(indexer, position_of(job, task, task->count - 1));
+    for (int64_t i = 0, n; i < task->count; i += n) {
+        MicroBlock selected[PARTITION / MICRO_TOKENS];
+        n = apart ? fewer(task->count - i, group - (task->query + i) % group) : task->count;
+        Partition part = {job->pass->page.bits, dim, n, q + i * dim, .selected = selected};
+        for (int64_t j = 0; j < n; j++)
+            part.stop[j] = within_partition(tokens_seen(indexer, position_of(job, task, i + j)) - index * PARTITION);
+        if (part.stop[n - 1] > 0) {
+            list_selected(job, task, i, index, part.stop[n - 1], selected);
+            job->team->with->attend(&part, partial + i * stride);
+            continue;
+        }
+        memset(partial + i * stride, 0, (size_t)(n * stride) * sizeof *partial);
+        for (int64_t j = i; j < i + n; j++)
+            partial[j * stride + dim + TOP_SCORE] = NO_SCORE;
+    }
+}
+
 static void attend_partition(const Attention *job, const Task *task, const float *q, int64_t index, float *partial)
 {
+    if (job->shape->indexer.budget > 0) {
+        attend_selected(job, task, q, index, partial);
+        return;
+    }
     Partition part = {job->pass->page.bits, job->shape->dim, task->count, q};
     for (int64_t i = 0; i < task->count; i++) {
         const int64_t position = position_of(job, task, i);
@@ -321,6 +317,14 @@ typedef struct {
     int64_t tasks, floats, work;
 } Totals;
 
+/* After the last partition that any query of a task sees. */
+static int64_t partitions_stop(const Attention *job, const Task *task)
+{
+    const int64_t stop = window_stop(job, task->segment, position_of(job, task, task->count - 1));
+    const int64_t budget = job->shape->indexer.budget;
+    return tasks_of(budget > 0 ? fewer(stop, budget + MICRO_TOKENS - 1) : stop, PARTITION);
+}
+
 /* Count the tasks, and write them if the job has room for them. */
 static Totals list_tasks(const Attention *job, float *partials)
 {
@@ -334,7 +338,7 @@ static Totals list_tasks(const Attention *job, float *partials)
                 task.shard = head / job->shape->kv_heads, task.head = head % job->shape->kv_heads;
                 task.count = fewer(queries - task.query, QUERIES_MAX);
                 task.first = window_start(job, position_of(job, &task, 0)) / PARTITION;
-                task.stop = (window_stop(job, task.segment, position_of(job, &task, task.count - 1)) - 1) / PARTITION + 1;
+                task.stop = partitions_stop(job, &task);
                 const int64_t parts = task.unfinished = split ? task.stop - task.first : 1;
                 for (int64_t i = 0; job->tasks != NULL && i < parts; i++) {
                     task.part = parts > 1 ? task.first + i : -1, task.partials = partials + sum.floats;
@@ -371,9 +375,10 @@ static int attend(Attention *job, Rows *attended)
         if (segment->rebuild && !rebuild(job, segment))
             return 0;
     const Matrix *last = &job->shards[job->which[0]].last;
-    const int done = project(job) && run_tasks(job) &&
+    const int done = project(job) && coeld_select(job) && run_tasks(job) &&
                      (output_on_gpu(job) ||
                       rows_of(job->team, attended, last, job->q_width, job->y, job->count * job->rows));
+    scratch_free(job->selected);
     scratch_free(job->qkv);
     return done;
 }

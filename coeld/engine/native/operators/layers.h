@@ -149,6 +149,13 @@ typedef struct {
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
                   const Gates *gates);
 
+/* Selects what sparse attention sees: see Indexer in coeld/store/qwen4.py, and indexer.c. */
+typedef struct {
+    int64_t heads, dim, budget; /* `budget`: in tokens; 0: attention is dense */
+    const Matrix *q, *k;
+    const float *q_norm, *k_norm;
+} Indexer;
+
 typedef struct {
     Place place;
     int64_t heads, kv_heads;                   /* of each shard */
@@ -159,6 +166,7 @@ typedef struct {
     const float *q_norm, *k_norm; /* NULL: none */
     int64_t normed_together;      /* whether these are of all heads, not of each */
     const float *sinks;           /* for all heads: logits of a key without a value; NULL: none */
+    Indexer indexer;
 } AttentionShape;
 
 /* Writes the segments' keys and values to their pages, and adds what each shard attends to. */

@@ -1,6 +1,7 @@
 /* Operators for ONNX Runtime, domain "coeld", over weights that lie where they are mapped.
  *
- *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?, post_norm (H)?) -> (n, H)
+ *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?, post_norm (H)?,
+ *             index_q (6)?, index_k (6)?, index_q_norm?, index_k_norm?) -> (n, H)
  *   DeltaNet(x (n, H), norm (H)?, pass (1), taps, alpha (6), beta (6), decay, decay_bias, head_norm) -> (n, H)
  *   ShortConv(x (n, H), norm (H)?, pass (1), taps) -> (n, H)
  *   FeedForward(x (n, H), norm (H)?, pass (1), router (6)?, correction (E)?, score (H)?, scales (E)?,
@@ -38,7 +39,7 @@ const char *coeld_use(const char *name)
 
 const char *coeld_in_use(void) { return chosen ? chosen->name : coeld_use(NULL); }
 
-enum { X, NORM, PASS, OWN, INPUTS_MAX = 9, SCRATCH_BYTES = 256 << 10 };
+enum { X, NORM, PASS, OWN, INPUTS_MAX = 11, SCRATCH_BYTES = 256 << 10 };
 
 /* Of an operator, with the inputs that are its own; returns 0 if there is no memory. */
 struct Kernel;
@@ -131,6 +132,7 @@ static int attention(const Kernel *self, const Team *team, Stream *stream, void 
     AttentionShape shape = self->attention;
     shape.epsilon = self->epsilon, shape.q_norm = own[0], shape.k_norm = own[1], shape.sinks = own[2];
     shape.place = self->place;
+    shape.indexer.q = own[4], shape.indexer.k = own[5], shape.indexer.q_norm = own[6], shape.indexer.k_norm = own[7];
     const Stream bare = coeld_unadded(stream, self->epsilon);
     const int done = coeld_attention(team, &shape, shards_of(self, stream), own[3] ? &bare : stream);
     if (done && own[3] != NULL)
@@ -310,10 +312,12 @@ static int newest(const CustomOp *op) { return (void)op, INT32_MAX; }
 #define OF_RECURRENT OF_MIXERS, RECURRENT(width), RECURRENT(inner), RECURRENT(taps)
 
 static const Operator operators[] = {
-    {ASKED, "Attention", attention, "fFlFFFF",
+    {ASKED, "Attention", attention, "fFlFFFFLLFF",
      {OF_MIXERS, ATTENTION(heads), ATTENTION(kv_heads), ATTENTION(dim), ATTENTION(window), ATTENTION(rope_first),
       ATTENTION(rope_half), ATTENTION(rope_all), ATTENTION(gated),
-      ATTENTION(value_norm), ATTENTION(keys_as_values), ATTENTION(normed_together), REAL("scale", attention.scale)}},
+      ATTENTION(value_norm), ATTENTION(keys_as_values), ATTENTION(normed_together), REAL("scale", attention.scale),
+      COUNT("index_heads", attention.indexer.heads), COUNT("index_dim", attention.indexer.dim),
+      COUNT("budget", attention.indexer.budget)}},
     {ASKED, "DeltaNet", delta_net, "fFlfllfff",
      {OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim), RECURRENT(grouped)}},
     {ASKED, "ShortConv", short_conv, "fFlf", {OF_RECURRENT}},

@@ -149,7 +149,7 @@ def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
     heads = len(qkv) // dim - 2
     sunk = "" if sinks is None else graph.constant("sinks", sinks)
     inputs = [graph.take("x", F32, ["n", dim]), "", graph.take("pass", I64, [1]), "", "", sunk]
-    plain = "rope_first gated value_norm keys_as_values"
+    plain = "rope_first gated value_norm keys_as_values index_heads index_dim budget"
     shape = dict.fromkeys(plain.split(), 0) | {"rope_half": dim // 2, "rope_all": dim // 2}
     shape |= {"slots": 1, "shards": 1, "heads": heads, "kv_heads": 1, "dim": dim, "window": window}
     form = {"normed_together": 0, "bits": 32, "block": 0, "scale": dim**-0.5, "epsilon": 0.0}
