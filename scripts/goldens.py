@@ -113,13 +113,26 @@ def converted(folder: Path) -> dict[str, np.ndarray | str]:
     return small | {"gguf_metadata": metadata, "gguf_digest": hybrid_gguf.digest(tensors)}
 
 
+def for_converter(folder: Path, name: str) -> Path:
+    """The converter knows Qwen4 by the name of its preview, and takes the last of several
+    end-of-text tokens. It must read config.json itself, as with the transformers that it pins:
+    a newer one renames the sparse layers, and the converter then takes them for dense ones."""
+    if name == "qwen4_moe":
+        text = tiny_hybrids.text_of(name) | {"eos_token_id": tiny_hybrids.END_OF_TEXT}
+        names = {"model_type": "unknown", "architectures": ["Qwen4ExpForConditionalGeneration"]}
+        config = tiny_hybrids.CONFIGS[name] | names | {"text_config": text}
+        (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
 def hybrid(name: str, check: bool) -> float:
     """Write a family's golden values, or return their relative difference from new ones."""
     path = FOLDER / f"{name}.npz"
     with tempfile.TemporaryDirectory() as scratch:
         folder = tiny_hybrids.write_hybrid(Path(scratch) / name, name)
         convert = name in tiny_hybrids.IN_GGUF and not check
-        values = {"digest": digest(folder)} | (converted(folder) if convert else {})
+        values = {"digest": digest(folder)}
+        values |= converted(for_converter(folder, name)) if convert else {}
         found = logits(load(text_only(folder, name)), tiny_hybrids.golden_tokens()[None])
     found = found[0, tiny_hybrids.ROWS]
     if check:

@@ -18,6 +18,11 @@ from lab.models.tiny_hybrids import tensors_of, text_of
 
 GOLDEN = Path(__file__).parents[2] / "tests/golden/families"
 OUTSIDE = {"embed_tokens": "token_embd", "lm_head": "output", "mtp.fc": "blk.3.nextn.eh_proj"}
+OUTSIDE |= {
+    f"{module}hyper_connection_mixer.input_mix_weight_{part}": f"{gates}_{part}"
+    for module, gates in (("", "output_hc"), ("mtp.", "blk.3.nextn.hc_head"))
+    for part in ("down", "up")
+}
 INSIDE = NAMES | {
     "linear_attn.in_proj_qkv": "attn_qkv",
     "linear_attn.in_proj_z": "attn_gate",
@@ -32,6 +37,9 @@ INSIDE = NAMES | {
     "conv.out_proj": "shortconv.out_proj",
     "conv.conv": "shortconv.conv",
     "feed_forward.gate": "ffn_gate_inp",
+    "ple.key_proj": "ple_key",
+    "ple.value_proj": "ple_value",
+    "ple.conv1d": "ple_conv1d",
     "router.proj": "ffn_gate_inp",
     **{f"feed_forward.{name}": f"ffn_{PARTS[name]}" for name in ("w1", "w2", "w3")},
 }
@@ -62,6 +70,11 @@ def _large_tensors(name: str) -> Arrays:
             layers[3 if inside[1] else int(inside[2])][inside[3]] = value
         elif key in OUTSIDE:
             found[f"{OUTSIDE[key]}.weight"] = value
+    if name == "qwen4_moe":
+        shards = (w for key, w in layers[1].items() if ".ngram_embedding.shard_" in key)
+        found["per_layer_token_embd.weight"] = np.vstack([*shards])
+        halves = (tensors_of(name)[f"mtp.fc_{part}.weight"] for part in ("embedding", "hidden"))
+        found["blk.3.nextn.eh_proj.weight"] = np.hstack([*halves])
     for at, layer in enumerate(layers):
         found |= {f"blk.{at}.{key}.weight": value for key, value in _layer(name, layer).items()}
     return found
@@ -90,9 +103,21 @@ def _layer(name: str, layer: Arrays) -> Arrays:
         found["attn_gate"] = z.reshape(-1, HIDDEN)
     elif "ssm_out" in found:
         _reorder_value_heads(found, text_of(name)["linear_num_value_heads"])
-    if "ssm_out" in found and name == "qwen3_5":
+    if "ssm_out" in found and name in ("qwen3_5", "qwen4_moe"):
         found["attn_qkv_gate"] = np.vstack([found.pop("attn_qkv"), found.pop("attn_gate")])
         found["ssm_beta_alpha"] = np.vstack([found.pop("ssm_beta"), found.pop("ssm_alpha")])
+    return found | (_gates_and_indexer(layer) if name == "qwen4_moe" else {})
+
+
+def _gates_and_indexer(layer: Arrays) -> Arrays:
+    found = {}
+    for module, gates in ("attn_hyper_connection", "hc_attn"), ("mlp_hyper_connection", "hc_ffn"):
+        joined = layer[f"{module}.input_mix_weight_down"], layer[f"{module}.block_inject_weight"]
+        found[f"{gates}_down_inject"] = np.vstack(joined)
+        found[f"{gates}_up"] = layer[f"{module}.input_mix_weight_up"]
+    if (both := layer.get("self_attn.indexer.index_qk_proj")) is not None:
+        keys = len(layer["self_attn.indexer.k_layernorm"])
+        found["indexer.q_proj"], found["indexer.k_proj"] = both[:-keys], both[-keys:]
     return found
 
 

@@ -204,7 +204,7 @@ QWEN4 = {
     ),
 }
 CONFIGS = HYBRIDS | QWEN4
-IN_GGUF = [name for name in HYBRIDS if name != "minicpm5_moe"]
+IN_GGUF = [name for name in HYBRIDS if name not in ("minicpm5_moe", "qwen4")]
 """llama.cpp converts these."""
 SKIPPED = {"qwen3_5": "model.visual.pos_embed.weight", "gemma4": "model.vision_tower.std_bias"}
 

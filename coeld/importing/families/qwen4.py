@@ -10,6 +10,7 @@ from typing import Final
 import numpy as np
 from msgspec import structs
 
+from coeld.errors import UnsupportedModel
 from coeld.importing.families import qwen2_moe, qwen3_5
 from coeld.importing.families.family import DENSE, Family, TensorSource, Traits, tensor
 from coeld.importing.families.settings import SIZES, TAPS, Settings
@@ -51,7 +52,7 @@ def _extended(settings: Settings, traits: Traits) -> Traits:
     gate = "sigmoid" if settings.gguf else settings.value("output_gate_type", "") or "silu"
     if gate not in ("sigmoid", "silu"):
         settings.refuse("output_gate_type", gate)
-    indexer = _indexer(settings, traits.mixers)
+    indexer = _indexer(settings)
     mixers = (
         structs.replace(mixer, indexer=indexer)
         if isinstance(mixer, Attention)
@@ -70,21 +71,32 @@ def _extended(settings: Settings, traits: Traits) -> Traits:
     )
 
 
-def _indexer(settings: Settings, mixers: tuple[Mixer, ...]) -> Indexer:
+def _indexer(settings: Settings) -> Indexer:
     settings.require("indexer_kv_heads", "", 1)
     settings.require("indexer_compress_ratio", "", INDEX_BLOCK)
     if settings.gguf:
-        key, blocks = "attention.compress_ratios", settings.count("", "block_count")
-        ratios = settings.per_layer("", key, blocks, int) or []
-        used = {n for n, mixer in zip(ratios, mixers, strict=False) if isinstance(mixer, Attention)}
-        if used != {INDEX_BLOCK}:
-            settings.refuse(key, ratios)
+        _check_compress_ratios(settings)
     budget = settings.count("indexer_budget", "attention.indexer.top_k", 2048)
     if budget % INDEX_BLOCK:
         settings.bad("indexer_budget", "attention.indexer.top_k", budget)
     heads = settings.count("indexer_n_heads", "attention.indexer.head_count", 4)
     dim = settings.count("indexer_head_dim", "attention.indexer.key_length", 256)
     return Indexer(heads, dim, budget)
+
+
+def _check_compress_ratios(settings: Settings) -> None:
+    """Every attention layer is sparse, with one block size. Under transformers 5, llama.cpp's
+    converter writes 0 for them, and only the draft head's entry has the size."""
+    key = "attention.compress_ratios"
+    ratios = settings.per_layer("", key, settings.count("", "block_count"), int) or []
+    if not any(ratios):
+        raise UnsupportedModel(
+            f"{settings.checkpoint.source} does not record the block size of its sparse attention "
+            f"({key}). Convert the model again with the transformers that llama.cpp requires, or "
+            "use its safetensors."
+        )
+    if {*ratios} - {0, INDEX_BLOCK}:
+        settings.refuse(key, ratios)
 
 
 def _ngrams(settings: Settings, mixers: tuple[Mixer, ...]) -> Ngrams | None:
@@ -112,13 +124,26 @@ def _eos_token(settings: Settings) -> int:
     """Returns the first of the language model's own, which a multimodal configuration may
     contradict."""
     if settings.gguf:
-        return settings.count("", "ple.eos_token_id", of=SIZES)
+        return _converted_eos_token(settings)
     config = settings.checkpoint.config
     inner = config.get("text_config")
     found = (inner if isinstance(inner, dict) else config).get("eos_token_id")
     token = found[0] if isinstance(found, list) and found else found
     if type(token) is not int or token not in SIZES:
         settings.bad("eos_token_id", "", found)
+    return token
+
+
+def _converted_eos_token(settings: Settings) -> int:
+    """Of several end-of-text tokens, llama.cpp's converter records the last."""
+    token = settings.count("", "ple.eos_token_id", of=SIZES)
+    spellings = settings.checkpoint.config.get("tokenizer.ggml.tokens")
+    if isinstance(spellings, list) and spellings[token : token + 1] == ["<|im_end|>"]:
+        raise UnsupportedModel(
+            f"{settings.checkpoint.source} ends its n-grams at <|im_end|> (ple.eos_token_id), but "
+            "Qwen4 ends them at <|endoftext|>: the converter took the wrong one of several "
+            "end-of-text tokens. Use another file, or the model's safetensors."
+        )
     return token
 
 

@@ -94,6 +94,34 @@ def test_gemmas_heads_may_be_given_per_layer() -> None:
     assert blueprint(listed).shape == blueprint(folder("gemma4")).shape
 
 
+def qwen4_file(changes: dict) -> MemoryCheckpoint:
+    checkpoint = converted("qwen4_moe")
+    return replace(checkpoint, config=checkpoint.config | changes)
+
+
+@pytest.mark.parametrize("ratios", [[0, 0, 4, 4], [0, 0, 0, 4]])
+def test_qwen4s_gguf_file_has_the_mixers_and_ngrams_of_its_folder(ratios) -> None:
+    """The second list is what the converter writes under transformers 5."""
+    found = blueprint(qwen4_file({"qwen4exp.attention.compress_ratios": ratios})).shape
+    shape = blueprint(folder("qwen4_moe")).shape
+    for field in "mixers", "streams", "ngrams":
+        assert getattr(found, field) == getattr(shape, field)
+
+
+@pytest.mark.parametrize(
+    ("changes", "says"),
+    [
+        ({"qwen4exp.attention.compress_ratios": [0, 0, 0, 0]}, "does not record the block size"),
+        ({"qwen4exp.attention.compress_ratios": [0, 0, 4, 8]}, "compress_ratios"),
+        ({"tokenizer.ggml.tokens": ["<|im_end|>"] * 272}, "ends its n-grams at"),
+        ({"qwen4exp.ple.layers": [0, 1]}, r"ple\.layers"),
+    ],
+)
+def test_a_qwen4_file_that_would_run_differently_is_refused(changes, says) -> None:
+    with pytest.raises(UnsupportedModel, match=says):
+        blueprint(qwen4_file(changes))
+
+
 def test_qwen4s_ngrams_end_at_the_first_end_token_of_the_language_model() -> None:
     config = CONFIGS["qwen4_moe"] | {"eos_token_id": 2}
     shape = blueprint(MemoryCheckpoint("huggingface", config, tensors_of("qwen4_moe"))).shape
