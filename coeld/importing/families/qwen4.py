@@ -135,7 +135,7 @@ def _eos_token(settings: Settings) -> int:
 
 
 def _converted_eos_token(settings: Settings) -> int:
-    """Of several end-of-text tokens, llama.cpp's converter records the last."""
+    """Returns the token that llama.cpp's converter recorded, which is the last of several."""
     token = settings.count("", "ple.eos_token_id", of=SIZES)
     spellings = settings.checkpoint.config.get("tokenizer.ggml.tokens")
     if isinstance(spellings, list) and spellings[token : token + 1] == ["<|im_end|>"]:
