@@ -20,6 +20,7 @@ BENCHMARKS = {
     "api.switching": "the time to switch models, and what an idle one costs",
     "api.tool_calls": "scores the tool calls of an OpenAI-compatible server",
     "large.offload": "experts on disk, in small control groups (root)",
+    "large.ngram_table": "Qwen4's n-gram table on an SSD and a memory card (root)",
     "large.rehearsal_80b": "layers of Qwen3-Next-80B in 60 % of their memory (root)",
     "large.long_context": "the longest request that four small devices offer (root)",
     "simulated.market": "the auction's outcome against the exact optimum",

@@ -68,7 +68,7 @@ def all_values(table: NgramTable, store: Store) -> np.ndarray:
 
 
 def tiny_qwen4(folder: Path) -> tuple[Store, Manifest]:
-    """Imports the tiny Qwen4 with a table of 20 parts."""
+    """Imports the tiny Qwen4 with a table of several parts."""
     store, source = Store(folder / "store"), write_hybrid(folder / "source", "qwen4_moe")
     with small_parts():
         return store, import_file(store, source, "qwen4", precision=Precision(32))
