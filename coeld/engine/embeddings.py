@@ -47,16 +47,13 @@ class Embedder:
         self._model.scheduler.submit(request)
 
     def _add(self, rows: Rows) -> None:
-        epsilon = self._model.manifest.shape.norm_epsilon
-        normalized = rows / np.sqrt(np.square(rows).mean(1, keepdims=True) + epsilon)
-        self._total += normalized.sum(0, float)
+        self._total += self._model.runner.head_input(rows).sum(0, float)
 
     def token(self, token: int) -> bool:
         raise AssertionError("nothing is generated")
 
     def done(self, request: Request, reason: str) -> None:
-        vector = self._total * self._model.runner.last.tensors["norm"]
-        vector /= np.linalg.norm(vector) or 1
+        vector = self._total / (np.linalg.norm(self._total) or 1)
         self._notify([round(one, DIGITS) for one in vector.tolist()])
         self.submit_next()
 

@@ -185,7 +185,9 @@ class EngineSlot:
         self.jobs.model = self._loader.model = model
         gc.collect()
         gc.freeze()  # else a full collection takes 35 ms, between two tokens
-        services.server.serve(model.peers.introduction, manifest.shape.hidden, model.welcome)
+        services.server.serve(
+            model.peers.introduction, manifest.shape.residual_width, model.welcome
+        )
         self._report_opened(model)
 
     def _read_model(self, manifest: Manifest) -> OpenModel:

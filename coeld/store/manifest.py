@@ -231,6 +231,17 @@ class Manifest(Record, frozen=True, dict=True):
         )
         return max(activation_bytes(self.shape.hidden, form.block) for form in forms)
 
+    @cached_property
+    def ngram_token_bytes(self) -> int:
+        """Returns what the KV cache keeps of one token for the n-gram table's convolution: its rows
+        of the table, and a gate for each stream."""
+        shape, ngrams = self.shape, self.shape.ngrams
+        if not ngrams or not shape.streams:
+            return 0
+        value = ngrams.matrices(shape.hidden, shape.residual_width)[-1]
+        block = activation_form(self.trunk[ngrams.layer], *value).block
+        return activation_bytes(ngrams.width, block) + 4 * shape.streams.count
+
     @property
     def cached_token_bytes(self) -> int:
         """Returns the size of one token's keys and values in all layers."""

@@ -13,6 +13,7 @@ from coeld.engine.open_model import OpenModel
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.importer import Precision
+from coeld.importing.ngram_import import ngram_import
 from coeld.importing.quantize.calibration import CalibrationPass, head_input
 from coeld.importing.quantize.calibration import logits_of as exact_logits
 from coeld.store.store import Store
@@ -22,13 +23,13 @@ from lab.models.hybrid_gguf import GOLDEN, converted
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import digest
 from lab.models.tiny_files import write_gguf
-from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, ROWS, golden_tokens, write_hybrid
+from lab.models.tiny_hybrids import CONFIGS, IN_GGUF, ROWS, golden_tokens, write_hybrid
 from tests.golden.test_families import log_softmax
 from tests.golden.test_offloading import opened
 
 TOKENS = golden_tokens().tolist()
 FIRST = range(56)
-each_family = pytest.mark.parametrize("name", HYBRIDS)
+each_family = pytest.mark.parametrize("name", CONFIGS)
 each_in_gguf = pytest.mark.parametrize("name", IN_GGUF)
 
 
@@ -99,6 +100,8 @@ def test_smoothed_int8_weights_stay_close(stores, name) -> None:
 def test_the_calibration_computes_the_same_with_smoothed_weights(folders, name) -> None:
     plan = blueprint(HfFolder(folders(name)))
     first, second = CalibrationPass(plan, TOKENS[:56]), CalibrationPass(plan, TOKENS[:56])
+    if table := ngram_import(plan, Precision(32, 32)):
+        first.ngram_rows = second.ngram_rows = table.embeddings(TOKENS[:56])
     for layer in range(plan.shape.layers):
         second.trunk(first.trunk(plan.trunk(layer)))
         for index in plan.experts_of(layer):

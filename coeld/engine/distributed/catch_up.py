@@ -44,9 +44,10 @@ def _pages_after(table: BlockTable, cached: int) -> Iterator[frames.Inputs]:
     for index in range(cached // PAGE_TOKENS, len(table.pages) if layers else 0):
         page, position = table.pages[index], index * PAGE_TOKENS
         count = min(table.length - position, int(page.filled[layers, -1].min()))
-        inputs, known = _inputs(page, layers), max(0, cached - position)
-        if count <= known or len(inputs) > frames.CONTROL_BYTES_MAX // 8 * 7:
+        regions, known = _regions(table, page).values(), max(0, cached - position)
+        if count <= known or sum(map(len, regions)) > frames.CONTROL_BYTES_MAX // 8 * 7:
             return
+        inputs = memoryview(b"".join(regions))
         yield frames.Inputs(table.number, position, page.keys[:count], native.in_use(), inputs)
         if count < PAGE_TOKENS:
             return
@@ -55,22 +56,29 @@ def _pages_after(table: BlockTable, cached: int) -> Iterator[frames.Inputs]:
 def take_inputs(kv: KVCache, table: BlockTable, sent: frames.Inputs) -> int:
     """Store saved inputs from the leader. It returns how many tokens the rank has now: no more than
     before if its kernels round activations into another layout. Raises PeerError."""
-    layers, count = table.share.saved_layers, len(sent.keys)
-    size = table.share.layout.saved_bytes
+    count, size = len(sent.keys), sum(map(len, _regions(table, table.last).values()))
     if sent.position % PAGE_TOKENS or sent.position > table.length or count > PAGE_TOKENS:
         raise FrameError(f"saved inputs that cannot be, at position {sent.position}")
-    if not table.rebuild or len(sent.data) != len(layers) * size:
+    if not table.rebuild or len(sent.data) != size:
         raise FrameError("saved inputs of another size, or for a sequence that is under way")
     if sent.kernels != native.in_use():
         return table.length
     kv.receive(table, sent.position, sent.keys)
-    for at, layer in enumerate(layers):
-        if table.last.filled[layer, -1] < count:
-            _inputs(table.last, range(layer, layer + 1))[:] = sent.data[at * size : (at + 1) * size]
-            table.last.filled[layer, -1] = count
+    at = 0
+    for slot, region in _regions(table, table.last).items():
+        if table.last.filled[slot] < count:
+            region[:] = sent.data[at : at + len(region)]
+            table.last.filled[slot] = count
+        at += len(region)
     return table.length
 
 
-def _inputs(page: Page, layers: range) -> memoryview:
-    first, size = page.layout.saved, page.layout.saved_bytes
-    return memoryview(page.mapping)[first + layers.start * size : first + layers.stop * size]
+def _regions(table: BlockTable, page: Page) -> dict[tuple[int, int], memoryview]:
+    """Return what travels of a page, by its place in `Page.filled`: each layer's saved inputs, and
+    what an n-gram table keeps, which cannot be rebuilt from those."""
+    layout, memory, layers = page.layout, memoryview(page.mapping), table.share.saved_layers
+    size = layout.saved_bytes
+    found = {(layer, -1): memory[layout.saved + layer * size :][:size] for layer in layers}
+    if layout.ngram_bytes and table.share.shards[-1, 0]:
+        found[-1, 0] = memory[layout.blocks + page.order.offsets[-1, 0] :][: layout.ngram_bytes]
+    return found

@@ -181,6 +181,8 @@ class Rank:
         shards = np.zeros((layout.slots[0], layout.slots[1] - 1), np.bool_)
         own = self._mesh.shards[layers.start : layers.stop] if self._mesh else True
         shards[layers.start : layers.stop] = own
+        if (ngrams := self._local.runner.shape.ngrams) and ngrams.layer in layers:
+            shards[-1] = True
         return layout.share(shards, layers if self._mesh and not opening.lean else range(0))
 
     def _extend(self, segment: Segment, images: Table) -> tuple[int, ...]:

@@ -47,7 +47,8 @@ class RemoteStage:
             hidden = self._runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
         coded = encode_for(self._peers.links.get(self._peer.node), hidden, batch.error)
         sent = frames.pack_rows(hidden, coded)
-        self._send(frames.Forward(batch._replace(logits=False), sent), 8 * hidden.size)
+        output_bytes = 8 * len(hidden) * self._runner.shape.residual_width
+        self._send(frames.Forward(batch._replace(logits=False), sent), output_bytes)
         outputs = partial(self._outputs, batch, sent, usage, started_s)
         return outputs if inline else self._receiver.submit(outputs).result
 
@@ -68,7 +69,7 @@ class RemoteStage:
         shape, reply = self._runner.shape, self._reply()
         last = self._layers.stop == shape.layers
         rows = sum(segment.outputs for segment in batch.segments) if last else sent.rows
-        out = frames.unpack_rows(reply.output, rows, shape.hidden)
+        out = frames.unpack_rows(reply.output, rows, shape.residual_width)
         started_s = max(started_s, self._replied_s)
         self._replied_s = time.monotonic()
         self._account(sent, reply, usage, self._replied_s - started_s)
@@ -90,7 +91,7 @@ class RemoteStage:
         usage.wire_s += took_s - computed_s
         usage.sent_bytes += len(sent.data)
         usage.received_bytes += len(reply.output.data)
-        usage.values += (sent.rows + reply.output.rows) * self._runner.shape.hidden
+        usage.values += (sent.rows + reply.output.rows) * self._runner.shape.residual_width
         usage.kl_sum += sent.rows * kl_of_hop(sent.error, reply.output.error)
 
     def _call(self, request: frames.Request) -> frames.PeerReply:

@@ -191,7 +191,8 @@ class Worker:
             self._lengths[number] = position + len(keys)
         if packed is None and self._layers.start == 0:
             return None
-        return frames.unpack_rows(packed, tokens, runner.shape.hidden)
+        width = runner.shape.residual_width if self._layers.start else runner.shape.hidden
+        return frames.unpack_rows(packed, tokens, width)
 
     def _relay(self, address: tuple[str, int]) -> None:
         try:

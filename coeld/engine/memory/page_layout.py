@@ -4,6 +4,9 @@ A page has four regions: token counts, keys and values, states, and saved inputs
 whole OS pages, 16 KB on a Raspberry Pi 5, which is about the size of one shard. Therefore the
 shards of the rank that creates a page lie together at the start of their region. The others follow,
 in case that rank takes them over. Sets of OS pages are bit masks.
+
+What the convolution of an n-gram table needs of each token (native/operators/ngrams.c) counts as
+the keys and values of one more layer, with one shard that every rank of that stage has.
 """
 
 import mmap
@@ -36,16 +39,18 @@ class PageLayout:
 
     def __init__(self, manifest: Manifest, bits: int) -> None:
         shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
-        self.bits, self.slots = bits, (shape.layers, manifest.shards + 1)
+        self.ngram_bytes = PAGE_TOKENS * manifest.ngram_token_bytes
+        rows = shape.layers + bool(self.ngram_bytes)
+        self.bits, self.slots = bits, (rows, manifest.shards + 1)
         self.window = max(cache.window for cache in manifest.caches)
-        self.stateful = np.array(
-            [bool(each.state_bytes or each.window) for each in manifest.caches]
-        )
+        stateful = [bool(each.state_bytes or each.window) for each in manifest.caches]
+        self.stateful = np.array([*stateful, False][:rows])
         """Marks the layers that keep a state. The state of a sliding window is its keys and
         values."""
         layers = zip(mixers, manifest.layer_shards, strict=True)
         sizes = np.array([kv_bytes(each, bits, n) + state_bytes(each) for each, n in layers])
-        counts = np.array(manifest.layer_shards)[:, None]
+        counts = np.array([*manifest.layer_shards, 1][:rows])[:, None]
+        sizes = np.append(sizes, self.ngram_bytes)[:rows]
         self.shards: Shards = np.arange(manifest.shards) < counts
         self.shard_bytes = self.shards * (sizes[:, None] // counts)
         self.carriers = np.zeros(self.shards.shape, np.int64)

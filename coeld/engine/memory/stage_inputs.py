@@ -26,7 +26,7 @@ class InputLayout(PageLayout):
 
     def __init__(self, manifest: Manifest) -> None:
         super().__init__(manifest, 32)
-        self.persistent, self._hidden = False, manifest.shape.hidden
+        self.persistent, self._hidden = False, manifest.shape.residual_width
         self._input_bytes = whole_pages(4 * PAGE_TOKENS * self._hidden)
         self.bytes = self.blocks + manifest.shape.layers * self._input_bytes
         self.state_mask, self.saved_mask = 0, page_mask(0, self.bytes)

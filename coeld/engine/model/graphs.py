@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
+from coeld.engine.model.streams import ngram_layer, stream_gates
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import library, set_threads, structs
 from coeld.store import onnx_messages
@@ -44,7 +45,7 @@ STEP_FLOAT32: Final = 2.0**-26
 """A model in float32 has this step, which is below its last bit."""
 DOMAINS: Final = dict.fromkeys(
     ("Attention", "DeltaNet", "ShortConv", "Experts", "FeedForward", "Linear"), "coeld"
-)
+) | dict.fromkeys(("Ngrams", "CollectStreams", "MixStreams"), "coeld")
 """Maps the operators that are not ONNX's own to their domain."""
 OPSETS: Final = {"": 21, "coeld": 1}
 ARENA: Final = {
@@ -65,6 +66,8 @@ class Graph:
     constants: dict[str, NDArray[Any]] = field(default_factory=dict)
     weights: list[Weights] = field(default_factory=list)
     """These have to stay in memory for as long as the graph may run."""
+    structs: list[Table] = field(default_factory=list)
+    """So do these."""
 
     def add(self, op: str, inputs: Sequence[str], outputs: Sequence[str], **attributes: Any) -> str:
         """Add a node, and return the name of its first output."""
@@ -90,6 +93,12 @@ class Graph:
         self.weights.append(weights)
         return self.constant(prefix + name, np.array(weights.matrix(name, n, k), np.int64))
 
+    def struct(self, weights: Weights, fields: list[int]) -> int:
+        """Return the address of a struct of int64 `fields`, which point into `weights`."""
+        self.weights.append(weights)
+        self.structs.append(np.array(fields, np.int64))
+        return self.structs[-1].ctypes.data
+
     def optional(self, prefix: str, weights: Weights, *names: str) -> list[str]:
         """Add these tensors as constants, and return their names; "" for each that the blob
         lacks."""
@@ -105,33 +114,48 @@ class Graph:
 # ---- graphs ---------------------------------------------------------------------------------
 
 
-def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) -> Graph:
+def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range, ends: bool) -> Graph:
     """Build the graph from hidden states `x` (n, H) and the address of a `pass` to hidden states
     `y`.
 
-    In the model's last layer only some `rows`, int64 (m,), go further than attention.
+    In the model's last layer only some `rows`, int64 (m,), go further than attention. If the
+    graph `ends` a stage, all ranks get all residual streams.
     """
     graph, shape = Graph(), manifest.shape
-    x = graph.take("x", F32, ["n", shape.hidden])
+    x = graph.take("x", F32, ["n", shape.residual_width])
     graph.take("pass", I64, [1])
+    streams = shape.streams.count if shape.streams and ends else 0
     for layer in layers:
+        if shape.ngrams and shape.ngrams.layer == layer:
+            x = _ngrams(graph, manifest, trunk[layer], x)
         mixer = attention if isinstance(shape.mixer(layer), Attention) else _recurrent
         x = mixer(
             graph, shape, manifest.layer_shards[layer], layer, trunk[layer], x, manifest.shards
         )
-        x = _picked(graph, x) if layer == shape.layers - 1 else x
-        out = "y" if layer == layers[-1] else f"l{layer}.y"
+        x = _picked(graph, shape, x) if layer == shape.layers - 1 else x
+        out = "y" if layer == layers[-1] and not streams else f"l{layer}.y"
         x = _feed_forward(graph, manifest, layer, trunk[layer], x, out)
-    graph.give("y", F32, ["m", shape.hidden])
+    if streams:
+        graph.add("CollectStreams", [x, "", "pass"], ["y"], streams=streams)
+    graph.give("y", F32, ["m", shape.residual_width])
+    return graph
+
+
+def mixing_graph(shape: Shape, last: Weights) -> Graph:
+    """Build the graph from several residual streams `x` to the head's input `y` (n, H)."""
+    graph = Graph()
+    _mixed(graph, shape, last, graph.take("x", F32, ["n", shape.residual_width]), "y")
+    graph.give("y", F32, ["n", shape.hidden])
     return graph
 
 
 def head_graph(shape: Shape, last: Weights) -> Graph:
     """Build the graph from hidden states `x` to the logits `y` that the `pass` names."""
     graph = Graph()
-    x, args = graph.take("x", F32, ["n", shape.hidden]), graph.take("pass", I64, [1])
+    x, args = graph.take("x", F32, ["n", shape.residual_width]), graph.take("pass", I64, [1])
+    x = _mixed(graph, shape, last, x, "mixed") if shape.streams else x
     matrix = graph.matrix("", last, "head", shape.vocab, shape.hidden)
-    inputs = [x, *graph.optional("", last, "norm"), args, matrix]
+    inputs = [x, _norm(graph, shape, "", last, "norm"), args, matrix]
     graph.add(
         "Linear",
         inputs,
@@ -202,8 +226,8 @@ def attention(
     `slots`."""
     p, mixer, ropes = f"l{layer}.", shape.mixer(layer), shape.ropes
     assert isinstance(mixer, Attention)
-    names = "attention_norm", "q_norm", "k_norm", "sinks", "attention_post_norm"
-    norm, *others = graph.optional(p, trunk, *names)
+    norm = _norm(graph, shape, p, trunk, "attention_norm")
+    others = graph.optional(p, trunk, "q_norm", "k_norm", "sinks", "attention_post_norm")
     halves = [len(rope.inverse_frequencies) for rope in ropes]
     own = ropes.index(mixer.rope or shape.rope)
     if indexer := mixer.indexer:
@@ -228,7 +252,7 @@ def attention(
         index_heads=indexer.heads if indexer else 0,
         index_dim=indexer.head_dim if indexer else 0,
         budget=indexer.budget if indexer else 0,
-        **_mixer_attributes(shape, shards, layer, trunk, slots),
+        **_mixer_attributes(graph, shape, shards, layer, trunk, slots),
     )
 
 
@@ -238,27 +262,53 @@ def _recurrent(
     p, mixer = f"l{layer}.", shape.mixer(layer)
     assert not isinstance(mixer, Attention)
     (_in, width, _h), *_z, (_o, _h, inner) = mixer_matrices(mixer, shape.hidden)
-    norm, taps = graph.optional(p, trunk, "attention_norm", "taps")
-    inputs, sizes = [x, norm, "pass", taps], _mixer_attributes(shape, shards, layer, trunk, slots)
+    norm = _norm(graph, shape, p, trunk, "attention_norm")
+    inputs = [x, norm, "pass", *graph.optional(p, trunk, "taps")]
+    sizes = _mixer_attributes(graph, shape, shards, layer, trunk, slots)
     sizes |= {"width": width // shards, "inner": inner // shards, "taps": mixer.taps}
     if isinstance(mixer, DeltaNet):
         inputs += [graph.matrix(p, trunk, name, mixer.value_heads, shape.hidden) for name in RATES]
         inputs += graph.optional(p, trunk, "decay", "decay_bias", "head_norm")
         sizes |= {"gate_width": inner // shards, "heads": mixer.value_heads, "dim": mixer.head_dim}
-        sizes["grouped"] = int(mixer.grouped_output)
+        sizes |= {"grouped": int(mixer.grouped_output), "sigmoid_gate": int(mixer.sigmoid_gate)}
     return graph.add(type(mixer).__name__, inputs, [p + "mixed"], **sizes)
 
 
 def _mixer_attributes(
-    shape: Shape, shards: int, layer: int, trunk: Weights, slots: int
+    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, slots: int
 ) -> dict[str, float]:
     form = activation_form(trunk.ref, *trunk_matrices(shape, trunk.ref.tiled, layer)[0])
     place = {"layer": layer, "shards": shards, "slots": slots}
-    return {**place, **form._asdict(), "epsilon": float(shape.norm_epsilon)}
+    gates = _gates(graph, shape, trunk, "attention")
+    return {**place, **form._asdict(), "epsilon": float(shape.norm_epsilon), "gates": gates}
 
 
-def _picked(graph: Graph, x: str) -> str:
-    return graph.add("Gather", [x, graph.take("rows", I64, ["m"])], ["picked"], axis=0)
+def _norm(graph: Graph, shape: Shape, prefix: str, weights: Weights, name: str) -> str:
+    """Add the norm of a block's input, unless that is a part of its gates."""
+    return "" if shape.streams else graph.optional(prefix, weights, name)[0]
+
+
+def _gates(graph: Graph, shape: Shape, weights: Weights, block: str) -> int:
+    return graph.struct(weights, stream_gates(shape, weights, block)) if shape.streams else 0
+
+
+def _mixed(graph: Graph, shape: Shape, last: Weights, x: str, out: str) -> str:
+    gates, epsilon = _gates(graph, shape, last, "output"), float(shape.norm_epsilon)
+    return graph.add("MixStreams", [x], [out], gates=gates, N=shape.hidden, epsilon=epsilon)
+
+
+def _ngrams(graph: Graph, manifest: Manifest, trunk: Weights, x: str) -> str:
+    layer = graph.struct(trunk, ngram_layer(manifest, trunk))
+    epsilon = float(manifest.shape.norm_epsilon)
+    return graph.add("Ngrams", [x, "", "pass"], ["with_ngrams"], layer=layer, epsilon=epsilon)
+
+
+def _picked(graph: Graph, shape: Shape, x: str) -> str:
+    rows = graph.take("rows", I64, ["m"])
+    if shape.streams:
+        inputs = [x, "", "pass", rows]
+        return graph.add("CollectStreams", inputs, ["picked"], streams=shape.streams.count)
+    return graph.add("Gather", [x, rows], ["picked"], axis=0)
 
 
 def _feed_forward(
@@ -268,8 +318,8 @@ def _feed_forward(
     have the same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
     shape, shared, tensors = manifest.shape, manifest.layer_shared_slices[layer], trunk.tensors
     p, routing = f"l{layer}.", shape.routing or Routing("softmax", False)
-    names = "ffn_norm", "router.correction", "shared_score", "router.scale"
-    norm, *others = graph.optional(p, trunk, *names)
+    norm = _norm(graph, shape, p, trunk, "ffn_norm")
+    others = graph.optional(p, trunk, "router.correction", "shared_score", "router.scale")
     router = shape.routes(layer) and graph.matrix(p, trunk, "router", shape.routed, shape.hidden)
     if shape.post_norms:
         others.append(graph.constant(p + "norms", np.stack([tensors[n] for n in PARALLEL_NORMS])))
@@ -278,6 +328,7 @@ def _feed_forward(
         [x, norm, "pass", router or "", *others],
         [out],
         layer=layer,
+        gates=_gates(graph, shape, trunk, "ffn"),
         first_part=layer * (shape.parts + manifest.shared_slices),
         count=shape.parts,
         shared=shared,
@@ -305,7 +356,7 @@ def _expert_attributes(shape: Shape) -> dict[str, float]:
 class GraphSession:
     """Keeps a compiled graph, and the weights in memory that its kernels read."""
 
-    def __init__(self, ort_session: ort.InferenceSession, weights: Sequence[Weights]) -> None:
+    def __init__(self, ort_session: ort.InferenceSession, weights: Sequence[object]) -> None:
         self.ort = ort_session
         self._weights = weights
 
@@ -330,7 +381,7 @@ def make_session(graph: Graph) -> GraphSession:
     model = onnx_messages.model(
         "coeld", graph.nodes, graph.inputs, graph.outputs, OPSETS, graph.constants
     )
-    return GraphSession(open_model(model), graph.weights)
+    return GraphSession(open_model(model), [*graph.weights, *graph.structs])
 
 
 def open_model(model: bytes | str) -> ort.InferenceSession:

@@ -26,6 +26,7 @@ from coeld.engine.model.graphs import (
     head_graph,
     layers_graph,
     make_session,
+    mixing_graph,
 )
 from coeld.engine.model.tiled_rows import tiled_rows
 from coeld.engine.model.weights import Weights
@@ -72,8 +73,9 @@ class Runner:
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
         graph = partial(layers_graph, manifest, layers)
         kept = SPARE_SESSIONS + self.shape.layers // GRAPH_LAYERS_MAX
-        self._session = lru_cache(kept)(lambda layers: make_session(graph(layers)))
+        self._session = lru_cache(kept)(lambda layers, ends: make_session(graph(layers, ends)))
         self._head = make_session(head_graph(self.shape, self.last))
+        self._mixing = self.shape.streams and make_session(mixing_graph(self.shape, self.last))
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
@@ -107,9 +109,14 @@ class Runner:
         ngrams: Rows | None = None,
     ) -> Rows:
         """Return the hidden states after these layers; after the model's last, only the rows
-        `outputs`. `tokens` is the length of the longest sequence. `ngrams` holds the tokens'
-        n-gram embeddings, if one of these layers takes them."""
-        assert ngrams is None or len(ngrams) == len(x)
+        `outputs`. `tokens` is the length of the longest sequence. `x` may be embeddings, which
+        enter all residual streams. `ngrams` has the tokens' rows of the n-gram table."""
+        if x.shape[1] < self.shape.residual_width:
+            x = np.tile(x, self.shape.residual_width // x.shape[1])
+        if (table := self.shape.ngrams) and table.layer in layers:
+            assert ngrams is not None
+            assert ngrams.shape == (len(x), table.width)
+            args.ngrams = ngrams.ctypes.data
         thread = threading.get_ident()
         self._running.add(thread)
         self.passes += 1
@@ -128,7 +135,7 @@ class Runner:
             self._running.discard(thread)
 
     def logits(self, x: Rows, tokens: range | None = None) -> Rows:
-        """Return the logits of hidden states (n, H), for a part of the vocabulary or by default
+        """Return the logits of hidden states, for a part of the vocabulary or by default
         all."""
         tokens = range(self.shape.vocab) if tokens is None else tokens
         if not len(x) or not tokens:
@@ -139,11 +146,20 @@ class Runner:
         out: Rows = self._head.ort.run(["y"], feeds)[0]
         return out
 
+    def head_input(self, x: Rows) -> Rows:
+        """Return what the LM head reads (n, H) of the hidden states after the last layer."""
+        if self._mixing:
+            mixed: Rows = self._mixing.ort.run(["y"], {"x": x})[0]
+            return mixed
+        squares = np.square(x).mean(axis=1, keepdims=True) + self.shape.norm_epsilon
+        normed: Rows = x / np.sqrt(squares) * self.last.tensors["norm"]
+        return normed
+
     def _sessions(self, layers: range) -> list[GraphSession]:
         inner = (layer for layer in layers[1:] if layer % GRAPH_LAYERS_MAX == 0)
-        return [
-            self._session(range(*ends)) for ends in pairwise((layers.start, *inner, layers.stop))
-        ]
+        parts = (range(*ends) for ends in pairwise((layers.start, *inner, layers.stop)))
+        collects = self.shape.streams is not None
+        return [self._session(part, collects and part.stop == layers.stop) for part in parts]
 
     def embed(self, tokens: Sequence[int]) -> Rows:
         """Return the embeddings (n, H) of these tokens."""

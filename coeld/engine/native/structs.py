@@ -57,7 +57,7 @@ class Pass(Structure):
         *int64_fields("experts shards group pager gpu cosine sine segments segment_count"),
         *int64_fields("first_logit logits"),
         ("page", c_int64 * 5),
-        *int64_fields("limits pruned_layers"),
+        *int64_fields("limits pruned_layers ngrams"),
         ("step", c_float),
         ("coarse", c_float),
     )

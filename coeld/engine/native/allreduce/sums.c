@@ -20,8 +20,7 @@ typedef struct {
     int begins, ends;           /* whether these are the first terms, and the last */
 } Sums;
 
-/* The mean of magnitudes, in which a few huge values count less than in that of squares. */
-static float magnitude(const float *x, int64_t n)
+float coeld_magnitude(const float *x, int64_t n)
 {
     float parts[16] = {0}, sum = 0;
     int64_t i = 0;
@@ -40,8 +39,10 @@ static void find_steps(const Sums *job)
     const int64_t rows = job->stream->rows, hidden = job->stream->hidden;
     float inverses = 0;
     for (int64_t row = 0; row < rows; row++) {
-        const float *residual = job->stream->residual;
-        const float loudness = residual ? fmaxf(magnitude(residual + row * hidden, hidden), QUIETEST) : job->stream->unit;
+        const Stream *stream = job->stream;
+        const float loudness = stream->sums       ? fmaxf(stream->sums[row].magnitude, QUIETEST)
+                               : stream->residual ? fmaxf(coeld_magnitude(stream->residual + row * hidden, hidden), QUIETEST)
+                                                  : stream->unit;
         inverses += 1 / (job->steps[row] = job->stream->pass->step * loudness);
     }
     for (int64_t row = 0; job->coarser > 1 && row < rows; row++)
@@ -80,16 +81,21 @@ static void add_tile(void *data, size_t task)
 
 static void add_tiles(const Team *team, Sums *job, int64_t count)
 {
-    job->size = task_size(team, job->stream->rows, job->tile, job->tile, count);
+    job->size = task_size(team, job->stream->rows, fewer(job->tile, TILE_MAX), job->tile, count);
     team->share(team, add_tile, (size_t)(count * tasks_of(job->tile, job->size)), job);
     job->first += count;
 }
+
+/* Whether each row's sums go to one rank only. */
+static int by_rows(const Stream *stream) { return stream->sums != NULL && stream->sums->rank != EVERY_RANK; }
 
 static void finish_some(void *data, size_t task)
 {
     const Sums *job = data;
     const int64_t rows = job->stream->rows, hidden = job->stream->hidden, first = (int64_t)task * SOME_ROWS;
     for (int64_t row = first; row < fewer(first + SOME_ROWS, rows); row++) {
+        if (by_rows(job->stream) && job->stream->sums[row].rank != job->stream->pass->group->me)
+            continue;
         const float step = job->steps[row] * job->coarser;
         for (int64_t at = 0; at < hidden; at += job->tile) {
             const double *sums = job->sums + at * rows + row * job->tile;
@@ -106,9 +112,11 @@ static int pieces_of(const Stream *stream)
     return stream->pass->group != NULL && stream->rows >= PROMPT_MIN ? PIECES : 1;
 }
 
-/* Half as wide where the ranks could not have equal shares of a prompt's tiles. */
+/* Half as wide where the ranks could not have equal shares of a prompt's tiles. A whole piece where ranks share rows. */
 static int64_t tile_of_sums(const Stream *stream)
 {
+    if (by_rows(stream))
+        return tasks_of(stream->hidden, PIECES * TILE_ROWS) * TILE_ROWS;
     const int64_t wide = tile_of(stream->hidden);
     const int even = pieces_of(stream) == 1 || tasks_of(stream->hidden, wide) % stream->pass->group->count == 0;
     return even ? wide : tile_of(stream->hidden / 2);
@@ -173,6 +181,28 @@ static void reduce_in_shares(const Team *team, Sums *job, Group *group, uint64_t
     coeld_gather_sums(group, job->sums, borders, job->coarser > 1);
 }
 
+/* Reduce-scatter by rows, an exchange for each tile. One travels while the next is computed. */
+static void reduce_by_rows(const Team *team, Sums *job, Group *group, uint64_t working)
+{
+    const int64_t me = group->me, rows = job->stream->rows;
+    int64_t borders[GROUP_MAX + 1] = {0};
+    for (int64_t row = 0; row < rows; row++)
+        borders[job->stream->sums[row].rank + 1] += job->tile;
+    for (int64_t rank = 0; rank < group->count; rank++)
+        borders[rank + 1] += borders[rank];
+    add_tiles(team, job, 1);
+    for (int64_t tile = 0; tile < job->tiles; tile++) {
+        double *sums = job->sums + tile * rows * job->tile;
+        for (int64_t i = 1; job->count > 0 && i < group->count; i++) {
+            const int64_t to = (me + i) % group->count;
+            coeld_send_sums(group, to, sums, borders[to], borders[to + 1], job->coarser > 1);
+        }
+        if (job->first < job->tiles)
+            add_tiles(team, job, 1);
+        coeld_take_sums(group, working, sums, borders[me], borders[me + 1]);
+    }
+}
+
 int coeld_add_early_terms(const Team *team, const Stream *stream, const Term *terms, int64_t count, double **sums)
 {
     Sums job = sums_of(team, stream, terms, count, *sums);
@@ -196,6 +226,8 @@ int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *ter
     Group *group = stream->pass->group;
     if (group == NULL)
         add_piece(team, &job, job.tiles);
+    else if (by_rows(stream))
+        reduce_by_rows(team, &job, group, working);
     else if (group->count > 2 && pieces_of(stream) > 1)
         reduce_in_shares(team, &job, group, working);
     else

@@ -3,6 +3,8 @@
  *   q, k, v = silu(convolution(projections)), q and k with a length of 1
  *   S = kept * S;   S += k (beta * (v - S'k))';   y = norm(S'q / sqrt(dim)) * silu(z)
  *
+ * Qwen4 has sigmoid(z) in place of silu(z).
+ *
  * A unit is a key head with its value heads. A shard's row is its queries, its keys, then the first value head of
  * each key head, the second of each, and so on; z is in the order of the values. So is y, unless it is
  * `grouped` by key head. */
@@ -119,7 +121,7 @@ INLINE void advance(int bits, const Processor *with, const Recurrent *mixer, con
         for (int64_t t = 0; y != NULL && t < count; t++, y += mixer->inner) {
             float *z = q + t * stride + mixer->width + own * apart;
             with->norm(y, dim, mixer->norm, mixer->epsilon);
-            silu(with, z, dim);
+            mixer->sigmoid_gate ? sigmoids(with, z, dim) : silu(with, z, dim);
             for (int64_t i = 0; i < dim; i++)
                 y[i] *= z[i];
         }

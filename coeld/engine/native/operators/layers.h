@@ -87,9 +87,16 @@ typedef struct {
     PageLayout page;
     const uint8_t *limits; /* (pruned_layers, rows): see Stream */
     int64_t pruned_layers; /* the model's first so many layers have limits */
+    const float *ngrams;   /* (rows, width) of the n-gram table, if the pass has its layer */
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
 } Pass;
+
+/* What takes the place of a row's residual in a model with several residual streams (streams.h). */
+typedef struct {
+    float magnitude;
+    int32_t rank; /* the only one that needs the row's sums, ascending with the rows; or EVERY_RANK in all rows */
+} RowSums;
 
 /* Half a layer: y = residual + what its parts make of x, all (rows, hidden).
  *
@@ -103,7 +110,11 @@ typedef struct {
     int64_t rows, hidden;
     float unit; /* without a residual: what stands in for its magnitude */
     const uint8_t *limits; /* (rows), or NULL: the most routed experts of each; 0: no feed-forward block at all */
+    const RowSums *sums;   /* (rows), or NULL */
 } Stream;
+
+/* The mean of magnitudes, in which a few huge values count less than in that of squares. */
+float coeld_magnitude(const float *x, int64_t n);
 
 /* y (rows, n) = x (rows, k) @ W.T + b. All return 0 if there is no memory. */
 int coeld_linear(const Team *team, const Matrix *matrix, int64_t n, int64_t k, const float *x, int64_t rows,
@@ -112,6 +123,16 @@ int coeld_linear(const Team *team, const Matrix *matrix, int64_t n, int64_t k, c
 /* y (rows, n) = x with a root mean square of 1, times `weight`. */
 void coeld_norm(const Team *team, const float *x, const float *weight, float epsilon, int64_t rows, int64_t n,
                 float *y);
+
+/* x = 1 / (1 + exp(-x)) */
+static inline void sigmoids(const Processor *with, float *x, int64_t n)
+{
+    for (int64_t i = 0; i < n; i++)
+        x[i] = -x[i];
+    with->exponentials(x, n);
+    for (int64_t i = 0; i < n; i++)
+        x[i] = 1 / (1 + x[i]);
+}
 
 /* Which experts rows ask: see Routing in coeld/store/shape.py. */
 typedef struct {

@@ -8,9 +8,14 @@
  *               parallel norms (5, H)?) -> (n, H)
  *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (6)) -> (n, N)         with a pass: that rank's logits
  *   Experts(x (n, H), norm (H)?, pass (1), residual (n, H), gates (n, E)) -> (n, H)
+ *   Ngrams(x (n, C H), -, pass (1)) -> (n, C H)                          these three: see streams.h
+ *   CollectStreams(x (n, C H), -, pass (1), rows (m)?) -> (m or n, C H)
+ *   MixStreams(x (n, C H)) -> (n, H)
  *
  * Each begins by normalising x, if it is given a `norm`; the first four add their result to x. A layer is only two
  * nodes because each finds ONNX Runtime's caches cold, and all devices of a group pay for that alike.
+ *
+ * With the attribute `gates`, the address of StreamGates, x has C streams, and the gates replace norm and addition.
  *
  * Their attributes are listed in `operators`. `matrix` and `router` are a Matrix and `pass` the address of a Pass
  * (layers.h), as int64. Whoever makes these keeps the memory that they name for as long as a session may run. */
@@ -21,6 +26,7 @@
 #include "gpu.h"
 #include "ort.h"
 #include "recurrent.h"
+#include "streams.h"
 
 static const Processor *chosen;
 static int64_t threads = 1;
@@ -50,7 +56,9 @@ typedef struct Kernel {
     const Api *api;
     Run *run;
     const char *inputs; /* as of its operator */
-    int64_t n, first_part;
+    int64_t n, first_part, streams;
+    const StreamGates *gates;
+    const NgramLayer *ngrams;
     float epsilon, cap, layer_scale;
     Place place;
     Recurrent recurrent;
@@ -70,23 +78,23 @@ static void share(const Team *team, void (*work)(void *, size_t), size_t count, 
             work(data, i);
 }
 
-static Status *matrix_shape(const Api *api, const Value *value, int64_t shape[2])
+static Status *shape_of(const Api *api, const Value *value, size_t wanted, int64_t *shape)
 {
     TensorInfo *info = NULL;
     size_t dimensions = 0;
     Status *status = api->tensor_info(value, &info);
     if (status != NULL)
         return status;
-    if ((status = api->dimensions_count(info, &dimensions)) == NULL && dimensions != 2)
-        status = api->create_status(ORT_INVALID_ARGUMENT, "not two dimensions");
+    if ((status = api->dimensions_count(info, &dimensions)) == NULL && dimensions != wanted)
+        status = api->create_status(ORT_INVALID_ARGUMENT, "another number of dimensions");
     if (status == NULL)
-        status = api->dimensions(info, shape, 2);
+        status = api->dimensions(info, shape, wanted);
     api->release_tensor_info(info);
     return status;
 }
 
-/* The values of all inputs that are there, and the shape of the first. */
-static Status *take(const Kernel *self, const KernelContext *context, void **in, int64_t shape[2])
+/* The values of all inputs that are there, the shape of the first, and the rows of the output. */
+static Status *take(const Kernel *self, const KernelContext *context, void **in, int64_t shape[2], int64_t *rows)
 {
     Status *status = NULL;
     for (size_t i = 0; status == NULL && self->inputs[i] != 0; i++) {
@@ -95,7 +103,9 @@ static Status *take(const Kernel *self, const KernelContext *context, void **in,
         if (status == NULL && value != NULL)
             status = self->api->tensor_data((Value *)value, &in[i]);
         if (status == NULL && i == X)
-            status = matrix_shape(self->api, value, shape);
+            status = shape_of(self->api, value, 2, shape), *rows = shape[0];
+        if (status == NULL && value != NULL && i == OWN && self->streams > 0)
+            status = shape_of(self->api, value, 1, rows);
     }
     return status;
 }
@@ -199,8 +209,30 @@ static int experts(const Kernel *self, const Team *team, Stream *stream, void *c
     return coeld_experts(team, &self->experts, stream->pass->experts, stream, &(Gates){self->experts.count, own[1]});
 }
 
+static int ngrams(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+{
+    return (void)own, coeld_add_ngrams(team, self->ngrams, self->epsilon, stream);
+}
+
+static int mix_streams(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+{
+    return (void)own, coeld_mix_streams(team, self->gates, self->epsilon, stream);
+}
+
+static int run_gated(const Kernel *self, const Team *team, Stream *stream, void *const *in)
+{
+    GatedBlock block;
+    if (!coeld_begin_block(team, self->gates, self->epsilon, stream, &block))
+        return 0;
+    const int done = self->run(self, team, &block.stream, in + OWN);
+    coeld_end_block(team, &block, done);
+    return done;
+}
+
 static int run_normed(const Kernel *self, const Team *team, Stream *stream, void *const *in)
 {
+    if (self->gates != NULL && self->gates->inject != NULL)
+        return run_gated(self, team, stream, in);
     float *normed = NULL;
     if (in[NORM] != NULL) {
         stream->x = normed = scratch_new((size_t)(stream->rows * stream->hidden) * sizeof *normed);
@@ -213,21 +245,22 @@ static int run_normed(const Kernel *self, const Team *team, Stream *stream, void
     return done;
 }
 
-/* Any of them. The output is like the first input, but for the columns of a Linear. */
+/* Any of them. The output is like the first input, but for the columns of a Linear and the rows collected. */
 static Status *compute(void *kernel, KernelContext *context)
 {
     const Kernel *self = kernel;
     void *in[INPUTS_MAX] = {0}, *y = NULL;
-    int64_t shape[2] = {0};
-    Status *status = take(self, context, in, shape);
+    int64_t shape[2] = {0}, rows = 0;
+    Status *status = take(self, context, in, shape, &rows);
     Pass *pass = in[PASS] ? *(Pass **)in[PASS] : NULL;
     const int64_t columns = self->n == 0 ? shape[1] : pass ? pass->logits : self->n;
-    if (status != NULL || (status = give(self, context, shape[0], columns, &y)) != NULL)
+    if (status != NULL || (status = give(self, context, rows, columns, &y)) != NULL)
         return status;
     Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
     _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
     scratch_use(scratch, sizeof scratch);
-    const int done = run_normed(self, &(Team){chosen, share, self->api, context, threads}, &stream, in);
+    const int done = self->streams ? coeld_collect_streams(&stream, self->streams, in[OWN], rows)
+                                   : run_normed(self, &(Team){chosen, share, self->api, context, threads}, &stream, in);
     scratch_use(NULL, 0);
     return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
 }
@@ -248,7 +281,7 @@ typedef struct {
     const char *name;
     Run *run;
     const char *inputs; /* a letter each: float32 or int64 (long); capitals may be absent */
-    Attribute attributes[24];
+    Attribute attributes[32];
 } Operator;
 
 static Status *create(const CustomOp *op, const Api *api, const KernelInfo *info, void **out)
@@ -306,7 +339,8 @@ static int newest(const CustomOp *op) { return (void)op, INT32_MAX; }
         REAL("limit", experts.activation.limit), REAL("cubic", experts.activation.cubic)
 #define OF_MIXERS                                                                               \
     COUNT("layer", place.layer), COUNT("shards", place.shards), COUNT("slots", place.slots),    \
-        COUNT("bits", place.form.bits), COUNT("block", place.form.block), REAL("epsilon", epsilon)
+        COUNT("bits", place.form.bits), COUNT("block", place.form.block), REAL("epsilon", epsilon), \
+        COUNT("gates", gates)
 #define ATTENTION(member) COUNT(#member, attention.member)
 #define RECURRENT(member) COUNT(#member, recurrent.member)
 #define OF_RECURRENT OF_MIXERS, RECURRENT(width), RECURRENT(inner), RECURRENT(taps)
@@ -319,15 +353,19 @@ static const Operator operators[] = {
       COUNT("index_heads", attention.indexer.heads), COUNT("index_dim", attention.indexer.dim),
       COUNT("budget", attention.indexer.budget)}},
     {ASKED, "DeltaNet", delta_net, "fFlfllfff",
-     {OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim), RECURRENT(grouped)}},
+     {OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim), RECURRENT(grouped), RECURRENT(sigmoid_gate)}},
     {ASKED, "ShortConv", short_conv, "fFlf", {OF_RECURRENT}},
     {ASKED, "FeedForward", pruned_feed_forward, "fFlLFFFF",
      {OF_EXPERTS, COUNT("layer", place.layer), COUNT("first_part", first_part), COUNT("shared", experts.shared),
       COUNT("shared_width", experts.shared_width), COUNT("routed", router.experts), COUNT("chosen", router.chosen),
       COUNT("sigmoid", router.sigmoid), COUNT("renormalise", router.renormalise), REAL("scale", router.scale),
-      REAL("router_epsilon", router.epsilon), REAL("epsilon", epsilon), REAL("layer_scale", layer_scale)}},
+      REAL("router_epsilon", router.epsilon), REAL("epsilon", epsilon), REAL("layer_scale", layer_scale),
+      COUNT("gates", gates)}},
     {ASKED, "Linear", linear, "fFLl", {COUNT("N", n), REAL("epsilon", epsilon), REAL("cap", cap)}},
     {ASKED, "Experts", experts, "fFlff", {OF_EXPERTS}},
+    {ASKED, "Ngrams", ngrams, "fFl", {COUNT("layer", ngrams), REAL("epsilon", epsilon)}},
+    {ASKED, "CollectStreams", NULL, "fFlL", {COUNT("streams", streams)}},
+    {ASKED, "MixStreams", mix_streams, "f", {COUNT("gates", gates), COUNT("N", n), REAL("epsilon", epsilon)}},
 };
 
 static OpDomain *domain;

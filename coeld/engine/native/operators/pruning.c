@@ -43,11 +43,13 @@ int coeld_gather_active(const Stream *all, Stream *active)
     *active = *all, active->rows = rows;
     if (rows == all->rows || rows == 0)
         return 1;
-    float *y = scratch_new((size_t)(3 * rows * hidden) * sizeof *y + (size_t)rows);
+    float *y = scratch_new((size_t)(3 * rows * hidden) * sizeof *y + (size_t)rows * (sizeof(RowSums) + 1));
     if (y == NULL)
         return 0;
     float *x = y + rows * hidden, *residual = x + rows * hidden;
-    uint8_t *limits = (uint8_t *)(residual + rows * hidden);
+    RowSums *sums = (RowSums *)(residual + rows * hidden);
+    uint8_t *limits = (uint8_t *)(sums + rows);
+    active->sums = all->sums ? sums : NULL;
     active->y = y, active->x = x, active->residual = all->residual ? residual : NULL, active->limits = limits;
     for (int64_t row = 0, at = 0; row < all->rows; row++) {
         if (all->limits[row] == 0)
@@ -55,6 +57,8 @@ int coeld_gather_active(const Stream *all, Stream *active)
         memcpy(x + at * hidden, all->x + row * hidden, (size_t)hidden * sizeof *x);
         if (all->residual != NULL)
             memcpy(residual + at * hidden, all->residual + row * hidden, (size_t)hidden * sizeof *x);
+        if (all->sums != NULL)
+            sums[at] = all->sums[row];
         limits[at++] = all->limits[row];
     }
     return 1;

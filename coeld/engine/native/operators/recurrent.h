@@ -28,6 +28,7 @@ typedef struct Recurrent {
     int64_t width, gate_width, inner; /* of a shard: rows of first[0] and first[1], columns of the last matrix */
     int64_t taps, heads, dim;         /* heads: of all shards, the rows of each of `rates` */
     int64_t grouped;                  /* a delta net lists the heads of y by key head */
+    int64_t sigmoid_gate;             /* its output gate is not SiLU */
     const Matrix *rates[2];           /* NULL: none */
     const float *tap_weights, *decay, *decay_bias, *norm;
     float epsilon;
