@@ -66,7 +66,8 @@ def test_batches_have_the_rows_of_the_checkpoint_and_prompts_are_read_ahead(swar
             row_ids(ngrams, r.tokens[: s.position], [key & TOKEN_MASK for key in s.keys])
             for r, s in zip(requests, segments, strict=True)
         ]
-        assert (rows := supply(requests, segments)) == source[np.concatenate(ids)].tobytes()
+        rows = supply(requests, segments)
+        assert rows == source[np.concatenate(ids)].tobytes()
         checked.extend(segments)
         return rows
 
