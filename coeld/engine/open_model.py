@@ -9,10 +9,10 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final, Literal
 
+from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.frames import NUMERICS
-from coeld.engine.distributed.mesh import Meetings
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.drafter import Drafter

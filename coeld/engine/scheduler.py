@@ -31,6 +31,7 @@ from coeld.engine.recovery import Recovery, record_progress
 from coeld.engine.request import FinishReason, Request
 from coeld.errors import CacheFull, CoeldError, PeerError
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
+from coeld.wire.layout import ranks
 
 WAITING_MAX: Final = 64
 """This many requests may wait. Further ones are refused, because they would wait too long."""
@@ -155,7 +156,8 @@ class Scheduler:
         token_s = self.times.prefill_token_s
         in_time = int(CHUNK_S / token_s) if token_s else 0
         whole_pages = in_time // PAGE_TOKENS * PAGE_TOKENS
-        return min(BATCH_TOKENS_MAX, max(self.chunk_tokens_min, whole_pages))
+        micro_batches = 2 if len(ranks(self._route().stages[0])) > 1 else 1
+        return min(BATCH_TOKENS_MAX, max(micro_batches * self.chunk_tokens_min, whole_pages))
 
     def _run(self, plan: BatchPlan, pipeline: Pipeline) -> Flight:
         """Submit a planned batch to the stages that lack its tokens."""

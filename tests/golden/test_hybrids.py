@@ -158,12 +158,15 @@ def test_several_devices_give_the_same_bits_also_in_one_batch(stores, name, way)
         )
     else:
         devices = routed([Device(manifest, store, node) for node in (A, B, C)], CHAIN)
+    devices[0].scheduler.chunk_tokens_min = 256
     try:
         both = (logits_of(each.model, TOKENS[:150], range(150)) for each in (devices[0], alone))
         assert np.array_equal(*both)
         requests = [devices[0].submit(8, TOKENS[n : 3 * n]) for n in (2, 30, 70)]
         devices[0].finish()
         assert all(each.listener.tokens == alone.answer(8, each.prompt) for each in requests)
+        long = TOKENS[:299]  # a group splits it into two micro-batches, in the middle of a page
+        assert np.array_equal(*(logits_of(d.model, long, [298]) for d in (devices[0], alone)))
         assert devices[0].calls()[B]
     finally:
         for each in (*devices, alone):

@@ -43,7 +43,7 @@ POINTEES = {
     "cipher": "EVP_CIPHER",
     "engine": "ENGINE",
     "EVP_CIPHER_CTX_new": "EVP_CIPHER_CTX",
-    "EVP_aes_256_gcm": "const EVP_CIPHER",
+    "EVP_aes_128_gcm": "const EVP_CIPHER",
     "EVP_chacha20_poly1305": "const EVP_CIPHER",
 }
 """What their `void *` stand for, by the name of the parameter or of the function."""

@@ -45,6 +45,7 @@ SECRET_BYTES: Final = 32
 """This equals SEAL_KEY_BYTES of seal.h."""
 REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Interrupted, Regroup)}
 Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
+Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 Pieces = list[bytes | memoryview]
 """A frame is a list of pieces, for scatter/gather sending."""
 
@@ -85,9 +86,10 @@ class RankInfo(NamedTuple):
 
 
 class GroupKey(NamedTuple):
-    """Holds what native/allreduce/seal.h needs. Each group has a new secret."""
+    """Holds what native/allreduce/seal.h needs."""
 
-    secret: Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+    secrets: tuple[Secret, Secret]
+    """Each channel of each group has a new one."""
     chacha: bool
     """The cipher is ChaCha20-Poly1305, because a rank's processor has no instructions for AES."""
 
@@ -158,6 +160,8 @@ class Forward(PeerMessage):
 
     batch: Batch
     hidden: Activations | None
+    split: bool = False
+    """The ranks run it as two micro-batches."""
 
 
 class Free(PeerMessage):
@@ -198,6 +202,8 @@ class PeerReply(PeerMessage):
     """See RankInfo.held."""
     aes: bool = False
     """Its processor has instructions for AES."""
+    offloads: bool = False
+    """It reads some experts from disk on demand."""
     cached: tuple[Natural, ...] = ()
     output: Activations | None = None
     computed_us: Natural = 0

@@ -11,13 +11,13 @@ that decodes STRAGGLER_FACTOR times slower than the fastest, if its standby is i
 
 import contextlib
 import random
-import secrets
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from operator import or_
-from typing import Final
+from secrets import token_bytes
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -25,13 +25,14 @@ from coeld.compression.rows import Rows, kl_of_all_reduces
 from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import send_inputs
+from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peer
-from coeld.engine.distributed.frames import GroupKey, GroupPlan, PeerReply, RankInfo
-from coeld.engine.distributed.mesh import Meetings, Mesh
+from coeld.engine.distributed.frames import SECRET_BYTES, GroupKey, GroupPlan, PeerReply, RankInfo
+from coeld.engine.distributed.mesh import Mesh
+from coeld.engine.distributed.micro_batches import can_split
 from coeld.engine.distributed.rank import Local, Rank
-from coeld.engine.model.graphs import Table
 from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
-from coeld.sizing.lot_sets import to_bytes
+from coeld.sizing.lot_sets import LotSet, to_bytes
 from coeld.trust.ciphers import has_aes
 from coeld.wire.layout import StageBlocks, ranks
 
@@ -39,6 +40,18 @@ JUDGED_US: Final = 2_000_000
 """The ranks' speeds are compared over this much decoding."""
 STRAGGLER_FACTOR: Final = 6
 """A rank that is so much slower than the fastest is left out, if the others hold all its lots."""
+
+
+class Work(NamedTuple):
+    """Counts the weights that a rank has been dealt so far, and how long it has computed."""
+
+    weights: int
+    busy_us: int
+
+
+def offer(local: Local, held: LotSet) -> PeerReply:
+    """Describe this device as a rank that holds these lots."""
+    return PeerReply(held=to_bytes(held), aes=has_aes(), offloads=bool(local.experts.held.on_disk))
 
 
 class GroupStage:
@@ -50,14 +63,16 @@ class GroupStage:
         self._local, self._layers = local, stage[0].layers
         self._nodes = sorted(ranks(stage), key=lambda node: node != local.me)
         self._others: list[Peer] = []
-        self._decoded_us, self._decoded = 0, np.zeros((2, len(self._nodes)), np.int64)
-        """Holds the weights and busy time of each rank in the tokens that have not been judged
-        yet."""
+        self._worked = self._judged = [Work(0, 0)] * len(self._nodes)
+        """These hold each rank's work after the last pass, and before the tokens to be judged."""
+        self._decoded_us = 0
         own = local.replicated_lots(stage, requantized)
         with self._blaming(), contextlib.ExitStack() as opened:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
             self._ask(frames.Enquiry(stage, requantized))
-            offers = [PeerReply(held=to_bytes(own), aes=has_aes()), *self._replies()]
+            offers = [offer(local, own), *self._replies()]
+            self._splits = not any(each.offloads for each in offers)
+            """Each micro-batch would read its experts from disk anew."""
             self._mesh = self._form(stage, offers, opened)
             self._rank = Rank(local, self._layers, self._mesh, guest)
             self._opened = opened.pop_all()
@@ -83,19 +98,19 @@ class GroupStage:
             self._exclude_straggler()
         if batch.error:
             batch = batch._replace(error=float(np.float32(batch.error)))
-        request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden))
-        group, before, started_s = self._mesh.group, self._work(), time.monotonic()
-        group.sent_bytes = group.received_bytes = group.values = 0
+        split = self._splits and can_split(batch)
+        request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden), split)
+        started_s = time.monotonic()
         with self._blaming():
             self._local.peers.broadcast(self._others, request)
             try:
-                hidden, logits = self._rank.forward_in_group(batch, hidden)
+                hidden, logits = self._rank.forward_in_group(batch, hidden, split)
             except Interrupted:  # a rank has left: its refusal, or its silence, says why
                 self._mesh.abort()
                 self._ping()
                 raise
             self._compare_checksums()
-        self._account(batch, usage, before, time.monotonic() - started_s)
+        self._account(batch, usage, time.monotonic() - started_s)
         if logits is None:
             return self._rank.outputs(batch, hidden)
         usage.hidden = hidden
@@ -126,7 +141,7 @@ class GroupStage:
         number, key = random.getrandbits(62), None
         if peers.introduction.trust is not None:
             chacha = not all(offer.aes for offer in offers)
-            key = GroupKey(secrets.token_bytes(frames.SECRET_BYTES), chacha)
+            key = GroupKey((token_bytes(SECRET_BYTES), token_bytes(SECRET_BYTES)), chacha)
         mesh = Mesh(self._local.runner, GroupPlan(number, 0, infos, stage, key))
         for rank, peer in enumerate(self._others, 1):
             peer.ask(GroupPlan(number, rank, infos, stage, key))
@@ -137,12 +152,13 @@ class GroupStage:
 
     def _exclude_straggler(self) -> None:
         """Raises Regroup."""
-        weights, busy_us = self._decoded
         held = self._mesh.held
         speeds = {
-            rank: weights[rank] / max(1, busy_us[rank]) for rank in np.flatnonzero(weights).tolist()
+            rank: (now.weights - then.weights) / max(1, now.busy_us - then.busy_us)
+            for rank, (now, then) in enumerate(zip(self._worked, self._judged, strict=True))
+            if now.weights > then.weights
         }
-        self._decoded_us, self._decoded = 0, np.zeros_like(self._decoded)
+        self._decoded_us, self._judged = 0, self._worked
         slowest = min(speeds, key=speeds.__getitem__)
         replaceable = not held[slowest] & ~reduce(or_, held[:slowest] + held[slowest + 1 :])
         if replaceable and STRAGGLER_FACTOR * speeds[slowest] < max(speeds.values()):
@@ -160,29 +176,39 @@ class GroupStage:
         odd = next(node for node, each in zip(self._nodes, checksums, strict=True) if each != usual)
         raise Regroup("ranks have diverged: it computed other hidden states", odd)
 
-    def _account(self, batch: Batch, usage: Usage, before: Table, took_s: float) -> None:
-        """Add a pass to `usage`. `before` is the ranks' work when it began."""
-        local, group, layers = self._local, self._mesh.group, len(self._layers)
-        work = self._work() - before
-        busy_s = [min(max(us / 1e6, 0.0), took_s) for us in work[1].tolist()]
-        usage.gpu_passes += any(report.used_gpu for report in self._mesh.reports)
+    def _account(self, batch: Batch, usage: Usage, took_s: float) -> None:
+        """Add the last pass to `usage`."""
+        before, self._worked = self._worked, self._work()
+        busy_s = [
+            min(max(now.busy_us - then.busy_us, 0) / 1e6, took_s)
+            for now, then in zip(self._worked, before, strict=True)
+        ]
         usage.trunk_s += busy_s[0]
         usage.wait_s += max(busy_s) - busy_s[0]
         usage.wire_s += took_s - max(busy_s)
-        usage.cuts += layers
-        usage.sent_bytes += group.sent_bytes
-        usage.received_bytes += group.received_bytes
-        usage.values += group.values
+        usage.cuts += len(self._layers)
+        usage.gpu_passes += any(report.used_gpu for report in self._mesh.reports)
+        for group in (channel.group for channel in self._mesh.channels):
+            usage.sent_bytes += group.sent_bytes
+            usage.received_bytes += group.received_bytes
+            usage.values += group.values
+            group.sent_bytes = group.received_bytes = group.values = 0
         tokens = sum(len(segment.keys) for segment in batch.segments)
-        usage.kl_sum += kl_of_all_reduces(batch.error, 2 * layers * tokens)
+        if batch.error:
+            usage.kl_sum += kl_of_all_reduces(batch.error, 2 * len(self._layers) * tokens)
         for peer in self._others:
-            local.peers.count_pass(peer, took_s, large=tokens > 2 * len(batch.segments))
+            self._local.peers.count_pass(peer, took_s, large=tokens > 2 * len(batch.segments))
         if tokens == 1:
             self._decoded_us += int(took_s * 1e6)
-            self._decoded += work
+        else:  # ranks are judged by an unbroken run of single tokens
+            self._decoded_us, self._judged = 0, self._worked
 
-    def _work(self) -> Table:
-        return np.array([(each.weights, each.busy_us) for each in self._mesh.members]).T
+    def _work(self) -> list[Work]:
+        work = [Work(each.weights, each.busy_us) for each in self._mesh.channels[0].members]
+        for channel in self._mesh.channels[1:]:
+            both = zip(work, channel.members, strict=True)
+            work = [Work(a.weights + b.weights, a.busy_us + b.busy_us) for a, b in both]
+        return work
 
     def _ask(self, request: frames.Request) -> None:
         for peer in self._others:

@@ -1,7 +1,4 @@
-"""Connects the ranks of a tensor-parallel group, and decides which rank computes what.
-
-Each rank connects to the ranks after it and sends Meet. From then on the kernels own those
-connections and all-reduce over them (coeld/engine/native/allreduce/step.h).
+"""Decides which rank of a tensor-parallel group computes what, and sets up the group's passes.
 
 In decode, each rank sends its partial sums straight to all others, which takes one network latency.
 From 16 tokens on, three or more ranks reduce-scatter and all-gather instead: two latencies, but
@@ -16,106 +13,40 @@ per token, packed without loss into about 13 bits per value. Gemma norms its sum
 their step follows the norm's epsilon instead; its routed and shared experts travel as two vectors
 of one all-reduce.
 
-In an encrypted swarm a rank seals what it sends once, with the group's key, and writes that to each
-socket without TLS. A pass ends with one more exchange, in which each rank sends the leader its
-logits and a checksum of its hidden states.
+A pass ends with one more exchange, in which each rank sends the leader its logits and a checksum of
+its hidden states.
 
 A replicated expert or stripe goes to the rank that would finish first. The busiest rank then hands
 stripes to other holders while that shortens the layer.
 """
 
-import contextlib
 import ctypes
-import threading
 import time
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import Final
 
 import numpy as np
 
 from coeld.compression.rows import Rows, all_reduce_step
-from coeld.engine.distributed import frames
-from coeld.engine.distributed.client import Peers, Silence
-from coeld.engine.distributed.connection import Connection
-from coeld.engine.distributed.frames import GroupPlan, Meet, PeerReply
-from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.distributed.channel import Channel, Meetings
+from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.frames import GroupPlan
 from coeld.engine.model.experts import Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.runner import Runner
 from coeld.engine.native import function, structs
-from coeld.engine.native.structs import Fault
-from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
 from coeld.host.cgroups import cpu_cores
-from coeld.ids import NodeId
-from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.sizing.lot_sets import LotSet, from_bytes, to_bytes
-from coeld.sizing.shares import GROUP_MAX, borders, carriers
+from coeld.sizing.shares import borders, carriers
 from coeld.store.manifest import Manifest
 from coeld.wire.layout import shares
-
-MEET_S: Final = 2.0
-"""Ranks that have just answered their leader get this long to find each other, beyond the call
-deadline."""
-WAITING_MAX: Final = 2 * GROUP_MAX
-"""At most this many connections wait for a group to take them."""
-TILE_MAX: Final = 256
-"""A token's sums are padded by at most this much, as in tiles.h."""
-MESSAGE_SPARE_BYTES: Final = 64
-"""A buffer holds this much beside a row of logits, as in step.h."""
-FAULTS: Final = {
-    Fault.GONE: (Interrupted, "has left the group"),
-    Fault.LATE: (PeerSlow, "is silent"),
-    Fault.WRONG: (FrameError, "has sent data of another exchange or shape, altered data, or NaN"),
-}
-
-
-class Meetings:
-    """Hands incoming connections to their groups. It is thread-safe."""
-
-    def __init__(self) -> None:
-        self._waiting: dict[tuple[int, int], tuple[Meet, Connection]] = {}
-        self._used: set[Connection] = set()
-        self._changed = threading.Condition()
-
-    def attend(self, met: Meet, connection: Connection, within_s: float) -> None:
-        """Keep a connection for a group. Raises PeerError when that is over."""
-        connection.send(frames.pack_message(PeerReply()), MEET_S)
-        key = met.group, met.rank
-        with self._changed:
-            if len(self._waiting) >= WAITING_MAX or key in self._waiting:
-                raise FrameError("too many groups are being formed here")
-            self._waiting[key] = met, connection
-            self._changed.notify_all()
-            if not self._changed.wait_for(lambda: key not in self._waiting, within_s):
-                del self._waiting[key]
-            self._changed.wait_for(lambda: connection not in self._used)
-        raise PeerGone("the group is over")
-
-    @contextlib.contextmanager
-    def taken(self, group: int, rank: int, within_s: float) -> Iterator[tuple[Meet, Connection]]:
-        """Raises Interrupted."""
-        with self._changed:
-            if not self._changed.wait_for(lambda: (group, rank) in self._waiting, within_s):
-                raise Interrupted(f"rank {rank} has not connected")
-            met, connection = self._waiting.pop((group, rank))
-            self._used.add(connection)
-            self._changed.notify_all()
-        try:
-            yield met, connection
-        finally:
-            connection.hang_up()
-            with self._changed:
-                self._used.remove(connection)
-                self._changed.notify_all()
 
 
 class Mesh:
     """Holds one rank's view of its group. One thread uses it, except for `abort`."""
 
     def __init__(self, runner: Runner, plan: GroupPlan) -> None:
-        """Until `connect`, nobody is waited for: that measures one rank's share alone."""
         self._runner, self._plan, self.rank = runner, plan, plan.rank
         shape, count = runner.shape, len(plan.ranks)
         blocks = shares(plan.blocks, shape.experts)
@@ -133,67 +64,21 @@ class Mesh:
         self._results = structs.PassResults(
             borders=ctypes.addressof(self._borders), reports=ctypes.addressof(self.reports)
         )
-        rows = BATCH_TOKENS_MAX * (2 if shape.post_norms else 1)
-        room = max(9 * rows * (shape.hidden + TILE_MAX), 4 * shape.vocab + MESSAGE_SPARE_BYTES)
-        self._buffers = sparse_array((count, room), np.uint8)
-        self.group = structs.Group(plan.rank, count, room, exchange=plan.group)
-        self.members = self.group.members[:count]
-        for member, info, buffer in zip(self.members, plan.ranks, self._buffers, strict=True):
-            member.wire, member.work, member.buffer = -1, info.work, buffer.ctypes.data
+        self.channels = [Channel(shape, plan, 0)]
+        """A second one is added for the first pass with two micro-batches."""
         self._tabled: weakref.ref[Held] | None = None
-        self._links: list[Connection] = []
-        self._interruption = ""
-        """Explains why an all-reduce was ended through no fault of a rank."""
-        self._opened, self._quota = contextlib.ExitStack(), cpu_cores()
+        self._quota = cpu_cores()
 
     def connect(self, peers: Peers, meetings: Meetings) -> None:
         """Raises PeerError."""
-        plan, me, opened_s = self._plan, self.rank, time.monotonic()
-        later = plan.ranks[me + 1 :]
-        dialled = peers.connect([each.node for each in later], [each.address for each in later])
-        for peer in dialled:
-            self._opened.enter_context(peer).ask(Meet(plan.group, me, peer.via))
-        peers.replies(dialled)
-        links: dict[int, tuple[Connection, NodeId | None]] = {
-            rank: (peer, peer.via) for rank, peer in enumerate(dialled, me + 1)
-        }
-        for rank in range(me):
-            arrived = meetings.taken(plan.group, rank, MEET_S + peers.deadline_s)
-            met, connection = self._opened.enter_context(arrived)
-            links[rank] = connection, met.via
-        self._links = [connection for connection, _via in links.values()]
-        hops = [(plan.ranks[rank].node, via) for rank, (_connection, via) in links.items()]
-        silence = Silence(peers, hops, opened_s, 2 if me else 1)  # the leader gives up first
-        wires = {  # a relay ends TLS, and forwards only what is inside
-            rank: link.sock.fileno() if plan.key and via is None else link.wire
-            for rank, (link, via) in links.items()
-        }
-        self.use(wires, silence)
+        self._peers, self._meetings = peers, meetings
+        self.channels[0].connect(peers, meetings)
 
-    def use(self, wires: Mapping[int, int], silence: Silence) -> None:
-        """Exchange with the other ranks over these connections. Raises PeerRefused."""
-        nodes = [each.node for each in self._plan.ranks]
-        if key := self._plan.key:
-            self.group.seal = (
-                function("seal_new", "p", "sii")(key.secret, key.chacha, self.rank) or 0
-            )
-            if not self.group.seal:
-                raise PeerRefused("OpenSSL cannot set up the group's cipher")
-            self._opened.callback(function("seal_free", "", "p"), self.group.seal)
-
-        def silent(polls: int, awaited: int) -> int:
-            try:
-                silence.check(polls, nodes[awaited])
-            except PeerSlow as exc:
-                return nodes.index(exc.node or nodes[awaited])
-            except Interrupted as exc:
-                self._interruption = str(exc)
-                return awaited
-            return -1
-
-        self.group.silent = structs.SILENT(silent)
-        for rank, wire in wires.items():
-            self.members[rank].wire = wire
+    def connect_second_channel(self) -> None:
+        """All ranks call this before the same pass. Raises PeerError."""
+        if len(self.channels) == 1:
+            self.channels.append(Channel(self._runner.shape, self._plan, 1))
+            self.channels[1].connect(self._peers, self._meetings)
 
     def begin(self, held: Held, error: float) -> structs.Pass:
         """Describe a pass to the kernels. Its sums may have that relative `error`."""
@@ -203,20 +88,26 @@ class Mesh:
             for table, holders in zip(self._tables, self._holders, strict=True):
                 table[..., -1] = holders
         args = self._runner.pass_args(*self._tables)
-        args.group = ctypes.addressof(self.group)
-        args.coarse = all_reduce_step(error, len(self.members))
-        self.group.since_us = time.monotonic_ns() // 1000
-        self._began = self.members[self.rank].busy_us, time.process_time()
+        channel = self.channels[0]
+        args.group = channel.address
+        args.coarse = all_reduce_step(error, len(channel.members))
+        channel.group.since_us = time.monotonic_ns() // 1000
+        if self._quota:
+            self._began = self._busy_us(), time.process_time()
         return args
 
     def end(self) -> None:
         """Finish a pass. Raises PeerError if its result is of no use."""
-        me = self.members[self.rank]
-        busy_us, cpu_s = self._began
         if self._quota:  # its pauses fall between all-reduces, and look like waiting for others
+            busy_us, cpu_s = self._began
             granted_us = int((time.process_time() - cpu_s) * 1e6 / self._quota)
-            me.busy_us = max(me.busy_us, busy_us + granted_us)
-        self._raise_fault()
+            missing_us = busy_us + granted_us - self._busy_us()
+            self.channels[0].members[self.rank].busy_us += max(0, missing_us)
+        for channel in self.channels:
+            channel.raise_fault()
+
+    def _busy_us(self) -> int:
+        return sum(channel.members[self.rank].busy_us for channel in self.channels)
 
     def gather_results(
         self, checksum: int, used_gpu: bool, own: Rows | None, top: int
@@ -233,29 +124,17 @@ class Mesh:
                 logits = np.empty((len(own), vocab), np.float32)
                 results.logits = logits.ctypes.data
         exchange = function("coeld_gather_results", "", "pp")
-        exchange(ctypes.addressof(self.group), ctypes.addressof(results))
-        self._raise_fault()
+        exchange(self.channels[0].address, ctypes.addressof(results))
+        self.channels[0].raise_fault()
         return logits
 
-    def _raise_fault(self) -> None:
-        group = self.group
-        if self._interruption:
-            raise Interrupted(self._interruption)
-        if not group.fault:
-            return
-        node = self._plan.ranks[group.culprit].node
-        if group.fault == Fault.REJECTED:
-            raise PeerRefused(f"{node} has rejected this device's sums")
-        kind, what = FAULTS[group.fault]
-        raise kind(f"{node} {what}", node)
-
     def abort(self) -> None:
-        for link in self._links:
-            link.hang_up()
+        for channel in self.channels:
+            channel.abort()
 
     def close(self) -> None:
-        self._links = []
-        self._opened.close()
+        for channel in self.channels:
+            channel.close()
 
 
 def _holders(

@@ -8,8 +8,9 @@ import contextlib
 import time
 import traceback
 import zlib
+from array import array
 from collections.abc import Collection, Sequence
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -18,12 +19,15 @@ from coeld.compression.rows import Rows
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage, expert_limits
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.mesh import Mesh
+from coeld.engine.distributed.micro_batches import halves, interleaved
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache
 from coeld.engine.memory.page_layout import OS_PAGE, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.ngram_rows import decode_rows
 from coeld.engine.model.runner import Runner
+from coeld.engine.native import structs
+from coeld.engine.native.structs import KernelSegment
 from coeld.engine.offload.offloader import Offloader
 from coeld.errors import CacheFull, PeerError, PeerRefused
 from coeld.ids import NodeId
@@ -52,6 +56,26 @@ class Local(NamedTuple):
         if shares(stage, experts).get(self.me, 0) & ~usable:
             raise PeerRefused(self.offloader.readers.error or "its experts are not loaded")
         return usable & ~held.on_disk & layer_set(stage[0].layers, experts)
+
+
+class PassInputs(NamedTuple):
+    """Holds the tokens of a pass, once the KV cache has room for them."""
+
+    segments: Sequence[Segment]
+    described: Sequence[KernelSegment]
+    hidden: Rows
+    ngrams: Rows | None
+
+    def halves(self) -> list["PassInputs"]:
+        """Split a single segment into two micro-batches."""
+        (segment,), (whole,), parts = self.segments, self.described, []
+        for half in halves(segment):
+            first, count = half.position - segment.position, len(half.keys)
+            rebuild, rows = whole.rebuild and not first, slice(first, first + count)
+            described = whole._replace(position=half.position, tokens=count, rebuild=rebuild)
+            ngrams = None if self.ngrams is None else self.ngrams[rows]
+            parts.append(PassInputs([half], [described], self.hidden[rows], ngrams))
+        return parts
 
 
 class Rank:
@@ -93,11 +117,15 @@ class Rank:
         usage.gpu_passes += self.used_gpu
         return out
 
-    def forward_in_group(self, batch: Batch, hidden: Rows | None) -> tuple[Rows, Rows | None]:
+    def forward_in_group(
+        self, batch: Batch, hidden: Rows | None, split: bool
+    ) -> tuple[Rows, Rows | None]:
         """Run a pass with the other ranks, and bring its results to the leader. Return the hidden
         states and, on the leader, the logits if the batch has any here. Raises PeerError."""
         assert self._mesh is not None
-        hidden = self.hidden_states(batch, hidden)
+        if split:
+            self._mesh.connect_second_channel()
+        hidden = self.hidden_states(batch, hidden, split)
         logits = self.outputs(batch, hidden) if batch.logits and self._last else None
         checksum = zlib.crc32(hidden.data)
         return hidden, self._mesh.gather_results(checksum, self.used_gpu, logits, batch.top)
@@ -108,43 +136,64 @@ class Rank:
         prefix cache."""
         return bool(self._local.runner.gpu.calls > (0 if self._reuses else self._gpu_calls))
 
-    def hidden_states(self, batch: Batch, hidden: Rows | None) -> Rows:
-        """Run the layers. At least one row comes out. Raises PeerError."""
+    def hidden_states(self, batch: Batch, hidden: Rows | None, split: bool = False) -> Rows:
+        """Run the layers, with `split` as two micro-batches. At least one row comes out. Raises
+        PeerError."""
         try:
-            return self._run(self._local.experts.held, batch, hidden)
+            return self._run(self._local.experts.held, batch, hidden, split)
         except PeerError as error:
             traceback.clear_frames(error.__traceback__)  # they would keep dropped experts in memory
             raise
 
-    def _run(self, held: Held, batch: Batch, hidden: Rows | None) -> Rows:
+    def _run(self, held: Held, batch: Batch, hidden: Rows | None, split: bool) -> Rows:
         runner, segments = self._local.runner, batch.segments
         if self._lots & (~held.bits | held.requantized ^ self._requantized):
             raise PeerRefused("experts of these layers have been dropped or requantized")
         self._gpu_calls = runner.gpu.calls
         self._reuses = any(each.position and each.sequence in self._fresh for each in segments)
         self._fresh.difference_update(each.sequence for each in segments)
-        images = [np.array(segment.images, np.int64) for segment in segments]
-        described = np.array([*map(self._extend, segments, images)], np.int64)
+        images = [np.array(each.images, np.int64) if each.images else None for each in segments]
+        described = [*map(self._extend, segments, images)]
         if self._mesh:
             args = self._mesh.begin(held, batch.error)
         else:
             args = runner.pass_args(held.experts, held.shards)
-        args.segments, args.segment_count = described.ctypes.data, len(segments)
-        if (limits := expert_limits(segments, runner.shape.layers)) is not None:
-            args.limits, args.pruned_layers = limits.ctypes.data, len(limits)
         args.page = self.tables[segments[0].sequence].share.layout.for_kernels
         if hidden is None:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
-        longest = max(each.position + len(each.keys) for each in segments)
-        rows, ngrams = _output_rows(segments), self._ngrams(batch)
+        inputs = PassInputs(segments, described, hidden, self._ngrams(batch))
         paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
-        is_decode = len(rows) == len(hidden) and not batch.unscored
-        with paging(len(rows) if is_decode else 0) as pager:
+        is_decode = sum(each.outputs for each in segments) == len(hidden) and not batch.unscored
+        with paging(len(hidden) if is_decode else 0) as pager:
             args.pager = pager
-            out = runner.forward(self.layers, hidden, args, longest, rows or [0], ngrams)
+            out = self._run_halves(inputs, args) if split else self._run_layers(inputs, args)
         if self._mesh:
             self._mesh.end()
         return out
+
+    def _run_layers(self, inputs: PassInputs, args: structs.Pass) -> Rows:
+        runner, segments = self._local.runner, inputs.segments
+        described = array("q", chain.from_iterable(inputs.described))
+        args.segments, args.segment_count = described.buffer_info()[0], len(segments)
+        if (limits := expert_limits(segments, runner.shape.layers)) is not None:
+            args.limits, args.pruned_layers = limits.ctypes.data, len(limits)
+        longest = max(each.position + len(each.keys) for each in segments)
+        rows = _output_rows(segments) or [0]
+        return runner.forward(self.layers, inputs.hidden, args, longest, rows, inputs.ngrams)
+
+    def _run_halves(self, inputs: PassInputs, args: structs.Pass) -> Rows:
+        assert self._mesh is not None
+        channels, parts = self._mesh.channels, inputs.halves()
+
+        def run(index: int) -> Rows:
+            own = structs.Pass.from_buffer_copy(args)
+            own.group = channels[index].address
+            return self._run_layers(parts[index], own)
+
+        first, second = interleaved(channels, run)
+        if self._last and not parts[0].segments[0].outputs:
+            return second  # the first returns a row that nobody wants
+        return np.vstack([first, second])
 
     def outputs(self, batch: Batch, hidden: Rows) -> Rows:
         """Return the stage's outputs. Logits cover only this rank's part of the vocabulary."""
@@ -185,14 +234,15 @@ class Rank:
             shards[-1] = True
         return layout.share(shards, layers if self._mesh and not opening.lean else range(0))
 
-    def _extend(self, segment: Segment, images: Table) -> tuple[int, ...]:
-        """Make room for a segment in the KV cache, and return it as a Segment of layers.h."""
+    def _extend(self, segment: Segment, images: Table | None) -> KernelSegment:
+        """Make room for a segment in the KV cache, and describe it to the kernels."""
         table = self.tables[segment.sequence]
         self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
         rebuild, table.rebuild = table.rebuild, False
         tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)
-        saved, spans = bool(table.share.saved), (images.ctypes.data, len(images))
-        return *tokens, rebuild, saved, *spans, segment.draft, *table.recurrent
+        spans = (0, 0) if images is None else (images.ctypes.data, len(images))
+        saved = bool(table.share.saved)
+        return KernelSegment(*tokens, rebuild, saved, *spans, segment.draft, *table.recurrent)
 
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:

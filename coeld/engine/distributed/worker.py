@@ -10,16 +10,17 @@ from coeld.compression.rows import Rows, encode_for
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import take_inputs
+from coeld.engine.distributed.channel import MEET_S, Meetings
 from coeld.engine.distributed.connection import Connection, relay
 from coeld.engine.distributed.frames import PeerReply
-from coeld.engine.distributed.mesh import MEET_S, Meetings, Mesh
+from coeld.engine.distributed.group import offer
+from coeld.engine.distributed.mesh import Mesh
+from coeld.engine.distributed.micro_batches import can_split
 from coeld.engine.distributed.pipeline import local_stage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.sockets import dial, peer_error
 from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused
 from coeld.sizing.facts import BATCH_TOKENS_MAX
-from coeld.sizing.lot_sets import to_bytes
-from coeld.trust.ciphers import has_aes
 from coeld.wire.layout import StageBlocks, covers, ranks
 
 SEQUENCES_MAX: Final = 64
@@ -63,7 +64,7 @@ class Worker:
             case frames.Enquiry(blocks, requantized):
                 self._check_stage(blocks)
                 held = self._local.replicated_lots(blocks, requantized)
-                return PeerReply(held=to_bytes(held), aes=has_aes())
+                return offer(self._local, held)
             case frames.Meet():
                 within_s = MEET_S + self._local.peers.deadline_s
                 self._meetings.attend(request, self._connection, within_s)
@@ -159,7 +160,9 @@ class Worker:
         batch = request.batch
         hidden = self._checked(batch, request.hidden)
         if self._rank is not None:
-            self._rank.forward_in_group(batch, hidden)
+            if request.split and not can_split(batch):
+                raise FrameError("a batch that cannot be split")
+            self._rank.forward_in_group(batch, hidden, request.split)
             return None
         usage, started_s = Usage(), time.monotonic()
         out = stage.forward(batch._replace(logits=False, error=0.0), hidden, usage)

@@ -2,7 +2,7 @@
 
 from ctypes import CFUNCTYPE, Structure, addressof, c_float, c_int32, c_int64, c_uint8, c_uint32
 from enum import IntEnum
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coeld.sizing.shares import GROUP_MAX
 from coeld.store.layouts import LAYOUTS
@@ -48,6 +48,21 @@ def _describe(name: str, multiplier: float) -> KvLayout:
     return KvLayout(geometry, layout.zero, multiplier * layout.unit, table)
 
 
+class KernelSegment(NamedTuple):
+    """Mirrors a Segment, whose fields are all int64 or addresses."""
+
+    pages: int
+    position: int
+    tokens: int
+    rebuild: bool
+    save: bool
+    images: int
+    image_count: int
+    draft: int
+    live: int
+    keep: int
+
+
 class PagerHooks(Structure):
     _fields_ = ("next", NEXT_WAVE), *int64_fields("asking wave parts")
 
@@ -76,7 +91,8 @@ class GroupMember(Structure):
 class Group(Structure):
     _fields_ = (
         *int64_fields("me count room exchange fault culprit since_us"),
-        *int64_fields("sent_bytes received_bytes values seal"),
+        *int64_fields("sent_bytes received_bytes values seal partner has_turn"),
+        ("turn", c_int64 * 4),
         ("silent", SILENT),
         ("members", GroupMember * GROUP_MAX),
     )
@@ -96,3 +112,4 @@ class Fault(IntEnum):
     LATE = 2
     WRONG = 3
     REJECTED = 4
+    STOPPED = 5

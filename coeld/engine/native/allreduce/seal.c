@@ -12,7 +12,7 @@ enum {
 };
 
 #define FUNCTIONS(use)                                                                                          \
-    use(void *, EVP_aes_256_gcm, (void))                                                                        \
+    use(void *, EVP_aes_128_gcm, (void))                                                                        \
     use(void *, EVP_chacha20_poly1305, (void))                                                                  \
     use(void *, EVP_CIPHER_CTX_new, (void))                                                                     \
     use(void, EVP_CIPHER_CTX_free, (void *context))                                                             \
@@ -46,7 +46,7 @@ Seal *seal_new(const unsigned char key[SEAL_KEY_BYTES], int64_t chacha, int64_t 
     if (seal == NULL)
         return NULL;
     seal->context = EVP_CIPHER_CTX_new(), seal->rank = rank;
-    const void *cipher = chacha ? EVP_chacha20_poly1305() : EVP_aes_256_gcm();
+    const void *cipher = chacha ? EVP_chacha20_poly1305() : EVP_aes_128_gcm();
     if (seal->context != NULL && EVP_CipherInit_ex(seal->context, cipher, NULL, key, NULL, 1) == 1)
         return seal;
     seal_free(seal);

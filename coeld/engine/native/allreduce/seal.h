@@ -1,4 +1,4 @@
-/* Authenticated encryption of what the ranks of a group send each other, by libcrypto's AES-256-GCM or
+/* Authenticated encryption of what the ranks of a group send each other, by libcrypto's AES-128-GCM or
  * ChaCha20-Poly1305. A rank sends the same sums to all its peers, and TLS would encrypt them once for each.
  *
  * The leader draws a key for each group and sends it to the ranks over TLS. A nonce is the sender's rank and the number
@@ -12,7 +12,8 @@ enum { SEAL_KEY_BYTES = 32, SEAL_NUMBER_BYTES = 8, SEAL_TAG_BYTES = 16, SEAL_BYT
 
 typedef struct Seal Seal;
 
-/* For one rank of one group, and one thread at a time. NULL: libcrypto is missing, or there is no memory. */
+/* For one rank of one group, and one thread at a time. AES uses the first half of the key.
+ * NULL: libcrypto is missing, or there is no memory. */
 Seal *seal_new(const unsigned char key[SEAL_KEY_BYTES], int64_t chacha, int64_t rank);
 void seal_free(Seal *seal);
 

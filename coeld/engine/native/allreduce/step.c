@@ -59,7 +59,8 @@ static void fail(Group *group, const Member *culprit, int fault)
 {
     if (group->fault)
         return;
-    group->fault = fault, group->culprit = culprit - group->members;
+    group->culprit = culprit - group->members;
+    group->fault = fault;
     if (fault == WRONG && culprit->sent == culprit->until)
         wire_send(culprit->wire, &(Tag){0}, sizeof(Tag));
 }
@@ -196,7 +197,7 @@ static int add_sums(void *sums, int64_t rank, int64_t first, int64_t count, cons
 void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first, int64_t stop, int tightly)
 {
     const Member *me = &group->members[group->me];
-    if (first == stop)
+    if (first == stop || group->fault) /* others must not take incomplete sums for good ones */
         return;
     if (to != EVERY_RANK)
         group->members[to].sent = me->have;
@@ -241,4 +242,40 @@ void coeld_take_from_ranks(Group *group, Reader *read, void *data)
     for (int64_t i = 0; i < group->count; i++)
         group->members[i].taken = 0, group->members[i].due = 1;
     exchange(group, (Sink){read, data});
+}
+
+/* ---- two micro-batches ------------------------------------------------------------------- */
+
+_Static_assert(sizeof(sem_t) <= 4 * sizeof(int64_t), "as in structs.py");
+
+void coeld_begin_turns(Group *first, Group *second)
+{
+    first->partner = second, second->partner = first;
+    second->since_us = clock_us();
+    sem_init(&first->turn, 0, 1);
+    sem_init(&second->turn, 0, 0);
+}
+
+void coeld_take_turn(Group *group)
+{
+    if (group == NULL || group->partner == NULL)
+        return;
+    group->members[group->me].busy_us += clock_us() - group->since_us;
+    while (!group->fault && sem_wait(&group->turn) != 0)
+        continue;
+    group->has_turn = 1, group->since_us = clock_us();
+    if (group->partner->fault) /* its keys and values may be missing */
+        fail(group, &group->members[group->me], STOPPED);
+}
+
+void coeld_pass_turn(Group *group)
+{
+    if (group != NULL && group->has_turn)
+        group->has_turn = 0, sem_post(&group->partner->turn);
+}
+
+void coeld_stop_turns(Group *group)
+{
+    fail(group, &group->members[group->me], STOPPED);
+    sem_post(&group->partner->turn);
 }

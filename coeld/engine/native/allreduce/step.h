@@ -6,11 +6,14 @@
 
 #include "../operators/layers.h"
 
+#include <semaphore.h>
+
 enum { GROUP_MAX = 32, POLL_MS = 20, EVERY_RANK = -1 };
 enum { MESSAGE_SPARE_BYTES = 64 }; /* of a buffer: for a tag, a seal and a RankReport */
 
-/* Why a group is over. A device that has sent something WRONG is notified, and has then been REJECTED. */
-enum { SOUND, GONE, LATE, WRONG, REJECTED };
+/* Why a group is over. A device that has sent something WRONG is notified, and has then been REJECTED. A
+ * micro-batch is STOPPED when the other one has failed. */
+enum { SOUND, GONE, LATE, WRONG, REJECTED, STOPPED };
 
 /* One device of a group, this one included. */
 typedef struct {
@@ -27,10 +30,17 @@ typedef struct Group {
     int64_t me, count;   /* places; the first leads */
     int64_t room;        /* bytes of each buffer */
     int64_t exchange;    /* its number, the same everywhere; each group begins at another */
-    int64_t fault, culprit;
+    _Atomic int64_t fault;
+    int64_t culprit;
     int64_t since_us; /* when this device last went on computing */
     int64_t sent_bytes, received_bytes, values; /* so far */
     struct Seal *seal;                          /* see seal.h; NULL: nothing is encrypted here */
+    struct Group *partner;                      /* the channel of the other micro-batch; NULL: there is one only */
+    int64_t has_turn;
+    union {
+        sem_t turn;
+        int64_t turn_words[4];
+    };
     /* Called after every POLL_MS without data, with the number of such calls in a row and a rank that is waited
      * for. Returns a rank that has failed, or -1 to wait on. */
     int64_t (*silent)(int64_t polls, int64_t awaited);
@@ -50,6 +60,16 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first
 
 /* All-gather: rank i has the sums from borders[i] to borders[i + 1], and afterwards every rank has all. */
 void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly);
+
+/* Two micro-batches take turns, beginning with `first` (coeld/engine/distributed/micro_batches.py). Every operator takes
+ * the turn, and passes it on before it waits for its all-reduce, or else when it ends. Without a group or a partner,
+ * these two do nothing. */
+void coeld_begin_turns(Group *first, Group *second);
+void coeld_take_turn(Group *group);
+void coeld_pass_turn(Group *group);
+
+/* This micro-batch will run no more operators. The other one then ends without waiting or writing to the KV cache. */
+void coeld_stop_turns(Group *group);
 
 /* Takes a piece that `rank` has sent: its values from `first` on, in so many bytes. 0: they are not what is due. */
 typedef int Reader(void *data, int64_t rank, int64_t first, int64_t count, const char *from, int64_t bytes);

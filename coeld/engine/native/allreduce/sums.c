@@ -152,6 +152,7 @@ static void reduce_directly(const Team *team, Sums *job, Group *group, uint64_t 
         if (job->count > 0)
             coeld_send_sums(group, EVERY_RANK, job->sums, first * values, job->first * values, job->coarser > 1);
     }
+    coeld_pass_turn(group);
     coeld_take_sums(group, working, job->sums, 0, job->tiles * values);
 }
 
@@ -177,6 +178,7 @@ static void reduce_in_shares(const Team *team, Sums *job, Group *group, uint64_t
         if (to != me && job->count > 0)
             coeld_send_sums(group, to, job->sums, borders[to], borders[to + 1], job->coarser > 1);
     }
+    coeld_pass_turn(group);
     coeld_take_sums(group, working, job->sums, borders[me], borders[me + 1]);
     coeld_gather_sums(group, job->sums, borders, job->coarser > 1);
 }
@@ -199,6 +201,8 @@ static void reduce_by_rows(const Team *team, Sums *job, Group *group, uint64_t w
         }
         if (job->first < job->tiles)
             add_tiles(team, job, 1);
+        if (job->first == job->tiles)
+            coeld_pass_turn(group);
         coeld_take_sums(group, working, sums, borders[me], borders[me + 1]);
     }
 }

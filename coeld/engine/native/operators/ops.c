@@ -23,6 +23,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "../allreduce/step.h"
 #include "gpu.h"
 #include "ort.h"
 #include "recurrent.h"
@@ -259,8 +260,11 @@ static Status *compute(void *kernel, KernelContext *context)
     Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
     _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
     scratch_use(scratch, sizeof scratch);
+    coeld_take_turn(pass ? pass->group : NULL);
     const int done = self->streams ? coeld_collect_streams(&stream, self->streams, in[OWN], rows)
                                    : run_normed(self, &(Team){chosen, share, self->api, context, threads}, &stream, in);
+    if (done)
+        coeld_pass_turn(pass ? pass->group : NULL);
     scratch_use(NULL, 0);
     return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
 }

@@ -195,8 +195,8 @@ def test_a_straggler_is_avoided_if_others_hold_its_experts(
 
 def counted_work(busy_us):
     """In place of the clock: ranks are busy for so long with equal weights."""
-    passes = itertools.count()
-    return lambda _stage: next(passes) * np.array([[1000] * len(busy_us), busy_us])
+    passes = itertools.count(1)
+    return lambda _stage: [group.Work(1000 * n, us * n) for n in [next(passes)] for us in busy_us]
 
 
 @pytest.fixture(scope="module")
@@ -272,7 +272,7 @@ def test_a_share_that_is_wrong_ends_the_step_and_its_sender_is_told(device, sent
     ours, theirs = socket.socketpair()
     with ours, theirs:
         mesh = Mesh(made.model.runner, GroupPlan(GROUP, 0, ranks, blocks))
-        mesh.use({1: ours.fileno()}, Silence(made.peers, [(B, None)], 0.0))
+        mesh.channels[0].use({1: ours.fileno()}, Silence(made.peers, [(B, None)], 0.0))
         rank, batch = Rank(made.model.local, range(1), mesh, False), Batch([Segment(1, 0, [5], 1)])
         rank.open(Opening([(1, [])]))
         theirs.sendall(sent) if sent else theirs.shutdown(socket.SHUT_WR)

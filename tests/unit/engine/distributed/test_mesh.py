@@ -20,7 +20,7 @@ from lab.engines.span_devices import EXPERTS, A, B
 GROUP, SECRET = 1000, bytes(range(32))
 TAG, NUMBER, MAC = 24, 8, 16
 """These are the bytes before a piece, and after it in a sealed one."""
-KEYS = [GroupKey(SECRET, chacha) for chacha in (False, True)]
+KEYS = [GroupKey((SECRET, SECRET[::-1]), chacha) for chacha in (False, True)]
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def mesh(device):
             ours, theirs = ends or map(stack.enter_context, socket.socketpair())
             one = Mesh(made.model.runner, GroupPlan(GROUP, rank, ranks, blocks, key))
             stack.callback(one.close)
-            one.use({1 - rank: ours.fileno()}, Silence(made.peers, [], 0.0))
+            one.channels[0].use({1 - rank: ours.fileno()}, Silence(made.peers, [], 0.0))
             return one, (theirs, ours)
 
         yield make
@@ -99,7 +99,7 @@ def test_a_logit_that_is_not_finite_or_not_of_that_rank_is_refused(mesh, top, la
 
 @pytest.mark.parametrize("key", KEYS)
 def test_a_seal_is_the_standard_cipher_with_the_rank_and_a_counter_as_nonce(mesh, key) -> None:
-    cipher = (ChaCha20Poly1305 if key.chacha else AESGCM)(SECRET)
+    cipher = ChaCha20Poly1305(SECRET) if key.chacha else AESGCM(SECRET[:16])
     both = zip(sent_by_rank(mesh, key, 2), sent_by_rank(mesh, None, 2), strict=True)
     for number, (sealed, plain) in enumerate(both, 1):
         text = sealed[TAG : -NUMBER - MAC] + sealed[-MAC:]
@@ -112,7 +112,10 @@ def test_a_sealed_piece_that_is_altered_replayed_or_of_another_key_is_refused(me
     receive(mesh, key, first, second, top=1)
     flips = [at for at in range(len(first)) if not 8 <= at < 16]  # other sizes would be waited for
     altered = [[first[:at] + bytes([first[at] ^ 1]) + first[at + 1 :]] for at in flips]
-    foreign = [sent_by_rank(mesh, other, top=1) for other in (None, key._replace(secret=bytes(32)))]
+    foreign = [
+        sent_by_rank(mesh, other, top=1)
+        for other in (None, key._replace(secrets=key.secrets[::-1]))
+    ]
     for pieces in *altered, *foreign, [second], [first, first], [first, second[:4] + first[4:]]:
         with pytest.raises(FrameError, match=B):
             receive(mesh, key, *pieces, top=1)

@@ -1,0 +1,57 @@
+"""Overlaps a prefill's all-reduces with its computing (dual-batch overlap, as in DeepSeek-V3).
+
+A group splits a long chunk of a prompt into two micro-batches, each with a thread and a channel.
+They take turns, operator by operator: while the sums of one travel, the other computes. The second
+runs each operator after the first, so it finds the first's keys, values and recurrent state. No
+bit of the result changes.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from coeld.compression.rows import Rows
+from coeld.engine.batch import Batch, Segment
+from coeld.engine.distributed.channel import Channel
+from coeld.engine.native import function
+
+MICRO_BATCH_TOKENS_MIN: Final = 128
+"""Each micro-batch reads the weights anew. With fewer tokens, that costs more than it gains."""
+
+
+def can_split(batch: Batch) -> bool:
+    """Return whether a batch is one long segment whose tokens attend only to earlier ones."""
+    if len(batch.segments) > 1:
+        return False
+    (segment,) = batch.segments
+    is_long = len(segment.keys) >= 2 * MICRO_BATCH_TOKENS_MIN and not segment.draft
+    return is_long and not any(image.bidirectional for image in segment.images)
+
+
+def halves(segment: Segment) -> tuple[Segment, Segment]:
+    keys, outputs, middle = segment.keys, segment.outputs, len(segment.keys) // 2
+    later = min(outputs, len(keys) - middle)
+    return (
+        segment._replace(keys=keys[:middle], outputs=outputs - later),
+        segment._replace(position=segment.position + middle, keys=keys[middle:], outputs=later),
+    )
+
+
+def interleaved(channels: list[Channel], run: Callable[[int], Rows]) -> list[Rows]:
+    """Return `run(0)` and `run(1)`, whose operators take turns on these two channels."""
+
+    def run_or_stop(index: int) -> Rows:
+        try:
+            return run(index)
+        except BaseException:
+            function("coeld_stop_turns", "", "p")(channels[index].address)
+            raise
+
+    function("coeld_begin_turns", "", "pp")(*(channel.address for channel in channels))
+    try:
+        with ThreadPoolExecutor(1, "micro-batch") as thread:
+            second = thread.submit(run_or_stop, 1)
+            return [run_or_stop(0), second.result()]
+    finally:
+        for channel in channels:
+            channel.group.partner = 0
