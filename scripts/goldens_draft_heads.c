@@ -17,12 +17,12 @@ static struct llama_context *context_of(struct llama_model *model, enum llama_co
     return context;
 }
 
-/* Returns the token's normed hidden state. */
+/* Returns the token's hidden state as the head reads it. */
 static const float *decode(struct llama_context *context, llama_token token, llama_pos position, const float *hidden)
 {
     struct llama_batch_ext *batch = llama_batch_ext_init(context);
     const int32_t at = llama_batch_ext_add_token(batch, 0, token);
-    const size_t width = (size_t)llama_model_n_embd(llama_get_model(context));
+    const size_t width = (size_t)llama_model_n_embd_out(llama_get_model(context));
     llama_batch_ext_set_pos(batch, at, &position);
     llama_batch_ext_set_output_logits(batch, at, true);
     if (hidden != NULL)

@@ -1,10 +1,11 @@
-"""Finds the MTP head of Qwen3.5, Qwen3.6 or Qwen3-Next in a checkpoint, and writes it to the store.
+"""Finds the MTP head of Qwen3-Next or a later Qwen in a checkpoint, and writes it to the store.
 
 Its layer is imported like any other, from a view of the checkpoint in which it is the only one.
 """
 
 import copy
 import re
+from collections.abc import Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -14,22 +15,24 @@ from coeld.importing.families.settings import text_config
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.progress import Progress
 from coeld.importing.quantize.precision import DEFAULT_BITS, Precision, plan_import
-from coeld.importing.quantize.requantizer import matrix
+from coeld.importing.quantize.requantizer import before_head, matrix
 from coeld.importing.quantize.stripes import in_lot_order
 from coeld.store.draft_head import DraftHead
 from coeld.store.onnx_blobs import Blob, linear_blob
 from coeld.store.shape import Shape, head_form
 from coeld.store.store import Store
 
-INPUT: Final = re.compile(r"((?:model\.)?mtp\.)fc\.weight|(blk\.\d+\.)nextn\.eh_proj\.weight")
+INPUT: Final = re.compile(
+    r"((?:model\.)?mtp\.)fc(?:_hidden)?\.weight|(blk\.\d+\.)nextn\.eh_proj\.weight"
+)
 """Matches the name of the input projection, and captures the prefix of all the head's tensors."""
-NAMES: Final = {
-    "input": ("fc", "nextn.eh_proj"),
-    "embedding_norm": ("pre_fc_norm_embedding", "nextn.enorm"),
-    "hidden_norm": ("pre_fc_norm_hidden", "nextn.hnorm"),
-    "norm": ("norm", "nextn.shared_head_norm"),
+FINAL: Final = {
+    "norm.": "model.norm.",
+    "nextn.shared_head_norm.": "output_norm.",
+    "hyper_connection_mixer.": "model.hyper_connection_mixer.",
+    "nextn.hc_head_": "output_hc_",
 }
-"""Names the tensors of `DraftHead.projection` in Hugging Face folders and in GGUF files."""
+"""Maps the names of the head's final norm and gates to those that a model has for its own."""
 
 
 def head_prefix(checkpoint: Checkpoint) -> str | None:
@@ -46,25 +49,22 @@ class DraftHeadImport:
     ) -> None:
         if (prefix := head_prefix(source)) is None:
             raise UnsupportedModel(
-                f"{source.source} has no draft head. Qwen3.5, Qwen3.6 and Qwen3-Next have one: "
-                "name their original checkpoint, or a GGUF file with MTP tensors."
+                f"{source.source} has no draft head. Qwen3-Next, Qwen3.5, Qwen3.6 and Qwen4 have "
+                "one: name their original checkpoint, or a GGUF file with MTP tensors."
             )
         self._source = source
-        gguf = source.kind == "gguf"
-        h = model.hidden
-        self._names = {name: f"{prefix}{names[gguf]}.weight" for name, names in NAMES.items()}
-        for name, tensor in self._names.items():
-            wanted = (h, 2 * h) if name == "input" else (h,)
+        self._inputs = _input_tensors(source.kind == "gguf", prefix, model)
+        for tensor, wanted in (each for parts in self._inputs.values() for each in parts.items()):
             if tensor not in source.tensors or source.tensors[tensor].shape != wanted:
                 raise BadModelFile(
                     f"{source.source} has no tensor {tensor!r} of shape {wanted}: its draft head "
                     "is damaged, or belongs to another model."
                 )
-        view = _one_layer(source, prefix, self._names["norm"])
+        view = _one_layer(source, prefix)
         self._plan, self._builder = plan_import(view, Precision(bits, trunk_bits))
         if (self._plan.shape.family, self._plan.shape.vocab) != (model.family, model.vocab):
             raise UnsupportedModel(f"{source.source} has the draft head of another model.")
-        self._form = head_form(h, trunk_bits or DEFAULT_BITS)
+        self._form = head_form(model.hidden, trunk_bits or DEFAULT_BITS)
         own = [tensor for name, tensor in source.tensors.items() if name.startswith(prefix)]
         self.paths = {tensor.path for tensor in own}
         self.installed_bytes = sum(tensor.bytes for tensor in own)
@@ -80,30 +80,58 @@ class DraftHeadImport:
         return DraftHead(self._plan.shape, trunk, in_lot_order(self._plan, experts), projection)
 
     def _projection(self) -> Blob:
-        floats = {name: self._source.read(tensor) for name, tensor in self._names.items()}
-        weights = matrix(floats.pop("input"), "input", self._form)
+        plan, form, inputs = self._plan, self._form, self._inputs.items()
+        floats = {name: np.hstack([*map(self._source.read, parts)]) for name, parts in inputs}
+        weights = matrix(floats.pop("input"), "input", form)
         offset = np.float32(self._source.kind != "gguf")  # as for all norms of these families
-        norms = {name: weight + offset for name, weight in floats.items()}
-        return linear_blob("projection", weights | norms, self._form)
+        weights |= {name: weight + offset for name, weight in floats.items()}
+        return linear_blob("projection", weights | before_head(plan, form), form)
 
 
-def _one_layer(source: Checkpoint, prefix: str, norm: str) -> Checkpoint:
-    """Returns a view of the checkpoint as a tied model whose only layer is the head's."""
-    view, tensors = copy.copy(source), source.tensors
-    if source.kind == "gguf":
-        layer, renamed, own_norm = prefix, "blk.0.", "output_norm.weight"
-        embedding, key = "token_embd.weight", f"{source.config.get('general.architecture')}."
-        changes: dict[str, Any] = {f"{key}block_count": 1, f"{key}nextn_predict_layers": 0}
-        view.config = {**source.config, **changes, f"{key}attention.recurrent_layers": [False]}
+def _input_tensors(gguf: bool, prefix: str, model: Shape) -> dict[str, dict[str, tuple[int, ...]]]:
+    """Returns what makes the layer's input, named as in `DraftHead.projection`: for each, the
+    checkpoint's tensors that lie side by side in it, with their shapes."""
+    h = model.hidden
+    if gguf:
+        embedding, hidden, matrices = "nextn.enorm", "nextn.hnorm", ["nextn.eh_proj"]
     else:
-        layer, renamed, own_norm = f"{prefix}layers.0.", "model.layers.0.", "model.norm.weight"
-        embedding = "model.embed_tokens.weight"
-        changes = {"num_hidden_layers": 1, "layer_types": ["full_attention"]}
-        view.config = {**text_config(source.config), **changes, "tie_word_embeddings": True}
-    view.tensors = {own_norm: tensors[norm]}
-    for name, tensor in tensors.items():
-        if name.startswith(layer) and ".nextn." not in name:
-            view.tensors[renamed + name.removeprefix(layer)] = tensor
-        elif name.replace("language_model.", "") == embedding:
+        embedding, hidden = "pre_fc_norm_embedding", "pre_fc_norm_hidden"
+        matrices = ["fc_embedding", "fc_hidden"] if model.streams else ["fc"]
+    return {
+        "input": {f"{prefix}{name}.weight": (h, 2 * h // len(matrices)) for name in matrices},
+        "embedding_norm": {f"{prefix}{embedding}.weight": (h,)},
+        "hidden_norm": {f"{prefix}{hidden}.weight": (model.residual_width,)},
+    }
+
+
+def _one_layer(source: Checkpoint, prefix: str) -> Checkpoint:
+    """Returns a view of the checkpoint as a tied model whose only layer is the head's."""
+    view, gguf = copy.copy(source), source.kind == "gguf"
+    view.config = (_gguf_config if gguf else _folder_config)(source.config)
+    embedding = "token_embd.weight" if gguf else "model.embed_tokens.weight"
+    layer, first = (prefix, "blk.0.") if gguf else (f"{prefix}layers.0.", "model.layers.0.")
+    view.tensors = {}
+    for name, tensor in source.tensors.items():
+        if name.replace("language_model.", "") == embedding:
             view.tensors[embedding] = tensor
+        elif name.startswith(layer) and ".nextn." not in name:
+            view.tensors[first + name.removeprefix(layer)] = tensor
+        elif final := next((old for old in FINAL if name.startswith(prefix + old)), None):
+            view.tensors[FINAL[final] + name.removeprefix(prefix + final)] = tensor
     return view
+
+
+def _folder_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    changes = {"num_hidden_layers": 1, "layer_types": ["full_attention"]}
+    kept = {key: value for key, value in text_config(config).items() if key != "ple_layer_ids"}
+    return kept | changes | {"tie_word_embeddings": True}
+
+
+def _gguf_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    own = f"{config.get('general.architecture')}."
+    changes = {"block_count": 1, "nextn_predict_layers": 0, "attention.recurrent_layers": [False]}
+    if isinstance(ratios := config.get(f"{own}attention.compress_ratios"), list):
+        changes["attention.compress_ratios"] = ratios[-1:]
+    of_table = f"{own}ple.", f"{own}embedding_length_per_layer_input"
+    kept = {key: value for key, value in config.items() if not key.startswith(of_table)}
+    return kept | {own + key: value for key, value in changes.items()}

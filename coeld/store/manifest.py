@@ -441,4 +441,4 @@ def _check(manifest: Manifest) -> None:
         check_places(ref)
     if head := manifest.draft_head:
         _check(manifest.of_draft_head(head))
-        check_projection(head.shape.hidden, head.projection)
+        check_projection(head.shape, head.projection)

@@ -91,9 +91,10 @@ def check_ends(shape: Shape, head: BlobRef, embedding: BlobRef | None) -> None:
         _check_blob(embedding, [("embedding", shape.vocab, shape.hidden)], {})
 
 
-def check_projection(h: int, blob: BlobRef) -> None:
-    norms: Floats = dict.fromkeys(("embedding_norm", "hidden_norm", "norm"), (h,))
-    _check_blob(blob, [("input", h, 2 * h)], norms)
+def check_projection(shape: Shape, blob: BlobRef) -> None:
+    h, width = shape.hidden, shape.residual_width
+    norms: Floats = {"embedding_norm": (h,), "hidden_norm": (width,), "norm": (width,)}
+    _check_blob(blob, [("input", h, 2 * h), *output_matrices(shape)], norms)
 
 
 def check_trunk(shape: Shape, layer: int, blob: BlobRef) -> None:

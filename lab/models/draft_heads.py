@@ -8,7 +8,7 @@ from coeld.compression.rows import Rows
 from coeld.engine.drafter import Drafter
 from coeld.engine.model.draft_head import HeadRunner
 
-WITH_HEADS = ("qwen3_5", "qwen3_5_moe", "qwen3_next")
+WITH_HEADS = ("qwen3_5", "qwen3_5_moe", "qwen3_next", "qwen4_moe")
 GOLDEN = Path(__file__).parents[2] / "tests/golden/draft_heads.npz"
 LENGTH, CHAINED = 80, 3
 """Tokens of the golden sequence; for its last ones the head reads its own hidden states."""

@@ -56,7 +56,7 @@ def head_logits(store: Store) -> np.ndarray:
 
 
 def difference(name: str, found: np.ndarray) -> float:
-    expected = np.load(GOLDEN)[name]
+    expected = np.load(GOLDEN)[name][: len(found)]
     return float(np.abs(found - expected).max() / np.abs(expected).max())
 
 
@@ -74,15 +74,24 @@ def test_float32_logits_are_those_of_llama_cpp(tmp_path, name, kind) -> None:
     assert worst < 1e-4
 
 
+@pytest.fixture(scope="module", params=["qwen3_5_moe", pytest.param("qwen4_moe", marks=SLOW)])
+def name(request) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def store(tmp_path_factory) -> Store:
+def store(tmp_path_factory, name) -> Store:
     root, kind = tmp_path_factory.mktemp("heads"), gguf.GGMLQuantizationType.Q8_0
-    return installed(root / "store", write_gguf(root / "m.gguf", converted("qwen3_5_moe"), kind))
+    return installed(root / "store", write_gguf(root / "m.gguf", converted(name), kind))
 
 
-def test_a_quantized_head_stays_close(store) -> None:
-    assert store.manifest("m").draft_head.trunk.tiled
-    print(worst := difference("qwen3_5_moe", head_logits(store)))
+def test_a_quantized_head_stays_close(store, name) -> None:
+    """Beyond an indexer's budget, rounding can swap one of a tiny model's few selected blocks."""
+    head = store.manifest("m").draft_head
+    assert head.trunk.tiled
+    indexer = head.shape.mixer(0).indexer
+    rows = sum(not indexer or row <= indexer.budget for row in ROWS)
+    print(worst := difference(name, head_logits(store)[:rows]))
     assert worst < 0.05
 
 

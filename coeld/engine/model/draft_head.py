@@ -3,6 +3,7 @@
 from itertools import count, islice
 
 import numpy as np
+from msgspec.structs import replace
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import PRIVATE, Batch, Opening, Segment
@@ -25,8 +26,8 @@ class HeadRunner:
         manifest, last = model.runner.manifest.of_draft_head(head), model.runner.last
         own = Weights(head.projection, store.tensors(head.projection))
         self.bytes, self._norms = head.bytes, own.tensors | {"model": last.tensors["norm"]}
-        last = Weights(last.ref, last.tensors | {"norm": own.tensors["norm"]})
-        self.runner, experts = Runner(manifest, store, last), ExpertSet(manifest, store)
+        self.runner = Runner(manifest, store, _with_lm_head(own, last))
+        experts = ExpertSet(manifest, store)
         experts.load(manifest.demand().lots())
         local = model._replace(runner=self.runner, experts=experts, kv=cache_for(manifest))
         self._rank = Rank(local, range(1), None, guest=False)
@@ -40,16 +41,30 @@ class HeadRunner:
         self._projection = make_session(graph)
 
     def forward(self, position: int, tokens: list[int], hidden: Rows, chained: bool) -> Rows:
-        """Return the head's hidden state (1, H) for the last token. `hidden` has the state of the
+        """Return the head's hidden state for the last token. `hidden` has the state of the
         position before each token: the model's, or if `chained` the head's own. What followed
         `position` is dropped."""
-        hidden = self._normed(self._normed(hidden, "norm" if chained else "model"), "hidden_norm")
-        joined = np.hstack([self._normed(self.runner.embed(tokens), "embedding_norm"), hidden])
+        if not self.runner.shape.streams:
+            hidden = self._normed(hidden, "norm" if chained else "model")
+        streams = self._normed(hidden, "hidden_norm")
+        embedded = self._normed(self.runner.embed(tokens), "embedding_norm")
+        joined = np.hstack([embedded.repeat(len(streams) // len(tokens), axis=0), streams])
         (x,) = self._projection.ort.run(["y"], {"x": joined})
         segment = Segment(0, position, [*islice(self._keys, len(tokens))], outputs=1)
-        return self._rank.hidden_states(Batch([segment]), x)
+        return self._rank.hidden_states(Batch([segment]), x.reshape(len(tokens), -1))
 
     def _normed(self, x: Rows, norm: str) -> Rows:
-        squares = np.square(x).mean(axis=1, keepdims=True) + self.runner.shape.norm_epsilon
-        normed: Rows = x / np.sqrt(squares) * self._norms[norm]
-        return normed
+        """Normalize each residual stream of each token, and return rows (n * streams, H)."""
+        shape = self.runner.shape
+        streams = x.reshape(len(x), -1, shape.hidden)
+        squares = np.square(streams).mean(axis=2, keepdims=True) + shape.norm_epsilon
+        normed: Rows = streams / np.sqrt(squares) * self._norms[norm].reshape(-1, shape.hidden)
+        return normed.reshape(-1, shape.hidden)
+
+
+def _with_lm_head(own: Weights, last: Weights) -> Weights:
+    """Return the head's own final norm and gates, and the model's LM head."""
+    names = [name for name in last.tensors if name.startswith("head.")]
+    refs = own.ref.tensors | {name: last.ref.tensors[name] for name in names}
+    tensors = own.tensors | {name: last.tensors[name] for name in names}
+    return Weights(replace(last.ref, tensors=refs), tensors)

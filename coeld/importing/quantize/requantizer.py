@@ -52,10 +52,7 @@ class Requantizer:
             plan.head if name == "head" else plan.embedding, name, form
         )
         if name == "head":
-            weights["norm"] = plan.norm.read(plan.checkpoint)
-            for gate, source in plan.output_gates.items():
-                own = form._replace(block=min(form.block, plan.block))
-                weights |= matrix(source.read(plan.checkpoint), gate, own)
+            weights |= before_head(plan, form)
         return linear_blob(name, weights, form)
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
@@ -136,6 +133,15 @@ def matrix(
     if of_expert:
         return {f"{name}.w": w[None], f"{name}.s": s[None]}
     return {f"{name}.w": w.reshape(*s.shape, -1), f"{name}.s": s}
+
+
+def before_head(plan: Blueprint, form: MatrixFormat) -> Weights:
+    """Returns the tensors that make the LM head's input: its norm, and the gates of streams."""
+    weights: Weights = {"norm": plan.norm.read(plan.checkpoint)}
+    for gate, source in plan.output_gates.items():
+        own = form._replace(block=min(form.block, plan.block))
+        weights |= matrix(source.read(plan.checkpoint), gate, own)
+    return weights
 
 
 def trunk_weights(
