@@ -18,9 +18,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from functools import partial
 from pathlib import Path
-from types import ModuleType
 
 import numpy as np
 import torch
@@ -34,6 +32,7 @@ from lab.models.tiny_checkpoints import (
     write_folder,
     write_shards,
 )
+from scripts.goldens_indexer import break_ties_by_position
 from scripts.goldens_vision import vision
 
 FOLDER = Path(__file__).parent.parent / "tests/golden/families"
@@ -63,13 +62,6 @@ def load(folder: Path | str) -> transformers.PreTrainedModel:
         sys.exit(f"{folder}: transformers and the checkpoint disagree: {wrong}")
     break_ties_by_position(sys.modules[type(model).__module__])
     return model.eval()
-
-
-def break_ties_by_position(modeling: ModuleType) -> None:
-    """Makes an indexer prefer earlier blocks among equals. Many score exactly 0, and `torch.topk`
-    does not define which of those it takes."""
-    if select := getattr(modeling, "select_topk_indices", None):
-        modeling.select_topk_indices = partial(select, deterministic=True)
 
 
 def logits(model: transformers.PreTrainedModel, tokens: np.ndarray) -> np.ndarray:
@@ -176,7 +168,7 @@ def main() -> int:
             worst = max(worst, granite(args.granite, args.check))
             continue
         if name == "vision":
-            worst = max(worst, *(vision(family, args.check) for family in tiny_vision.SPECIAL))
+            worst = max(worst, *(vision(family, args.check) for family in tiny_vision.ENCODERS))
             continue
         if name in tiny_hybrids.CONFIGS:
             worst = max(worst, hybrid(name, args.check))

@@ -17,7 +17,8 @@ import transformers
 from PIL import Image
 
 from lab.models.tiny_checkpoints import digest
-from lab.models.tiny_vision import IMAGES, PROCESSORS, SPECIAL, TEXTS, write_seeing
+from lab.models.tiny_vision import ENCODERS, IMAGES, PROCESSORS, SPECIAL, TEXTS, write_seeing
+from scripts.goldens_indexer import break_ties_by_position
 
 FOLDER = Path(__file__).parent.parent / "tests/golden/vision"
 STRIDE, DECODED = 4, 8
@@ -57,7 +58,8 @@ def computed(folder: Path, family: str) -> dict[str, np.ndarray]:
     )
     if wrong := {what: names for what, names in report.items() if names}:
         sys.exit(f"{family}: transformers and the checkpoint disagree: {wrong}")
-    processor = processor_of(folder, family)
+    break_ties_by_position(sys.modules[type(model).__module__])
+    processor = processor_of(folder, ENCODERS[family])
     parts = [part for text in TEXTS for part in ({"type": "image"}, {"type": "text", "text": text})]
     prompt = processor.apply_chat_template([{"role": "user", "content": parts[1:]}])
     images = [Image.open(io.BytesIO(data)) for data in IMAGES]
@@ -77,7 +79,9 @@ def computed(folder: Path, family: str) -> dict[str, np.ndarray]:
 
 
 def mmproj(folder: Path) -> np.ndarray:
-    path = folder / "mmproj.gguf"
+    """The converter knows Qwen4 by the name of its preview."""
+    config, path = folder / "config.json", folder / "mmproj.gguf"
+    config.write_text(config.read_text().replace("Qwen4MoeFor", "Qwen4ExpFor"))
     words = ["convert_hf_to_gguf.py", folder, "--mmproj", "--outtype", "f32", "--outfile", path]
     subprocess.run([sys.executable, *words], cwd=os.environ["LLAMA_CPP"], check=True)
     return np.fromfile(path, np.uint8)

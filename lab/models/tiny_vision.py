@@ -54,6 +54,8 @@ PROCESSORS: dict[str, dict[str, Any]] = {
     | {"image_mean": [0.0] * 3, "image_std": [1.0] * 3},
 }
 PIXELS_MAX = {"idefics3": 48 * 48, "qwen3_5": 6400, "gemma4": 70 * 144}
+ENCODERS = {family: family for family in SPECIAL} | {"qwen4_moe": "qwen3_5"}
+"""Maps each checkpoint to the family of its encoder, by which the tables above go."""
 TEXTS = "Compare ", " with this one, ", " and say what differs."
 """Before, between and after the two images."""
 
@@ -77,7 +79,7 @@ def config_of(family: str) -> dict[str, Any]:
         own = {"text_config": text, "vision_config": vision, "scale_factor": 2}
         own |= {"tie_word_embeddings": text["tie_word_embeddings"], "image_token_id": 3}
         return own | {"model_type": family, "architectures": ["Idefics3ForConditionalGeneration"]}
-    if family == "qwen3_5":
+    if ENCODERS[family] == "qwen3_5":
         vision = SIZES | {"depth": 2, "num_heads": 2, "num_position_embeddings": 25}
         vision |= {"out_hidden_size": HIDDEN, "spatial_merge_size": 2}
         own = {"vision_start_token_id": 4, "vision_end_token_id": 5}
@@ -86,7 +88,7 @@ def config_of(family: str) -> dict[str, Any]:
         vision |= {"position_embedding_size": 64}
         own = {"boi_token_id": 4, "eoi_token_id": 5, "audio_token_id": 7}
     ids = {"image_token_id": 3, "video_token_id": 6}
-    return tiny_hybrids.HYBRIDS[_hybrid(family)] | own | ids | {"vision_config": vision}
+    return tiny_hybrids.CONFIGS[_hybrid(family)] | own | ids | {"vision_config": vision}
 
 
 def _hybrid(family: str) -> str:
@@ -166,24 +168,26 @@ def tensors_of(family: str, encoder: bool = True) -> Arrays:
     else:
         hybrid = tiny_hybrids.tensors_of(_hybrid(family)).items()
         text = {n: w for n, w in hybrid if "language_model" in n or n == "lm_head.weight"}
-    vision = {"idefics3": _idefics3, "qwen3_5": _qwen3_5, "gemma4": _gemma4}[family](_Draw(40))
+    makers = {"idefics3": _idefics3, "qwen3_5": _qwen3_5, "gemma4": _gemma4}
+    vision = makers[ENCODERS[family]](_Draw(40))
     return text | {name: np.rint(w * 16) / 16 for name, w in vision.items() if encoder}
 
 
 def write_seeing(folder: Path, family: str, encoder: bool = True) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
-    write_shards(folder, {n: ("F32", w) for n, w in tensors_of(family, encoder).items()})
-    special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>", *SPECIAL[family]]
+    write_shards(folder, tiny_hybrids.stored(tensors_of(family, encoder)))
+    kind = ENCODERS[family]
+    special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>", *SPECIAL[kind]]
     tokens = special + sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE({token: at for at, token in enumerate(tokens)}, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     tokenizer.add_special_tokens([AddedToken(token, special=True) for token in special])
     tokenizer.save(str(folder / "tokenizer.json"))
-    (folder / "chat_template.jinja").write_text(TEMPLATE.replace("IMAGE", PLACEHOLDERS[family]))
+    (folder / "chat_template.jinja").write_text(TEMPLATE.replace("IMAGE", PLACEHOLDERS[kind]))
     for name, value in {
         "config.json": config_of(family),
-        "preprocessor_config.json": PROCESSORS[family],
+        "preprocessor_config.json": PROCESSORS[kind],
         "tokenizer_config.json": {"eos_token": "<|im_end|>", "add_bos_token": False},
     }.items():
         (folder / name).write_text(json.dumps(value))

@@ -22,14 +22,14 @@ from coeld.ui.cli import main
 from coeld.wire.requests import GenerationRequest, Message
 from lab.models.importing import quiet
 from lab.models.tiny_checkpoints import digest
-from lab.models.tiny_vision import IMAGES, PIXELS_MAX, SPECIAL, TEXTS, write_seeing
+from lab.models.tiny_vision import ENCODERS, IMAGES, PIXELS_MAX, TEXTS, write_seeing
 from tests.golden.test_offloading import opened
 
 GOLDEN = Path(__file__).with_name("vision")
 MARKS = "1" * 24, "2" * 24
 FLOAT32 = "--bits", "32", "--trunk-bits", "32"
 STRIDE = 4
-pytestmark = pytest.mark.parametrize("family", SPECIAL)
+pytestmark = pytest.mark.parametrize("family", ENCODERS)
 
 
 class Recording(Sampler):
@@ -103,7 +103,7 @@ def test_an_mmproj_file_is_added_to_an_open_model_which_keeps_its_hash(tmp_path,
     file.write_bytes(golden["mmproj"].tobytes())
     add(store, file, "--vision", "--bits", "32")
     assert store.manifest("tiny").hash == model.manifest.hash
-    model.text.images.pixels_max = PIXELS_MAX[family]
+    model.text.images.pixels_max = PIXELS_MAX[ENCODERS[family]]
     assert difference(logits_of(model), golden["logits"]) < 1e-4
 
 

@@ -25,6 +25,9 @@ MODEL_TYPES: Final[dict[str, Family]] = {
     "idefics3": "idefics3",
     "qwen3_5": "qwen3_5",
     "qwen3_5_moe": "qwen3_5",
+    "qwen4": "qwen3_5",
+    "qwen4_moe": "qwen3_5",
+    "qwen4_exp": "qwen3_5",
     "gemma4": "gemma4",
 }
 PROJECTOR_TYPES: Final[dict[str, Family]] = {

@@ -53,7 +53,7 @@ class VisionImport:
         model's."""
         if (family := family_of(source)) is None:
             raise UnsupportedModel(
-                f"{source.source} has no vision encoder of SmolVLM, Qwen3.5, Qwen3.6 or Gemma 4."
+                f"{source.source} has no vision encoder of SmolVLM, Qwen3.5, 3.6 or 4, or Gemma 4."
             )
         if f'"{IMAGE_TOKEN[family]}"'.encode() not in tokenizer:
             raise UnsupportedModel(f"{source.source} is the vision encoder of another model.")
