@@ -8,7 +8,7 @@ from typing import Final
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
-from coeld.sizing.lot_sets import to_bytes
+from coeld.sizing.lot_sets import from_bytes, to_bytes
 from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.events import (
     Drained,
@@ -239,7 +239,7 @@ class Slot:
             state.auction.missing_bytes,
             max(1, me.budget_bytes) if me.device.offload_bytes else 0,
             state.holdings.draft_head,
-            {n: o.model.table.held for n, o in swarm.records.items() if o.model.table},
+            {n: from_bytes(t.held) for n, o in swarm.records.items() if (t := o.model.table)},
         )
         if table == state.table or not (layout or table.missing_bytes or _cold_start(swarm)):
             return

@@ -35,7 +35,7 @@ class RouteTable(Struct, frozen=True):
     """The device offloads experts beyond this many bytes of weights; 0 means that it never does."""
     draft_head: bool = False
     """This device's budget has room set aside for the model's draft head."""
-    table_parts: Mapping[NodeId, bytes] = {}
+    table_parts: Mapping[NodeId, int] = {}
     """Has a bit for each part of the model's n-gram table that a device has on its disk."""
 
     @property

@@ -21,7 +21,6 @@ from coeld.engine.ngrams.reader import Encoded, Found, TableReader
 from coeld.errors import FrameError, PeerError, RowsMissing
 from coeld.ids import NodeId
 from coeld.sizing.facts import BATCH_TOKENS_MAX
-from coeld.sizing.lot_sets import from_bytes
 from coeld.store.ngram_table import NgramTable
 from coeld.store.store import Store
 
@@ -86,8 +85,7 @@ class RowLookup:
         holders = [
             node
             for node, held in sorted(routes.table_parts.items() if routes else ())
-            if node != me and node not in spent and (node, part) not in lacking
-            if from_bytes(held) >> part & 1
+            if held >> part & 1 and node != me and node not in spent and (node, part) not in lacking
         ]
         since_s = time.monotonic() - FAILED_S
         working = [node for node in holders if self._failed_s.get(node, since_s) <= since_s]

@@ -1,5 +1,6 @@
 """Every pass gets the right rows, wherever the parts of the table are and whoever fails."""
 
+import json
 import threading
 from contextlib import ExitStack, closing
 from random import Random
@@ -15,8 +16,11 @@ from coeld.engine.ngrams import prefetch
 from coeld.engine.ngrams.hashing import row_ids
 from coeld.engine.ngrams.lookup import RowLookup
 from coeld.errors import NotCovered, PeerError
-from coeld.sizing.lot_sets import to_bytes
+from coeld.wire.ipc.commands import SetRoutes
+from coeld.wire.ipc.link import encode_command, parse_command
 from coeld.wire.layout import alone
+from coeld.wire.records import TABLE_PARTS_MAX
+from coeld.wire.routes import RouteTable
 from lab.engines.span_devices import CHAIN, A, B, C, Device, following, random_tokens, table
 from lab.models.tiny_hybrids import tensors_of
 from tests.harness.ngram_tables import tiny_qwen4, with_parts
@@ -41,9 +45,11 @@ def swarm(model, tmp_path):
         for node, own in zip((A, B, C), parts, strict=False):
             disk = with_parts(store, manifest.ngram_table, tmp_path / node, own)
             devices.append(stack.enter_context(closing(Device(manifest, disk, node))))
-        held = (to_bytes(sum(1 << at for at in own)) for own in claimed or parts)
+        held = (sum(1 << at for at in own) for own in claimed or parts)
         routes = table(devices, **layout or {"replicas": tuple(each.node for each in devices)})
-        return following(devices, replace(routes, table_parts=dict(zip((A, B, C), held))))  # noqa: B905
+        return following(
+            devices, replace(routes, table_parts=dict(zip(routes.addresses, held, strict=True)))
+        )
 
     with ExitStack() as stack:
         yield start
@@ -91,7 +97,7 @@ def test_batches_have_the_rows_of_the_checkpoint_and_prompts_are_read_ahead(swar
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("ngrams")]
 
 
-@pytest.mark.parametrize("layout", [{}, {"route": CHAIN}, {"works": (1, 1, 1)}], ids=str)
+@pytest.mark.parametrize("layout", [{}, {"route": CHAIN}, {"works": (1, 1, 1)}])
 def test_a_device_without_the_table_answers_from_the_disks_of_others(swarm, expected, layout):
     asked, *_others = swarm((), EVEN, ODD, **layout)
     assert asked.answer(prompt=PROMPT) == expected
@@ -133,6 +139,12 @@ def test_a_batch_without_its_rows_is_refused(swarm) -> None:
     asked, other = swarm(ALL, ALL)
     (blocks,) = alone(B, *other.model.experts.held.shape)
     with closing(RemoteStage(asked.model.local, blocks, ())) as stage:
-        stage.open(Opening([(1, [])], 32))
+        stage.open(Opening([(1, [])]))
         with pytest.raises(PeerError, match="0 bytes of n-gram rows for 1 tokens"):
             stage.submit(Batch([Segment(1, 0, [5], 1)]), None, Usage(), inline=True)()
+
+
+def test_the_holders_of_the_largest_table_reach_the_engine(model) -> None:
+    routes = RouteTable(model[1].hash, None, table_parts={A: (1 << TABLE_PARTS_MAX) - 1})
+    (line,) = encode_command(command := SetRoutes(0, routes))
+    assert parse_command(json.loads(line)) == command
