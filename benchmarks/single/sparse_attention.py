@@ -20,7 +20,7 @@ from lab.models.attention_layers import AttentionLayers, Chunk, Pages
 
 HIDDEN, LAYERS = 2048, 4
 SPARSE = Attention(16, 2, 256, 0, gated=True, indexer=Indexer(4, 128, 2048))
-PHASES = {"decode": (1, 24), "prefill": (128, 3)}
+PHASES = {"decode": (1, 60), "prefill": (128, 11)}
 """Each phase has so many tokens in a batch, and so many rounds."""
 
 
