@@ -160,6 +160,18 @@ class Usage:
     hidden: Rows | None = None
     """The last stage leaves a batch's outputs before the LM head here, for a draft head."""
 
+    def add(self, batch: "Usage", time_share: float, bytes_share: float) -> None:
+        """Add a batch, of whose times and transfers only these shares count."""
+        self.trunk_s += time_share * batch.trunk_s
+        self.wire_s += time_share * batch.wire_s
+        self.wait_s += time_share * batch.wait_s
+        self.sent_bytes += bytes_share * batch.sent_bytes
+        self.received_bytes += bytes_share * batch.received_bytes
+        self.values += bytes_share * batch.values
+        self.cuts += batch.cuts
+        self.kl_sum += batch.kl_sum
+        self.gpu_passes += batch.gpu_passes
+
 
 class Stage(Protocol):
     """Computes consecutive layers on this device, or on a tensor-parallel group that it leads.

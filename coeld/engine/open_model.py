@@ -239,8 +239,8 @@ class OpenModel:
     @property
     def plan(self) -> str:
         """Describe the passes in one line. A *cut* is a layer that is not all here."""
-        graphs, held = self.runner.graphs, self.experts.held
+        held = self.experts.held
         cuts, route = self.manifest.shape.layers - len(held.whole), self.scheduler.router.route()
-        summary = f"{graphs} graph{'s' * (graphs != 1)}, {cuts} cut{'s' * (cuts != 1)}"
+        summary = f"1 graph, {cuts} cut{'s' * (cuts != 1)}"
         nodes = ranks(route.stages[0]) if len(route.stages) == 1 else []
         return f"{summary}, {len(nodes)} devices in step" if len(nodes) > 1 else summary

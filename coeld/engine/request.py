@@ -4,7 +4,7 @@ import random
 import threading
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
 from coeld.compression.rows import Rows
@@ -236,9 +236,7 @@ class Request:
         self.committed_s = now_s
         part = min(1.0, took_s / max(1e-9, usage.trunk_s + usage.wire_s + usage.wait_s))
         total = self.decode_usage if self.generated else self.prefill_usage
-        for name in USAGE_FIELDS:
-            factor = part if name.endswith("_s") else share if name in SHARED_FIELDS else 1
-            setattr(total, name, getattr(total, name) + factor * getattr(usage, name))
+        total.add(usage, part, share)
         if self.generated:
             self.decode_s = now_s - self.first_token_s
         else:
@@ -253,10 +251,6 @@ class Request:
         if self.listener.token(token) or self.sampler.complete:
             return "stop"
         return "length" if self.generated >= self.tokens_max or self.sampler.repeats else None
-
-
-USAGE_FIELDS: Final = tuple(each.name for each in fields(Usage) if each.name != "hidden")
-SHARED_FIELDS: Final = ("sent_bytes", "received_bytes", "values")
 
 
 @dataclass(slots=True, eq=False)

@@ -220,7 +220,8 @@ class Sampler:
         self._sampling = sampling or Sampling()
         self._generator = self._sampling.generator()
         self._seen = np.unique(np.asarray(prompt, np.int64))
-        """Holds the tokens of prompt and answer, each once."""
+        """Holds the tokens of prompt and answer, each once; without penalties, of the prompt."""
+        self._penalizes = any(self._sampling.penalties)
         self._counts: Counter[int] = Counter()
         """Counts the tokens in the penalty window or, without one, those in the answer."""
         self._window: deque[int] = deque()
@@ -250,7 +251,7 @@ class Sampler:
         if not kept:
             return 0
         lowered = len(sampling.logit_bias)
-        if any(sampling.penalties):
+        if self._penalizes:
             seen = len(self._seen)
             lowered += min(seen, sampling.penalty_window or seen) + DRAFT_TOKENS_MAX
         return kept + lowered
@@ -261,7 +262,7 @@ class Sampler:
         token = choose(adjusted, self._sampling, self._generator)
         if self._top_logprobs is not None:
             self.likely = likeliest(logits, token, self._top_logprobs)
-        if token not in self._counts and not (self._seen == token).any():
+        if self._penalizes and token not in self._counts and not (self._seen == token).any():
             self._seen = np.append(self._seen, token)
         self._count(token)
         if self._rules is not None:

@@ -302,7 +302,7 @@ class Scheduler:
         held = self._local.experts.held
         inputs = self._board.version, held.bits, held.requantized, held.cold
         route = self._cached_route
-        if route is None or inputs != self._route_inputs or route.until_s <= time.monotonic():
+        if route is None or inputs != self._route_inputs or route.expired:
             route = self._cached_route = self.router.route()
             self._route_inputs = inputs
         return route

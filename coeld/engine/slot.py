@@ -78,7 +78,7 @@ class EngineSlot:
         self._services = services
         self._options = services.options
         self._send = services.send
-        self._calls: queue.Queue[Callable[[], None] | None] = queue.Queue()
+        self._calls = queue.SimpleQueue[Callable[[], None] | None]()
         """The scheduler thread runs these between its turns, until it gets None."""
         self.jobs = JobRunner(
             self._send, self._calls.put, self._request_draft_head, self._options.kl_budget

@@ -15,11 +15,11 @@ from coeld.errors import FrameError
 
 LINE_BYTES_MAX: Final = 96 << 20
 """A prompt may take 1.5 times an API request and a stored response, which may be in UTF-16."""
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
 
 
 def encode_line(message: dict[str, Any]) -> bytes:
-    text = json.dumps(message, separators=(",", ":"), ensure_ascii=False)
-    return text.encode("utf-8", "surrogatepass") + b"\n"
+    return _ENCODER.encode(message).encode("utf-8", "surrogatepass") + b"\n"
 
 
 def decode_line(line: bytes) -> dict[str, Any]:

@@ -8,8 +8,7 @@ A stage is a `Rank` on this device, a `GroupStage` that this device leads, or a 
 whose other end is one of the first two.
 """
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from functools import partial
 from itertools import product
@@ -103,14 +102,25 @@ class Pipeline:
         self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None, inline: bool
     ) -> Pending:
         """Send a batch through some stages. `hidden` is as for Stage.forward. A batch may run
-        `inline`, in this thread, if no other is in flight or will be before this one is back."""
-        inline = inline and all(each.done() for each in self._freeing)
-        before: Pending | None = None if hidden is None else lambda: hidden
+        `inline`, in this thread, if no other is in flight or will be before this one is back.
+        Raises PeerError, here or when the result is awaited."""
         inputs: dict[int, Rows] = {}
+        if len(self.stages) == 1 or (inline and all(each.done() for each in self._freeing)):
+            for at in stages:
+                hidden = self._call(at, self._start(at, batch, hidden, usage, inputs, inline))
+            assert hidden is not None
+            done = hidden
+            return partial(self._save, batch, inputs, lambda: done)
+        before: Pending | None = None if hidden is None else lambda: hidden
+
+        def start(at: int, before: Pending | None) -> Pending:
+            return self._start(at, batch, before() if before else None, usage, inputs, False)
+
+        def finish(at: int, started: Future[Pending]) -> Rows:
+            return self._call(at, started.result())
+
         for at in stages:
-            thread = _Inline() if inline else self._threads[at]
-            started = thread.submit(self._start, at, batch, before, usage, inputs, inline)
-            before = partial(self._finish, at, started)
+            before = partial(finish, at, self._threads[at].submit(start, at, before))
         assert before is not None
         return partial(self._save, batch, inputs, before)
 
@@ -147,7 +157,7 @@ class Pipeline:
 
     def _save(self, batch: Batch, inputs: dict[int, Rows], outputs: Pending) -> Rows:
         out, row = outputs(), 0
-        for segment in batch.segments:
+        for segment in batch.segments if inputs else ():
             rows = slice(row, row + len(segment.keys))
             row = rows.stop
             for at, hidden in inputs.items():
@@ -155,11 +165,8 @@ class Pipeline:
         return out
 
     def _on_all(self, work: Callable[[int], T]) -> list[Future[T]]:
-        def named(at: int) -> T:
-            with self._naming(at):
-                return work(at)
-
-        futures = [thread.submit(named, at) for at, thread in enumerate(self._threads)]
+        threads = enumerate(self._threads)
+        futures = [thread.submit(self._call, at, work, at) for at, thread in threads]
         wait(futures)
         return futures
 
@@ -167,31 +174,24 @@ class Pipeline:
         self,
         at: int,
         batch: Batch,
-        before: Pending | None,
+        hidden: Rows | None,
         usage: Usage,
         inputs: dict[int, Rows],
         inline: bool,
     ) -> Pending:
-        hidden = None if before is None else before()
         stage = self.stages[at]
         if at in self._inputs and hidden is not None:
             inputs[at] = hidden.copy()  # a stage may overwrite its input
-        with self._naming(at):
-            if isinstance(stage, RemoteStage):
-                return stage.submit(batch, hidden, usage, inline)
-            out = stage.forward(batch, hidden, usage)
-            return lambda: out
+        if isinstance(stage, RemoteStage):
+            return self._call(at, stage.submit, batch, hidden, usage, inline)
+        out = self._call(at, stage.forward, batch, hidden, usage)
+        return lambda: out
 
-    def _finish(self, at: int, started: Future[Pending]) -> Rows:
-        result = started.result()
-        with self._naming(at):
-            return result()
-
-    @contextlib.contextmanager
-    def _naming(self, at: int) -> Iterator[None]:
-        """Name the device to replace: a rank that its leader reports, or a remote stage."""
+    def _call(self, at: int, work: Callable[..., T], *arguments: object) -> T:
+        """Run a stage's work. An error names the device to replace: a rank that its leader reports,
+        or a remote stage."""
         try:
-            yield
+            return work(*arguments)
         except PeerError as exc:
             device = leader(self.route.stages[at], self._local.me)
             if isinstance(exc, PeerRefused) or device == self._local.me:

@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Sequence
 from functools import lru_cache, partial
-from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -21,7 +20,6 @@ from coeld.engine.memory.kv_cache import sparse_array
 from coeld.engine.model.graphs import (
     STEP,
     STEP_FLOAT32,
-    GraphSession,
     Table,
     head_graph,
     layers_graph,
@@ -38,12 +36,9 @@ from coeld.store.store import Store
 F32: Final = np.float32
 ROPE_STEP: Final = 1024
 """The RoPE angles of this many positions are computed together."""
-GRAPH_LAYERS_MAX: Final = 8
-"""A graph has at most this many layers: when the border of a span moves, only these are compiled
-anew."""
-SPARE_SESSIONS: Final = 16
-"""This many sessions of about 0.4 MB are cached beside those of all layers, because changing routes
-need new ones."""
+SESSIONS_MAX: Final = 8
+"""The graphs of this many ranges of layers stay compiled. A layer takes about 50 KB, and 0.4 ms to
+compile."""
 
 
 class Runner:
@@ -56,7 +51,6 @@ class Runner:
         self.manifest, self.shape = manifest, manifest.shape
         self.positions = min(self.shape.context_max, POSITION_MAX)
         """No device's context is longer than this."""
-        self._step = STEP_FLOAT32 if manifest.kv_bits == 32 else STEP
         room = self.positions, sum(len(rope.inverse_frequencies) for rope in self.shape.ropes)
         self._rope_tables = sparse_array(room, F32), sparse_array(room, F32)
         self._rope_positions = 0
@@ -64,6 +58,11 @@ class Runner:
         self.passes = 0
         """Counts the passes that have begun."""
         self.gpu = structs.GpuHooks()
+        cosine, sine = (table.ctypes.data for table in self._rope_tables)
+        step = STEP_FLOAT32 if manifest.kv_bits == 32 else STEP
+        self._common_args = structs.Pass(
+            gpu=ctypes.addressof(self.gpu), cosine=cosine, sine=sine, step=step
+        )
         self._running: set[int] = set()
         """These threads are in a pass."""
         self._ended_s: float | None = None
@@ -72,24 +71,21 @@ class Runner:
         """Holds the final norm and the LM head."""
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
         graph = partial(layers_graph, manifest, layers)
-        kept = SPARE_SESSIONS + self.shape.layers // GRAPH_LAYERS_MAX
-        self._session = lru_cache(kept)(lambda layers, ends: make_session(graph(layers, ends)))
+        collects = self.shape.streams is not None
+        self._session = lru_cache(SESSIONS_MAX)(lambda part: make_session(graph(part, collects)))
         self._head = make_session(head_graph(self.shape, self.last))
         self._mixing = self.shape.streams and make_session(mixing_graph(self.shape, self.last))
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
         self._embedding_layout = manifest.embedding.tensors[f"{name}.w"].layout
-        self.graphs = len(self._sessions(range(self.shape.layers)))
-        """Counts the graphs of all layers. They are compiled now, so that the first token does not
-        wait."""
+        self._session(range(self.shape.layers))  # now, so that the first token does not wait
 
     def pass_args(self, experts: Table, shards: Table) -> structs.Pass:
         """Build the kernels' arguments for a pass with these weights, which the caller keeps
         alive."""
-        args = structs.Pass(experts.ctypes.data, shards.ctypes.data, step=self._step)
-        args.gpu = ctypes.addressof(self.gpu)
-        args.cosine, args.sine = (table.ctypes.data for table in self._rope_tables)
+        args = structs.Pass.from_buffer_copy(self._common_args)
+        args.experts, args.shards = experts.ctypes.data, shards.ctypes.data
         return args
 
     @property
@@ -122,13 +118,10 @@ class Runner:
         self.passes += 1
         try:
             self._extend_rope(tokens)
-            feeds = {"pass": np.array([ctypes.addressof(args)])}
-            *first, last = self._sessions(layers)
-            for session in first:
-                (x,) = session.ort.run(["y"], feeds | {"x": x})
+            feeds = {"x": x, "pass": np.array([ctypes.addressof(args)])}
             if layers.stop == self.shape.layers:
                 feeds["rows"] = np.array(outputs, np.int64)
-            out: Rows = last.ort.run(["y"], feeds | {"x": x})[0]
+            out: Rows = self._session(layers).ort.run(["y"], feeds)[0]
             return out
         finally:
             self._ended_s = time.monotonic()
@@ -155,22 +148,18 @@ class Runner:
         normed: Rows = x / np.sqrt(squares) * self.last.tensors["norm"]
         return normed
 
-    def _sessions(self, layers: range) -> list[GraphSession]:
-        inner = (layer for layer in layers[1:] if layer % GRAPH_LAYERS_MAX == 0)
-        parts = (range(*ends) for ends in pairwise((layers.start, *inner, layers.stop)))
-        collects = self.shape.streams is not None
-        return [self._session(part, collects and part.stop == layers.stop) for part in parts]
-
     def embed(self, tokens: Sequence[int]) -> Rows:
         """Return the embeddings (n, H) of these tokens."""
         w, s = self._embedding
-        ids = np.asarray(tokens, np.int64)
         layout, hidden = self._embedding_layout, self.shape.hidden
-        rows = tiled_rows(w, layout, hidden, tokens) if layout else w[ids].astype(F32, copy=False)
+        if layout:
+            rows = tiled_rows(w, layout, hidden, tokens)
+        else:
+            rows = w.take(tokens, axis=0).astype(F32, copy=False)
         if s is not None:  # 8 bits in blocks, as of every row-major head
             rows -= F32(128)
-            rows *= s[ids][..., None]
-            rows = rows.reshape(len(ids), -1)
+            rows *= s.take(tokens, axis=0)[..., None]
+            rows = rows.reshape(len(tokens), -1)
         if self.shape.embedding_scale != 1:
             rows = rows * F32(self.shape.embedding_scale)
         return rows

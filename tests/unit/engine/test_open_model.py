@@ -52,16 +52,18 @@ def test_any_chunks_of_a_prompt_end_in_the_same_logits(whole, sizes) -> None:
     assert np.array_equal(logits, expected)
 
 
-def test_more_graphs_give_the_bits_of_one_and_do_not_pile_up(
-    whole, tiny, tiny_store, monkeypatch
+def test_layers_one_by_one_give_the_same_bits_and_their_graphs_do_not_pile_up(
+    tiny, tiny_store, monkeypatch
 ) -> None:
-    expected = logits_of(whole, TOKENS, range(40))
-    monkeypatch.setattr(runner, "GRAPH_LAYERS_MAX", 1)
-    monkeypatch.setattr(runner, "SPARE_SESSIONS", -1)
+    monkeypatch.setattr(runner, "SESSIONS_MAX", 2)
     model = opened(tiny, tiny_store)
     model.hold_everything()
-    assert (whole.plan, model.plan) == ("1 graph, 0 cuts", "3 graphs, 0 cuts")
-    assert np.array_equal(logits_of(model, TOKENS, range(40)), expected)
+    hidden, batch = None, Batch([Segment(1, 0, TOKENS[:40], 40)])
+    for layer in range(3):
+        rank = Rank(model.local, range(layer, layer + 1), None, False)
+        rank.open(Opening([(1, [])]))
+        hidden = rank.forward(batch, hidden, Usage())
+    assert np.array_equal(hidden, logits_of(model, TOKENS, range(40)))
     assert model.runner._session.cache_info().currsize == 2
 
 
