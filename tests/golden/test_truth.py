@@ -206,7 +206,7 @@ def test_logits_of_three_devices_are_those_of_one_bit_for_bit(model, decoder_of)
     alone = logits_of(model, tokens, range(64))
     whole = shared(lots)
     together = decoder_of(dict(zip([ME, *NODES[1:]], whole.values(), strict=True)))
-    assert together.plan == "4 graphs, 30 cuts, 3 devices in step"
+    assert together.plan == "1 graph, 30 cuts, 3 devices in step"
     assert np.array_equal(logits_of(together, tokens, range(64)), alone)
 
 

@@ -85,7 +85,7 @@ class Meetings:
                 self._changed.notify_all()
 
 
-class Channel:
+class GroupChannel:
     """Holds one rank's connections to all others, and the kernels' buffers for them. Exchanges
     follow each other in order, so each micro-batch of a pass needs a channel of its own.
 

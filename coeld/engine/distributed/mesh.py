@@ -29,7 +29,7 @@ from itertools import pairwise
 import numpy as np
 
 from coeld.compression.rows import Rows, all_reduce_step
-from coeld.engine.distributed.channel import Channel, Meetings
+from coeld.engine.distributed.channel import GroupChannel, Meetings
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.frames import GroupPlan
 from coeld.engine.model.experts import Held
@@ -64,7 +64,7 @@ class Mesh:
         self._results = structs.PassResults(
             borders=ctypes.addressof(self._borders), reports=ctypes.addressof(self.reports)
         )
-        self.channels = [Channel(shape, plan, 0)]
+        self.channels = [GroupChannel(shape, plan, 0)]
         """A second one is added for the first pass with two micro-batches."""
         self._tabled: weakref.ref[Held] | None = None
         self._quota = cpu_cores()
@@ -77,7 +77,7 @@ class Mesh:
     def connect_second_channel(self) -> None:
         """All ranks call this before the same pass. Raises PeerError."""
         if len(self.channels) == 1:
-            self.channels.append(Channel(self._runner.shape, self._plan, 1))
+            self.channels.append(GroupChannel(self._runner.shape, self._plan, 1))
             self.channels[1].connect(self._peers, self._meetings)
 
     def begin(self, held: Held, error: float) -> structs.Pass:

@@ -12,7 +12,7 @@ from typing import Final
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import Batch, Segment
-from coeld.engine.distributed.channel import Channel
+from coeld.engine.distributed.channel import GroupChannel
 from coeld.engine.native import function
 
 MICRO_BATCH_TOKENS_MIN: Final = 128
@@ -37,7 +37,7 @@ def halves(segment: Segment) -> tuple[Segment, Segment]:
     )
 
 
-def interleaved(channels: list[Channel], run: Callable[[int], Rows]) -> list[Rows]:
+def interleaved(channels: list[GroupChannel], run: Callable[[int], Rows]) -> list[Rows]:
     """Return `run(0)` and `run(1)`, whose operators take turns on these two channels."""
 
     def run_or_stop(index: int) -> Rows:

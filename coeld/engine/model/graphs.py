@@ -114,17 +114,17 @@ class Graph:
 # ---- graphs ---------------------------------------------------------------------------------
 
 
-def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range, ends: bool) -> Graph:
+def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) -> Graph:
     """Build the graph from hidden states `x` (n, H) and the address of a `pass` to hidden states
     `y`.
 
-    In the model's last layer only some `rows`, int64 (m,), go further than attention. If the
-    graph `ends` a stage, all ranks get all residual streams.
+    In the model's last layer only some `rows`, int64 (m,), go further than attention. At the
+    end, all ranks get all residual streams.
     """
     graph, shape = Graph(), manifest.shape
     x = graph.take("x", F32, ["n", shape.residual_width])
     graph.take("pass", I64, [1])
-    streams = shape.streams.count if shape.streams and ends else 0
+    streams = shape.streams.count if shape.streams else 0
     for layer in layers:
         if shape.ngrams and shape.ngrams.layer == layer:
             x = _ngrams(graph, manifest, trunk[layer], x)

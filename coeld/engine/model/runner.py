@@ -71,8 +71,7 @@ class Runner:
         """Holds the final norm and the LM head."""
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
         graph = partial(layers_graph, manifest, layers)
-        collects = self.shape.streams is not None
-        self._session = lru_cache(SESSIONS_MAX)(lambda part: make_session(graph(part, collects)))
+        self._session = lru_cache(SESSIONS_MAX)(lambda part: make_session(graph(part)))
         self._head = make_session(head_graph(self.shape, self.last))
         self._mixing = self.shape.streams and make_session(mixing_graph(self.shape, self.last))
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
