@@ -36,9 +36,9 @@ static void product(const Processor *with, const Matrix *m, const float *x, int6
         with->round(x + i * k, k, m->bits, m->block, q + i * k, scale + i * padded, zero + i * padded);
     const Rows rounded = {k, blocks, padded, q, scale, zero, x};
     if (m->layout) /* from the middle of a tile to the middle of another */
-        with->multiply_tiled(m, 8, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS);
+        with->multiply_tiled(m, 8, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS, NULL);
     else
-        with->multiply(m, 0, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS);
+        with->multiply(m, 0, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS, NULL);
 }
 
 /* `extreme`: the largest codes and activations, which must not overflow a partial sum. */
@@ -142,9 +142,9 @@ int main(void)
         int tried = 0, differ = 0;
         if (!(*all)->usable())
             continue;
-        for (int form = 0; form < 4 * 4 * 11 * 3; form++) {
+        for (int form = 0; form < 4 * 4 * 11 * 4; form++) {
             const int64_t bits = widths[form % 4], block = 16 << form / 4 % 4;
-            const int64_t k = block * (1 + form / 16 % 11), rows = 1 + form / 176 * 4;
+            const int64_t k = block * (1 + form / 16 % 11), rows = (int[]){1, 3, 5, ROWS_MAX}[form / 176];
             static uint8_t w[WEIGHT_ROWS * K_MAX];
             static float scale[WEIGHT_ROWS * 96], x[ROWS_MAX * K_MAX], out[2][WEIGHT_ROWS * ROWS_MAX];
             for (size_t i = 0; i < sizeof w; i++)

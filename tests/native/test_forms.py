@@ -79,7 +79,7 @@ def test_this_processor(tmp_path) -> None:
     program, kernels = tmp_path / "forms", coeld.engine.native.library()
     subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
     found = run(program)
-    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 702 forms differ" in found
+    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 878 forms differ" in found
 
 
 def checksums(printed: str) -> dict[str, str]:
@@ -106,7 +106,7 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
     emulated = re.sub(r"_mm\d+_dpbusd_(avx_)?epi32", "emulated", emulated)
     at = emulated.index("#define DOT")
     (tmp_path / f"{name}.c").write_text(emulated[:at] + DPBUSD + emulated[at:])
-    assert f"\n{name}: 0 of 702" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+    assert f"\n{name}: 0 of 878" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
 @pytest.mark.parametrize("defines", ["", "#define DPBUSD dpbusd\n"], ids=["bw", "vnni"])
 def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
     (tmp_path / "avx512.c").write_text(defines + FORMS.with_name("emulated_avx512.c").read_text())
-    assert "emulated: 0 of 702" in run(linked(objects, "gcc", tmp_path / "avx512.c"))
+    assert "emulated: 0 of 878" in run(linked(objects, "gcc", tmp_path / "avx512.c"))
 
 
 @pytest.mark.slow
@@ -125,8 +125,8 @@ def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
 )
 def test_arm(objects, mixers_here) -> None:
     found = run("qemu-aarch64", "-cpu", "max", linked(objects, "aarch64-linux-gnu-gcc"))
-    assert "neon: 0 of 702" in found
-    assert "dotprod: 0 of 702" in found
+    assert "neon: 0 of 878" in found
+    assert "dotprod: 0 of 878" in found
     mixers = linked(objects, "aarch64-linux-gnu-gcc", main=MIXERS)
     expected = dict.fromkeys(("dotprod", "neon", "plain"), mixers_here["plain"])
     assert checksums(run("qemu-aarch64", "-cpu", "max", mixers)) == expected

@@ -362,8 +362,8 @@ class GraphSession:
 
 
 def use_threads(count: int) -> None:
-    """Give all sessions one pool of `count` threads and one arena. Call it once, before the first
-    session.
+    """Give all sessions one arena, and `count` threads for the kernels and for ONNX Runtime's own
+    operators. Call it once, before the first session.
 
     With an arena each, every session would keep the activations of the longest prompt.
     """

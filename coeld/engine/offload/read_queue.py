@@ -1,6 +1,6 @@
 """Reads files asynchronously and without threads, by Linux AIO.
 
-Reader threads would compete for the cores with ONNX Runtime's, which spin between operators. Where
+Reader threads would compete for the cores with the kernels', which spin between operators. Where
 the kernel has no AIO, or the file system no direct I/O, reads complete as they are submitted.
 """
 

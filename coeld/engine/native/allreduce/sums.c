@@ -49,6 +49,14 @@ static void find_steps(const Sums *job)
         job->steps[row] = fminf(job->steps[row], LOUD_MAX * (float)rows / inverses);
 }
 
+/* The weights that follow those of `term` from row `first` on: the next term's, or the next task's. */
+static WeightRow weights_after(const Sums *job, const Term *term, int64_t first, int64_t n)
+{
+    if (++term == job->terms + job->count)
+        term = job->terms, first += n;
+    return (WeightRow){term->matrix, term->inner.k, first};
+}
+
 /* Some outputs of all terms. */
 static void add_tile(void *data, size_t task)
 {
@@ -65,7 +73,8 @@ static void add_tile(void *data, size_t task)
             const int64_t some = fewer(term->count - at, AT_ONCE);
             const Rows inner = rows_from(&term->inner, at);
             if (term->matrix != NULL)
-                rows_times(job->with, &inner, some, NULL, term->matrix, first, n, part, n);
+                rows_times_before(job->with, &inner, some, NULL, term->matrix, first, n, part, n,
+                                  weights_after(job, term, first, n));
             for (int64_t i = 0; i < some; i++) {
                 const int64_t row = term->which ? term->which[at + i] : at + i;
                 const float gate = term->gates ? term->gates[at + i] : 1;

@@ -9,6 +9,7 @@
 #include "rows.h"
 #include "floats.inc"
 
+#define FEW 3 /* up to so many rows are multiplied with weights as they are stored */
 #define AHEAD 1024 /* bytes of weights that are fetched before they are needed */
 
 /* 16 levels of 2 or 3 bits, from the `first` on, out of a stream of bits. */
@@ -204,7 +205,7 @@ ALWAYS void products(const Matrix *m, int64_t first, int64_t count, const Rows *
 }
 
 static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                     const int32_t *which, float *out, int64_t stride)
+                     const int32_t *which, float *out, int64_t stride, const uint8_t *next)
 {
 #define FORM(bits, block) products(m, first, count, rows, n, which, out, stride, bits, block)
 #define WIDTH(bits) (block == 128 ? FORM(bits, 128) : block == 64 ? FORM(bits, 64) : FORM(bits, 32))
@@ -212,7 +213,7 @@ static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *
     if (m->bits == 32)
         multiply_floats(m, first, count, rows, n, which, out, stride);
     else if (block % 32)
-        coeld_plain.multiply(m, first, count, rows, n, which, out, stride);
+        coeld_plain.multiply(m, first, count, rows, n, which, out, stride, next);
     else
         m->bits == 8 ? WIDTH(8) : m->bits == 4 ? WIDTH(4) : m->bits == 3 ? WIDTH(3) : WIDTH(2);
 #undef WIDTH

@@ -9,12 +9,12 @@
 #include "flash.inc"
 
 static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                     const int32_t *which, float *out, int64_t stride)
+                     const int32_t *which, float *out, int64_t stride, const uint8_t *next)
 {
-    if (m->bits == 8 && m->block % 32 == 0 && n > FEW && count >= TILE_8 && rows->k <= K_MAX)
+    if (m->bits == 8 && m->block % 32 == 0 && n > FEW_8 && count >= TILE_8 && rows->k <= K_MAX)
         many_8(m, first, count, rows, n, which, out, stride, (int)m->block);
     else
-        coeld_avx2.multiply(m, first, count, rows, n, which, out, stride);
+        coeld_avx2.multiply(m, first, count, rows, n, which, out, stride, next);
 }
 
 static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, int8_t *q, float *scale,

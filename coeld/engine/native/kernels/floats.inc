@@ -12,8 +12,7 @@
 
 enum {
     SWIGLU_MAX = 128, /* pairs at a time */
-    K_MAX = 32768,    /* levels of a row that is multiplied with many */
-    FEW = 3           /* up to so many rows are multiplied with weights as they are stored */
+    K_MAX = 32768     /* levels of a row that is multiplied with many */
 };
 
 static inline float least(float a, float b) { return a < b ? a : b; }

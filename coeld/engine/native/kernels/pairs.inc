@@ -32,6 +32,7 @@ typedef __m256 Real;
 enum {
     LANES = sizeof(Real) / 4,
     GROUP = LANES / 2,     /* rows of activations whose sums are in registers */
+    FEW_8 = 64 / LANES,    /* up to so many rows, rearranging the weights does not pay */
     TILE_8 = 2 * LANES,    /* weight rows at a time, */
     PANEL = 8192 / TILE_8, /* and their levels: what is made of them fits the L1 cache */
     WIDE_ROWS = 128,       /* rows of activations at a time, */

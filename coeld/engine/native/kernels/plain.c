@@ -54,7 +54,7 @@ static float rounded(const Matrix *m, int64_t n, const Rows *rows, int64_t x)
 }
 
 static void multiply(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                     const int32_t *which, float *out, int64_t stride)
+                     const int32_t *which, float *out, int64_t stride, const uint8_t *next)
 {
     if (m->bits == 32) {
         multiply_floats(m, first, count, rows, n, which, out, stride);

@@ -45,6 +45,22 @@ typedef struct {
     const float *x;            /* (rows, k) */
 } Rows;
 
+/* The weights that a kernel reads up to `end`, and those that are read after them, as one stream. */
+typedef struct {
+    uintptr_t end, jump;
+} Lookahead;
+
+static inline Lookahead lookahead(const uint8_t *end, const uint8_t *next)
+{
+    return (Lookahead){(uintptr_t)end, next ? (uintptr_t)next - (uintptr_t)end : 0};
+}
+
+/* The address to prefetch for `at`, which may lie beyond the end. */
+static inline const uint8_t *upcoming(Lookahead stream, const uint8_t *at)
+{
+    return (const uint8_t *)((uintptr_t)at + ((uintptr_t)at < stream.end ? 0 : stream.jump));
+}
+
 /* See Activation in coeld/store/shape.py. */
 typedef struct {
     float alpha, beta, limit, cubic;
@@ -58,11 +74,12 @@ typedef struct {
     void (*round)(const float *x, int64_t k, int64_t bits, int64_t block, int8_t *q, float *scale,
                   int32_t *zero);
     /* Products of weight rows first..first+count-1 with `n` rows, whose numbers are `which` (NULL:
-     * 0, 1, ...): out[i * stride + j] of row which[i] and weight row first + j. No bias. */
+     * 0, 1, ...): out[i * stride + j] of row which[i] and weight row first + j. No bias. `next` is a hint for
+     * prefetching: the weights that this thread reads afterwards; NULL: those that follow in memory. */
     void (*multiply)(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                     const int32_t *which, float *out, int64_t stride);
+                     const int32_t *which, float *out, int64_t stride, const uint8_t *next);
     void (*multiply_tiled)(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                           const int32_t *which, float *out, int64_t stride);
+                           const int32_t *which, float *out, int64_t stride, const uint8_t *next);
     /* See floats.inc. */
     void (*add_whole)(double *sums, const float *x, float factor, int64_t n);
     float (*dot)(const float *a, const float *b, int64_t n);

@@ -151,7 +151,7 @@ ALWAYS void add_vectors(Geometry g, const uint8_t *record, int paired, int64_t a
 
 /* totals[token] += one tile, or two that are `paired`, times x (runs, tokens). */
 ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs, const Layout *layout,
-                     const Activations *x, int64_t tokens, Floats (*totals)[TOTALS])
+                     const Activations *x, int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
 {
     const Record size = record_of(g);
     const Bytes table = load_table(layout->table);
@@ -159,10 +159,12 @@ ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs
     for (; runs > 0; runs -= size.runs, record += size.bytes)
 #pragma GCC unroll 1
         for (int run = 0; run < size.runs; run++, x += tokens) {
+            for (int tile = 0; tile <= paired; tile++) {
+                const uint8_t *later = upcoming(stream, record + tile * apart + run * (size.bytes / size.runs) + ahead);
 #pragma GCC unroll 9
-            for (int i = 0; i < size.bytes / size.runs; i += LINE)
-                for (int tile = 0; tile <= paired; tile++)
-                    __builtin_prefetch(record + tile * apart + run * (size.bytes / size.runs) + i + ahead, 0, LOCALITY);
+                for (int i = 0; i < size.bytes / size.runs; i += LINE)
+                    __builtin_prefetch(later + i);
+            }
 #pragma GCC unroll 2
             for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS)
                 add_vectors(g, record, paired, apart, run, vector, table, x, tokens, totals);
@@ -175,15 +177,15 @@ ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs
 enum { CENTRED_BATCHES = 0, SPARE_TOTALS = 0 };
 
 ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const Layout *layout, const Activations *x,
-                           int64_t tokens, Floats (*totals)[TOTALS])
+                           int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
 {
-    add_tile(g, tile, 0, runs, layout, x, tokens, totals);
+    add_tile(g, tile, 0, runs, layout, x, tokens, totals, stream);
 }
 #endif
 
 #define TILE_ARGUMENTS                                                                          \
     const uint8_t *restrict tile, int paired, int64_t runs, const Layout *layout,               \
-        const Activations *restrict x, int64_t tokens, Floats(*restrict totals)[TOTALS]
+        const Activations *restrict x, int64_t tokens, Floats(*restrict totals)[TOTALS], Lookahead stream
 typedef void TileKernel(TILE_ARGUMENTS);
 
 #define SPECIALIZE(bits, group, scales, minimums, table_bits)                                   \
@@ -191,11 +193,11 @@ typedef void TileKernel(TILE_ARGUMENTS);
     {                                                                                           \
         const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                 \
         if (tokens == 1) /* its totals stay in registers */                                     \
-            add_tile(g, tile, 0, runs, layout, x, 1, totals);                                   \
+            add_tile(g, tile, 0, runs, layout, x, 1, totals, stream);                           \
         else if (PAIRED && paired)                                                              \
-            add_tile(g, tile, 1, runs, layout, x, tokens, totals);                              \
+            add_tile(g, tile, 1, runs, layout, x, tokens, totals, stream);                      \
         else                                                                                    \
-            add_tile_batch(g, tile, runs, layout, x, tokens, totals);                           \
+            add_tile_batch(g, tile, runs, layout, x, tokens, totals, stream);                   \
     }
 GEOMETRIES(SPECIALIZE)
 
@@ -253,15 +255,14 @@ ALWAYS void store_tile(Floats *totals, float multiplier, int64_t at, int64_t cou
 }
 
 static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                           const int32_t *which, float *out, int64_t stride)
+                           const int32_t *which, float *out, int64_t stride, const uint8_t *next)
 {
     const Layout *layout = m->layout;
     const Record size = record_of(layout->geometry);
     const int64_t runs = rows->blocks, tile_bytes = runs / size.runs * size.bytes;
     const int64_t batch = runs * BATCH_MAX <= RUNS_MAX ? BATCH_MAX : RUNS_MAX / runs;
     TileKernel *kernel = tile_kernel(layout->geometry);
-    for (int i = 0; i < PREFETCH_BYTES; i += LINE)
-        __builtin_prefetch(m->w + first / TILE_ROWS * tile_bytes + i, 0, LOCALITY);
+    const Lookahead stream = lookahead(m->w + (first + count + TILE_ROWS - 1) / TILE_ROWS * tile_bytes, next);
     for (int64_t done = 0; done < n; done += batch) {
         const int64_t tokens = n - done < batch ? n - done : batch;
         Activations x[runs * tokens];
@@ -271,7 +272,7 @@ static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const 
             gather_token(layout, rows, which ? which[done + t] : done + t, x + t, tokens);
         for (int64_t row = first / TILE_ROWS * TILE_ROWS; row < first + count;) {
             const int paired = PAIRED && tokens > 1 && row + TILE_ROWS < first + count;
-            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, layout, x, tokens, totals);
+            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, layout, x, tokens, totals, stream);
             for (int tile = 0; tile <= paired; tile++, row += TILE_ROWS)
                 for (int64_t t = 0; t < tokens; t++)
                     store_tile(totals[t] + tile, layout->multiplier, row - first, count, out + (done + t) * stride);

@@ -3,7 +3,7 @@ typedef uint8x16_t Bytes;
 typedef int32x4_t Ints;
 typedef float32x4_t Floats;
 
-enum { IN_REGISTERS = 2, BATCH_MAX = 64, SIGNED_ZERO = 0, PREFETCH_BYTES = 2048, LOCALITY = 3 };
+enum { IN_REGISTERS = 2, BATCH_MAX = 64, SIGNED_ZERO = 0, PREFETCH_BYTES = 2048 };
 
 ALWAYS Bytes load_table(const uint8_t *table) { return vld1q_u8(table); }
 ALWAYS Bytes look_up(Bytes table, Bytes codes) { return vqtbl1q_u8(table, codes); }

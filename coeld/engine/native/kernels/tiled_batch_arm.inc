@@ -111,8 +111,9 @@ ALWAYS void add_strip(Geometry g, const Strip *strip, const Decoded *decoded, Fl
 }
 
 ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const Layout *layout, const Activations *x,
-                           int64_t tokens, Floats (*totals)[TOTALS])
+                           int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
 {
+    (void)stream; /* strips prefetch what follows them in memory */
     const int64_t strip_bytes = STRIP / record_of(g).runs * record_of(g).bytes;
     Strip strip = {tile, .table = load_table(layout->table), .zero = vdupq_n_u8((uint8_t)layout->zero)};
     Decoded decoded[STRIP];

@@ -98,7 +98,7 @@ static float tiled_product(const Matrix *m, int64_t n, const Rows *rows, int64_t
 }
 
 static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                           const int32_t *which, float *out, int64_t stride)
+                           const int32_t *which, float *out, int64_t stride, const uint8_t *next)
 {
     for (int64_t j = 0; j < count; j++)
         for (int64_t i = 0; i < n; i++)

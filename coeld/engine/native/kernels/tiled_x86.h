@@ -20,8 +20,8 @@ ALWAYS Bytes times_sign(Bytes x, Bytes w) { return _mm256_sign_epi8(x, w); }
 typedef int32_t Ints __attribute__((vector_size(sizeof(Bytes))));
 typedef float Floats __attribute__((vector_size(sizeof(Bytes))));
 
-/* Weights are prefetched into the L2 cache, beyond the next page border, where the hardware stops. */
-enum { IN_REGISTERS = 1, BATCH_MAX = 32, PREFETCH_BYTES = 6144, LOCALITY = 2 };
+/* Weights are prefetched beyond the next page border, where the hardware stops. */
+enum { IN_REGISTERS = 1, BATCH_MAX = 32, PREFETCH_BYTES = 6144 };
 
 ALWAYS Floats load_halves(const uint8_t *at) { return (Floats)MM(cvtph_ps)(half_vector(at)); }
 ALWAYS Ints load_int8(const uint8_t *at) { return (Ints)MM(cvtepi8_epi32)(quarter_vector(at)); }

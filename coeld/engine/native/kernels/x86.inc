@@ -10,8 +10,6 @@
 #include "rows.h"
 #include "floats.inc"
 
-#define AHEAD 1024 /* bytes of weights that are fetched before they are needed, after the next rows */
-
 /* Signed bytes are multiplied as |q| and w with q's sign. Sums of less than 8 bits have 16: 16 products of
  * 15 and 127 fit. */
 #ifndef DOT
@@ -109,78 +107,7 @@ ALWAYS void add32(__m256i *s, const __m256i *w, const int8_t *q, const int64_t *
         s[i] = bits == 8 ? part[i] : _mm256_add_epi32(s[i], WIDE(part[i]));
 }
 
-/* The sums of four vectors, in order. */
-ALWAYS __m128i sums(const __m256i *v)
-{
-    __m256i all = _mm256_hadd_epi32(_mm256_hadd_epi32(v[0], v[1]), _mm256_hadd_epi32(v[2], v[3]));
-    return _mm_add_epi32(_mm256_castsi256_si128(all), _mm256_extracti128_si256(all, 1));
-}
-
-/* Sums over block `b` of the products of one row and four weight rows, `apart` bytes from each other. */
-ALWAYS __m128i block_sums(const uint8_t *w, int64_t apart, const int8_t *q, int64_t b, int bits,
-                          int block)
-{
-    __m256i s[4];
-    const int size = 4 * block * bits / 8;
-    for (int i = 0; bits != 8 && i < size; i += 64)
-        _mm_prefetch((const char *)w + 4 * apart + b * size + i + AHEAD, _MM_HINT_T1);
-#pragma GCC unroll 4
-    for (int r = 0; r < 4; r++)
-        s[r] = _mm256_setzero_si256();
-#pragma GCC unroll 4
-    for (int i = 0; i < block; i += 32) {
-        const __m256i x = _mm256_load_si256((const __m256i *)(q + b * block + i));
-#pragma GCC unroll 4
-        for (int r = 0; r < 4; r++) {
-            const __m256i some = levels(w + r * apart + b * block * bits / 8, i, bits, block);
-            s[r] = bits == 8 ? DOT8(s[r], some, x) : DOT(s[r], some, x);
-        }
-    }
-#pragma GCC unroll 4
-    for (int r = 0; r < 4; r++)
-        s[r] = bits == 8 ? s[r] : WIDE(s[r]);
-    return sums(s);
-}
-
-/* What block `b` adds to the products of four weight rows, with these scales, and one row. */
-ALWAYS __m128 block_products(const uint8_t *w, int64_t apart, __m128 scale, const Rows *rows,
-                             int64_t x, int64_t b, int bits, int block)
-{
-    const int64_t at = x * rows->padded + b;
-    __m128i sum = block_sums(w, apart, rows->q + x * rows->k, b, bits, block);
-    if (bits != 8 || ZERO8)
-        sum = _mm_sub_epi32(sum, _mm_set1_epi32(rows->zero[at]));
-    return _mm_mul_ps(_mm_cvtepi32_ps(sum), _mm_mul_ps(scale, _mm_set1_ps(rows->scale[at])));
-}
-
-/* Four weight rows, as they are stored, times one row. */
-ALWAYS __m128 four_rows(const uint8_t *w, int64_t apart, const float *scale, int64_t scales_apart,
-                        const Rows *rows, int64_t x, int bits, int block)
-{
-    __m128 sum[4], s[4];
-    int64_t b = 0;
-#pragma GCC unroll 4
-    for (int j = 0; j < 4; j++)
-        sum[j] = _mm_setzero_ps();
-    for (; b + 4 <= rows->blocks; b += 4) {
-#pragma GCC unroll 4
-        for (int r = 0; r < 4; r++)
-            s[r] = _mm_loadu_ps(scale + r * scales_apart + b);
-        _MM_TRANSPOSE4_PS(s[0], s[1], s[2], s[3]);
-#pragma GCC unroll 4
-        for (int j = 0; j < 4; j++)
-            sum[j] = _mm_add_ps(sum[j], block_products(w, apart, s[j], rows, x, b + j, bits, block));
-    }
-    scale += b;
-#pragma GCC unroll 3
-    for (int j = 0; j < 3; j++, scale++)
-        if (b + j < rows->blocks) {
-            s[0] = _mm_setr_ps(scale[0], scale[scales_apart], scale[2 * scales_apart],
-                               scale[3 * scales_apart]);
-            sum[j] = _mm_add_ps(sum[j], block_products(w, apart, s[0], rows, x, b + j, bits, block));
-        }
-    return _mm_add_ps(_mm_add_ps(sum[0], sum[2]), _mm_add_ps(sum[1], sum[3]));
-}
+#include "x86_few.inc"
 
 /* Eight weight rows side by side: of each the next four levels, and so on; scales (blocks, 8). */
 typedef struct {
@@ -255,8 +182,10 @@ ALWAYS void eight(const Tile *tile, const Rows *rows, const int64_t *x, int n, i
 
 #ifdef PAIRS
 #include "pairs.inc"
+#define FEW(bits) (bits == 8 ? FEW_8 : 4) /* up to so many rows are multiplied with weights as they are stored */
 #else
 #define TILE_8 8
+#define FEW(bits) (bits == 8 ? 6 : 4)
 #endif
 #ifdef __AVX512VNNI__
 #include "vnni_gemm.inc"
@@ -265,8 +194,9 @@ ALWAYS void eight(const Tile *tile, const Rows *rows, const int64_t *x, int n, i
 /* Rows first..first+count-1 of the weights times many rows; of weights at least `TILE(bits)`. */
 #define TILE(bits) (bits == 8 ? TILE_8 : 8)
 ALWAYS void many(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                 const int32_t *which, float *out, int64_t stride, int bits, int block)
+                 const int32_t *which, float *out, int64_t stride, const uint8_t *next, int bits, int block)
 {
+    (void)next; /* with many rows, memory is not the limit */
 #ifdef PAIRS
     if (bits == 8) {
         many_8(m, first, count, rows, n, which, out, stride, block);
@@ -286,11 +216,11 @@ ALWAYS void many(const Matrix *m, int64_t first, int64_t count, const Rows *rows
         const int64_t at = first + (j + 8 > count ? count - 8 : j); /* the last ones perhaps again */
         const uint8_t *w = m->w + at * row_bytes;
         pack(&tile, w, m->scale + at * blocks, k, blocks, bits, block);
-        const char *next = (const char *)w + 8 * row_bytes;
+        const char *later = (const char *)w + 8 * row_bytes;
         for (int64_t i = 0; i < n; i += 4) {
             const int some = n - i < 4 ? (int)(n - i) : 4;
             for (int64_t byte = i / 4 * ahead; byte < (i / 4 + 1) * ahead; byte += 64)
-                _mm_prefetch(next + byte, _MM_HINT_T1);
+                _mm_prefetch(later + byte, _MM_HINT_T1);
             int64_t x[4];
             float *to[4];
             for (int r = 0; r < some; r++) {
@@ -306,35 +236,13 @@ ALWAYS void many(const Matrix *m, int64_t first, int64_t count, const Rows *rows
     }
 }
 
-/* The same with few rows, and any number of the weights. Of 8 bits four quarters are read side by side,
- * each from its beginning to its end, which processors fetch ahead by themselves, as fast as memory
- * gives them. Fewer bits take longer to add up than to read, and are better off near each other. */
-ALWAYS void few(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
-                const int32_t *which, float *out, int64_t stride, int bits, int block)
-{
-    const int64_t blocks = rows->blocks, row_bytes = rows->k * bits / 8, quarter = count / 4;
-    for (int64_t j = 0; j < quarter + count % 4; j++) {
-        const int last = j >= quarter; /* of one row the same four times */
-        const int64_t at = last ? j + 3 * quarter : bits == 8 ? j : 4 * j;
-        const int64_t apart = last ? 0 : bits == 8 ? quarter : 1;
-        for (int64_t i = 0; i < n; i++) {
-            float found[4], *to = out + i * stride + at;
-            _mm_storeu_ps(found, four_rows(m->w + (first + at) * row_bytes, apart * row_bytes,
-                                           m->scale + (first + at) * blocks, apart * blocks, rows,
-                                           which ? which[i] : i, bits, block));
-            for (int r = 0; r < 4; r++)
-                to[r * apart] = found[r];
-        }
-    }
-}
-
 #define ARGUMENTS                                                                               \
     const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,                 \
-        const int32_t *which, float *out, int64_t stride
+        const int32_t *which, float *out, int64_t stride, const uint8_t *next
 #define PRODUCTS(how, bits, block)                                                              \
     static __attribute__((noinline)) void how##_##bits##_##block(ARGUMENTS)                     \
     {                                                                                           \
-        how(m, first, count, rows, n, which, out, stride, bits, block);                         \
+        how(m, first, count, rows, n, which, out, stride, next, bits, block);                   \
     }
 #define OF(bits, block) PRODUCTS(few, bits, block) PRODUCTS(many, bits, block)
 OF(2, 32) OF(2, 64) OF(2, 128) OF(3, 32) OF(3, 64) OF(3, 128) OF(4, 32) OF(4, 64) OF(4, 128)
@@ -348,11 +256,12 @@ static void multiply(ARGUMENTS)
         {BLOCKS(many, 2), BLOCKS(many, 3), BLOCKS(many, 4), BLOCKS(many, 8)},
     };
 #undef BLOCKS
-    const int many = n > FEW && count >= TILE(m->bits) && rows->k <= K_MAX;
+    const int many = n > FEW(m->bits) && count >= TILE(m->bits) && rows->k <= K_MAX;
     const int64_t bits = m->bits == 8 ? 3 : m->bits - 2, block = m->block / 64;
-    (m->bits == 32      ? multiply_floats
-     : m->block % 32 != 0 ? coeld_plain.multiply
-                          : by[many][bits][block])(m, first, count, rows, n, which, out, stride);
+    if (m->bits == 32)
+        multiply_floats(m, first, count, rows, n, which, out, stride);
+    else
+        (m->block % 32 ? coeld_plain.multiply : by[many][bits][block])(m, first, count, rows, n, which, out, stride, next);
 }
 
 static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, int8_t *q,
@@ -390,8 +299,8 @@ static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, in
         }
         for (int64_t i = 0; i < block; i += bits == 4 && block % 64 == 0 ? 64 : 32)
             arrange(q + b * block + i, bits, block);
-        const __m256i only[4] = {sum};
-        const int32_t all = _mm_cvtsi128_si32(sums(only));
+        const __m256i only[4] = {sum}, halves = half_sums(only);
+        const int32_t all = _mm256_extract_epi32(halves, 0) + _mm256_extract_epi32(halves, 4);
         scale[b] = loudest / 127.0f;
         zero[b] = all * (bits == 8 ? ZERO8 : 1 << (bits - 1));
     }

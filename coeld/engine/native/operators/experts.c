@@ -4,7 +4,7 @@
 
 enum {
     BLOCK_MAX = 128,  /* neurons: a multiple of every block of the last matrix */
-    TASKS_MIN = 4,    /* for each thread, from which on a task has two such blocks and prepares its rows once */
+    TASKS_MIN = 4,    /* for each thread in a prompt; wider tasks prepare their rows less often */
     READING_ROWS = 4, /* computing so many takes as long as reading an expert */
     FORMS_MAX = 17    /* widths and blocks among the experts of one layer: 4 x 4, and float32 */
 };
@@ -29,17 +29,28 @@ typedef struct {
     Rows rounded[FORMS_MAX];
 } Experts;
 
+/* The first weights of a task; none after the last one. */
+static WeightRow first_weights(const Experts *job, int64_t task)
+{
+    const int64_t tasks = tasks_of(job->widest, job->size), first = task % tasks * job->size;
+    if (task / tasks == job->count)
+        return (WeightRow){0};
+    const Asked *asked = &job->asked[task / tasks];
+    return (WeightRow){asked->first, asked->x->k, asked->first->layout ? first : 2 * first};
+}
+
 /* pairs (count, n, 2): gate and up of `n` neurons. */
 static void gate_and_up(const Processor *with, const Asked *asked, int64_t count, const int32_t *which, int64_t first,
-                        int64_t n, float *pairs)
+                        int64_t n, float *pairs, WeightRow next)
 {
     if (asked->first->layout == NULL) {
-        rows_times(with, asked->x, count, which, asked->first, 2 * first, 2 * n, pairs, 2 * n);
+        rows_times_before(with, asked->x, count, which, asked->first, 2 * first, 2 * n, pairs, 2 * n, next);
         return;
     }
     float gate[count * n], up[count * n];
-    rows_times(with, asked->x, count, which, &asked->first[0], first, n, gate, n);
-    rows_times(with, asked->x, count, which, &asked->first[1], first, n, up, n);
+    const WeightRow ups = {&asked->first[1], asked->x->k, first};
+    rows_times_before(with, asked->x, count, which, &asked->first[0], first, n, gate, n, ups);
+    rows_times_before(with, asked->x, count, which, &asked->first[1], first, n, up, n, next);
     for (int64_t i = 0; i < count * n; i++)
         pairs[2 * i] = gate[i], pairs[2 * i + 1] = up[i];
 }
@@ -56,13 +67,25 @@ static void inner_tile(void *data, size_t task)
     float pairs[AT_ONCE * 4 * BLOCK_MAX], out[2 * BLOCK_MAX];
     for (int64_t row = 0; n > 0 && row < term->count; row += AT_ONCE) {
         const int64_t some = fewer(term->count - row, AT_ONCE);
-        gate_and_up(with, asked, some, term->which + row, first, n, pairs);
+        gate_and_up(with, asked, some, term->which + row, first, n, pairs, first_weights(job, (int64_t)task + 1));
         for (int64_t i = 0; i < some; i++) {
             for (int64_t at = 0; at < n; at += BLOCK_MAX)
                 with->swiglu(pairs + 2 * (i * n + at), fewer(n - at, BLOCK_MAX), job->shape->activation, out + at);
             rows_put(with, &term->inner, term->matrix, row + i, first, out, n);
         }
     }
+}
+
+/* As many as leave each thread enough tasks, in whole blocks of the last matrices. */
+static int64_t task_neurons(const Experts *job, int64_t rows)
+{
+    const int64_t wanted = job->team->threads * (rows < PROMPT_MIN ? 2 * DECODE_TASKS : TASKS_MIN);
+    int64_t least = rows < PROMPT_MIN ? TILE_MIN : BLOCK_MAX, size = 2 * BLOCK_MAX;
+    for (int64_t e = 0; e < job->count; e++)
+        least = job->terms[e].matrix->block > least ? job->terms[e].matrix->block : least;
+    while (job->team->threads > 1 && size > least && job->count * tasks_of(job->widest, size) < wanted)
+        size /= 2;
+    return size;
 }
 
 /* The inner rows of all terms. The stream's rows are rounded once for each form of matrix. */
@@ -83,31 +106,45 @@ static int compute_inner(Experts *job, const Stream *stream)
         if (!rows_new(&term->inner, term->matrix, job->asked[e].width, term->count))
             return 0;
     }
-    const int plenty = job->count * tasks_of(job->widest, 2 * BLOCK_MAX) >= TASKS_MIN * job->team->threads;
-    job->size = BLOCK_MAX << plenty;
+    job->size = task_neurons(job, stream->rows);
     job->team->share(job->team, inner_tile, (size_t)(job->count * tasks_of(job->widest, job->size)), job);
     return 1;
 }
 
-/* A term for each of the gates' experts and one for the shared expert, of the rows that ask it; their lists lie
- * in `which` and `chosen`. */
-static void list_terms(Term *terms, const Gates *gates, int shared, int64_t rows, int32_t *which, float *chosen)
+/* The rows that ask an expert, and their gates. */
+typedef struct {
+    int64_t count;
+    int32_t *which;
+    float *gates;
+} RowList;
+
+/* A list for each of the gates' experts and one for the shared expert, stored in `which` and `chosen`. */
+static void list_rows(RowList *listed, const Gates *gates, int shared, int64_t rows, int32_t *which, float *chosen)
 {
-    for (int64_t e = 0; e < gates->count + shared; e++) {
-        Term *term = &terms[e];
-        *term = (Term){.which = which, .gates = chosen};
-        for (int64_t row = 0; row < rows; row++) {
+    for (int64_t e = 0; e <= gates->count; e++) {
+        RowList list = {0, which, chosen};
+        for (int64_t row = 0; row < rows && e < gates->count + shared; row++) {
             const float gate = e < gates->count ? gates->routed[row * gates->count + e] : gates->shared[row];
             if (gate != 0)
-                *which++ = (int32_t)row, *chosen++ = gate, term->count++;
+                *which++ = (int32_t)row, *chosen++ = gate, list.count++;
         }
+        listed[e] = list;
     }
 }
 
 /* That of part `e` of the layer: all slices of an expert have the same. */
-static const Term *term_of(const Experts *job, const Term *listed, int64_t e)
+static const RowList *list_of(const Experts *job, const RowList *listed, int64_t e)
 {
     return &listed[e < job->shape->count ? e % job->routed : job->routed];
+}
+
+/* How many rows ask each part of the layer: as `list_of`, without a division for each. */
+static void count_asking(const Experts *job, const RowList *listed, int32_t *asking)
+{
+    for (int64_t e = 0; e < job->shape->count; e++)
+        asking[e] = e < job->routed ? (int32_t)listed[e].count : asking[e - job->routed];
+    for (int64_t e = 0; e < job->shape->shared; e++)
+        asking[job->shape->count + e] = (int32_t)listed[job->routed].count;
 }
 
 /* ---- who computes what: as `balanced` in test_shares.py ----------------------------------------- */
@@ -133,41 +170,53 @@ static Load best_holder(const Group *group, uint64_t holders, const int64_t *loa
     return best;
 }
 
+/* A part that rows ask for. */
+typedef struct {
+    uint64_t holders;
+    int64_t load, copies;
+    int32_t *rank;
+} Wanted;
+
 /* Move one part from the busiest rank to a holder that is then still done before it. 0: there is none. */
-static int relieve(const Group *group, const Part *parts, int64_t count, const int32_t *asking, int64_t *loads,
-                   int32_t *ranks)
+static int relieve(const Group *group, const Wanted *wanted, int64_t count, int64_t *loads)
 {
     Load busiest = {0, loads[0]};
     for (int64_t i = 1; i < group->count; i++)
         busiest = ends_before(group, busiest, (Load){i, loads[i]}) ? (Load){i, loads[i]} : busiest;
     Load best = busiest;
-    int64_t moved = -1;
-    for (int64_t at = 0; at < count; at++) {
-        if (ranks[at] != busiest.rank)
+    const Wanted *moved = NULL;
+    for (const Wanted *part = wanted; part < wanted + count; part++) {
+        if (*part->rank != busiest.rank)
             continue;
-        const Load one = best_holder(group, parts[at].holders, loads, READING_ROWS + asking[at]);
+        const Load one = best_holder(group, part->holders, loads, part->load);
         if (ends_before(group, one, best))
-            best = one, moved = at;
+            best = one, moved = part;
     }
-    if (moved < 0)
+    if (moved == NULL)
         return 0;
-    loads[busiest.rank] -= READING_ROWS + asking[moved];
-    loads[ranks[moved] = (int32_t)best.rank] = best.load;
+    loads[busiest.rank] -= moved->load;
+    loads[*moved->rank = (int32_t)best.rank] = best.load;
     return 1;
 }
 
 /* The rank of each part that rows are `asking` (count); -1 of the others. */
 void coeld_balance(const Group *group, const Part *parts, int64_t count, const int32_t *asking, int32_t *ranks)
 {
-    int64_t loads[GROUP_MAX] = {0};
+    int64_t loads[GROUP_MAX] = {0}, asked = 0;
+    Wanted wanted[count + 1];
     memset(ranks, -1, (size_t)count * sizeof *ranks);
-    for (int64_t holders = 1; holders <= group->count; holders++)
-        for (int64_t at = 0; at < count; at++)
-            if (asking[at] != 0 && __builtin_popcountll(parts[at].holders) == holders) {
-                const Load best = best_holder(group, parts[at].holders, loads, READING_ROWS + asking[at]);
-                loads[ranks[at] = (int32_t)best.rank] = best.load;
+    for (int64_t at = 0; at < count; at++)
+        if (asking[at] != 0)
+            wanted[asked++] = (Wanted){parts[at].holders, READING_ROWS + asking[at], .rank = &ranks[at]};
+    for (Wanted *part = wanted; part < wanted + asked; part++) /* apart, so that the loads above overlap */
+        part->copies = __builtin_popcountll(part->holders);
+    for (int64_t copies = 1; copies <= group->count; copies++)
+        for (const Wanted *part = wanted; part < wanted + asked; part++)
+            if (part->copies == copies) {
+                const Load best = best_holder(group, part->holders, loads, part->load);
+                loads[*part->rank = (int32_t)best.rank] = best.load;
             }
-    while (relieve(group, parts, count, asking, loads, ranks))
+    while (relieve(group, wanted, asked, loads))
         continue;
 }
 
@@ -188,16 +237,16 @@ static uint64_t deal(Group *group, const Part *parts, int64_t count, int64_t wei
 /* ---- a layer ------------------------------------------------------------------------------ */
 
 /* Add part `e` of the layer to the wave that is computed next. */
-static void take(Experts *job, const Term *listed, const Part *parts, int64_t e)
+static void take(Experts *job, const RowList *listed, const Part *parts, int64_t e)
 {
     const int64_t width = e < job->shape->count ? job->shape->width : job->shape->shared_width;
     job->asked[job->count] = (Asked){parts[e].first, NULL, width};
-    job->terms[job->count] = *term_of(job, listed, e);
-    job->terms[job->count++].matrix = &parts[e].last;
+    const RowList *list = list_of(job, listed, e);
+    job->terms[job->count++] = (Term){&parts[e].last, .count = list->count, list->which, list->gates};
 }
 
 /* Take the parts that rows are `asking` and that are resident. Returns how many are left to the pager. */
-static int64_t take_resident(Experts *job, const Term *listed, const Part *parts, const int32_t *asking, Pager *pager)
+static int64_t take_resident(Experts *job, const RowList *listed, const Part *parts, const int32_t *asking, Pager *pager)
 {
     int64_t offloaded = 0;
     for (int64_t e = 0; e < job->shape->count + job->shape->shared; e++) {
@@ -210,7 +259,7 @@ static int64_t take_resident(Experts *job, const Term *listed, const Part *parts
     return offloaded;
 }
 
-static int compute_waves(Experts *job, const Term *listed, const Part *parts, const Stream *stream,
+static int compute_waves(Experts *job, const RowList *listed, const Part *parts, const Stream *stream,
                          const int32_t *asking, uint64_t working)
 {
     Pager *pager = stream->pass->pager;
@@ -242,16 +291,17 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     const int64_t rows = stream->rows, count = shape->count + shape->shared, lists = gates->count + 1;
     const int64_t all = rows * lists, weights = 3 * shape->width * stream->hidden;
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
-    const size_t size = (size_t)(count + lists) * sizeof(Term) + (size_t)count * sizeof(Asked) + (size_t)(2 * all + 2 * count) * 4;
-    Term *listed = scratch_new(size);
+    const size_t size = (size_t)lists * sizeof(RowList) + (size_t)count * (sizeof(Term) + sizeof(Asked)) +
+                        (size_t)(2 * all + 2 * count) * 4;
+    RowList *listed = scratch_new(size);
     if (listed == NULL)
         return 0;
-    Experts job = {team, shape, gates->count, widest, .asked = (Asked *)(listed + lists + count), listed + lists};
+    Term *terms = (Term *)(listed + lists);
+    Experts job = {team, shape, gates->count, widest, .asked = (Asked *)(terms + count), terms};
     float *chosen = (float *)(job.asked + count);
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all;
-    list_terms(listed, gates, shape->shared > 0, rows, which, chosen);
-    for (int64_t e = 0; e < count; e++)
-        asking[e] = (int32_t)term_of(&job, listed, e)->count;
+    list_rows(listed, gates, shape->shared > 0, rows, which, chosen);
+    count_asking(&job, listed, asking);
     Group *group = stream->pass->group;
     const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
     job.on_gpu = coeld_gpu_experts(team, shape, experts, stream, gates, asking);

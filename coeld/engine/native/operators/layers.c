@@ -29,7 +29,7 @@ static void fine_tile(const Linear *job, int64_t first, int64_t n, float *y)
             which[i] = (int32_t)(row + i);
             which[some + i] = (int32_t)(job->count + row + i);
         }
-        job->team->with->multiply(job->matrix, first, n, &job->rows, 2 * some, which, part, n);
+        job->team->with->multiply(job->matrix, first, n, &job->rows, 2 * some, which, part, n, NULL);
         for (int64_t i = 0; i < some; i++)
             for (int64_t j = 0; j < n; j++)
                 y[(row + i) * job->stride + j] = part[i * n + j] + part[(some + i) * n + j];
@@ -133,6 +133,17 @@ void coeld_norm(const Team *team, const float *x, const float *weight, float eps
     team->share(team, norm_some, row_groups(rows), &(Norm){team->with, x, weight, epsilon, rows, n, y});
 }
 
+/* The indices of the `count` largest values in descending order, of equal ones the first. `best` has room for one more. */
+static void find_largest(const float *values, int64_t n, int64_t count, int64_t *best)
+{
+    for (int64_t i = 0; i < n; i++) {
+        int64_t at = fewer(i, count);
+        for (; at > 0 && values[i] > values[best[at - 1]]; at--)
+            best[at] = best[at - 1];
+        best[at] = i;
+    }
+}
+
 /* One row; `scores` and `order` have room for its experts. */
 static void route_one(const Processor *with, const Router *router, const float *logits, float *scores, float *order,
                       float *gates)
@@ -154,14 +165,10 @@ static void route_one(const Processor *with, const Router *router, const float *
         gates[e] = 0;
     }
     sum = router->epsilon;
-    for (int64_t i = 0; i < router->chosen; i++) { /* of equals the first */
-        int64_t best = -1;
-        for (int64_t e = 0; e < experts; e++)
-            if (gates[e] == 0 && (best < 0 || order[e] > order[best]))
-                best = e;
-        gates[best] = scores[best] > 1e-30f ? scores[best] : 1e-30f;
-        sum += gates[best];
-    }
+    int64_t best[router->chosen + 1];
+    find_largest(order, experts, router->chosen, best);
+    for (int64_t i = 0; i < router->chosen; i++)
+        sum += gates[best[i]] = scores[best[i]] > 1e-30f ? scores[best[i]] : 1e-30f;
     for (int64_t e = 0; e < experts; e++)
         gates[e] = (router->renormalise ? gates[e] / sum : gates[e]) * router->scale;
     for (int64_t e = 0; router->scales != NULL && e < experts; e++)

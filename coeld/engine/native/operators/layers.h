@@ -9,8 +9,6 @@ typedef struct Team {
     const Processor *with;
     /* Call work(data, i) for every i below `count`, side by side where there are threads. */
     void (*share)(const struct Team *, void (*work)(void *, size_t), size_t count, void *data);
-    const void *api;
-    void *context; /* ONNX Runtime's, for `share` */
     int64_t threads;
 } Team;
 

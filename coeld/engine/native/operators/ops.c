@@ -26,18 +26,19 @@
 #include "../allreduce/step.h"
 #include "gpu.h"
 #include "ort.h"
+#include "pool.h"
 #include "recurrent.h"
 #include "streams.h"
 
 static const Processor *chosen;
-static int64_t threads = 1;
 
-/* ONNX Runtime does not give an operator the size of its thread pool. */
-void coeld_set_threads(int count) { threads = count; }
-
-/* Use the processor's best kernels, or those called `name`. What is used, NULL if it cannot be. */
+/* Use the kernels called `name`; with NULL those that COELD_KERNELS names, or else the processor's best. Returns what
+ * is used, NULL if it cannot be. */
 const char *coeld_use(const char *name)
 {
+    const char *preferred = getenv("COELD_KERNELS");
+    if (name == NULL && preferred != NULL && coeld_use(preferred) != NULL)
+        return chosen->name;
     for (const Processor *const *one = coeld_processors; *one != NULL; one++)
         if ((*one)->usable() && (name == NULL || strcmp(name, (*one)->name) == 0))
             return (chosen = *one)->name;
@@ -67,17 +68,6 @@ typedef struct Kernel {
     AttentionShape attention;
     Router router;
 } Kernel;
-
-static void share(const Team *team, void (*work)(void *, size_t), size_t count, void *data)
-{
-    const Api *api = team->api;
-    Status *failed = count > 1 ? api->parallel_for(team->context, work, count, 0, data) : NULL;
-    if (failed != NULL)
-        api->release_status(failed);
-    if (count == 1 || failed != NULL) /* a failure is one to begin */
-        for (size_t i = 0; i < count; i++)
-            work(data, i);
-}
 
 static Status *shape_of(const Api *api, const Value *value, size_t wanted, int64_t *shape)
 {
@@ -260,9 +250,10 @@ static Status *compute(void *kernel, KernelContext *context)
     Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
     _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
     scratch_use(scratch, sizeof scratch);
+    const Team team = coeld_team(chosen);
     coeld_take_turn(pass ? pass->group : NULL);
     const int done = self->streams ? coeld_collect_streams(&stream, self->streams, in[OWN], rows)
-                                   : run_normed(self, &(Team){chosen, share, self->api, context, threads}, &stream, in);
+                                   : run_normed(self, &team, &stream, in);
     if (done)
         coeld_pass_turn(pass ? pass->group : NULL);
     scratch_use(NULL, 0);

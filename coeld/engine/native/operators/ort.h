@@ -41,16 +41,11 @@ typedef struct {
     Status *(*input)(const KernelContext *context, size_t index, const Value **out); /* KernelContext_GetInput */
     Status *(*output)(KernelContext *context, size_t index, const int64_t *dimensions, size_t count,
                       Value **out);
-    void *to_93[1];
-    void (*release_status)(Status *status); /* ReleaseStatus */
-    void *to_99[5];
+    void *to_99[7];
     void (*release_tensor_info)(TensorInfo *info); /* ReleaseTensorInfo */
-    void *to_274[174];
-    Status *(*parallel_for)(const KernelContext *context, void (*work)(void *, size_t), size_t total,
-                            size_t batches, void *data); /* KernelContext_ParallelFor */
 } Api;
 
-_Static_assert(offsetof(Api, parallel_for) == 274 * sizeof(void *), "a place is missing");
+_Static_assert(offsetof(Api, release_tensor_info) == 99 * sizeof(void *), "a place is missing");
 
 typedef struct {
     const Api *(*api)(uint32_t version);

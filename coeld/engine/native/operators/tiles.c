@@ -1,6 +1,8 @@
 /* Scratch memory, the size of tasks, and rows of activations, rounded as a matrix wants them. */
 #include "tiles.h"
 
+enum { EXPECTED_SCALES = 128 }; /* those of the weights that a kernel prefetches beyond its end */
+
 static __thread struct {
     char *memory;
     size_t size, used;
@@ -31,8 +33,12 @@ static int64_t duration(const Team *team, int64_t size, int64_t n, int64_t count
 int64_t task_size(const Team *team, int64_t rows, int64_t widest, int64_t n, int64_t count)
 {
     int64_t best = widest;
-    if (rows < PROMPT_MIN || team->threads < 2)
+    if (team->threads < 2)
         return best;
+    if (rows < PROMPT_MIN) {
+        const int64_t size = tasks_of(count * n, DECODE_TASKS * team->threads * TILE_ROWS) * TILE_ROWS;
+        return fewer(widest, size > TILE_MIN ? size : TILE_MIN);
+    }
     for (int64_t size = widest / TILE_ROWS * TILE_ROWS; size >= 2 * TILE_ROWS; size -= TILE_ROWS)
         if (duration(team, size, n, count) < duration(team, best, n, count))
             best = size;
@@ -121,11 +127,32 @@ int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const floa
     return 1;
 }
 
-void rows_times(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
-                int64_t first, int64_t n, float *out, int64_t stride)
+/* Returns where a row's weights begin, and prefetches the first scales, which kernels cannot find from there. */
+static const uint8_t *expect(WeightRow next)
 {
-    (m->layout ? with->multiply_tiled : with->multiply)(m, first, n, rows, count, which, out, stride);
+    const Matrix *m = next.matrix;
+    if (m == NULL || m->bits == 32)
+        return NULL;
+    if (m->layout != NULL) {
+        const Record size = record_of(m->layout->geometry);
+        return m->w + next.row / TILE_ROWS * (next.k / RUN / size.runs * size.bytes);
+    }
+    for (int i = 0; i < EXPECTED_SCALES; i += ALIGNED / (int)sizeof(float))
+        __builtin_prefetch(m->scale + next.row * (next.k / m->block) + i);
+    return m->w + next.row * next.k * m->bits / 8;
+}
+
+void rows_times_before(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
+                       int64_t first, int64_t n, float *out, int64_t stride, WeightRow next)
+{
+    (m->layout ? with->multiply_tiled : with->multiply)(m, first, n, rows, count, which, out, stride, expect(next));
     for (int64_t i = 0; m->bias != NULL && i < count; i++)
         for (int64_t j = 0; j < n; j++)
             out[i * stride + j] += m->bias[first + j];
+}
+
+void rows_times(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
+                int64_t first, int64_t n, float *out, int64_t stride)
+{
+    rows_times_before(with, rows, count, which, m, first, n, out, stride, (WeightRow){0});
 }

@@ -11,10 +11,12 @@
 
 enum {
     ALIGNED = 64,
-    TILE_MAX = 256, /* outputs of a task */
-    AT_ONCE = 64,   /* rows of activations that a task has on its stack */
-    SOME_ROWS = 8,  /* of a task */
-    PROMPT_MIN = 16 /* rows */
+    TILE_MAX = 256,  /* outputs of a task */
+    AT_ONCE = 64,    /* rows of activations that a task has on its stack */
+    SOME_ROWS = 8,   /* of a task */
+    PROMPT_MIN = 16, /* rows */
+    TILE_MIN = 64,   /* outputs of a task in decode */
+    DECODE_TASKS = 8 /* for each thread: at the end of a loop, threads wait for half a task on average */
 };
 
 static inline int64_t fewer(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -43,7 +45,8 @@ static inline int64_t tile_of(int64_t n)
 static inline int64_t tasks_of(int64_t n, int64_t size) { return (n + size - 1) / size; }
 
 /* Outputs of a task, at most `widest`, for `count` ranges of `n` outputs and so many rows. A prompt gets narrower
- * tasks where threads would else be idle in the last round. */
+ * tasks where threads would else be idle in the last round. In decode, where a task costs little to start and threads
+ * arrive at different times, each thread gets DECODE_TASKS. */
 int64_t task_size(const Team *team, int64_t rows, int64_t widest, int64_t n, int64_t count);
 
 /* The same for one range. */
@@ -69,6 +72,16 @@ int rows_of(const Team *team, Rows *rows, const Matrix *m, int64_t k, const floa
 /* out[i * stride + j] = row i times weight row first + j, and its bias. */
 void rows_times(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
                 int64_t first, int64_t n, float *out, int64_t stride);
+
+/* A row of a matrix with `k` columns. */
+typedef struct {
+    const Matrix *matrix; /* NULL: none */
+    int64_t k, row;
+} WeightRow;
+
+/* The same for a thread that goes on with the weights at `next`, which are prefetched meanwhile. */
+void rows_times_before(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
+                       int64_t first, int64_t n, float *out, int64_t stride, WeightRow next);
 
 /* What an expert or a shard adds to some rows: its inner rows times its last matrix. */
 typedef struct {

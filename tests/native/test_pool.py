@@ -1,0 +1,54 @@
+"""The thread pool of the kernels."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.native.test_forms import FLAGS, OPERATORS
+
+HANG_S = 60
+AFTER_A_PRODUCT = """
+import time, psutil
+from coeld.engine.bench.timing import MAKERS
+from coeld.engine.model.graphs import use_threads
+use_threads(3)
+MAKERS["experts"]()(1)
+threads = [psutil.Process(thread.id) for thread in psutil.Process().threads()]
+workers = [thread for thread in threads if thread.name() == "engine.kernels"]
+while any(worker.status() != psutil.STATUS_SLEEPING for worker in workers):
+    time.sleep(0.01)
+print(len(workers))
+"""
+
+
+def build(folder: Path, *flags: str) -> Path:
+    sources = Path(__file__).with_name("pool.c"), OPERATORS / "pool.c"
+    subprocess.run(["gcc", *FLAGS, *flags, *sources, "-pthread", "-o", folder / "pool"], check=True)
+    return folder / "pool"
+
+
+def numbers(*command: object) -> list[int]:
+    printed = subprocess.check_output([*map(str, command)], text=True, timeout=HANG_S)
+    return [*map(int, printed.split())]
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory) -> Path:
+    return build(tmp_path_factory.mktemp("pool"))
+
+
+@pytest.mark.parametrize(("threads", "callers"), [(1, 2), (2, 1), (4, 1), (3, 4), (12, 2)])
+def test_every_task_runs_once_and_every_thread_takes_part(program, threads, callers) -> None:
+    assert numbers(program, threads, callers) == [0, threads]
+
+
+def test_idle_workers_sleep_and_let_the_process_end() -> None:
+    assert numbers(sys.executable, "-c", AFTER_A_PRODUCT) == [2]
+
+
+@pytest.mark.slow
+def test_the_thread_sanitizer_finds_no_race(tmp_path) -> None:
+    sanitized = build(tmp_path, "-fsanitize=thread")
+    assert numbers("setarch", "--addr-no-randomize", sanitized, 4, 3) == [0, 4]
