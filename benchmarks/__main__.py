@@ -14,6 +14,7 @@ BENCHMARKS = {
     "distributed.dllama": "the cost of sharing, beside distributed-llama's (root)",
     "distributed.codecs": "what lossy activations gain and cost (root)",
     "distributed.drafts": "what a draft head gains at a set acceptance rate (root)",
+    "distributed.qwen4": "Qwen4 over Qwen3.6, each on four devices (root)",
     "distributed.transfer": "throughput and CPU cost of weight transfers",
     "distributed.lab_calibration": "checks the lab's links, disks and time dilation (root)",
     "api.serving": "batching, latency, prefix cache and failover (root)",

@@ -31,4 +31,8 @@ def repeated(few: Manifest, layers: int) -> Manifest:
         return tuple(islice(cycle(some), layers))
 
     shape = structs.replace(few.shape, layers=layers, mixers=all_of(few.shape.mixers))
-    return structs.replace(few, shape=shape, trunk=all_of(few.trunk), experts=all_of(few.experts))
+    trunk = list(all_of(few.trunk))
+    if ngrams := shape.ngrams:  # only one layer has the table's projections
+        for at in range(ngrams.layer + len(few.trunk), layers, len(few.trunk)):
+            trunk[at] = trunk[at - 1]
+    return structs.replace(few, shape=shape, trunk=tuple(trunk), experts=all_of(few.experts))
