@@ -95,8 +95,9 @@ class Account:
             " or ",
         )
         terms = f"{layers} layers × {fixed_us} µs of fixed work + {_mb(size)}"
+        what = "norms, routers and gates" if self._demand.gate_bytes else "norms and routers"
         return self._memory_part(
-            "norms and routers", self.cost.trunk, terms, size, self._holders, fixed_layers=layers
+            what, self.cost.trunk, terms, size, self._holders, fixed_layers=layers
         )
 
     def _attention(self) -> TimeRow:

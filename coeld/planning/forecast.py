@@ -22,6 +22,7 @@ from coeld.swarm.deployment.fleet import Fleet, FleetDevice, crowds_percent, lev
 from coeld.swarm.deployment.planner import predicted_winner
 from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.update.holdings import Holdings, Wish
+from coeld.swarm.update.table_parts import COPIES
 from coeld.wire.layout import Layout, StageBlocks, Standing, alone, ranks, shares, stages
 
 SSD_MB_PER_S: Final = 800
@@ -104,6 +105,27 @@ class Forecast:
     @property
     def first_token_us(self) -> int:
         return self.prefill_us + self.token_us
+
+    @property
+    def installed_bytes(self) -> int:
+        """Return the size of the whole model on disk, with its n-gram table."""
+        demand = self.demand
+        table_bytes = demand.table.disk_bytes if demand.table else 0
+        return demand.trunk_bytes + demand.bytes_of(demand.all_lots) + table_bytes
+
+    @property
+    def disks_bytes(self) -> list[int]:
+        """Return the least disk with which each machine takes part and any one may fail: all but
+        the experts, its own experts and its standby's, and its part of two copies of the table."""
+        demand, count = self.demand, len(self.machines)
+        common = demand.trunk_bytes + demand.layers * demand.experts * demand.carried_bytes
+        if demand.table:
+            common += demand.table.disk_bytes * min(COPIES, count) // count
+        kept = (
+            owned | _standby(demand, self.layout, node_of(at)) if self.layout else 0
+            for at, owned in enumerate(self.owned)
+        )
+        return [common + demand.bytes_of(k) - k.bit_count() * demand.carried_bytes for k in kept]
 
     @property
     def takeovers_s(self) -> list[float | None]:
@@ -233,6 +255,10 @@ def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:
     return _timed(plan, model) if plan.fits or plan.resident else plan
 
 
+def _standby(demand: ModelDemand, layout: Layout, node: NodeId) -> LotSet:
+    return demand.all_lots if node in layout.replicas else layout.standby_lots(node)
+
+
 def _in_memory(
     demand: ModelDemand, layout: Layout, node: NodeId, device: FleetDevice, owned: LotSet
 ) -> LotSet:
@@ -240,7 +266,7 @@ def _in_memory(
     servable = 0
     if device.disk_bytes:
         servable = demand.servable_bytes(device.memory_bytes, device.disk_bytes)
-    standby = demand.all_lots if node in layout.replicas else layout.standby_lots(node)
+    standby = _standby(demand, layout, node)
     wish = Wish(device.memory_bytes, servable, owned, layout.requantized_lots, standby=standby)
     cache_bytes = dict(layout.cache_bytes).get(node, 0)
     return Holdings(demand).allocate(wish._replace(cache_bytes=cache_bytes)).warm

@@ -74,7 +74,7 @@ def device_memory(
     return DeviceMemory(
         available=available_bytes(machine),
         weights=weights,
-        buffers=demand.overhead_bytes() + buffer_bytes(demand.hidden),
+        buffers=demand.overhead_bytes() + buffer_bytes(demand),
         tokenizer=TOKENIZER_PEAK_BYTES * demand.vocab if asked else 0,
         cache=cache_share(demand, own),
         saved_per_token=grouped_layers * demand.saved_input_bytes + borders * 4 * demand.hidden,

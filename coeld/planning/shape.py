@@ -8,6 +8,7 @@ in the quantization type of a GGUF file.
 """
 
 from collections import Counter
+from dataclasses import replace
 from itertools import repeat
 from math import ceil, prod
 from pathlib import Path
@@ -21,8 +22,11 @@ from coeld.ids import ModelHash
 from coeld.planning.toml_file import shipped
 from coeld.settings.text_files import read_text
 from coeld.settings.toml_text import Line, parse_toml
-from coeld.sizing.facts import ModelDemand
+from coeld.sizing.facts import ModelDemand, TableDemand
+from coeld.store.fields import Matrices
 from coeld.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
+from coeld.store.ngram_table import stored_bytes
+from coeld.store.qwen4 import Ngrams, Streams
 from coeld.store.shape import (
     BLOCKS,
     NARROW_BITS,
@@ -43,6 +47,7 @@ from coeld.store.shape import (
 )
 from coeld.store.slices import slice_count, stripe_count
 from coeld.store.store import Store
+from coeld.store.tensors import NGRAM_NORMS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -56,8 +61,18 @@ HUB: Final = "hf:"
 SIZES: Final = (
     *("layers", "hidden", "heads", "kv_heads", "head_dim", "vocab"),
     *("experts", "top_k", "expert_width", "shared_width", "dense_layers", "dense_width"),
+    *("streams", "ngrams"),
 )
 """A shape here has these fields in common with that of a stored model."""
+TABLE_TYPES: Final = {
+    "Q6_K": "Q8_0",
+    "Q5_K": "Q5_1",
+    "Q4_K": "Q5_0",
+    "Q3_K": "Q4_0",
+    "Q2_K": "Q4_0",
+    "IQ4_XS": "IQ4_NL",
+}
+"""llama.cpp stores an n-gram table in these types, because its rows are shorter than 256 values."""
 
 
 class Published(Struct, frozen=True, forbid_unknown_fields=True):
@@ -84,6 +99,7 @@ class _Storage(NamedTuple):
     trunk: float
     head: float
     embedding: float
+    table: float
     block: int
     """A matrix can be split only between blocks of this many columns."""
     activation_block: int
@@ -115,6 +131,10 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     dense_layers: Annotated[int, Meta(ge=0, le=1024)] = 0
     """This many layers at the start have a block of `dense_width` neurons in place of experts."""
     dense_width: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
+    streams: Streams | None = None
+    ngrams: Ngrams | None = None
+    ngram_rows: Annotated[int, Meta(ge=0, le=1 << 40)] = 0
+    """The n-gram table has this many rows for each of its heads."""
     context_max: Annotated[int, Meta(ge=1, le=1 << 40)] = 1 << 20
     """The model was trained for this many tokens."""
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
@@ -131,6 +151,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             trunk=_bytes_per_weight(trunk_bits, block),
             head=head,
             embedding=head,
+            table=4 if bits == 32 else _tiled_bytes("Q8_0" if bits == 8 else "Q4_0"),
             block=block,
             activation_block=0 if trunk_bits == 32 else activation_block,
             exact_router=False,
@@ -154,6 +175,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             trunk=size,
             head=_tiled_bytes("Q6_K" if narrow_head else "Q8_0"),
             embedding=size,
+            table=_tiled_bytes(TABLE_TYPES.get(kind, kind)),
             block=block,
             activation_block=RUN,
             exact_router=True,
@@ -183,7 +205,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         whole = self.heads_normed_together
         shards = (1 if whole else mixer_shards(mixer, storage.block) for mixer in mixers)
         caches = tuple(map(layer_cache, mixers, shards, repeat(2 if block else 4)))
-        return ModelDemand(
+        demand = ModelDemand(
             model=ModelHash("0" * 64),
             name=self.name,
             layers=self.layers,
@@ -208,7 +230,36 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             saved_input_bytes=activation_bytes(h, block),
             state_bytes=sum(map(state_bytes, mixers)),
             expert_sizes=by_layer if self.dense_layers else (),
-        ).carrying()
+        )
+        return self._with_table(self._with_streams(demand, storage), storage).carrying()
+
+    def _with_streams(self, demand: ModelDemand, storage: _Storage) -> ModelDemand:
+        """Add the gates of several residual streams, and their wider norms."""
+        if (streams := self.streams) is None:
+            return demand
+        h, count = self.hidden, streams.count
+        read = _matrices_bytes(streams.matrices(h, "output"), storage.trunk)
+        gate_bytes = 2 * (read + 4 * count * count * h)
+        return replace(
+            demand,
+            streams=count,
+            gate_bytes=gate_bytes,
+            gate_weights=streams.layer_weights(h),
+            trunk_bytes=demand.trunk_bytes + self.layers * (gate_bytes + 8 * (count - 1) * h),
+            head_bytes=demand.head_bytes + read + 4 * count * h,
+        )
+
+    def _with_table(self, demand: ModelDemand, storage: _Storage) -> ModelDemand:
+        """Add the n-gram table, and its projections, norms and convolution."""
+        if (ngrams := self.ngrams) is None:
+            return demand
+        width = demand.residual_width
+        size = _matrices_bytes(ngrams.matrices(self.hidden, width), storage.trunk)
+        size += 4 * (len(NGRAM_NORMS) + ngrams.taps) * width
+        rows, row_bytes = ngrams.heads * self.ngram_rows, ceil(ngrams.head_dim * storage.table)
+        cached = activation_bytes(ngrams.width, storage.activation_block) + 4 * demand.streams
+        table = TableDemand(ngrams.layer, stored_bytes(rows, row_bytes), ngrams.heads, cached)
+        return replace(demand, trunk_bytes=demand.trunk_bytes + size, table=table)
 
     @property
     def _mixers(self) -> list[Mixer]:
@@ -220,7 +271,9 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def _widths(self) -> tuple[int, ...]:
         outputs = (mixer_matrices(mixer, self.hidden)[-1][2] for mixer in self._mixers)
-        return self.hidden, *outputs, self.expert_width, self.shared_width, self.dense_width
+        blocks = self.expert_width, self.shared_width, self.dense_width
+        gates = self.streams.rank if self.streams else 0, self.ngrams.width if self.ngrams else 0
+        return self.hidden, *outputs, *blocks, *gates
 
     @property
     def _block(self) -> int:
@@ -229,12 +282,17 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _unsharded_bytes(mixer: Mixer, hidden: int, bytes_per_weight: float) -> int:
-    """Return what every device holds of a recurrent mixer: its convolution and a delta net's
+    """Return what every device holds of a mixer: an indexer, or a convolution and a delta net's
     rates."""
     if isinstance(mixer, Attention):
-        return 0
+        indexer = mixer.indexer.matrices(hidden) if mixer.indexer else ()
+        return _matrices_bytes(indexer, bytes_per_weight)
     rates = 2 * mixer.value_heads * hidden if isinstance(mixer, DeltaNet) else 0
     return 4 * mixer.taps * mixer.channels + int(rates * bytes_per_weight)
+
+
+def _matrices_bytes(matrices: Matrices, bytes_per_weight: float) -> int:
+    return int(sum(n * k for _name, n, k in matrices) * bytes_per_weight)
 
 
 def _bytes_per_weight(bits: int, block: int) -> float:
@@ -255,6 +313,8 @@ def _check(shape: ShapeFile) -> None:
         raise ConfigError(f"top_k = {shape.top_k}: must be at most experts = {shape.experts}.")
     if shape.mixers and sum(each.count for each in shape.mixers) != shape.layers:
         raise ConfigError(f"layers = {shape.layers}: must be the sum of the counts of [[mixers]].")
+    if shape.ngrams and (shape.ngrams.layer >= shape.layers or not shape.ngram_rows):
+        raise ConfigError("[ngrams]: its layer must be less than layers, and ngram_rows be set.")
     if shape.dense_layers >= shape.layers:
         raise ConfigError(f"dense_layers = {shape.dense_layers}: must be less than layers.")
 
@@ -278,6 +338,9 @@ def from_config(config: "Mapping[str, Any]", source: str) -> ShapeFile:
         name=source.removeprefix(HUB).split("@")[0].split("/")[-1],
         tied=settings.flag("tie_word_embeddings", "", default=True),
         context_max=read.context_max,
+        ngram_rows=settings.count("ngram_vocab_size_base", "", 20_000_000, range(1, 1 << 40))
+        if read.ngrams
+        else 0,
         heads_normed_together=read.qk_norm == "all",
         mixers=tuple(Layers(count, mixer) for mixer, count in Counter(sizes).items()),
         **{name: getattr(read, name) for name in SIZES},

@@ -33,7 +33,7 @@ class CacheShare(NamedTuple):
     state: int = 0
     """This covers the recurrent layers, with their checkpoint."""
     per_position: int = 0
-    """This covers the RoPE tables."""
+    """This covers the RoPE tables, and a token's rows of the n-gram table."""
     head_dim: int = 1
     """This is the narrowest head's. In 8 bits, each key and each value has a float32 scale."""
 
@@ -73,6 +73,8 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
             full += size
         state += STATES_PER_REQUEST * cache.state_bytes * own // cache.shards
         window = max(window, STATES_PER_REQUEST * (cache.window + WINDOW_EXTRA_TOKENS))
+    table, layer_lots = demand.table, (1 << demand.experts) - 1
+    rows = table.token_bytes if table and lots >> table.layer * demand.experts & layer_lots else 0
     dims = {cache.head_dim for cache in demand.caches if cache.head_dim}
     index_dims = {cache.indexer.head_dim for cache in demand.caches if cache.indexer}
     return CacheShare(
@@ -80,7 +82,7 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
         per_window_token=windowed,
         window_tokens=window,
         state=state,
-        per_position=4 * sum(dims) if lots else 0,
+        per_position=4 * sum(dims) + rows if lots else 0,
         head_dim=min(dims | index_dims, default=1),
     )
 

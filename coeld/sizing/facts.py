@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple, Protocol
 
 from msgspec import Meta
 
@@ -33,11 +33,22 @@ TOKENIZER_PEAK_BYTES: Final = 2200
 Gemma 4's)."""
 
 
-def buffer_bytes(hidden: int) -> int:
+class Widths(Protocol):
+    """A model's shape and its demand both have these."""
+
+    @property
+    def hidden(self) -> int: ...
+
+    @property
+    def residual_width(self) -> int: ...
+
+
+def buffer_bytes(model: Widths) -> int:
     """Return what an engine needs beside weights and KV cache: activations and all-reduce buffers
-    of the largest batch (80 bytes a value), tokenizing, and growth between two readings of
-    memory."""
-    return 64_000_000 + 80 * 512 * hidden
+    of the largest batch (80 bytes a value, and 24 for each of further residual streams),
+    tokenizing, and growth between two readings of memory."""
+    further = model.residual_width - model.hidden
+    return 64_000_000 + BATCH_TOKENS_MAX * (80 * model.hidden + 24 * further)
 
 
 Speed = Annotated[int, Meta(ge=1, lt=1 << 40)]
@@ -140,6 +151,17 @@ class LayerCache(NamedTuple):
         return size * seen + index_bytes, 2 * self.heads * self.head_dim * seen + index_work
 
 
+class TableDemand(NamedTuple):
+    """Describes an n-gram table, which stays on disk."""
+
+    layer: int
+    disk_bytes: int
+    reads: int
+    """A token reads this many rows, each from another page."""
+    token_bytes: int
+    """Every rank of that layer keeps this much of a token's rows in its KV cache."""
+
+
 @dataclass(frozen=True)
 class ModelDemand:
     """Describes what a model needs, from its manifest. The auction knows nothing else of a
@@ -153,7 +175,8 @@ class ModelDemand:
     lot_bytes: int
     """One lot takes this much: its expert (the mean, if they differ), and `carried_bytes`."""
     trunk_bytes: int
-    """Every device holds these besides its lots, and reads them for a token: norms and routers."""
+    """Every device holds these besides its lots, and reads them for a token: norms, routers,
+    indexers and gates."""
     top_k: int = 0
     """One token uses this many lots of a layer; 0 means all of them, as in a dense model."""
     hidden: int = 0
@@ -188,6 +211,13 @@ class ModelDemand:
     """Every rank of a tensor-parallel group keeps this much for each token and layer."""
     state_bytes: int = 0
     """One sequence keeps this much in all recurrent layers."""
+    streams: int = 1
+    """The hidden state between layers consists of this many rows of `hidden` values."""
+    gate_bytes: int = 0
+    gate_weights: int = 0
+    """These cover one layer's gates of the streams, which are part of `trunk_bytes`. In prefill the
+    ranks of a group compute them for different tokens."""
+    table: TableDemand | None = None
     draft_head_bytes: int = field(default=0, compare=False)
     """This is the size of this device's copy. Others may have none, so only local decisions may use
     it."""
@@ -225,6 +255,10 @@ class ModelDemand:
             for index, size in enumerate(chain(*layers)):
                 sizes[size + self.carried_bytes] |= 1 << index
         return [[*sizes.items()] for sizes in found]
+
+    @property
+    def residual_width(self) -> int:
+        return self.streams * self.hidden
 
     @property
     def all_lots(self) -> LotSet:
@@ -268,7 +302,7 @@ class ModelDemand:
     def prefill_work(self, first: int, stop: int) -> int:
         """Estimate the multiply-adds for these positions of a prompt. Later tokens cost more,
         because they attend to all earlier ones."""
-        attention = self.attention_weights or self.attention_bytes
+        attention = (self.attention_weights or self.attention_bytes) + self.gate_weights
         experts = self.used * (self.expert_weights or self.expert_bytes)
         _, scores = self.attended((first + stop) // 2)
         return (stop - first) * (self.layers * (attention + experts) + SCORE_COST * scores)
@@ -282,7 +316,7 @@ class ModelDemand:
         """Return what an engine takes beside weights and KV cache; if it is asked, with the
         tokenizer."""
         tokenizer_bytes = TOKENIZER_BYTES * self.vocab if asked else 0
-        return ENGINE_BYTES + buffer_bytes(self.hidden) + tokenizer_bytes
+        return ENGINE_BYTES + buffer_bytes(self) + tokenizer_bytes
 
     def carrying(self) -> "ModelDemand":
         """Add `carried_bytes` to lots that are bare experts so far."""

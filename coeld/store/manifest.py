@@ -23,11 +23,12 @@ from msgspec.structs import asdict, replace
 
 from coeld.errors import BadModelFile
 from coeld.ids import ModelHash
-from coeld.sizing.facts import LayerCache, ModelDemand
+from coeld.sizing.facts import LayerCache, ModelDemand, TableDemand
 from coeld.sizing.shares import SHARDS_MAX, shard_count
 from coeld.store.draft_head import DraftHead
 from coeld.store.layer_specs import LayerSpec, layer_spec
 from coeld.store.ngram_table import NgramTable, check_table
+from coeld.store.qwen4 import GATES
 from coeld.store.shape import (
     NARROW_BITS,
     SHARED,
@@ -324,9 +325,19 @@ class Manifest(Record, frozen=True, dict=True):
             caches=self.caches,
             vocab=self.shape.vocab,
             context_max=self.shape.context_max,
+            streams=shape.residual_width // shape.hidden,
+            gate_bytes=sum(attention_bytes(ref, GATES) for ref in self.trunk) // shape.layers,
+            gate_weights=shape.streams.layer_weights(shape.hidden) if shape.streams else 0,
+            table=self._table_demand(),
             draft_head_bytes=self.draft_head.bytes if self.draft_head else 0,
             expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
         ).carrying()
+
+    def _table_demand(self) -> TableDemand | None:
+        ngrams, table = self.shape.ngrams, self.ngram_table
+        if ngrams is None or table is None:
+            return None
+        return TableDemand(ngrams.layer, table.bytes, ngrams.heads, self.ngram_token_bytes)
 
 
 def _once(refs: Iterable[BlobRef]) -> list[BlobRef]:

@@ -11,6 +11,8 @@ STREAMS_MAX: Final = 8
 """A model has at most this many residual streams, as in streams.h."""
 INDEX_BLOCK: Final = 4
 """An indexer selects tokens in blocks of this many."""
+GATES: Final = tuple(f"{b}_{m}" for b in ("attention", "ffn") for m in ("down", "up", "inject"))
+"""Names the tensors of a layer's gates."""
 NGRAM_MAX: Final = 4
 """An n-gram has at most this many tokens."""
 
@@ -30,6 +32,10 @@ class Streams(Record, frozen=True):
         """Returns the gate matrices of the block "attention", "ffn" or "output"."""
         width = self.count * hidden
         return (f"{block}_down", self.rank, width), (f"{block}_up", width, self.rank)
+
+    def layer_weights(self, hidden: int) -> int:
+        """Counts the weights of a layer's two gates: down, up and inject."""
+        return 2 * (2 * self.rank + self.count) * self.count * hidden
 
 
 class Ngrams(Record, frozen=True):

@@ -17,6 +17,7 @@ from coeld.planning.shape import ShapeFile, parse_shape
 from coeld.planning.toml_file import shipped
 from coeld.store.shape import Attention, DeltaNet
 from lab.models.quantized import random_rows
+from lab.models.tiny_files import add_key
 from lab.models.tiny_gguf import byte_tokens
 
 Type = gguf.GGMLQuantizationType
@@ -41,6 +42,7 @@ ARCHITECTURES = {  # by shape: the architecture, its rotary base, and keys of it
     "Qwen3-4B-Instruct-2507": ("qwen3", 5e6, {}),
     "Qwen3.5-4B": ("qwen35", 1e7, {}),
     "Qwen3.6-35B-A3B": ("qwen35moe", 1e7, {"nextn_predict_layers": 1}),
+    "Qwen4-35B-A3B": ("qwen4exp", 1e7, {"nextn_predict_layers": 1}),
     "Qwen3-Next-80B-A3B": ("qwen3next", 1e7, {"rope.dimension_count": 64}),
 }  # fmt: skip
 ARCHITECTURES["gpt-oss-120b"] = ARCHITECTURES["gpt-oss-20b"]
@@ -50,6 +52,7 @@ FULL_ATTENTION = {  # where a hybrid has its last kind of mixer
     "qwen35": range(3, 99, 4),
     "qwen35moe": range(3, 99, 4),
     "qwen3next": range(3, 99, 4),
+    "qwen4exp": range(3, 99, 4),
 }
 CONTROL = "<|im_start|>", "<|im_end|>"
 
@@ -66,7 +69,7 @@ def small(shape: ShapeFile) -> ShapeFile:
     widths = {key: 256 for key in ("shared_width", "dense_width") if getattr(shape, key)}
     experts = min(shape.experts, shape.top_k + 1)
     sizes = {"layers": layers, "hidden": hidden, "experts": experts, "expert_width": 256}
-    return replace(shape, vocab=512, **sizes, **widths)
+    return replace(shape, vocab=512, ngram_rows=min(shape.ngram_rows, 1000), **sizes, **widths)
 
 
 class Replica:
@@ -75,7 +78,7 @@ class Replica:
     def __init__(self, shape: ShapeFile) -> None:
         self.shape = shape
         self.architecture, base, own = ARCHITECTURES[shape.name]
-        self._qwen35 = self.architecture.startswith("qwen35")
+        self._qwen35 = self.architecture.startswith(("qwen35", "qwen4"))
         self.keys: dict[str, Any] = {
             "block_count": shape.layers + own.get("nextn_predict_layers", 0),
             "context_length": 131072,
@@ -95,6 +98,8 @@ class Replica:
         for self._layer in range(self.keys["block_count"]):  # noqa: B020
             self._mixer()
             self._feed_forward()
+            if shape.streams:
+                self._qwen4_layer()
         self._hybrid_keys()
 
     def write(self, path: Path, hollow: bool = False) -> Path:
@@ -102,8 +107,7 @@ class Replica:
         writer, rng = gguf.GGUFWriter(path, self.architecture), np.random.default_rng(0)
         keys = {f"{self.architecture}.{key}": value for key, value in self.keys.items()}
         for key, value in (keys if hollow else keys | _tokenizer(self.shape.vocab)).items():
-            kind = gguf.GGUFValueType.get_type(value)
-            writer.add_key_value(key, value, kind.UINT32 if kind is kind.INT32 else kind)
+            add_key(writer, key, value)
         for name, (shape, kind) in self.tensors.items():
             writer.add_tensor_info(name, shape, np.dtype("f4"), _bytes(shape, kind), kind)
         writer.write_header_to_file()
@@ -126,6 +130,10 @@ class Replica:
         if not shape.tied:
             self._add("output", shape.vocab, shape.hidden, kind=head)
         self._norms("token_embd_norm" if self.architecture == "lfm2moe" else "output_norm")
+        if shape.streams:
+            del self.tensors["output_norm.weight"]
+            self._gates("output_hc")
+            self._ngram_table()
         if self.architecture in ("llama", "gemma4"):
             self._add("rope_freqs", self._mixer_of(5).head_dim // 2)
 
@@ -206,6 +214,57 @@ class Replica:
             self._norms("nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm")
             self._add("nextn.eh_proj", shape.hidden, 2 * shape.hidden)
         return None
+
+    def _gates(self, name: str, injects: bool = False) -> None:
+        count, rank = self.shape.streams.count, self.shape.streams.rank
+        width = count * self.shape.hidden
+        self.keys |= {"hyper_connection.count": count, "hyper_connection.low_rank": rank}
+        self._add(f"{name}_norm", width)
+        self._add(f"{name}_down" + "_inject" * injects, rank + count * injects, width)
+        self._add(f"{name}_up", width, rank)
+
+    def _ngram_table(self) -> None:
+        ngrams, rows = self.shape.ngrams, self.shape.ngram_rows
+        keys = {
+            "layers": [ngrams.layer],
+            "ngram_size": ngrams.size,
+            "heads_per_ngram": ngrams.heads // (ngrams.size - 1),
+            "conv_kernel": ngrams.taps,
+            "eos_token_id": 0,
+            "layer_multipliers": [(1 << 44) + 7919 * n + 1 for n in range(ngrams.size)],
+            "head_offsets": [head * rows for head in range(ngrams.heads)],
+            "head_vocab_sizes": [rows] * ngrams.heads,
+        }
+        self.keys |= {f"ple.{key}": value for key, value in keys.items()}
+        self.keys["embedding_length_per_layer_input"] = ngrams.head_dim
+        self._add("per_layer_token_embd", ngrams.heads * rows, ngrams.head_dim, kind=Type.Q5_0)
+
+    def _qwen4_layer(self) -> None:
+        """Replaces the norms of a layer of Qwen3.5 by gates, and adds what else Qwen4 has."""
+        shape, mixer = self.shape, self._mixer_of(self._layer)
+        hidden, width = shape.hidden, shape.streams.count * shape.hidden
+        for name in "attn_norm", "post_attention_norm", "nextn.shared_head_norm":
+            self.tensors.pop(f"blk.{self._layer}.{name}.weight", None)
+        self._gates("hc_attn", injects=True)
+        self._gates("hc_ffn", injects=True)
+        indexer = getattr(mixer, "indexer", None)
+        self.keys.setdefault("attention.compress_ratios", []).append(4 if indexer else 0)
+        if indexer:
+            sizes = {"head_count": indexer.heads, "key_length": indexer.head_dim}
+            sizes["top_k"] = indexer.budget
+            self.keys |= {f"attention.indexer.{key}": value for key, value in sizes.items()}
+            for part, heads in ("q", indexer.heads), ("k", 1):
+                self._add(f"indexer.{part}_proj", heads * indexer.head_dim, hidden, kind=Type.F32)
+                self._add(f"indexer.{part}_norm", indexer.head_dim)
+        if self._layer == shape.ngrams.layer:
+            self._add("ple_key", width, shape.ngrams.width)
+            self._add("ple_value", hidden, shape.ngrams.width)
+            self._add("ple_conv1d", width, shape.ngrams.taps, kind=Type.F32)
+            for part in "key", "query", "conv":
+                self._add(f"ple_norm_{part}", width)
+        if self._layer == shape.layers:
+            self._add("nextn.hnorm", width)
+            self._gates("nextn.hc_head")
 
     def _gemma_experts(self) -> None:
         shape = self.shape

@@ -156,7 +156,7 @@ class Accelerator:
         free = max((each for each in reported if each is not None), default=None)
         if free is None:
             memory = read_memory()
-            reserve = memory.total_bytes * CACHE_SHARE + buffer_bytes(self._manifest.shape.hidden)
+            reserve = memory.total_bytes * CACHE_SHARE + buffer_bytes(self._manifest.shape)
         else:
             reserve = DEDICATED_RESERVE_BYTES
         spare = (memory.available_bytes if free is None else free) - reserve

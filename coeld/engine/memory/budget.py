@@ -27,7 +27,7 @@ def share_memory(
 ) -> None:
     """Measure anew, and evict what is too much. `setting_bytes` is engine.kv_cache_mb, or 0."""
     memory = read_memory()
-    spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape.hidden)
+    spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape)
     shared = kv.bytes + offloader.bytes + spare
     limit = max(shared - offloader.limit(shared), _least_bytes(kv.layouts[16]))
     kv.limit_bytes = min(limit, setting_bytes or limit)

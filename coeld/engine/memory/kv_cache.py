@@ -130,7 +130,7 @@ class KVCache:
         self.limit_bytes = self.cached_bytes_max = 1 << 62
         """The first limits all pages; above the second, unpinned pages are evicted."""
         self.disk: Disk | None = None
-        self._headroom_bytes = buffer_bytes(manifest.shape.hidden)
+        self._headroom_bytes = buffer_bytes(manifest.shape)
         """New pages leave this much address space to the rest of the process."""
         self._roots: dict[PageLayout, Page] = {}
         self._tables: set[BlockTable] = set()

@@ -37,6 +37,8 @@ class CatalogueEntry:
     kind: Literal["chat", "embedding", "reranker"] = "chat"
     vision_bytes: int = 0
     """Its vision encoder takes this much disk besides `installed_bytes`; 0 if that is unknown."""
+    table_bytes: int = 0
+    """Its n-gram table takes this much disk besides `installed_bytes`, and no memory."""
     memory_bytes: int = 0
     """An embedding model or reranker needs this much on the one device that runs it."""
     aliases: tuple[str, ...] = ()

@@ -28,7 +28,7 @@ def with_context(fleet: Fleet, layout: Layout) -> Layout:
             return layout
         caches[node] = cache_share(demand, lots)
         # The cache's limit leaves a batch's buffers free, also while a prefill has them in use.
-        margin = buffer_bytes(demand.hidden)
+        margin = buffer_bytes(demand)
         beside_budget[node] = device.spare_bytes - demand.overhead_bytes(device.asks) - margin
         room = _room_bytes(fleet, layout, lots, device.memory_bytes, beside_budget[node])
         rooms[node] = min(room, device.cache_bytes)

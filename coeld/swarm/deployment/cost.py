@@ -234,10 +234,13 @@ class CostModel:
         return PERMILLE * pool_bytes // (lots * demand.expert_bytes)
 
     def _trunk_ns(self, nodes: Collection[NodeId], rows: int) -> int:
-        """Every rank computes the norms and the router, so the slowest counts."""
-        size = self.demand.trunk_bytes // self.demand.layers
+        """Every rank computes the norms and the router, so the slowest counts. The gates of
+        several streams are divided by row."""
+        demand = self.demand
+        size = demand.trunk_bytes // demand.layers
+        work = rows * (size - demand.gate_bytes) + -(-rows // len(nodes)) * demand.gate_weights
         fixed_ns = layer_work_ns(max(self.devices[node].cut_us for node in nodes))
-        return max(self._compute_ns(nodes, size, rows * size)) + fixed_ns
+        return max(self._compute_ns(nodes, size, work)) + fixed_ns
 
     def _attention_ns(
         self, nodes: Collection[NodeId], fractions: Sequence[float], rows: int, context_tokens: int
@@ -317,7 +320,7 @@ class CostModel:
             return 0
         link = self.fleet.link(coordinator, callee)
         work_us = 2 * self.devices[coordinator].cut_us + self.devices[callee].cut_us
-        both_ways_bytes = 2 * rows * self.demand.hidden * ROW_VALUE_BYTES
+        both_ways_bytes = 2 * rows * self.demand.residual_width * ROW_VALUE_BYTES
         return (link.rtt_us + work_us) * 1000 + CALL_NS + link.carry_ns(both_ways_bytes)
 
     def all_reduce(self, nodes: Sequence[NodeId]) -> AllReduce:

@@ -13,8 +13,8 @@ Changes = Sequence[tuple[str, Forecast]]
 
 
 def summary_lines(plan: Forecast, changes: Changes, devices_needed: int | None) -> list[str]:
-    """Return three or four short lines. `devices_needed` counts devices like the largest."""
-    lines = [_fit(plan), _speed(plan), f"Would help: {_advice(plan, changes)}."]
+    """Return a few short lines. `devices_needed` counts devices like the largest."""
+    lines = [_fit(plan), *_disk(plan), _speed(plan), f"Would help: {_advice(plan, changes)}."]
     if devices_needed and devices_needed > len(plan.machines):
         largest = max(plan.machines, key=lambda machine: machine.budget_bytes)
         lines.append(
@@ -37,6 +37,19 @@ def _fit(plan: Forecast) -> str:
         context = f"{plan.usage.context_tokens:,} tokens"
         return f"Does not fit: the weights do, but {missing} are missing for {context}."
     return f"Does not fit: {missing} of memory are missing."
+
+
+def _disk(plan: Forecast) -> list[str]:
+    """Name the disk space of a model that needs much more of it than of memory."""
+    if (table := plan.demand.table) is None:
+        return []
+    line = (
+        f"Disk: {plan.installed_bytes / 1e9:.1f} GB to install it, with an n-gram table of "
+        f"{table.disk_bytes / 1e9:.1f} GB that stays there"
+    )
+    if plan.layout and len(plan.machines) > 1:
+        line += f"; at least {max(plan.disks_bytes) / 1e9:.1f} GB on each other device"
+    return [f"{line}."]
 
 
 def _speed(plan: Forecast) -> str:

@@ -22,7 +22,7 @@ def as_json(
     plan: Forecast, shape: ShapeFile | None, bits: int | None, quant: str | None
 ) -> dict[str, Any]:
     demand, holds = plan.demand, [lots.bit_count() for lots in plan.owned]
-    takeovers_s = plan.takeovers_s
+    takeovers_s, disks_bytes = plan.takeovers_s, plan.disks_bytes
     return {
         "model": demand.name,
         "bits": bits,
@@ -33,6 +33,8 @@ def as_json(
         "missing_bytes": plan.missing_bytes,
         "offloading": bool(plan.resident),
         "weights_bytes": _weights_bytes(plan),
+        "disk_bytes": plan.installed_bytes,
+        "ngram_table_bytes": demand.table.disk_bytes if demand.table else 0,
         "devices": [
             {
                 "name": machine.name,
@@ -42,6 +44,7 @@ def as_json(
                 "lots_bytes": _lots_bytes(plan, index),
                 "speed_measured": machine.measured,
                 "replicas": plan.held[index].bit_count() - holds[index],
+                "disk_bytes_min": disks_bytes[index],
                 "disk_mb_per_s": machine.disk_mb_per_s,
                 "resident_percent": plan.resident[index] / 10 if plan.resident else 100.0,
                 "takeover_s": takeovers_s[index],
@@ -94,7 +97,7 @@ def show(
     quant: str | None,
     devices_needed: int | None,
 ) -> None:
-    """Prints the answer in at most five lines, and then the tables that explain it."""
+    """Prints the answer in a few lines, and then the tables that explain it."""
     console, tried = Console(highlight=False), changes(plan)
     width = f", experts in {bits} bits" if bits else ""
     width = f", {quant}" if shape and quant else width
@@ -178,6 +181,10 @@ def _show_speed(console: Console, plan: Forecast) -> None:
         table.add_row(part.what, f"{part.us / 1000:.1f}", how)
     table.add_row("total", f"{plan.token_us / 1000:.1f}", f"{plan.tokens_per_s:.1f} tok/s")
     console.print(table)
+    if ngrams := plan.demand.table:
+        console.print(
+            f"Not included: a token reads {ngrams.reads} pages of the n-gram table from disk."
+        )
     for number, source in enumerate(sources, 1):
         console.print(f"({number}) {source}")
 

@@ -31,7 +31,9 @@ def test_a_file_of_full_size_is_accepted_and_has_the_sizes_of_its_entry(tmp_path
     found = blueprint(file).shape
     assert (found.layers, found.hidden, found.vocab) == (shape.layers, shape.hidden, shape.vocab)
     assert path.stat().st_size == pytest.approx(entry.download_bytes, rel=0.02)
-    assert installed_bytes(file, Precision()) == pytest.approx(entry.installed_bytes, rel=0.06)
+    assert installed_bytes(file, Precision()) == pytest.approx(
+        entry.installed_bytes + entry.table_bytes, rel=0.06
+    )
     path.unlink()
 
 
@@ -45,7 +47,8 @@ def test_a_small_file_is_installed_by_name_and_runs(
     Replica(small(shape_of(entry))).write(folder / f"model-{reference.selector}.gguf")
     for other in (f"mmproj-{reference.selector}", f"mtp-{reference.selector}", "model-Q2_K"):
         (folder / f"{other}.gguf").write_bytes(b"not the model")
-    monkeypatch.setattr(hub_server, "COMMIT", reference.revision)
+    if reference.revision != "main":
+        monkeypatch.setattr(hub_server, "COMMIT", reference.revision)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "ollama"))
     with hub_server.running_hub() as hub:

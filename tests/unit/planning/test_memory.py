@@ -147,7 +147,7 @@ def test_four_pis_pool_their_context_and_standby_lots_leave_room_for_it(name, le
         used = (
             each.weights + plan.demand.overhead_bytes(each.tokenizer > 0) + each.cache.bytes(wide)
         )
-        assert each.available - used >= buffer_bytes(plan.demand.hidden)  # free during a prefill
+        assert each.available - used >= buffer_bytes(plan.demand)  # free during a prefill
 
 
 def test_each_further_device_lengthens_the_context() -> None:

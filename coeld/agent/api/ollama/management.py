@@ -186,7 +186,7 @@ def _about(entry: CatalogueEntry | None) -> dict[str, Any]:
     if entry is None:
         return {}
     keys = "name", "description", "licence", "download_bytes", "kind"
-    disk_bytes = entry.installed_bytes + entry.vision_bytes
+    disk_bytes = entry.installed_bytes + entry.vision_bytes + entry.table_bytes
     return {key: getattr(entry, key) for key in keys} | {"disk_bytes": disk_bytes}
 
 

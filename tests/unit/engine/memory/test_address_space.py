@@ -21,7 +21,7 @@ PAGES = 30
 def exhaust_addresses(name: str) -> None:
     """Runs in a process of its own, which has addresses for so many more pages."""
     kv = cache_for(manifest := manifest_of(name))
-    layout, buffers = kv.layouts[16], buffer_bytes(manifest.shape.hidden)
+    layout, buffers = kv.layouts[16], buffer_bytes(manifest.shape)
     share = layout.share(
         np.broadcast_to(np.arange(manifest.shards) == 0, layout.shards.shape), range(0)
     )

@@ -35,7 +35,12 @@ def manifest_of(name: str) -> SimpleNamespace:
     demand = known.quantized_demand("Q4_0")
     return SimpleNamespace(
         demand=demand,
-        shape=SimpleNamespace(layers=demand.layers, experts=demand.experts, hidden=demand.hidden),
+        shape=SimpleNamespace(
+            layers=demand.layers,
+            experts=demand.experts,
+            hidden=demand.hidden,
+            residual_width=demand.residual_width,
+        ),
         layers=[SimpleNamespace(mixer=mixer) for mixer in known._mixers],
         caches=demand.caches,
         shards=demand.shards,

@@ -20,7 +20,7 @@ from coeld.store.store import check_name
 from coeld.ui.cli import main
 
 ROOT = Path(coeld.__file__).parent.parent
-UNPINNED = {"minicpm5-15b-a2.5b"}
+UNPINNED = {"minicpm5-15b-a2.5b", "qwen4-35b-a3b"}
 """No commit of these is known, as docs/models.md says."""
 
 
@@ -70,6 +70,8 @@ def test_shape_and_size_of_an_entry_agree(entry) -> None:
     assert demand.lot_bytes == pytest.approx(nominal.lot_bytes, rel=0.2)
     total = demand.trunk_bytes + len(demand.lots()) * demand.lot_bytes
     assert total == pytest.approx(entry.installed_bytes, rel=1e-4)
+    table_bytes = demand.table.disk_bytes if demand.table else 0
+    assert table_bytes == pytest.approx(entry.table_bytes, rel=0.01)
 
 
 @pytest.mark.parametrize("name", ["Granite-3-1B-A400M", "Granite-3.1-1B-A400M:latest"])
@@ -81,6 +83,20 @@ def test_an_entry_is_found_in_any_case_and_by_its_shape(name: str) -> None:
 def test_two_pis_hold_minicpm5(tmp_path: Path, name: str) -> None:
     where = ["--devices", "2xraspberry-pi-5", "--store", str(tmp_path)]
     assert main(["plan", "--model", name, *where]) == 0
+
+
+@pytest.mark.parametrize("name", ["Qwen4-35B-A3B", "qwen4-35b-a3b"])
+def test_four_pis_hold_qwen4_and_the_plan_names_the_disk(tmp_path: Path, capsys, name) -> None:
+    words = ["plan", "--model", name, "--devices", "4xraspberry-pi-5", "--store", str(tmp_path)]
+    assert main([*words, "--context-tokens", "16384", "--json"]) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert (plan["request_tokens"] >= 16_384, plan["offloading"]) == (True, False)
+    assert plan["disk_bytes"] == plan["weights_bytes"] + plan["ngram_table_bytes"]
+    for device in plan["devices"]:
+        least = device["lots_bytes"] + plan["ngram_table_bytes"] / 2
+        assert least < device["disk_bytes_min"] < plan["disk_bytes"]
+    assert main(words) == 0
+    assert f"Disk: {plan['disk_bytes'] / 1e9:.1f} GB" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("name", ["llama-3.2-3b-instruct", "olmoe-1b-7b"])
