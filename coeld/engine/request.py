@@ -9,6 +9,7 @@ from typing import Final, Literal, Protocol
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import PRIVATE, TOKEN_BITS, Pruning, Segment, Usage
+from coeld.engine.prefill_pace import PrefillPace
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.sampler import Sampler
 from coeld.engine.speculation import DRAFT_GAIN_MIN, prompt_lookup
@@ -94,6 +95,7 @@ class Request:
     accepted_tokens: int = 0
     prefill_s: float = 0.0
     """The batches with its prompt took this long."""
+    pace: PrefillPace | None = None
     decode_s: float = 0.0
     """This time runs from its first token to its last."""
     first_token_s: float = 0.0
@@ -174,14 +176,15 @@ class Request:
             self.reused = self.computed
 
     def report_prefill(self, demand: ModelDemand) -> None:
-        """Report how far the prompt is, and how long the rest will take at its pace so far."""
+        """Report how far the prompt is, and how long the rest will take at its recent pace."""
         total, cached = len(self.prompt), self.reused or 0
         remaining_s = None
         if self.reached >= total:
             remaining_s = 0.0
         elif self.reached > cached:
-            pace = self.prefill_s / demand.prefill_work(cached, self.reached)
-            remaining_s = pace * demand.prefill_work(self.reached, total)
+            now_s = self.committed_s
+            self.pace = self.pace or PrefillPace(cached, now_s - self.prefill_s)
+            remaining_s = self.pace.remaining_s(demand, self.reached, total, now_s)
         self.progress(PromptProgress(self.reached, cached, self.prefill_s, remaining_s))
 
     def close(self) -> None:
