@@ -218,8 +218,8 @@ class Slot:
         """Log a line for each round, and whenever standby blocks come into use or go out of it."""
         switchover, missing_bytes = state.switchover, state.auction.missing_bytes
         if missing_bytes and not state.table.missing_bytes:
-            text = f"{state.demand.name} does not fit: {missing_bytes} bytes of memory are missing."
-            self._out.append(Report(f"{text} Add a device or raise memory.budget_mb"))
+            missing = f"{max(1, round(missing_bytes / 1e6)):,} MB of memory are missing"
+            self._out.append(Report(f"{state.demand.name} does not fit: {missing}"))
         if (layout := switchover.next or switchover.layout) is None or missing_bytes:
             return
         absent = frozenset() if switchover.next else switchover.failover.absent & layout.holders
@@ -337,8 +337,12 @@ class Slot:
         self._out += map(Report, problems(demand, [self.offer_of(self.perception.me)]))
 
     def _advertise_versions(self) -> None:
-        if self.record.versions != self.rollout.versions:
-            self.advertise(updated(self.record, versions=self.rollout.versions))
+        """The rollout has no name until the model is open, but others wait for it by name."""
+        versions = self.rollout.versions
+        if not versions.name:
+            versions = Versions(self.name or "")
+        if self.record.versions != versions:
+            self.advertise(updated(self.record, versions=versions))
 
     def _advertise_rates(self, now: float) -> None:
         rates = self.rate_meter.rates(self.record.request_rates, now)

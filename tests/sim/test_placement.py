@@ -339,7 +339,7 @@ def test_a_fleet_that_cannot_hold_the_model_says_so_once_and_stays_quiet() -> No
     assert [device.node.perception.me.seq for device in world.up()] == sequences
     for device in world.up():
         (line,) = [t for _, node, t in world.reports if node == device.id and "missing" in t]
-        assert f"{device.table.missing_bytes} bytes" in line
+        assert f"{device.table.missing_bytes / 1e6:,.0f} MB" in line
 
 
 def test_bad_bids_are_ignored_and_counted() -> None:

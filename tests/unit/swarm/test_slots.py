@@ -1,9 +1,14 @@
 """A device with several open models: its record on the wire, and its offer for each model."""
 
+from random import Random
+
 import pytest
 from msgspec.structs import replace
 
 from coeld.ids import NodeId
+from coeld.sizing.facts import NodeConfig
+from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.slot import Slot
 from coeld.swarm.snapshot import Offer, offer_for
 from coeld.wire.demand import SLOTS_MAX, Installed, Priority, Release, Want
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Versions, read_record
@@ -44,3 +49,10 @@ def test_a_share_is_never_negative() -> None:
 def test_slots_are_bounded() -> None:
     with pytest.raises(ValueError, match="length"):
         read_record(replace(RECORD, models=(SECOND,) * (SLOTS_MAX + 1)).data)
+
+
+def test_a_model_that_is_still_opening_is_advertised_by_name() -> None:
+    config = NodeConfig()
+    slot = Slot(Perception(RECORD.origin, 1, config, Random(0)), 0, config, "b")
+    slot.decide(0.0)
+    assert (slot.record.opening, slot.record.versions.name) == (True, "b")
