@@ -34,6 +34,7 @@ def checks(status: dict[str, Any]) -> Iterator[Check]:
     verdict = Verdict(**status["verdict"]) if "verdict" in status else OLDER_DAEMON
     yield from _engine(status["engine"])
     yield from machine(status["sensors"], status["engine"].get("gpu"))
+    yield from _budget(status)
     yield from pause(status)
     yield from network(status)
     for one in status["bus"]["older"]:
@@ -86,6 +87,15 @@ def machine(sensors: dict[str, Any], gpu: dict[str, Any] | None = None) -> Itera
     yield from _gpu(
         [each["name"] for each in sensors["gpus"]], msgspec.convert(gpu or {}, GpuStatus)
     )
+
+
+def _budget(status: dict[str, Any]) -> Iterator[Check]:
+    """Name a configured budget, which explains a lack of memory on a machine that has plenty."""
+    if not status["agent"].get("budget_is_measured", True):
+        node = status["node"]
+        me = next(one for one in node["members"] if one["node"] == node["me"])
+        limit = f"{me['memory_budget_bytes'] / 1e6:,.0f} MB"
+        yield Check("budget", f"coeld may use {limit} of memory (memory.budget_mb in agent.toml)")
 
 
 def _gpu(names: list[str], gpu: GpuStatus) -> Iterator[Check]:

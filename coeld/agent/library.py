@@ -19,6 +19,7 @@ from coeld.store.capabilities import can_insert, can_think
 from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
+from coeld.store.staging import running_imports
 from coeld.store.store import Store
 from coeld.swarm.events import Event, ModelDeleted, StoreListed
 from coeld.swarm.update.residency import sized
@@ -37,6 +38,9 @@ class Library:
         self._store, self.root = store, store.root
         self._configured, self._emit = configured, emit
         self.listed = StoreListed((), "", False)
+        self.has_scanned = False
+        self.importing: dict[str, float | None] = {}
+        """This holds the progress of the imports that any process is running in the store."""
         self.errors: dict[str, str] = {}
         """This holds why a model cannot be listed and, under "", why the store cannot."""
         self.not_deleted: dict[str, str] = {}
@@ -84,6 +88,10 @@ class Library:
         await asyncio.to_thread(add_aliases, self._store, entries)
         await self.scan()
 
+    def source_of(self, name: str) -> str:
+        """Return what `coeld model add` installs under this name, or "" if that is not known."""
+        return next((text for text in (self._configured, name) if installed_name(text) == name), "")
+
     def warn_once(self, subject: str, error: Exception) -> None:
         """Log a failure that recurs at every scan only when it changes."""
         if self._warned.get(subject) != str(error):
@@ -102,6 +110,7 @@ class Library:
     async def scan(self) -> None:
         """Notify the node if the store has changed. Manifests are parsed in a thread."""
         async with self._scanning:
+            importing = running_imports(self._store)  # first, so that one that ends is not missed
             times = self._installed_ns()
             self._read = {n: was for n, was in self._read.items() if times.get(n) == was[0]}
             for name in times.keys() - self._read.keys():
@@ -112,6 +121,7 @@ class Library:
             aliases = self._aliases()
             default = self._default(times, aliases)
             listed = StoreListed(models, default, bool(self._configured), aliases)
+            self.has_scanned, self.importing = True, importing
             if listed != self.listed:
                 self.listed = listed
                 self._emit(listed)

@@ -124,6 +124,11 @@ class Models:
         models = [*self._residency.models.values(), *(model for model, _ in self._away().values())]
         return sorted(models, key=lambda m: (m.name != self.default, m.kind, m.name))
 
+    @property
+    def is_listed(self) -> bool:
+        """Whether the store has been scanned, and the node knows the result."""
+        return self.library.has_scanned and self._residency.store == self.library.listed
+
     async def refresh(self) -> None:
         """See what `coeld model add` has installed a moment ago."""
         await self.library.scan()
@@ -150,7 +155,7 @@ class Models:
             found = self.listed(wanted)
         if found is not None:
             return found
-        installs = pending(self._node.perception.present())
+        installs = self._pending_installs()
         named = wanted or self.default
         installing = find_name(named, installs) if named else next(iter(installs), "")
         if installing:
@@ -208,6 +213,11 @@ class Models:
             "one of these, leave model out, or install it: coeld model add."
         )
 
+    def _pending_installs(self) -> dict[str, str]:
+        here = "is being installed on this device. Ask again when that is done."
+        local = {name: f"{name} {here}" for name in self.library.importing}
+        return local | pending(self._node.perception.present())
+
     def _why_absent(self) -> str:
         name, root, errors = self.default, self.library.root, self.library.errors
         missing = (
@@ -215,7 +225,7 @@ class Models:
             f"{name or 'smollm2-135m-instruct'} --store {root}. It is opened as soon as it is "
             "there."
         )
-        installs = pending(self._node.perception.present())
+        installs = self._pending_installs()
         installing = installs.get(name or next(iter(installs), ""))
         return errors.get("") or errors.get(name) or installing or missing
 

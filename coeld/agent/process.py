@@ -15,6 +15,7 @@ import platform
 import signal
 import socket
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
@@ -42,6 +43,8 @@ from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
 from coeld.agent.joining.membership import Membership
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
+from coeld.agent.tasks import report_loop_error
+from coeld.agent.time_left import TimeLeft
 from coeld.agent.verdict import decide
 from coeld.agent.weights.transfers import Transfers
 from coeld.host import state_dir
@@ -145,6 +148,7 @@ class Agent:
         _on_signals(self._stop.set)
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
         self._home = HomeAssistant()
+        self._time_left: defaultdict[int, TimeLeft] = defaultdict(TimeLeft)
         self._started_at, self._changed = self._clock(), asyncio.Event()
         """`_changed` is set when the node does something that may change the verdict."""
         folder, key = self._where.state_dir, self._members.key
@@ -160,6 +164,7 @@ class Agent:
             await self._bus.start()
             node = node_config(self._reach, self._name, self._bus.port)
             self._node = Node(me, incarnation, node, self._rng)
+            self._bus.name_of = self._node.perception.name_of
             options = engine_options(self._reach, me, self._where)
             self._engine = EngineClient(options, self._deliver, self._engine_command)
             self._weights = Transfers(self._engine, self._node, config, self._reach.peer)
@@ -414,7 +419,11 @@ class Agent:
             "versions": {"coeld": __version__, "python": platform.python_version()},
             "node": self._node.status(shown.index),
             "models": self._models.status(),
-            "installs": installs(self._node.perception.present(), self._installer.latest),
+            "installs": installs(
+                self._node.perception.present(),
+                self._installer.latest,
+                self._models.library.importing,
+            ),
             "requests": self._queue.status(),
             "engine": {
                 "pid": self._engine.pid,
@@ -440,16 +449,19 @@ class Agent:
                 "rss_bytes": psutil.Process().memory_info().rss,
                 "uptime_s": round(self._clock() - self._started_at, 1),
                 "default_model": self._models.default,
+                "model_source": self._models.library.source_of(shown.name or self._models.default),
                 "budget_is_measured": self._config.memory.budget_mb == 0,
                 "spans": self._config.swarm.spans,
                 "state_dir": str(self._where.state_dir),
                 "store_dir": str(self._where.store_dir),
+                "store_listed": self._models.is_listed,
                 "store_trouble": self._models.library.errors.get("", ""),
                 "socket": str(self._where.socket),
             },
         }
         self._members.hide_former_members(status)
-        return status | {"verdict": decide(status, time.time())._asdict()}
+        verdict = self._time_left[shown.index].add_to(decide(status, time.time()), self._clock())
+        return status | {"verdict": verdict._asdict()}
 
 
 def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None:
@@ -457,6 +469,7 @@ def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None
     configure_logging()
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.get_loop().set_exception_handler(report_loop_error)
             runner.run(Agent(config, places(config), engine_command).run())
     except BaseExceptionGroup as group:
         error: BaseException = group

@@ -6,7 +6,14 @@ from typing import Any, Final
 
 from coeld.errors import CoeldError, RequestError
 from coeld.host.durations import duration_text
-from coeld.wire.requests import Admitted, AnswerEvent, DecodeProgress, Done, PromptProgress
+from coeld.wire.requests import (
+    Admitted,
+    AnswerEvent,
+    DecodeProgress,
+    Done,
+    Embedded,
+    PromptProgress,
+)
 
 LOG_FIRST_S: Final = 10.0
 """A prefill that takes longer than this reports its progress in the log."""
@@ -81,8 +88,8 @@ class RequestProgress:
             log.warning("%s: failed after %s, %s: %s", self._model, took, how_far, error)
 
     def _how_far(self) -> str:
-        if self.state == "waiting":
-            return "while waiting"
+        if self.state in ("waiting", "embedding"):
+            return f"while {self.state}"
         return (
             f"at {self._prefill.processed_tokens:,} of {self._prompt_tokens:,} prompt tokens "
             f"({self._prefill.cached_tokens or 0:,} cached), {self._generated_tokens:,} generated"
@@ -107,6 +114,28 @@ class RequestProgress:
             f"{done.completion_tokens:,} generated{decode}",
             done.finish_reason,
         )
+
+
+class EmbeddingProgress(RequestProgress):
+    """Follows a request for vectors or ranks, which has no events. Call `finish` at its end."""
+
+    def __init__(self, model: str, texts: int, clock: Callable[[], float]) -> None:
+        super().__init__(model, 1, clock)
+        self._texts = texts
+
+    @property
+    def state(self) -> str:
+        return "embedding"
+
+    def status(self) -> dict[str, Any]:
+        return super().status() | {"texts": self._texts}
+
+    def finish(self, found: Embedded) -> None:
+        self._answers_left = 0
+        took_s, tokens = self._clock() - self._began_s, found.prompt_tokens
+        counts = f"{self._texts:,} text{'s' * (self._texts != 1)}, {tokens:,} tokens"
+        speed = _speed_text(tokens, took_s)
+        log.info("%s: answered in %s: %s%s", self._model, duration_text(took_s), counts, speed)
 
 
 def _speed_text(tokens: int, took_s: float) -> str:

@@ -18,7 +18,7 @@ from coeld.agent.embedding_client import EncoderRequest
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.model_client import QUIET_S, ModelClient
 from coeld.agent.models import Models
-from coeld.agent.request_progress import RequestProgress
+from coeld.agent.request_progress import EmbeddingProgress, RequestProgress
 from coeld.agent.tasks import wait_at_most
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import BadRequest, CoeldError, NotCovered, Overloaded, Starting, Updating
@@ -33,7 +33,7 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
-from coeld.wire.requests import AnswerEvent, GenerationRequest
+from coeld.wire.requests import AnswerEvent, Embedded, GenerationRequest
 
 WAITING_MAX: Final = 64
 """This many requests may wait for models to be loaded: as many as the engine then queues."""
@@ -96,10 +96,8 @@ class RequestQueue:
     ) -> AsyncGenerator[AnswerEvent | None, None]:
         """Yield the events of the answers, one answer after the other. Before that, yield None
         every QUIET_S of waiting. Raises CoeldError."""
-        with (
-            self._followed(name, len(asks)) as progress,
-            self._enqueued(name, keep_alive_s) as waiter,
-        ):
+        progress = RequestProgress(name, len(asks), time.monotonic)
+        with self._followed(progress), self._enqueued(name, keep_alive_s) as waiter:
             while (client := await self._wait(waiter)) is None:
                 yield None
             for count, ask in enumerate(asks, 1):
@@ -110,8 +108,21 @@ class RequestQueue:
                         progress.take(event)
                         yield event
 
+    async def embed(self, model: Installed, order: EncoderRequest) -> Embedded:
+        """Run an embedding model or a reranker, or a chat model in its place. Raises CoeldError."""
+        progress = EmbeddingProgress(model.name, len(order.texts), time.monotonic)
+        with self._followed(progress):
+            if model.dimensions:
+                found = await self._models.embeddings.embed(model, order)
+            else:
+                async with self.using(model.name, order.keep_alive_s) as client:
+                    texts = [text or " " for text in order.texts]
+                    found = await client.embed(texts, order.truncate)
+            progress.finish(found)
+        return found
+
     def status(self) -> list[dict[str, Any]]:
-        """Describe the unfinished requests for answers, oldest first."""
+        """Describe the unfinished requests, oldest first."""
         return [progress.status() for progress in self._requests if not progress.complete]
 
     @contextlib.asynccontextmanager
@@ -157,12 +168,11 @@ class RequestQueue:
             )
 
     @contextlib.contextmanager
-    def _followed(self, name: str, answers: int) -> Iterator[RequestProgress]:
+    def _followed(self, progress: RequestProgress) -> Iterator[None]:
         """List a request in `status` while it lasts, and log how it ends."""
-        progress = RequestProgress(name, answers, time.monotonic)
         self._requests.append(progress)
         try:
-            yield progress
+            yield
         except CoeldError as exc:
             progress.log_unfinished(exc)
             raise

@@ -1,4 +1,4 @@
-"""Provides two ways to wait that asyncio lacks."""
+"""Provides two ways to wait that asyncio lacks, and the handler of the event loop's errors."""
 
 import asyncio
 import contextlib
@@ -27,3 +27,13 @@ async def wait_at_most(event: asyncio.Event, timeout_s: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
+
+
+def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error that no task has handled, unless it is that of an abandoned TLS handshake: if a
+    connection is cancelled just as its handshake fails, uvloop leaves the error in a future of its
+    own. That is normal while devices join or change their key."""
+    future = context.get("future")
+    is_bare_future = future is not None and not isinstance(future, asyncio.Task)
+    if not (is_bare_future and isinstance(context.get("exception"), OSError)):
+        loop.default_exception_handler(context)

@@ -16,6 +16,9 @@ State = Literal["ready", "starting", "degraded", "unavailable"]
 
 UNLOADED: Final = "the default model was unloaded: the next request opens it"
 SEARCHING: Final = "this device is looking for the swarm of its join token"
+DAMAGED: Final = "is missing or damaged"
+"""The store says this of a file that it cannot use."""
+STILL_ANSWERS: Final = "The model still answers."
 SEARCH_S: Final = 10.0
 """For this long after its start, a device looks for the members before it calls them away."""
 NAMED_MAX: Final = 3
@@ -31,6 +34,7 @@ class Verdict(NamedTuple):
     summary: str
     advice: str = ""
     command: str = ""
+    """The last sentence of the advice says what this does, and ends with a colon."""
     progress: float | None = None
     """This runs from 0 to 1 for the step that the summary names."""
     remaining_s: float | None = None
@@ -42,13 +46,16 @@ class Verdict(NamedTuple):
     @property
     def remedy(self) -> str:
         """Return the advice and its command as one line."""
-        return f"{self.advice} Run: {self.command}".lstrip() if self.command else self.advice
+        return f"{self.advice} {self.command}".strip()
 
 
 def decide(status: Status, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
     if _can_answer(status):
-        return next(_impairments(status, now), None) or _ready(status)
+        verdict = next(_impairments(status, now), None) or _ready(status)
+        if verdict.state == "degraded":
+            return verdict._replace(advice=f"{STILL_ANSWERS} {verdict.advice}")
+        return verdict
     if failure := _own_failure(status):
         return failure
     obstacle = _obstacle(status)
@@ -114,12 +121,16 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
     if missing := _missing_members(status, now, "degraded"):
         yield missing
     yield from _bad_paths(status)
+    for link in status["bus"]["links"]:
+        if link["external"] and not link["up"] and link["trouble"]:
+            summary = f"The MQTT broker {link['host']}:{link['port']} cannot be used."
+            yield Verdict("degraded", summary, _sentence(link["trouble"]))
     for key, advice in (("older", "Update coeld there."), ("newer", "Update coeld here.")):
         if others := status["bus"][key]:
             summary = f"The version of coeld on {_names(others)} is {key}, and incompatible."
             yield Verdict("degraded", summary, advice)
     if error := status["engine"]["load_trouble"]:
-        yield Verdict("degraded", *_load_failure(error))
+        yield _load_failure(status, "degraded", error)
     if failing := [one for one in present(status) if one["failing"]]:
         summary = f"Some weights cannot be loaded on {_names(failing)}."
         yield Verdict("degraded", summary, "Run `coeld doctor --fix` there.")
@@ -128,9 +139,7 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
         yield Verdict("degraded", summary, _sentence(at_risk))
     if status["node"]["routes"]["narrow"]:
         summary = f"Memory is short, so parts of {_model(status)} run in 4 bits: answers are worse."
-        yield Verdict(
-            "degraded", summary, "Raise memory.budget_mb, or add a device.", "coeld invite"
-        )
+        yield Verdict("degraded", summary, _more_memory(status), "coeld invite")
     avoided = status["engine"]["stats"].get("avoided", {})
     if slow := [one for one in present(status) if one["node"] in avoided]:
         summary = f"Requests avoid {_names(slow)} for now, after slow or failed replies."
@@ -152,12 +161,12 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
         return Verdict(
             state,
             "This device was removed from its swarm, or was away when another one was.",
-            f"To join again, get a CODE with `coeld invite` on {_name(rekeyed[0])}.",
+            f"To join again, get a CODE with `coeld invite` on {_name(rekeyed[0])}, then run:",
             "coeld leave && coeld join CODE",
         )
     if rekeyed:
         summary = f"The swarm's key has changed, and has not reached {_names(rekeyed)}."
-        advice = "Invite it again, and run `coeld leave` and `coeld join CODE` there."
+        advice = "Run `coeld leave` and `coeld join CODE` there, with a CODE from:"
         return Verdict(state, summary, advice, "coeld invite")
     if network["encrypted"] and status["agent"]["uptime_s"] < SEARCH_S:
         return Verdict("starting", f"This device is looking for {_names(missing)}.")
@@ -167,7 +176,7 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
     advice = f"Switch {them} on, and check that coeld runs there"
     if state == "unavailable" or not network["encrypted"]:  # a removal would mend nothing
         return Verdict(state, summary, f"{advice}.")
-    advice += f"; or remove {them}, if {they_are} gone for good."
+    advice += f". Only if {they_are} gone for good, remove {them} from the swarm:"
     return Verdict(state, summary, advice, _removal(missing))
 
 
@@ -178,12 +187,13 @@ def _never_met(status: Status, state: State) -> Verdict | None:
         return None
     is_cut_off = any(path["address"] is None for path in network["paths"])
     if state == "unavailable":  # a stored address may be outdated, so it counts only in need
-        is_cut_off |= any(not link["up"] for link in status["bus"]["links"])
+        is_new = status["agent"]["uptime_s"] < SEARCH_S  # the first records may be on their way
+        is_cut_off |= any(is_new or not link["up"] for link in status["bus"]["links"])
     if not is_cut_off:
         return None
     if status["agent"]["uptime_s"] < SEARCH_S:
         return Verdict("starting", "This device is looking for the rest of its swarm.")
-    advice = "Switch the others on, and see which addresses were tried."
+    advice = "Switch the others on, and see which addresses were tried:"
     return Verdict(state, "This device cannot reach the rest of its swarm.", advice, "coeld doctor")
 
 
@@ -201,19 +211,23 @@ def _removal(missing: Sequence[Status]) -> str:
 
 
 def _bad_paths(status: Status) -> Iterator[Verdict]:
-    running = {one["node"] for one in present(status)}
+    """A device that has just fallen silent is more likely off than cut off, and soon counts as
+    away."""
+    running = {one["node"] for one in present(status) if one["status"] == "alive"}
     paths = [path for path in status["network"]["paths"] if path["node"] in running]
     if cut := [path for path in paths if path["address"] is None]:
         summary = f"This device cannot reach {_names(cut)} directly."
-        yield Verdict("degraded", summary, "See which addresses were tried.", "coeld doctor")
+        yield Verdict("degraded", summary, "See which addresses were tried:", "coeld doctor")
     if one_way := [path for path in paths if path["reaches_us"] is False]:
         yield Verdict("degraded", f"{_names(one_way)} cannot reach this device.", ONE_WAY)
     if slower := [path for path in paths if path["lost_cable"]]:
-        way = "Wi-Fi" if slower[0]["kind"] == "wifi" else "a VPN"
+        way = "Wi-Fi" if slower[0]["kind"] == "wifi" else "a virtual network"
         yield Verdict(
             "degraded",
             f"The link to {_names(slower)} fell back from a cable to {way}, which is slower.",
-            "Check the cable at both ends; coeld returns to it by itself.",
+            "Check the cable at both ends: coeld returns to it by itself. Only if it is meant "
+            "to stay out, silence this warning:",
+            "coeld doctor --accept-links",
         )
 
 
@@ -223,7 +237,10 @@ def _own_failure(status: Status) -> Verdict | None:
         return Verdict("unavailable", "The model store cannot be read.", _sentence(error))
     if status["engine"]["failed"] and not status["weights"]["download"]:
         summary = f"{_model(status)} cannot be opened."
-        return Verdict("unavailable", summary, _sentence(status["engine"]["trouble"]))
+        error = status["engine"]["trouble"]
+        if DAMAGED in error:
+            return Verdict("unavailable", summary, *_repair(status))
+        return Verdict("unavailable", summary, _sentence(error))
     return None
 
 
@@ -232,18 +249,20 @@ def _obstacle(status: Status) -> Verdict | None:
     model = _model(status)
     if status["weights"]["download"] or any(one["device"] for one in status["installs"]):
         return None
+    if not status["agent"]["store_listed"] or _opening_elsewhere(status):
+        return None
     if missing_bytes := status["node"]["routes"]["missing_bytes"]:
+        who = "The devices have" if present(status)[1:] else "This device has"
         return Verdict(
             "unavailable",
-            f"The devices have too little memory for {model}.",
-            f"{max(1, round(missing_bytes / 1e6)):,} MB are missing: raise memory.budget_mb, "
-            "choose a smaller model, or add a device.",
+            f"{who} too little memory for {model}.",
+            f"{max(1, round(missing_bytes / 1e6)):,} MB are missing. {_more_memory(status)}",
             "coeld invite",
         )
     if lost := status["node"]["lost_weights"]:
         return Verdict("unavailable", f"Some weights of {model} are lost.", _sentence(lost))
     if error := status["engine"]["load_trouble"] or status["weights"]["error"]:
-        return Verdict("unavailable", *_load_failure(error))
+        return _load_failure(status, "unavailable", error)
     if status["installs"]:
         summary = f"Installing {status['installs'][0]['name']} has failed."
         return Verdict("unavailable", summary, _sentence(status["engine"]["trouble"]))
@@ -251,18 +270,59 @@ def _obstacle(status: Status) -> Verdict | None:
         one["default"] and one["devices"] for one in status["models"]
     ):
         return None
-    name, store = status["agent"]["default_model"], status["agent"]["store_dir"]
-    join = ", or join a swarm that has one: `coeld invite` there, `coeld join CODE` here"
+    name = status["agent"]["default_model"]
+    join = "Join a swarm that has one (`coeld invite` there, `coeld join CODE` here), or install"
     return Verdict(
         "unavailable",
         f"{name} is not installed." if name else "No model is installed.",
-        f"Install a model{'' if status['network']['encrypted'] else join}.",
-        shlex.join(["coeld", "model", "add", name or FIRST_MODEL, "--store", store]),
+        f"{'Install' if status['network']['encrypted'] else join} {'it' if name else 'a model'}:",
+        _add_command(status, name),
     )
 
 
-def _load_failure(error: str) -> tuple[str, str, str]:
-    return "Some weights cannot be loaded on this device.", _sentence(error), "coeld doctor --fix"
+def _more_memory(status: Status) -> str:
+    """Advise on a lack of memory. The command that follows is `coeld invite`."""
+    add = "add a device: run `coeld join CODE` there, with a CODE from:"
+    if status["agent"]["budget_is_measured"]:
+        return f"End other programs, choose a smaller model, or {add}"
+    me = next(one for one in present(status) if one["node"] == status["node"]["me"])
+    return (
+        f"coeld may use {me['memory_budget_bytes'] / 1e6:,.0f} MB here: raise memory.budget_mb in "
+        f"agent.toml, choose a smaller model, or {add}"
+    )
+
+
+def _add_command(status: Status, name: str) -> str:
+    """SOURCE stands for a file or repository that the daemon does not know."""
+    source = status["agent"]["model_source"] if name else FIRST_MODEL
+    words = [source] if source else ["SOURCE", "--name", name]
+    return shlex.join(["coeld", "model", "add", *words, "--store", status["agent"]["store_dir"]])
+
+
+def _opening_elsewhere(status: Status) -> list[Status]:
+    """Return the other devices that will offer their memory once they have opened the model."""
+    others = (one for one in present(status) if one["node"] != status["node"]["me"])
+    if not status["node"]["routes"]["missing_bytes"]:
+        return []
+    return [one for one in others if one["opening"] and one["versions"]["model"] == _model(status)]
+
+
+def _load_failure(status: Status, state: State, error: str) -> Verdict:
+    summary = "Some weights cannot be loaded on this device."
+    if DAMAGED in error:
+        return Verdict(state, summary, *_repair(status))
+    return Verdict(state, summary, f"{_sentence(error)} Check all files:", "coeld doctor --fix")
+
+
+def _repair(status: Status) -> tuple[str, str]:
+    """Return the advice and the command for damaged files. `doctor --fix` deletes them, which helps
+    only if another device can supply them."""
+    name, me = _model(status), status["node"]["me"]
+    cause = "Some of the model's files are missing or damaged"
+    if any(one["name"] == name and one["devices"] == [me] for one in status["models"]):
+        advice = f"{cause}, and no running device has a copy. Repeat its installation:"
+        return advice, _add_command(status, name)
+    return f"{cause}. Find them all, so that other devices replace them:", "coeld doctor --fix"
 
 
 def _starting(status: Status, now: float) -> Verdict:
@@ -275,9 +335,13 @@ def _starting(status: Status, now: float) -> Verdict:
     if install and not status["node"]["model"]:
         summary = f"{install['name']} is being installed on {install['device']}."
         return Verdict("starting", summary, progress=install["progress"])
+    if opening := _opening_elsewhere(status):
+        return Verdict("starting", f"{model} is being fetched or opened on {_names(opening)}.")
+    if not status["agent"]["store_listed"] and not status["node"]["model"]:
+        return Verdict("starting", "This device is reading its model store.")
     if status["engine"]["restarts"] and status["engine"]["trouble"]:
         return Verdict("starting", _sentence(status["engine"]["trouble"]))
-    progress = routes["covered"] / routes["total"] if routes["covered"] else None
+    progress = routes["covered"] / routes["total"] if routes["epoch"] else None
     if (missing := away(status)) and status["agent"]["uptime_s"] >= SEARCH_S:
         summary = f"{_absence(missing, now)}, and the rest of the swarm is taking over."
         return Verdict("starting", summary, progress=progress)

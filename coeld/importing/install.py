@@ -13,7 +13,7 @@ from msgspec import structs
 
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
-from coeld.importing.progress import Progress
+from coeld.importing.progress import Progress, stage_of
 from coeld.importing.sources.resolve import ModelSource
 from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
@@ -37,6 +37,7 @@ def install(
     """Installs, updates or repairs a chat model or an embedding model. Raises CoeldError."""
     try:
         with staged(store, name) as staging:
+            hooks = replace(hooks, progress=_shared(hooks.progress, staging))
             try:
                 if options.part:
                     return _add_part(staging, source, name, options.part, options, hooks)
@@ -56,6 +57,19 @@ def install(
             f"cannot use {exc.filename or store.root} ({exc.strerror or exc}): check the disk and "
             "the permissions, then run the same command again."
         ) from exc
+
+
+def _shared(progress: Progress, staging: Staging) -> Progress:
+    """Also reports to a daemon on this store. Stages overlap, so the one furthest behind counts."""
+    shares: dict[str, float] = {}
+
+    def report(done: int, total: int, what: str) -> None:
+        if total and what not in PARTS.values():  # a part counts its own bytes, from 0 again
+            shares[stage_of(what)] = done / total
+            staging.report(min(shares.values()))
+        progress(done, total, what)
+
+    return report
 
 
 def _import(

@@ -3,6 +3,8 @@
 The folder holds the import's journal, its downloads, and the list of the blobs it has stored.
 """
 
+import fcntl
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,6 +23,8 @@ from coeld.store.store import (
 
 UNNAMED: Final = "unnamed"
 """This name stands for the interrupted imports of older versions, which recorded none."""
+PROGRESS: Final = "progress"
+"""An import locks this file while it runs, and keeps in it how far it is, in thousandths."""
 
 
 class NothingToInstall(ModelError):
@@ -38,6 +42,28 @@ class Staging(Store):
         self.downloads = self.partial / "downloads"
         self.reserved = False
         self.peak_bytes = 0
+        self._progress_file: int | None = None
+        self._thousandths = -1
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """List this import in `running_imports`. The lock ends with the process, however that
+        ends."""
+        with (self.partial / PROGRESS).open("wb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            self._progress_file = file.fileno()
+            try:
+                yield
+            finally:
+                self._progress_file = None
+
+    def report(self, progress: float) -> None:
+        """Tell other processes how far the import is, from 0 to 1."""
+        thousandths = int(1000 * progress)
+        if self._progress_file is not None and thousandths != self._thousandths:
+            self._thousandths = thousandths
+            with suppress(OSError):  # the import itself reports a full disk
+                os.pwrite(self._progress_file, b"%4d" % thousandths, 0)
 
     def reserve(self, peak_bytes: int) -> None:
         """Check the space for the whole import, less what it has already. Raises DiskFull."""
@@ -82,13 +108,28 @@ def staged(store: Store, name: str) -> Iterator[Staging]:
         for path in staging.partial.glob("*.tmp"):
             path.unlink()
         try:
-            yield staging
+            with staging.running():
+                yield staging
         except BaseException as exc:
             resumable = (resumed or staging.reserved) and not isinstance(exc, NothingToInstall)
             if not (resumable and staging.has_progress()):
                 staging.discard()
             raise
         staging.discard()
+
+
+def running_imports(store: Store) -> dict[str, float | None]:
+    """Returns the progress of each import that a process is running, or None if it is unknown."""
+    found: dict[str, float | None] = {}
+    with suppress(OSError):  # the folder of an import that has just ended is gone
+        for folder in store.imports():
+            with suppress(FileNotFoundError), (folder / PROGRESS).open("rb") as file:
+                try:
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    text = file.read(4).strip()
+                    found[folder.stem] = int(text) / 1000 if text.isdigit() else None
+    return found
 
 
 def unfinished(store: Store) -> dict[str, int]:

@@ -45,6 +45,10 @@ class NeighbourLost(Event, frozen=True):
     node: NodeId
 
 
+class KeyChanging(Event, frozen=True):
+    """The swarm is changing its key, so all devices are about to reconnect."""
+
+
 class BrokersReached(Event, frozen=True):
     """The last external broker has gone (`any` is False), or the first is back.
 

@@ -20,6 +20,7 @@ from coeld.swarm.events import (
     Effect,
     EngineStopped,
     Event,
+    KeyChanging,
     LinksMeasured,
     MessageReceived,
     ModelEvent,
@@ -231,6 +232,8 @@ class Node:
                 self.perception.lost(node, now)
             case BrokersReached(reached):
                 self.perception.membership.listen(reached, now)
+            case KeyChanging():
+                self.perception.membership.excuse(now)
             case Moved(host, addresses):
                 data_host = host if me.data_host else ""
                 moved = updated(me, host=host, data_host=data_host, addresses=addresses)

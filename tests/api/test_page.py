@@ -218,7 +218,7 @@ def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
     way, spare, nobody, names, dead = browser.run(shown)
     assert way == [me] * 10 + [near] * 11 + [None] * 9
     assert [at for at, node in enumerate(spare) if node == near] == [8, 9]
-    assert (nobody, dead) == (9, ["gone"])
+    assert (nobody, dead) == (9, ["away"])
     assert "<b>me</b>" in names
 
 

@@ -74,7 +74,7 @@ def test_an_unplugged_member_is_named_is_removed_and_joins_again(
         headline = f"degraded: {found['summary']}"
         assert headline in coeld(attic, "coeld status")[1]
         code, output = coeld(attic, "coeld doctor")
-        assert (code, f"-- swarm: {headline}" in output) == (1, True)
+        assert (code, f"!! swarm: {headline}" in output) == (1, True)
         attic.wait(lambda _: headline in attic.log)
         assert attic.log.count(headline) == 1
 
@@ -136,7 +136,7 @@ def test_a_device_with_too_little_memory_invites_an_empty_one(
     empty = Device(tmp_path / "empty", tmp_path / "none", network=network, memory=memory)
     with running(small, empty):
         assert "`coeld join CODE` here" in verdict(empty, "unavailable: No model")["advice"]
-        found = verdict(small, "unavailable: The devices have too little memory")
+        found = verdict(small, "unavailable: This device has too little memory")
         code = json.loads(coeld(small, f"{found['command']} --json")[1])["code"]
         assert coeld(empty, f"coeld join {code} --at 127.0.0.1:{port}")[0] == 0
         for device in (small, empty):

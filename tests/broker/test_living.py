@@ -126,7 +126,7 @@ def test_who_is_alone_names_devices_of_another_swarm(tmp_path: Path, coeld: Comm
         alone.wait(lambda status: status["bus"]["apart"] and "swarm.name" in str(status["advice"]))
         said = coeld(alone, "status", "--verbose")
     assert "127.0.0.1 is in another swarm, 'attic'" in said
-    assert "other devices cannot reach this one" in said
+    assert "this device works alone" in said
 
 
 @pytest.mark.slow

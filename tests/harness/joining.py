@@ -105,7 +105,7 @@ class Device:
             return HttpPeer(HOST, record.blob_port, lambda: credentials.http, **names)
 
         calls = lambda: [(HOST, self.port)], listener.renewed, lambda _address: None, peer
-        self.members.begin(Session(identity.node, credentials, *calls))
+        self.members.begin(Session(identity.node, credentials, *calls, lambda: None, lambda: None))
         stack.callback(self.members.close)
         version = identity.node, identity.incarnation, 1
         self.record = DeviceRecord(*version, self.name, host=HOST, blob_port=self.port)

@@ -14,7 +14,7 @@ def member(number: int, **fields: Any) -> dict[str, Any]:
     usual = {
         "node": f"{number:016x}", "name": f"raspberry-pi-in-the-attic-{number}", "status": "alive",
         "serving": 120, "narrow": 0, "memory_budget_bytes": 200, "cpu_load_percent": 100,
-        "celsius": 61, "engine": True, "sparing": False, "failing": False,
+        "celsius": 61, "engine": True, "sparing": False, "failing": False, "opening": False,
     }  # fmt: skip
     return usual | fields
 
@@ -62,7 +62,8 @@ def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[
         "versions": {"coeld": "1"},
         "agent": {
             "rss_bytes": 1, "uptime_s": 600, "default_model": "tiny", "store_dir": "/my models",
-            "store_trouble": "",
+            "store_trouble": "", "store_listed": True, "model_source": "",
+            "budget_is_measured": False,
         },
         "api": {"requests": 3, "completed": 2, "broken": 1},
         "bus": {

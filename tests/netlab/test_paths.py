@@ -82,6 +82,18 @@ def test_a_cable_is_pulled_in_mid_answer_and_plugged_in_again(home: Home, silent
 
 
 @pytest.mark.slow
+def test_a_cable_that_stays_out_is_accepted_for_both_ends_with_one_command(home: Home) -> None:
+    _, cable = wifi_and_cable(home)
+    home.run()
+    home.uses("eth0")
+    cable[0].pull()
+    for daemon in (home.a, home.b):
+        status = daemon.wait(lambda status: "from a cable" in status["verdict"]["summary"])
+    assert "ok swarm: ready" in home.b.coeld(*status["verdict"]["command"].split()[1:])
+    assert home.a.wait()["verdict"]["state"] == "ready"
+
+
+@pytest.mark.slow
 def test_a_cable_that_is_plugged_in_later_takes_over(home: Home) -> None:
     wifi = home.connect(WIFI, "wlan0", "192.168.1.2{}/24", gateway=ROUTER)
     home.run()

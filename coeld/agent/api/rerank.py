@@ -17,6 +17,7 @@ from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import read
 from coeld.agent.embedding_client import EncoderRequest
 from coeld.agent.models import Models
+from coeld.agent.request_queue import RequestQueue
 from coeld.errors import BadRequest
 
 PATHS: Final = "/v1/rerank", "/v2/rerank", "/rerank", "/v1/reranking", "/reranking"
@@ -43,17 +44,17 @@ class RerankBody(Struct, kw_only=True):
     keep_alive: float | str | None = None
 
 
-def routes(models: Models, answering: Answering) -> list[Route]:
-    return [answering.post(path, partial(_rerank, models)) for path in PATHS]
+def routes(models: Models, queue: RequestQueue, answering: Answering) -> list[Route]:
+    return [answering.post(path, partial(_rerank, models, queue)) for path in PATHS]
 
 
-async def _rerank(models: Models, body: bytes) -> Response:
+async def _rerank(models: Models, queue: RequestQueue, body: bytes) -> Response:
     params = read(body, RerankBody)
     texts = _texts(params)
     model = await models.find_for("reranker", params.model)
     keep_s = keep_alive_s(params.keep_alive)
     order = EncoderRequest(model.name, texts, params.truncate is not False, keep_s, params.query)
-    found = await models.embeddings.embed(model, order)
+    found = await queue.embed(model, order)
     ranked = _ranked([logit for (logit,) in found.vectors], params)
     if params.documents is None:
         rows = [{"index": i, "score": score} for i, score in ranked.items()]

@@ -86,11 +86,8 @@ class Texts:
         texts, keep_s = texts_of(params), keep_alive_s(params.keep_alive)
         if model.dimensions:
             _check_dimensions(params.dimensions, model.dimensions)
-            order = EncoderRequest(model.name, texts, params.truncate is not False, keep_s)
-            found = await self._models.embeddings.embed(model, order)
-        else:
-            async with self._queue.using(model.name, keep_s) as client:
-                found = await client.embed([text or " " for text in texts], bool(params.truncate))
+        truncate = bool(model.dimensions) if params.truncate is None else params.truncate
+        found = await self._queue.embed(model, EncoderRequest(model.name, texts, truncate, keep_s))
         return model, found._replace(vectors=[_cut(v, params.dimensions) for v in found.vectors])
 
     async def _openai_embed(self, body: bytes) -> Response:

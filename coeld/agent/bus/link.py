@@ -112,6 +112,8 @@ class BrokerLink:
                     link_errors.explain_external if self.external else link_errors.explain_neighbour
                 )
                 self._why_down = explain(exc) if isinstance(exc, aiomqtt.MqttError) else ""
+                if self._attempt.expired():  # `renew` has ended it, so the broker is not at fault
+                    pause_s = PAUSE_S[0]
                 if self._why_down:
                     self._log_failure(exc, clock() - down_since)
             _raise_if_cancelled()

@@ -44,7 +44,8 @@ from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import Broker, broker_at, split_address
-from coeld.swarm.events import BrokersReached, Event, MessageReceived, NeighbourLost
+from coeld.swarm.events import BrokersReached, Event, KeyChanging, MessageReceived, NeighbourLost
+from coeld.swarm.perception.members import REKEY_S
 from coeld.trust import SEALED
 from coeld.wire.records import Message, decode, encode, foreign_sender
 
@@ -97,6 +98,8 @@ class ControlBus:
         """Link numbers start at random, so that a twin's links do not displace ours at a broker."""
         self.paths: PathFinder | None = None
         """If it is None, a device is reached at the address that it advertises."""
+        self.name_of: Callable[[NodeId], str] = str
+        """It names a device for the log."""
         self._wanted: dict[NodeId, Address | None] = {}
         """It maps the devices to listen to onto their addresses; None while no path is chosen."""
         self._repeats = Repeats()
@@ -221,6 +224,12 @@ class ControlBus:
         for link in self._links.values():
             if lost and link.external:
                 link.renew()
+
+    def rekeying(self) -> None:
+        """The members change the swarm's key, though not at the same moment. Broken links and
+        messages that cannot be opened are normal meanwhile."""
+        self._rejections.log_nothing_until(self._clock() + REKEY_S)
+        self._deliver(KeyChanging())
 
     def renewed(self) -> None:
         """Reconnect after a change of the swarm's key, which cuts off devices without the new
@@ -363,7 +372,8 @@ class ControlBus:
             if message.sender != sender or message.swarm != self._swarm.name:
                 raise FrameError("sender or swarm contradict the topic")
         except FrameError as exc:
-            self._rejections.count_malformed(sender, exc, self._clock())
+            name = self.name_of(NodeId(sender))
+            self._rejections.count_malformed(sender, name, exc, self._clock())
             return
         self._rejections.note_same_version(sender)
         if link.external is None and link.node != sender:

@@ -22,7 +22,7 @@ class Rejections:
         self._malformed: Counter[str] = Counter()
         self._older: dict[str, dict[str, str]] = {}
         self._newer: dict[str, dict[str, str]] = {}
-        self._malformed_logged_at = -math.inf
+        self._quiet_until = -math.inf
         self._loop_logged_at = -math.inf
 
     def status(self) -> dict[str, Any]:
@@ -32,12 +32,16 @@ class Rejections:
             "newer": list(self._newer.values()),
         }
 
-    def count_malformed(self, sender: str, error: FrameError, now: float) -> None:
+    def log_nothing_until(self, until: float) -> None:
+        """Only count malformed messages until then."""
+        self._quiet_until = max(self._quiet_until, until)
+
+    def count_malformed(self, sender: str, name: str, error: FrameError, now: float) -> None:
         has_room = sender in self._malformed or len(self._malformed) < SENDERS_MAX
         self._malformed[sender if has_room else "others"] += 1
-        if now - self._malformed_logged_at >= WARNING_INTERVAL_S:
-            self._malformed_logged_at = now
-            log.warning("ignored a malformed message from %s: %s", sender, error)
+        if now >= self._quiet_until:
+            self._quiet_until = now + WARNING_INTERVAL_S
+            log.warning("ignored a malformed message from %s: %s", name, error)
 
     def note_other_version(self, node: str, host: str, sender: ForeignSender) -> None:
         """List a device that speaks another version of the protocol, and log that once."""

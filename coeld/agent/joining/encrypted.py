@@ -89,6 +89,8 @@ class EncryptedEndpoint(Endpoint):
             renewed=self._renewed,
             introduce=lambda address: self._bus.introduce(address),
             peer=self.peer,
+            rekeying=lambda: self._bus.rekeying(),
+            accept_links=self._paths.accept_links,
         )
         members.begin(session)
 

@@ -96,8 +96,8 @@ class PlainEndpoint(Endpoint):
         self.blob_port = self._blobs.getsockname()[1]
         if is_loopback(network.host):
             self.advice = (
-                "other devices cannot reach this one: run `coeld invite` on the first device of a "
-                "swarm, then `coeld join CODE` on each other"
+                "this device works alone. To form a swarm, run `coeld invite` on the first device, "
+                "then `coeld join CODE` on each other"
             )
             log.info("%s", self.advice)
 

@@ -65,6 +65,10 @@ class _Left(Struct):
     device: Node
 
 
+class _AcceptLinks(Struct):
+    """Forms the empty body of PUT /links/accept."""
+
+
 class Membership:
     """Handles a device's membership requests, over all restarts of the agent in this process."""
 
@@ -91,6 +95,7 @@ class Membership:
             "/join": self._join,
             "/leave": self._leave,
             "/remove": self._remove,
+            "/links/accept": self._accept_links,
             "/tokens/create": self._tokens.create,
             "/tokens/list": self._tokens.describe,
             "/tokens/revoke": self._tokens.revoke,
@@ -100,6 +105,7 @@ class Membership:
         handlers = {
             "/key": self._receive_key,
             "/left": self._receive_left,
+            "/links/accept": self._receive_accepted_links,
             TOKENS_PATH: self._tokens.take,
         }
         self.for_devices = [Route(path, take, methods=["PUT"]) for path, take in handlers.items()]
@@ -246,6 +252,7 @@ class Membership:
         ]
         for device in filter(None, ids or (removal.device,)):
             await self._retire(device)
+        session.rekeying()
         missed = await _put_to_all(staying, "/key", new)
         for peer in missed:
             self._spawn(self._resend_key(peer, new))
@@ -271,6 +278,15 @@ class Membership:
         finally:
             if not has_key:
                 self.roster.forget(each.id for each in self.roster.away if each.id == peer.node)
+
+    async def _accept_links(self, _: Any) -> dict[str, Any]:
+        """Make all running members take their present links as the intended ones."""
+        missed = []
+        if session := self._state.session:
+            session.accept_links()
+            peers = [*map(session.peer, self._state.present())]
+            missed = await _put_to_all(peers, "/links/accept", _AcceptLinks())
+        return {"missed": [peer.name or peer.node for peer in missed]}
 
     # Requests from other devices
 
@@ -299,6 +315,8 @@ class Membership:
             return Response(status_code=400)
         if self.key is None:  # it has left, and hands over
             return Response(status_code=410)
+        if session := self._state.session:
+            session.rekeying()
         self._spawn(self._adopt_soon(new))
         return Response(status_code=204)
 
@@ -313,6 +331,11 @@ class Membership:
         if self.key:
             with contextlib.suppress(OSError):  # an outdated address only costs attempts
                 self._state.save(self._without_former_neighbours(self.key))
+        return Response(status_code=204)
+
+    async def _receive_accepted_links(self, _: Request) -> Response:
+        if session := self._state.session:
+            session.accept_links()
         return Response(status_code=204)
 
     async def _adopt_soon(self, new: _NewKey) -> None:

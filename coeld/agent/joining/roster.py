@@ -3,7 +3,8 @@
 Gossip forgets a device soon after it has gone. `members.json` remembers it until it is removed, so
 that `coeld remove` can tell a lost device from a typo and name who would be locked out. The list
 grants nothing: only the swarm's key does. It is written at once when a member is added or
-forgotten, and otherwise rarely, to spare SD cards.
+forgotten, and otherwise rarely, to spare SD cards. After a power loss, the saved time of a member
+that was running may therefore be a day old: such a member counts as away since this device's start.
 """
 
 import logging
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from coeld.errors import StartError
 from coeld.host.small_files import replace_file
@@ -48,6 +49,8 @@ class RosterEntry(Struct, frozen=True):
 class _File(Struct):
     members: tuple[RosterEntry, ...]
     version: int = VERSION
+    running: tuple[Node, ...] = ()
+    """These members were present when the file was written, and may have been for long after."""
 
 
 class Roster:
@@ -56,7 +59,10 @@ class Roster:
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / FILE
-        self._members = {member.id: member for member in _read(self._path)}
+        saved = _read(self._path)
+        self._members = {member.id: member for member in saved.members}
+        self._outdated = {*saved.running}
+        """The first `update` corrects the times of these members."""
         self._present: dict[NodeId, int] = {}
         """Holds the incarnation of each member that the last `update` saw."""
         self._forgotten: dict[NodeId, int] = {}
@@ -88,6 +94,10 @@ class Roster:
         """Note the devices that are present at Unix time `now`."""
         records = [r for r in present if self._forgotten.get(r.origin) != r.incarnation]
         seen = {record.origin: record.incarnation for record in records}
+        for node in self._outdated & self._members.keys():
+            self._members[node] = structs.replace(self._members[node], last_seen=int(now))
+            self._changed = True
+        self._outdated.clear()
         added = not seen.keys() <= self._members.keys()
         self._changed |= not self._present.keys() <= seen.keys()
         self._present = seen
@@ -122,14 +132,16 @@ class Roster:
         self.former.clear()
 
     def flush(self) -> None:
-        """Write the changes that `update` has held back."""
-        if self._changed:
+        """Write what `update` has held back, because this device stops watching the members."""
+        if self._changed or self._present:
+            self._present = {}
             self._write()
 
     def _write(self) -> None:
         self._changed = False
+        content = _File(tuple(self.members), running=(*self._present, *self._outdated))
         try:
-            replace_file(self._path, msgspec.json.encode(_File(tuple(self.members))).decode())
+            replace_file(self._path, msgspec.json.encode(content).decode())
         except OSError as exc:
             log.warning("the list of members cannot be saved in %s: %s", self._path, exc)
 
@@ -139,11 +151,11 @@ def _addresses(record: DeviceRecord) -> tuple[str, ...]:
     return tuple(joined_address(*address) for address in announced)
 
 
-def _read(path: Path) -> tuple[RosterEntry, ...]:
+def _read(path: Path) -> _File:
     try:
-        return read_versioned(path, _File, VERSION).members
+        return read_versioned(path, _File, VERSION)
     except FileNotFoundError:
-        return ()
+        return _File(())
     except (OSError, UnicodeDecodeError, msgspec.DecodeError, StartError) as exc:
         log.warning("%s cannot be read, so the list of members starts empty: %s", path, exc)
-        return ()
+        return _File(())

@@ -50,6 +50,10 @@ class Session:
     """Starts to gossip with the member at an address."""
     peer: Callable[[DeviceRecord], http_client.HttpPeer]
     """Returns a member's HTTP server, on the best path and with a check of its certificate."""
+    rekeying: Callable[[], None]
+    """Announces that connections are about to break, because the members change their key."""
+    accept_links: Callable[[], None]
+    """Stops reporting the cables that are lost now."""
 
 
 class SwarmState:
@@ -121,6 +125,7 @@ class SwarmState:
         self.save(key)
         self.withdraw_invitation()
         if session:
+            session.rekeying()
             session.credentials.use(key)
             session.renewed()
 

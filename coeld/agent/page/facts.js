@@ -51,6 +51,7 @@ function device(status, others, member, layers, groups, links) {
   const otherBytes = others.reduce((sum, other) => sum + servedBytes(other.node, node), 0);
   const served = servedBytes(status.node, node) + otherBytes;
   const own = node === me ? status.sensors.heat?.celsius : 0;
+  const path = status.network.paths.find((one) => one.node === node);
   const where = (holds) => groups.flatMap((group, at) => (holds(group, at) ? [at] : []));
   return {
     node, here, mine: node === me, state: member.status, colour: colourOf(node),
@@ -58,6 +59,7 @@ function device(status, others, member, layers, groups, links) {
     layers: where((group) => group.length === 1 && computes(group, node)),
     partial: where((group) => group.length > 1 && computes(group, node)),
     standby: where((group, at) => group.length && !computes(group, node) && layers[at].has(node)),
+    share: Math.round((100 * groups.flat().reduce((sum, one) => sum + (one.node === node ? one.share : 0), 0)) / (groups.length || 1)),
     otherBytes,
     heldBytes: member.offload_bytes ? Math.min(served, member.memory_budget_bytes) : served,
     onDiskBytes: member.offload_bytes ? Math.max(0, served - member.memory_budget_bytes) : 0,
@@ -66,7 +68,26 @@ function device(status, others, member, layers, groups, links) {
     load: member.cpu_load_percent,
     celsius: own || member.celsius || 0,
     link: links.get(node),
+    path,
+    trouble: (here && path && (path.lost_cable ? "lost its cable link" : !path.address && "no direct link")) || "",
   };
+}
+
+/** The devices that gossip knows, and the members that only the swarm's list still has. */
+function everyone({ node, network }) {
+  const known = new Set(node.members.map((member) => member.node));
+  const away = network.members.filter((member) => !known.has(member.node));
+  return [...node.members, ...away.map((member) => ({ ...member, status: "dead" }))];
+}
+
+/** The model with its speed and context, as `coeld status` words it. */
+function modelLine({ node, engine }) {
+  const { measured_us: measured, predicted_us: predicted } = engine.token ?? {};
+  const about = [
+    (measured || predicted) && `${(1e6 / (measured || predicted)).toFixed(1)} tok/s ${measured ? "measured" : "predicted"}`,
+    engine.context_tokens && `context ${engine.context_tokens.toLocaleString("en")} tokens`,
+  ];
+  return node.model ? [node.model.name, about.filter(Boolean).join(", ")].filter(Boolean).join(": ") : "";
 }
 
 /** Everything that is shown of the swarm. `others` has the /status of each other open model. */
@@ -79,11 +100,12 @@ export function facts(status, others = []) {
   const couldTakeOver = (held, at) =>
     [...held].find(([one, count]) => count >= node.model.experts && !computes(groups[at], one))?.[0] ?? null;
   return {
-    model: node.model?.name ?? "",
+    model: modelLine(status),
     groups,
     spare: layers.map(couldTakeOver),
-    devices: node.members.map((member) => device(status, others, member, layers, groups, links)),
+    devices: everyone(status).map((member) => device(status, others, member, layers, groups, links)),
     layout: node.routes.next ? `preparing ${node.routes.next}` : node.routes.summary ?? "",
+    requests: status.requests ?? [],
     running: engine.stats?.requests ?? 0,
     tokenUs: engine.stats?.token_us || engine.token?.predicted_us || 0,
   };

@@ -95,13 +95,13 @@ function spokes({ groups, devices }, where, colour) {
 function bubble(device, turn, size) {
   const [x, y] = point(turn, AWAY);
   const hot = device.celsius >= 75 ? "hot" : "";
-  const node = svg("g", { class: `device c${device.colour} ${device.state} ${hot}`, "data-node": device.node },
-    svg("title", {}, device.name),
+  const node = svg("g", { class: `device c${device.colour} ${device.state} ${hot} ${device.trouble && "troubled"}`, "data-node": device.node },
+    svg("title", {}, device.here ? `${device.name}: CPU ${device.load} %` : device.name),
     svg("circle", { r: size, class: "body" }),
     device.here && svg("circle", {
       r: size, class: "load", pathLength: 100, "stroke-dasharray": `${device.load} 100`, transform: "rotate(-90)",
     }),
-    size > 15 && svg("text", { class: "figure", y: device.celsius ? 0 : 5 }, device.here ? `${device.load}%` : "gone"),
+    size > 15 && svg("text", { class: "figure", y: device.celsius ? 0 : 5 }, device.here ? (device.share ? `${device.share}%` : "–") : "away"),
     size > 15 && device.here && device.celsius > 0 && svg("text", { class: "heat", y: 13 }, `${device.celsius}°`),
     size > 10 && svg("text", { class: "name", y: y < Y ? -size - 8 : size + 16 }, short(device.name, 16)));
   node.style.transform = `translate(${x.toFixed(1)}px, ${y.toFixed(1)}px)`;

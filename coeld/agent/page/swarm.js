@@ -1,13 +1,15 @@
 // The panel beside the chat: looks at /status now and then and shows the swarm, in a picture and in words.
 
 import { get } from "./api.js";
-import { byId, el, prose } from "./dom.js";
+import { byId, el, progressBar, prose } from "./dom.js";
 import { facts, ranges } from "./facts.js";
 import { draw, travel } from "./picture.js";
-import { verdictNodes } from "./verdict.js";
+import { timeLeft, verdictNodes } from "./verdict.js";
 
 const LOOK_MS = { busy: 1000, quiet: 3000 };
-const mb = (bytes) => Math.round(bytes / 1e6).toLocaleString("en");
+const REQUESTS_SHOWN = 4;
+const count = (number) => number.toLocaleString("en");
+const mb = (bytes) => count(Math.round(bytes / 1e6));
 
 let busyHere = false;
 let timer = 0;
@@ -49,7 +51,7 @@ export async function look() {
     }
   }
   clearTimeout(timer);
-  timer = setTimeout(look, busyHere || starting || failures === 1 || swarm?.running ? LOOK_MS.busy : LOOK_MS.quiet);
+  timer = setTimeout(look, busyHere || starting || failures === 1 || swarm?.running || swarm?.requests.length ? LOOK_MS.busy : LOOK_MS.quiet);
 }
 
 /** Tokens a second of all answers of this device, since the last look. */
@@ -64,11 +66,28 @@ function show(swarm, tokensPerS) {
   const active = busyHere || swarm.running > 0;
   draw(swarm);
   travel(active && swarm.groups.length > 0);
-  const alive = swarm.devices.filter(({ here }) => here).length;
+  const alive = swarm.devices.filter(({ here }) => here).length, all = swarm.devices.length;
   byId("speed").textContent = tokensPerS ? tokensPerS.toFixed(tokensPerS < 10 ? 1 : 0) : `${alive}`;
-  byId("unit").textContent = tokensPerS ? "tokens a second" : alive === 1 ? "device" : "devices";
-  renew("summary", swarm.model && [swarm.model, swarm.layout].filter(Boolean).join(", "), (text) => [text]);
-  renew("devices", swarm.devices, (all) => all.map(device));
+  byId("unit").textContent = tokensPerS ? "tokens a second" : alive < all ? `of ${all} devices` : all === 1 ? "device" : "devices";
+  renew("summary", swarm.model, (text) => [text]);
+  byId("summary").title = swarm.layout;
+  renew("requests", swarm.requests, requests);
+  renew("devices", swarm.devices, (devices) => devices.map(device));
+}
+
+/** What this device is working on, whoever has asked. */
+function requests(all) {
+  const running = all.filter(({ state }) => state !== "waiting").slice(0, REQUESTS_SHOWN);
+  const more = all.length - running.length;
+  return [...running.map(request), more && `${more} ${running.length ? "more" : "waiting"}`]
+    .filter(Boolean).map((one) => el("li", {}, one));
+}
+
+function request({ state, texts, prompt_tokens: total, processed_tokens: done, generated_tokens: generated, remaining_s: leftS }) {
+  if (state === "embedding") return `Reading ${count(texts)} ${texts === 1 ? "text" : "texts"} to embed or rank`;
+  if (state === "decode") return `Answering: ${count(generated)} tokens so far`;
+  const words = [`Reading the prompt: ${count(done)} of ${count(total)} tokens`, timeLeft(leftS)];
+  return progressBar(done / total, words.filter(Boolean).join(", "));
 }
 
 /** A ready swarm says so in the panel. Any other verdict stands above the chat, where a phone shows it too. */
@@ -78,7 +97,7 @@ export function showVerdict(verdict, findings = []) {
   byId("verdict").hidden = ready;
   renew("verdict", ready ? null : verdict, (one) => (one ? verdictNodes(one) : []));
   renew("ready", ready ? verdict : null, (one) => (one ? verdictNodes(one) : []));
-  const further = findings.filter(({ name }) => name !== "swarm"); // that one is the verdict
+  const further = findings.filter(({ name }) => name !== "swarm" && name !== "device"); // the verdict covers those
   renew("troubles", further, (all) =>
     all.map(({ name, found, advice }) => el("li", {}, el("strong", {}, `${name}: ${found}`), prose(advice))));
 }
@@ -96,7 +115,10 @@ function lost(error) {
   showVerdict({ state: "unavailable", summary, advice: "This page goes on trying." });
 }
 
-const STATES = { suspect: "does not answer", dead: "gone", left: "has left" };
+const STATES = { suspect: "silent", dead: "away", left: "away" };
+const LINKS = { cable: "cable", wifi: "Wi-Fi", tunnel: "virtual" };
+
+const linkKind = (path) => path?.address && (path.adapter === "lo" ? "local" : `${LINKS[path.kind]} ${path.adapter}`);
 
 const diskTraffic = (offload) => (offload?.hit_rate == null ? [] : [
   `${Math.round(100 * offload.hit_rate)} % hits`,
@@ -104,18 +126,17 @@ const diskTraffic = (offload) => (offload?.hit_rate == null ? [] : [
 ]);
 
 function device(one) {
-  const { layers, partial, standby, heldBytes, otherBytes, budgetBytes, onDiskBytes, offload, load, celsius, link } = one;
+  const { layers, partial, standby, heldBytes, otherBytes, budgetBytes, onDiskBytes, offload, load, celsius, link, path } = one;
   const lines = [
     [layers.length && `layers ${ranges(layers)}`, partial.length && `a share of layers ${ranges(partial)}`],
-    [standby.length && `standby for layers ${ranges(standby)}`],
-    [`${mb(heldBytes)} of ${mb(budgetBytes)} MB`, `${load} % busy`, celsius && `${celsius} °C`],
+    [standby.length && `standby copies of layers ${ranges(standby)}`],
+    [`${mb(heldBytes)} of ${mb(budgetBytes)} MB used`, `CPU ${load} %`, celsius && `${celsius} °C`],
     [otherBytes && `other open models take ${mb(otherBytes)} MB`],
     [onDiskBytes && `${mb(onDiskBytes)} MB more on disk`, ...diskTraffic(offload)],
     link?.up === false ? ["link down"]
-      : [link?.rtt_us && `${(link.rtt_us / 1000).toFixed(2)} ms away`, link?.mb_per_s && `${link.mb_per_s} MB/s`],
+      : [linkKind(path), link?.rtt_us && `${(link.rtt_us / 1000).toFixed(2)} ms`, link?.mb_per_s && `${link.mb_per_s} MB/s`],
   ].map((parts) => parts.filter(Boolean).join(" · ")).filter(Boolean);
-  return el("li", { class: `c${one.colour} ${one.state}` },
-    el("strong", {}, one.name), el("small", {}, STATES[one.state] ?? (one.mine && "this device")),
-    one.here && lines.map((line) => el("span", {}, line)),
-    one.here && el("meter", { min: 0, max: budgetBytes || 1, value: heldBytes, "aria-label": "memory in use" }));
+  return el("li", { class: `c${one.colour} ${one.state} ${one.trouble && "troubled"}` },
+    el("strong", {}, one.name), el("small", {}, STATES[one.state] ?? (one.mine ? "this device" : one.trouble)),
+    one.here && lines.map((line) => el("span", {}, line)));
 }

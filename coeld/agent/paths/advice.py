@@ -11,11 +11,13 @@ ONE_WAY: Final = (
 
 
 def tried(path: dict[str, Any]) -> str:
-    """List the addresses that were tried, each with its adapter and what happened."""
+    """List the addresses that were tried, each with its adapter and what happened. Link-local IPv6
+    addresses, which every adapter has, are left out if there are others."""
+    failed = [each for each in path["tried"] if each["error"]]
+    shown = [each for each in failed if not each["address"].startswith("[fe80:")] or failed
     return "; ".join(
         f"{each['address']}{' by ' + each['adapter'] if each['adapter'] else ''}: {each['error']}"
-        for each in path["tried"]
-        if each["error"]
+        for each in shown
     )
 
 
@@ -31,13 +33,19 @@ def remedy(path: dict[str, Any]) -> str:
             "It has another key: one of the two was removed, or away meanwhile. Run `coeld invite` "
             "there, then `coeld leave` and `coeld join CODE` here."
         )
-    if path["reaches_us"] or REFUSED in errors:
-        start = "" if path["reaches_us"] else "Start coeld there. "
+    ports = sorted({each["address"].rpartition(":")[2] for each in path["tried"]})
+    firewall = f"firewall pass TCP port {' or '.join(ports)}"
+    if path["reaches_us"]:
         return (
-            f"{start}Let its firewall pass the TCP port above. If it is in a container or behind "
-            "a router, publish that port and name the outside address in its network.announce."
+            f"Let its {firewall}. If it is in a container or behind a router, publish that port "
+            "and name the outside address in its network.announce."
+        )
+    if REFUSED in errors:
+        return (
+            "Start coeld there: the machine is on. Only if coeld runs already, let its "
+            f"{firewall}, or publish that port of its container."
         )
     return (
-        "Switch it on, connect both devices to one network or VPN, and let its firewall pass the "
-        f"TCP port above. If it is gone for good: coeld remove {name} --gone"
+        "Switch it on. Only if it is on already, connect both devices to one network or VPN, and "
+        f"let its {firewall}. If it is gone for good: coeld remove {name} --gone"
     )

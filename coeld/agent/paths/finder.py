@@ -148,6 +148,11 @@ class PathFinder:
         for peer in self._non_members():
             self._peers.pop(peer.node).close()
 
+    def accept_links(self) -> None:
+        """Take the present paths as the intended ones: see `PeerPaths.accept`."""
+        for peer in self._peers.values():
+            peer.accept()
+
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol for a connection on which another device greets this one."""
         return probes.greeting_protocol(self._reply)

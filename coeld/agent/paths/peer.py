@@ -189,6 +189,10 @@ class PeerPaths:
             self.epoch += 1
             self._shared.changed(self, False)
 
+    def accept(self) -> None:
+        """Stop reporting a cable that is lost now."""
+        self._has_used_cable &= self._has_cable()
+
     def close(self) -> None:
         for prober in self._probers.values():
             self._stop(prober)
@@ -220,8 +224,8 @@ class PeerPaths:
     def _reaches_us(self) -> bool | None:
         """Return whether the device connects to this one; None if that is not known."""
         if not self.reachable:
-            worked_at = self.current.answered_at if self.current else -math.inf
-            return True if self._inbound_at and self._inbound_at > worked_at else None
+            lost_at = max(self.current.answered_at, self._doubted_at) if self.current else -math.inf
+            return True if self._inbound_at and self._inbound_at > lost_at else None
         if self._inbound_at is None and self._clock() < self._first_greeting_at + ONE_WAY_S:
             return None
         return self._inbound_at is not None

@@ -31,6 +31,8 @@ AHEAD = 1.25
 CONFIRMATIONS = 2
 """So many further accusers allow the shortest wait (memberlist's default). Each one that is missing
 adds that wait once more."""
+REKEY_S = 5.0
+"""Devices reconnect within this time after a change of the swarm's key."""
 RETURN_S = 10.0
 """Devices reconnect to a returning external broker within this time: the longest pause between two
 attempts, plus a connection (coeld.agent.bus.link)."""
@@ -112,6 +114,7 @@ class FailureDetector:
         self._forget_s = config.forget_ms / 1000
         self._on_change = on_change
         self._listening = True
+        self._excused_until = -float("inf")
         self._timed: dict[NodeId, Member] = {}
         """These members have a timer running."""
 
@@ -143,7 +146,7 @@ class FailureDetector:
     def suspect(self, node: NodeId, now: float) -> None:
         """Suspect a device on local evidence: a broken link, a failed call or silence."""
         member = self.members.get(node)
-        if member is not None and member.present:
+        if member is not None and member.present and now >= self._excused_until:
             changed = self._set_status(member, SUSPECT, now)
             if self._accuse(member, self._me) or changed:
                 self.verdicts.append(node)
@@ -175,6 +178,10 @@ class FailureDetector:
     def accused(self) -> None:
         """Raise the patience after an accusation, because this device may be the slow one."""
         self.patience = min(PATIENCE_MAX, self.patience + 1)
+
+    def excuse(self, now: float) -> None:
+        """Suspect no device while all reconnect. One that stays silent is suspected afterwards."""
+        self._excused_until = now + REKEY_S
 
     def listen(self, possible: bool, now: float) -> None:
         """Pause all timers while no broker is reachable, and resume them with time to reconnect."""
@@ -213,7 +220,8 @@ class FailureDetector:
         dead_at = self._dead_at(member) if member.status == SUSPECT else float("inf")
         if not member.watched or self._me in member.accusers:
             return dead_at
-        return min(dead_at, member.alive_at + self._silence_s * self.patience)
+        silent_at = member.alive_at + self._silence_s * self.patience
+        return min(dead_at, max(silent_at, self._excused_until))
 
     def _dead_at(self, member: Member) -> float:
         """Return when a suspect is declared dead. A tiny swarm waits for no confirmations."""

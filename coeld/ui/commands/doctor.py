@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import coeld
-from coeld.agent.checks import Check, checks, is_alone, machine
+from coeld.agent.checks import WAIT, Check, checks, is_alone, machine
 from coeld.agent.verdict import FIRST_MODEL
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.child import without_secrets
-from coeld.host.daemon_client import get_json
+from coeld.host.daemon_client import get_json, post_json
 from coeld.host.places import places
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
@@ -33,6 +33,7 @@ from coeld.trust import swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.host_tuning import suggestions
 from coeld.ui.models.conflicts import conflict_checks
+from coeld.ui.render.overview import request_text
 
 STATUS_S: Final = 10.0
 """A daemon that takes longer to report its status counts as hung."""
@@ -51,6 +52,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--fix", action="store_true", help="also read all files of the models, and "
                         "remove those that are damaged, to be fetched again, and unfinished "
                         "imports")  # fmt: skip
+    parser.add_argument(
+        "--accept-links",
+        action="store_true",
+        help="first make all devices stop reporting the cables that are unplugged now",
+    )
     parser.add_argument("--json", action="store_true", help="for programs")
 
 
@@ -60,12 +66,17 @@ def run(arguments: argparse.Namespace) -> int:
     for check in chain(examine(arguments), suggestions(connected_adapters())):
         found.append(check)
         if not arguments.json:
-            print(f"{'--' if check.advice else 'ok'} {check.name}: {check.found}", flush=True)
+            print(f"{_mark(check)} {check.name}: {check.found}", flush=True)
             if check.advice:
                 print(f"   {check.advice}")
     if arguments.json:
         print(json.dumps([check._asdict() for check in found], indent=1))
     return int(any(check.advice for check in found))
+
+
+def _mark(check: Check) -> str:
+    """Returns "ok" if all is well, ".." if waiting is enough, and "!!" if the owner has to act."""
+    return {"": "ok", WAIT: ".."}.get(check.advice, "!!")
 
 
 def examine(arguments: argparse.Namespace) -> Iterator[Check]:
@@ -82,6 +93,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         return
     yield Check("configuration", "valid")
     try:
+        if arguments.accept_links:
+            yield _accept_links(socket)
         status = get_json(socket, "/status", STATUS_S)
     except CoeldError as exc:
         yield from _model(store, arguments.fix, _first_model(config, store))
@@ -94,11 +107,22 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     yield from conflict_checks(Store(Path(status["agent"]["store_dir"])), status)
     yield Check("daemon", f"answers on {socket}")
     yield from _swap(Path(f"/proc/{status['engine']['pid']}"))
+    if fetching := status["weights"]["fetching"]:
+        yield Check("fetching", fetching)
     yield from checks(status)
+    yield from (Check("request", request_text(one)) for one in status.get("requests", ()))
     if status["engine"].get("gpu", {}).get("state") == "off":
         yield from _suggest_gpu(config, status["sensors"])
     if is_alone(status):
         yield from _firewall(status.get("network", {}).get("host", config.network.host))
+
+
+def _accept_links(socket: Path) -> Check:
+    """Raises CoeldError."""
+    if missed := post_json(socket, "/links/accept")["missed"]:
+        advice = "Run the command again, or run it there."
+        return Check("links", f"not accepted on {', '.join(missed)}", advice)
+    return Check("links", "accepted as they are now")
 
 
 def _python() -> Check:

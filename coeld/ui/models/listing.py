@@ -130,6 +130,7 @@ def _installed(store: Store, shelf: Store | Encoders, name: str, predict: Predic
 def _available(entry: CatalogueEntry, predict: Predict) -> Row:
     keys = "name", "description", "licence", "source", "download_bytes", "installed_bytes"
     row = {key: getattr(entry, key) for key in keys}
+    row["installed_bytes"] += entry.vision_bytes
     if entry.kind != "chat":
         return row | {"kind": entry.kind} | predict(entry.memory_bytes)
     return row | predict(catalogue_demand(entry))

@@ -16,7 +16,7 @@ COLUMNS: Final = 80
 NAME_COLUMNS: Final = 20
 ID_DIGITS_MIN: Final = 4
 REQUESTS_SHOWN: Final = 4
-LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "VPN"}
+LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "virtual"}
 NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
 
@@ -40,7 +40,7 @@ def verdict_lines(status: Status) -> Iterator[str]:
         yield f"  {math.floor(100 * verdict.progress)} % done{_time_left(verdict.remaining_s)}"
     yield from _wrapped(verdict.advice, "  ")
     if verdict.command:
-        yield f"  Run: {verdict.command}"
+        yield f"    {verdict.command}"
 
 
 def short_name(device: Status, devices: Sequence[Status]) -> str:
@@ -78,7 +78,7 @@ def _devices(status: Status, now: float) -> Iterator[str]:
     running = sorted(present(status), key=lambda one: (one["node"] != me, one["name"]))
     everyone = [*running, *missing]
     names = {one["node"]: _shortened(short_name(one, everyone)) for one in everyone}
-    rows = [("device", "state", "share", "memory", "link")]
+    rows = [("device", "state", "share", "memory used", "link")]
     rows += [(names[one["node"]], *_device(one, status)) for one in running]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     widths[0] = max(widths[0], *map(len, names.values()))
@@ -89,17 +89,24 @@ def _devices(status: Status, now: float) -> Iterator[str]:
         yield line if len(line) <= COLUMNS else line.rsplit(", ", 1)[0][:COLUMNS]
     for one in missing:
         yield f"{names[one['node']]:{widths[0]}}  away{since(one['last_seen'], now)}"
+    if any(one["serving"] > _primary_lots(one, status) for one in running):
+        yield "Spare memory holds standby copies, in case a device fails."
     if len({one["name"] for one in running}) < len(running):
         yield "Some devices have the same name: set device.name in their agent.toml."
+
+
+def _primary_lots(member: Status, status: Status) -> int:
+    runs = status["node"]["routes"]["primary"].get(member["node"], ())
+    return sum(count for _layer, _first, count in runs)
 
 
 def _device(member: Status, status: Status) -> tuple[str, str, str, str]:
     """Return the state, share, memory and link of a running device."""
     model, routes = status["node"]["model"], status["node"]["routes"]
-    lots = sum(count for _layer, _first, count in routes["primary"].get(member["node"], ()))
+    lots = _primary_lots(member, status)
     if member["status"] == "suspect":
         state = "silent"
-    elif not member["engine"]:
+    elif not member["engine"] or member["opening"]:
         state = "starting"
     elif member["sparing"]:
         state = "paused"
@@ -134,15 +141,18 @@ def _requests(status: Status) -> Iterator[str]:
     has_several_models = len({one["model"] for one in requests}) > 1
     for request in requests[:REQUESTS_SHOWN]:
         model = f" ({request['model']})" if has_several_models else ""
-        yield from _wrapped(f"{_request(request)}{model}", "  ")
+        yield from _wrapped(f"{request_text(request)}{model}", "  ")
     if hidden := requests[REQUESTS_SHOWN:]:
         yield f"  and {len(hidden)} more"
 
 
-def _request(request: Status) -> str:
+def request_text(request: Status) -> str:
+    """Describe an entry of `requests` in /status."""
     prompt = request["prompt_tokens"]
     if request["state"] == "waiting":
         return "waiting for its turn"
+    if request["state"] == "embedding":
+        return f"reading {request['texts']:,} text{'s' * (request['texts'] != 1)} to embed or rank"
     if request["state"] == "decode":
         return f"answering: {request['generated_tokens']:,} tokens so far"
     done = f"{request['processed_tokens']:,} of {prompt:,} tokens"

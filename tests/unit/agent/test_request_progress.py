@@ -5,9 +5,9 @@ import logging
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent.request_progress import RequestProgress
+from coeld.agent.request_progress import EmbeddingProgress, RequestProgress
 from coeld.errors import BadRequest, EngineGone
-from coeld.wire.requests import Admitted, DecodeProgress, PromptProgress, TextDelta
+from coeld.wire.requests import Admitted, DecodeProgress, Embedded, PromptProgress, TextDelta
 from tests.unit.agent.api.openai.test_openai_answer import DONE
 
 
@@ -60,3 +60,12 @@ def test_an_unfinished_request_gets_one_line_without_its_text(error, level, line
     caplog.set_level(logging.INFO)
     RequestProgress("tiny", 1, lambda: 0.0).log_unfinished(error)
     assert [(record.levelname, record.message) for record in caplog.records] == [(level, line)]
+
+
+def test_an_embedding_request_is_listed_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    progress = EmbeddingProgress("minilm", 3, iter((0.0, 2.0)).__next__)
+    assert (progress.status()["state"], progress.status()["texts"]) == ("embedding", 3)
+    progress.finish(Embedded([], 50))
+    assert progress.complete
+    assert caplog.messages == ["minilm: answered in 2.0 s: 3 texts, 50 tokens at 25.0 tok/s"]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coeld.agent.paths.advice import OTHER_KEY, REFUSED
-from coeld.agent.verdict import SEARCHING, UNLOADED, Verdict, decide
+from coeld.agent.verdict import SEARCHING, STILL_ANSWERS, UNLOADED, Verdict, decide
 from coeld.ui.cli import parser_for
 from tests.harness.swarm_status import member, path_to, swarm
 
@@ -42,6 +42,7 @@ EMPTY = {"node.model": None, "models": [], "engine.trouble": "no model", "agent.
 NEW = ALONE | EMPTY | {"network.encrypted": False, "network.members": []}
 REMOVED = ALONE | {"network.paths": [path_to(KITCHEN, REFUSED), path_to(ATTIC, OTHER_KEY)]}
 DOWNLOAD = {"weights.download": {"done_bytes": 30, "total_bytes": 120, "remaining_s": 9.0}}
+OPENING = {"opening": True, "versions": {"model": "tiny"}}
 INSTALL = {"name": "big", "device": "attic", "progress": None}
 ENCODER = {"name": "minilm", "kind": "embedding", "default": False, "devices": [GARAGE["node"]]}
 AWAY, REMOVE = "kitchen has been away since 21:26", "coeld remove kitchen --gone"
@@ -63,6 +64,30 @@ SITUATIONS = {
         EMPTY | {"installs": [INSTALL]},
         "starting: big is being installed on attic",
         "",
+    ),
+    "store not scanned yet": (NEW | {"agent.store_listed": False}, "starting: This device is", ""),
+    "the needed one is still fetching": (
+        SHORT | {"node.members": [KITCHEN | OPENING, ATTIC, GARAGE]},
+        "starting: tiny is being fetched or opened on kitchen.",
+        "",
+    ),
+    "just fallen silent": (
+        {
+            "node.members": [KITCHEN | {"status": "suspect"}, ATTIC, GARAGE],
+            "network.paths": [path_to(KITCHEN, REFUSED)],
+        },
+        "ready: ",
+        "",
+    ),
+    "broker down": (
+        {"bus.links": [{"host": "hub", "port": 1, "external": True, "up": False, "trouble": "No"}]},
+        "degraded: The MQTT broker hub:1 cannot be used.",
+        "",
+    ),
+    "a model of unknown origin is missing": (
+        NEW | {"agent.default_model": "mine"},
+        "unavailable: mine is not installed.",
+        "coeld model add SOURCE --name mine --store '/my models'",
     ),
     "cold start": (ALONE | SHORT | {"agent.uptime_s": 2}, "starting: This device is looking", ""),
     "token search": (NEW | {"network.token_trouble": SEARCHING}, "starting: This device is", ""),
@@ -96,7 +121,7 @@ SITUATIONS = {
     "cable pulled": (
         {"network.paths": [path_to(ATTIC, kind="wifi", lost_cable=True)]},
         "degraded: The link to attic fell back from a cable to Wi-Fi",
-        "",
+        "coeld doctor --accept-links",
     ),
     "link cut": (
         {"network.paths": [path_to(ATTIC, "no answer")]},
@@ -164,6 +189,8 @@ def test_each_situation(changes: dict[str, Any], headline: str, command: str) ->
     verdict = verdict_of(changes)
     assert (verdict.headline[: len(headline)], verdict.command) == (headline, command)
     assert bool(verdict.advice) == (verdict.state in ("degraded", "unavailable"))
+    assert verdict.advice.endswith(":") == bool(verdict.command)
+    assert verdict.advice.startswith(STILL_ANSWERS) == (verdict.state == "degraded")
     for part in filter(None, verdict.command.split(" && ")):
         words = shlex.split(part)[1:]
         parser_for(words).parse_args(words)

@@ -1,6 +1,6 @@
 """Lists the models that are being installed, for `installs` in /status."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coeld.agent.installer import Installation
@@ -8,13 +8,16 @@ from coeld.swarm.update.installs import pending, whose_turn
 from coeld.wire.records import DeviceRecord
 
 
-def installs(present: Sequence[DeviceRecord], own: Installation | None) -> list[dict[str, Any]]:
-    """`present` begins with this device, and `own` is its latest installation. An entry's `device`
-    is None while all devices have failed; its `progress` is known only on that device."""
+def installs(
+    present: Sequence[DeviceRecord], own: Installation | None, importing: Mapping[str, float | None]
+) -> list[dict[str, Any]]:
+    """`present` begins with this device, `own` is its latest installation, and `importing` has the
+    imports that run in its store, such as that of `coeld model add`. An entry's `device` is None
+    while all devices have failed; its `progress` is known only on that device."""
     found = {name: _entry(name, whose_turn(name, present), None) for name in pending(present)}
     if own and not own.ended.is_set():
-        shares = [completed / total for completed, total in own.stages.values() if total]
-        found[own.name] = _entry(own.name, present[0], min(shares, default=None))
+        found[own.name] = _entry(own.name, present[0], None)
+    found |= {name: _entry(name, present[0], progress) for name, progress in importing.items()}
     return [*found.values()]
 
 

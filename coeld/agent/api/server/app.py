@@ -97,7 +97,7 @@ class HttpApi:
                 *ollama_models.Discovery(models).routes,
                 *Management(models, installer, self._answering, status).routes,
                 *text_api.routes,
-                *rerank.routes(models, self._answering),
+                *rerank.routes(models, queue, self._answering),
                 Route("/status", self._status),
                 Route("/healthz", self._healthz),
                 Route("/keys", self._key_names),
@@ -155,7 +155,7 @@ class HttpApi:
 
     async def _full_status(self, model: str = "") -> dict[str, Any]:
         """Return all of /status, with `advice` on what is wrong and what to do."""
-        if not self._has_scanned:  # until then the verdict would be that no model is installed
+        if not self._has_scanned:  # commands that follow a start expect the installed models
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_SCAN_S):
                     await self._models.refresh()

@@ -77,3 +77,19 @@ def test_the_members_seen_longest_ago_make_room(tmp_path: Path) -> None:
 def test_a_damaged_list_starts_empty(tmp_path: Path, content: bytes) -> None:
     (tmp_path / FILE).write_bytes(content)
     assert Roster(tmp_path).members == []
+
+
+@pytest.mark.parametrize(("clean_stop", "since"), [(True, NOW + 9000), (False, NOW + 9900)])
+def test_a_member_is_never_called_away_since_a_time_when_it_still_ran(
+    tmp_path: Path, clean_stop: bool, since: int
+) -> None:
+    roster = Roster(tmp_path)
+    roster.update([record(1), record(2)], NOW)
+    roster.update([record(1)], NOW + 1000)
+    roster.update([record(1)], NOW + 9000)
+    if clean_stop:
+        roster.flush()
+    for start in (NOW + 9900, NOW + 20_000):
+        roster = Roster(tmp_path)
+        roster.update([], start)
+        assert [member.last_seen for member in roster.away] == [since, NOW]

@@ -2,7 +2,7 @@
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
-from coeld.swarm.perception.members import MEMBERS_MAX, RETURN_S, FailureDetector
+from coeld.swarm.perception.members import MEMBERS_MAX, REKEY_S, RETURN_S, FailureDetector
 from coeld.wire.records import MemberEntry, Status
 
 A, B, C, ME = (NodeId(letter * 16) for letter in "abcf")
@@ -199,3 +199,13 @@ def test_who_can_hear_nobody_accuses_nobody_and_counts_anew_afterwards() -> None
     assert status(members) == Status.SUSPECT
     members.tick(back + 4.0)
     assert (status(members), members.members[B].status) == (Status.DEAD, Status.DEAD)
+
+
+def test_nobody_is_suspected_while_the_key_changes_but_silence_counts_afterwards() -> None:
+    members = membership()
+    members.excuse(1.0)
+    members.suspect(A, 1.1)
+    members.tick(0.9 + REKEY_S)
+    assert status(members) == Status.ALIVE
+    members.tick(1.0 + REKEY_S)
+    assert status(members) == Status.SUSPECT
