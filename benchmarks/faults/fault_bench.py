@@ -14,6 +14,7 @@ from functools import partial
 from itertools import pairwise, takewhile
 from statistics import median
 
+from coeld.agent.verdict import Verdict
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
 from lab.daemons.disasters import Disaster, Havoc
@@ -29,6 +30,8 @@ DILATED_AT_PIECE, AT_PIECE = 12, 20
 CACHE_TOKENS = 2048
 LASTS_S = 10.0
 SETTLE_S_MAX = 60.0
+READY_S_MAX = 120.0
+"""A device that was slow is avoided for a minute."""
 POLL_S = 0.1
 """A status request is work for the device."""
 SILENCE_S_MAX = {"replica": 1.5, "disk": 5.0, "decoder": 1.5}
@@ -50,6 +53,8 @@ class Row:
     fault_s: float
     aim_s: float | None = None
     """For the pause, in place of the usual one."""
+    verdict: str = ""
+    """What the owner was told shortly before the fault ended."""
 
     @property
     def silence_s(self) -> float:
@@ -86,7 +91,7 @@ class Row:
             f"| {self.fault} | {self.left} | {self.silence_s:.2f} s (median "
             f"{self.median_s * 1e3:.0f} ms) | {self.allowed_s:.2f} s{missed} "
             f"| {self.whole_s:.1f} s | {text} "
-            f"| {'all answer the same' if self.afterwards else 'NOT ALL'} |"
+            f"| {'all answer the same' if self.afterwards else 'NOT ALL'} | {self.verdict} |"
         )
 
 
@@ -102,6 +107,8 @@ class Acts(threading.Thread):
         self.whole_s = 0.0
         self.error: Exception | None = None
         self.settle: Callable[[], float] = lambda: 0.0
+        self.read_verdict: Callable[[], str] = str
+        self.verdict = ""
 
     def run(self) -> None:
         self.began_s = self._clock.now()
@@ -109,8 +116,10 @@ class Acts(threading.Thread):
             self._begin()
             if self._end is not None:
                 self._clock.sleep(self.began_s + LASTS_S - self._clock.now())
+                self.verdict = self.read_verdict()
                 self._end()
             self.whole_s = self.settle()
+            self.verdict = self.verdict or self.read_verdict()
         except Exception as exc:  # it belongs to whoever joins this thread
             self.error = exc
 
@@ -149,6 +158,19 @@ class Bench:
         """Seconds until those that run know each other and agree on who serves what."""
         present = self.present
         return driver.wait_settled(list(present), len(present), self.asker.now())
+
+    def verdict(self) -> str:
+        """Returns the headline of the asked device, or of another if that one is down."""
+        status = next(filter(None, (device.status() for device in self.present)), None)
+        return Verdict(**status["verdict"]).headline if status else "no device runs"
+
+    def wait_ready(self) -> None:
+        """Until no device reports anything wrong. Raises driver.Failed."""
+
+        def is_ready(device: LabDevice) -> bool:
+            return (status := device.status()) is not None and status["verdict"]["state"] == "ready"
+
+        self.wait(lambda: all(map(is_ready, self.devices)), "all verdicts are ready", READY_S_MAX)
 
     def owner(self) -> LabDevice:
         """Returns the peer that the asked device can spare least: it alone holds most, or
@@ -213,7 +235,7 @@ class Bench:
         """One answer with the fault in it. Prints the row. Raises driver.Failed when the fault did
         not happen, or when the swarm did not become whole again."""
         acts = Acts(self.lab.clock, begin, end)
-        acts.settle = self.settle
+        acts.settle, acts.read_verdict = self.settle, self.verdict
 
         def then(pieces: int) -> None:
             if pieces == DILATED_AT_PIECE:
@@ -244,9 +266,12 @@ class Bench:
             transcribe(d, PROMPT, SHORT_TOKENS).text == self.short for d in self.present
         )
         row = Row(fault, left, transcript, acts.whole_s, same, at, afterwards, acts.began_s, aim_s)
+        row.verdict = acts.verdict
         if (stall_s := stalls.longest_s / self.lab.dilation) > STALL_S:
             row.fault += f" (the machine stood still for {stall_s:.1f} s)"
         print(row, flush=True)
+        if self.present == self.devices:
+            self.wait_ready()
         return row
 
     def lasting(self, kind: str, victim: str, other: str = "") -> Disaster:
@@ -266,10 +291,10 @@ class Bench:
         return self.row(fault, left, begin, end, aim_s)
 
 
-def budget_mb(share: float) -> int:
+def budget_mb(share: float, model: str) -> int:
     """Megabytes for the trunk and that share of all experts, rounded up to a layer, with the KV
     caches of three devices that ask: copies come after them."""
-    manifest = Store(default_store()).manifest(driver.GRANITE)
+    manifest = Store(default_store()).manifest(model)
     demand = manifest.demand()
     layers = math.ceil(manifest.shape.layers * share)
     weights = demand.trunk_bytes + layers * manifest.shape.experts * demand.lot_bytes

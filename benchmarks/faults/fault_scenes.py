@@ -38,12 +38,12 @@ PIPELINE_AIM_S, PIPELINE_AIM_PREFILLS = 1.0, 0.3
 
 @contextmanager
 def swarm(
-    folder: Path, budgets_mb: list[int], speed: float = 1.0, **options
+    folder: Path, model: str, budgets_mb: list[int], speed: float = 1.0, **options
 ) -> Iterator[list[LabDevice]]:
     """Encrypted, dilated and fast-forwarded."""
     options |= {"machines": [Machine(speed)] * len(budgets_mb), "key": driver.new_key()}
     with (
-        swarm_in_lab(folder, budgets_mb, model=driver.GRANITE, **options) as devices,
+        swarm_in_lab(folder, budgets_mb, model=model, **options) as devices,
         devices[0].lab.fast_forward(),
     ):
         yield devices
@@ -55,9 +55,9 @@ def contexts() -> dict[str, str]:
     return {"short context": PROMPT, f"{CONTEXT_TOKENS:,} tokens": long}
 
 
-def group(folder: Path) -> Iterator[Row]:
+def group(folder: Path, model: str) -> Iterator[Row]:
     """Four tensor-parallel ranks with room for a standby of everything."""
-    with swarm(folder, [budget_mb(0.6)] * 4, swarm=GROUP_ONLY) as devices:
+    with swarm(folder, model, [budget_mb(0.6, model)] * 4, swarm=GROUP_ONLY) as devices:
         bench = Bench(devices, tokens=60)
         for (context, prompt), aim_s in zip(contexts().items(), GROUP_AIMS_S, strict=True):
             bench.use_prompt(prompt)
@@ -73,15 +73,15 @@ def last_rank(bench: Bench) -> LabDevice:
     return next(d for d in bench.devices[:0:-1] if d.status()["node"]["me"] in ranks)
 
 
-def pipeline(folder: Path) -> Iterator[Row]:
+def pipeline(folder: Path, model: str) -> Iterator[Row]:
     """Three devices on Wi-Fi, any two of which hold the model."""
     prompts = contexts()
-    with swarm(folder / "alone", [budget_mb(1.0)]) as (alone,):
+    with swarm(folder / "alone", model, [budget_mb(1.0, model)]) as (alone,):
         driver.wait_settled([alone], 1, alone.now())
         transcribe(alone, "Warm up.", 1)
         with alone.lab.dilated(alone.lab.dilation):
             firsts = [transcribe(alone, prompt, 1) for prompt in prompts.values()]
-    with swarm(folder, [budget_mb(0.55)] * 3, profile="wifi") as devices:
+    with swarm(folder, model, [budget_mb(0.55, model)] * 3, profile="wifi") as devices:
         bench = Bench(devices, tokens=60)
         for (context, prompt), first in zip(prompts.items(), firsts, strict=True):
             bench.use_prompt(prompt)
@@ -120,24 +120,24 @@ def links_fail(bench: Bench, left: str) -> Iterator[Row]:
     yield bench.disaster("owner > asked: nothing passes, 10 s", left, "mute", victim, me)
 
 
-def two_copies() -> list[int]:
+def two_copies(model: str) -> list[int]:
     """Budgets with which the asked device needs one of two others that hold everything."""
-    return [budget_mb(1 / 2), budget_mb(1.0), budget_mb(1.0)]
+    return [budget_mb(1 / 2, model), budget_mb(1.0, model), budget_mb(1.0, model)]
 
 
-def replicas(folder: Path) -> Iterator[Row]:
-    with swarm(folder, two_copies()) as devices:
+def replicas(folder: Path, model: str) -> Iterator[Row]:
+    with swarm(folder, model, two_copies(model)) as devices:
         yield from devices_fail(Bench(devices), "replica")
 
 
-def replicas_links(folder: Path) -> Iterator[Row]:
-    with swarm(folder, two_copies()) as devices:
+def replicas_links(folder: Path, model: str) -> Iterator[Row]:
+    with swarm(folder, model, two_copies(model)) as devices:
         yield from links_fail(Bench(devices), "replica")
 
 
-def replicas_parts(folder: Path) -> Iterator[Row]:
+def replicas_parts(folder: Path, model: str) -> Iterator[Row]:
     """Half of a device dies."""
-    with swarm(folder, two_copies()) as devices:
+    with swarm(folder, model, two_copies(model)) as devices:
         bench = Bench(devices)
         for fault, kind in (
             ("owner's agent killed, back after 10 s", "kill agent"),
@@ -147,40 +147,42 @@ def replicas_parts(folder: Path) -> Iterator[Row]:
             yield bench.disaster(fault, "replica", kind, bench.owner().name)
 
 
-def loss(folder: Path) -> Iterator[Row]:
+def loss(folder: Path, model: str) -> Iterator[Row]:
     """A group's token waits for lost packets in each of its 48 all-reduces, so its aim is longer
     than a pipeline's."""
     for profile, left, aim_s in ("wifi", "replica", None), ("lan", "group", LOSSY_GROUP_AIM_S):
-        with swarm(folder / profile, two_copies(), profile=profile) as devices:
+        with swarm(folder / profile, model, two_copies(model), profile=profile) as devices:
             bench = Bench(devices, tokens=300)
             bench.rest()
             me, fault = bench.asker.name, f"30 % of all packets lost for 10 s, {profile}"
             yield bench.disaster(fault, left, "loss", me, me, aim_s)
 
 
-def disk(folder: Path) -> Iterator[Row]:
-    with swarm(folder, [driver.budget_mb(3, driver.GRANITE)] * 3) as devices:
+def disk(folder: Path, model: str) -> Iterator[Row]:
+    with swarm(folder, model, [driver.budget_mb(3, model)] * 3) as devices:
         yield from devices_fail(Bench(devices), "disk")
 
 
-def disk_links(folder: Path) -> Iterator[Row]:
-    with swarm(folder, [driver.budget_mb(3, driver.GRANITE)] * 3) as devices:
+def disk_links(folder: Path, model: str) -> Iterator[Row]:
+    with swarm(folder, model, [driver.budget_mb(3, model)] * 3) as devices:
         yield from links_fail(Bench(devices), "disk")
 
 
-def slow_group(folder: Path, left: str, share: float) -> Iterator[Row]:
+def slow_group(folder: Path, model: str, left: str, share: float) -> Iterator[Row]:
     def ready(bench: Bench) -> None:
         bench.rest()
         bench.wait(lambda: group_size(bench.asker) > 1, "they form a group", 120.0)
 
-    with swarm(folder, [budget_mb(share)] * 4, speed=0.3, swarm=GROUP_ONLY) as devices:
+    with swarm(
+        folder, model, [budget_mb(share, model)] * 4, speed=0.3, swarm=GROUP_ONLY
+    ) as devices:
         yield from devices_fail(Bench(devices), left, ready)
 
 
-def partition(folder: Path) -> Iterator[Row]:
+def partition(folder: Path, model: str) -> Iterator[Row]:
     """The asked device, which has room for everything, alone against two others that hold
     everything between them. Both sides are asked meanwhile."""
-    with swarm(folder, [budget_mb(1.0), *[budget_mb(1 / 2)] * 2]) as devices:
+    with swarm(folder, model, [budget_mb(1.0, model), *[budget_mb(1 / 2, model)] * 2]) as devices:
         bench = Bench(devices)
         bench.rest()
         me, other = bench.asker.name, bench.devices[1]
@@ -204,8 +206,8 @@ def partition(folder: Path) -> Iterator[Row]:
         yield row
 
 
-def asked(folder: Path) -> Iterator[Row]:
-    with swarm(folder, [driver.budget_mb(3, driver.GRANITE)] * 3) as devices:
+def asked(folder: Path, model: str) -> Iterator[Row]:
+    with swarm(folder, model, [driver.budget_mb(3, model)] * 3) as devices:
         bench = Bench(devices)
         for fault, kind in (
             ("asked device killed", "kill"),
@@ -215,9 +217,9 @@ def asked(folder: Path) -> Iterator[Row]:
             yield bench.disaster(fault, "decoder", kind, bench.asker.name)
 
 
-def older_state(folder: Path) -> Iterator[Row]:
+def older_state(folder: Path, model: str) -> Iterator[Row]:
     """A device comes back with the state directory of three lives ago."""
-    with swarm(folder, [driver.budget_mb(3, driver.GRANITE)] * 3) as devices:
+    with swarm(folder, model, [driver.budget_mb(3, model)] * 3) as devices:
         bench = Bench(devices)
         bench.rest()
         victim = bench.owner()
@@ -235,9 +237,9 @@ def older_state(folder: Path) -> Iterator[Row]:
         yield bench.row("owner killed, back with an older state", "disk", victim.kill, back)
 
 
-def broker(folder: Path) -> Iterator[Row]:
+def broker(folder: Path, model: str) -> Iterator[Row]:
     """All devices meet at a broker of the user's own, on a device of its own."""
-    with swarm(folder, two_copies(), mosquitto=True) as devices:
+    with swarm(folder, model, two_copies(model), mosquitto=True) as devices:
         bench = Bench(devices)
         bench.rest()
         lab = bench.asker.lab
@@ -264,11 +266,13 @@ def broker(folder: Path) -> Iterator[Row]:
         yield bench.row("external broker and an owner killed", "replica", both, both_back)
 
 
-def during_load(folder: Path) -> Iterator[Row]:
+def during_load(folder: Path, model: str) -> Iterator[Row]:
     """Five devices, any three of which have room for everything: not all lots are served twice.
     The sole owner of some dies, and then whoever loads for it, which is not the asked one: that has
     least room."""
-    with swarm(folder, [budget_mb(8 / 30), *[budget_mb(11 / 30)] * 4]) as devices:
+    with swarm(
+        folder, model, [budget_mb(8 / 30, model), *[budget_mb(11 / 30, model)] * 4]
+    ) as devices:
         bench = Bench(devices, tokens=120)
         bench.rest()
         first = bench.owner()
@@ -298,10 +302,10 @@ def loads(device: LabDevice) -> bool:
     return any(m["claimed"] > m["serving"] for m in node["members"] if m["node"] == node["me"])
 
 
-def during_transfer(folder: Path) -> Iterator[Row]:
+def during_transfer(folder: Path, model: str) -> Iterator[Row]:
     """A device without weights joins and fetches them from three others; one of these dies."""
     rate = "blob_mb_per_s = 25"
-    with swarm(folder, [budget_mb(2 / 3)] * 4, network=rate) as devices:
+    with swarm(folder, model, [budget_mb(2 / 3, model)] * 4, network=rate) as devices:
         bench = Bench(devices, tokens=100)
         new = bench.devices[3]
         new.kill()
@@ -320,7 +324,7 @@ def during_transfer(folder: Path) -> Iterator[Row]:
         yield bench.row("holder killed while weights are fetched", "replica", begin, holder.start)
         bench.wait(lambda: weights(new)["missing_blobs"] == 0, "all weights are fetched", 120.0)
         there = Store(store)
-        manifest = there.manifest(driver.GRANITE)
+        manifest = there.manifest(model)
         there.verify(manifest.blobs())
         size = sum(ref.bytes for ref in manifest.blobs())
         if fetched_bytes(new) != size:
@@ -340,9 +344,9 @@ def fetched_bytes(device: LabDevice) -> int:
     return int(weights(device)["fetched_bytes"])
 
 
-def moves(folder: Path) -> Iterator[Row]:
+def moves(folder: Path, model: str) -> Iterator[Row]:
     """Nothing breaks: parts move while an answer streams."""
-    with swarm(folder, [driver.budget_mb(3, driver.GRANITE)] * 3) as devices:
+    with swarm(folder, model, [driver.budget_mb(3, model)] * 3) as devices:
         bench = Bench(devices)
         mover = bench.devices[2]
         toml = mover.folder / "agent.toml"
@@ -354,7 +358,7 @@ def moves(folder: Path) -> Iterator[Row]:
             mover.start()
 
         def come_larger() -> None:
-            small, large = driver.budget_mb(3, driver.GRANITE), budget_mb(1.0)
+            small, large = driver.budget_mb(3, model), budget_mb(1.0, model)
             text = toml.read_text()
             toml.write_text(text.replace(f"budget_mb = {small}", f"budget_mb = {large}"))
             mover.start()

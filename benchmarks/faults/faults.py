@@ -11,6 +11,7 @@ ends 10 s later where it has an end. A row of the table says
                       expert has an owner and all agree on the routes
     text              whether the answer is that of the undisturbed swarm
     afterwards        whether every device gives that answer again
+    verdict           what `coeld status` said before the fault ended; then all must become ready
 
 A standby is in memory ("replica") or has to be read, at least in part, from disk ("disk").
 Where parts only move ("moved") the longest silence may be twice the median and 500 ms. The scenes
@@ -32,6 +33,11 @@ from lab.daemons import chaos, driver
 from lab.daemons.lab_swarm import ALWAYS
 from lab.network import missing
 
+COLUMNS = (
+    "fault", "what is left", "longest silence", "aim", "whole again", "text", "afterwards",
+    "verdict",
+)  # fmt: skip
+
 
 @contextmanager
 def scratch(keep: Path | None) -> Iterator[Path]:
@@ -42,10 +48,10 @@ def scratch(keep: Path | None) -> Iterator[Path]:
         yield Path(folder)
 
 
-def play(name: str, folder: Path) -> bool:
+def play(name: str, folder: Path, model: str) -> bool:
     """Whether all promises of a scene were kept."""
     try:
-        broken = [row for row in SCENES[name](folder) if not row.kept]
+        broken = [row for row in SCENES[name](folder, model) if not row.kept]
     except driver.Failed as exc:
         print(f"{name}: {exc}", file=sys.stderr, flush=True)
         return False
@@ -65,7 +71,7 @@ def main() -> int:
         metavar="M",
         help="with five devices as many such schedules as begin in M minutes; memory stays flat",
     )
-    parser.add_argument("--model", default=driver.GRANITE, help="for schedules of random faults")
+    parser.add_argument("--model", default=driver.GRANITE, help="the aims are set for Granite")
     parser.add_argument("--seed", type=int, default=0, help="of the first schedule")
     arguments = parser.parse_args()
     if reason := missing():
@@ -83,10 +89,9 @@ def main() -> int:
             except driver.Failed as exc:
                 print(exc, file=sys.stderr)
                 return 1
-    print("| fault | what is left | longest silence | aim | whole again | text | afterwards |")
-    print("|---|---|---|---|---|---|---|", flush=True)
+    print(f"| {' | '.join(COLUMNS)} |\n|{'---|' * len(COLUMNS)}", flush=True)
     with scratch(arguments.keep) as folder:
-        kept = [play(name, folder / name) for name in arguments.only]
+        kept = [play(name, folder / name, arguments.model) for name in arguments.only]
     return int(not all(kept))
 
 

@@ -5,6 +5,7 @@ removed, and joins again. When the swarm is whole another question is asked, and
 question has to get the text of the undisturbed swarm, or a refusal that says why; and processes
 that live all the time have at most 2 % more memory and handles in the last quarter than in the
 second (the least of each: what comes and goes with routes is no leak). No log may hold a traceback.
+At the end the devices are stopped and timed: each must exit with 0 and leave no process behind.
 Exit status 1 if that is not so.
 """
 
@@ -24,7 +25,7 @@ from benchmarks.faults.faults import scratch
 from coeld.host.memory import anonymous_bytes
 from lab.daemons import driver
 from lab.daemons.disasters import DEADLY, LOCAL, Disaster, Havoc
-from lab.daemons.household import HomeDevice, household, settle, unite
+from lab.daemons.household import PATIENCE_S, HomeDevice, household, settle, unite
 from lab.daemons.lab_swarm import Size, Transcript, transcribe
 from lab.network import missing
 
@@ -155,6 +156,33 @@ def report(soak: Soak) -> bool:
     return all(flat) and soak.questions.keys() <= {"answered", "refused"}
 
 
+def stop(what: str, devices: Sequence[HomeDevice]) -> bool:
+    """Sends them SIGTERM at once, prints the row, and returns whether they ended cleanly."""
+    began_s = time.monotonic()
+    for device in devices:
+        device.terminate()
+    while any(device.up for device in devices) and time.monotonic() - began_s < PATIENCE_S:
+        time.sleep(0.01)
+    took_s = time.monotonic() - began_s
+    is_clean = all(
+        each.process and each.process.poll() == 0 and not each.lab.pids(each.name)
+        for each in devices
+    )
+    print(f"| {what} | {took_s:.2f} s | {'clean' if is_clean else 'NOT CLEAN'} |", flush=True)
+    return is_clean
+
+
+def shut_down(devices: Sequence[HomeDevice]) -> bool:
+    """Whether all stops were clean. The time to hand over comes on top of a stop's 2 s."""
+    first, *rest = devices
+    print("\n| stopped | until the processes have ended | |\n|---|---|---|")
+    is_clean = stop("one device, which hands its share over", [first])
+    is_clean &= stop("all others at once", rest)
+    first.start()
+    first.wait(lambda status: status["engine"]["model"])
+    return stop("a device that is alone", [first]) and is_clean
+
+
 def run(folder: Path, minutes: float, rng: Random) -> bool:
     """Raises driver.Failed."""
     with household(folder, [driver.budget_mb(DEVICES - 1)] * DEVICES) as devices:
@@ -168,10 +196,11 @@ def run(folder: Path, minutes: float, rng: Random) -> bool:
             (folder / "held.json").write_text(json.dumps([*soak.held.items()]))
             if time.monotonic() - began_s >= 60 * minutes:
                 break
+        stopped = shut_down(devices)
     crashed = [log for log in folder.glob("*/log.txt") if "Traceback" in log.read_text()]
     for log in crashed:
         print(f"A TRACEBACK in {log} (--keep keeps it)")
-    return report(soak) and not crashed
+    return report(soak) and stopped and not crashed
 
 
 def main() -> int:
