@@ -168,7 +168,9 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
         summary = f"The swarm's key has changed, and has not reached {_names(rekeyed)}."
         advice = "Run `coeld leave` and `coeld join CODE` there, with a CODE from:"
         return Verdict(state, summary, advice, "coeld invite")
-    if network["encrypted"] and status["agent"]["uptime_s"] < SEARCH_S:
+    heard_of = {one["node"] for one in status["node"]["members"]}
+    is_unheard = any(one["node"] not in heard_of for one in missing)
+    if is_unheard and status["agent"]["uptime_s"] < SEARCH_S:
         return Verdict("starting", f"This device is looking for {_names(missing)}.")
     consequence = ", and the rest cannot answer" if state == "unavailable" else ""
     summary = f"{_absence(missing, now)}{consequence}."

@@ -90,6 +90,7 @@ SITUATIONS = {
         "coeld model add SOURCE --name mine --store '/my models'",
     ),
     "cold start": (ALONE | SHORT | {"agent.uptime_s": 2}, "starting: This device is looking", ""),
+    "lost just after the start": (UNPLUGGED | {"agent.uptime_s": 2}, f"degraded: {AWAY}", REMOVE),
     "token search": (NEW | {"network.token_trouble": SEARCHING}, "starting: This device is", ""),
     "taking over": (UNPLUGGED | UNCOVERED, f"starting: {AWAY}, and the rest of the swarm is", ""),
     "engine died": (
