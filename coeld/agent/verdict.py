@@ -174,11 +174,11 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
         return Verdict("starting", f"This device is looking for {_names(missing)}.")
     consequence = ", and the rest cannot answer" if state == "unavailable" else ""
     summary = f"{_absence(missing, now)}{consequence}."
-    them, they_are = ("it", "it is") if len(missing) == 1 else ("them", "they are")
-    advice = f"Switch {them} on, and check that coeld runs there"
+    them, they, verb = ("it", "it", "is") if len(missing) == 1 else ("them", "they", "are")
+    advice = f"Check that {_names(missing)} {verb} on, and that coeld runs there"
     if state == "unavailable" or not network["encrypted"]:  # a removal would mend nothing
         return Verdict(state, summary, f"{advice}.")
-    advice += f". Only if {they_are} gone for good, remove {them} from the swarm:"
+    advice += f". Only if {they} {verb} gone for good, remove {them} from the swarm:"
     return Verdict(state, summary, advice, _removal(missing))
 
 

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 if reason := missing():
     pytestmark.append(pytest.mark.skip(reason=reason))
 
-AWAY = r"degraded: device-3 has been away since \d\d:\d\d\.", "Switch it on"
+AWAY = r"degraded: device-3 has been away since \d\d:\d\d\.", "Check that device-3 is on"
 CUT = r"degraded: This device cannot reach device-3 directly\.", "See which addresses"
 VERDICTS = {
     "kill": AWAY,
