@@ -34,6 +34,7 @@ VOCABULARY = (
     "layout",
     "shares",
     "demand",
+    "pruning",
     "context",
 )
 CORE = (*VOCABULARY, "node", "node_status", "slot", "snapshot", "summary")

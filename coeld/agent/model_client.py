@@ -28,6 +28,7 @@ from coeld.swarm.events import (
     LoadProgress,
     LotsLoaded,
     MissesMeasured,
+    PruningReported,
     SlotEffect,
     SlotEvent,
     SwapRoutes,
@@ -272,6 +273,8 @@ class ModelClient:
                     )
             case events.MissRateMeasured(exponent=exponent):
                 self.emit(MissesMeasured(exponent))
+            case events.PruningChanged(state=state):
+                self.emit(PruningReported(state))
             case events.RequestsCounted(counts=counts):
                 self.emit(Used(counts.requests, counts.prompt_tokens, counts.tokens))
             case _:

@@ -25,7 +25,7 @@ from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
-from coeld.store.shape import NARROW_BITS
+from coeld.store.shape import NARROW_BITS, Shape
 from coeld.wire import requests as events
 from coeld.wire.ipc.events import Payload
 from coeld.wire.ipc.failure import Failure
@@ -271,7 +271,8 @@ class OutputProcessor:
                 "accepted_tokens": request.accepted_tokens,
             },
             stalls=[round(stall_s, 3) for stall_s in request.stalls_s],
-            wire=_wire(request),
+            wire=_wire(request, shape),
+            pruning=_pruning(request) if request.kl_budget else None,
             gpu=request.prefill_usage.gpu_passes + request.decode_usage.gpu_passes > 0,
             narrow={
                 "experts": max(self._requantized_max, self._host.requantized_experts),
@@ -292,15 +293,29 @@ def _split(usage: Usage) -> dict[str, float]:
     return times | {"experts_s": 0.0} | sizes
 
 
-def _wire(request: Request) -> dict[str, float]:
-    """Sum up the size of the transfers and the precision that they lost."""
+def _pruning(request: Request) -> dict[str, Any]:
+    """Describe how the prompt was pruned, or why it was not."""
+    pruning = None if request.unpruned_reason else request.pruning
+    return {
+        "pruned": pruning is not None,
+        "reason": request.unpruned_reason or None,
+        "tokens": request.pruned_tokens,
+        "experts": [*pruning.experts] if pruning else [],
+    }
+
+
+def _wire(request: Request, shape: Shape) -> dict[str, float]:
+    """Sum up the size of the transfers and the precision that they lost. `fused_rows` remains for
+    clients that read it."""
+    limits = request.pruning.experts if request.pruning else b""
+    skipped = sum(max(0, shape.top_k // shape.slices - limit) for limit in limits)
     both = request.prefill_usage, request.decode_usage
     return {
         "kl_budget": request.kl_budget,
         "kl_estimate": round(sum(u.kl_sum for u in both) / max(1, request.computed_tokens), 6),
         "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
         "float32_bytes": round(sum(4 * u.values for u in both)),
-        "pruned_pairs": 0,
+        "pruned_pairs": request.pruned_tokens * skipped,
         "fused_rows": 0,
     }
 

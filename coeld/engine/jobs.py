@@ -17,6 +17,7 @@ from coeld.engine.answer import request_for
 from coeld.engine.distributed.board import not_covered
 from coeld.engine.embeddings import Embedder
 from coeld.engine.open_model import REPLACED, OpenModel
+from coeld.engine.pruning.pruner import Pruner
 from coeld.engine.replies import Replies, Reply
 from coeld.engine.scheduler import WAITING_MAX
 from coeld.engine.text.prompts import prompt_of
@@ -76,6 +77,8 @@ class JobRunner:
         """`schedule` queues a call for the scheduler thread. `on_generate` is called whenever an
         answer begins. `kl_budget` applies to requests that set none."""
         self.model: OpenModel | None = None
+        self.pruner: Pruner | None = None
+        """It comes and goes with `model`."""
         self.counts = RequestCounts()
         self._send, self._schedule = send, schedule
         self._on_generate, self._kl_budget = on_generate, kl_budget
@@ -157,6 +160,8 @@ class JobRunner:
             self._ready_model()  # the queue may have filled meanwhile
         request = request_for(ask, files, model.text, model.context, self._kl_budget, reply, self)
         request.cancelled = reply.cancelled
+        assert self.pruner is not None
+        self.pruner.apply(request)
         self._count_request(len(request.prompt))
         reply.send(Admitted(len(request.prompt)))
         model.scheduler.submit(request)

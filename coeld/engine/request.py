@@ -57,6 +57,8 @@ class Request:
     kl_budget: float = 0.0
     """Its answer may lose this many nats per token, by pruning and in transfers."""
     pruning: Pruning | None = None
+    unpruned_reason: str = ""
+    """Explains why it is not pruned, although it has a KL budget."""
     images: PromptImages | None = None
     cancelled: threading.Event = field(default_factory=threading.Event)
 
@@ -122,14 +124,6 @@ class Request:
     def first_output(self) -> int:
         """Return the first token whose output is still needed."""
         return len(self.tokens) - 1
-
-    @property
-    def reusable(self) -> int:
-        """Return how many tokens may come from the prefix cache. The end of a pruned prompt must
-        not: a longer prompt may have left those tokens there, pruned."""
-        if self.pruning and self.reached <= self.pruning.stop:
-            return self.pruning.stop
-        return self.first_output
 
     @property
     def transfer_budget(self) -> float:

@@ -261,7 +261,7 @@ class Scheduler:
         new = ready_to_open(self.active)
         if not new:
             return
-        sequences = [(random.getrandbits(62), each.keys[: each.reusable]) for each in new]
+        sequences = [(random.getrandbits(62), each.keys[: each.first_output]) for each in new]
         opening = Opening(sequences, self._kv_bits, lean=not self._recovery.saves_inputs)
         found = pipeline.open(opening)
         for request, (number, keys), cached in zip(new, sequences, found, strict=True):

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import assert_never
 
 from coeld.engine.bench.calibrate import KernelCalibration
@@ -25,6 +26,7 @@ from coeld.engine.jobs import JobRunner, pausing
 from coeld.engine.memory.budget import tokenizer_can_wait
 from coeld.engine.model.loader import FAILURES, Loader
 from coeld.engine.open_model import OpenModel
+from coeld.engine.pruning.pruner import Pruner
 from coeld.host.heap import give_memory_back
 from coeld.ids import ModelHash
 from coeld.store.manifest import Manifest
@@ -44,6 +46,7 @@ from coeld.wire.ipc.events import (
     GpuChanged,
     OpenFailed,
     PeerCallFailed,
+    PruningChanged,
     RequestsCounted,
     SendEvent,
     SlotOpened,
@@ -52,6 +55,7 @@ from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import RequestCounts
+from coeld.wire.pruning import PruningState
 from coeld.wire.routes import RouteTable
 
 
@@ -150,6 +154,8 @@ class EngineSlot:
         if not table.draft_head and model.scheduler.drafter is not None:
             self._loader.jobs.put(self._loader.update_draft_head)
         self._services.monitor.notice(table.addresses)
+        if table.schedules:
+            self._calls.put(self._adopt_schedules)
 
     # The scheduler thread
 
@@ -157,7 +163,7 @@ class EngineSlot:
         """Alternate between the calls that have been queued and a turn of the scheduler."""
         while True:
             count = self._calls.qsize()
-            if not count and not self._is_answering():
+            if not count and not self._is_answering() and not self._advance_search():
                 count = 1  # there is nothing to do but wait for a call
             for _ in range(count):
                 if (call := self._calls.get()) is None:
@@ -165,6 +171,13 @@ class EngineSlot:
                 call()
             if self.model is not None and self._is_answering():
                 self.model.scheduler.turn()
+
+    def _advance_search(self) -> bool:
+        return self.jobs.pruner is not None and self.jobs.pruner.advance()
+
+    def _adopt_schedules(self) -> None:
+        if self.jobs.pruner and self.model and (table := self.model.board.table):
+            self.jobs.pruner.adopt(table.schedules)
 
     def _open(self, name: str, version: ModelHash) -> None:
         services, store = self._services, self._services.store
@@ -189,6 +202,8 @@ class EngineSlot:
             model.peers.introduction, manifest.shape.residual_width, model.welcome
         )
         self._report_opened(model)
+        folder = Path(self._options.calibration).with_name("pruning")
+        self.jobs.pruner = Pruner(model, folder, self._report_pruning)
 
     def _read_model(self, manifest: Manifest) -> OpenModel:
         options, services = self._options, self._services
@@ -210,7 +225,7 @@ class EngineSlot:
         self.model.close()
         self._report_gpu(self.model)
         closed = self.model.manifest.hash
-        self.jobs.model = self._loader.model = None
+        self.jobs.model = self._loader.model = self.jobs.pruner = None
         self._services.server.rest(closed)
         loader_is_idle = threading.Event()
         self._loader.jobs.put(loader_is_idle.set)
@@ -229,6 +244,9 @@ class EngineSlot:
     def _report_opened(self, model: OpenModel) -> None:
         manifest = model.manifest
         self._send(SlotOpened(self._index, manifest.name, manifest.hash, model.context.tokens))
+
+    def _report_pruning(self, state: PruningState) -> None:
+        self._send(PruningChanged(self._index, state))
 
     # The loader's and the monitor's threads
 

@@ -50,10 +50,10 @@ class EngineSettings(Struct, frozen=True):
     """Milliseconds that another device may be silent before an answer continues without it. A
     device that is still computing answers pings. A shorter time detects a dead device sooner."""
     kl_budget: Annotated[float, Meta(ge=0.0, le=1.0)] = 0.0
-    """Accuracy that may be lost by compressing a prompt's activations between devices: the mean KL
-    divergence of the predictions, in nats per token. 0 = activations are not rounded, and answers
-    equal those of one device. 0.02 sends long prompts at an eighth of the size and changes the next
-    token in about one of 12 places. A request can override it (x_coeld.kl_budget)."""
+    """Accuracy that an answer may lose for a faster prefill: the mean KL divergence of its
+    predictions, in nats per token. 0 = exact. Above 0, a prompt's tokens use fewer experts in later
+    layers, by a schedule that is measured once for each model, and their activations are quantized
+    between devices. 0.03 is a good start. A request can override it (x_coeld.kl_budget)."""
     patience_s: Annotated[float, Meta(ge=0.0, le=600.0)] = 10.0
     """Seconds that an answer waits, before it fails, for experts whose only owner was lost while
     loading them makes no progress. Also the wait for a new version of the model before an answer

@@ -10,6 +10,7 @@ from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.demand import Aliases, Install, Installed
+from coeld.wire.pruning import PruningState
 from coeld.wire.records import MeasuredLink, Message, RolloutProgress, TableHolding
 from coeld.wire.routes import RouteTable
 
@@ -124,6 +125,12 @@ class TableChecked(SlotEvent, frozen=True):
 
     model: ModelHash
     holding: TableHolding
+
+
+class PruningReported(SlotEvent, frozen=True):
+    """The engine has new pruning schedules, or its search for them has got further."""
+
+    state: PruningState
 
 
 class ReleaseFound(SlotEvent, frozen=True):

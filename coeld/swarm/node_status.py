@@ -49,6 +49,7 @@ def describe(slot: Slot) -> dict[str, Any]:
         "lost_weights": lost,
         "table_at_risk": at_risk,
         "owners": owners,
+        "pruning": _pruning(swarm),
         "counters": {
             **perception.counters,
             "table_full": perception.membership.ignored_full,
@@ -65,6 +66,16 @@ def predicted_token_us(slot: Slot) -> int | None:
         return None
     found = predict(swarm, layout, route_of(swarm, layout, state.switchover.failover.absent))
     return found and found.token_us
+
+
+def _pruning(swarm: Swarm | None) -> dict[str, Any]:
+    """Describe the model's pruning schedules, or how far the furthest search for them is."""
+    offers = swarm.records.values() if swarm else ()
+    percents = {offer.model.pruning.search_percent for offer in offers}
+    return {
+        "schedules": [each._asdict() for each in swarm.schedules] if swarm else [],
+        "search_percent": max((each for each in percents if each is not None), default=None),
+    }
 
 
 def _takeovers(state: Placement, swarm: Swarm) -> dict[NodeId, float | None]:

@@ -19,6 +19,7 @@ from coeld.swarm.events import (
     LotsLoaded,
     MissesMeasured,
     OpenVersion,
+    PruningReported,
     ReleaseFound,
     Report,
     SlotEffect,
@@ -240,6 +241,7 @@ class Slot:
             max(1, me.budget_bytes) if me.device.offload_bytes else 0,
             state.holdings.draft_head,
             {n: from_bytes(t.held) for n, o in swarm.records.items() if (t := o.model.table)},
+            swarm.schedules,
         )
         if table == state.table or not (layout or table.missing_bytes or _cold_start(swarm)):
             return
@@ -305,6 +307,8 @@ class Slot:
                 self.advertise(updated(self.record, miss_exponent=round(found, 1)), urgent=False)
             case TableChecked(model, holding) if model == self.record.hash:
                 self.advertise(updated(self.record, table=holding))
+            case PruningReported(state) if self.placement:
+                self.advertise(updated(self.record, pruning=state), urgent=bool(state.schedules))
             case Used():
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)

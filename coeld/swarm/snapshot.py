@@ -10,6 +10,7 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet, from_bytes
 from coeld.wire.layout import Layout, shares
+from coeld.wire.pruning import Schedules
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Release, RolloutProgress
 
 
@@ -62,6 +63,12 @@ class Swarm:
     def records(self) -> Mapping[NodeId, Offer]:
         """Return the offers of the devices that have the model open."""
         return {r.origin: r for r in self.present if r.model.hash == self.demand.model}
+
+    @property
+    def schedules(self) -> Schedules:
+        """Return the pruning schedules that all devices are to use: those that sort first."""
+        known = (offer.model.pruning.schedules for offer in self.records.values())
+        return min(filter(None, known), default=())
 
     @cached_property
     def opening(self) -> bool:

@@ -18,7 +18,6 @@ four of `DeviceRecord`, so that a device can name a peer of another version.
 `decode` validates everything: types and bounds by the annotations, the rest in `_check…`.
 """
 
-import re
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from functools import cached_property
@@ -47,12 +46,10 @@ from coeld.wire.demand import (
 )
 from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
+from coeld.wire.pruning import NOT_MEASURED, PruningState
 
 VERSION: Final = 7
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
-JSON_START: Final = b'{"v":'
-"""Every message up to version 3 began with these bytes."""
-JSON_VERSION: Final = 3
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
 """External brokers may refuse larger messages."""
@@ -213,6 +210,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     """They are only displayed: placement does not depend on them."""
     table: TableHolding | None = None
     """It is None for a model without an n-gram table, and until the store has been checked."""
+    pruning: PruningState = NOT_MEASURED
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -227,7 +225,15 @@ class ModelRecord(Struct, frozen=True, array_like=True):
 
     def supply(self) -> tuple[object, ...]:
         """Return the values that routes and version switches depend on."""
-        return self.hash, self.versions, self.serving, self.requantized, self.prepared, self.table
+        return (
+            self.hash,
+            self.versions,
+            self.serving,
+            self.requantized,
+            self.prepared,
+            self.table,
+            self.pruning.schedules,
+        )
 
 
 NO_MODEL: Final = ModelRecord()
@@ -413,54 +419,6 @@ def decode(data: bytes, read: Callable[[bytes], DeviceRecord] = read_record) -> 
     except (ValueError, RecursionError) as exc:
         raise FrameError(f"malformed control message ({exc}): ignored") from exc
     return message
-
-
-class ForeignSender(NamedTuple):
-    """Describes a device that speaks another version of this protocol."""
-
-    version: int
-    name: str
-    """It is empty unless the message carried the device's own record."""
-
-
-def foreign_sender(data: bytes, node: str) -> ForeignSender | None:
-    """Describe the sender, `node`, if the message has another version. Raises FrameError."""
-    if data.startswith(JSON_START):
-        pattern = rb'"node":"%s","inc":\d+,"seq":\d+,"name":"([ -!#-\[\]-~]{1,64})"'
-        found = re.search(pattern % node.encode(), data)
-        return ForeignSender(JSON_VERSION, found[1].decode() if found else "")
-    if not data or data[0] == VERSION:
-        return None
-    try:
-        head = msgspec.msgpack.decode(memoryview(data)[1:], type=_MessageHead)
-        _require(head.sender == node, "the sender contradicts the topic")
-    except (ValueError, RecursionError) as exc:
-        raise FrameError(f"malformed control message ({exc}): ignored") from exc
-    try:
-        records = msgspec.msgpack.decode(head.body, type=tuple[_RecordHead, ...])
-    except (ValueError, RecursionError):
-        records = ()  # it is not a delta
-    names = (each.name for each in records if each.origin == node and each.name.isprintable())
-    return ForeignSender(data[0], next(names, ""))
-
-
-class _MessageHead(Struct, array_like=True):
-    """Messages of all binary versions begin with these fields."""
-
-    kind: int
-    swarm: Name
-    sender: Node
-    incarnation: Counter
-    body: Raw = Raw(b"")
-
-
-class _RecordHead(Struct, array_like=True):
-    """Records of all binary versions begin with these fields."""
-
-    origin: Node
-    incarnation: Counter
-    seq: Counter
-    name: Name = ""
 
 
 def _delta(wire: _Parcel, read: Callable[[bytes], DeviceRecord]) -> Delta:

@@ -117,7 +117,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     seed: int | None = None
     cache_prompt: bool = True
     kl_budget: float | None = None
-    """The answer may lose this much on slow links, in nats per token."""
+    """The answer may lose this much by pruning and quantized transfers, in nats per token."""
 
 
 class Admitted(Struct, frozen=True, tag_field="ev", tag="admitted"):
@@ -211,6 +211,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     prefill_split: dict[str, Any] = {}
     gpu: bool = False
     """A GPU of any device has computed a part of it."""
+    pruning: dict[str, Any] | None = None
+    """With a KL budget, this says how the prompt was pruned, or why it was not."""
 
 
 AnswerEvent = (

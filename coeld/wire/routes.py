@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from coeld.ids import ModelHash, NodeId
 from coeld.wire.layout import Layout
+from coeld.wire.pruning import Schedules
 
 
 class ChosenPath(Struct, frozen=True):
@@ -37,6 +38,8 @@ class RouteTable(Struct, frozen=True):
     """This device's budget has room set aside for the model's draft head."""
     table_parts: Mapping[NodeId, int] = {}
     """Has a bit for each part of the model's n-gram table that a device has on its disk."""
+    schedules: Schedules = ()
+    """Of the pruning schedules that devices have for the model, these sort first."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

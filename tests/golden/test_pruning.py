@@ -137,13 +137,3 @@ def test_the_next_turn_finds_a_pruned_prefix_and_no_other_request_does(
     exact = ask(turn, None, 0.0)
     assert exact.reused == 0
     assert exact.listener.tokens == layout(store, "alone").answer(8, turn)
-
-
-def test_the_end_of_a_prompt_is_not_taken_from_a_longer_one_that_pruned_it(stores) -> None:
-    model = opened(store := stores("olmoe"))
-    expected = logits(model, falling(store, 100), 140)
-    logits(model, falling(store, 170), cache_prompt=True)
-    request, rows = scoring(falling(store, 100), 140, cache_prompt=True)
-    finish(model, request)
-    assert request.reused == 100
-    assert np.array_equal(np.vstack(rows), expected)

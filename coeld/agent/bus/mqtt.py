@@ -47,7 +47,8 @@ from coeld.settings.network import Broker, broker_at, split_address
 from coeld.swarm.events import BrokersReached, Event, KeyChanging, MessageReceived, NeighbourLost
 from coeld.swarm.perception.members import REKEY_S
 from coeld.trust import SEALED
-from coeld.wire.records import Message, decode, encode, foreign_sender
+from coeld.wire.foreign import foreign_sender
+from coeld.wire.records import Message, decode, encode
 
 if TYPE_CHECKING:
     from coeld.agent.paths.finder import PathFinder

@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from coeld.agent.bus.repeats import LOOP_COPIES
 from coeld.errors import FrameError
-from coeld.wire.records import VERSION, ForeignSender
+from coeld.wire.foreign import ForeignSender
+from coeld.wire.records import VERSION
 
 WARNING_INTERVAL_S: Final = 60.0
 """Malformed messages, and loops, are each logged at most once in this time."""

@@ -61,7 +61,8 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
         "--kl-budget",
         type=float,
         metavar="NATS",
-        help="what the answer may lose for speed on slow links, per token; default: as configured",
+        help="what the answer may lose per token for a faster prefill, such as 0.03; "
+        "default: as configured",
     )
     parser.add_argument(
         "--wait",
@@ -212,6 +213,9 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
     if wire.get("rows_bytes", 0) < wire.get("float32_bytes", 0):
         share = wire["rows_bytes"] / wire["float32_bytes"]
         words.append(f"activations at {share:.0%} of their size for {wire['kl_estimate']:.3f} nats")
+    if pruning := ours.get("pruning"):
+        why = pruning["reason"]
+        words.append(f"not pruned ({why})" if why else f"{pruning['tokens']} prompt tokens pruned")
     if ours.get("gpu"):
         words.append("with a GPU")
     narrow = ours.get("narrow", {})

@@ -35,6 +35,8 @@ def headline(status: dict[str, Any]) -> str:
         text += f"\nfetching {fetching}"
     if routes["narrow"]:
         text += f"\n{100 * routes['narrow'] / routes['total']:.0f} % of the model runs in 4 bits"
+    if (percent := node.get("pruning", {}).get("search_percent")) is not None:
+        text += f"\nmeasuring how far prompts can be pruned: {percent} % done"
     if (offload := engine.get("stats", {}).get("offload")) and offload["lots"]:
         text += f"\nthis device reads experts from disk: {offloading(offload)}"
     if routes["missing_bytes"]:

@@ -9,6 +9,7 @@ from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
+from coeld.wire.pruning import PruningState
 from coeld.wire.requests import AnswerEvent, Done
 
 
@@ -101,6 +102,11 @@ class MissRateMeasured(_Event, frozen=True, tag="misses"):
     exponent: float
 
 
+class PruningChanged(_Event, frozen=True, tag="pruning"):
+    slot: int
+    state: PruningState
+
+
 class GpuChanged(_Event, frozen=True, tag="gpu"):
     slot: int
     status: GpuStatus
@@ -154,6 +160,7 @@ SlotReport = (
     | ExpertsLoaded
     | ExpertsFailed
     | MissRateMeasured
+    | PruningChanged
     | GpuChanged
     | RequestsCounted
 )

@@ -12,6 +12,7 @@ from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import CoreShare
 from coeld.sizing.lot_sets import MODEL_LOTS_MAX
 from coeld.swarm.perception.gossip import parcels
+from coeld.wire.foreign import foreign_sender
 from coeld.wire.records import (
     LAYOUT_BYTES_MAX,
     LINKS_MAX,
@@ -35,7 +36,6 @@ from coeld.wire.records import (
     Versions,
     decode,
     encode,
-    foreign_sender,
     read_record,
 )
 

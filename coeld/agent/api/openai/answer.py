@@ -202,6 +202,7 @@ def omissions(*answers: Done) -> dict[str, Any]:
     return {
         "dropped_messages": max(done.dropped_messages for done in answers),
         "incomplete_call": any(done.incomplete_call for done in answers),
+        **({"pruning": answers[-1].pruning} if answers[-1].pruning else {}),
     }
 
 

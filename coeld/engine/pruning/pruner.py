@@ -1,0 +1,128 @@
+"""Chooses the pruning of an open model's requests, and runs the search when it has no schedules.
+
+The first request with a KL budget starts the search, which then runs whenever this device has no
+other request. Its result is stored in the state directory under the model's hash, and reported to
+the agent, which gossips it. Of different results in a swarm, all devices adopt the same one, so
+that they share their prefix caches.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coeld.engine.open_model import OpenModel
+from coeld.engine.pruning.search import CONTEXT_TOKENS_MIN, Search, pruning_of
+from coeld.engine.request import Request
+from coeld.errors import CoeldError
+from coeld.host.small_files import read_cached, write_cached
+from coeld.ids import ModelHash
+from coeld.wire.pruning import PruningState, Schedules
+
+METHOD: Final = 1
+"""Stored schedules are measured again when this changes."""
+
+log = logging.getLogger(__name__)
+
+
+def store_schedules(folder: Path, model: ModelHash, schedules: Schedules) -> None:
+    """Write a model's schedules. If that fails, they are measured again after a restart."""
+    with suppress(OSError):
+        folder.mkdir(exist_ok=True)
+    write_cached(folder / f"{model}.json", {"model": model, "method": METHOD}, schedules)
+
+
+def stored_schedules(folder: Path, model: ModelHash) -> Schedules:
+    """Read a model's schedules. There are none if the file is missing, damaged or outdated."""
+    value = read_cached(folder / f"{model}.json", {"model": model, "method": METHOD})
+    try:
+        schedules: Schedules = msgspec.convert(value, Schedules)
+    except msgspec.ValidationError:
+        return ()
+    return schedules
+
+
+class Pruner:
+    """Belongs to the scheduler's thread."""
+
+    def __init__(
+        self, model: OpenModel, folder: Path, report: Callable[[PruningState], None]
+    ) -> None:
+        """Reads the schedules that `folder` has. `report` is called whenever the state changes."""
+        self._model, self._shape, self._report = model, model.manifest.shape, report
+        self._folder = folder
+        self._search: Search | None = None
+        self.schedules: Schedules = ()
+        self._load()
+
+    def apply(self, request: Request) -> None:
+        """Give a request with a KL budget its pruning, or the reason why it has none."""
+        if not request.kl_budget:
+            return
+        request.unpruned_reason = self._obstacle(request)
+        if request.unpruned_reason:
+            return
+        within = [each for each in self.schedules if each.kl_budget <= request.kl_budget]
+        if not within or min(within[-1].experts) >= self._shape.top_k // self._shape.slices:
+            request.unpruned_reason = "no pruning of this model stays within so small a budget"
+            return
+        request.pruning = pruning_of(len(request.prompt), within[-1].experts)
+        if request.pruning.stop <= request.pruning.start:
+            request.unpruned_reason = "the prompt is too short"
+
+    def advance(self) -> bool:
+        """Submit the search's next request, while the scheduler is idle. Return whether there was
+        one."""
+        if (search := self._search) is None:
+            return False
+        try:
+            request = search.next_request()
+        except CoeldError as exc:
+            log.warning("the search for pruning schedules ended, and will be repeated: %s", exc)
+            self._search = None
+            self._report(PruningState())
+            return False
+        if request is None:
+            log.info("pruning schedules for %s are measured", self._model.manifest.name)
+            self.adopt(search.schedules)
+            return False
+        self._report(PruningState((), search.percent))
+        self._model.scheduler.submit(request)
+        return True
+
+    def adopt(self, schedules: Schedules) -> None:
+        """Use and store these schedules, unless it has some that sort before them."""
+        if self._take(schedules):
+            store_schedules(self._folder, self._model.manifest.hash, schedules)
+
+    def _load(self) -> None:
+        self._take(stored_schedules(self._folder, self._model.manifest.hash))
+
+    def _take(self, schedules: Schedules) -> bool:
+        suit_model = {len(each.experts) for each in schedules} == {self._shape.layers - 1}
+        if not suit_model or (self.schedules and self.schedules <= schedules):
+            return False
+        self.schedules, self._search = schedules, None
+        self._report(PruningState(schedules))
+        return True
+
+    def _obstacle(self, request: Request) -> str:
+        """Return why no schedule can be chosen, if so. Starts the search if that helps."""
+        model = self._model
+        if not any(map(self._shape.routes, range(self._shape.layers - 1))):
+            return "the model has no routed experts"
+        if request.images:
+            return "the prompt has images, and schedules are measured on text"
+        if not self.schedules:
+            self._load()  # the file may have been copied from a faster machine meanwhile
+        if self.schedules:
+            return ""
+        if model.manifest.tokenizer is None or model.context.tokens < CONTEXT_TOKENS_MIN:
+            return f"measuring the model needs a tokenizer and a context of {CONTEXT_TOKENS_MIN}"
+        if self._search is None:
+            log.info("measuring pruning schedules for %s between requests", model.manifest.name)
+            self._search = Search(model, model.context.tokens)
+        return f"the model is being measured between requests, {self._search.percent} % done"

@@ -1,0 +1,64 @@
+"""Names the sender of a gossip message that has another version than coeld.wire.records."""
+
+import re
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import Raw, Struct
+
+from coeld.errors import FrameError
+from coeld.wire.demand import Counter
+from coeld.wire.records import VERSION, Name, Node
+
+JSON_START: Final = b'{"v":'
+"""Every message up to version 3 began with these bytes."""
+JSON_VERSION: Final = 3
+
+
+class ForeignSender(NamedTuple):
+    """Describes a device that speaks another version of this protocol."""
+
+    version: int
+    name: str
+    """It is empty unless the message carried the device's own record."""
+
+
+def foreign_sender(data: bytes, node: str) -> ForeignSender | None:
+    """Describe the sender, `node`, if the message has another version. Raises FrameError."""
+    if data.startswith(JSON_START):
+        pattern = rb'"node":"%s","inc":\d+,"seq":\d+,"name":"([ -!#-\[\]-~]{1,64})"'
+        found = re.search(pattern % node.encode(), data)
+        return ForeignSender(JSON_VERSION, found[1].decode() if found else "")
+    if not data or data[0] == VERSION:
+        return None
+    try:
+        head = msgspec.msgpack.decode(memoryview(data)[1:], type=_MessageHead)
+        if head.sender != node:
+            raise ValueError("the sender contradicts the topic")
+    except (ValueError, RecursionError) as exc:
+        raise FrameError(f"malformed control message ({exc}): ignored") from exc
+    try:
+        records = msgspec.msgpack.decode(head.body, type=tuple[_RecordHead, ...])
+    except (ValueError, RecursionError):
+        records = ()  # it is not a delta
+    names = (each.name for each in records if each.origin == node and each.name.isprintable())
+    return ForeignSender(data[0], next(names, ""))
+
+
+class _MessageHead(Struct, array_like=True):
+    """Messages of all binary versions begin with these fields."""
+
+    kind: int
+    swarm: Name
+    sender: Node
+    incarnation: Counter
+    body: Raw = Raw(b"")
+
+
+class _RecordHead(Struct, array_like=True):
+    """Records of all binary versions begin with these fields."""
+
+    origin: Node
+    incarnation: Counter
+    seq: Counter
+    name: Name = ""

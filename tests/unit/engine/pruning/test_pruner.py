@@ -1,0 +1,130 @@
+"""The search for schedules on a tiny model, and what requests get before and after it."""
+
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from coeld.engine.bench.measure import TokenCollector, finish
+from coeld.engine.open_model import OpenModel
+from coeld.engine.pruning import search
+from coeld.engine.pruning.pruner import Pruner, stored_schedules
+from coeld.engine.request import Request
+from coeld.engine.sampler import top_tokens
+from coeld.engine.text.tokenizer import Context
+from coeld.errors import NotCovered
+from coeld.store.store import Store
+from coeld.wire.pruning import PruningState, Schedule
+from lab.engines.span_devices import HIGH, LOW, A, B, Device, gathered
+from lab.models.importing import import_file
+from lab.models.tiny_checkpoints import write_folder
+
+SCHEDULES = Schedule(0.01, (3, 3)), Schedule(0.02, (3, 1)), Schedule(0.05, (2, 0))
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory) -> Store:
+    made = Store(tmp_path_factory.mktemp("store"))
+    import_file(made, write_folder(tmp_path_factory.mktemp("folder"), "olmoe"), "m")
+    return made
+
+
+@pytest.fixture
+def model(store) -> OpenModel:
+    (opened := OpenModel(store.manifest("m"), store)).hold_everything()
+    return opened
+
+
+def pruner_of(model: OpenModel, folder: Path, context: int = 256) -> tuple[Pruner, list]:
+    model.context, reports = Context(context, "", ""), []
+    return Pruner(model, folder, reports.append), reports
+
+
+def applied(pruner: Pruner, kl_budget: float, length: int = 100, **fields) -> Request:
+    request = Request("r", [7] * length, 1, TokenCollector(), kl_budget=kl_budget, **fields)
+    pruner.apply(request)
+    return request
+
+
+def searched(model: OpenModel, folder: Path) -> list[PruningState]:
+    pruner, reports = pruner_of(model, folder)
+    assert "being measured between requests, 0 % done" in applied(pruner, 0.03).unpruned_reason
+    while pruner.advance():
+        finish(model)
+    return reports
+
+
+def test_devices_that_each_hold_half_find_the_schedules_of_one(store, model, tmp_path) -> None:
+    *progress, result = searched(model, tmp_path / "alone")
+    percents = [each.search_percent for each in progress]
+    assert percents == sorted(percents)
+    assert (percents[0], percents[-1] > 95, result.search_percent) == (0, True, None)
+    assert [each.kl_budget for each in result.schedules] == [*search.BUDGETS]
+    assert sum(result.schedules[-1].experts) < 6
+    assert pruner_of(model, tmp_path / "alone")[1] == [result], "they are kept"
+    assert not model.kv.pinned_bytes()
+    with (
+        closing(Device(model.manifest, store, A, LOW)) as first,
+        closing(Device(model.manifest, store, B, HIGH)) as second,
+    ):
+        assert searched(gathered([first, second])[0].model, tmp_path / "group")[-1] == result
+
+
+def test_a_search_that_fails_begins_again_with_the_next_request(model, tmp_path) -> None:
+    pruner, reports = pruner_of(model, tmp_path)
+    applied(pruner, 0.03)
+    assert pruner.advance()
+    model.scheduler.fail_all(NotCovered("a device has left", 0))
+    assert (pruner.advance(), pruner.advance(), reports[-1]) == (False, False, PruningState())
+    applied(pruner, 0.03)
+    assert pruner.advance()
+
+
+def test_schedules_from_the_swarm_end_the_search_and_all_agree_on_one(model, tmp_path) -> None:
+    pruner, reports = pruner_of(model, tmp_path)
+    applied(pruner, 0.03)
+    for schedules in (Schedule(0.001, (1, 1, 1)),), SCHEDULES[1:], SCHEDULES, SCHEDULES[1:]:
+        pruner.adopt(schedules)
+    assert [each.schedules for each in reports] == [SCHEDULES[1:], SCHEDULES]
+    assert stored_schedules(tmp_path, model.manifest.hash) == SCHEDULES
+    assert not pruner.advance()
+
+
+def test_a_request_gets_the_schedule_within_its_budget_or_a_reason(model, tmp_path) -> None:
+    pruner, _reports = pruner_of(model, tmp_path)
+    exact = applied(pruner, 0.0)
+    assert (exact.pruning, exact.unpruned_reason, pruner.advance()) == (None, "", False)
+    pruner.adopt(SCHEDULES)
+    assert applied(pruner, 0.049).pruning == (4, 68, bytes([3, 1]))
+    assert applied(pruner, 0.05, 4000).pruning == (4, 3750, bytes([2, 0]))
+    assert "too short" in applied(pruner, 0.05, 36).unpruned_reason
+    for budget, images, why in (0.001, None, "budget"), (0.01, None, "budget"), (1, True, "images"):
+        request = applied(pruner, budget, images=images)
+        assert (request.pruning, why in request.unpruned_reason) == (None, True)
+
+
+def test_no_search_begins_where_it_cannot_end(model, tiny, tiny_store, tmp_path) -> None:
+    for each, context, why in (model, 200, "context"), (OpenModel(tiny, tiny_store), 256, "routed"):
+        pruner, _reports = pruner_of(each, tmp_path, context)
+        assert why in applied(pruner, 0.03).unpruned_reason
+        assert not pruner.advance()
+
+
+def test_a_stored_file_opens_and_a_damaged_one_counts_as_missing(tmp_path) -> None:
+    sample = Path(__file__).parents[3] / "samples/pruning-1"
+    assert stored_schedules(sample, "0123abcd") == ((0.01, (8, 7, 4)), (0.03, (8, 5, 0)))
+    text = (sample / "0123abcd.json").read_text()
+    for damaged in text[:50], text.replace("7", "-7"), text.replace('d": 1', 'd": 0'):
+        (tmp_path / "0123abcd.json").write_text(damaged)
+        assert stored_schedules(tmp_path, "0123abcd") == ()
+
+
+def test_the_divergence_over_the_top_tokens_is_nearly_that_over_all() -> None:
+    rng = np.random.default_rng(0)
+    exact = rng.normal(0, 5, 50_000).astype(np.float32)
+    other = exact + rng.normal(0, 0.3, len(exact)).astype(np.float32)
+    p, q = (np.exp(x, dtype=float) / np.exp(x, dtype=float).sum() for x in (exact, other))
+    prediction = search.Prediction.of(exact, top_tokens(exact, search.TOP_TOKENS))
+    assert prediction.divergence(other) == pytest.approx(p @ np.log(p / q), rel=0.05)
+    assert prediction.divergence(exact) == 0
