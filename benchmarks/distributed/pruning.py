@@ -1,0 +1,165 @@
+"""Prefill speed against KL divergence with pruning by depth: Granite on one device and on four.
+
+It has three steps. Each keeps its results in --folder, and is skipped if they are there:
+
+    search    finds the schedules, as a daemon does
+    quality   measures the KL divergence on held-out prompts (lab/engines/held_out.py), with the
+              devices in this process
+    speed     times a prompt on encrypted daemons in the lab, exact and with each budget by turns
+
+Four devices form a tensor-parallel group. Exits with status 1 if the mean KL divergence of a kind
+of prompt exceeds its budget.
+"""
+
+import argparse
+import json
+import signal
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import cache, partial
+from pathlib import Path
+from statistics import mean, median
+
+from benchmarks.distributed.swarm import PI_SPEED, TEXT, complete, request_for, swarm
+from coeld.engine.bench.measure import finish, open_local
+from coeld.engine.open_model import OpenModel
+from coeld.engine.pruning.pruner import Pruner, store_schedules, stored_schedules
+from coeld.engine.pruning.search import Search
+from coeld.store.store import Store, default_store
+from lab.daemons import driver
+from lab.daemons.lab_swarm import group_size
+from lab.engines import held_out
+from lab.engines.row_codecs import shared_out
+from lab.network import Machine, missing
+
+STORE = Store(default_store())
+
+
+@cache
+def alone() -> OpenModel:
+    return open_local(STORE, STORE.manifest(driver.GRANITE), 1)
+
+
+@cache
+def references(text: Path, count: int) -> list[held_out.Reference]:
+    return held_out.references(alone(), text.read_text(), count)
+
+
+def search(folder: Path) -> None:
+    model, began_s = alone(), time.process_time()
+    running = Search(model, model.manifest.shape.context_max)
+    while request := running.next_request():
+        finish(model, request)
+        print(f"\rsearch: {running.percent} %", end="", file=sys.stderr, flush=True)
+    print(f", in {time.process_time() - began_s:.0f} s of one core", file=sys.stderr)
+    store_schedules(folder, model.manifest.hash, running.schedules)
+
+
+def quality(arguments: argparse.Namespace, devices: int, budget: float) -> dict[str, list[float]]:
+    """Return the mean KL divergence of each answer, by the kind of its prompt."""
+    prompts, found = references(arguments.text, arguments.count), defaultdict(list)
+    group = partial(shared_out, STORE, "tensor", driver.GRANITE, devices)
+    with group() if devices > 1 else nullcontext(alone()) as model:
+        pruner = Pruner(model, arguments.folder, lambda _state: None)
+        for reference in prompts:
+            found[reference.kind].append(held_out.divergence(model, pruner, reference, budget))
+    return found
+
+
+def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]:
+    """Return the seconds of each prefill, by budget."""
+    manifest, found = STORE.manifest(driver.GRANITE), defaultdict(list)
+    request = request_for(STORE, manifest, arguments.text.read_text()[:40_000], arguments.prompt, 1)
+    machines, mode = [Machine(PI_SPEED)] * devices, "tensor" if devices > 1 else "auto"
+    with swarm(manifest, request, machines, arguments.profile, mode) as device:
+        if devices > 1 and group_size(device) != devices:
+            raise driver.Failed(f"the devices formed a group of {group_size(device)}")
+        schedules = stored_schedules(arguments.folder, manifest.hash)
+        store_schedules(device.folder / "state/pruning", manifest.hash, schedules)
+        for budget in [0.0, *arguments.budgets] * arguments.repeats:
+            usage = complete(device, request | {"x_coeld": {"kl_budget": budget}})
+            found[str(budget)].append(usage["prefill_s"])
+            print(devices, budget, usage["prefill_s"], usage["prefill_split"], file=sys.stderr)
+    return found
+
+
+def kept(path: Path, measure: Callable[[], dict[str, list[float]]]) -> dict[str, list[float]]:
+    if not path.exists():
+        path.write_text(json.dumps(measure()))
+    return json.loads(path.read_text())
+
+
+def plot(rows: dict[tuple[int, float], tuple[float, dict[str, float]]], path: Path) -> None:
+    import matplotlib.pyplot as plt
+
+    plt.rcParams |= {"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False}
+    figure, axes = plt.subplots(figsize=(6.4, 3.6), layout="constrained")
+    for devices in dict.fromkeys(devices for devices, _budget in rows):
+        own = {budget: row for (count, budget), row in rows.items() if count == devices}
+        points = [(mean(kls.values()), gain) for gain, kls in own.values()]
+        label = "one device" if devices == 1 else f"{devices} devices"
+        (line,) = axes.plot(*zip((0, 1), *points, strict=True), "o-", label=label)
+        for (budget, (gain, kls)), point in zip(own.items(), points, strict=True):
+            axes.hlines(gain, min(kls.values()), max(kls.values()), line.get_color(), alpha=0.4)
+            axes.annotate(f"{budget:g}", point, (-4, 5), textcoords="offset points", ha="right")
+    axes.set_xlabel("measured KL, nats per token (bars: kinds of prompt; labels: kl_budget)")
+    axes.set_ylabel("prefill speed over exact")
+    axes.legend(frameon=False)
+    figure.savefig(path, metadata={"Date": None, "Creator": None})
+
+
+def run(arguments: argparse.Namespace) -> int:
+    folder, rows = arguments.folder, {}
+    if not stored_schedules(folder, STORE.manifest(driver.GRANITE).hash):
+        search(folder)
+    for devices in arguments.devices:
+        times = kept(folder / f"speed-{devices}.json", partial(speed, arguments, devices))
+        for budget in arguments.budgets:
+            pairs = zip(times["0.0"], times[str(budget)], strict=True)
+            path = folder / f"quality-{devices}-{budget}.json"
+            kls = kept(path, partial(quality, arguments, devices, budget))
+            gain = median(exact / pruned for exact, pruned in pairs)
+            rows[devices, budget] = gain, {kind: mean(each) for kind, each in kls.items()}
+    print(f"| devices | `kl_budget` | prefill speed | {' | '.join(kls)} |")
+    print("|---" * (3 + len(kls)) + "|")
+    for (devices, budget), (gain, means) in rows.items():
+        cells = " | ".join(f"{kl:.3f}" for kl in means.values())
+        print(f"| {devices} | {budget:g} | × {gain:.2f} | {cells} |")
+    if arguments.svg:
+        plot(rows, arguments.svg)
+    return int(any(max(kls.values()) > budget for (_n, budget), (_gain, kls) in rows.items()))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="benchmarks/run pruning",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--text", type=Path, default=TEXT, help="prose")
+    parser.add_argument("--budgets", type=float, nargs="+", default=[0.01, 0.03, 0.05, 0.1])
+    parser.add_argument("--devices", type=int, nargs="+", choices=(1, 2, 4), default=[1, 4])
+    parser.add_argument("--profile", default="lan", help="the lab's links")
+    parser.add_argument("--prompt", type=int, default=1024, help="tokens of the timed prompt")
+    parser.add_argument("--repeats", type=int, default=3, help="of each timed prompt")
+    parser.add_argument("--count", type=int, choices=(1, 2, 3), default=3, help="prompts per kind")
+    parser.add_argument("--folder", type=Path, help="default: a temporary one")
+    parser.add_argument("--svg", type=Path, help="plot speed against KL; needs matplotlib")
+    arguments = parser.parse_args()
+    if reason := missing():
+        print(f"{reason}.", file=sys.stderr)
+        return 2
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
+    driver.install(driver.GRANITE)
+    with tempfile.TemporaryDirectory() as folder:
+        arguments.folder = arguments.folder or Path(folder)
+        arguments.folder.mkdir(exist_ok=True)
+        return run(arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,120 @@
+"""Measures what a KL budget costs on prompts that the search for pruning schedules has not seen.
+
+The exact model answers each prompt greedily. A request with a budget is then made to decode the
+same tokens, and the KL divergence of its predictions is averaged over the answer.
+"""
+
+import inspect
+import shlex
+import textwrap
+from collections.abc import Iterator
+from itertools import product
+from random import Random
+from typing import NamedTuple
+
+import numpy as np
+
+from coeld.engine.bench.measure import TokenCollector, finish
+from coeld.engine.open_model import OpenModel
+from coeld.engine.pruning.pruner import Pruner
+from coeld.engine.request import Request
+from coeld.engine.sampler import Sampler
+from coeld.engine.text.prompts import prompt_of
+from coeld.engine.text.tokenizer import ModelText
+from coeld.wire.requests import GenerationRequest, Message, Tool
+
+ANSWER_TOKENS, PROMPT_TOKENS, LOOKUP_TOKENS = 64, 512, 4000
+TOOLS = {
+    "get_forecast": ("Get the weather forecast for a city", "city", "date"),
+    "set_thermostat": ("Set the temperature of a room", "room", "celsius"),
+    "create_event": ("Add an event to the calendar", "title", "date", "place"),
+    "convert_currency": ("Convert an amount of money", "amount", "source", "target"),
+}
+ERRANDS = (
+    "Put the dentist in my calendar for 3 June, at Mill Road 12, and get Oslo's weather that day.",
+    "How much are 250 Swiss francs in yen? And make the nursery 21 degrees warm.",
+    "We fly to Nairobi on 9 August. Will it rain, and what are 80 euros in Kenyan shillings?",
+)
+
+
+class Reference(NamedTuple):
+    """Holds a prompt, the exact model's answer, and its log probabilities for each token."""
+
+    kind: str
+    prompt: list[int]
+    answer: list[int]
+    predictions: np.ndarray
+
+
+class Following(Sampler):
+    """Records each prediction, and chooses the given tokens, or else the likeliest."""
+
+    def __init__(self, tokens: list[int]) -> None:
+        super().__init__(top_logprobs=0, endless=True)
+        self._tokens, self.predictions = iter(tokens), []
+
+    def choose(self, logits: np.ndarray) -> int:
+        shifted = logits - logits.max()
+        self.predictions.append(shifted - np.log(np.exp(shifted).sum()))
+        return next(self._tokens, int(logits.argmax()))
+
+
+def chat(text: ModelText, content: str, tools: tuple[Tool, ...] = ()) -> list[int]:
+    ask = GenerationRequest(messages=(Message(role="user", content=content),), tools=tools)
+    return text.tokens(prompt_of(text, ask))
+
+
+def lookup(text: ModelText, seed: int) -> list[int]:
+    """Return a list of devices of about LOOKUP_TOKENS tokens, and a question for five ids."""
+    rng = Random(seed)
+    rooms = "kitchen", "attic", "garage", "hall", "study", "porch", "cellar", "office", "nursery"
+    things = "lamp", "fan", "heater", "blind", "speaker", "camera", "lock", "socket", "clock"
+    names = [*map(" ".join, product(("north", "south", "east", "west"), rooms, things))]
+    rng.shuffle(names)
+    lines = [f"The {name} has the id {rng.randrange(10_000, 100_000)}." for name in names]
+    count = len(lines) * LOOKUP_TOKENS // len(text.tokens("\n".join(lines)))
+    asked = ", ".join(f"the {name}" for name in rng.sample(names[:count], 5))
+    return chat(text, "\n".join([*lines[:count], f"\nWhat are the ids of {asked}? One a line."]))
+
+
+def prompts(text: ModelText, prose: str, count: int) -> Iterator[tuple[str, list[int]]]:
+    """Yield `count` prompts of each kind, at most three; of the long one half as many."""
+    tools = tuple(
+        Tool(
+            name=name,
+            description=description,
+            parameters={"type": "object", "properties": {k: {"type": "string"} for k in keys}},
+        )
+        for name, (description, *keys) in TOOLS.items()
+    )
+    sources = textwrap.TextWrapper._wrap_chunks, shlex.shlex.read_token, inspect.getfullargspec
+    tasks = "Summarize this text.", "What is this text about? Give details.", "Retell this text."
+    for at in range(count):
+        page = text.decode(text.tokens(prose[len(prose) * at // count :][:8000])[:PROMPT_TOKENS])
+        yield "prose", chat(text, f"{page}\n\n{tasks[at]}")
+        yield "code", text.encode(inspect.getsource(sources[at]))[:PROMPT_TOKENS]
+        yield "tool calls", chat(text, ERRANDS[at], tools)
+    for seed in range(-(-count // 2)):
+        yield "lookup", lookup(text, seed)
+
+
+def references(model: OpenModel, prose: str, count: int) -> list[Reference]:
+    found = []
+    for kind, prompt in prompts(model.text, prose, count):
+        sampler, ends = Following([]), frozenset(model.text.eos_tokens)
+        request = Request("r", prompt, ANSWER_TOKENS, TokenCollector(), sampler=sampler)
+        request.eos_tokens = ends
+        finish(model, request)
+        answer = request.tokens[len(prompt) :]
+        found.append(Reference(kind, prompt, answer, np.array(sampler.predictions)))
+    return found
+
+
+def divergence(model: OpenModel, pruner: Pruner, reference: Reference, kl_budget: float) -> float:
+    """Return the mean KL divergence over the answer, in nats."""
+    sampler, exact = Following(reference.answer), reference.predictions
+    request = Request("r", reference.prompt, len(exact), TokenCollector(), sampler=sampler)
+    request.kl_budget = kl_budget
+    pruner.apply(request)
+    finish(model, request)
+    return float((np.exp(exact) * (exact - sampler.predictions)).sum(-1, dtype=np.float64).mean())
