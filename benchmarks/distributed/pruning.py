@@ -28,7 +28,7 @@ from benchmarks.distributed.swarm import PI_SPEED, TEXT, complete, request_for, 
 from coeld.engine.bench.measure import finish, open_local
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner, store_schedules, stored_schedules
-from coeld.engine.pruning.search import Search
+from coeld.engine.pruning.search import ScheduleSearch
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import group_size
@@ -51,7 +51,7 @@ def references(text: Path, count: int) -> list[held_out.Reference]:
 
 def search(folder: Path) -> None:
     model, began_s = alone(), time.process_time()
-    running = Search(model, model.manifest.shape.context_max)
+    running = ScheduleSearch(model, model.manifest.shape.context_max)
     while request := running.next_request():
         finish(model, request)
         print(f"\rsearch: {running.percent} %", end="", file=sys.stderr, flush=True)

@@ -39,7 +39,7 @@ class RouteTable(Struct, frozen=True):
     table_parts: Mapping[NodeId, int] = {}
     """Has a bit for each part of the model's n-gram table that a device has on its disk."""
     schedules: Schedules = ()
-    """Of the pruning schedules that devices have for the model, these sort first."""
+    """All devices are to use these pruning schedules, if any has some."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

@@ -108,6 +108,14 @@ def test_pruned_logits_have_the_same_bits_in_every_layout_and_batch(stores, layo
         assert np.array_equal(np.vstack(short_rows), exact), way
 
 
+def test_a_micro_batch_may_skip_an_all_reduce_that_the_other_needs(stores, layout) -> None:
+    asked = layout(store := stores("olmoe"), "group")
+    asked.scheduler.chunk_tokens_min = 512
+    for pruning in Pruning(0, 200, bytes(2)), Pruning(100, 300, bytes(2)):
+        expected = logits(opened(store), pruning, 300)
+        assert np.array_equal(logits(asked.model, pruning, 300), expected)
+
+
 def test_tokens_that_skip_a_layer_are_not_sent(stores, layout) -> None:
     asked = layout(stores("olmoe"), "group")
 

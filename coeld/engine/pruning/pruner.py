@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning.search import CONTEXT_TOKENS_MIN, Search, pruning_of
+from coeld.engine.pruning.search import CONTEXT_TOKENS_MIN, ScheduleSearch, pruning_of
 from coeld.engine.request import Request
 from coeld.errors import CoeldError
 from coeld.host.small_files import read_cached, write_cached
@@ -54,7 +54,7 @@ class Pruner:
         """Reads the schedules that `folder` has. `report` is called whenever the state changes."""
         self._model, self._shape, self._report = model, model.manifest.shape, report
         self._folder = folder
-        self._search: Search | None = None
+        self._search: ScheduleSearch | None = None
         self.schedules: Schedules = ()
         self._load()
 
@@ -124,5 +124,5 @@ class Pruner:
             return f"measuring the model needs a tokenizer and a context of {CONTEXT_TOKENS_MIN}"
         if self._search is None:
             log.info("measuring pruning schedules for %s between requests", model.manifest.name)
-            self._search = Search(model, model.context.tokens)
+            self._search = ScheduleSearch(model, model.context.tokens)
         return f"the model is being measured between requests, {self._search.percent} % done"

@@ -38,7 +38,7 @@ PROMPT_TOKENS_MAX: Final = 512
 ANSWER_TOKENS: Final = 64
 CONTEXT_TOKENS_MIN: Final = 256
 TOP_TOKENS: Final = 256
-"""Of an exact prediction only so many tokens are kept apart, and all others count as one."""
+"""An exact prediction keeps so many tokens apart, and all others count as one."""
 
 
 def pruning_of(prompt_tokens: int, experts: Sequence[int]) -> Pruning:
@@ -47,14 +47,14 @@ def pruning_of(prompt_tokens: int, experts: Sequence[int]) -> Pruning:
     return Pruning(FIRST_TOKENS, max(0, prompt_tokens - last), bytes(experts))
 
 
-class Prediction(NamedTuple):
+class TopTokens(NamedTuple):
     """Holds the likeliest next tokens and their probabilities, followed by that of all others."""
 
     tokens: NDArray[np.int64]
     probabilities: NDArray[np.float64]
 
     @classmethod
-    def of(cls, logits: Rows, tokens: NDArray[np.int64]) -> "Prediction":
+    def of(cls, logits: Rows, tokens: NDArray[np.int64]) -> "TopTokens":
         weights = np.exp(logits - logits.max(), dtype=np.float64)
         own = weights[tokens] / weights.sum()
         return cls(tokens, np.append(own, 1 - own.sum()).clip(1e-12))
@@ -70,22 +70,22 @@ class _Recorder(Sampler):
 
     def __init__(self) -> None:
         super().__init__(top_logprobs=0)
-        self.predictions: list[Prediction] = []
+        self.predictions: list[TopTokens] = []
 
     def choose(self, logits: Rows) -> int:
         tokens = top_tokens(logits, min(TOP_TOKENS, len(logits)))
-        self.predictions.append(Prediction.of(logits, tokens))
+        self.predictions.append(TopTokens.of(logits, tokens))
         return int(logits.argmax())
 
 
 class _Sample(NamedTuple):
     prompt: list[int]
     answer: list[int]
-    predictions: list[Prediction]
+    predictions: list[TopTokens]
     """There is one before each token of the answer, and one after it."""
 
 
-class Search:
+class ScheduleSearch:
     """Hands out one request after another, and listens to them."""
 
     def __init__(self, model: OpenModel, context_tokens: int) -> None:
@@ -149,7 +149,7 @@ class Search:
         found: list[float] = []
 
         def take(rows: Rows) -> None:
-            found.extend(map(Prediction.divergence, sample.predictions[len(found) :], rows))
+            found.extend(map(TopTokens.divergence, sample.predictions[len(found) :], rows))
 
         length = len(sample.prompt)
         request = Scoring("pruning", sample.prompt + sample.answer, 0, self, take=take)

@@ -125,6 +125,6 @@ def test_the_divergence_over_the_top_tokens_is_nearly_that_over_all() -> None:
     exact = rng.normal(0, 5, 50_000).astype(np.float32)
     other = exact + rng.normal(0, 0.3, len(exact)).astype(np.float32)
     p, q = (np.exp(x, dtype=float) / np.exp(x, dtype=float).sum() for x in (exact, other))
-    prediction = search.Prediction.of(exact, top_tokens(exact, search.TOP_TOKENS))
+    prediction = search.TopTokens.of(exact, top_tokens(exact, search.TOP_TOKENS))
     assert prediction.divergence(other) == pytest.approx(p @ np.log(p / q), rel=0.05)
     assert prediction.divergence(exact) == 0
