@@ -104,17 +104,17 @@ class Pipeline:
         """Send a batch through some stages. `hidden` is as for Stage.forward. A batch may run
         `inline`, in this thread, if no other is in flight or will be before this one is back.
         Raises PeerError, here or when the result is awaited."""
-        inputs: dict[int, Rows] = {}
         if len(self.stages) == 1 or (inline and all(each.done() for each in self._freeing)):
-            for at in stages:
-                hidden = self._call(at, self._start(at, batch, hidden, usage, inputs, inline))
-            assert hidden is not None
-            done = hidden
-            return partial(self._save, batch, inputs, lambda: done)
+            out = self._run_inline(batch, usage, stages, hidden, inline)
+            return lambda: out
+        inputs: dict[int, Rows] = {}
         before: Pending | None = None if hidden is None else lambda: hidden
 
         def start(at: int, before: Pending | None) -> Pending:
-            return self._start(at, batch, before() if before else None, usage, inputs, False)
+            hidden = before() if before else None
+            if at in self._inputs and hidden is not None:
+                inputs[at] = hidden.copy()  # a stage may overwrite its input
+            return self._start(at, batch, hidden, usage, inline=False)
 
         def finish(at: int, started: Future[Pending]) -> Rows:
             return self._call(at, started.result())
@@ -122,7 +122,7 @@ class Pipeline:
         for at in stages:
             before = partial(finish, at, self._threads[at].submit(start, at, before))
         assert before is not None
-        return partial(self._save, batch, inputs, before)
+        return partial(self._save_all, batch, inputs, before)
 
     def free(self, sequence: int) -> None:
         both = zip(self.stages, self._threads, strict=True)
@@ -155,14 +155,34 @@ class Pipeline:
             return local_stage(self._local, blocks, self.route.requantized, guest=False)
         return RemoteStage(self._local, blocks, self.route.requantized)
 
-    def _save(self, batch: Batch, inputs: dict[int, Rows], outputs: Pending) -> Rows:
-        out, row = outputs(), 0
-        for segment in batch.segments if inputs else ():
-            rows = slice(row, row + len(segment.keys))
-            row = rows.stop
-            for at, hidden in inputs.items():
-                self._inputs[at].write(segment, hidden[rows])
+    def _run_inline(
+        self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None, inline: bool
+    ) -> Rows:
+        for at in stages:
+            is_remote = isinstance(self.stages[at], RemoteStage)
+            if not is_remote:  # it may overwrite its input
+                self._save(at, batch, hidden)
+            pending = self._start(at, batch, hidden, usage, inline)
+            if is_remote:  # while that device computes
+                self._save(at, batch, hidden)
+            hidden = self._call(at, pending)
+        assert hidden is not None
+        return hidden
+
+    def _save_all(self, batch: Batch, inputs: dict[int, Rows], outputs: Pending) -> Rows:
+        out = outputs()
+        for at, hidden in inputs.items():
+            self._save(at, batch, hidden)
         return out
+
+    def _save(self, at: int, batch: Batch, hidden: Rows | None) -> None:
+        """Keep the inputs of a stage, if they are to be saved."""
+        if at not in self._inputs or hidden is None:
+            return
+        row = 0
+        for segment in batch.segments:
+            self._inputs[at].write(segment, hidden[row : row + len(segment.keys)])
+            row += len(segment.keys)
 
     def _on_all(self, work: Callable[[int], T]) -> list[Future[T]]:
         threads = enumerate(self._threads)
@@ -171,17 +191,9 @@ class Pipeline:
         return futures
 
     def _start(
-        self,
-        at: int,
-        batch: Batch,
-        hidden: Rows | None,
-        usage: Usage,
-        inputs: dict[int, Rows],
-        inline: bool,
+        self, at: int, batch: Batch, hidden: Rows | None, usage: Usage, inline: bool
     ) -> Pending:
         stage = self.stages[at]
-        if at in self._inputs and hidden is not None:
-            inputs[at] = hidden.copy()  # a stage may overwrite its input
         if isinstance(stage, RemoteStage):
             return self._call(at, stage.submit, batch, hidden, usage, inline)
         out = self._call(at, stage.forward, batch, hidden, usage)
