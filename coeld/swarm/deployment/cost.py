@@ -37,11 +37,11 @@ from coeld.wire.layout import StageBlocks, leader, ranks
 
 CALL_NS: Final = 70_000
 """One more graph call takes the engine this long (ONNX Runtime from Python, measured on x86-64)."""
-LAYER_PERCENT: Final = 30
+LAYER_PERCENT: Final = 20
 """A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
-ALL_REDUCE_PERCENT: Final = 15
+ALL_REDUCE_PERCENT: Final = 16
 """The work of an all-reduce takes this part of `Device.cut_us`, before any peer is counted."""
-PEER_PERCENT: Final = 14
+PEER_PERCENT: Final = 7
 """Each peer adds this part of `Device.cut_us` to the work of an all-reduce."""
 RANK_REQUESTS_PER_CALL: Final = 3
 """This many requests from a leader to a rank take as much work as one call to a stage."""

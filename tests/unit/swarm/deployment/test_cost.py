@@ -16,7 +16,7 @@ from coeld.swarm.deployment.price import times
 from coeld.wire.layout import Block, alone
 
 LAYERS = 16
-FIXED_NS = LAYERS * 18_000
+FIXED_NS = LAYERS * 12_000
 """A pass takes this with a `cut_us` of 60."""
 
 
@@ -88,8 +88,8 @@ def test_of_a_dense_layer_the_slowest_rank_counts() -> None:
 def test_an_all_reduce_takes_half_a_round_trip_and_more_work_and_bytes_with_every_peer() -> None:
     found = model([4000] * 4, 1, 1)
     two, three, four = map(found.all_reduce, ("01", "012", "0123"))
-    assert two == (150_000, 17_400, 15_127)
-    assert three.work - two.work == four.work - three.work == 8400
+    assert two == (150_000, 13_800, 15_127)
+    assert three.work - two.work == four.work - three.work == 4200
     assert (four.latency, four.wire) == pytest.approx((two.latency, 3 * two.wire), abs=3)
 
 
