@@ -41,7 +41,7 @@ class Device:
         self.model.experts.load(lots)
         self.scheduler = self.model.scheduler
         self.server = PeerServer("127.0.0.1", 0)
-        self.server.serve(introduction, manifest.shape.hidden, self.model.welcome)
+        self.server.serve(introduction, manifest.shape.residual_width, self.model.welcome)
 
     def follow(self, routes: RouteTable) -> None:
         self.model.follow(replace(routes, budget_bytes=self.model.offloader.budget_bytes))

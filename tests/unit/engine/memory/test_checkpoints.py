@@ -34,7 +34,10 @@ SYSTEM = random_tokens(Random(0), 3 * PAGE_TOKENS + 9)
 SLOW = pytest.mark.slow
 
 
-@pytest.fixture(scope="module", params=["qwen3_5_moe", pytest.param("lfm2_moe", marks=SLOW)])
+@pytest.fixture(
+    scope="module",
+    params=["qwen3_5_moe", *(pytest.param(name, marks=SLOW) for name in ("lfm2_moe", "qwen4_moe"))],
+)
 def tiny_store(request, tmp_path_factory) -> Store:
     root = tmp_path_factory.mktemp("recurrent")
     import_file(store := Store(root / "store"), write_hybrid(root / "m", request.param), "tiny")
@@ -113,7 +116,7 @@ def test_a_long_answer_leaves_few_checkpoints(device, tiny) -> None:
     turn(asked, SYSTEM, 5 * PAGE_TOKENS)
     pages = pages_below(*kv._roots.values())
     states = [at for at, page in enumerate(pages) if page.resident & page.layout.state_mask]
-    assert states == ([1, 7] if tiny.shape.family == "qwen3_5_moe" else [*range(8)])
+    assert states == ([*range(8)] if tiny.shape.family == "lfm2_moe" else [1, 7])
     inputs = [at for at, page in enumerate(pages) if page.resident & page.layout.saved_mask]
     assert inputs == [2, 3, 7, 8]
     assert all_counted(kv)
@@ -190,10 +193,11 @@ def test_a_checkpoint_that_is_used_again_survives_a_restart(device, exact, tmp_p
     assert exact(request)
 
 
-def test_a_segment_before_the_state_is_refused(device) -> None:
+def test_a_segment_before_the_state_is_refused(device, tiny) -> None:
+    ngrams = bytes(3 * tiny.ngram_table.token_bytes if tiny.ngram_table else 0)
     rank = Rank(device(A).model.local, range(3), None, False)
     rank.open(Opening([(1, [])]))
-    rank.forward(Batch([Segment(1, 0, [5, 6, 7], 1, draft=1)]), None, Usage())
+    rank.forward(Batch([Segment(1, 0, [5, 6, 7], 1, draft=1)], ngrams=ngrams), None, Usage())
     with pytest.raises(FrameError, match="before the state at 2"):
         rank.forward(Batch([Segment(1, 1, [6], 1)]), None, Usage())
 
