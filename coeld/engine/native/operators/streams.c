@@ -7,6 +7,7 @@
 #define QUIETEST 1e-20f  /* that a block's input counts as */
 
 enum {
+    INPUT_STEPS = 4, /* of sums are one of an input, which then errs less than in bfloat16 and takes about 13 bits */
     DOWN_TILE = 32, /* outputs of a task in decode, so that all threads read a part of the matrix */
     HEADER = 2      /* numbers that travel with a row of input: its step, and the magnitude for its sums */
 };
@@ -182,7 +183,7 @@ static void round_some(void *data, size_t task)
     for (int64_t row = first; row < fewer(first + SOME_ROWS, block->shares.stop); row++) {
         const int64_t own = (row - block->shares.first) * block->count;
         float *x = job->x + row * n;
-        const float step = block->stream.pass->step * fmaxf(coeld_magnitude(x, n), QUIETEST);
+        const float step = INPUT_STEPS * block->stream.pass->step * fmaxf(coeld_magnitude(x, n), QUIETEST);
         job->sums[row].magnitude = weigh_streams(job->with, job->measured + own, block->count, block->weights + own);
         if (job->numbers != NULL) {
             numbers = numbers_of(job, row, &header);
