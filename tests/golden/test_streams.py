@@ -5,8 +5,10 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
+from coeld.engine.batch import Pruning
 from coeld.engine.bench.measure import TokenCollector, finish, logits_of
-from coeld.engine.distributed import group
+from coeld.engine.distributed import group, rank
+from coeld.engine.distributed.micro_batches import halves
 from coeld.engine.request import Scoring
 from coeld.store.store import Store
 from lab.engines.layouts import Span
@@ -93,3 +95,20 @@ def test_the_input_of_the_head_gives_the_logits(device, store) -> None:
     head = (stored["head.w"] - np.float32(128)) * stored["head.s"][..., None]
     found = model.runner.head_input(np.vstack(hidden)) @ head.reshape(len(head), -1).T
     np.testing.assert_allclose(found, logits_of(model, TOKENS[:20], range(20)), atol=1e-2)
+
+
+@pytest.mark.parametrize(
+    ("first", "pruning"),
+    [(140, None), (299, Pruning(0, 150, bytes(2))), (0, Pruning(150, 300, bytes(2)))],
+)
+def test_two_micro_batches_give_the_same_bits(device, monkeypatch, first, pruning) -> None:
+    """They need equally many turns, also if one has few outputs or skips its experts."""
+    splits, found = [], ([], [])
+    monkeypatch.setattr(rank, "halves", lambda segment: splits.append(segment) or halves(segment))
+    leader = gathered([device(node) for node in (A, B, C)])[0]
+    leader.scheduler.chunk_tokens_min = 256
+    for asked, rows in zip((leader, device(D)), found, strict=True):
+        fields = {"take": rows.append, "logits": False, "first": first, "pruning": pruning}
+        finish(asked.model, Scoring("r", TOKENS[:300], 0, TokenCollector(), **fields))
+    assert np.array_equal(*map(np.vstack, found))
+    assert splits

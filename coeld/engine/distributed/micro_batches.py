@@ -37,12 +37,22 @@ def halves(segment: Segment) -> tuple[Segment, Segment]:
     )
 
 
-def interleaved(channels: list[GroupChannel], run: Callable[[int], Rows]) -> list[Rows]:
-    """Return `run(0)` and `run(1)`, whose operators take turns on these two channels."""
+def interleaved(channels: list[GroupChannel], run: Callable[[int], Rows], lag: bool) -> list[Rows]:
+    """Return `run(0)` and `run(1)`, whose operators take turns on these two channels. With
+    `lag`, the second is one more turn behind (native/operators/streams.h)."""
+
+    def skip_turn(index: int) -> None:
+        for name in "coeld_take_turn", "coeld_pass_turn":
+            function(name, "", "p")(channels[index].address)
 
     def run_or_stop(index: int) -> Rows:
         try:
-            return run(index)
+            if lag and index == 1:
+                skip_turn(index)
+            out = run(index)
+            if lag and index == 0:
+                skip_turn(index)
+            return out
         except BaseException:
             function("coeld_stop_turns", "", "p")(channels[index].address)
             raise

@@ -190,7 +190,7 @@ class Rank:
             own.group = channels[index].address
             return self._run_layers(parts[index], own)
 
-        first, second = interleaved(channels, run)
+        first, second = interleaved(channels, run, self._local.runner.shape.streams is not None)
         if self._last and not parts[0].segments[0].outputs:
             return second  # the first returns a row that nobody wants
         return np.vstack([first, second])

@@ -26,6 +26,7 @@ from coeld.engine.model.graphs import (
     make_session,
     mixing_graph,
 )
+from coeld.engine.model.streams import by_stream
 from coeld.engine.model.tiled_rows import tiled_rows
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
@@ -183,4 +184,5 @@ class Runner:
 def _unsharded(store: Store, ref: BlobRef) -> Weights:
     """Return what every device holds of a layer."""
     stored = store.tensors(ref).items()
-    return Weights(ref, {name: a.copy() for name, a in stored if not name.startswith(SHARDED)})
+    own = {name: by_stream(name, a).copy() for name, a in stored if not name.startswith(SHARDED)}
+    return Weights(ref, own)

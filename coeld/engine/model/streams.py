@@ -1,9 +1,17 @@
 """Fills in the structs of native/operators/streams.h. They hold addresses of a blob's weights."""
 
-from coeld.engine.model.weights import Weights
+from coeld.engine.model.weights import Array, Weights
 from coeld.store.manifest import Manifest
 from coeld.store.shape import Shape
 from coeld.store.tensors import NGRAM_NORMS
+
+
+def by_stream(name: str, tensor: Array) -> Array:
+    """Return a view of a layer's tensor in the order that the kernels read. They take the
+    injection matrices stream by stream."""
+    if not name.endswith("_inject"):
+        return tensor
+    return tensor.reshape(len(tensor), len(tensor), -1).swapaxes(0, 1)
 
 
 def stream_gates(shape: Shape, weights: Weights, block: str) -> list[int]:

@@ -274,6 +274,12 @@ void coeld_pass_turn(Group *group)
         group->has_turn = 0, sem_post(&group->partner->turn);
 }
 
+void coeld_yield_turn(Group *group)
+{
+    coeld_pass_turn(group);
+    coeld_take_turn(group);
+}
+
 void coeld_stop_turns(Group *group)
 {
     fail(group, &group->members[group->me], STOPPED);

@@ -68,6 +68,9 @@ void coeld_begin_turns(Group *first, Group *second);
 void coeld_take_turn(Group *group);
 void coeld_pass_turn(Group *group);
 
+/* Let the other micro-batch have a turn. */
+void coeld_yield_turn(Group *group);
+
 /* This micro-batch will run no more operators. The other one then ends without waiting or writing to the KV cache. */
 void coeld_stop_turns(Group *group);
 

@@ -121,11 +121,12 @@ static int pieces_of(const Stream *stream)
     return stream->pass->group != NULL && stream->rows >= PROMPT_MIN ? PIECES : 1;
 }
 
-/* Half as wide where the ranks could not have equal shares of a prompt's tiles. A whole piece where ranks share rows. */
+/* Half as wide where the ranks could not have equal shares of a prompt's tiles. Where ranks share rows, it is a whole
+ * piece; and there is only one if another micro-batch computes while it travels. */
 static int64_t tile_of_sums(const Stream *stream)
 {
     if (by_rows(stream))
-        return tasks_of(stream->hidden, PIECES * TILE_ROWS) * TILE_ROWS;
+        return stream->pass->group->partner ? stream->hidden : tasks_of(stream->hidden, PIECES * TILE_ROWS) * TILE_ROWS;
     const int64_t wide = tile_of(stream->hidden);
     const int even = pieces_of(stream) == 1 || tasks_of(stream->hidden, wide) % stream->pass->group->count == 0;
     return even ? wide : tile_of(stream->hidden / 2);
@@ -210,8 +211,7 @@ static void reduce_by_rows(const Team *team, Sums *job, Group *group, uint64_t w
         }
         if (job->first < job->tiles)
             add_tiles(team, job, 1);
-        if (job->first == job->tiles)
-            coeld_pass_turn(group);
+        coeld_pass_turn(group);
         coeld_take_sums(group, working, sums, borders[me], borders[me + 1]);
     }
 }
@@ -237,6 +237,8 @@ int coeld_add_last_terms(const Team *team, const Stream *stream, const Term *ter
         return 0;
     job.ends = 1;
     Group *group = stream->pass->group;
+    if (stream->sums != NULL) /* see streams.h */
+        coeld_yield_turn(group);
     if (group == NULL)
         add_piece(team, &job, job.tiles);
     else if (by_rows(stream))

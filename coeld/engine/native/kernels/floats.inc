@@ -201,4 +201,11 @@ static void add_whole(double *sums, const float *x, float factor, int64_t n)
         sums[i] += ((double)(x[i] * factor) + WHOLE) - WHOLE;
 }
 
-#define FLOATS add_whole, dot_floats, swiglu, norm_floats, exponentials, rotate
+/* sums += x * scale * weight * sigmoid(logits) */
+static void add_gated(float *restrict sums, const float *x, float scale, const float *weight, const float *logits, int64_t n)
+{
+    for (int64_t i = 0; i < n; i++)
+        sums[i] += x[i] * (scale * weight[i]) / (1 + exponential(most(least(-logits[i], 87), -87)));
+}
+
+#define FLOATS add_whole, dot_floats, swiglu, norm_floats, exponentials, rotate, add_gated

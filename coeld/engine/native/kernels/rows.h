@@ -87,6 +87,7 @@ typedef struct {
     void (*norm)(float *x, int64_t n, const float *weight, float epsilon);
     void (*exponentials)(float *x, int64_t n);
     void (*rotate)(float *x, const float *cosine, const float *sine, int64_t half);
+    void (*add_gated)(float *sums, const float *x, float scale, const float *weight, const float *logits, int64_t n);
     /* See flash.inc. */
     void (*attend)(const Partition *part, float *partial);
     void (*merge)(float *so_far, const float *next, int64_t count, int64_t dim);

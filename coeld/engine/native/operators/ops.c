@@ -189,6 +189,8 @@ static int pruned_feed_forward(const Kernel *self, const Team *team, Stream *str
     Stream active;
     if (!coeld_gather_active(stream, &active))
         return 0;
+    if (active.rows == 0 && stream->sums != NULL) /* as its sums would: see streams.h */
+        coeld_yield_turn(stream->pass->group);
     const int done = active.rows == 0 || feed_forward(self, team, &active, own);
     coeld_scatter_active(stream, &active, self->layer_scale);
     return done;

@@ -49,12 +49,13 @@ static void norm_stream(void *data, size_t task)
             normed[i] = x[i] * (scale * weight[i]);
         rows_put(job->with, &job->rounded, &gates->down, row, stream * n, normed, n);
         found->magnitude = coeld_magnitude(x, n);
-        for (int64_t to = 0; gates->inject != NULL && to < count; to++)
-            found->logits[to] = job->with->dot(gates->inject + (to * count + stream) * n, normed, n);
+        if (gates->inject != NULL) {
+            const Matrix inject = {.bits = 32, .w = (const uint8_t *)gates->inject};
+            rows_times(job->with, &(Rows){.k = n, .x = normed}, 1, NULL, &inject, stream * count, count, found->logits, 0);
+        }
     }
 }
 
-/* `low` is negated, so that the products of `up` are the exponents of its sigmoids. */
 static void down_tile(void *data, size_t task)
 {
     const Mixing *job = data;
@@ -68,7 +69,7 @@ static void down_tile(void *data, size_t task)
             gate[i] = low[i] /= (float)job->gates->count;
         sigmoids(job->with, gate, n);
         for (int64_t i = 0; i < n; i++)
-            low[i] *= -gate[i];
+            low[i] *= gate[i];
     }
 }
 
@@ -80,19 +81,17 @@ static void up_tile(void *data, size_t task)
     const int64_t first = (int64_t)task % tiles * job->tile, n = fewer(hidden - first, job->tile);
     const int64_t first_row = (int64_t)task / tiles * AT_ONCE, rows = fewer(job->rows - first_row, AT_ONCE);
     const Rows rounded = rows_from(&job->rounded, first_row);
-    float powers[AT_ONCE * TILE_MAX];
+    float logits[AT_ONCE * TILE_MAX];
     for (int64_t stream = 0; stream < count; stream++) {
-        const float *restrict weight = job->gates->norm + stream * hidden + first;
-        rows_times(job->with, &rounded, rows, NULL, &job->gates->up, stream * hidden + first, n, powers, n);
+        const float *weight = job->gates->norm + stream * hidden + first;
+        rows_times(job->with, &rounded, rows, NULL, &job->gates->up, stream * hidden + first, n, logits, n);
         for (int64_t row = first_row; row < first_row + rows; row++) {
-            const float *restrict from = job->streams + (row * count + stream) * hidden + first;
-            const float scale = job->measured[row * count + stream].scale / (float)count;
-            float *restrict x = job->x + row * hidden + first, *restrict power = powers + (row - first_row) * n;
-            job->with->exponentials(power, n);
+            const int64_t at = row * count + stream;
+            float *x = job->x + row * hidden + first;
             if (stream == 0)
                 memset(x, 0, (size_t)n * sizeof *x);
-            for (int64_t i = 0; i < n; i++)
-                x[i] += from[i] * (scale * weight[i]) / (1 + power[i]);
+            job->with->add_gated(x, job->streams + at * hidden + first, job->measured[at].scale / (float)count, weight,
+                                 logits + (row - first_row) * n, n);
         }
     }
 }
@@ -223,11 +222,13 @@ static int share_input(const Team *team, Input *job)
         return 0;
     team->share(team, round_some, row_groups(shares->stop - shares->first), job);
     if (group == NULL)
-        return 1;
+        return coeld_yield_turn(stream->pass->group), 1;
     int64_t borders[GROUP_MAX + 1];
     for (int64_t rank = 0; rank <= group->count; rank++)
         borders[rank] = shares->borders[rank] * (stream->hidden + HEADER);
+    coeld_pass_turn(group);
     coeld_gather_sums(group, job->numbers, borders, stream->pass->coarse > stream->pass->step);
+    coeld_take_turn(group);
     team->share(team, take_some, row_groups(stream->rows), job);
     scratch_free(job->numbers);
     return 1;

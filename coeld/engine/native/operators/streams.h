@@ -4,7 +4,13 @@
  * In decode every rank of a group repeats the gates. A prompt's rows are divided among the ranks instead: each keeps the
  * streams of its own rows only, and the other rows of its hidden states are undefined until `coeld_collect_streams`. A
  * block's all-reduce then becomes an all-gather of its input and a reduce-scatter of its output, with as many bytes. For
- * that the input is rounded to whole steps, on a single device too. */
+ * that the input is rounded to whole steps, on a single device too.
+ *
+ * With two micro-batches (step.h) a block always takes three turns: for its gates, for what precedes its last matrices,
+ * and for these. The second micro-batch lags one more turn, so that neither exchange waits beside the short gates:
+ *
+ *     first    gates | gather | inner  |        | last   | scatter | gates | gather
+ *     second         | last   | scatter| gates  | gather | inner   |       | last        */
 #ifndef COELD_STREAMS_H
 #define COELD_STREAMS_H
 
@@ -18,7 +24,7 @@ typedef struct {
     int64_t count, rank;
     Matrix down, up;
     const float *norm;   /* (count, hidden) */
-    const float *inject; /* (count, count * hidden); NULL before the head */
+    const float *inject; /* (stream that is read, stream that is written, hidden); NULL before the head */
 } StreamGates;
 
 /* Who keeps the streams of which rows. */

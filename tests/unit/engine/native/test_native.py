@@ -153,7 +153,9 @@ def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
     shape = dict.fromkeys(plain.split(), 0) | {"rope_half": dim // 2, "rope_all": dim // 2}
     shape |= {"slots": 1, "shards": 1, "heads": heads, "kv_heads": 1, "dim": dim, "window": window}
     form = {"normed_together": 0, "bits": 32, "block": 0, "scale": dim**-0.5, "epsilon": 0.0}
-    graph.give(graph.add("Attention", inputs, ["y"], layer=0, **shape, **form), F32, ["n", dim])
+    graph.give(
+        graph.add("Attention", inputs, ["y"], layer=0, gates=0, **shape, **form), F32, ["n", dim]
+    )
     shard = Weights.made({"qkv.w": qkv, "o.w": np.tile(np.eye(dim, dtype=np.float32), heads)})
     table = np.array(part_row(shard, [("qkv", *qkv.shape), ("o", dim, heads * dim)]))
     size = 64 + 2 * PAGE_TOKENS * (dim * bits // 8 + 4 * (bits == 8))
