@@ -32,16 +32,17 @@ class TableCopies(NamedTuple):
         """Return which of the `missing` parts to fetch into a `room` of so many, in order.
 
         The rarest come first. Among those, each disk begins with the parts for which it has the
-        best rank, so that disks which fetch at the same time take different ones.
+        best rank, so that disks which fetch at the same time take different ones. It then takes
+        those of others from the end, which they reach last, or not at all.
         """
         found = {part: self._holders(part) for part in missing}
         wanted = [part for part, holders in found.items() if holders]
         if len(found) > room:
             wanted = [part for part in wanted if len(found[part]) < COPIES]
 
-        def order(part: int) -> tuple[int, int, bytes]:
+        def order(part: int) -> tuple[int, int, int]:
             rivals = self._ranked_before(part, self.disks.keys() - found[part])
-            return len(found[part]), rivals, _rank(self.me, part)
+            return len(found[part]), rivals, -part if rivals else part
 
         return sorted(wanted, key=order)[: max(0, room)]
 

@@ -47,6 +47,13 @@ def test_small_disks_share_the_second_copy_with_a_tenth_of_room_to_spare(seed: i
     assert all(len(disks[host]) <= room for host, room in rooms.items()), seed
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_two_disks_that_fill_up_without_hearing_of_each_other_miss_no_part(seed: int) -> None:
+    disks = {f"10.0.{seed}.1": set(), f"10.0.{seed}.2": set(), "importer": set(ALL)}
+    one, two = (seen_by(host, disks).to_fetch(ALL, PARTS // 2 + 1) for host in [*disks][:2])
+    assert {*one, *two} == ALL, seed
+
+
 def test_a_large_disk_takes_all_and_a_small_one_only_what_has_become_rare() -> None:
     disks = {"a": set(ALL), "b": set()}
     rooms = {"a": PARTS, "b": PARTS, "c": PARTS, "d": PARTS - 1}
