@@ -9,7 +9,8 @@ The lab's `sd` overlaps the latencies of queued reads. `slow card` does 2,000 re
 after the other, as a microSD card without command queueing does.
 
 All take turns: prompt by prompt, and every few tokens of one answer. Ratios are medians over the
-rounds, with their range.
+rounds, with their range. `table's share` is the part of the time that went into waiting for rows
+and into the thread that reads ahead; the host's noise affects it far less than the ratios.
 """
 
 import argparse
@@ -46,7 +47,8 @@ HEAD_ROWS, PART_PAGES = 1 << 20, 1712
 PLACES = {"memory": None, **DISKS, "slow card": Disk(2000 * PAGE_BYTES / 1e6)}
 TURN_TOKENS = 8
 
-Speeds = dict[str, list[float]]
+Turns = dict[str, list[tuple[float, float]]]
+"""Has the tokens a second and the table's share of the time in each turn, by the table's place."""
 
 
 def install(store: Store, layers: int) -> None:
@@ -76,6 +78,9 @@ class InMemory:
         ids = row_ids(self._table, request.tokens[: segment.position], tokens)
         return self._rows[np.divmod(ids, self._table.page_rows)].tobytes()
 
+    def chunk_tokens(self, request: Request, wanted: int) -> int:
+        return wanted
+
     def forget(self, request: Request) -> None:
         pass
 
@@ -83,8 +88,12 @@ class InMemory:
         pass
 
 
+def other_threads_s() -> float:
+    return time.process_time() - time.thread_time()
+
+
 def serve(store: Store, layers: int) -> None:
-    """Runs the device: answers each line with a speed in tokens a second."""
+    """Runs the device: answers each line with the result of one turn."""
     sys.setswitchinterval(0.0005)
     manifest = repeated(store.manifest(f"{NAME}-{layers}"), layers)
     model, rng = open_local(store, manifest, threads=1), np.random.default_rng(0)
@@ -96,42 +105,56 @@ def serve(store: Store, layers: int) -> None:
         sampler = Sampler(Sampling(2.0, top_k=40, seed=1))
         return Request("r", prompt, tokens, TokenCollector(), sampler=sampler)
 
+    read, waits_s = on_disk.rows, []
+
+    def timed(requests: Sequence[Request], segments: Sequence[Segment]) -> bytes:
+        began_s = time.monotonic()
+        rows = read(requests, segments)
+        waits_s.append(time.monotonic() - began_s)
+        return rows
+
+    on_disk.rows = timed
     for phase, place, tokens in map(json.loads, sys.stdin):
         scheduler.ngrams = in_memory if place == "memory" else on_disk
         if phase == "decode" and not scheduler.active:
             scheduler.submit(request(1, 10_000))
-        began_s = time.monotonic()
+        waits_s.clear()
+        began_s, others_s = time.monotonic(), other_threads_s()
         if phase == "prefill":
             finish(model, request(tokens, 1))
         else:
             for _ in range(tokens):
                 scheduler.turn()
-        print(tokens / (time.monotonic() - began_s), flush=True)
+        took_s, table_s = time.monotonic() - began_s, sum(waits_s) + other_threads_s() - others_s
+        print(json.dumps((tokens / took_s, table_s / took_s)), flush=True)
 
 
-def measure(store: Store, arguments: argparse.Namespace) -> tuple[Speeds, Speeds]:
-    """Returns the speeds of prefill and decode in each round, by the table's place."""
+def measure(store: Store, arguments: argparse.Namespace) -> tuple[Turns, Turns]:
+    """Returns the turns of prefill and of decode."""
     words = [sys.executable, "-m", __spec__.name, "--serve", "--store", store.root]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with Lab([DEVICE], PROFILES["lan"], machines=[Machine()], dilation=1) as lab:
         device = lab.start(DEVICE, [*words, "--layers", str(arguments.layers)], **pipes)
 
-        def by_turns(phase: str, tokens: int, rounds: int) -> Speeds:
-            speeds: Speeds = {place: [] for place in PLACES}
+        def by_turns(phase: str, tokens: int, rounds: int) -> Turns:
+            turns: Turns = {place: [] for place in PLACES}
             for place in [*PLACES] * rounds:
                 lab.equip(DEVICE, Machine(disk=PLACES[place] or DISKS["nvme"]))
-                speeds[place].append(ask(device, (phase, place, tokens)))
-            return speeds
+                turns[place].append(ask(device, (phase, place, tokens)))
+            return turns
 
         by_turns("prefill", 128, 1)  # warms up
         prefill = by_turns("prefill", arguments.prompt_tokens, arguments.rounds)
         return prefill, by_turns("decode", TURN_TOKENS, arguments.tokens // TURN_TOKENS)
 
 
-def cells(speeds: Speeds, place: str) -> str:
-    ratios = [own / best for own, best in zip(speeds[place], speeds["memory"], strict=True)]
+def cells(turns: Turns, place: str) -> str:
+    speeds, shares = zip(*turns[place], strict=True)
+    if place == "memory":
+        return f"{median(speeds):.1f} | |"
+    ratios = [own / best for own, (best, _) in zip(speeds, turns["memory"], strict=True)]
     spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-    return f"{median(speeds[place]):.1f} | {'' if place == 'memory' else spread}"
+    return f"{median(speeds):.1f} | {spread} | {median(shares):.1%}"
 
 
 def main() -> int:
@@ -155,8 +178,9 @@ def main() -> int:
         if f"{NAME}-{arguments.layers}" not in store.names():
             install(store, arguments.layers)
         prefill, decode = measure(store, arguments)
-    print("| table | prefill tok/s | ÷ memory | decode tok/s | ÷ memory |")
-    print("|---" * 5 + "|")
+    columns = "tok/s | ÷ memory | table's share"
+    print(f"| table | prefill {columns} | decode {columns} |")
+    print("|---" * 7 + "|")
     for place in PLACES:
         print(f"| {place} | {cells(prefill, place)} | {cells(decode, place)} |")
     return 0

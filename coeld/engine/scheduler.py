@@ -157,7 +157,10 @@ class Scheduler:
         in_time = int(CHUNK_S / token_s) if token_s else 0
         whole_pages = in_time // PAGE_TOKENS * PAGE_TOKENS
         micro_batches = 2 if len(ranks(self._route().stages[0])) > 1 else 1
-        return min(BATCH_TOKENS_MAX, max(micro_batches * self.chunk_tokens_min, whole_pages))
+        tokens = min(BATCH_TOKENS_MAX, max(micro_batches * self.chunk_tokens_min, whole_pages))
+        if self.ngrams and len(self.active) == 1:
+            return self.ngrams.chunk_tokens(self.active[0], tokens)
+        return tokens
 
     def _run(self, plan: BatchPlan, pipeline: Pipeline) -> Flight:
         """Submit a planned batch to the stages that lack its tokens."""

@@ -5,6 +5,7 @@ on the tokens, so stages keep no history, and replays and drafts need nothing sp
 """
 
 import contextlib
+import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
@@ -15,7 +16,7 @@ from coeld.engine.ngrams.hashing import RowIds, row_ids
 from coeld.engine.ngrams.lookup import RowLookup
 from coeld.engine.request import Request
 from coeld.errors import RowsMissing
-from coeld.sizing.facts import BATCH_TOKENS_MAX
+from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.store.ngram_table import NgramTable
 from coeld.store.store import Store
 
@@ -23,6 +24,8 @@ BLOCK_TOKENS: Final = 32
 """Rows are read ahead in blocks of this many tokens, which begin at its multiples."""
 AHEAD_TOKENS: Final = BATCH_TOKENS_MAX
 """While a chunk of a prompt is computed, the rows of this many further tokens are read."""
+WAIT_S: Final = 0.25
+"""A chunk may wait this long for its rows, which is about what one more chunk costs."""
 
 
 class RowPrefetcher:
@@ -36,6 +39,17 @@ class RowPrefetcher:
         self._thread: ThreadPoolExecutor | None = None
         self._blocks: dict[Request, dict[int, Future[bytes]]] = {}
         """Holds what is read ahead for each request, by the block's first position."""
+        self._tokens_per_s = 0.0
+        """The rows of a prompt were last read at this speed."""
+
+    def chunk_tokens(self, request: Request, wanted: int) -> int:
+        """Shorten a request's next chunk if its rows would keep it waiting. On a memory card, a
+        prompt then begins with a small chunk, which is computed while the next rows are read."""
+        done = sum(block.done() for block in self._blocks.get(request, {}).values())
+        in_time = done * BLOCK_TOKENS + int(WAIT_S * self._tokens_per_s)
+        if in_time >= len(request.tokens) - request.scheduled:
+            return wanted
+        return min(wanted, max(1, in_time // CHUNK_TOKENS) * CHUNK_TOKENS)
 
     def rows(self, requests: Sequence[Request], segments: Sequence[Segment]) -> bytes:
         """Return the rows of a batch, and begin to read those that follow. Raises RowsMissing."""
@@ -73,7 +87,7 @@ class RowPrefetcher:
                 at += len(piece) // size
         if at < stop:
             tokens = [key & TOKEN_MASK for key in segment.keys[at - segment.position :]]
-            pieces.append(self._foreground.rows(self._ids(request, at, tokens)))
+            pieces.append(self._read(self._foreground, self._ids(request, at, tokens)))
         return b"".join(pieces)
 
     def _read_ahead(self, request: Request, position: int) -> None:
@@ -88,8 +102,15 @@ class RowPrefetcher:
         for first in firsts:
             if first not in kept:
                 ids = self._ids(request, first, request.tokens[first : first + BLOCK_TOKENS])
-                kept[first] = self._thread.submit(self._background.rows, ids)
+                kept[first] = self._thread.submit(self._read, self._background, ids)
         self._blocks[request] = kept
+
+    def _read(self, lookup: RowLookup, ids: RowIds) -> bytes:
+        began_s = time.monotonic()
+        rows = lookup.rows(ids)
+        if (tokens := len(ids) // self._table.heads) >= BLOCK_TOKENS:
+            self._tokens_per_s = tokens / max(1e-6, time.monotonic() - began_s)
+        return rows
 
     def _ids(self, request: Request, position: int, tokens: Sequence[int]) -> RowIds:
         before = request.tokens[max(0, position - len(self._table.multipliers)) : position]

@@ -97,6 +97,17 @@ def test_batches_have_the_rows_of_the_checkpoint_and_prompts_are_read_ahead(swar
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("ngrams")]
 
 
+@pytest.mark.parametrize(("wait_s", "chunk"), [(0.0, 128), (1e6, 512)])
+def test_a_chunk_is_shortened_only_if_its_rows_would_come_late(swarm, monkeypatch, wait_s, chunk):
+    (device,) = swarm(ALL)
+    monkeypatch.setattr(prefetch, "WAIT_S", wait_s)
+    device.scheduler.chunk_tokens_min = 512
+    device.ask(1, PROMPT[:40])
+    request = device.submit(1, 2 * PROMPT)
+    device.scheduler.turn()
+    assert request.computed == chunk
+
+
 @pytest.mark.parametrize("layout", [{}, {"route": CHAIN}, {"works": (1, 1, 1)}])
 def test_a_device_without_the_table_answers_from_the_disks_of_others(swarm, expected, layout):
     asked, *_others = swarm((), EVEN, ODD, **layout)
