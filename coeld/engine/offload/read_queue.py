@@ -43,7 +43,7 @@ class ReadQueue:
         if self._context:
             weakref.finalize(self, _destroy, self._context).atexit = False
 
-    def submit(self, tag: int, file: int, buffer: mmap.mmap | memoryview, extents: Extents) -> int:
+    def submit(self, tag: int, file: int, buffer: mmap.mmap, extents: Extents) -> int:
         """Returns the number of requests. The file may then be closed. Raises OSError."""
         count = len(extents.pairs)
         self.in_flight += count
@@ -68,6 +68,19 @@ class ReadQueue:
             found = [*zip(events[::EVENT_FIELDS], events[2::EVENT_FIELDS], strict=True)]
         self.in_flight -= len(found)
         return found
+
+    def gather(
+        self, blocks: Sequence[tuple[int, int]], size: int, buffer: mmap.mmap, timeout_s: float
+    ) -> list[int]:
+        """Read blocks (file, offset) of one size to consecutive memory, while nothing else is in
+        flight. Return the bytes or -errno of each. Raises OSError."""
+        assert not self.in_flight
+        assert len(blocks) <= min(REQUESTS_MAX, len(buffer) // size)
+        places = (ctypes.c_int64 * (2 * len(blocks)))(*chain(*blocks))
+        what = places, len(blocks), address_of(buffer), size, self._events
+        if error := _native().coeld_aio_gather(self._context, *what, int(1000 * timeout_s)):
+            raise os_error(error)
+        return self._events[: len(blocks)]
 
     def _read_now(self, tag: int, file: int, memory: memoryview, extents: Extents) -> int:
         for offset, size in extents.pairs:
@@ -95,7 +108,7 @@ def release_stock() -> None:
     _native().coeld_release_stock()
 
 
-def address_of(buffer: mmap.mmap | memoryview) -> int:
+def address_of(buffer: mmap.mmap) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
 
 
@@ -114,6 +127,7 @@ def _native() -> Any:
         (native.coeld_aio_destroy, [number]),
         (native.coeld_make_contiguous, [number, number]),
         (native.coeld_aio_read, [*[number] * 4, pointer, number]),
+        (native.coeld_aio_gather, [number, pointer, *[number] * 3, pointer, number]),
         (native.coeld_aio_wait, [number, pointer, number, number]),
     ):
         function.restype, function.argtypes = number, arguments

@@ -49,6 +49,38 @@ int64_t coeld_aio_wait(int64_t context, struct io_event *events, int64_t room, i
     return checked(syscall(SYS_io_getevents, context, 1L, room, events, &timeout));
 }
 
+/* Read `count` blocks (file, offset) of equal size to consecutive memory, and wait for all: the disk gets them in one
+ * batch, and the thread wakes once. `results` get the bytes or -errno of each. Without a context they are read in turn. */
+int64_t coeld_aio_gather(int64_t context, const int64_t (*blocks)[2], int64_t count, int64_t address, int64_t bytes,
+                         int64_t *results, int64_t timeout_ms)
+{
+    if (context == 0 || count == 0) {
+        for (int64_t i = 0; i < count; i++)
+            results[i] = checked(pread((int)blocks[i][0], (void *)(address + i * bytes), (size_t)bytes, blocks[i][1]));
+        return 0;
+    }
+    struct iocb requests[count], *list[count];
+    struct io_event events[count];
+    for (int64_t i = 0; i < count; i++) {
+        requests[i] = (struct iocb){.aio_data = (uint64_t)i, .aio_lio_opcode = IOCB_CMD_PREAD,
+                                    .aio_fildes = (uint32_t)blocks[i][0], .aio_buf = (uint64_t)(address + i * bytes),
+                                    .aio_nbytes = (uint64_t)bytes, .aio_offset = blocks[i][1]};
+        list[i] = &requests[i];
+    }
+    const int64_t taken = checked(syscall(SYS_io_submit, context, count, list));
+    if (taken != count)
+        return taken < 0 ? taken : -EAGAIN;
+    for (int64_t left = count; left > 0;) {
+        struct timespec timeout = {timeout_ms / 1000, timeout_ms % 1000 * 1000000};
+        const int64_t done = checked(syscall(SYS_io_getevents, context, left, left, events, &timeout));
+        if (done <= 0 && done != -EINTR)
+            return done < 0 ? done : -ETIMEDOUT;
+        for (int64_t i = 0; i < done; i++, left--)
+            results[events[i].data] = events[i].res;
+    }
+    return 0;
+}
+
 static size_t rounded_up(size_t size, size_t step) { return (size + step - 1) / step * step; }
 
 /* Huge pages, split into ordinary ones: a part of a huge page could not be given back to the system. NULL: no memory. */

@@ -31,6 +31,14 @@ def test_rows_come_in_the_order_asked_for_and_parts_may_come_and_go(stored) -> N
     assert np.array_equal(rows, ENCODED[IDS])
 
 
+def test_rows_are_read_where_the_kernel_has_no_aio(stored) -> None:
+    reader = TableReader(stored[1], stored[0])
+    reader._queue._context = 0
+    rows, found = reader.read(IDS)
+    assert found.all()
+    assert np.array_equal(rows, ENCODED[IDS])
+
+
 DAMAGES = {
     "a flipped bit": lambda data: data[:5000] + bytes([data[5000] ^ 1]) + data[5001:],
     "zeros": lambda data: bytes(len(data)),
