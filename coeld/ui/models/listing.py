@@ -138,9 +138,13 @@ def _available(entry: CatalogueEntry, predict: Predict) -> Row:
 
 def _layers(store: Store, name: str) -> str:
     """A dense model has no experts to speak of: every token uses all parts of a layer."""
-    shape = store.manifest(name).shape
+    manifest = store.manifest(name)
+    shape, table = manifest.shape, manifest.ngram_table
     experts = "" if shape.top_k == shape.experts else f" of {shape.routed} experts"
-    return f"{shape.layers} layers{experts}"
+    on_disk = (
+        f" and an n-gram table of {size_text(table.bytes)} that stays on disk" if table else ""
+    )
+    return f"{shape.layers} layers{experts}{on_disk}"
 
 
 def _print_installed(store: Store, models: list[Row], shared: set[str]) -> None:

@@ -13,8 +13,10 @@ from coeld.importing.formats.files import Files
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.importer import Precision
+from coeld.store.footprint import footprint
 from coeld.store.manifest import parse_manifest
-from coeld.store.store import Store
+from coeld.store.store import Store, size_text
+from coeld.ui.models import listing
 from lab.models.tiny_checkpoints import write_shards
 from tests.harness.ngram_tables import (
     CONSTANTS,
@@ -151,6 +153,9 @@ def test_the_manifest_names_the_table_and_refuses_one_that_contradicts_it(tmp_pa
     table = manifest.ngram_table
     assert store.blob_names() == {ref.sha256 for ref in manifest.blobs()}
     assert not {ref.sha256 for ref in table.parts} & {ref.sha256 for ref in manifest.trunk_blobs()}
+
+    assert footprint(manifest)[-1].bytes == table.bytes
+    assert f"an n-gram table of {size_text(table.bytes)}" in listing._layers(store, manifest.name)
 
     def changed(**fields: object) -> str:
         value = json.loads(manifest.to_json())
