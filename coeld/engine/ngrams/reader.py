@@ -75,7 +75,7 @@ class TableReader:
                     files[part] = opened.enter_context(open_uncached(self._paths[part]))
             here = [number for number in dict.fromkeys(numbers) if number // part_pages in files]
             blocks = [(files[n // part_pages], n % part_pages * PAGE_BYTES) for n in here]
-            sizes = self._queue.gather(blocks, PAGE_BYTES, self._buffer, READ_S_MAX)
+            sizes = self._queue.read_blocks(blocks, PAGE_BYTES, self._buffer, READ_S_MAX)
         slots, buffer = {}, memoryview(self._buffer)
         for slot, (number, size) in enumerate(zip(here, sizes, strict=True)):
             if size == PAGE_BYTES and _is_sound(buffer[slot * size : (slot + 1) * size], number):

@@ -69,7 +69,7 @@ class ReadQueue:
         self.in_flight -= len(found)
         return found
 
-    def gather(
+    def read_blocks(
         self, blocks: Sequence[tuple[int, int]], size: int, buffer: mmap.mmap, timeout_s: float
     ) -> list[int]:
         """Read blocks (file, offset) of one size to consecutive memory, while nothing else is in
@@ -78,7 +78,7 @@ class ReadQueue:
         assert len(blocks) <= min(REQUESTS_MAX, len(buffer) // size)
         places = (ctypes.c_int64 * (2 * len(blocks)))(*chain(*blocks))
         what = places, len(blocks), address_of(buffer), size, self._events
-        if error := _native().coeld_aio_gather(self._context, *what, int(1000 * timeout_s)):
+        if error := _native().coeld_aio_read_blocks(self._context, *what, int(1000 * timeout_s)):
             raise os_error(error)
         return self._events[: len(blocks)]
 
@@ -127,7 +127,7 @@ def _native() -> Any:
         (native.coeld_aio_destroy, [number]),
         (native.coeld_make_contiguous, [number, number]),
         (native.coeld_aio_read, [*[number] * 4, pointer, number]),
-        (native.coeld_aio_gather, [number, pointer, *[number] * 3, pointer, number]),
+        (native.coeld_aio_read_blocks, [number, pointer, *[number] * 3, pointer, number]),
         (native.coeld_aio_wait, [number, pointer, number, number]),
     ):
         function.restype, function.argtypes = number, arguments
