@@ -50,7 +50,7 @@ int64_t coeld_aio_wait(int64_t context, struct io_event *events, int64_t room, i
 }
 
 /* Read `count` blocks (file, offset) of equal size to consecutive memory, and wait for all: the disk gets them in one
- * batch, and the thread wakes once. `results` get the bytes or -errno of each. Without a context they are read in turn. */
+ * batch, and the thread wakes once. `results` get the bytes or -errno of each. Without a context, pread. */
 int64_t coeld_aio_read_blocks(int64_t context, const int64_t (*blocks)[2], int64_t count, int64_t address,
                               int64_t bytes, int64_t *results, int64_t timeout_ms)
 {
