@@ -112,7 +112,7 @@ def for_converter(folder: Path, name: str) -> Path:
     if name == "qwen4_moe":
         text = tiny_hybrids.text_of(name) | {"eos_token_id": tiny_hybrids.END_OF_TEXT}
         names = {"model_type": "unknown", "architectures": ["Qwen4ExpForConditionalGeneration"]}
-        config = tiny_hybrids.CONFIGS[name] | names | {"text_config": text}
+        config = tiny_hybrids.HYBRIDS[name] | names | {"text_config": text}
         (folder / "config.json").write_text(json.dumps(config))
     return folder
 
@@ -153,7 +153,7 @@ def main() -> int:
     parser.add_argument(
         "families",
         nargs="*",
-        default=[*FAMILIES, *tiny_hybrids.CONFIGS, "vision", "trained"],
+        default=[*FAMILIES, *tiny_hybrids.HYBRIDS, "vision", "trained"],
         metavar="FAMILY",
     )
     parser.add_argument("--granite", default=GRANITE, metavar="FOLDER", help="a local copy")
@@ -170,7 +170,7 @@ def main() -> int:
         if name == "vision":
             worst = max(worst, *(vision(family, args.check) for family in tiny_vision.ENCODERS))
             continue
-        if name in tiny_hybrids.CONFIGS:
+        if name in tiny_hybrids.HYBRIDS:
             worst = max(worst, hybrid(name, args.check))
             continue
         with tempfile.TemporaryDirectory() as scratch:

@@ -182,7 +182,7 @@ NGRAMS = {
 }
 HEAD_ROWS = 211, 223, 227, 229
 """The first primes from `ngram_vocab_size_base` on."""
-QWEN4 = {
+HYBRIDS |= {
     "qwen4_moe": _multimodal(
         "qwen4_moe",
         "Qwen4Moe",
@@ -203,14 +203,13 @@ QWEN4 = {
         True,
     ),
 }
-CONFIGS = HYBRIDS | QWEN4
 IN_GGUF = [name for name in HYBRIDS if name not in ("minicpm5_moe", "qwen4")]
 """llama.cpp converts these."""
 SKIPPED = {"qwen3_5": "model.visual.pos_embed.weight", "gemma4": "model.vision_tower.std_bias"}
 
 
 def text_of(name: str) -> dict[str, Any]:
-    return CONFIGS[name].get("text_config", CONFIGS[name])
+    return HYBRIDS[name].get("text_config", HYBRIDS[name])
 
 
 def _block(draw: _Draw, names: str, width: int, called=("gate", "up", "down"), gain=0.6) -> Arrays:
@@ -400,11 +399,11 @@ def _gemma(draw: _Draw, _config: dict[str, Any], at: int) -> Arrays:
 @cache
 def tensors_of(name: str) -> Arrays:
     draw, config, family = (
-        _Draw(20 + [*CONFIGS].index(name)),
+        _Draw(20 + [*HYBRIDS].index(name)),
         text_of(name),
         name.removesuffix("_moe"),
     )
-    root = "model." if config is CONFIGS[name] else "model.language_model."
+    root = "model." if config is HYBRIDS[name] else "model.language_model."
     size, embedding = HIDDEN**-0.5 if family == "gemma4" else 1.0, draw.normal(VOCAB, HIDDEN)
     found = {f"{root}embed_tokens.weight": embedding * np.float32(size)}
     norm, logits = draw.around(1.0, 0.2, HIDDEN), np.float32(LOGITS / HIDDEN**0.5 / size)
@@ -441,7 +440,7 @@ def stored(tensors: Arrays) -> Stored:
 
 def write_hybrid(folder: Path, name: str) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "config.json").write_text(json.dumps(CONFIGS[name], indent=2))
+    (folder / "config.json").write_text(json.dumps(HYBRIDS[name], indent=2))
     write_shards(folder, stored(tensors_of(name)))
     write_tokenizer(folder)
     return folder

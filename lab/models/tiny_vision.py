@@ -88,7 +88,7 @@ def config_of(family: str) -> dict[str, Any]:
         vision |= {"position_embedding_size": 64}
         own = {"boi_token_id": 4, "eoi_token_id": 5, "audio_token_id": 7}
     ids = {"image_token_id": 3, "video_token_id": 6}
-    return tiny_hybrids.CONFIGS[_hybrid(family)] | own | ids | {"vision_config": vision}
+    return tiny_hybrids.HYBRIDS[_hybrid(family)] | own | ids | {"vision_config": vision}
 
 
 def _hybrid(family: str) -> str:

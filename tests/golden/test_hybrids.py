@@ -23,13 +23,13 @@ from lab.models.hybrid_gguf import GOLDEN, converted
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import digest
 from lab.models.tiny_files import write_gguf
-from lab.models.tiny_hybrids import CONFIGS, IN_GGUF, ROWS, golden_tokens, write_hybrid
+from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, ROWS, golden_tokens, write_hybrid
 from tests.golden.test_families import log_softmax
 from tests.golden.test_offloading import opened
 
 TOKENS = golden_tokens().tolist()
 FIRST = range(56)
-each_family = pytest.mark.parametrize("name", CONFIGS)
+each_family = pytest.mark.parametrize("name", HYBRIDS)
 each_in_gguf = pytest.mark.parametrize("name", IN_GGUF)
 
 

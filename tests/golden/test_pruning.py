@@ -15,7 +15,7 @@ from coeld.store.store import Store
 from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
 from lab.models import tiny_checkpoints
 from lab.models.importing import import_file
-from lab.models.tiny_hybrids import CONFIGS, golden_tokens, write_hybrid
+from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, write_hybrid
 from tests.golden.test_offloading import manifest_of, opened
 
 TOKENS = golden_tokens().tolist()
@@ -28,7 +28,7 @@ several residual streams."""
 def stores(tmp_path_factory):
     @cache
     def store(name: str) -> Store:
-        write = write_hybrid if name in CONFIGS else tiny_checkpoints.write_folder
+        write = write_hybrid if name in HYBRIDS else tiny_checkpoints.write_folder
         folder = write(tmp_path_factory.mktemp(name), name)
         import_file(made := Store(tmp_path_factory.mktemp("store")), folder, "tiny")
         return made

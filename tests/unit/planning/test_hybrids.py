@@ -15,7 +15,7 @@ from coeld.swarm.deployment.fleet import Fleet, FleetDevice, FleetLink
 from coeld.swarm.deployment.partition import layer_offsets
 from coeld.wire.layout import alone
 from lab.models.importing import import_file
-from lab.models.tiny_hybrids import CONFIGS, write_hybrid
+from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
 
 
 def shape(name: str):
@@ -41,10 +41,10 @@ def test_shipped_shapes_have_the_size_of_the_language_model(name, billions, stat
     assert demand.state_bytes / 2**20 == pytest.approx(state_mib, rel=0.01)
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", HYBRIDS)
 def test_a_config_json_needs_what_the_imported_model_does(tmp_path, name) -> None:
     stored = import_file(Store(tmp_path / "s"), write_hybrid(tmp_path / "m", name), "m").demand()
-    planned = from_config(CONFIGS[name], name).demand(8)
+    planned = from_config(HYBRIDS[name], name).demand(8)
     for field in "lot_bytes attention_bytes shards kv_bytes_per_token state_bytes".split():  # noqa: SIM905
         assert getattr(planned, field) == pytest.approx(getattr(stored, field), rel=0.01), field
     assert (planned.streams, planned.gate_weights) == (stored.streams, stored.gate_weights)

@@ -5,7 +5,7 @@ anew: "dense" in two versions, and "routed", a gpt-oss whose experts have widths
 calibration text chose. `format-2-sliced` is from commit afa80b9, and `format-3` holds the same Q5_1
 file with its values unchanged. `format-4` is a Q4_0 file with four experts in three stripes, and a
 bfloat16 router.
-`format-5` has models whose layers differ.
+`format-5` has models whose layers differ, and `format-6` a Qwen4 with its table and draft head.
 """
 
 import json
@@ -135,4 +135,16 @@ def test_models_whose_layers_differ_keep_their_hash_and_logits(tmp_path, name, h
     assert (manifest.hash[:16], manifest.format) == (hash_start, 5)
     model = OpenModel(manifest, store)
     model.hold_everything()
+    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+
+
+def test_a_model_with_streams_keeps_its_hash_and_logits(tmp_path: Path) -> None:
+    store = Store(shutil.copytree(SAMPLE.with_name("format-6"), tmp_path / "store"))
+    manifest = store.manifest("qwen4_moe")
+    assert (manifest.hash[:16], manifest.format) == ("5cf6f5c816d61970", 6)
+    store.verify(manifest.blobs())
+    model = OpenModel(manifest, store)
+    model.hold_everything()
+    model.hold_draft_head(True)
+    logits = [-0.202, 0.838, 0.311, -0.739]
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)

@@ -22,7 +22,7 @@ from lab.models.memory_checkpoint import (
     huggingface,
 )
 from lab.models.tiny_checkpoints import golden_tokens
-from lab.models.tiny_hybrids import CONFIGS
+from lab.models.tiny_hybrids import HYBRIDS
 
 GOLDEN = Path(__file__).parents[3] / "golden/families"
 NAMES = sorted(ARCHITECTURES)
@@ -52,7 +52,7 @@ def test_the_logits_are_those_of_transformers(name: str, spelling: Any) -> None:
 
 
 def test_every_family_is_tested() -> None:
-    untested = {"granitemoeshared", "granitemoehybrid", "qwen4_exp", *CONFIGS}  # tested elsewhere
+    untested = {"granitemoeshared", "granitemoehybrid", "qwen4_exp", *HYBRIDS}  # tested elsewhere
     assert {family.name for family in FAMILIES} == {*NAMES, "idefics3"} | untested
 
 

@@ -12,7 +12,7 @@ from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import check_quantization
 from lab.models.hybrid_gguf import converted
 from lab.models.memory_checkpoint import MemoryCheckpoint, huggingface
-from lab.models.tiny_hybrids import CONFIGS, IN_GGUF, tensors_of, text_of
+from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, tensors_of, text_of
 
 WEIRD = None, -1, 0, 1, 1 << 70, 0.5, "", "x", True, [], [{}], [0, 0, 0], {}, {"full_attention": 1}
 
@@ -23,14 +23,14 @@ def folder(name: str, **changes) -> MemoryCheckpoint:
     return MemoryCheckpoint("huggingface", text_of(name) | changes, tensors)
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", HYBRIDS)
 def test_a_language_model_alone_has_the_shape_that_it_has_beside_a_vision_tower(name) -> None:
-    nested = MemoryCheckpoint("huggingface", CONFIGS[name], tensors_of(name))
+    nested = MemoryCheckpoint("huggingface", HYBRIDS[name], tensors_of(name))
     assert blueprint(folder(name)).shape == blueprint(nested).shape
 
 
 @pytest.mark.parametrize(
-    ("name", "spelling"), [*product(CONFIGS, [folder]), *product(IN_GGUF, [converted])]
+    ("name", "spelling"), [*product(HYBRIDS, [folder]), *product(IN_GGUF, [converted])]
 )
 def test_weird_values_give_a_model_error_or_a_model(name, spelling) -> None:
     checkpoint, refused = spelling(name), 0
@@ -123,7 +123,7 @@ def test_a_qwen4_file_that_would_run_differently_is_refused(changes, says) -> No
 
 
 def test_qwen4s_ngrams_end_at_the_first_end_token_of_the_language_model() -> None:
-    config = CONFIGS["qwen4_moe"] | {"eos_token_id": 2}
+    config = HYBRIDS["qwen4_moe"] | {"eos_token_id": 2}
     shape = blueprint(MemoryCheckpoint("huggingface", config, tensors_of("qwen4_moe"))).shape
     assert shape.ngrams.eos_token == text_of("qwen4_moe")["eos_token_id"][0] != 2
 
