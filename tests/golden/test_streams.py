@@ -15,6 +15,7 @@ from lab.engines.layouts import Span
 from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
+from tests.golden.test_families import log_softmax
 from tests.unit.engine.test_scheduler import Recording
 
 TOKENS = golden_tokens().tolist()
@@ -112,3 +113,17 @@ def test_two_micro_batches_give_the_same_bits(device, monkeypatch, first, prunin
         finish(asked.model, Scoring("r", TOKENS[:300], 0, TokenCollector(), **fields))
     assert np.array_equal(*map(np.vstack, found))
     assert splits
+
+
+def test_a_kl_budget_saves_bytes_and_keeps_the_logits_close(device) -> None:
+    """Budgets are calibrated on a trained model. The tiny Qwen3.6 loses 0.08 here."""
+    leader, found = gathered([device(node) for node in (A, B, C)])[0], {0.0: [], 0.02: []}
+    requests = [
+        Scoring("r", TOKENS[:60], 0, TokenCollector(), take=rows.append, kl_budget=budget)
+        for budget, rows in found.items()
+    ]
+    for request in requests:
+        finish(leader.model, request)
+    exact, lossy = (log_softmax(np.vstack(rows)) for rows in found.values())
+    assert 0 < (np.exp(exact) * (exact - lossy)).sum(1).mean() < 0.08
+    assert requests[1].prefill_usage.sent_bytes < 0.9 * requests[0].prefill_usage.sent_bytes
