@@ -8,7 +8,6 @@ each engine once, so a machine that slows down slows down all of them. Figures a
 import json
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
@@ -20,12 +19,6 @@ from lab.daemons.driver import COELD
 
 LENGTHS, GEN_TOKENS = (256, 4096), 32
 STREAMS, STREAM_PROMPT_TOKENS, STREAM_GEN_TOKENS = (1, 2, 4, 8, 16), 32, 48
-WITH_KERNELS = """
-import os, sys
-from coeld.engine.native import use
-from coeld.ui.cli import main
-sys.exit(main() if use(os.environ.get("COELD_KERNELS")) else "This CPU cannot run those kernels.")
-"""
 Speeds = dict[str, float]
 """Tokens per second, by what was measured."""
 
@@ -61,7 +54,7 @@ def run_coeld(model: list[Any], threads: int, only: int | None) -> Speeds:
     def bench(prompt: int, generated: int, streams: int) -> dict[str, Any]:
         sizes = "--prompt-tokens", prompt, "--gen-tokens", generated, "--streams", streams
         words = "bench", *model, "--threads", threads, "--repeats", 1, "--json", *sizes
-        return json.loads(output(sys.executable, "-c", WITH_KERNELS, *words))
+        return json.loads(output(COELD, *words))
 
     found = {}
     for length in [only] if only else LENGTHS:

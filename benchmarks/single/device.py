@@ -15,6 +15,7 @@ from typing import Any
 import psutil
 
 from benchmarks.single import bench_engines
+from coeld.engine.native import check_preference
 from lab.daemons import driver
 from lab.daemons.driver import COELD, GRANITE, Device
 
@@ -131,6 +132,8 @@ def main() -> int:
     parser.add_argument("--plot", type=Path, metavar="SVG", help="for --gguf; needs matplotlib")
     parser.add_argument("--prompt-tokens", type=int, help="for --gguf: only this length")
     arguments = parser.parse_args()
+    if warning := check_preference():
+        sys.exit(warning)
     if arguments.gguf:
         options = arguments.model, arguments.threads, arguments.repeats, arguments.plot
         bench_engines.compare(arguments.gguf, *options, arguments.prompt_tokens)

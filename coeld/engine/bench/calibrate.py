@@ -11,6 +11,7 @@ again while the device has nothing to do, ever more seldom, and under the same c
 run counts. Where a quota has changed they are measured at once, and only that counts.
 """
 
+import logging
 import os
 import time
 from collections.abc import Callable
@@ -25,7 +26,7 @@ from onnxruntime.capi import onnxruntime_pybind11_state as state
 
 from coeld.engine.bench.timing import measure
 from coeld.engine.model.experts import ExpertSet
-from coeld.engine.native import library, use
+from coeld.engine.native import check_preference, library, use
 from coeld.errors import FrameError
 from coeld.host.cgroups import cpu_cores
 from coeld.host.clock import allowed_mhz
@@ -33,6 +34,8 @@ from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.host.small_files import read_cached, write_cached
 from coeld.wire.ipc.kernels import Kernels
+
+log = logging.getLogger(__name__)
 
 BUSY: Final = 0.5
 """From this 1-minute load per core on, measurements are not remembered."""
@@ -66,6 +69,8 @@ class KernelCalibration:
         """ONNX Runtime could not run these layouts, so they are not tried again before the next
         start."""
         self._warning = known if isinstance(known, str) else ""
+        if ignored := check_preference():
+            log.warning(ignored)
         self._begin()
 
     def _begin(self) -> None:

@@ -18,6 +18,7 @@ of float32 additions, and attention merges partitions of 256 tokens at fixed pos
 """
 
 import ctypes
+import os
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -49,8 +50,9 @@ def function(name: str, result: str, parameters: str) -> Callable[..., Any]:
 
 
 def use(name: str | None) -> str | None:
-    """Use the kernels called `name` ("plain", "avx2", …) from now on, or with None the best ones
-    here. Return the name in use, or None if this processor cannot run them."""
+    """Use the kernels called `name` ("plain", "avx2", …) from now on, or with None those that
+    COELD_KERNELS names, else the best ones here. Return the name in use, or None if this processor
+    cannot run them."""
     choose = ctypes.CDLL(library()).coeld_use
     choose.restype = ctypes.c_char_p
     choose.argtypes = [ctypes.c_char_p]
@@ -61,6 +63,18 @@ def use(name: str | None) -> str | None:
 def set_threads(count: int) -> None:
     """Set the number of threads that share the kernels' tasks."""
     ctypes.CDLL(library()).coeld_set_threads(count)
+
+
+def check_preference() -> str | None:
+    """Return a warning if COELD_KERNELS names kernels that are not in use."""
+    preferred = os.environ.get("COELD_KERNELS")
+    if not preferred or preferred == in_use():
+        return None
+    return (
+        f"COELD_KERNELS={preferred}: this processor cannot run kernels of that name, so it uses "
+        f"{in_use()}. Unset the variable, or name one of plain, avx2, avxvnni, avx512, vnni, neon "
+        "and dotprod."
+    )
 
 
 def in_use() -> str:

@@ -156,19 +156,24 @@ ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs
     const Record size = record_of(g);
     const Bytes table = load_table(layout->table);
     const int64_t apart = runs / size.runs * size.bytes, ahead = paired ? 2 * apart : PREFETCH_BYTES;
-    for (; runs > 0; runs -= size.runs, record += size.bytes)
+    for (const uint8_t *stop = record + apart; record < stop;) { /* twice if prefetching reaches the stream's end */
+        const uint8_t *later = upcoming(stream, record + ahead);
+        const int64_t before_end = (int64_t)(stream.end - (uintptr_t)(record + ahead));
+        const uint8_t *until = 0 < before_end && before_end < stop - record ? record + before_end : stop;
+        for (; record < until; record += size.bytes, later += size.bytes)
 #pragma GCC unroll 1
-        for (int run = 0; run < size.runs; run++, x += tokens) {
-            for (int tile = 0; tile <= paired; tile++) {
-                const uint8_t *later = upcoming(stream, record + tile * apart + run * (size.bytes / size.runs) + ahead);
+            for (int run = 0; run < size.runs; run++, x += tokens) {
 #pragma GCC unroll 9
                 for (int i = 0; i < size.bytes / size.runs; i += LINE)
-                    __builtin_prefetch(later + i);
-            }
+                    for (int tile = 0; tile <= paired; tile++)
+                        __builtin_prefetch(later + tile * apart + run * (size.bytes / size.runs) + i);
 #pragma GCC unroll 2
-            for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS)
-                add_vectors(g, record, paired, apart, run, vector, table, x, tokens, totals);
-        }
+                for (int vector = 0; vector < VECTORS; vector += IN_REGISTERS) {
+                    add_vectors(g, record, paired, apart, run, vector, table, x, tokens, totals);
+                    __asm__ volatile(""); /* else GCC interleaves the vectors and runs out of registers */
+                }
+            }
+    }
 }
 
 #ifdef __ARM_FEATURE_DOTPROD

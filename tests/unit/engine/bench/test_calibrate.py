@@ -264,3 +264,16 @@ def test_without_loopback_nothing_is_known_of_cuts(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(timing.socket, "create_server", refused)
     assert timing.cut_us() == 0
+
+
+@pytest.mark.parametrize("preferred", ["plain", "mmx"])
+def test_the_environment_can_choose_the_kernels(monkeypatch, tmp_path, caplog, preferred) -> None:
+    best = native.use(None)
+    with monkeypatch.context() as patch:
+        patch.setenv("COELD_KERNELS", preferred)
+        patch.setattr(calibrate, "measure", lambda *_: kernels())
+        native.use(None)
+        used = KernelCalibration(tmp_path / "calibration.json", 1, print).kernels.name
+    assert native.use(None) == best
+    assert (used == "plain") == (preferred == "plain")
+    assert ("COELD_KERNELS=mmx" in caplog.text) == (preferred == "mmx")
