@@ -251,14 +251,14 @@ _Static_assert(sizeof(sem_t) <= 4 * sizeof(int64_t), "as in structs.py");
 void coeld_begin_turns(Group *first, Group *second)
 {
     first->partner = second, second->partner = first;
-    second->since_us = clock_us();
+    first->has_turn = second->has_turn = 0, second->since_us = clock_us();
     sem_init(&first->turn, 0, 1);
     sem_init(&second->turn, 0, 0);
 }
 
 void coeld_take_turn(Group *group)
 {
-    if (group == NULL || group->partner == NULL)
+    if (group == NULL || group->partner == NULL || group->has_turn)
         return;
     group->members[group->me].busy_us += clock_us() - group->since_us;
     while (!group->fault && sem_wait(&group->turn) != 0)

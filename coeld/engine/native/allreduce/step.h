@@ -62,8 +62,8 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first
 void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly);
 
 /* Two micro-batches take turns, beginning with `first` (coeld/engine/distributed/micro_batches.py). Every operator takes
- * the turn, and passes it on before it waits for its all-reduce, or else when it ends. Without a group or a partner,
- * these two do nothing. */
+ * the turn, unless it has it, and passes it on before it waits for its all-reduce, or else when it ends. Without a
+ * group or a partner, these two do nothing. */
 void coeld_begin_turns(Group *first, Group *second);
 void coeld_take_turn(Group *group);
 void coeld_pass_turn(Group *group);

@@ -288,6 +288,7 @@ static int compute_waves(Experts *job, const RowList *listed, const Part *parts,
 int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
                   const Gates *gates)
 {
+    coeld_take_turn(stream->pass->group); /* only now, so that the routers' all-gather is hidden too */
     const int64_t rows = stream->rows, count = shape->count + shape->shared, lists = gates->count + 1;
     const int64_t all = rows * lists, weights = 3 * shape->width * stream->hidden;
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;

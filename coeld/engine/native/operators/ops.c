@@ -191,6 +191,8 @@ static int pruned_feed_forward(const Kernel *self, const Team *team, Stream *str
         return 0;
     if (active.rows == 0 && stream->sums != NULL) /* as its sums would: see streams.h */
         coeld_yield_turn(stream->pass->group);
+    else if (active.rows == 0)
+        coeld_take_turn(stream->pass->group);
     const int done = active.rows == 0 || feed_forward(self, team, &active, own);
     coeld_scatter_active(stream, &active, self->layer_scale);
     return done;
@@ -253,7 +255,8 @@ static Status *compute(void *kernel, KernelContext *context)
     _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
     scratch_use(scratch, sizeof scratch);
     const Team team = coeld_team(chosen);
-    coeld_take_turn(pass ? pass->group : NULL);
+    if (self->run != pruned_feed_forward || self->gates != NULL) /* routing needs no turn: see coeld_experts */
+        coeld_take_turn(pass ? pass->group : NULL);
     const int done = self->streams ? coeld_collect_streams(&stream, self->streams, in[OWN], rows)
                                    : run_normed(self, &team, &stream, in);
     if (done)
