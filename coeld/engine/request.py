@@ -57,6 +57,8 @@ class Request:
     kl_budget: float = 0.0
     """Its answer may lose this many nats per token, by pruning and in transfers."""
     pruning: Pruning | None = None
+    chunk_scale: float = 1.0
+    """Chunks are longer by this factor, so that pruning leaves each expert as many tokens."""
     unpruned_reason: str = ""
     """Explains why it is not pruned, although it has a KL budget."""
     images: PromptImages | None = None

@@ -157,7 +157,9 @@ class Scheduler:
         in_time = int(CHUNK_S / token_s) if token_s else 0
         whole_pages = in_time // PAGE_TOKENS * PAGE_TOKENS
         micro_batches = 2 if len(ranks(self._route().stages[0])) > 1 else 1
-        tokens = min(BATCH_TOKENS_MAX, max(micro_batches * self.chunk_tokens_min, whole_pages))
+        scale = max((request.chunk_scale for request in self.active), default=1)
+        least = int(scale * micro_batches * self.chunk_tokens_min)
+        tokens = min(BATCH_TOKENS_MAX, max(least, whole_pages))
         if self.ngrams and len(self.active) == 1:
             return self.ngrams.chunk_tokens(self.active[0], tokens)
         return tokens

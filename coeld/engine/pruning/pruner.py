@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from statistics import mean
 from typing import Final
 
 import msgspec
@@ -65,11 +66,13 @@ class Pruner:
         request.unpruned_reason = self._obstacle(request)
         if request.unpruned_reason:
             return
-        within = [each for each in self.schedules if each.kl_budget <= request.kl_budget]
-        if not within or min(within[-1].experts) >= self._shape.top_k // self._shape.slices:
+        top_k = self._shape.top_k // self._shape.slices
+        within = [each.experts for each in self.schedules if each.kl_budget <= request.kl_budget]
+        if not within or min(experts := within[-1]) >= top_k:
             request.unpruned_reason = "no pruning of this model stays within so small a budget"
             return
-        request.pruning = pruning_of(len(request.prompt), within[-1].experts)
+        request.pruning = pruning_of(len(request.prompt), experts)
+        request.chunk_scale = top_k / mean([count for count in experts if count] or [top_k])
         if request.pruning.stop <= request.pruning.start:
             request.unpruned_reason = "the prompt is too short"
 

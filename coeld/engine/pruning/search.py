@@ -23,7 +23,7 @@ from coeld.engine.request import TRANSFER_SHARE, FinishReason, Request, Scoring
 from coeld.engine.sampler import Sampler, top_tokens
 from coeld.engine.text.prompts import prompt_of
 from coeld.engine.text.tokenizer import ModelText
-from coeld.errors import CoeldError
+from coeld.errors import BadRequest, CoeldError
 from coeld.wire.pruning import Schedule, Schedules
 from coeld.wire.requests import GenerationRequest, Message
 
@@ -161,7 +161,10 @@ class ScheduleSearch:
 def _prompt(text: ModelText, question: str, tokens_max: int) -> list[int]:
     """Return a question's tokens, without their middle if there are too many."""
     ask = GenerationRequest(messages=(Message(role="user", content=question),), effort="none")
-    tokens = text.tokens(prompt_of(text, ask)) if text.template else text.encode(question)
+    try:
+        tokens = text.tokens(prompt_of(text, ask))
+    except BadRequest:  # there is no chat template, or none that takes a plain question
+        tokens = text.encode(question)
     if (excess := len(tokens) - tokens_max) > 0:
         del tokens[tokens_max // 2 : tokens_max // 2 + excess]
     return tokens
