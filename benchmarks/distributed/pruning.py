@@ -141,7 +141,7 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--text", type=Path, default=TEXT, help="prose")
-    parser.add_argument("--budgets", type=float, nargs="+", default=[0.01, 0.03, 0.05, 0.1])
+    parser.add_argument("--budgets", type=float, nargs="+", default=[0.01, 0.03, 0.07])
     parser.add_argument("--devices", type=int, nargs="+", choices=(1, 2, 4), default=[1, 4])
     parser.add_argument("--profile", default="lan", help="the lab's links")
     parser.add_argument("--prompt", type=int, default=1024, help="tokens of the timed prompt")

@@ -70,6 +70,9 @@ STEPS_SAVE: Final = 0.85
 """STEPS saves this share of float32's bytes."""
 STEPS_NS: Final = 16.0
 """Encoding and decoding one value take this long together."""
+TIGHT_BYTES_PER_S_MAX: Final = 30e6
+"""A group entropy-codes its sums only on slower links. That saves under two bits per value, which a
+gigabit link carries faster than they are coded."""
 GAIN_MIN: Final = 0.1
 """STEPS is used only if it saves at least this share of a transfer's time."""
 

@@ -110,6 +110,8 @@ class Batch(NamedTuple):
     unscored: Bounded = 0
     """This many first outputs are wanted only in `Usage.hidden`; no logits are returned for
     them."""
+    tight: bool = False
+    """A group entropy-codes its quantized sums, unless all its links are known to be fast."""
     ngrams: bytes = b""
     """Holds the tokens' rows of the model's n-gram table, if it has one, as they are stored."""
 

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from coeld.compression.rows import Rows, kl_of_all_reduces
+from coeld.compression.rows import TIGHT_BYTES_PER_S_MAX, Rows, kl_of_all_reduces
 from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.catch_up import send_inputs
@@ -97,7 +97,9 @@ class GroupStage:
         if self._decoded_us >= JUDGED_US:
             self._exclude_straggler()
         if batch.error:
-            batch = batch._replace(error=float(np.float32(batch.error)))
+            slowest = min(self._local.peers.meter.rate(peer.node) for peer in self._others)
+            tight = slowest < TIGHT_BYTES_PER_S_MAX
+            batch = batch._replace(error=float(np.float32(batch.error)), tight=tight)
         split = self._splits and can_split(batch)
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden), split)
         started_s = time.monotonic()

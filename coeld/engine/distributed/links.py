@@ -99,6 +99,11 @@ class LinkMeter:
     def knows(self, node: NodeId) -> bool:
         return node in self._peers and len(self._peers[node].rtts_us) >= SURE
 
+    def rate(self, node: NodeId) -> float:
+        """Return a link's bandwidth in bytes per second, or 0 if it is not known."""
+        with self._lock:
+            return max(self._peers[node].rates, default=0) if node in self._peers else 0
+
     def wants_rate(self, node: NodeId) -> bool:
         peer = self._peers.get(node)
         return peer is not None and peer.rates_due > 0

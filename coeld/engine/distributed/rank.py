@@ -156,6 +156,7 @@ class Rank:
         described = [*map(self._extend, segments, images)]
         if self._mesh:
             args = self._mesh.begin(held, batch.error)
+            args.tight = batch.tight
         else:
             args = runner.pass_args(held.experts, held.shards)
         args.page = self.tables[segments[0].sequence].share.layout.for_kernels

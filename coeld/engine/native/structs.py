@@ -75,6 +75,7 @@ class Pass(Structure):
         *int64_fields("limits pruned_layers ngrams"),
         ("step", c_float),
         ("coarse", c_float),
+        ("tight", c_int32),
     )
 
 

@@ -160,7 +160,7 @@ static void reduce_directly(const Team *team, Sums *job, Group *group, uint64_t 
     for (int64_t first; (first = job->first) < job->tiles;) {
         add_piece(team, job, job->tiles);
         if (job->count > 0)
-            coeld_send_sums(group, EVERY_RANK, job->sums, first * values, job->first * values, job->coarser > 1);
+            coeld_send_sums(group, EVERY_RANK, job->sums, first * values, job->first * values, job->stream->pass->tight);
     }
     coeld_pass_turn(group);
     coeld_take_sums(group, working, job->sums, 0, job->tiles * values);
@@ -186,11 +186,11 @@ static void reduce_in_shares(const Team *team, Sums *job, Group *group, uint64_t
         while (job->first < first_tile(job, group, next + 1))
             add_piece(team, job, stop);
         if (to != me && job->count > 0)
-            coeld_send_sums(group, to, job->sums, borders[to], borders[to + 1], job->coarser > 1);
+            coeld_send_sums(group, to, job->sums, borders[to], borders[to + 1], job->stream->pass->tight);
     }
     coeld_pass_turn(group);
     coeld_take_sums(group, working, job->sums, borders[me], borders[me + 1]);
-    coeld_gather_sums(group, job->sums, borders, job->coarser > 1);
+    coeld_gather_sums(group, job->sums, borders, job->stream->pass->tight);
 }
 
 /* Reduce-scatter by rows, an exchange for each tile. One travels while the next is computed. */
@@ -207,7 +207,7 @@ static void reduce_by_rows(const Team *team, Sums *job, Group *group, uint64_t w
         double *sums = job->sums + tile * rows * job->tile;
         for (int64_t i = 1; job->count > 0 && i < group->count; i++) {
             const int64_t to = (me + i) % group->count;
-            coeld_send_sums(group, to, sums, borders[to], borders[to + 1], job->coarser > 1);
+            coeld_send_sums(group, to, sums, borders[to], borders[to + 1], job->stream->pass->tight);
         }
         if (job->first < job->tiles)
             add_tiles(team, job, 1);

@@ -88,6 +88,7 @@ typedef struct {
     const float *ngrams;   /* (rows, width) of the n-gram table, if the pass has its layer */
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
+    int32_t tight; /* whether sums are entropy-coded: see coeld_pack */
 } Pass;
 
 /* What takes the place of a row's residual in a model with several residual streams (streams.h). */

@@ -227,7 +227,7 @@ static int share_input(const Team *team, Input *job)
     for (int64_t rank = 0; rank <= group->count; rank++)
         borders[rank] = shares->borders[rank] * (stream->hidden + HEADER);
     coeld_pass_turn(group);
-    coeld_gather_sums(group, job->numbers, borders, stream->pass->coarse > stream->pass->step);
+    coeld_gather_sums(group, job->numbers, borders, stream->pass->tight);
     coeld_take_turn(group);
     team->share(team, take_some, row_groups(stream->rows), job);
     scratch_free(job->numbers);
