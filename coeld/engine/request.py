@@ -72,7 +72,7 @@ class Request:
     tag: int = 0
     salt: int = 0
     """It is mixed into the tag of a request that may lose something, so that its pages serve only
-    requests with the same budget and schedule."""
+    requests with the same budget."""
     sequence: int | None = None
     """This is its number in the pipeline, while it is open there."""
     route: object = None
@@ -155,8 +155,7 @@ class Request:
         """Compute its cache keys, when it is first admitted."""
         self.tag = shared_tag
         if self.kl_budget or self.pruning:
-            losses = repr((self.kl_budget, self.pruning and self.pruning.experts))
-            self.salt = (zlib.crc32(losses.encode()) >> 2 | 1) << TOKEN_BITS
+            self.salt = (zlib.crc32(repr(self.kl_budget).encode()) >> 2 | 1) << TOKEN_BITS
         if not self.cache_prompt:
             self.make_private()
         self.keys = self._keys(self.tokens, 0)

@@ -142,7 +142,7 @@ def test_the_next_turn_finds_a_pruned_prefix_and_no_other_request_does(
     turn = first.tokens + TOKENS[300:360]
     second = ask(turn, pruning := falling(store, len(turn) - 32))
     assert (first.pruned_tokens, second.reused) == (164, len(first.tokens) - 1)
-    assert ask(turn, pruning._replace(experts=bytes(len(pruning.experts)))).reused == 0
+    assert ask(turn, pruning, 0.02).reused == 0
     exact = ask(turn, None, 0.0)
     assert exact.reused == 0
     assert exact.listener.tokens == layout(store, "alone").answer(8, turn)

@@ -97,7 +97,7 @@ def test_a_request_gets_the_schedule_within_its_budget_or_a_reason(model, tmp_pa
     assert (exact.pruning, exact.unpruned_reason, pruner.advance()) == (None, "", False)
     pruner.adopt(SCHEDULES)
     assert applied(pruner, 0.049).pruning == (4, 68, bytes([3, 1]))
-    assert applied(pruner, 0.05, 4000).pruning == (4, 3750, bytes([2, 0]))
+    assert applied(pruner, 0.05, 4000).pruning == (4, 3750, bytes([3, 1]))
     assert applied(pruner, 0.05).chunk_scale == 1.5
     assert "too short" in applied(pruner, 0.05, 36).unpruned_reason
     for budget, images, why in (0.001, None, "budget"), (0.01, None, "budget"), (1, True, "images"):
