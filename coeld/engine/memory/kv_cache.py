@@ -10,8 +10,8 @@ Pages only grow: a sequence that differs from a page in the middle continues on 
 
 Each device has its own tree, so ranks and stages report their longest prefix and the scheduler
 takes the minimum. A token's key includes a tag. Exact requests share one, requantized layers change
-it, and so does a KL budget: approximate pages never serve an exact request. Uncached
-prompts get a private tag.
+it, and so does a KL budget: approximate pages never serve an exact request. Uncached prompts get a
+private tag.
 """
 
 import contextlib
