@@ -220,6 +220,11 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first
 void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly)
 {
     coeld_send_sums(group, EVERY_RANK, sums, borders[group->me], borders[group->me + 1], tightly);
+    coeld_take_gathered(group, sums, borders);
+}
+
+void coeld_take_gathered(Group *group, double *sums, const int64_t *borders)
+{
     for (int64_t i = 0; i < group->count; i++) {
         group->members[i].taken = borders[i], group->members[i].due = borders[i + 1];
         if (group->members[i].wire >= 0)

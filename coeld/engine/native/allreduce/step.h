@@ -61,6 +61,9 @@ void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first
 /* All-gather: rank i has the sums from borders[i] to borders[i + 1], and afterwards every rank has all. */
 void coeld_gather_sums(Group *group, double *sums, const int64_t *borders, int tightly);
 
+/* Its second half, for a rank that has sent its own sums to EVERY_RANK. */
+void coeld_take_gathered(Group *group, double *sums, const int64_t *borders);
+
 /* Two micro-batches take turns, beginning with `first` (coeld/engine/distributed/micro_batches.py). Every operator takes
  * the turn, unless it has it, and passes it on before it waits for its all-reduce, or else when it ends. Without a
  * group or a partner, these two do nothing. */

@@ -226,8 +226,10 @@ static int share_input(const Team *team, Input *job)
     int64_t borders[GROUP_MAX + 1];
     for (int64_t rank = 0; rank <= group->count; rank++)
         borders[rank] = shares->borders[rank] * (stream->hidden + HEADER);
+    const int tightly = stream->pass->tight;
+    coeld_send_sums(group, EVERY_RANK, job->numbers, borders[group->me], borders[group->me + 1], tightly);
     coeld_pass_turn(group);
-    coeld_gather_sums(group, job->numbers, borders, stream->pass->tight);
+    coeld_take_gathered(group, job->numbers, borders);
     coeld_take_turn(group);
     team->share(team, take_some, row_groups(stream->rows), job);
     scratch_free(job->numbers);
