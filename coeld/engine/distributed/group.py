@@ -32,9 +32,9 @@ from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.micro_batches import can_split
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
-from coeld.sizing.lot_sets import LotSet, to_bytes
+from coeld.sizing.lot_sets import to_bytes
 from coeld.trust.ciphers import has_aes
-from coeld.wire.layout import StageBlocks, ranks
+from coeld.wire.layout import StageBlocks, ranks, shares
 
 JUDGED_US: Final = 2_000_000
 """The ranks' speeds are compared over this much decoding."""
@@ -49,9 +49,11 @@ class Work(NamedTuple):
     busy_us: int
 
 
-def offer(local: Local, held: LotSet) -> PeerReply:
-    """Describe this device as a rank that holds these lots."""
-    return PeerReply(held=to_bytes(held), aes=has_aes(), offloads=bool(local.experts.held.on_disk))
+def offer(local: Local, stage: StageBlocks, requantized: tuple[int, ...]) -> PeerReply:
+    """Describe this device as a rank of a stage. Raises PeerRefused."""
+    held = local.replicated_lots(stage, requantized)
+    own = shares(stage, local.runner.shape.experts).get(local.me, 0)
+    return PeerReply(held=to_bytes(held), aes=has_aes(), offloads=bool(own & ~held))
 
 
 class GroupStage:
@@ -66,11 +68,11 @@ class GroupStage:
         self._worked = self._judged = [Work(0, 0)] * len(self._nodes)
         """These hold each rank's work after the last pass, and before the tokens to be judged."""
         self._decoded_us = 0
-        own = local.replicated_lots(stage, requantized)
+        own = offer(local, stage, requantized)
         with self._blaming(), contextlib.ExitStack() as opened:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
             self._ask(frames.Enquiry(stage, requantized))
-            offers = [offer(local, own), *self._replies()]
+            offers = [own, *self._replies()]
             self._splits = not any(each.offloads for each in offers)
             """Each micro-batch would read its experts from disk anew."""
             self._mesh = self._form(stage, offers, opened)

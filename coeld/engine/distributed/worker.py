@@ -63,8 +63,7 @@ class Worker:
                 return PeerReply()
             case frames.Enquiry(blocks, requantized):
                 self._check_stage(blocks)
-                held = self._local.replicated_lots(blocks, requantized)
-                return offer(self._local, held)
+                return offer(self._local, blocks, requantized)
             case frames.Meet():
                 within_s = MEET_S + self._local.peers.deadline_s
                 self._meetings.attend(request, self._connection, within_s)

@@ -10,9 +10,12 @@ from coeld.engine.distributed import rank
 from coeld.engine.distributed.micro_batches import can_split, halves
 from coeld.engine.request import Scoring
 from coeld.errors import PeerRefused
+from coeld.sizing.lot_sets import LotForm
 from lab.engines.layouts import Span
 from lab.engines.span_devices import (
+    HIGH,
     LAYERS,
+    LOW,
     A,
     B,
     C,
@@ -51,6 +54,17 @@ def test_no_bit_changes_whichever_micro_batch_has_outputs(device, splits, count,
     devices[0].scheduler.chunk_tokens_min = 256
     np.testing.assert_array_equal(hidden_states(devices[0], first), hidden_states(device(D), first))
     assert len(splits) == count
+
+
+@pytest.mark.parametrize("own", [False, True])
+def test_a_group_splits_unless_a_rank_reads_its_own_experts_from_disk(device, splits, own) -> None:
+    asked, other = gathered([device(A, lots=LOW), device(B, lots=HIGH)])
+    if own:
+        other.model.drop(HIGH)
+    other.model.load(HIGH if own else LOW, LotForm.COLD)
+    asked.scheduler.chunk_tokens_min = 256
+    assert asked.answer(prompt=PROMPT) == device(D).answer(prompt=PROMPT)
+    assert bool(splits) is not own
 
 
 def test_a_group_that_is_not_the_last_stage_hands_on_all_rows(device, splits, monkeypatch) -> None:
