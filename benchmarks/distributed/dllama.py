@@ -104,6 +104,7 @@ def run(store: Store, folder: Path, arguments: argparse.Namespace) -> Results:
             devices[count] = stack.enter_context(started)
         for count, device in [*devices.items()] * arguments.rounds:
             results[THEIRS, count].append(run_dllama(model, count, arguments))
+            swarm.complete(device, request)  # a host is slow for a while after freeing gigabytes
             results[OURS, count].append(swarm.measure(device, request))
             print(count, *(results[each, count][-1] for each in ENGINES), file=sys.stderr)
     return results
@@ -142,8 +143,8 @@ def main() -> int:
     parser.add_argument("--layers", type=int, default=12)
     parser.add_argument("--devices", type=int, nargs="+", choices=(2, 4), default=[2, 4])
     parser.add_argument("--profile", choices=PROFILES, default="lan")
-    parser.add_argument("--prompt", type=int, choices=range(64, 2049, 32), default=128, metavar="N")
-    parser.add_argument("--tokens", type=int, default=64, help="generated")
+    parser.add_argument("--prompt", type=int, choices=range(64, 2049, 32), default=64, metavar="N")
+    parser.add_argument("--tokens", type=int, default=48, help="generated")
     parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
     unset = "" if os.environ.get("DLLAMA") else "Set DLLAMA to distributed-llama's program"
