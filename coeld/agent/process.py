@@ -203,6 +203,7 @@ class Agent:
         parts = {
             "bus": self._bus.run(),
             "engine": self._engine.run(),
+            "queue": self._queue.run(),
             "api": api_sockets.serve(self._api.app, sockets),
             "reach": self._reach.run(self._weights.server, self._bus, self._engine),
             "membership": self._members.run(),

@@ -21,7 +21,15 @@ from coeld.agent.models import Models
 from coeld.agent.request_progress import EmbeddingProgress, RequestProgress
 from coeld.agent.tasks import wait_at_most
 from coeld.agent.weights.transfers import Transfers
-from coeld.errors import BadRequest, CoeldError, NotCovered, Overloaded, Starting, Updating
+from coeld.errors import (
+    BadRequest,
+    CoeldError,
+    EngineGone,
+    NotCovered,
+    Overloaded,
+    Starting,
+    Updating,
+)
 from coeld.swarm.events import (
     Admission,
     BeginRequest,
@@ -47,6 +55,9 @@ OPENING_S: Final = 600.0
 """This applies while another device fetches what it needs to open the model."""
 DRAIN_S: Final = 60.0
 """This applies to a version switch, which waits for running answers (NodeConfig.drain_ms)."""
+
+CHANGING_SWARM: Final = "no model can answer yet: this device is changing its swarm"
+STOPPING: Final = "this device is stopping, and its log says why. Ask another one."
 
 
 @dataclass(slots=True)
@@ -90,6 +101,16 @@ class RequestQueue:
         self._waiters: dict[int, _Waiter] = {}
         self._requests: list[RequestProgress] = []
         self._numbers = itertools.count(1)
+        self._closed = False
+
+    async def run(self) -> None:
+        """Wait until cancelled, then refuse the waiting requests: the node decides no more."""
+        try:
+            await asyncio.Future()
+        finally:
+            self._closed = True
+            for waiter in self._waiters.values():
+                waiter.decided.set()
 
     async def generate(
         self, name: str, asks: tuple[GenerationRequest, ...], keep_alive_s: float | None = None
@@ -187,7 +208,7 @@ class RequestQueue:
     def _enqueued(self, name: str, keep_alive_s: float | None) -> Iterator[_Waiter]:
         if self._models.state(name) != "open":
             if self._leaving():
-                raise Starting("no model can answer yet: this device is changing its swarm")
+                raise Starting(CHANGING_SWARM)
             if sum(other.outcome is None for other in self._waiters.values()) >= WAITING_MAX:
                 text = f"{WAITING_MAX} requests wait for models already: ask again later."
                 raise Overloaded(text)
@@ -212,6 +233,8 @@ class RequestQueue:
         waited out, so that its failure can still set a stream's HTTP status. Raises CoeldError."""
         until_s = time.monotonic() + QUIET_S
         while waiter.outcome is None:
+            if self._closed:
+                raise Starting(CHANGING_SWARM) if self._leaving() else EngineGone(STOPPING)
             switching = self._check_progress(waiter)
             if time.monotonic() >= until_s and not switching:
                 return None

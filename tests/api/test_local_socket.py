@@ -347,6 +347,36 @@ def test_a_device_that_stops_says_so_in_the_answers_it_breaks_off(tmp_path: Path
         assert len(words) < 100, "it did not break off the answer at once"
 
 
+AGENT_WITH_SILENT_ENGINE = """
+import sys
+from pathlib import Path
+from coeld.agent.process import up
+from coeld.settings.config import load
+engine = "import socket, sys; socket.socket(fileno=int(sys.argv[1])).recv(1)"
+up(load(Path(sys.argv[1])), (sys.executable, "-c", engine))
+"""
+
+
+@pytest.mark.parametrize("cause", ["signal", "failed engine"])
+def test_a_device_that_stops_refuses_the_requests_that_wait(tmp_path: Path, cause: str) -> None:
+    install(tmp_path / "store")
+    one = Device(tmp_path / "one", tmp_path / "store")
+    with running(one, command=(sys.executable, "-c", AGENT_WITH_SILENT_ENGINE)):
+        one.wait(lambda status: status["models"])
+        with contextlib.closing(UnixConnection(one.socket)) as connection:
+            connection.request("POST", "/v1/chat/completions", json.dumps(chat("hello")))
+            one.wait(lambda status: status["requests"])
+            if cause == "signal":
+                one.stop()
+            else:
+                one.children()[0].send_signal(signal.SIGUSR1)
+            response = connection.getresponse()
+            assert response.status == 503
+            assert b"this device is stopping" in response.read()
+        one.process.wait(20)
+    assert "Exception in ASGI application" not in one.log
+
+
 def test_ctrl_c_ends_coeld_ask_and_its_request(device: Device) -> None:
     before = cancelled_so_far(device)
     command = [sys.executable, "-m", "coeld", "ask", "slowly", "--socket", str(device.socket)]
