@@ -101,7 +101,8 @@ class GroupStage:
         if batch.error:
             slowest = min(self._local.peers.meter.rate(peer.node) for peer in self._others)
             tight = slowest < TIGHT_BYTES_PER_S_MAX
-            batch = batch._replace(error=float(np.float32(batch.error)), tight=tight)
+            error = np.nextafter(np.float32(batch.error), np.float32(0))  # never above the budget
+            batch = batch._replace(error=float(error), tight=tight)
         split = self._splits and can_split(batch)
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden), split)
         started_s = time.monotonic()
