@@ -67,6 +67,30 @@ def test_closed_clients_are_freed_without_automatic_collection(
         gc.enable()
 
 
+def test_a_device_that_returns_is_heard_without_waiting_out_the_pause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pausing = asyncio.Event()
+
+    async def pause_until_woken(woken: asyncio.Event, _timeout_s: float) -> None:
+        pausing.set()
+        await woken.wait()
+
+    async def scenario() -> None:
+        async with Station(1).on_air() as one:
+            seeds = [("127.0.0.1", one.bus.port)]
+            async with Station(2, seeds=seeds).on_air() as two:
+                await linked(one, two)
+                port = two.bus.port
+            await eventually(pausing.is_set)
+            one.heard.clear()
+            async with Station(2, port, seeds).on_air() as two:
+                await linked(one, two)
+
+    monkeypatch.setattr("coeld.agent.bus.link.wait_at_most", pause_until_woken)
+    asyncio.run(scenario())
+
+
 def test_a_link_moves_to_another_path_and_nobody_is_suspected() -> None:
     async def scenario() -> None:
         one, two, three = map(Station, (1, 2, 3))

@@ -21,6 +21,7 @@ import aiomqtt
 from coeld.agent.bus import link_errors
 from coeld.agent.bus.patches import close, connect_through_adapter, limit_client, write_while_open
 from coeld.agent.bus.topics import Topics, client_id
+from coeld.agent.tasks import wait_at_most
 from coeld.ids import NodeId
 from coeld.settings.network import Broker
 from coeld.wire.records import MESSAGE_BYTES_MAX
@@ -83,6 +84,7 @@ class BrokerLink:
         self._rng = rng
         self._client: aiomqtt.Client | None = None
         self._attempt = asyncio.timeout(None)
+        self._woken = asyncio.Event()
         self._why_down = ""
         self._failure_logged = False
         self._echo_due_s = math.inf
@@ -104,6 +106,7 @@ class BrokerLink:
         down_since = clock()
         while give_up_s is None or clock() - down_since < give_up_s:
             began = clock()
+            self._woken.clear()
             try:
                 async with asyncio.timeout(None) as self._attempt:
                     await self._listen()
@@ -123,7 +126,9 @@ class BrokerLink:
                 self._on_change(self)
             if clock() - began > STEADY_S:
                 pause_s = PAUSE_S[0]
-            await asyncio.sleep(pause_s * self._rng.uniform(0.5, 1.5))
+            jitter = self._rng.uniform(0.5, 1.5)
+            await asyncio.sleep(PAUSE_S[0] * jitter)
+            await wait_at_most(self._woken, (pause_s - PAUSE_S[0]) * jitter)
             pause_s = min(pause_s * 2, PAUSE_S[1])
 
     def _log_failure(self, exc: Exception, down_s: float) -> None:
@@ -138,6 +143,10 @@ class BrokerLink:
         else:
             log.info("no connection to the device at %s:%s: %s", *self.address, exc)
         self._failure_logged = True
+
+    def wake(self) -> None:
+        """Cut the next pause to the shortest, because the broker's device is known to be back."""
+        self._woken.set()
 
     def renew(self) -> None:
         """Reconnect, because the address or the key that it connected with has changed."""

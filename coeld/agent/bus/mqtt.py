@@ -414,6 +414,8 @@ class ControlBus:
         else:
             self._broker.publish(self._topics.one(card.node, card.node), self._sealed(card))
             self.found(card.node, *card.mqtt)
+            if (address := self._wanted.get(card.node)) and (link := self._links.get(address)):
+                link.wake()
 
     def _on_own_identity(self, card: Card, link: BrokerLink | None = None) -> None:
         """Handle a card with this device's identity. It is usually an echo of our own."""
