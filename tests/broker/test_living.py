@@ -1,6 +1,7 @@
 """What happens to real agents over the months: pauses, cloned cards, brokers that say no."""
 
 import json
+import re
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -109,7 +110,8 @@ def test_status_and_doctor_say_why_each_broker_is_of_no_use(tmp_path: Path, coel
             device.wait(lambda status: "access list" in str(status["advice"]))
             outputs = coeld(device, "status"), coeld(device, "doctor")
     for said in outputs:
-        assert said.count("cannot be used") == 3
+        unusable = {*re.findall(r":(\d+)\s+cannot\s+be\s+used", said)}  # the verdict repeats one
+        assert unusable == {str(each.port) for each in (guarded, strict, absent)}
         assert "Check user and password" in said
         assert "topic readwrite coeld/1/test/#" in said
         assert "No broker answers" in said
