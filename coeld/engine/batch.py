@@ -83,11 +83,8 @@ class Segment(NamedTuple):
     pruning: Pruning | None = None
 
 
-def expert_limits(segments: Sequence[Segment], layers: int) -> NDArray[np.uint8] | None:
-    """Return the limit of each token in all but the last layer, as an array (layers - 1, tokens),
-    or None if no segment is pruned."""
-    if not any(segment.pruning for segment in segments):
-        return None
+def expert_limits(segments: Sequence[Segment], layers: int) -> NDArray[np.uint8]:
+    """Return the limit of each token in all but the last layer, as (layers - 1, tokens)."""
     limits = []
     for segment in segments:
         limits.append(np.full((layers - 1, len(segment.keys)), UNPRUNED, np.uint8))
@@ -161,18 +158,6 @@ class Usage:
     """Counts the passes of a stage that used a GPU, or cached tokens that one may have computed."""
     hidden: Rows | None = None
     """The last stage leaves a batch's outputs before the LM head here, for a draft head."""
-
-    def add(self, batch: "Usage", time_share: float, bytes_share: float) -> None:
-        """Add a batch, of whose times and transfers only these shares count."""
-        self.trunk_s += time_share * batch.trunk_s
-        self.wire_s += time_share * batch.wire_s
-        self.wait_s += time_share * batch.wait_s
-        self.sent_bytes += bytes_share * batch.sent_bytes
-        self.received_bytes += bytes_share * batch.received_bytes
-        self.values += bytes_share * batch.values
-        self.cuts += batch.cuts
-        self.kl_sum += batch.kl_sum
-        self.gpu_passes += batch.gpu_passes
 
 
 class Stage(Protocol):

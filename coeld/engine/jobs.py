@@ -160,8 +160,9 @@ class JobRunner:
             self._ready_model()  # the queue may have filled meanwhile
         request = request_for(ask, files, model.text, model.context, self._kl_budget, reply, self)
         request.cancelled = reply.cancelled
-        assert self.pruner is not None
-        self.pruner.apply(request)
+        if request.kl_budget:
+            assert self.pruner is not None
+            self.pruner.apply(request)
         self._count_request(len(request.prompt))
         reply.send(Admitted(len(request.prompt)))
         model.scheduler.submit(request)

@@ -234,7 +234,15 @@ class Request:
         self.committed_s = now_s
         part = min(1.0, took_s / max(1e-9, usage.trunk_s + usage.wire_s + usage.wait_s))
         total = self.decode_usage if self.generated else self.prefill_usage
-        total.add(usage, part, share)
+        total.trunk_s += part * usage.trunk_s
+        total.wire_s += part * usage.wire_s
+        total.wait_s += part * usage.wait_s
+        total.sent_bytes += share * usage.sent_bytes
+        total.received_bytes += share * usage.received_bytes
+        total.values += share * usage.values
+        total.cuts += usage.cuts
+        total.kl_sum += usage.kl_sum
+        total.gpu_passes += usage.gpu_passes
         if self.generated:
             self.decode_s = now_s - self.first_token_s
         else:

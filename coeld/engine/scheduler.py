@@ -9,6 +9,7 @@ A request is *lone* while no other is active; only then does it get drafts
 what follows a failure.
 """
 
+import math
 import random
 import time
 import zlib
@@ -31,7 +32,6 @@ from coeld.engine.recovery import Recovery, record_progress
 from coeld.engine.request import FinishReason, Request
 from coeld.errors import CacheFull, CoeldError, PeerError
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
-from coeld.wire.layout import ranks
 
 WAITING_MAX: Final = 64
 """This many requests may wait. Further ones are refused, because they would wait too long."""
@@ -156,7 +156,7 @@ class Scheduler:
         token_s = self.times.prefill_token_s
         in_time = int(CHUNK_S / token_s) if token_s else 0
         whole_pages = in_time // PAGE_TOKENS * PAGE_TOKENS
-        micro_batches = 2 if len(ranks(self._route().stages[0])) > 1 else 1
+        micro_batches = 2 if len(self._route().stages[0]) > 1 else 1
         scale = max((request.chunk_scale for request in self.active), default=1)
         least = int(scale * micro_batches * self.chunk_tokens_min)
         tokens = min(BATCH_TOKENS_MAX, max(least, whole_pages))
@@ -307,7 +307,8 @@ class Scheduler:
         held = self._local.experts.held
         inputs = self._board.version, held.bits, held.requantized, held.cold
         route = self._cached_route
-        if route is None or inputs != self._route_inputs or route.expired:
+        expired = route and route.until_s < math.inf and route.until_s <= time.monotonic()
+        if route is None or inputs != self._route_inputs or expired:
             route = self._cached_route = self.router.route()
             self._route_inputs = inputs
         return route

@@ -173,7 +173,8 @@ class EngineSlot:
                 self.model.scheduler.turn()
 
     def _advance_search(self) -> bool:
-        return self.jobs.pruner is not None and self.jobs.pruner.advance()
+        pruner = self.jobs.pruner
+        return pruner is not None and pruner.search is not None and pruner.advance()
 
     def _adopt_schedules(self) -> None:
         if self.jobs.pruner and self.model and (table := self.model.board.table):

@@ -176,7 +176,8 @@ class Rank:
         runner, segments = self._local.runner, inputs.segments
         described = array("q", chain.from_iterable(inputs.described))
         args.segments, args.segment_count = described.buffer_info()[0], len(segments)
-        if (limits := expert_limits(segments, runner.shape.layers)) is not None:
+        if any(each.pruning for each in segments):
+            limits = expert_limits(segments, runner.shape.layers)
             args.limits, args.pruned_layers = limits.ctypes.data, len(limits)
         longest = max(each.position + len(each.keys) for each in segments)
         rows = _output_rows(segments) or [0]

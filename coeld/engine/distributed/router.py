@@ -35,10 +35,6 @@ class Route(NamedTuple):
     until_s: float = math.inf
     """At this time an avoided device may be used again."""
 
-    @property
-    def expired(self) -> bool:
-        return self.until_s < math.inf and self.until_s <= time.monotonic()
-
 
 class Avoided(NamedTuple):
     since_s: float

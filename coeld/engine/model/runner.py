@@ -27,7 +27,7 @@ from coeld.engine.model.graphs import (
     mixing_graph,
 )
 from coeld.engine.model.streams import by_stream
-from coeld.engine.model.tiled_rows import tiled_rows
+from coeld.engine.model.tiled_rows import TiledRows
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
 from coeld.store.manifest import Manifest
@@ -78,7 +78,8 @@ class Runner:
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
-        self._embedding_layout = manifest.embedding.tensors[f"{name}.w"].layout
+        layout = manifest.embedding.tensors[f"{name}.w"].layout
+        self._tiled = TiledRows(self._embedding[0], layout, self.shape.hidden) if layout else None
         self._session(range(self.shape.layers))  # now, so that the first token does not wait
 
     def pass_args(self, experts: Table, shards: Table) -> structs.Pass:
@@ -107,8 +108,8 @@ class Runner:
         """Return the hidden states after these layers; after the model's last, only the rows
         `outputs`. `tokens` is the length of the longest sequence. `x` may be embeddings, which
         enter all residual streams. `ngrams` has the tokens' rows of the n-gram table."""
-        if x.shape[1] < self.shape.residual_width:
-            x = np.tile(x, self.shape.residual_width // x.shape[1])
+        if (streams := self.shape.streams) and x.shape[1] == self.shape.hidden:
+            x = np.tile(x, streams.count)
         if (table := self.shape.ngrams) and table.layer in layers:
             assert ngrams is not None
             assert ngrams.shape == (len(x), table.width)
@@ -151,9 +152,8 @@ class Runner:
     def embed(self, tokens: Sequence[int]) -> Rows:
         """Return the embeddings (n, H) of these tokens."""
         w, s = self._embedding
-        layout, hidden = self._embedding_layout, self.shape.hidden
-        if layout:
-            rows = tiled_rows(w, layout, hidden, tokens)
+        if self._tiled:
+            rows = self._tiled.take(tokens)
         else:
             rows = w.take(tokens, axis=0).astype(F32, copy=False)
         if s is not None:  # 8 bits in blocks, as of every row-major head

@@ -13,13 +13,18 @@ from coeld.engine.native.structs import layout_address
 from coeld.store.layouts import TILE_ROWS
 
 
-def tiled_rows(data: NDArray[np.uint8], layout: str, width: int, rows: Sequence[int]) -> Rows:
-    """Return these rows of `width` values as float32. Raises IndexError."""
-    if len(rows) and not 0 <= min(rows) <= max(rows) < len(data) * TILE_ROWS:
-        raise IndexError("a row beyond the matrix")
-    out, numbers = np.empty((len(rows), width), np.float32), (c_int64 * len(rows))(*rows)
-    dequantize = function("coeld_dequantize", "", "ppipip")
-    dequantize(
-        data.ctypes.data, layout_address(layout, 1.0), width, numbers, len(rows), out.ctypes.data
-    )
-    return out
+class TiledRows:
+    """Reads a tiled matrix whose rows have `width` values."""
+
+    def __init__(self, data: NDArray[np.uint8], layout: str, width: int) -> None:
+        self._data, self._width = data, width
+        self._matrix = data.ctypes.data, layout_address(layout, 1.0), width
+        self._dequantize = function("coeld_dequantize", "", "ppipip")
+
+    def take(self, rows: Sequence[int]) -> Rows:
+        """Return these rows as float32. Raises IndexError."""
+        if len(rows) and not 0 <= min(rows) <= max(rows) < len(self._data) * TILE_ROWS:
+            raise IndexError("a row beyond the matrix")
+        out = np.empty((len(rows), self._width), np.float32)
+        self._dequantize(*self._matrix, (c_int64 * len(rows))(*rows), len(rows), out.ctypes.data)
+        return out

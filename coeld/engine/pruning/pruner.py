@@ -58,7 +58,8 @@ class Pruner:
         """Reads the schedules that `folder` has. `report` is called whenever the state changes."""
         self._model, self._shape, self._report = model, model.manifest.shape, report
         self._folder = folder
-        self._search: ScheduleSearch | None = None
+        self.search: ScheduleSearch | None = None
+        """This is the search that is under way."""
         self.schedules: Schedules = ()
         self._load()
 
@@ -83,13 +84,13 @@ class Pruner:
     def advance(self) -> bool:
         """Submit the search's next request, while the scheduler is idle. Return whether there was
         one."""
-        if (search := self._search) is None:
+        if (search := self.search) is None:
             return False
         try:
             request = search.next_request()
         except CoeldError as exc:
             log.warning("the search for pruning schedules ended, and will be repeated: %s", exc)
-            self._search = None
+            self.search = None
             self._report(PruningState())
             return False
         if request is None:
@@ -112,7 +113,7 @@ class Pruner:
         suit_model = {len(each.experts) for each in schedules} == {self._shape.layers - 1}
         if not suit_model or (self.schedules and self.schedules <= schedules):
             return False
-        self.schedules, self._search = schedules, None
+        self.schedules, self.search = schedules, None
         self._report(PruningState(schedules))
         return True
 
@@ -129,7 +130,7 @@ class Pruner:
             return ""
         if model.manifest.tokenizer is None or model.context.tokens < CONTEXT_TOKENS_MIN:
             return f"measuring the model needs a tokenizer and a context of {CONTEXT_TOKENS_MIN}"
-        if self._search is None:
+        if self.search is None:
             log.info("measuring pruning schedules for %s between requests", model.manifest.name)
-            self._search = ScheduleSearch(model, model.context.tokens)
-        return f"the model is being measured between requests, {self._search.percent} % done"
+            self.search = ScheduleSearch(model, model.context.tokens)
+        return f"the model is being measured between requests, {self.search.percent} % done"

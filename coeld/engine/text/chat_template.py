@@ -83,7 +83,8 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
         instructions.append(DOCUMENTS % "\n\n".join(map(_document_text, documents)))
     if instructions:
         messages = tuple(history.with_instructions(messages, "\n\n".join(instructions)))
-    variables = effort_variables(text.written, ask) | ask.template | text.special_tokens
+    effort = effort_variables(text.written, ask) if ask.effort else {}
+    variables = effort | ask.template | text.special_tokens
     variables["documents"] = documents or None
     try:
         if text.knows_tools and (keywords := support.unprinted_keywords):

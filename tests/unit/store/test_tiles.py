@@ -7,7 +7,7 @@ import pytest
 from coeld.engine import native
 from coeld.engine.model.graphs import F32, Graph, make_session, open_model
 from coeld.engine.model.quantizer import quantize_tiled
-from coeld.engine.model.tiled_rows import tiled_rows
+from coeld.engine.model.tiled_rows import TiledRows
 from coeld.engine.model.weights import Weights
 from coeld.importing.formats.ggml_blocks import parse
 from coeld.store.layouts import LAYOUTS
@@ -35,10 +35,10 @@ def test_values_equal_those_of_the_gguf_package(kind: str) -> None:
 def test_the_kernels_dequantize_rows_to_the_same_bits(kind: str) -> None:
     matrix = sample(kind)[1]._replace(multiplier=1.0)
     order = np.random.default_rng(0).permutation(N)
-    found = tiled_rows(matrix.data, matrix.layout, K, order.tolist())
+    found = TiledRows(matrix.data, matrix.layout, K).take(order.tolist())
     assert found.tobytes() == dequantize(matrix, order).tobytes()
     with pytest.raises(IndexError):
-        tiled_rows(matrix.data, matrix.layout, K, [16 * len(matrix.data)])
+        TiledRows(matrix.data, matrix.layout, K).take([16 * len(matrix.data)])
 
 
 @pytest.mark.parametrize("kind", SAME_SIZE)
