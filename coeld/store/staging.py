@@ -79,7 +79,8 @@ class Staging(Store):
 
     def staged_bytes(self) -> int:
         blobs = self.listed_blobs(self.partial)
-        return tree_bytes(self.partial) + sum(tree_bytes(self._blobs / name) for name in blobs)
+        own_bytes = tree_bytes(self.partial) - tree_bytes(self.partial / PROGRESS)
+        return own_bytes + sum(tree_bytes(self._blobs / name) for name in blobs)
 
     def has_progress(self) -> bool:
         return bool(self.listed_blobs(self.partial)) or any(self.downloads.glob("*/*.chunk"))
