@@ -41,9 +41,9 @@ def computed(monkeypatch) -> Counter:
     """Tokens by layer, on all devices."""
     counts, run = Counter(), Rank.hidden_states
 
-    def counting(rank, batch, hidden):
+    def counting(rank, batch, *more):
         counts.update(dict.fromkeys(rank.layers, sum(len(each.keys) for each in batch.segments)))
-        return run(rank, batch, hidden)
+        return run(rank, batch, *more)
 
     monkeypatch.setattr(Rank, "hidden_states", counting)
     return counts
