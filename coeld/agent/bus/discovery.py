@@ -148,15 +148,27 @@ def addresses_of(info: AsyncServiceInfo) -> list[Address]:
     ]
 
 
+class _Zeroconf(AsyncZeroconf):
+    """Closes its sockets even if it is cancelled while it sends its goodbyes. uvloop cannot close a
+    loop in which they are left open, so the process would never end."""
+
+    async def async_close(self) -> None:
+        try:
+            await super().async_close()
+        except asyncio.CancelledError:
+            await super().async_close()  # no service is left, so this sends nothing
+            raise
+
+
 def opened(host: str = "") -> AsyncZeroconf:
     """Open mDNS on all adapters, or on loopback if `host` is there. Raises OSError."""
     if (ip := _ip(host)) and ip.is_loopback:
         own = IPVersion.V4Only if ip.version == 4 else IPVersion.V6Only
-        return AsyncZeroconf(interfaces=[str(ip)], ip_version=own)
+        return _Zeroconf(interfaces=[str(ip)], ip_version=own)
     for versions in (IPVersion.All, IPVersion.V4Only):
         with contextlib.suppress(OSError):  # one of the two is switched off
-            return AsyncZeroconf(interfaces=InterfaceChoice.All, ip_version=versions)
-    return AsyncZeroconf(interfaces=InterfaceChoice.All, ip_version=IPVersion.V6Only)
+            return _Zeroconf(interfaces=InterfaceChoice.All, ip_version=versions)
+    return _Zeroconf(interfaces=InterfaceChoice.All, ip_version=IPVersion.V6Only)
 
 
 def _ip(host: str) -> Ip | None:
