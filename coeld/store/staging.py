@@ -56,6 +56,8 @@ class Staging(Store):
                 yield
             finally:
                 self._progress_file = None
+                with suppress(OSError):  # the import's own error matters more
+                    (self.partial / PROGRESS).unlink()
 
     def report(self, progress: float) -> None:
         """Tell other processes how far the import is, from 0 to 1."""
