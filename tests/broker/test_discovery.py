@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from coeld.agent.bus.discovery import discover
+from coeld.agent.bus.discovery import SERVICE, announcement, discover, opened
 from coeld.ids import NodeId
 from tests.fakes.bus import eventually
 
@@ -97,6 +97,23 @@ def test_devices_on_two_interfaces_meet_one_over_ipv4_and_one_over_ipv6() -> Non
         ["a", "b" * 16, "fd00::1", ord("b")],
         ["b", "a" * 16, "10.9.0.1", ord("a")],
     ]
+
+
+@pytest.mark.skipif(not loopback_multicast(), reason="no multicast on the loopback interface")
+def test_its_sockets_close_even_if_it_is_cancelled_during_the_goodbyes() -> None:
+    async def scenario() -> None:
+        zeroconf = opened("127.0.0.1")
+        await zeroconf.async_register_service(announcement(SERVICE, "a", [("127.0.0.1", 1)], {}))
+        transports = [each.transport for each in zeroconf.zeroconf.engine.readers]
+        closing = asyncio.create_task(zeroconf.async_close())
+        await asyncio.sleep(0)  # it sends the first goodbye, and pauses before the next
+        closing.cancel()
+        await asyncio.wait([closing])
+        assert closing.cancelled()
+        assert transports
+        assert all(each.is_closing() for each in transports)
+
+    asyncio.run(scenario())
 
 
 def test_without_multicast_there_is_a_warning_and_no_end(caplog: pytest.LogCaptureFixture) -> None:
