@@ -6,14 +6,18 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import numpy as np
 import pytest
+from msgspec import structs
 
 from coeld.engine.distributed import handover
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
+from coeld.engine.distributed.micro_batches import MICRO_BATCH_TOKENS_MIN
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.sockets import arrives
 from coeld.engine.distributed.tls import TlsTrust
@@ -21,6 +25,8 @@ from coeld.errors import PeerError
 from coeld.trust import DATA, RENEW
 from coeld.trust.listener import SwarmListener
 from coeld.trust.swarm_key import SwarmKey
+from coeld.wire.routes import ChosenPath
+from lab.engines.span_devices import LOTS, A, following, random_tokens, table
 from lab.engines.trusted import engine, member, swarm
 from tests.harness.peer_ends import Multiplying, X, call, connect
 
@@ -110,3 +116,28 @@ def test_peers_are_refused_until_a_new_key_can_be_loaded(served, tmp_path: Path)
         answers(tmp_path, who, door)
     away.rename(pem)
     assert answers(tmp_path, who, door)
+
+
+@pytest.mark.parametrize("ends", [(0, 1), (1, 2)], ids=["to the leader", "between other ranks"])
+def test_sealed_sums_also_travel_through_a_relay(device, tiny, tmp_path: Path, ends) -> None:
+    prompt = random_tokens(Random(0), 2 * MICRO_BATCH_TOKENS_MIN + 20)
+    with contextlib.ExitStack() as opened:
+        devices, addresses = [], {}
+        for rank in range(3):
+            who, server, door = opened.enter_context(engine(tmp_path, KEY))
+            one = device(who.node, lots=[lot for lot in LOTS if lot.expert // 3 == rank])
+            one.peers.introduction = replace(who, model=tiny.hash)
+            server.serve(one.peers.introduction, tiny.shape.hidden, one.model.welcome)
+            devices.append(one)
+            addresses[who.node] = "127.0.0.1", door.port
+        following(devices, structs.replace(table(devices), addresses=addresses))
+        nowhere = ChosenPath(("127.0.0.1%no-such-adapter", 1), 1)
+        for one, other in ends, ends[::-1]:
+            devices[one].peers.paths.update({devices[other].node: nowhere})
+        asked = devices[0]
+        request = asked.until(asked.submit(prompt=prompt), 1)
+        (stage,) = asked.scheduler.pipeline.stages
+        assert all(channel.group.seal for channel in stage._mesh.channels)
+        asked.finish()
+    assert request.listener.tokens == device(A).answer(prompt=prompt)
+    assert not asked.failed
