@@ -1,4 +1,4 @@
-"""Compiles the kernels. ONNX Runtime loads them, Python never does, so one wheel of each processor
+"""Compiles the kernels. They do not use Python's C API, so one wheel of each processor
 serves every Python."""
 
 import os

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from lab.daemons.mosquitto import Mosquitto

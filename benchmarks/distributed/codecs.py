@@ -14,7 +14,7 @@ from statistics import median
 import numpy as np
 
 from benchmarks.distributed.swarm import PI_SPEED, complete, request_for, swarm
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.engine.pruning.pruner import store_schedules
 from coeld.store.store import Store, default_store
 from coeld.wire.pruning import Schedule

@@ -34,7 +34,7 @@ from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.drafter import VOCABULARY_MIN
 from coeld.engine.model.draft_head import HeadRunner
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request
 from coeld.engine.sampler import Sampler, Sampling

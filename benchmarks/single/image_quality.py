@@ -50,7 +50,7 @@ def reference(folder: str, out: str) -> None:
 
 def compare(root: str, saved: str) -> None:
     from coeld.engine.bench.measure import TokenCollector, finish
-    from coeld.engine.model.graphs import use_threads
+    from coeld.engine.model.threads import use_threads
     from coeld.engine.open_model import OpenModel
     from coeld.engine.request import Scoring
     from coeld.engine.text.prompts import prompt_for

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from coeld.engine import native
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.store.qwen4 import Indexer
 from coeld.store.shape import Attention
 from lab.models.attention_layers import AttentionLayers, Chunk, Pages

@@ -22,7 +22,7 @@ WEIGHTS_FOLDER: Final = "session.model_external_initializers_file_folder_path"
 
 
 def open_graph(path: Path, prepack: bool = True, arena: bool = False) -> ort.InferenceSession:
-    """Open a graph, after `graphs.use_threads`. Without `prepack`, weights are used where they are
+    """Open a graph, after `use_threads`. Without `prepack`, weights are used where they are
     mapped."""
     options = ort.SessionOptions()
     options.use_per_session_threads = False
@@ -42,7 +42,7 @@ class Encoder:
     """Memory is bounded by `manifest.memory_bytes` as long as one text is embedded at a time."""
 
     def __init__(self, manifest: EncoderManifest, store: Store) -> None:
-        """Call `graphs.use_threads` first. Raises ModelError."""
+        """Call `use_threads` first. Raises ModelError."""
         self.manifest, encoders = manifest, Encoders(store)
         encoders.verify(manifest)
         self._tokenizer = Tokenizer.from_file(str(encoders.path(manifest, manifest.tokenizer)))

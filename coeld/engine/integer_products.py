@@ -36,7 +36,7 @@ class _Field(NamedTuple):
 
 @cache
 def signed_weights_saturate() -> bool:
-    """Try the largest product on this processor. Call it after `graphs.use_threads`."""
+    """Try the largest product on this processor. Call it after `use_threads`."""
     square = PROBE_SIZE, PROBE_SIZE
     node = OnnxNode("MatMulInteger", ["x", "weights"], ["sums"])
     inputs = [Value("x", UINT8, square), Value("weights", INT8, square)]

@@ -22,7 +22,7 @@ from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
 from coeld.engine.embedding_worker import EmbeddingWorker
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.engine.open_model import OpenModel
 from coeld.engine.slot import EngineSlot, SlotServices
 from coeld.host.heap import give_memory_back, resident_bytes

@@ -1,7 +1,7 @@
 """One slot of the engine: it opens and closes a model, and owns the two threads that serve it.
 
 The *scheduler* thread runs every request (coeld.engine.jobs) and opens and closes the model. The
-*loader* reads experts from disk while answers stream. Slots share the data port and ONNX Runtime's
+*loader* reads experts from disk while answers stream. Slots share the data port and the kernels'
 threads.
 """
 

@@ -31,7 +31,7 @@ MEASURE = """
 import sys
 from pathlib import Path
 from coeld.engine.bench.calibrate import conditions, measure
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.host.small_files import write_cached
 threads = int(sys.argv[2])
 use_threads(threads)

@@ -1,6 +1,5 @@
 """Runs attention layers with random weights by themselves, over pages of their own."""
 
-import ctypes
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -64,13 +63,9 @@ class AttentionLayers:
         self.page_bytes = COUNTS_BYTES + layers * kv_bytes(mixer, kv_bits, 1)
         matrices = mixer_matrices(mixer, hidden)
         self._shards = np.array([graphs.part_row(each, matrices) for each in self.weights])
-        graph = graphs.Graph()
-        x = graph.take("x", graphs.F32, ["n", hidden])
-        graph.take("pass", graphs.I64, [1])
+        self._graph = graphs.Graph(hidden)
         for layer, weights in enumerate(self.weights):
-            x = graphs.attention(graph, self.shape, 1, layer, weights, x)
-        graph.give(x, graphs.F32, ["n", hidden])
-        self._session = graphs.make_session(graph)
+            graphs.attention(self._graph, self.shape, 1, layer, weights)
 
     def run(self, *chunks: Chunk) -> Rows:
         """Run one batch, and return its rows after the last layer."""
@@ -82,10 +77,7 @@ class AttentionLayers:
         args.shards = self._shards.ctypes.data
         args.segments, args.segment_count = segments.ctypes.data, len(segments)
         args.cosine, args.sine = (table.ctypes.data for table in self._rope)
-        x = np.concatenate([chunk.x for chunk in chunks])
-        feeds = {"x": x, "pass": np.array([ctypes.addressof(args)])}
-        y: Rows = self._session.ort.run(None, feeds)[0]
-        return y
+        return self._graph.run(np.concatenate([chunk.x for chunk in chunks]), args)
 
 
 def _shape(mixer: Attention, hidden: int, tokens: int, layers: int, rope: Rope) -> Shape:

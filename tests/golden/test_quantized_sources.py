@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from coeld.engine.bench.measure import logits_of
-from coeld.engine.model.graphs import open_model, some_experts
+from coeld.engine.model.graphs import some_experts
+from coeld.engine.model.verification import open_model
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadModelFile
 from coeld.ids import Lot

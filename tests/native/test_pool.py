@@ -12,7 +12,7 @@ HANG_S = 60
 AFTER_A_PRODUCT = """
 import time, psutil
 from coeld.engine.bench.timing import MAKERS
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 use_threads(3)
 MAKERS["experts"]()(1)
 threads = [psutil.Process(thread.id) for thread in psutil.Process().threads()]

@@ -21,7 +21,7 @@ from coeld.engine.bench.prompts import AS_ANSWERS, real_prompts
 from coeld.engine.distributed.frames import GroupPlan, RankInfo
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.engine.native import read_memory
 from coeld.engine.offload.offloader import UNLIMITED
 from coeld.engine.open_model import OpenModel

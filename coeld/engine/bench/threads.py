@@ -16,7 +16,7 @@ from typing import Final
 
 from coeld.engine.bench.calibrate import machine_is_quiet, processor
 from coeld.engine.bench.timing import MAKERS
-from coeld.engine.model.graphs import use_threads
+from coeld.engine.model.threads import use_threads
 from coeld.host.child import environment
 from coeld.host.small_files import ROOT, read_cached, write_cached
 from coeld.host.topology import ThreadPlan, thread_plans

@@ -8,7 +8,6 @@ because the processor's caches are full of weights. So a row is sent over loopba
 were read.
 """
 
-import ctypes
 import socket
 import threading
 import time
@@ -19,16 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
-from coeld.engine.model.graphs import (
-    F32,
-    I64,
-    STEP,
-    Graph,
-    attention,
-    make_session,
-    part_row,
-    some_experts,
-)
+from coeld.engine.model.graphs import STEP, Graph, attention, linear_graph, part_row, some_experts
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import read_memory, structs
 from coeld.host.cgroups import cpu_cores
@@ -135,17 +125,13 @@ def _boxed(*matrices: tuple[str, int, int]) -> dict[str, NDArray[Any]]:
 
 
 def _dense() -> Callable[[int], Timing]:
-    graph = Graph()
     weights = Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
     size = tensor_bytes(weights.ref)
-    graph.matmul("x", "y", weights, "m", SHAPE.vocab, WIDTH)
-    graph.take("x", F32, ["n", WIDTH])
-    graph.give("y", F32, ["n", SHAPE.vocab])
-    session = make_session(graph)
+    graph = linear_graph(weights, "m", SHAPE.vocab, WIDTH)
 
     def run(rows: int) -> Timing:
-        feeds = {"x": np.ones((rows, WIDTH), np.float32)}
-        return Timing(rows, _best_us(lambda turn: session.ort.run(None, feeds)), size, size * rows)
+        x = np.ones((rows, WIDTH), np.float32)
+        return Timing(rows, _best_us(lambda turn: graph.run(x)), size, size * rows)
 
     return run
 
@@ -175,20 +161,18 @@ def _experts() -> Callable[[int], Timing]:
 def _attention() -> Callable[[int], Timing]:
     """Time the projections, rotary embedding and attention of a few layers, one after the other."""
     matrices, norm = trunk_matrices(SHAPE), {"attention_norm": np.ones(WIDTH, np.float32)}
-    graph = Graph(weights=[Weights.made(_boxed(*matrices) | norm) for _ in range(SHAPE.layers)])
-    x = graph.take("x", F32, ["n", WIDTH])
+    layers = [Weights.made(_boxed(*matrices) | norm) for _ in range(SHAPE.layers)]
+    graph = Graph(WIDTH)
     cached = SHAPE.context_max
     room = cached + ROWS[-1]
-    graph.take("pass", I64, [1])
-    for layer, weights in enumerate(graph.weights):
-        x = attention(graph, SHAPE, 1, layer, weights, x)
-    graph.give(x, F32, ["n", WIDTH])
-    session, turns = make_session(graph), np.ones((room, SHAPE.head_dim // 2), np.float32)
-    table = np.array([part_row(weights, matrices) for weights in graph.weights], np.int64)
+    for layer, weights in enumerate(layers):
+        attention(graph, SHAPE, 1, layer, weights)
+    turns = np.ones((room, SHAPE.head_dim // 2), np.float32)
+    table = np.stack([graph.struct(each, part_row(each, matrices)) for each in layers])
     blocks = np.ones((SHAPE.layers, SHAPE.kv_heads, 2, PAGE_TOKENS, SHAPE.head_dim), np.float16)
     pages = np.tile(np.append(np.zeros(32, np.float16), blocks), (-(-room // PAGE_TOKENS), 1))
     offsets = blocks.strides[0] * np.arange(SHAPE.layers)
-    read = sum(tensor_bytes(w.ref) for w in graph.weights) + blocks.nbytes * cached // PAGE_TOKENS
+    read = sum(tensor_bytes(w.ref) for w in layers) + blocks.nbytes * cached // PAGE_TOKENS
 
     def run(rows: int) -> Timing:
         addresses = np.array([(page.ctypes.data, offsets.ctypes.data) for page in pages])
@@ -198,11 +182,8 @@ def _attention() -> Callable[[int], Timing]:
         )
         arguments.cosine = arguments.sine = turns.ctypes.data
         arguments.segments, arguments.segment_count = segment.ctypes.data, 1
-        feeds = {
-            "x": np.ones((rows, WIDTH), np.float32),
-            "pass": np.array([ctypes.addressof(arguments)]),
-        }
-        us = _best_us(lambda turn: session.ort.run(None, feeds))
+        x = np.ones((rows, WIDTH), np.float32)
+        us = _best_us(lambda turn: graph.run(x, arguments))
         return Timing(rows, us, read, rows * read)
 
     return run

@@ -16,7 +16,7 @@ from coeld.compression.rows import Rows
 from coeld.engine.gpu.executor import INT8_ROWS_MIN, Executor
 from coeld.engine.gpu.speeds import Curve, GpuTiming, GpuWorkload, Kind
 from coeld.engine.gpu.units import ROW_MAJOR_BITS
-from coeld.engine.model.graphs import F32, I64, Graph, make_session, some_experts
+from coeld.engine.model.graphs import Graph, linear_graph, some_experts
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
 from coeld.errors import GpuError
@@ -134,21 +134,13 @@ class GpuCalibration:
         return self._rng.standard_normal((rows, probe.columns), np.float32)
 
     def _linear(self, tensors: dict[str, Any], n: int, k: int) -> Probe:
-        """With a pass, the operator computes a head, which it offers to the GPU."""
+        """Probe a matrix as a head, which its operator offers to the GPU."""
         weights, arguments = Weights.made(tensors), structs.Pass(gpu=self._gpu, logits=n)
-        sessions = []
-        for pass_input in "", "pass":
-            graph = Graph()
-            graph.take("pass", I64, [1])
-            graph.matmul(graph.take("x", F32, ["n", k]), "y", weights, "m", n, k)
-            graph.nodes[-1].inputs[2] = pass_input
-            graph.give("y", F32, ["n", n])
-            sessions.append(make_session(graph))
+        linear, head = linear_graph(weights, "m", n, k), Graph(k)
+        head.add("Head", matrix=head.matrix(weights, "m", n, k))
 
         def compute(x: Rows, on_gpu: bool) -> Rows:
-            feeds = {"x": x, "pass": np.array([ctypes.addressof(arguments)])}
-            y: Rows = sessions[on_gpu].ort.run(None, feeds)[0]
-            return y
+            return head.run(x, arguments) if on_gpu else linear.run(x)
 
         return Probe(compute, k)
 

@@ -1,1 +1,1 @@
-"""Holds weights in memory, and the ONNX Runtime graphs that compute with them."""
+"""Holds weights in memory, and the graphs that compute with them."""

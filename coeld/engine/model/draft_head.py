@@ -10,7 +10,7 @@ from coeld.engine.batch import PRIVATE, Batch, Opening, Segment
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.model.experts import ExpertSet
-from coeld.engine.model.graphs import F32, Graph, make_session
+from coeld.engine.model.graphs import linear_graph
 from coeld.engine.model.runner import Runner
 from coeld.engine.model.weights import Weights
 from coeld.store.draft_head import DraftHead
@@ -35,10 +35,7 @@ class HeadRunner:
         self._keys = count(PRIVATE)
         """The keys all differ, so that the cache keeps nothing of a position that is computed
         again."""
-        graph, h = Graph(), head.shape.hidden
-        graph.matmul(graph.take("x", F32, ["n", 2 * h]), "y", own, "input", h, 2 * h)
-        graph.give("y", F32, ["n", h])
-        self._projection = make_session(graph)
+        self._projection = linear_graph(own, "input", head.shape.hidden, 2 * head.shape.hidden)
 
     def forward(self, position: int, tokens: list[int], hidden: Rows, chained: bool) -> Rows:
         """Return the head's hidden state for the last token. `hidden` has the state of the
@@ -49,7 +46,7 @@ class HeadRunner:
         streams = self._normed(hidden, "hidden_norm")
         embedded = self._normed(self.runner.embed(tokens), "embedding_norm")
         joined = np.hstack([embedded.repeat(len(streams) // len(tokens), axis=0), streams])
-        (x,) = self._projection.ort.run(["y"], {"x": joined})
+        x = self._projection.run(joined)
         segment = Segment(0, position, [*islice(self._keys, len(tokens))], outputs=1)
         return self._rank.hidden_states(Batch([segment]), x.reshape(len(tokens), -1))
 

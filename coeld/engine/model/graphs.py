@@ -1,27 +1,22 @@
-"""Builds the graphs for ONNX Runtime, and the sessions that run them.
+"""Builds and runs graphs: chains of the kernels' operators (native/operators/ops.c).
 
-Matrices are not in a graph. The operators that multiply with them (coeld.engine.native) find
-them through a small table, and a graph remembers whose memory its tables name. All sessions
-share one pool of threads and one arena.
+A graph runs from its first operator to its last in one native call. It holds addresses, not
+weights. Experts and shards are not in it at all: each pass brings a table of those.
 """
 
 import ctypes
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
-import onnxruntime as ort
 from msgspec.structs import asdict
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.model.streams import ngram_layer, stream_gates
 from coeld.engine.model.weights import Weights
-from coeld.engine.native import library, set_threads, structs
-from coeld.store import onnx_messages
+from coeld.engine.native import function, structs
 from coeld.store.manifest import Manifest
-from coeld.store.onnx_messages import FLOAT, INT64, OnnxNode, Value
 from coeld.store.shape import (
     RATES,
     Attention,
@@ -36,135 +31,122 @@ from coeld.store.shape import (
 from coeld.store.slices import biased_stripe
 from coeld.store.tensors import PARALLEL_NORMS
 
-F32, I64 = FLOAT, INT64
 Table = NDArray[np.int64]
+Attribute = float | NDArray[Any] | None
+"""An array stands for its address."""
 STEP: Final = 2.0**-11
 """Sums are rounded to this step (native/operators/layers.h). It errs a tenth as much as
 activations in int8 do."""
 STEP_FLOAT32: Final = 2.0**-26
 """A model in float32 has this step, which is below its last bit."""
-DOMAINS: Final = dict.fromkeys(
-    ("Attention", "DeltaNet", "ShortConv", "Experts", "FeedForward", "Linear"), "coeld"
-) | dict.fromkeys(("Ngrams", "CollectStreams", "MixStreams"), "coeld")
-"""Maps the operators that are not ONNX's own to their domain."""
-OPSETS: Final = {"": 21, "coeld": 1}
-ARENA: Final = {
-    "max_mem": 0,  # no limit of its own
-    "arena_extend_strategy": 1,  # as much as is asked for, not the next power of two
-    "initial_chunk_size_bytes": -1,  # default
-    "max_dead_bytes_per_chunk": -1,  # default
-}
 
 
-@dataclass(slots=True)
 class Graph:
-    """Collects the nodes, inputs, outputs and constants of a graph under construction."""
+    """Chains operators, the first of which takes rows of `width` values. Once it is built, any
+    threads may run it side by side."""
 
-    nodes: list[OnnxNode] = field(default_factory=list)
-    inputs: list[Value] = field(default_factory=list)
-    outputs: list[Value] = field(default_factory=list)
-    constants: dict[str, NDArray[Any]] = field(default_factory=dict)
-    weights: list[Weights] = field(default_factory=list)
-    """These have to stay in memory for as long as the graph may run."""
-    structs: list[Table] = field(default_factory=list)
-    """So do these."""
+    def __init__(self, width: int) -> None:
+        self._width = self._columns = width
+        self._last_op, self._picks = "", False
+        self._nodes = np.zeros((0, function("coeld_node_bytes", "i", "")()), np.uint8)
+        self._address = 0
+        self._kept: list[object] = []
+        """The nodes hold addresses in these."""
 
-    def add(self, op: str, inputs: Sequence[str], outputs: Sequence[str], **attributes: Any) -> str:
-        """Add a node, and return the name of its first output."""
-        self.nodes.append(
-            OnnxNode(op, list(inputs), list(outputs), DOMAINS.get(op, ""), attributes)
-        )
-        return outputs[0]
+    def add(self, op: str, **attributes: Attribute) -> None:
+        """Append an operator."""
+        node = np.zeros(self._nodes.shape[1], np.uint8)
+        address, set_attribute = node.ctypes.data, function("coeld_set_attribute", "i", "psif")
+        if not function("coeld_set_operator", "i", "ps")(address, op.encode()):
+            raise TypeError(f"there is no operator {op}")
+        for name, value in attributes.items():
+            number = self._keep(value).ctypes.data if isinstance(value, np.ndarray) else value or 0
+            if not set_attribute(address, name.encode(), int(number), number):
+                raise TypeError(f"{op} has no attribute {name}")
+        self._nodes = np.vstack([self._nodes, node])
+        self._address, self._last_op = self._nodes.ctypes.data, op
+        self._columns = int(attributes.get("columns") or self._columns)
+        self._picks |= op == "PickOutputs"
 
-    def constant(self, name: str, value: NDArray[Any]) -> str:
-        self.constants[name] = value
-        return name
+    def struct(self, weights: Weights, fields: list[int]) -> Table:
+        """Return a struct of int64 `fields`, which point into `weights`."""
+        self._kept.append(weights)
+        return np.array(fields, np.int64)
 
-    def take(self, name: str, dtype: int, shape: Sequence[str | int]) -> str:
-        self.inputs.append(Value(name, dtype, shape))
-        return name
+    def matrix(self, weights: Weights, name: str, n: int, k: int) -> Table:
+        """Return the struct that describes matrix `name` (n, k) of a blob, and its bias if any."""
+        return self.struct(weights, weights.matrix(name, n, k))
 
-    def give(self, name: str, dtype: int, shape: Sequence[str | int]) -> None:
-        self.outputs.append(Value(name, dtype, shape))
+    def run(self, x: Rows, args: structs.Pass | None = None) -> Rows:
+        """Return the last operator's output. Raises MemoryError, also when a pager has failed."""
+        x = np.ascontiguousarray(x, np.float32)
+        rows, width = x.shape
+        assert width == self._width
+        count = args.output_count if args and self._picks else rows
+        columns = args.logits if args and self._last_op == "Head" else self._columns
+        y = np.empty((count, columns), np.float32)
+        arguments = args and ctypes.addressof(args), x.ctypes.data, rows, width, y.ctypes.data
+        if not function("coeld_run", "i", "pippiip")(self._address, len(self._nodes), *arguments):
+            raise MemoryError("the kernels have no memory to compute in")
+        return y
 
-    def matrix(self, prefix: str, weights: Weights, name: str, n: int, k: int) -> str:
-        """Add a constant that records where matrix `name` (n, k) of a blob is, and its bias if
-        any."""
-        self.weights.append(weights)
-        return self.constant(prefix + name, np.array(weights.matrix(name, n, k), np.int64))
-
-    def struct(self, weights: Weights, fields: list[int]) -> int:
-        """Return the address of a struct of int64 `fields`, which point into `weights`."""
-        self.weights.append(weights)
-        self.structs.append(np.array(fields, np.int64))
-        return self.structs[-1].ctypes.data
-
-    def optional(self, prefix: str, weights: Weights, *names: str) -> list[str]:
-        """Add these tensors as constants, and return their names; "" for each that the blob
-        lacks."""
-        tensors = weights.tensors
-        return [self.constant(prefix + n, tensors[n]) if n in tensors else "" for n in names]
-
-    def matmul(self, x: str, out: str, weights: Weights, name: str, n: int, k: int) -> str:
-        """Add out = x @ W.T + b, for matrix `name` (n, k) of a blob."""
-        inputs = [x, "", "", self.matrix(f"{out}.", weights, name, n, k)]
-        return self.add("Linear", inputs, [out], N=n, epsilon=0.0, cap=0.0)
+    def _keep(self, array: NDArray[Any]) -> NDArray[Any]:
+        assert array.flags.c_contiguous
+        assert array.dtype in (np.float32, np.int64)
+        self._kept.append(array)
+        return array
 
 
 # ---- graphs ---------------------------------------------------------------------------------
 
 
 def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) -> Graph:
-    """Build the graph from hidden states `x` (n, H) and the address of a `pass` to hidden states
-    `y`.
+    """Build the graph of some layers, from hidden states to hidden states.
 
-    In the model's last layer only some `rows`, int64 (m,), go further than attention. At the
-    end, all ranks get all residual streams.
+    In the model's last layer only the pass's `outputs` go further than attention. At the end, all
+    ranks get all residual streams.
     """
-    graph, shape = Graph(), manifest.shape
-    x = graph.take("x", F32, ["n", shape.residual_width])
-    graph.take("pass", I64, [1])
-    streams = shape.streams.count if shape.streams else 0
+    shape = manifest.shape
+    graph, streams = Graph(shape.residual_width), shape.streams.count if shape.streams else 0
     for layer in layers:
         if shape.ngrams and shape.ngrams.layer == layer:
-            x = _ngrams(graph, manifest, trunk[layer], x)
+            ngrams = graph.struct(trunk[layer], ngram_layer(manifest, trunk[layer]))
+            graph.add("Ngrams", ngrams=ngrams, epsilon=shape.norm_epsilon)
         mixer = attention if isinstance(shape.mixer(layer), Attention) else _recurrent
-        x = mixer(
-            graph, shape, manifest.layer_shards[layer], layer, trunk[layer], x, manifest.shards
-        )
-        x = _picked(graph, shape, x) if layer == shape.layers - 1 else x
-        out = "y" if layer == layers[-1] and not streams else f"l{layer}.y"
-        x = _feed_forward(graph, manifest, layer, trunk[layer], x, out)
+        mixer(graph, shape, manifest.layer_shards[layer], layer, trunk[layer], manifest.shards)
+        if layer == shape.layers - 1:
+            graph.add("PickOutputs", streams=streams)
+        _feed_forward(graph, manifest, layer, trunk[layer])
     if streams:
-        graph.add("CollectStreams", [x, "", "pass"], ["y"], streams=streams)
-    graph.give("y", F32, ["m", shape.residual_width])
+        graph.add("CollectStreams", streams=streams)
     return graph
 
 
 def mixing_graph(shape: Shape, last: Weights) -> Graph:
-    """Build the graph from several residual streams `x` to the head's input `y` (n, H)."""
-    graph = Graph()
-    _mixed(graph, shape, last, graph.take("x", F32, ["n", shape.residual_width]), "y")
-    graph.give("y", F32, ["n", shape.hidden])
+    """Build the graph from several residual streams to the head's input (n, H)."""
+    graph = Graph(shape.residual_width)
+    gates = graph.struct(last, stream_gates(shape, last, "output"))
+    graph.add("MixStreams", gates=gates, columns=shape.hidden, epsilon=shape.norm_epsilon)
     return graph
 
 
 def head_graph(shape: Shape, last: Weights) -> Graph:
-    """Build the graph from hidden states `x` to the logits `y` that the `pass` names."""
-    graph = Graph()
-    x, args = graph.take("x", F32, ["n", shape.residual_width]), graph.take("pass", I64, [1])
-    x = _mixed(graph, shape, last, x, "mixed") if shape.streams else x
-    matrix = graph.matrix("", last, "head", shape.vocab, shape.hidden)
-    inputs = [x, _norm(graph, shape, "", last, "norm"), args, matrix]
+    """Build the graph from hidden states to the logits that the pass names."""
+    graph = mixing_graph(shape, last) if shape.streams else Graph(shape.hidden)
     graph.add(
-        "Linear",
-        inputs,
-        ["y"],
-        N=shape.vocab,
-        epsilon=float(shape.norm_epsilon),
-        cap=float(shape.logit_cap),
+        "Head",
+        matrix=graph.matrix(last, "head", shape.vocab, shape.hidden),
+        norm=None if shape.streams else last.tensors.get("norm"),
+        epsilon=shape.norm_epsilon,
+        cap=shape.logit_cap,
     )
-    graph.give("y", F32, ["n", "v"])
+    return graph
+
+
+def linear_graph(weights: Weights, name: str, n: int, k: int) -> Graph:
+    """Build the graph of x @ W.T + b, for matrix `name` (n, k) of a blob."""
+    graph = Graph(k)
+    graph.add("Linear", matrix=graph.matrix(weights, name, n, k), columns=n)
     return graph
 
 
@@ -174,21 +156,16 @@ def some_experts(
     """Return a function from rows (n, H) and gate weights (n, experts) to the experts' sum (n, H).
     All stripes of a lot have its gate weight, as in its blob's own graph. `gpu` is the address of a
     structs.Gpu."""
-    graph, rows = Graph(weights=[*experts]), ("n", shape.hidden)
-    inputs = [graph.take("x", F32, rows), "", graph.take("pass", I64, [1])]
-    count = len(experts) * shape.stripes
-    inputs += graph.take("residual", F32, rows), graph.take("gates", F32, ["n", count])
-    graph.add("Experts", inputs, ["y"], count=count, **_expert_attributes(shape))
-    graph.give("y", F32, rows)
-    session = make_session(graph)
-    table = np.array([expert_rows(shape, expert, 0) for expert in experts], np.int64)
+    graph = Graph(shape.hidden)
+    graph.add("Experts", count=len(experts) * shape.stripes, **_expert_attributes(shape))
+    rows = [graph.struct(each, np.ravel(expert_rows(shape, each, 0)).tolist()) for each in experts]
+    table = np.stack(rows)
 
     def run(x: Rows, gates: Rows) -> Rows:
-        args = structs.Pass(table.ctypes.data, gpu=gpu, step=STEP)
-        gates = gates.repeat(shape.stripes, axis=1) if shape.stripes > 1 else gates
-        feeds = {"x": x, "residual": np.zeros_like(x), "gates": gates}
-        y: Rows = session.ort.run(None, feeds | {"pass": np.array([ctypes.addressof(args)])})[0]
-        return y
+        assert gates.shape == (len(x), len(experts))
+        gates = np.ascontiguousarray(gates.repeat(shape.stripes, axis=1), np.float32)
+        args = structs.Pass(table.ctypes.data, gpu=gpu, gates=gates.ctypes.data, step=STEP)
+        return graph.run(x, args)
 
     return run
 
@@ -220,23 +197,22 @@ def expert_rows(shape: Shape, expert: Weights, lot: int) -> list[list[int]]:
 
 
 def attention(
-    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str, slots: int = 1
-) -> str:
-    """Add a layer's attention, and return the residual stream. No layer has more shards than
-    `slots`."""
-    p, mixer, ropes = f"l{layer}.", shape.mixer(layer), shape.ropes
+    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, slots: int = 1
+) -> None:
+    """Add a layer's attention. No layer has more shards than `slots`."""
+    mixer, ropes = shape.mixer(layer), shape.ropes
     assert isinstance(mixer, Attention)
-    norm = _norm(graph, shape, p, trunk, "attention_norm")
-    others = graph.optional(p, trunk, "q_norm", "k_norm", "sinks", "attention_post_norm")
     halves = [len(rope.inverse_frequencies) for rope in ropes]
     own = ropes.index(mixer.rope or shape.rope)
+    others = _mixer_attributes(graph, shape, shards, layer, trunk, slots)
+    others |= _tensors(trunk, "q_norm", "k_norm", "sinks")
     if indexer := mixer.indexer:
-        others += [graph.matrix(p, trunk, *each) for each in indexer.matrices(shape.hidden)]
-        others += graph.optional(p, trunk, "index_q_norm", "index_k_norm")
-    return graph.add(
+        others |= {each[0]: graph.matrix(trunk, *each) for each in indexer.matrices(shape.hidden)}
+        others |= _tensors(trunk, "index_q_norm", "index_k_norm")
+        others |= {"index_heads": indexer.heads, "index_dim": indexer.head_dim}
+        others |= {"budget": indexer.budget}
+    graph.add(
         "Attention",
-        [x, norm, "pass", *others],
-        [p + "mixed"],
         heads=mixer.heads // shards,
         kv_heads=mixer.kv_heads // shards,
         dim=mixer.head_dim,
@@ -248,87 +224,65 @@ def attention(
         value_norm=mixer.value_norm,
         keys_as_values=mixer.keys_as_values,
         normed_together=shape.qk_norm == "all",
-        scale=float(shape.attention_scale),
-        index_heads=indexer.heads if indexer else 0,
-        index_dim=indexer.head_dim if indexer else 0,
-        budget=indexer.budget if indexer else 0,
-        **_mixer_attributes(graph, shape, shards, layer, trunk, slots),
+        scale=shape.attention_scale,
+        post_norms=trunk.tensors.get("attention_post_norm"),
+        **others,
     )
 
 
 def _recurrent(
-    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, x: str, slots: int
-) -> str:
-    p, mixer = f"l{layer}.", shape.mixer(layer)
+    graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, slots: int
+) -> None:
+    mixer = shape.mixer(layer)
     assert not isinstance(mixer, Attention)
     (_in, width, _h), *_z, (_o, _h, inner) = mixer_matrices(mixer, shape.hidden)
-    norm = _norm(graph, shape, p, trunk, "attention_norm")
-    inputs = [x, norm, "pass", *graph.optional(p, trunk, "taps")]
-    sizes = _mixer_attributes(graph, shape, shards, layer, trunk, slots)
-    sizes |= {"width": width // shards, "inner": inner // shards, "taps": mixer.taps}
+    own = _mixer_attributes(graph, shape, shards, layer, trunk, slots)
+    own |= {"width": width // shards, "inner": inner // shards}
+    own |= {"taps": mixer.taps, "tap_weights": trunk.tensors["taps"]}
     if isinstance(mixer, DeltaNet):
-        inputs += [graph.matrix(p, trunk, name, mixer.value_heads, shape.hidden) for name in RATES]
-        inputs += graph.optional(p, trunk, "decay", "decay_bias", "head_norm")
-        sizes |= {"gate_width": inner // shards, "heads": mixer.value_heads, "dim": mixer.head_dim}
-        sizes |= {"grouped": int(mixer.grouped_output), "sigmoid_gate": int(mixer.sigmoid_gate)}
-    return graph.add(type(mixer).__name__, inputs, [p + "mixed"], **sizes)
+        own |= {name: graph.matrix(trunk, name, mixer.value_heads, shape.hidden) for name in RATES}
+        own |= _tensors(trunk, "decay", "decay_bias", "head_norm")
+        own |= {"gate_width": inner // shards, "heads": mixer.value_heads, "dim": mixer.head_dim}
+        own |= {"grouped": mixer.grouped_output, "sigmoid_gate": mixer.sigmoid_gate}
+    graph.add(type(mixer).__name__, **own)
 
 
 def _mixer_attributes(
     graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, slots: int
-) -> dict[str, float]:
+) -> dict[str, Attribute]:
     form = activation_form(trunk.ref, *trunk_matrices(shape, trunk.ref.tiled, layer)[0])
     place = {"layer": layer, "shards": shards, "slots": slots}
-    gates = _gates(graph, shape, trunk, "attention")
-    return {**place, **form._asdict(), "epsilon": float(shape.norm_epsilon), "gates": gates}
+    return {**place, **form._asdict(), **_input_attributes(graph, shape, trunk, "attention")}
 
 
-def _norm(graph: Graph, shape: Shape, prefix: str, weights: Weights, name: str) -> str:
-    """Add the norm of a block's input, unless that is a part of its gates."""
-    return "" if shape.streams else graph.optional(prefix, weights, name)[0]
-
-
-def _gates(graph: Graph, shape: Shape, weights: Weights, block: str) -> int:
-    return graph.struct(weights, stream_gates(shape, weights, block)) if shape.streams else 0
-
-
-def _mixed(graph: Graph, shape: Shape, last: Weights, x: str, out: str) -> str:
-    gates, epsilon = _gates(graph, shape, last, "output"), float(shape.norm_epsilon)
-    return graph.add("MixStreams", [x], [out], gates=gates, N=shape.hidden, epsilon=epsilon)
-
-
-def _ngrams(graph: Graph, manifest: Manifest, trunk: Weights, x: str) -> str:
-    layer = graph.struct(trunk, ngram_layer(manifest, trunk))
-    epsilon = float(manifest.shape.norm_epsilon)
-    return graph.add("Ngrams", [x, "", "pass"], ["with_ngrams"], layer=layer, epsilon=epsilon)
-
-
-def _picked(graph: Graph, shape: Shape, x: str) -> str:
-    rows = graph.take("rows", I64, ["m"])
+def _input_attributes(
+    graph: Graph, shape: Shape, trunk: Weights, block: str
+) -> dict[str, Attribute]:
+    """Return the norm of a block's input, or the gates that contain it."""
     if shape.streams:
-        inputs = [x, "", "pass", rows]
-        return graph.add("CollectStreams", inputs, ["picked"], streams=shape.streams.count)
-    return graph.add("Gather", [x, rows], ["picked"], axis=0)
+        gates = graph.struct(trunk, stream_gates(shape, trunk, block))
+        return {"gates": gates, "epsilon": shape.norm_epsilon}
+    return {"norm": trunk.tensors.get(f"{block}_norm"), "epsilon": shape.norm_epsilon}
 
 
-def _feed_forward(
-    graph: Graph, manifest: Manifest, layer: int, trunk: Weights, x: str, out: str
-) -> str:
+def _tensors(weights: Weights, *names: str) -> dict[str, Attribute]:
+    """Return these tensors as attributes of the same names, as far as the blob has them."""
+    return {name: weights.tensors.get(name) for name in names}
+
+
+def _feed_forward(graph: Graph, manifest: Manifest, layer: int, trunk: Weights) -> None:
     """Add the router and experts, whatever their widths, and the slices of a shared expert. Slices
     have the same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
     shape, shared, tensors = manifest.shape, manifest.layer_shared_slices[layer], trunk.tensors
-    p, routing = f"l{layer}.", shape.routing or Routing("softmax", False)
-    norm = _norm(graph, shape, p, trunk, "ffn_norm")
-    others = graph.optional(p, trunk, "router.correction", "shared_score", "router.scale")
-    router = shape.routes(layer) and graph.matrix(p, trunk, "router", shape.routed, shape.hidden)
+    routing = shape.routing or Routing("softmax", False)
+    others = _input_attributes(graph, shape, trunk, "ffn") | _expert_attributes(shape)
+    if shape.routes(layer):
+        others["router"] = graph.matrix(trunk, "router", shape.routed, shape.hidden)
     if shape.post_norms:
-        others.append(graph.constant(p + "norms", np.stack([tensors[n] for n in PARALLEL_NORMS])))
-    return graph.add(
+        others["post_norms"] = np.stack([tensors[name] for name in PARALLEL_NORMS])
+    graph.add(
         "FeedForward",
-        [x, norm, "pass", router or "", *others],
-        [out],
         layer=layer,
-        gates=_gates(graph, shape, trunk, "ffn"),
         first_part=layer * (shape.parts + manifest.shared_slices),
         count=shape.parts,
         shared=shared,
@@ -336,59 +290,16 @@ def _feed_forward(
         routed=shape.routed,
         chosen=0 if layer < shape.dense_layers else shape.top_k // shape.slices,
         layer_scale=float(tensors["layer_scale"][0]) if shape.post_norms else 1.0,
-        router_epsilon=float(routing.epsilon),
+        router_epsilon=routing.epsilon,
         sigmoid=routing.score == "sigmoid",
         renormalise=routing.renormalise,
-        scale=float(routing.scale),
-        epsilon=float(shape.norm_epsilon),
-        **_expert_attributes(shape),
+        scale=routing.scale,
+        correction=tensors.get("router.correction"),
+        score=tensors.get("shared_score"),
+        scales=tensors.get("router.scale"),
+        **others,
     )
 
 
-def _expert_attributes(shape: Shape) -> dict[str, float]:
-    swiglu = {name: float(value) for name, value in asdict(shape.activation).items()}
-    return {"width": shape.part_width, **swiglu}
-
-
-# ---- sessions -------------------------------------------------------------------------------
-
-
-class GraphSession:
-    """Keeps a compiled graph, and the weights in memory that its kernels read."""
-
-    def __init__(self, ort_session: ort.InferenceSession, weights: Sequence[object]) -> None:
-        self.ort = ort_session
-        self._weights = weights
-
-
-def use_threads(count: int) -> None:
-    """Give all sessions one arena, and `count` threads for the kernels and for ONNX Runtime's own
-    operators. Call it once, before the first session.
-
-    With an arena each, every session would keep the activations of the longest prompt.
-    """
-    ort.set_default_logger_severity(3)
-    ort.set_global_thread_pool_sizes(count, 1)
-    set_threads(count)
-    memory = ort.OrtMemoryInfo(
-        "Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT
-    )
-    ort.create_and_register_allocator(memory, ort.OrtArenaCfg(ARENA))
-
-
-def make_session(graph: Graph) -> GraphSession:
-    """Compile a graph."""
-    model = onnx_messages.model(
-        "coeld", graph.nodes, graph.inputs, graph.outputs, OPSETS, graph.constants
-    )
-    return GraphSession(open_model(model), [*graph.weights, *graph.structs])
-
-
-def open_model(model: bytes | str) -> ort.InferenceSession:
-    """Open a serialised model, or the file of one."""
-    options = ort.SessionOptions()
-    options.use_per_session_threads = False
-    options.log_severity_level = 3
-    options.add_session_config_entry("session.use_env_allocators", "1")
-    options.register_custom_ops_library(library())
-    return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+def _expert_attributes(shape: Shape) -> dict[str, Attribute]:
+    return {"width": shape.part_width, **asdict(shape.activation)}

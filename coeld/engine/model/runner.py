@@ -8,11 +8,13 @@ addresses. So any threads run any layers side by side, without a lock.
 import ctypes
 import threading
 import time
+from array import array
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import POSITION_MAX
@@ -23,13 +25,12 @@ from coeld.engine.model.graphs import (
     Table,
     head_graph,
     layers_graph,
-    make_session,
     mixing_graph,
 )
 from coeld.engine.model.streams import by_stream
-from coeld.engine.model.tiled_rows import TiledRows
 from coeld.engine.model.weights import Weights
-from coeld.engine.native import structs
+from coeld.engine.native import function, structs
+from coeld.store.layouts import TILE_ROWS
 from coeld.store.manifest import Manifest
 from coeld.store.shape import SHARDED, BlobRef
 from coeld.store.store import Store
@@ -37,9 +38,8 @@ from coeld.store.store import Store
 F32: Final = np.float32
 ROPE_STEP: Final = 1024
 """The RoPE angles of this many positions are computed together."""
-SESSIONS_MAX: Final = 8
-"""The graphs of this many ranges of layers stay compiled. A layer takes about 50 KB, and 0.4 ms to
-compile."""
+GRAPHS_MAX: Final = 8
+"""The graphs of this many ranges of layers are kept."""
 
 
 class Runner:
@@ -71,16 +71,15 @@ class Runner:
         self.last = last or Weights(manifest.head, store.tensors(manifest.head))
         """Holds the final norm and the LM head."""
         layers = [_unsharded(store, ref) for ref in manifest.trunk]
-        graph = partial(layers_graph, manifest, layers)
-        self._session = lru_cache(SESSIONS_MAX)(lambda part: make_session(graph(part)))
-        self._head = make_session(head_graph(self.shape, self.last))
-        self._mixing = self.shape.streams and make_session(mixing_graph(self.shape, self.last))
+        self._layers = lru_cache(GRAPHS_MAX)(partial(layers_graph, manifest, layers))
+        self._head = head_graph(self.shape, self.last)
+        self._mixing = self.shape.streams and mixing_graph(self.shape, self.last)
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
         layout = manifest.embedding.tensors[f"{name}.w"].layout
         self._tiled = TiledRows(self._embedding[0], layout, self.shape.hidden) if layout else None
-        self._session(range(self.shape.layers))  # now, so that the first token does not wait
+        self._layers(range(self.shape.layers))  # now, so that the first token does not wait
 
     def pass_args(self, experts: Table, shards: Table) -> structs.Pass:
         """Build the kernels' arguments for a pass with these weights, which the caller keeps
@@ -119,11 +118,9 @@ class Runner:
         self.passes += 1
         try:
             self._extend_rope(tokens)
-            feeds = {"x": x, "pass": np.array([ctypes.addressof(args)])}
-            if layers.stop == self.shape.layers:
-                feeds["rows"] = np.array(outputs, np.int64)
-            out: Rows = self._session(layers).ort.run(["y"], feeds)[0]
-            return out
+            rows = array("q", outputs)
+            args.outputs, args.output_count = rows.buffer_info()
+            return self._layers(layers).run(x, args)
         finally:
             self._ended_s = time.monotonic()
             self._running.discard(thread)
@@ -136,15 +133,12 @@ class Runner:
             return np.zeros((len(x), len(tokens)), F32)
         args = structs.Pass(first_logit=tokens.start, logits=len(tokens))
         args.gpu = ctypes.addressof(self.gpu)
-        feeds = {"x": x, "pass": np.array([ctypes.addressof(args)])}
-        out: Rows = self._head.ort.run(["y"], feeds)[0]
-        return out
+        return self._head.run(x, args)
 
     def head_input(self, x: Rows) -> Rows:
         """Return what the LM head reads (n, H) of the hidden states after the last layer."""
         if self._mixing:
-            mixed: Rows = self._mixing.ort.run(["y"], {"x": x})[0]
-            return mixed
+            return self._mixing.run(x)
         squares = np.square(x).mean(axis=1, keepdims=True) + self.shape.norm_epsilon
         normed: Rows = x / np.sqrt(squares) * self.last.tensors["norm"]
         return normed
@@ -175,10 +169,29 @@ class Runner:
             ropes = self.shape.ropes
             stop = min(-(-tokens // ROPE_STEP) * ROPE_STEP, self.positions)
             angles = [np.outer(np.arange(first, stop), r.inverse_frequencies) for r in ropes]
-            for table, function in zip(self._rope_tables, (np.cos, np.sin), strict=True):
-                scaled = [function(a) * rope.scale for a, rope in zip(angles, ropes, strict=True)]
+            for table, wave in zip(self._rope_tables, (np.cos, np.sin), strict=True):
+                scaled = [wave(a) * rope.scale for a, rope in zip(angles, ropes, strict=True)]
                 table[first:stop] = np.hstack(scaled)
             self._rope_positions = stop
+
+
+class TiledRows:
+    """Dequantizes rows of a tiled matrix in C. Every rank embeds each decoded token, and the many
+    numpy calls of coeld.store.tiles.dequantize would take about as long as its share of a layer."""
+
+    def __init__(self, data: NDArray[np.uint8], layout: str, width: int) -> None:
+        self._data, self._width = data, width
+        self._matrix = data.ctypes.data, structs.layout_address(layout, 1.0), width
+        self._dequantize = function("coeld_dequantize", "", "ppipip")
+
+    def take(self, rows: Sequence[int]) -> Rows:
+        """Return these rows as float32. Raises IndexError."""
+        if len(rows) and not 0 <= min(rows) <= max(rows) < len(self._data) * TILE_ROWS:
+            raise IndexError("a row beyond the matrix")
+        out = np.empty((len(rows), self._width), np.float32)
+        indices = (ctypes.c_int64 * len(rows))(*rows)
+        self._dequantize(*self._matrix, indices, len(rows), out.ctypes.data)
+        return out
 
 
 def _unsharded(store: Store, ref: BlobRef) -> Weights:

@@ -8,9 +8,10 @@ from functools import partial
 from typing import Any, Final
 
 import numpy as np
+import onnxruntime as ort
 
 from coeld.compression.rows import Rows
-from coeld.engine.model.graphs import F32, Graph, make_session, open_model, some_experts
+from coeld.engine.model.graphs import linear_graph, some_experts
 from coeld.engine.model.weights import Weights
 from coeld.store.layouts import TILE_ROWS
 from coeld.store.manifest import Manifest
@@ -54,6 +55,15 @@ def expert_probes(shape: Shape, store: Store, expert: Weights) -> Iterator[tuple
         yield f"experts, {_key(ref, *matrices[0])}", partial(_expert_error, shape, store, expert)
 
 
+def open_model(model: bytes | str) -> ort.InferenceSession:
+    """Open a serialized ONNX model, or the file of one, after `use_threads`."""
+    options = ort.SessionOptions()
+    options.use_per_session_threads = False
+    options.log_severity_level = 3
+    options.enable_cpu_mem_arena = False
+    return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+
+
 def _key(ref: BlobRef, name: str, n: int, k: int) -> str:
     return f"{form_name(ref, name, n, k)}, block {matrix_form(ref, name, n, k).block}"
 
@@ -68,12 +78,9 @@ def _matrix_error(store: Store, ref: BlobRef, name: str, n: int, k: int) -> floa
     if layout := ref.tensors[f"{name}.w"].layout:
         part = {f"{name}.w": Tiled(stored[f"{name}.w"][: ROWS // TILE_ROWS], layout)}
     reference = b"".join(linear_blob(name, part, matrix_form(ref, name, n, k)).pieces)
-    graph, x = Graph(), _activations(k)
-    graph.matmul(graph.take("x", F32, ["n", k]), "y", Weights.made(part), name, rows, k)
-    graph.give("y", F32, ["n", rows])
-    session = make_session(graph)
+    graph, x = linear_graph(Weights.made(part), name, rows, k), _activations(k)
     expected = open_model(reference).run(None, {f"{name}.in": x})[0][:, :rows]
-    return _error(lambda some: session.ort.run(None, {"x": some})[0], x, expected)
+    return _error(graph.run, x, expected)
 
 
 def _expert_error(shape: Shape, store: Store, expert: Weights) -> float:

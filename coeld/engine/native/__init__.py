@@ -1,10 +1,9 @@
-"""Loads the kernels in C, for ONNX Runtime: matrices and experts over weights as the store has
-them.
+"""Loads the kernels in C: matrices and experts over weights as the store has them.
 
 They exist because no library has them: ONNX Runtime's own want each weight converted first, hold it
 in memory once for every graph that uses it, and read it more slowly than memory gives it.
 
-    operators/    ONNX Runtime's custom operators: attention, recurrent mixers, experts, the head
+    operators/    attention, recurrent mixers, experts, the head, and the loop that runs them
     kernels/      matrix products and tiled attention, once for each instruction set
     allreduce/    sums among the ranks of a group, and the TLS connections that carry them
     support/      functions that Python calls directly: disk reads, memory speed, scale search
@@ -22,10 +21,17 @@ import os
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
+
+TYPES: Final[dict[str, Any]] = {
+    "p": ctypes.c_void_p,
+    "i": ctypes.c_int64,
+    "f": ctypes.c_float,
+    "s": ctypes.c_char_p,
+}
 
 
 @cache
@@ -43,9 +49,8 @@ def library() -> str:
 
 @cache
 def function(name: str, result: str, parameters: str) -> Callable[..., Any]:
-    """Return a function of the kernels. Each letter is a type: p a pointer, i an int64, s bytes."""
-    types: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int64, "s": ctypes.c_char_p}
-    prototype = ctypes.CFUNCTYPE(types.get(result), *(types[letter] for letter in parameters))
+    """Return a function of the kernels. Each letter is one of TYPES."""
+    prototype = ctypes.CFUNCTYPE(TYPES.get(result), *(TYPES[letter] for letter in parameters))
     return prototype((name, ctypes.CDLL(library())))
 
 

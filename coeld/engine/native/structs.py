@@ -72,7 +72,7 @@ class Pass(Structure):
         *int64_fields("experts shards group pager gpu cosine sine segments segment_count"),
         *int64_fields("first_logit logits"),
         ("page", c_int64 * 5),
-        *int64_fields("limits pruned_layers ngrams"),
+        *int64_fields("limits pruned_layers ngrams outputs output_count gates"),
         ("step", c_float),
         ("coarse", c_float),
         ("tight", c_int32),

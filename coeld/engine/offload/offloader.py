@@ -129,7 +129,7 @@ class Offloader:
             pager = Pager(self._manifest, self.pool, reader)
             try:
                 yield pager.address
-            except Exception:  # ONNX Runtime's, for an operator that has failed
+            except MemoryError:  # all that the kernels can say of a failed operator
                 if pager.error is None:
                     raise
                 raise pager.error from None

@@ -36,7 +36,7 @@ from coeld.swarm.deployment.fleet import Fleet
 from coeld.wire.layout import StageBlocks, leader, ranks
 
 CALL_NS: Final = 70_000
-"""One more graph call takes the engine this long (ONNX Runtime from Python, measured on x86-64)."""
+"""One more graph call takes the engine this long (from Python, measured on x86-64)."""
 LAYER_PERCENT: Final = 20
 """A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
 ALL_REDUCE_PERCENT: Final = 16

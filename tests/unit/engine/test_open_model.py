@@ -55,7 +55,7 @@ def test_any_chunks_of_a_prompt_end_in_the_same_logits(whole, sizes) -> None:
 def test_layers_one_by_one_give_the_same_bits_and_their_graphs_do_not_pile_up(
     tiny, tiny_store, monkeypatch
 ) -> None:
-    monkeypatch.setattr(runner, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(runner, "GRAPHS_MAX", 2)
     model = opened(tiny, tiny_store)
     model.hold_everything()
     hidden, batch = None, Batch([Segment(1, 0, TOKENS[:40], 40)])
@@ -64,7 +64,7 @@ def test_layers_one_by_one_give_the_same_bits_and_their_graphs_do_not_pile_up(
         rank.open(Opening([(1, [])]))
         hidden = rank.forward(batch, hidden, Usage())
     assert np.array_equal(hidden, logits_of(model, TOKENS, range(40)))
-    assert model.runner._session.cache_info().currsize == 2
+    assert model.runner._layers.cache_info().currsize == 2
 
 
 def test_two_requests_in_turn_do_not_disturb_each_other(whole) -> None:

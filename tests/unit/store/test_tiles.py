@@ -5,9 +5,10 @@ import onnx
 import pytest
 
 from coeld.engine import native
-from coeld.engine.model.graphs import F32, Graph, make_session, open_model
+from coeld.engine.model.graphs import linear_graph
 from coeld.engine.model.quantizer import quantize_tiled
-from coeld.engine.model.tiled_rows import TiledRows
+from coeld.engine.model.runner import TiledRows
+from coeld.engine.model.verification import open_model
 from coeld.engine.model.weights import Weights
 from coeld.importing.formats.ggml_blocks import parse
 from coeld.store.layouts import LAYOUTS
@@ -64,16 +65,13 @@ def test_kernels_multiply_with_these_values_whatever_the_batch(kind: str) -> Non
     matrix = matrix._replace(multiplier=0.22)
     x = rng.integers(-127, 128, (37, K)).astype(np.float32)
     x[:, ::32] = 127  # so that int8 holds them exactly
-    graph = Graph()
-    graph.matmul(graph.take("x", F32, ["n", K]), "y", Weights.made({"m.w": matrix}), "m", N, K)
-    graph.give("y", F32, ["n", N])
-    session = make_session(graph)
-    (found,) = session.ort.run(None, {"x": x})
+    graph = linear_graph(Weights.made({"m.w": matrix}), "m", N, K)
+    found = graph.run(x)
     weight = dequantize(matrix, np.arange(N)).astype(np.float64)
     assert (np.abs(found - x @ weight.T) <= 1e-6 * np.abs(x) @ np.abs(weight.T)).all()
-    assert np.array_equal(session.ort.run(None, {"x": x[-1:]})[0], found[-1:])
+    assert np.array_equal(graph.run(x[-1:]), found[-1:])
     try:
         native.use("plain")
-        assert np.array_equal(session.ort.run(None, {"x": x})[0], found)
+        assert np.array_equal(graph.run(x), found)
     finally:
         native.use(None)

@@ -5,7 +5,6 @@
 enum { PIECES = 4 }; /* of a prompt's sums: one is on its way to other devices while the next is computed */
 
 #define LOUD_MAX 1.25f /* see find_steps */
-#define QUIETEST 1e-6f /* that a row counts as: one of zeros has steps, too */
 
 typedef struct {
     const Processor *with;
@@ -40,8 +39,8 @@ static void find_steps(const Sums *job)
     float inverses = 0;
     for (int64_t row = 0; row < rows; row++) {
         const Stream *stream = job->stream;
-        const float loudness = stream->sums       ? fmaxf(stream->sums[row].magnitude, QUIETEST)
-                               : stream->residual ? fmaxf(coeld_magnitude(stream->residual + row * hidden, hidden), QUIETEST)
+        const float loudness = stream->sums       ? fmaxf(stream->sums[row].magnitude, MAGNITUDE_MIN)
+                               : stream->residual ? fmaxf(coeld_magnitude(stream->residual + row * hidden, hidden), MAGNITUDE_MIN)
                                                   : stream->unit;
         inverses += 1 / (job->steps[row] = job->stream->pass->step * loudness);
     }

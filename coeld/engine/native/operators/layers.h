@@ -1,4 +1,4 @@
-/* What the operators compute, without ONNX Runtime. */
+/* What the operators compute. */
 #ifndef COELD_LAYERS_H
 #define COELD_LAYERS_H
 
@@ -86,6 +86,9 @@ typedef struct {
     const uint8_t *limits; /* (pruned_layers, rows): see Stream */
     int64_t pruned_layers; /* the model's first so many layers have limits */
     const float *ngrams;   /* (rows, width) of the n-gram table, if the pass has its layer */
+    const int64_t *outputs; /* the rows that go further than the last layer's mixer, ascending */
+    int64_t output_count;
+    float *gates;           /* (rows, experts), only for the operator Experts */
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
     int32_t tight; /* whether sums are entropy-coded: see coeld_pack */
@@ -111,6 +114,8 @@ typedef struct {
     const uint8_t *limits; /* (rows), or NULL: the most routed experts of each; 0: no feed-forward block at all */
     const RowSums *sums;   /* (rows), or NULL */
 } Stream;
+
+#define MAGNITUDE_MIN 1e-6f /* of a row, so that one of zeros has steps, too */
 
 /* The mean of magnitudes, in which a few huge values count less than in that of squares. */
 float coeld_magnitude(const float *x, int64_t n);

@@ -1,31 +1,23 @@
-/* Operators for ONNX Runtime, domain "coeld", over weights that lie where they are mapped.
+/* Runs graphs: chains of operators, each of which reads the rows that the one before it has written.
  *
- *   Attention(x (n, H), norm (H)?, pass (1), q_norm?, k_norm?, sinks (heads)?, post_norm (H)?,
- *             index_q (6)?, index_k (6)?, index_q_norm?, index_k_norm?) -> (n, H)
- *   DeltaNet(x (n, H), norm (H)?, pass (1), taps, alpha (6), beta (6), decay, decay_bias, head_norm) -> (n, H)
- *   ShortConv(x (n, H), norm (H)?, pass (1), taps) -> (n, H)
- *   FeedForward(x (n, H), norm (H)?, pass (1), router (6)?, correction (E)?, score (H)?, scales (E)?,
- *               parallel norms (5, H)?) -> (n, H)
- *   Linear(x (n, K), norm (K)?, pass (1)?, matrix (6)) -> (n, N)         with a pass: that rank's logits
- *   Experts(x (n, H), norm (H)?, pass (1), residual (n, H), gates (n, E)) -> (n, H)
- *   Ngrams(x (n, C H), -, pass (1)) -> (n, C H)                          these three: see streams.h
- *   CollectStreams(x (n, C H), -, pass (1), rows (m)?) -> (m or n, C H)
- *   MixStreams(x (n, C H)) -> (n, H)
+ *   Attention, DeltaNet, ShortConv, FeedForward   (n, H) -> (n, H)      each adds its result to its input
+ *   Linear                                        (n, K) -> (n, columns)
+ *   Head                                          (n, H) -> (n, the pass's logits)
+ *   Experts                                       (n, H) -> (n, H)      the sum by the pass's gates
+ *   PickOutputs                                   (n, H) -> (the pass's outputs, H)
+ *   Ngrams, CollectStreams                        (n, C H) -> (n, C H)  these three: see streams.h
+ *   MixStreams                                    (n, C H) -> (n, columns)
  *
- * Each begins by normalising x, if it is given a `norm`; the first four add their result to x. A layer is only two
- * nodes because each finds ONNX Runtime's caches cold, and all devices of a group pay for that alike.
+ * An operator with a `norm` first normalizes its input. With `gates`, the address of StreamGates, rows have C streams,
+ * and the gates replace norm and addition.
  *
- * With the attribute `gates`, the address of StreamGates, x has C streams, and the gates replace norm and addition.
- *
- * Their attributes are listed in `operators`. `matrix` and `router` are a Matrix and `pass` the address of a Pass
- * (layers.h), as int64. Whoever makes these keeps the memory that they name for as long as a session may run. */
-#include <pthread.h>
+ * `operators` lists the attributes of each; those that are not set are 0. Whoever sets an address keeps that memory for
+ * as long as the graph may run (coeld/engine/model/graphs.py). */
 #include <stdlib.h>
 #include <string.h>
 
 #include "../allreduce/step.h"
 #include "gpu.h"
-#include "ort.h"
 #include "pool.h"
 #include "recurrent.h"
 #include "streams.h"
@@ -47,145 +39,101 @@ const char *coeld_use(const char *name)
 
 const char *coeld_in_use(void) { return chosen ? chosen->name : coeld_use(NULL); }
 
-enum { X, NORM, PASS, OWN, INPUTS_MAX = 11, SCRATCH_BYTES = 256 << 10 };
+enum { SCRATCH_BYTES = 256 << 10 };
 
-/* Of an operator, with the inputs that are its own; returns 0 if there is no memory. */
-struct Kernel;
-typedef int Run(const struct Kernel *, const Team *, Stream *, void *const *own);
-
-/* A node of a graph: what ONNX Runtime keeps for it. */
-typedef struct Kernel {
-    const Api *api;
-    Run *run;
-    const char *inputs; /* as of its operator */
-    int64_t n, first_part, streams;
+/* One operator of a graph. */
+typedef struct Node {
+    int (*run)(const struct Node *, const Team *, Stream *); /* returns 0 if there is no memory */
+    const struct Attribute *attributes;
+    const float *norm, *post_norms;
     const StreamGates *gates;
-    const NgramLayer *ngrams;
-    float epsilon, cap, layer_scale;
-    Place place;
-    Recurrent recurrent;
-    ExpertShape experts;
-    AttentionShape attention;
-    Router router;
-} Kernel;
-
-static Status *shape_of(const Api *api, const Value *value, size_t wanted, int64_t *shape)
-{
-    TensorInfo *info = NULL;
-    size_t dimensions = 0;
-    Status *status = api->tensor_info(value, &info);
-    if (status != NULL)
-        return status;
-    if ((status = api->dimensions_count(info, &dimensions)) == NULL && dimensions != wanted)
-        status = api->create_status(ORT_INVALID_ARGUMENT, "another number of dimensions");
-    if (status == NULL)
-        status = api->dimensions(info, shape, wanted);
-    api->release_tensor_info(info);
-    return status;
-}
-
-/* The values of all inputs that are there, the shape of the first, and the rows of the output. */
-static Status *take(const Kernel *self, const KernelContext *context, void **in, int64_t shape[2], int64_t *rows)
-{
-    Status *status = NULL;
-    for (size_t i = 0; status == NULL && self->inputs[i] != 0; i++) {
-        const Value *value = NULL;
-        status = self->api->input(context, i, &value);
-        if (status == NULL && value != NULL)
-            status = self->api->tensor_data((Value *)value, &in[i]);
-        if (status == NULL && i == X)
-            status = shape_of(self->api, value, 2, shape), *rows = shape[0];
-        if (status == NULL && value != NULL && i == OWN && self->streams > 0)
-            status = shape_of(self->api, value, 1, rows);
-    }
-    return status;
-}
-
-static Status *give(const Kernel *self, KernelContext *context, int64_t rows, int64_t columns, void **out)
-{
-    Value *output = NULL;
-    Status *status = self->api->output(context, 0, (int64_t[]){rows, columns}, 2, &output);
-    return status ? status : self->api->tensor_data(output, out);
-}
+    int64_t columns, streams; /* `columns`: of the output; 0: as many as the input has */
+    float epsilon;
+    union {
+        AttentionShape attention;
+        Recurrent recurrent;
+        const NgramLayer *ngrams;
+        struct {
+            const Matrix *matrix;
+            float cap;
+        };
+        struct {
+            ExpertShape experts;
+            Router router;
+            int64_t layer, first_part;
+            float layer_scale;
+        };
+    };
+} Node;
 
 /* ---- the operators ----------------------------------------------------------------------- */
 
-static int linear(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int linear(const Node *self, const Team *team, Stream *stream)
+{
+    return coeld_linear(team, self->matrix, self->columns, stream->hidden, stream->x, stream->rows, stream->y);
+}
+
+static int head(const Node *self, const Team *team, Stream *stream)
 {
     const Pass *pass = stream->pass;
-    if (pass == NULL)
-        return coeld_linear(team, own[0], self->n, stream->hidden, stream->x, stream->rows, stream->y);
-    const MatrixRows head = {*(const Matrix *)own[0], pass->first_logit, pass->logits, stream->hidden};
-    const int done = coeld_gpu_linear(team, pass, (GpuLinear){0, 0, &head, 1, 1, 0, stream->rows, stream->x, stream->y}) ||
-                     coeld_head(team, own[0], head.first, head.n, stream->hidden, stream->x, stream->rows, stream->y);
+    const MatrixRows own = {*self->matrix, pass->first_logit, pass->logits, stream->hidden};
+    const int done = coeld_gpu_linear(team, pass, (GpuLinear){0, 0, &own, 1, 1, 0, stream->rows, stream->x, stream->y}) ||
+                     coeld_head(team, self->matrix, own.first, own.n, stream->hidden, stream->x, stream->rows, stream->y);
     if (done && self->cap > 0)
-        coeld_cap(team, stream->y, stream->rows * head.n, self->cap);
+        coeld_cap(team, stream->y, stream->rows * own.n, self->cap);
     return done;
 }
 
-static const Part *shards_of(const Kernel *self, const Stream *stream)
+static const Part *shards_of(const Place *place, const Stream *stream)
 {
-    return stream->pass->shards + self->place.layer * self->place.slots;
+    return stream->pass->shards + place->layer * place->slots;
 }
 
-static int attention(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int attention(const Node *self, const Team *team, Stream *stream)
 {
-    AttentionShape shape = self->attention;
-    shape.epsilon = self->epsilon, shape.q_norm = own[0], shape.k_norm = own[1], shape.sinks = own[2];
-    shape.place = self->place;
-    shape.indexer.q = own[4], shape.indexer.k = own[5], shape.indexer.q_norm = own[6], shape.indexer.k_norm = own[7];
     const Stream bare = coeld_unadded(stream, self->epsilon);
-    const int done = coeld_attention(team, &shape, shards_of(self, stream), own[3] ? &bare : stream);
-    if (done && own[3] != NULL)
-        coeld_add_normed(team, stream, own[3], self->epsilon);
+    const Part *shards = shards_of(&self->attention.place, stream);
+    const int done = coeld_attention(team, &self->attention, shards, self->post_norms ? &bare : stream);
+    if (done && self->post_norms != NULL)
+        coeld_add_normed(team, stream, self->post_norms, self->epsilon);
     return done;
 }
 
-static Recurrent recurrent(const Kernel *self, void *const *own)
+static int delta_net(const Node *self, const Team *team, Stream *stream)
 {
-    Recurrent mixer = self->recurrent;
-    mixer.place = self->place, mixer.epsilon = self->epsilon, mixer.tap_weights = own[0];
-    mixer.rates[0] = own[1], mixer.rates[1] = own[2];
-    mixer.decay = own[3], mixer.decay_bias = own[4], mixer.norm = own[5];
-    return mixer;
+    return coeld_delta_net(team, self->recurrent, shards_of(&self->recurrent.place, stream), stream);
 }
 
-static int delta_net(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int short_conv(const Node *self, const Team *team, Stream *stream)
 {
-    return coeld_delta_net(team, recurrent(self, own), shards_of(self, stream), stream);
+    return coeld_short_conv(team, self->recurrent, shards_of(&self->recurrent.place, stream), stream);
 }
 
-static int short_conv(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int feed_forward(const Node *self, const Team *team, Stream *stream)
 {
-    return coeld_short_conv(team, recurrent(self, own), shards_of(self, stream), stream);
-}
-
-static int feed_forward(const Kernel *self, const Team *team, Stream *stream, void *const *own)
-{
-    Router router = self->router;
-    router.matrix = own[0], router.correction = own[1], router.score = own[2], router.scales = own[3];
+    const Router *router = &self->router;
     const Part *parts = stream->pass->experts + self->first_part;
-    if (own[4] != NULL) {
-        const float *w = own[4];
+    if (self->post_norms != NULL) {
+        const float *w = self->post_norms;
         const int64_t h = stream->hidden;
         const ParallelNorms norms = {w, w + h, w + 2 * h, w + 3 * h, w + 4 * h, self->epsilon, self->layer_scale};
-        return coeld_parallel_experts(team, &self->experts, parts, &router, &norms, stream);
+        return coeld_parallel_experts(team, &self->experts, parts, router, &norms, stream);
     }
-    float *room = scratch_new((size_t)(stream->rows * (router.experts + 1)) * sizeof *room);
+    float *room = scratch_new((size_t)(stream->rows * (router->experts + 1)) * sizeof *room);
     if (room == NULL)
         return 0;
-    const Gates gates = {router.experts, room + stream->rows, room};
-    const int done = coeld_route(team, &router, stream, &gates) &&
+    const Gates gates = {router->experts, room + stream->rows, room};
+    const int done = coeld_route(team, router, stream, &gates) &&
                      coeld_experts(team, &self->experts, parts, stream, &gates);
     scratch_free(room);
     return done;
 }
 
 /* Rows that skip the block are neither computed nor sent. If all do, there is no all-reduce. */
-static int pruned_feed_forward(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int pruned_feed_forward(const Node *self, const Team *team, Stream *stream)
 {
-    if (self->place.layer < stream->pass->pruned_layers)
-        stream->limits = stream->pass->limits + self->place.layer * stream->rows;
+    if (self->layer < stream->pass->pruned_layers)
+        stream->limits = stream->pass->limits + self->layer * stream->rows;
     Stream active;
     if (!coeld_gather_active(stream, &active))
         return 0;
@@ -193,204 +141,184 @@ static int pruned_feed_forward(const Kernel *self, const Team *team, Stream *str
         coeld_yield_turn(stream->pass->group);
     else if (active.rows == 0)
         coeld_take_turn(stream->pass->group);
-    const int done = active.rows == 0 || feed_forward(self, team, &active, own);
+    const int done = active.rows == 0 || feed_forward(self, team, &active);
     coeld_scatter_active(stream, &active, self->layer_scale);
     return done;
 }
 
-static int experts(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int experts(const Node *self, const Team *team, Stream *stream)
 {
-    stream->residual = own[0];
-    return coeld_experts(team, &self->experts, stream->pass->experts, stream, &(Gates){self->experts.count, own[1]});
+    const Gates gates = {self->experts.count, stream->pass->gates};
+    stream->residual = NULL, stream->unit = MAGNITUDE_MIN;
+    return coeld_experts(team, &self->experts, stream->pass->experts, stream, &gates);
 }
 
-static int ngrams(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int pick_outputs(const Node *self, const Team *team, Stream *stream)
 {
-    return (void)own, coeld_add_ngrams(team, self->ngrams, self->epsilon, stream);
+    const Pass *pass = stream->pass;
+    const int64_t hidden = stream->hidden;
+    if (self->streams > 0)
+        return coeld_collect_streams(stream, self->streams, pass->outputs, pass->output_count);
+    for (int64_t i = 0; i < pass->output_count; i++)
+        memcpy(stream->y + i * hidden, stream->x + pass->outputs[i] * hidden, (size_t)hidden * sizeof(float));
+    return (void)team, 1;
 }
 
-static int mix_streams(const Kernel *self, const Team *team, Stream *stream, void *const *own)
+static int ngrams(const Node *self, const Team *team, Stream *stream)
 {
-    return (void)own, coeld_mix_streams(team, self->gates, self->epsilon, stream);
+    return coeld_add_ngrams(team, self->ngrams, self->epsilon, stream);
 }
 
-static int run_gated(const Kernel *self, const Team *team, Stream *stream, void *const *in)
+static int collect_streams(const Node *self, const Team *team, Stream *stream)
+{
+    return (void)team, coeld_collect_streams(stream, self->streams, NULL, stream->rows);
+}
+
+static int mix_streams(const Node *self, const Team *team, Stream *stream)
+{
+    return coeld_mix_streams(team, self->gates, self->epsilon, stream);
+}
+
+/* ---- running a graph --------------------------------------------------------------------- */
+
+static int run_gated(const Node *self, const Team *team, Stream *stream)
 {
     GatedBlock block;
     if (!coeld_begin_block(team, self->gates, self->epsilon, stream, &block))
         return 0;
-    const int done = self->run(self, team, &block.stream, in + OWN);
+    const int done = self->run(self, team, &block.stream);
     coeld_end_block(team, &block, done);
     return done;
 }
 
-static int run_normed(const Kernel *self, const Team *team, Stream *stream, void *const *in)
+static int run_normed(const Node *self, const Team *team, Stream *stream)
 {
     if (self->gates != NULL && self->gates->inject != NULL)
-        return run_gated(self, team, stream, in);
+        return run_gated(self, team, stream);
     float *normed = NULL;
-    if (in[NORM] != NULL) {
-        stream->x = normed = scratch_new((size_t)(stream->rows * stream->hidden) * sizeof *normed);
-        if (normed == NULL)
+    if (self->norm != NULL) {
+        if ((normed = scratch_new((size_t)(stream->rows * stream->hidden) * sizeof *normed)) == NULL)
             return 0;
-        coeld_norm(team, in[X], in[NORM], self->epsilon, stream->rows, stream->hidden, normed);
+        coeld_norm(team, stream->x, self->norm, self->epsilon, stream->rows, stream->hidden, normed);
+        stream->x = normed;
     }
-    const int done = self->run(self, team, stream, in + OWN);
+    const int done = self->run(self, team, stream);
     scratch_free(normed);
     return done;
 }
 
-/* Any of them. The output is like the first input, but for the columns of a Linear and the rows collected. */
-static Status *compute(void *kernel, KernelContext *context)
+static int run_node(const Node *self, const Team *team, Stream stream)
 {
-    const Kernel *self = kernel;
-    void *in[INPUTS_MAX] = {0}, *y = NULL;
-    int64_t shape[2] = {0}, rows = 0;
-    Status *status = take(self, context, in, shape, &rows);
-    Pass *pass = in[PASS] ? *(Pass **)in[PASS] : NULL;
-    const int64_t columns = self->n == 0 ? shape[1] : pass ? pass->logits : self->n;
-    if (status != NULL || (status = give(self, context, rows, columns, &y)) != NULL)
-        return status;
-    Stream stream = {pass, in[X], in[X], y, shape[0], shape[1]};
-    _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
-    scratch_use(scratch, sizeof scratch);
-    const Team team = coeld_team(chosen);
+    Group *group = stream.pass ? stream.pass->group : NULL;
     if (self->run != pruned_feed_forward || self->gates != NULL) /* routing needs no turn: see coeld_experts */
-        coeld_take_turn(pass ? pass->group : NULL);
-    const int done = self->streams ? coeld_collect_streams(&stream, self->streams, in[OWN], rows)
-                                   : run_normed(self, &team, &stream, in);
+        coeld_take_turn(group);
+    const int done = run_normed(self, team, &stream);
     if (done)
-        coeld_pass_turn(pass ? pass->group : NULL);
-    scratch_use(NULL, 0);
-    return done ? NULL : self->api->create_status(ORT_FAIL, "no memory to compute in");
+        coeld_pass_turn(group);
+    return done;
 }
 
-/* ---- what ONNX Runtime asks -------------------------------------------------------------- */
+/* y = what `count` nodes make of x (rows, columns). Only the last node may widen the rows. `pass` may be NULL if none
+ * uses it. Returns 0 if there is no memory, or the pass's pager has failed. */
+int64_t coeld_run(const Node *nodes, int64_t count, Pass *pass, const float *x, int64_t rows, int64_t columns, float *y)
+{
+    const size_t size = aligned((size_t)(rows * columns) * sizeof *x);
+    char *between = count > 1 ? aligned_alloc(ALIGNED, 2 * size) : NULL; /* each node writes the half that it does not read */
+    const Team team = coeld_team(chosen);
+    _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
+    int done = count == 1 || between != NULL;
+    for (int64_t i = 0; done && i < count; i++) {
+        float *out = i + 1 < count ? (float *)(between + i % 2 * size) : y;
+        scratch_use(scratch, sizeof scratch);
+        done = run_node(&nodes[i], &team, (Stream){pass, x, x, out, rows, columns});
+        x = out;
+        rows = nodes[i].run == pick_outputs ? pass->output_count : rows;
+        columns = nodes[i].columns ? nodes[i].columns : columns;
+    }
+    scratch_use(NULL, 0);
+    free(between);
+    return done;
+}
 
-typedef struct {
+/* ---- building a graph -------------------------------------------------------------------- */
+
+typedef struct Attribute {
     const char *name;
-    size_t at; /* in a Kernel */
-    int whole; /* int64, else float */
+    size_t at;    /* in a Node */
+    int is_float; /* else it is an int64 or an address */
 } Attribute;
 
-#define COUNT(name, member) {name, offsetof(Kernel, member), 1}
-#define REAL(name, member) {name, offsetof(Kernel, member), 0}
+#define NAMED(name, member) {name, offsetof(Node, member), _Generic((Node){0}.member, float: 1, default: 0)}
+#define OWN(member) NAMED(#member, member)
+#define ATTENTION(member) NAMED(#member, attention.member)
+#define RECURRENT(member) NAMED(#member, recurrent.member)
+#define ROUTER(member) NAMED(#member, router.member)
+#define ACTIVATION(member) NAMED(#member, experts.activation.member)
+#define OF_BLOCKS OWN(norm), OWN(epsilon), OWN(gates)
+#define OF_MIXERS(kind)                                                                                       \
+    OF_BLOCKS, NAMED("epsilon", kind.epsilon), NAMED("layer", kind.place.layer),                              \
+        NAMED("shards", kind.place.shards), NAMED("slots", kind.place.slots),                                 \
+        NAMED("bits", kind.place.form.bits), NAMED("block", kind.place.form.block)
+#define OF_RECURRENT OF_MIXERS(recurrent), RECURRENT(width), RECURRENT(inner), RECURRENT(taps), RECURRENT(tap_weights)
+#define OF_EXPERTS                                                                                            \
+    NAMED("count", experts.count), NAMED("width", experts.width), ACTIVATION(alpha), ACTIVATION(beta),        \
+        ACTIVATION(limit), ACTIVATION(cubic)
+#define OPERATOR(name, run, ...) {name, run, (const Attribute[]){__VA_ARGS__, {NULL}}}
 
-typedef struct {
-    CustomOp asked; /* the first, so that its address is the operator's */
+static const struct {
     const char *name;
-    Run *run;
-    const char *inputs; /* a letter each: float32 or int64 (long); capitals may be absent */
-    Attribute attributes[32];
-} Operator;
-
-static Status *create(const CustomOp *op, const Api *api, const KernelInfo *info, void **out)
-{
-    const Operator *operator= (const Operator *)op;
-    Kernel *self = *out = calloc(1, sizeof *self);
-    if (self == NULL)
-        return api->create_status(ORT_FAIL, "no memory");
-    self->api = api;
-    self->run = operator->run;
-    self->inputs = operator->inputs;
-    Status *status = NULL;
-    for (const Attribute *one = operator->attributes; status == NULL && one->name != NULL; one++) {
-        void *to = (char *)self + one->at;
-        status = one->whole ? api->attribute_int(info, one->name, to) : api->attribute_float(info, one->name, to);
-    }
-    return status;
-}
-
-static const char *name(const CustomOp *op) { return ((const Operator *)op)->name; }
-static size_t inputs(const CustomOp *op) { return strlen(((const Operator *)op)->inputs); }
-
-static int input_type(const CustomOp *op, size_t i)
-{
-    const char letter = ((const Operator *)op)->inputs[i] | 32;
-    return letter == 'f' ? ORT_FLOAT : ORT_INT64;
-}
-
-static int input_kind(const CustomOp *op, size_t i)
-{
-    return ((const Operator *)op)->inputs[i] & 32 ? ORT_REQUIRED : ORT_OPTIONAL;
-}
-
-static const char *provider(const CustomOp *op) { return (void)op, "CPUExecutionProvider"; }
-static int output_type(const CustomOp *op, size_t i) { return (void)op, (void)i, ORT_FLOAT; }
-static size_t outputs(const CustomOp *op) { return (void)op, 1; }
-static int output_kind(const CustomOp *op, size_t i) { return (void)op, (void)i, ORT_REQUIRED; }
-static int zero_at(const CustomOp *op, size_t i) { return (void)op, (void)i, 0; }
-static int one_of(const CustomOp *op) { return (void)op, 1; }
-static int newest(const CustomOp *op) { return (void)op, INT32_MAX; }
-
-#define ASKED                                                                                   \
-    {                                                                                           \
-        .version = ORT_VERSION, .name = name, .provider = provider, .input_type = input_type,   \
-        .inputs = inputs, .output_type = output_type, .outputs = outputs, .destroy = free,      \
-        .input_kind = input_kind, .output_kind = output_kind, .input_memory = zero_at,              \
-        .variadic_inputs_min = one_of, .variadic_inputs_alike = one_of,                         \
-        .variadic_outputs_min = one_of, .variadic_outputs_alike = one_of, .create_v2 = create,  \
-        .compute_v2 = compute, .first_version = one_of, .last_version = newest                  \
-    }
-
-#define OF_EXPERTS                                                                              \
-    COUNT("count", experts.count), COUNT("width", experts.width),                               \
-        REAL("alpha", experts.activation.alpha), REAL("beta", experts.activation.beta),         \
-        REAL("limit", experts.activation.limit), REAL("cubic", experts.activation.cubic)
-#define OF_MIXERS                                                                               \
-    COUNT("layer", place.layer), COUNT("shards", place.shards), COUNT("slots", place.slots),    \
-        COUNT("bits", place.form.bits), COUNT("block", place.form.block), REAL("epsilon", epsilon), \
-        COUNT("gates", gates)
-#define ATTENTION(member) COUNT(#member, attention.member)
-#define RECURRENT(member) COUNT(#member, recurrent.member)
-#define OF_RECURRENT OF_MIXERS, RECURRENT(width), RECURRENT(inner), RECURRENT(taps)
-
-static const Operator operators[] = {
-    {ASKED, "Attention", attention, "fFlFFFFLLFF",
-     {OF_MIXERS, ATTENTION(heads), ATTENTION(kv_heads), ATTENTION(dim), ATTENTION(window), ATTENTION(rope_first),
-      ATTENTION(rope_half), ATTENTION(rope_all), ATTENTION(gated),
-      ATTENTION(value_norm), ATTENTION(keys_as_values), ATTENTION(normed_together), REAL("scale", attention.scale),
-      COUNT("index_heads", attention.indexer.heads), COUNT("index_dim", attention.indexer.dim),
-      COUNT("budget", attention.indexer.budget)}},
-    {ASKED, "DeltaNet", delta_net, "fFlfllfff",
-     {OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim), RECURRENT(grouped), RECURRENT(sigmoid_gate)}},
-    {ASKED, "ShortConv", short_conv, "fFlf", {OF_RECURRENT}},
-    {ASKED, "FeedForward", pruned_feed_forward, "fFlLFFFF",
-     {OF_EXPERTS, COUNT("layer", place.layer), COUNT("first_part", first_part), COUNT("shared", experts.shared),
-      COUNT("shared_width", experts.shared_width), COUNT("routed", router.experts), COUNT("chosen", router.chosen),
-      COUNT("sigmoid", router.sigmoid), COUNT("renormalise", router.renormalise), REAL("scale", router.scale),
-      REAL("router_epsilon", router.epsilon), REAL("epsilon", epsilon), REAL("layer_scale", layer_scale),
-      COUNT("gates", gates)}},
-    {ASKED, "Linear", linear, "fFLl", {COUNT("N", n), REAL("epsilon", epsilon), REAL("cap", cap)}},
-    {ASKED, "Experts", experts, "fFlff", {OF_EXPERTS}},
-    {ASKED, "Ngrams", ngrams, "fFl", {COUNT("layer", ngrams), REAL("epsilon", epsilon)}},
-    {ASKED, "CollectStreams", NULL, "fFlL", {COUNT("streams", streams)}},
-    {ASKED, "MixStreams", mix_streams, "f", {COUNT("gates", gates), COUNT("N", n), REAL("epsilon", epsilon)}},
+    int (*run)(const Node *, const Team *, Stream *);
+    const Attribute *attributes;
+} operators[] = {
+    OPERATOR("Attention", attention, OF_MIXERS(attention), OWN(post_norms), ATTENTION(heads), ATTENTION(kv_heads),
+             ATTENTION(dim), ATTENTION(window), ATTENTION(rope_first), ATTENTION(rope_half), ATTENTION(rope_all),
+             ATTENTION(gated), ATTENTION(value_norm), ATTENTION(keys_as_values), ATTENTION(scale), ATTENTION(q_norm),
+             ATTENTION(k_norm), ATTENTION(normed_together), ATTENTION(sinks), NAMED("budget", attention.indexer.budget),
+             NAMED("index_heads", attention.indexer.heads), NAMED("index_dim", attention.indexer.dim),
+             NAMED("index_q", attention.indexer.q), NAMED("index_q_norm", attention.indexer.q_norm),
+             NAMED("index_k", attention.indexer.k), NAMED("index_k_norm", attention.indexer.k_norm)),
+    OPERATOR("DeltaNet", delta_net, OF_RECURRENT, RECURRENT(gate_width), RECURRENT(heads), RECURRENT(dim),
+             RECURRENT(grouped), RECURRENT(sigmoid_gate), RECURRENT(decay), RECURRENT(decay_bias),
+             NAMED("alpha", recurrent.rates[0]), NAMED("beta", recurrent.rates[1]), NAMED("head_norm", recurrent.norm)),
+    OPERATOR("ShortConv", short_conv, OF_RECURRENT),
+    OPERATOR("FeedForward", pruned_feed_forward, OF_BLOCKS, OF_EXPERTS, OWN(post_norms), OWN(layer), OWN(first_part),
+             OWN(layer_scale), NAMED("shared", experts.shared), NAMED("shared_width", experts.shared_width),
+             NAMED("router", router.matrix), NAMED("routed", router.experts), NAMED("router_epsilon", router.epsilon),
+             ROUTER(chosen), ROUTER(sigmoid), ROUTER(renormalise), ROUTER(scale), ROUTER(correction), ROUTER(score),
+             ROUTER(scales)),
+    OPERATOR("Linear", linear, OWN(matrix), OWN(columns)),
+    OPERATOR("Head", head, OWN(matrix), OWN(norm), OWN(epsilon), OWN(cap)),
+    OPERATOR("Experts", experts, OF_EXPERTS),
+    OPERATOR("PickOutputs", pick_outputs, OWN(streams)),
+    OPERATOR("Ngrams", ngrams, OWN(ngrams), OWN(epsilon)),
+    OPERATOR("CollectStreams", collect_streams, OWN(streams)),
+    OPERATOR("MixStreams", mix_streams, OWN(gates), OWN(columns), OWN(epsilon)),
 };
 
-static OpDomain *domain;
-static Status *unmade;
+int64_t coeld_node_bytes(void) { return sizeof(Node); }
 
-static void make_domain(const Api *api)
+/* Make a node of zeros that operator. Returns 0 if there is none of this name. */
+int64_t coeld_set_operator(Node *node, const char *name)
 {
-    OpDomain *made;
-    if (chosen == NULL)
-        coeld_use(NULL);
-    unmade = api->create_domain("coeld", &made);
-    for (size_t i = 0; unmade == NULL && i < sizeof operators / sizeof *operators; i++)
-        unmade = api->domain_add(made, &operators[i].asked);
-    if (unmade == NULL)
-        domain = made;
+    coeld_in_use(); /* so that kernels are chosen before any graph runs */
+    for (size_t i = 0; i < sizeof operators / sizeof *operators; i++)
+        if (strcmp(name, operators[i].name) == 0)
+            node->run = operators[i].run, node->attributes = operators[i].attributes;
+    return node->run != NULL;
 }
 
-/* Called by ONNX Runtime for each session's options; one domain serves all. */
-Status *RegisterCustomOps(SessionOptions *options, const ApiBase *base)
+/* Set an attribute to `integer` or `real`, by its type. Returns 0 if the operator has none of this name. */
+int64_t coeld_set_attribute(Node *node, const char *name, int64_t integer, float real)
 {
-    static pthread_mutex_t making = PTHREAD_MUTEX_INITIALIZER;
-    const Api *api = base->api(ORT_VERSION);
-    pthread_mutex_lock(&making);
-    if (domain == NULL)
-        make_domain(api);
-    pthread_mutex_unlock(&making);
-    return domain ? api->add_domain(options, domain) : unmade;
+    int64_t found = 0;
+    for (const Attribute *one = node->attributes; one->name != NULL; one++) {
+        if (strcmp(name, one->name) != 0)
+            continue;
+        if (one->is_float)
+            memcpy((char *)node + one->at, &real, sizeof real);
+        else
+            memcpy((char *)node + one->at, &integer, sizeof integer);
+        found = 1;
+    }
+    return found;
 }

@@ -1,6 +1,5 @@
 """The kernels against plain numpy, in every form of weights, and against each other to the bit."""
 
-import ctypes
 from itertools import pairwise, product
 
 import numpy as np
@@ -11,15 +10,7 @@ from coeld.compression.weights import dequantize
 from coeld.engine import native
 from coeld.engine.bench.timing import SHAPE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
-from coeld.engine.model.graphs import (
-    F32,
-    I64,
-    STEP_FLOAT32,
-    Graph,
-    make_session,
-    part_row,
-    some_experts,
-)
+from coeld.engine.model.graphs import STEP_FLOAT32, Graph, linear_graph, part_row, some_experts
 from coeld.engine.model.quantizer import quantize
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
@@ -68,14 +59,11 @@ def test_a_matrix_gives_what_its_values_say_however_many_rows(bits: int, block: 
     x = rng.standard_normal((9, k)).astype(np.float32)
     x[3] = 0
     expected = rounded(x.astype(np.float64), block) @ values.T.astype(np.float64) + tensors["m.b"]
-    graph = Graph()
-    graph.matmul(graph.take("x", F32, ["n", k]), "y", Weights.made(boxed), "m", n, k)
-    graph.give("y", F32, ["n", n])
-    session, results = make_session(graph), []
+    graph, results = linear_graph(Weights.made(boxed), "m", n, k), []
     for name in KERNELS:
         assert native.use(name) == name
-        results.append(session.ort.run(None, {"x": x})[0])
-        alone = [session.ort.run(None, {"x": x[i : i + 1]})[0][0] for i in range(len(x))]
+        results.append(graph.run(x))
+        alone = [graph.run(x[i : i + 1])[0] for i in range(len(x))]
         assert np.array_equal(alone, results[-1])
     assert off(results[0], expected) < 1e-5
     assert all(np.array_equal(result, results[0]) for result in results)
@@ -145,24 +133,18 @@ def attended(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
     """One KV head as wide as `x`, whose query heads are summed. The outputs, and the pages."""
-    graph, dim = Graph(), x.shape[1]
-    heads = len(qkv) // dim - 2
-    sunk = "" if sinks is None else graph.constant("sinks", sinks)
-    inputs = [graph.take("x", F32, ["n", dim]), "", graph.take("pass", I64, [1]), "", "", sunk]
-    plain = "rope_first gated value_norm keys_as_values index_heads index_dim budget"
-    shape = dict.fromkeys(plain.split(), 0) | {"rope_half": dim // 2, "rope_all": dim // 2}
-    shape |= {"slots": 1, "shards": 1, "heads": heads, "kv_heads": 1, "dim": dim, "window": window}
-    form = {"normed_together": 0, "bits": 32, "block": 0, "scale": dim**-0.5, "epsilon": 0.0}
-    graph.give(
-        graph.add("Attention", inputs, ["y"], layer=0, gates=0, **shape, **form), F32, ["n", dim]
-    )
+    dim = x.shape[1]
+    graph, heads = Graph(dim), len(qkv) // dim - 2
+    shape = {"slots": 1, "shards": 1, "heads": heads, "kv_heads": 1, "dim": dim, "window": window}
+    rope = {"rope_half": dim // 2, "rope_all": dim // 2}
+    graph.add("Attention", bits=32, scale=dim**-0.5, sinks=sinks, **shape, **rope)
     shard = Weights.made({"qkv.w": qkv, "o.w": np.tile(np.eye(dim, dtype=np.float32), heads)})
     table = np.array(part_row(shard, [("qkv", *qkv.shape), ("o", dim, heads * dim)]))
     size = 64 + 2 * PAGE_TOKENS * (dim * bits // 8 + 4 * (bits == 8))
     pages = np.zeros((len(x) // PAGE_TOKENS + 1, size), np.uint8)
     offsets, turns = np.zeros(1, np.int64), np.ones((2, len(x), dim // 2), np.float32)
     addresses = np.array([(page.ctypes.data, offsets.ctypes.data) for page in pages])
-    turns[1], session, outputs = 0, make_session(graph), []
+    turns[1], outputs = 0, []
     for first, stop in pairwise((0, *chunks, len(x))):
         segment = np.array([addresses.ctypes.data, first, stop - first, 0, 0, 0, 0])
         reported = structs.Pass(
@@ -170,8 +152,7 @@ def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
         )
         reported.segments, reported.segment_count = segment.ctypes.data, 1
         reported.cosine, reported.sine = turns[0].ctypes.data, turns[1].ctypes.data
-        feeds = {"x": x[first:stop], "pass": np.array([ctypes.addressof(reported)])}
-        outputs += session.ort.run(None, feeds)
+        outputs.append(graph.run(x[first:stop], reported))
     return np.concatenate(outputs) - x, pages
 
 
