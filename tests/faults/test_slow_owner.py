@@ -28,7 +28,8 @@ pytestmark = [pytest.mark.model, pytest.mark.swarm]
 FIRST, SECOND = (digit * 16 for digit in "bc")
 PERIOD_S = 0.05
 SHARE = 0.1
-TOKENS = 40
+TOKENS = 100
+"""A slowed answer must last longer than a group judges its ranks (group.JUDGED_US)."""
 LOOK_S = 20.0
 ROUNDS = 3
 

@@ -6,7 +6,8 @@ leader raises Interrupted with its name, and the coordinator replaces it by its 
 
 A rank returns only its top-k logits, unless the sampler needs all. If the checksums differ, all
 ranks drop their prefix caches and the odd one is replaced for a minute. So is a straggler: a rank
-that decodes STRAGGLER_FACTOR times slower than the fastest, if its standby is in memory.
+that decodes STRAGGLER_FACTOR times slower than planned beside the others, if its standby is in
+memory.
 """
 
 import contextlib
@@ -38,8 +39,9 @@ from coeld.wire.layout import StageBlocks, ranks, shares
 
 JUDGED_US: Final = 2_000_000
 """The ranks' speeds are compared over this much decoding."""
-STRAGGLER_FACTOR: Final = 6
-"""A rank that is so much slower than the fastest is left out, if the others hold all its lots."""
+STRAGGLER_FACTOR: Final = 4
+"""Ranks count only the time in which they compute, so one that has a tenth of its processor can
+look as little as five times slower."""
 
 
 class Work(NamedTuple):
@@ -157,9 +159,9 @@ class GroupStage:
 
     def _exclude_straggler(self) -> None:
         """Raises Regroup."""
-        held = self._mesh.held
+        held, planned = self._mesh.held, [each.work for each in self._mesh.channels[0].members]
         speeds = {
-            rank: (now.weights - then.weights) / max(1, now.busy_us - then.busy_us)
+            rank: (now.weights - then.weights) / max(1, now.busy_us - then.busy_us) / planned[rank]
             for rank, (now, then) in enumerate(zip(self._worked, self._judged, strict=True))
             if now.weights > then.weights
         }
@@ -203,9 +205,9 @@ class GroupStage:
             usage.kl_sum += kl_of_all_reduces(batch.error, 2 * len(self._layers) * tokens)
         for peer in self._others:
             self._local.peers.count_pass(peer, took_s, large=tokens > 2 * len(batch.segments))
-        if tokens == 1:
+        if tokens == sum(segment.outputs for segment in batch.segments):
             self._decoded_us += int(took_s * 1e6)
-        else:  # ranks are judged by an unbroken run of single tokens
+        else:  # ranks are judged by decoding, with or without drafts, that no prompt interrupts
             self._decoded_us, self._judged = 0, self._worked
 
     def _work(self) -> list[Work]:

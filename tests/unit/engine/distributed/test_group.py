@@ -193,6 +193,13 @@ def test_a_straggler_is_avoided_if_others_hold_its_experts(
     assert asked.scheduler.router.avoided == avoided
 
 
+def test_a_rank_that_is_as_slow_as_planned_is_no_straggler(device, expected, monkeypatch) -> None:
+    asked, _slow = gathered([device(A), device(B, lots=HIGH)], works=[8, 1])
+    monkeypatch.setattr(group, "JUDGED_US", 1)
+    monkeypatch.setattr(group.GroupStage, "_work", counted_work(busy_us=(100, 800)))
+    assert (asked.answer(), asked.calls()) == (expected, {B: TOKENS})
+
+
 def counted_work(busy_us):
     """In place of the clock: ranks are busy for so long with equal weights."""
     passes = itertools.count(1)
