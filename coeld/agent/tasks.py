@@ -30,10 +30,15 @@ async def wait_at_most(event: asyncio.Event, timeout_s: float) -> None:
 
 
 def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log an error that no task has handled, unless it is that of an abandoned TLS handshake: if a
-    connection is cancelled just as its handshake fails, uvloop leaves the error in a future of its
-    own. That is normal while devices join or change their key."""
-    future = context.get("future")
+    """Log an error that no task has handled, unless it only says that a TLS connection has ended.
+
+    If a connection is cancelled just as its handshake fails, uvloop leaves the error in a future of
+    its own. If it is reset while a record is read, uvloop still writes to the closed socket. Both
+    are normal while devices join or change their key.
+    """
+    future, error = context.get("future"), context.get("exception")
     is_bare_future = future is not None and not isinstance(future, asyncio.Task)
-    if not (is_bare_future and isinstance(context.get("exception"), OSError)):
+    is_abandoned = is_bare_future and isinstance(error, OSError)
+    is_reset = "transport" in context and str(error).endswith("the handler is closed")
+    if not (is_abandoned or is_reset):
         loop.default_exception_handler(context)

@@ -2,9 +2,11 @@
 
 import asyncio
 import gc
+import socket
 import ssl
 
 import pytest
+import uvloop
 
 from coeld.agent.tasks import report_loop_error, run_until
 
@@ -40,3 +42,20 @@ def test_an_abandoned_handshake_is_not_logged_but_a_lost_bug_is(caplog) -> None:
     asyncio.run(main())
     gc.collect()
     assert {record.exc_info[0] for record in caplog.records} == {KeyError, ConnectionResetError}
+
+
+def test_a_write_of_uvloop_to_a_closed_socket_is_not_logged(caplog) -> None:
+    async def main() -> None:
+        loop, (near, far) = asyncio.get_running_loop(), socket.socketpair()
+        with far:
+            _reader, writer = await asyncio.open_connection(sock=near)
+            writer.close()
+            await writer.wait_closed()
+        with pytest.raises(RuntimeError) as closed:
+            writer.write(b"late")
+        for error in closed.value, RuntimeError("bug"):
+            context = {"message": "fatal", "exception": error, "transport": writer.transport}
+            report_loop_error(loop, context)
+
+    uvloop.run(main())
+    assert [str(record.exc_info[1]) for record in caplog.records] == ["bug"]
