@@ -63,7 +63,11 @@ async def exchange_greetings(
     which sends none. Raises OSError."""
     async with asyncio.timeout(GREETING_S):
         reader, writer = await asyncio.open_connection(
-            sock=sock.dup(), ssl=tls, server_hostname="", limit=GREETING_BYTES_MAX
+            sock=sock.dup(),
+            ssl=tls,
+            server_hostname="",
+            ssl_handshake_timeout=GREETING_S,  # uvloop keeps a cancelled one's 330 KB for so long
+            limit=GREETING_BYTES_MAX,
         )
         try:
             if _sender(writer) != node:
