@@ -136,3 +136,18 @@ def test_a_bus_that_is_stopped_just_as_a_link_comes_up_ends(
 
     monkeypatch.setattr(aiomqtt.Client, "subscribe", swallowing)
     asyncio.run(scenario())
+
+
+def test_garbage_from_before_a_change_of_swarm_is_freed_although_the_heap_does_not_grow() -> None:
+    class Part:
+        pass
+
+    part = Part()
+    part.owner, previous = part, weakref.ref(part)
+    gc.collect()  # it is now in the oldest generation
+    del part
+    collector = garbage.Collector(0)
+    collector.poll(garbage.PAUSE_S / 2)
+    assert previous() is not None
+    collector.poll(garbage.PAUSE_S)
+    assert previous() is None

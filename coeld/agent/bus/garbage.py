@@ -18,10 +18,14 @@ PAUSE_S: Final = 30.0
 
 
 class Collector:
-    """Runs a full collection when the heap has grown, and returns the freed memory."""
+    """Runs a full collection when the heap has grown, and returns the freed memory.
+
+    The first one is unconditional: after a change of swarm, the heap still holds all parts of the
+    agent that served the previous one.
+    """
 
     def __init__(self, now_s: float) -> None:
-        self._blocks, self._collected_s = sys.getallocatedblocks(), now_s
+        self._blocks, self._collected_s = 0, now_s
 
     def poll(self, now_s: float) -> None:
         grown = sys.getallocatedblocks() - self._blocks >= GROWTH_BLOCKS
