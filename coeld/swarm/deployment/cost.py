@@ -37,7 +37,7 @@ from coeld.wire.layout import StageBlocks, leader, ranks
 
 CALL_NS: Final = 70_000
 """One more graph call takes the engine this long (from Python, measured on x86-64)."""
-LAYER_PERCENT: Final = 20
+LAYER_PERCENT: Final = 10
 """A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
 ALL_REDUCE_PERCENT: Final = 16
 """The work of an all-reduce takes this part of `Device.cut_us`, before any peer is counted."""

@@ -16,7 +16,7 @@ from coeld.swarm.deployment.price import times
 from coeld.wire.layout import Block, alone
 
 LAYERS = 16
-FIXED_NS = LAYERS * 12_000
+FIXED_NS = LAYERS * 6_000
 """A pass takes this with a `cut_us` of 60."""
 
 
