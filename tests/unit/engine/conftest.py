@@ -18,7 +18,7 @@ from tests.harness.chat_models import FAMILIES, derived
 
 @pytest.fixture(autouse=True)
 def no_stragglers(monkeypatch) -> None:
-    """On a busy host, one of the ranks in this process may look several times as slow as another."""
+    """On a busy host, one rank in this process may look several times as slow as another."""
     monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
 
 
