@@ -69,6 +69,24 @@ def test_a_matrix_gives_what_its_values_say_however_many_rows(bits: int, block: 
     assert all(np.array_equal(result, results[0]) for result in results)
 
 
+def test_a_graph_feeds_each_operator_with_the_last_and_keeps_its_weights() -> None:
+    rng, graph = np.random.default_rng(0), Graph(64)
+    x = rng.standard_normal((64, 5)).T  # neither float32 nor contiguous
+    expected = x
+    for k, n in pairwise((64, 48, 32, 100)):
+        tensors, values = made(rng, "m", n, k, 32, 0)
+        graph.add("Linear", matrix=graph.matrix(Weights.made(tensors), "m", n, k), columns=n)
+        expected = expected @ values.T + tensors["m.b"]
+    assert off(graph.run(x), expected) < 1e-5
+
+
+def test_a_graph_refuses_operators_and_attributes_that_the_kernels_lack() -> None:
+    with pytest.raises(TypeError, match="no operator Softmax"):
+        Graph(64).add("Softmax")
+    with pytest.raises(TypeError, match="Linear has no attribute heads"):
+        Graph(64).add("Linear", heads=2)
+
+
 def swiglu(pairs: np.ndarray, act: Activation) -> np.ndarray:
     gate, up = pairs[:, 0::2], pairs[:, 1::2]
     if act.limit:
