@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
-from coeld.host.small_files import ROOT, text
+from coeld.host.small_files import ROOT, exists, matching, text
 
 MDNS_GROUP: Final = "224.0.0.251"
 """This destination lies outside every local subnet, so the default route applies to it."""
@@ -54,13 +54,13 @@ def local_addresses(root: Path = ROOT) -> tuple[LocalAddress, ...]:
     """Return the addresses that other machines can use, the most widely reachable first."""
     running = {name for name, state in psutil.net_if_stats().items() if state.isup}
     transient = _transient(root)
-    folder = root / "sys/class/net"
     found = []
     for label, entries in psutil.net_if_addrs().items():
         adapter = label.partition(":")[0]  # "eth0:1" is a further address of eth0
-        if adapter in running and not (folder / adapter / "brport").exists():
+        folder = f"{root}/sys/class/net/{adapter}"
+        if adapter in running and not exists(f"{folder}/brport"):
             found += [
-                LocalAddress(adapter, _kind(folder / adapter), interface)
+                LocalAddress(adapter, _kind(folder), interface)
                 for interface in map(_interface, entries)
                 if interface and not interface.is_loopback and interface.ip not in transient
             ]
@@ -140,18 +140,18 @@ def _interface(entry: Any) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface 
     return ipaddress.ip_interface((ip, ip.max_prefixlen if mask is None else int(mask).bit_count()))
 
 
-def _kind(folder: Path) -> AdapterKind:
+def _kind(folder: str) -> AdapterKind:
     """A bridge, bond or VLAN is as good as the best adapter below it."""
-    if (folder / "wireless").exists() or (folder / "phy80211").exists():
+    if exists(f"{folder}/wireless") or exists(f"{folder}/phy80211"):
         return AdapterKind.WIFI
-    if (folder / "device").exists():
+    if exists(f"{folder}/device"):
         return AdapterKind.CABLE
-    return min(map(_kind, folder.glob("lower_*")), default=AdapterKind.TUNNEL)
+    return min(map(_kind, matching(folder, "lower_*")), default=AdapterKind.TUNNEL)
 
 
 def _transient(root: Path) -> set[Ip]:
     """Return the IPv6 addresses that do not work yet, or will not last."""
-    rows = [line.split() for line in text(root / "proc/net/if_inet6").splitlines()]
+    rows = [line.split() for line in text(f"{root}/proc/net/if_inet6").splitlines()]
     return {
         ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & TRANSIENT_FLAGS
     }

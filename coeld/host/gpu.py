@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.host.small_files import ROOT, number, text
+from coeld.host.small_files import ROOT, exists, matching, number, text
 
 GPUS_MAX: Final = 16
 """At most this many GPUs are listed, which is more than any home machine has."""
@@ -22,6 +22,7 @@ JETSON_LOADS: Final = (
     "sys/devices/platform/17000000.gpu/load",
     "sys/devices/gpu.0/load",  # Nano, TX2, Xavier
 )
+DEVFREQ: Final = "sys/class/devfreq"
 JETSON_CLOCKS: Final = ("*.gpu", "*.ga10b", "*.gv11b", "*.gp10b", "*.gm20b")
 VENDORS: Final = {"0x1002": "AMD", "0x10de": "NVIDIA", "0x8086": "Intel"}
 """Maps PCI vendor ids to names."""
@@ -91,24 +92,23 @@ def _import_nvml(root: Path) -> Any:
 def _render_nodes(root: Path) -> list[Gpu]:
     """Only amdgpu reports memory. Its load is not read, since that wakes a sleeping GPU."""
     found = []
-    for device in sorted((root / "sys/class/drm").glob("renderD*/device"))[:GPUS_MAX]:
-        if vendor := VENDORS.get(text(device / "vendor")):
-            total, used = (number(device / f"mem_info_vram_{name}") for name in ("total", "used"))
+    for device in matching(root, "sys/class/drm/renderD*/device")[:GPUS_MAX]:
+        if vendor := VENDORS.get(text(f"{device}/vendor")):
+            total, used = (number(f"{device}/mem_info_vram_{name}") for name in ("total", "used"))
             own, free = (total, total - used) if total >= DEDICATED_BYTES_MIN else (None, None)
             found.append(Gpu(f"{vendor} GPU", None, own, free))
     return found
 
 
 def _jetson(root: Path) -> list[Gpu]:
-    model = text(root / "proc/device-tree/model")
-    load = next((path for name in JETSON_LOADS if (path := root / name).exists()), None)
+    model = text(f"{root}/proc/device-tree/model")
+    load = next((path for name in JETSON_LOADS if exists(path := f"{root}/{name}")), None)
     if load is None or not model:
         return []
-    devfreq = root / "sys/class/devfreq"
-    clocks = [clock for name in JETSON_CLOCKS for clock in sorted(devfreq.glob(name))]
-    hertz = number(clocks[0] / "cur_freq") if clocks else 0
-    zones = (root / "sys/class/thermal").glob("thermal_zone*")
-    heat = [number(zone / "temp", -1) for zone in zones if "gpu" in text(zone / "type").lower()]
+    clocks = [clock for name in JETSON_CLOCKS for clock in matching(root, f"{DEVFREQ}/{name}")]
+    hertz = number(f"{clocks[0]}/cur_freq") if clocks else 0
+    zones = matching(root, "sys/class/thermal/thermal_zone*")
+    heat = [number(f"{zone}/temp", -1) for zone in zones if "gpu" in text(f"{zone}/type").lower()]
     celsius = round(heat[0] / 1000) if heat and heat[0] > 0 else None
     percent = min(100, number(load) // 10)
     return [Gpu(model, percent, celsius=celsius, clock_mhz=hertz // 1_000_000 or None)]

@@ -2,8 +2,9 @@
 
 import ctypes
 import mmap
-from pathlib import Path
 from typing import Final
+
+from coeld.host.small_files import text
 
 M_ARENA_MAX: Final = -8
 MLOCK_ONFAULT: Final = 1
@@ -11,7 +12,7 @@ _mlock2 = getattr(ctypes.CDLL(None), "mlock2", None)
 
 
 def resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+    return int(text("/proc/self/statm").split()[1]) * mmap.PAGESIZE
 
 
 def give_memory_back() -> None:

@@ -42,6 +42,10 @@ def number(path: Path | str, unknown: int = 0) -> int:
         return unknown
 
 
+def exists(path: Path | str) -> bool:
+    return os.access(path, os.F_OK)
+
+
 def matching(folder: Path | str, pattern: str) -> list[str]:
     return sorted(glob.glob(f"{glob.escape(str(folder))}/{pattern}"))
 

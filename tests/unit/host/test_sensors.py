@@ -16,11 +16,13 @@ import pytest
 from coeld.agent.api.monitoring.metrics import exposition
 from coeld.agent.checks import machine
 from coeld.host import small_files
+from coeld.host.address import local_addresses
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
 from coeld.host.clock import HeatSensor, allowed_mhz, strained
 from coeld.host.disk import read_mb_per_s
 from coeld.host.gpu import Gpu, GpuSensor
+from coeld.host.heap import resident_bytes
 from coeld.host.memory import anonymous_bytes, read_memory
 from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
 from tests.harness.swarm_status import member, swarm
@@ -476,7 +478,7 @@ def test_unknown_memory_pressure_is_not_reported_as_zero(tmp_path: Path, psi: bo
     assert ("memory_pressure_ratio 0" in exposition(swarm(member(0)) | {"sensors": found})) == psi
 
 
-def test_a_sample_interns_no_strings(tmp_path: Path, monkeypatch) -> None:
+def test_what_is_polled_interns_no_strings(tmp_path: Path, monkeypatch) -> None:
     groups = {"proc/self/cgroup": "0::/a\n", "sys/fs/cgroup/a/memory.max": "4000000000\n"}
     tree(tmp_path, PI | LAPTOP | groups | {"proc/meminfo": MEMINFO, "store/format": ""})
     sampled, interned = sensors(tmp_path), []
@@ -484,4 +486,7 @@ def test_a_sample_interns_no_strings(tmp_path: Path, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("sys.intern", lambda text: interned.append(text) or text)
         sampled.sample(engine_pid=1)
+        sampled.status()
+        local_addresses()
+        resident_bytes()
     assert interned == []
