@@ -19,14 +19,21 @@ log = logging.getLogger(__name__)
 async def log_verdicts(
     status: Callable[[], Awaitable[dict[str, Any]]], changed: asyncio.Event
 ) -> None:
-    """Run until cancelled. `changed` is set when the verdict may have changed."""
-    logged = ""
+    """Run until cancelled. `changed` is set when the verdict may have changed.
+
+    Each step of a start is logged once: a joining device fetches and loads by turns, in batches.
+    """
+    last = ""
+    steps: set[str] = set()
     while True:
         await asyncio.sleep(SETTLE_S)
         changed.clear()
         verdict = Verdict(**(await status())["verdict"])
-        if verdict.headline != logged:
-            logged = verdict.headline
-            log.info("%s", f"{logged} {verdict.remedy}".rstrip())
-        if verdict.state != "starting":
+        if verdict.headline != last and verdict.headline not in steps:
+            log.info("%s", f"{verdict.headline} {verdict.remedy}".rstrip())
+        last = verdict.headline
+        if verdict.state == "starting":
+            steps.add(last)
+        else:
+            steps.clear()
             await wait_at_most(changed, IDLE_S)
