@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import SkipTest
 
 from coeld.settings.network import Broker
+from lab.daemons.driver import free_ports
 
 MOSQUITTO = shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
 
@@ -18,8 +19,7 @@ class Mosquitto:
 
     def __init__(self, folder: Path, extra: str = "allow_anonymous true") -> None:
         """`extra`: more lines of its configuration."""
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            self.port = server.getsockname()[1]
+        (self.port,) = free_ports(1)
         self.url = f"mqtt://127.0.0.1:{self.port}"
         self.brokers = (Broker("127.0.0.1", self.port),)
         self.config = folder / f"mosquitto-{self.port}.conf"

@@ -19,13 +19,13 @@ import pytest
 from coeld.agent.api.server.sockets import IN_PODMAN
 from coeld.host.address import local_addresses
 from lab.daemons.agents import UnixConnection, running, serving
+from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.swarm
 
-with socket.create_server(("127.0.0.1", 0)) as free:
-    PORT = free.getsockname()[1]
+(PORT,) = free_ports(1)
 PAGE = "https://notes.example"
 FOREIGN = "https://chat.example"
 

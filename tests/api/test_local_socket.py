@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 
 from lab.daemons.agents import UnixConnection, running, serving
+from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.swarm
 
-with socket.create_server(("127.0.0.1", 0)) as free:
-    TCP_PORT = free.getsockname()[1]
+(TCP_PORT,) = free_ports(1)
 
 
 @pytest.fixture(scope="module")

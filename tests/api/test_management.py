@@ -1,7 +1,6 @@
 """Installing and removing models over HTTP and in the page, from a stand-in hub."""
 
 import json
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from coeld.importing.sources.hub_reference import parse_reference
 from coeld.store.staging import unfinished
 from coeld.store.store import Store
 from lab.daemons.agents import running, serving
+from lab.daemons.driver import free_ports
 from lab.daemons.hub_server import Hub, running_hub
 from lab.daemons.several_models import streaming
 from lab.models.tiny_checkpoints import write_folder
@@ -25,8 +25,7 @@ from tests.harness.browser import FOUND, Browser
 
 pytestmark = pytest.mark.swarm
 
-with socket.create_server(("127.0.0.1", 0)) as free:
-    PORT = free.getsockname()[1]
+(PORT,) = free_ports(1)
 URL = f"http://127.0.0.1:{PORT}"
 PAGE = "https://notes.example"
 REMOTE = {"X-Forwarded-For": "192.0.2.7"}

@@ -1,7 +1,6 @@
 """The page in a real browser, served by a real device."""
 
 import json
-import socket
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +9,7 @@ import pytest
 
 from coeld.agent.api.server.page import FILES
 from lab.daemons.agents import running, serving
+from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 from tests.harness.browser import FOUND, STRANGE_NAME, Browser
@@ -17,10 +17,7 @@ from tests.harness.swarm_status import member, swarm
 
 pytestmark = pytest.mark.swarm
 BYTES_MAX = 150_000
-
-
-with socket.create_server(("127.0.0.1", 0)) as free:
-    PORT = free.getsockname()[1]
+(PORT,) = free_ports(1)
 
 
 @pytest.fixture(scope="module")
@@ -37,11 +34,6 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
 @pytest.fixture
 def url(device: Device) -> str:
     return f"http://127.0.0.1:{PORT}/"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return int(free.getsockname()[1])
 
 
 @pytest.fixture
@@ -280,7 +272,7 @@ def test_where_a_key_is_wanted_the_page_asks_for_it_once(
 
 
 def test_a_swarm_without_a_model_says_what_to_do(tmp_path: Path, browser: Browser) -> None:
-    port = free_port()
+    (port,) = free_ports(1)
     one = Device(tmp_path / "one", tmp_path / "empty", api={"tcp_port": port})
     with running(one):
         one.wait(lambda status: bool(status["engine"]["trouble"]))
@@ -405,7 +397,7 @@ def test_formulas_become_mathml_without_links_styles_or_markup(url: str, browser
 @pytest.mark.slow
 def test_an_owner_gets_a_phone_in_and_invites_a_device(tmp_path: Path, browser: Browser) -> None:
     """The first invitation restarts the agent with a swarm key, so this has a device of its own."""
-    port = free_port()
+    (port,) = free_ports(1)
     url = f"http://{STRANGE_NAME}:{port}/"
     one = Device(tmp_path / "one", tmp_path / "empty", api={"tcp_port": port})
     with running(one):

@@ -14,6 +14,7 @@ import pytest
 from coeld.errors import StartError
 from coeld.settings.network import Broker
 from lab.daemons.agents import running, serving
+from lab.daemons.driver import free_ports
 from lab.daemons.mosquitto import Mosquitto
 from tests.fakes.agents import Device
 from tests.fakes.bus import Station, eventually, linked
@@ -224,10 +225,10 @@ def test_a_guarded_broker_wants_tls_and_a_password(tmp_path: Path, certificates:
 def test_everything_works_over_ipv6(tmp_path: Path) -> None:
     """Embedded brokers, data ports and the fetching of weights by a device that has none."""
     try:
-        with socket.create_server(("::1", 0), family=socket.AF_INET6) as server:
-            port = server.getsockname()[1]
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
+    (port,) = free_ports(1)
     install(tmp_path / "store")
     network = {"host": "::1", "mqtt_port": port}
     first = Device(tmp_path / "d0", tmp_path / "store", network=network)

@@ -1,6 +1,5 @@
 """A real device with a real model, for programs as people have them."""
 
-import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +8,7 @@ import pytest
 
 from coeld.store.store import Store
 from lab.daemons.agents import serving
+from lab.daemons.driver import free_ports
 from tests.conftest import GRANITE, REAL_MODEL
 from tests.fakes.agents import Device
 
@@ -17,8 +17,7 @@ COMMAND = (sys.executable, "-m", "coeld", "up", "--config")
 
 def serve(folder: Path, store: Store, model: str, budget_mb: int, context: int) -> Iterator[str]:
     """Run a daemon and yield its address, http://127.0.0.1:PORT."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     one = Device(
         folder / "one",
         store.root,

@@ -5,7 +5,6 @@ The tiny model's answers mean nothing, but their likelihood depends on every pix
 
 import base64
 import json
-import socket
 import textwrap
 from collections.abc import Iterator
 
@@ -19,6 +18,7 @@ from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.images import IMAGES_MAX
 from lab.daemons.agents import running, serving
+from lab.daemons.driver import free_ports
 from lab.models.tiny_vision import IMAGES, image_file, write_seeing
 from tests.api.test_page import ANSWERED
 from tests.clients.conftest import COMMAND
@@ -45,8 +45,7 @@ def device(tmp_path_factory) -> Iterator[Device]:
             main([*words, *["--slices", "2"] * (name == "blind"), "--store", f"{folder}/store"])
             == 0
         )
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     settings = {
         "api": {"tcp_port": port},
         "memory": {"budget_mb": 100},

@@ -1,6 +1,5 @@
 """Real agents with `model.install`, and a stand-in hub that counts what is downloaded."""
 
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from coeld.importing.sources.chunked_file import CHUNK_BYTES
 from coeld.store.staging import unfinished
 from coeld.store.store import Store
 from lab.daemons.agents import DAEMON, running, serving
+from lab.daemons.driver import free_ports
 from lab.daemons.hub_server import Hub, running_hub
 from lab.daemons.several_models import coeld, streaming
 from lab.models.tiny_gguf import write_tiny_llama
@@ -30,10 +30,7 @@ def hub(tiny_gguf: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
 
 def swarm(folder: Path, count: int, *install: object) -> list[Device]:
     """Identical devices that have each other as neighbours."""
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [listener.getsockname()[1] for listener in listeners]
-    for listener in listeners:
-        listener.close()
+    ports = free_ports(count)
     return [
         Device(
             folder / f"d{number}",

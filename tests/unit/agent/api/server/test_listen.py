@@ -17,6 +17,7 @@ from starlette.responses import StreamingResponse
 from coeld.agent.api.server import sockets
 from coeld.agent.api.server.sockets import Caller, caller_of, open_tcp, open_tcp_sockets, open_unix
 from coeld.errors import StartError
+from lab.daemons.driver import free_ports
 
 
 def test_the_socket_is_for_user_and_group_only(tmp_path: Path) -> None:
@@ -124,8 +125,7 @@ def test_the_addresses_of_a_connection_say_whether_it_is_local(
     ],
 )
 def test_localhost_is_served_in_both_families(hosts: list[str], bound: list[str]) -> None:
-    with open_tcp(0) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     with contextlib.ExitStack() as stack:
         sockets = map(stack.enter_context, open_tcp_sockets(port, hosts))
         assert [sock.getsockname()[:2] for sock in sockets] == [(host, port) for host in bound]
@@ -134,7 +134,7 @@ def test_localhost_is_served_in_both_families(hosts: list[str], bound: list[str]
 def test_another_program_on_ipv6_is_named_and_stops_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with open_tcp(0, "::1") as other:
+    with open_tcp(*free_ports(1), "::1") as other:
         (sock,) = open_tcp_sockets(other.getsockname()[1], ["127.0.0.1"])
         sock.close()
     assert "another program listens on [::1]" in caplog.text
