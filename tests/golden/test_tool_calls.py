@@ -36,7 +36,7 @@ def ask(granite_store) -> Callable[..., CollectedAnswer]:
     return answer
 
 
-@pytest.mark.parametrize("choice", ["auto", "required"])
+@pytest.mark.parametrize("choice", ["auto", pytest.param("required", marks=pytest.mark.slow)])
 def test_two_cities_give_two_calls(ask, choice: str) -> None:
     heard = ask("What time is it in Lima and in Cairo?", tools=TOOLS, tool_choice=choice)
     assert heard.calls == [("get_time", {"city": "Lima"}), ("get_time", {"city": "Cairo"})]

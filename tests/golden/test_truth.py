@@ -111,7 +111,7 @@ def shared(lots) -> dict[NodeId, list[Lot]]:
     }
 
 
-@pytest.mark.parametrize("prompts", [3, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("prompts", [1, pytest.param(10, marks=pytest.mark.slow)])
 def test_three_devices_say_what_one_device_says(real_store, prompts: int) -> None:
     """64 greedy tokens of each prompt: all the same, because all the bits are the same."""
     manifest = real_store.manifest(REAL_MODEL)

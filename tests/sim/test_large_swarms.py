@@ -23,6 +23,7 @@ from coeld.swarm.sim.observe import Observer, all_met, moves, same_view
 from coeld.swarm.sim.scenario import SimPlan, simulate
 from coeld.swarm.sim.world import MODEL, World
 from coeld.ui.render.pictures import simulation_timeline
+from tests.harness.seeds import seeds
 
 NODES = 100
 ENGINES = 4
@@ -45,9 +46,7 @@ def swarm(seed: int) -> World:
     return world
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
-)
+@pytest.mark.parametrize("seed", seeds(range(20), quick=1))
 def test_a_hundred_devices_keep_every_promise_under_faults_and_agree_once_healed(seed: int) -> None:
     rng = Random(f"faults/{seed}")
     faults = Faults(

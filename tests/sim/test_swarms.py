@@ -167,9 +167,7 @@ def test_a_swarm_at_rest_is_quiet() -> None:
         assert (device.sent_bytes - sent) / 10 <= 8_000
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 20))]
-)
+@pytest.mark.parametrize("seed", seeds(range(20), quick=1))
 def test_eight_devices_under_random_faults_break_no_promise_and_heal(seed: int) -> None:
     rng = Random(seed)
     specs = [

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from coeld.engine.sampler import Sampling, choose
+from tests.harness.seeds import seeds
 
 
 def draws(logits, sampling: Sampling, count: int) -> set[int]:
@@ -105,7 +106,7 @@ def candidates(logits, sampling: Sampling) -> set[int]:
     return set(order[:kept].tolist())
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(range(60), quick=16))
 def test_large_vocabularies_have_the_same_candidates_as_small_ones(seed: int) -> None:
     """Not all of these are sorted: some have many equals, and some are flat or steep."""
     random = np.random.default_rng(seed)

@@ -29,6 +29,7 @@ from lab.engines.span_devices import (
     routed,
     table,
 )
+from tests.harness.seeds import seeds
 
 
 @pytest.fixture
@@ -109,7 +110,7 @@ def test_a_replay_stops_before_the_stages_that_have_its_tokens(three, device) ->
     assert len(request.stalls_s) == 1
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(range(12), quick=4))
 def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(
     device, monkeypatch, seed: int
 ) -> None:

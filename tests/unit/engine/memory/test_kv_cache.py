@@ -12,6 +12,7 @@ from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page_layout import OS_PAGE
 from coeld.errors import CacheFull
 from coeld.host.heap import give_memory_back, resident_bytes
+from tests.harness.seeds import seeds
 
 
 def share_of(kv: KVCache, manifest, layers=slice(None), saved=range(0)):
@@ -42,7 +43,7 @@ def pages_below(page) -> list:
     return [each for child in page.children for each in (child, *pages_below(child))]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(range(30), quick=8))
 def test_a_sequence_always_finds_its_own_prefix_and_every_byte_is_counted(tiny, seed) -> None:
     rng, kv, live, history = Random(seed), KVCache(tiny), {}, [[]]
     share = share_of(kv, tiny)

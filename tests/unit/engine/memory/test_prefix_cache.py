@@ -23,6 +23,7 @@ from lab.engines.span_devices import (
     released,
     routed,
 )
+from tests.harness.seeds import seeds
 
 SYSTEM = random_tokens(Random(0), 2 * PAGE_TOKENS + 9)
 
@@ -85,7 +86,7 @@ def test_a_request_that_forbids_it_neither_uses_the_cache_nor_leaves_anything(sw
     assert (turn(swarm[0], SYSTEM).reused, swarm[0].ask(6, SYSTEM).reused) == (0, 0)
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", seeds(range(15), quick=4))
 def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(device, seed) -> None:
     rng, devices, alone = Random(seed), [device(node) for node in (A, B, C)], device(D)
     said = [[*SYSTEM[: rng.randrange(140)], *random_tokens(rng, 9)] for _ in range(3)]
