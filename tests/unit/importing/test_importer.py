@@ -166,7 +166,7 @@ def test_a_bad_weight_in_the_last_layer_leaves_no_model(tmp_path: Path) -> None:
 # Interruption
 
 CHILD = """
-import signal, sys
+import signal, sys, time
 from pathlib import Path
 from coeld.store.store import Store
 from lab.models.importing import import_file
@@ -176,7 +176,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background
 def stop_at_layer_3(done, total, what):
     if what == "layer 3":
         print(what, flush=True)
-        signal.pause()
+        while True:  # signal.pause() would miss a SIGINT that arrives just before it blocks
+            time.sleep(0.01)
 
 import_file(Store(Path(sys.argv[1])), Path(sys.argv[2]), "x", stop_at_layer_3)
 """
@@ -198,10 +199,13 @@ def test_an_interrupted_import_goes_on_and_ends_with_the_same_hash(
         cwd=ROOT,
     )
     with child:
-        assert child.stdout is not None
-        assert child.stdout.readline() == b"layer 3\n"
-        child.send_signal(stop)
-        assert child.wait() != 0
+        try:
+            assert child.stdout is not None
+            assert child.stdout.readline() == b"layer 3\n"
+            child.send_signal(stop)
+            assert child.wait(timeout=60) == -stop
+        finally:
+            child.kill()
     assert store.names() == []
     assert list(store.partial.glob("*.tmp")) == []
 
