@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
 
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.tasks import run_until, wait_at_most
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.agent.weights.disk_budget import DiskBudget
@@ -41,6 +41,9 @@ from coeld.swarm.update.disk import Wanted
 
 POLL_S: Final = 1.0
 """An idle device checks this often whether there is something to fetch."""
+PARTIAL_LOAD_S: Final = 3.0
+"""During a long download, the lots that have arrived are loaded this often. The swarm sees that as
+progress, so an answer that needs them waits beyond `engine.patience_s`."""
 RETRY_S: Final = 5.0
 """A background job that has failed pauses this long."""
 PATIENCE_S: Final = 30.0
@@ -131,8 +134,8 @@ class ModelSync:
     def load(
         self, model: ModelDemand, lots: tuple[Lot, ...], form: LotForm = LotForm.RESIDENT
     ) -> None:
-        """Have these lots loaded in that form as soon as all their blobs are here. Those that are
-        here already do not wait for earlier orders."""
+        """Have these lots loaded in that form as their blobs arrive. If all are here already, they
+        do not wait for earlier orders."""
         with contextlib.suppress(ModelError):  # `_next_order` meets it again, and reports it
             if not self._downloader.missing(self._index.blobs_of(model, lots)):
                 self._load(lots, form)
@@ -174,15 +177,30 @@ class ModelSync:
         """Fetch and load the first order's lots. `forget` may drop the order meanwhile."""
         order = self._orders[0]
         lots, form = order
+
+        def is_current() -> bool:
+            return bool(self._orders) and self._orders[0] is order
+
+        async def load_arrived() -> None:
+            nonlocal lots
+            while True:
+                await asyncio.sleep(PARTIAL_LOAD_S)
+                blobs = dict(zip(lots, self._index.blobs_of(model, lots), strict=True))
+                arrived = [lot for lot in lots if not self._downloader.missing([blobs[lot]])]
+                if 0 < len(arrived) < len(lots) and is_current():
+                    self._load(arrived, form)
+                    lots = tuple(sorted({*lots} - {*arrived}))
+
         try:
             missing = self._downloader.missing(self._index.blobs_of(model, lots))
-            await self._downloader.fetch(missing, model.model, f"{len(missing)} experts")
+            download = self._downloader.fetch(missing, model.model, f"{len(missing)} experts")
+            await run_until(load_arrived(), download)
         except (CoeldError, OSError) as exc:
             self._emit(LoadFailed(lots, str(exc)))
         else:
-            if self._orders and self._orders[0] is order:
+            if is_current():
                 self._load(lots, form)
-        if self._orders and self._orders[0] is order:
+        if is_current():
             self._orders.popleft()
 
     async def _background_step(self, opened: ModelDemand) -> bool:

@@ -11,6 +11,7 @@ from coeld.agent.http_client import HttpPeer
 from coeld.agent.weights import exchange, sync
 from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.sync import ModelSync
+from coeld.errors import FetchFailed
 from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
 from coeld.store.store import Store
@@ -116,6 +117,37 @@ def test_lots_that_were_won_are_fetched_before_they_are_loaded(tmp_path, tiny_st
     assert device.loaded == [LOTS, LOTS[:1]]
     assert all(device.store.has(tiny.experts[lot.layer][lot.expert]) for lot in LOTS)
     assert not device.store.has(tiny.experts[1][0])  # no room was to spare
+
+
+@pytest.mark.parametrize("completes", [True, False])
+def test_a_long_download_loads_the_lots_that_have_arrived(
+    tmp_path, tiny_store, tiny, monkeypatch, completes
+) -> None:
+    monkeypatch.setattr(sync, "PARTIAL_LOAD_S", 0.01)
+    device = Device(tmp_path)
+    with_trunk(device, tiny_store, tiny)
+    fetch_blob = exchange._FetchQueue._fetch_blob
+
+    async def main() -> None:
+        loaded = asyncio.Event()
+        device.weights._load = lambda lots, _form: (device.loaded.append((*lots,)), loaded.set())
+
+        async def second_waits_for_a_load(queue, ref, connection) -> None:
+            if ref == tiny.experts[2][1]:
+                await loaded.wait()
+                if not completes:
+                    raise FetchFailed("it is gone")
+            await fetch_blob(queue, ref, connection)
+
+        monkeypatch.setattr(exchange._FetchQueue, "_fetch_blob", second_waits_for_a_load)
+        async with holding(tiny_store) as (holder, _server):
+            device.holders = [(tiny.release, holder)]
+            device.weights.load(tiny.demand(), LOTS[::-1])
+            await device.until(lambda: device.loaded[1:] or device.events)
+
+    asyncio.run(main())
+    assert device.loaded == ([LOTS[:1], LOTS[1:]] if completes else [LOTS[:1]])
+    assert [event.lots for event in device.events] == ([] if completes else [LOTS[1:]])
 
 
 def test_what_a_model_cannot_be_opened_without_is_fetched_again(tmp_path, tiny_store, tiny) -> None:
