@@ -5,6 +5,7 @@ store has a budget: to make room for lots that were won, and when the store exce
 coeld.swarm.update.disk decides which may go.
 """
 
+import asyncio
 import logging
 from collections.abc import Callable
 from random import Random
@@ -18,6 +19,8 @@ from coeld.swarm.update.disk import StoredBlob, Wanted
 
 RESERVE_BYTES: Final = 64 << 20
 """Every download leaves this much free on the disk."""
+DELETE_BATCH: Final = 16
+"""A thread deletes this many files at a time. A shutdown waits for one batch."""
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +45,8 @@ class DiskBudget:
         self._wanted = wanted
         self._rng = Random()
         self.deleted_bytes = 0
+        self.deleting: frozenset[str] = frozenset()
+        """These blobs, by sha256, are being deleted and must not be loaded."""
 
     def room_bytes(self) -> int:
         """Return the space that is available for optional copies."""
@@ -50,29 +55,29 @@ class DiskBudget:
             return free
         return min(free, self.limit_bytes - self._store.used_bytes())
 
-    def require(self, size_bytes: int) -> None:
+    async def require(self, size_bytes: int) -> None:
         """Make sure that a download fits both the budget and the disk. Raises DiskFull."""
-        self.make_room(size_bytes)
+        await self.make_room(size_bytes)
         self._store.require_free(size_bytes + RESERVE_BYTES)
 
-    def make_room(self, more_bytes: int) -> None:
+    async def make_room(self, more_bytes: int) -> None:
         """Delete copies until that much fits the budget. Raises DiskFull if too few may go."""
         if not self.limit_bytes:
             return
         excess = self._store.used_bytes() + more_bytes - self.limit_bytes
         if excess > 0:
-            excess -= self._delete(excess)
+            excess -= await self._delete(self._choose(excess))
         if excess > 0:
             raise DiskFull(
                 f"{more_bytes} bytes of weights do not fit: {excess} too many for device.disk_mb, "
                 "and nothing more may be deleted. Raise it, or remove a model that is not served."
             )
 
-    def _delete(self, excess_bytes: int) -> int:
-        """Delete copies of that size, or all that may go. Returns the bytes. Raises ModelError."""
+    def _choose(self, excess_bytes: int) -> list[StoredBlob]:
+        """Return copies of that size, or all that may go. Raises ModelError."""
         manifest = self._index.manifest
         if manifest is None:
-            return 0
+            return []
         own = manifest.name, manifest.hash
         others = [each for each in self._store.models() if (each.name, each.hash) != own]
         used = {ref.sha256 for other in others for ref in other.blobs()}
@@ -85,10 +90,22 @@ class DiskBudget:
         blobs = [StoredBlob(ref.sha256, ref.bytes, self._index.lots[ref.sha256]) for ref in here]
         table = manifest.ngram_table.parts if manifest.ngram_table else ()
         parts = {at: StoredBlob(r.sha256, r.bytes, ()) for at, r in enumerate(table) if is_own(r)}
-        deleted = self._wanted().to_delete(blobs, excess_bytes, parts)
-        size = sum(blob.bytes for blob in deleted)
-        if deleted:
-            self._store.delete(blob.sha256 for blob in deleted)
-            self.deleted_bytes += size
-            log.info("deleted %d copies (%.0f MB) that others serve", len(deleted), size / 1e6)
+        return self._wanted().to_delete(blobs, excess_bytes, parts)
+
+    async def _delete(self, blobs: list[StoredBlob]) -> int:
+        """Delete in a thread, because a busy disk takes seconds and must not delay heartbeats.
+        Returns the bytes. Raises ModelError."""
+        if not blobs:
+            return 0
+        names = [blob.sha256 for blob in blobs]
+        self.deleting = frozenset(names)
+        try:
+            with self._store.lock():
+                for at in range(0, len(names), DELETE_BATCH):
+                    await asyncio.to_thread(self._store.delete, names[at : at + DELETE_BATCH])
+        finally:
+            self.deleting = frozenset()
+        size = sum(blob.bytes for blob in blobs)
+        self.deleted_bytes += size
+        log.info("deleted %d copies (%.0f MB) that others serve", len(blobs), size / 1e6)
         return size

@@ -83,8 +83,10 @@ class Downloader:
         return min(download.size_bytes, self.rate.taken_bytes - download.taken_before_bytes)
 
     def missing(self, refs: Iterable[BlobRef]) -> list[BlobRef]:
-        """Return the blobs that the store lacks, each once."""
-        return list({ref.sha256: ref for ref in refs if not self._store.has(ref)}.values())
+        """Return the blobs that the store lacks or is deleting, each once."""
+        deleting = self._budget.deleting
+        lacking = (ref for ref in refs if ref.sha256 in deleting or not self._store.has(ref))
+        return list({ref.sha256: ref for ref in lacking}.values())
 
     async def manifest(self, model: ModelHash) -> Manifest:
         """Fetch the manifest of that version. Raises FetchFailed."""
@@ -102,7 +104,7 @@ class Downloader:
         if not refs:
             return
         size = sum(ref.bytes for ref in refs)
-        self._budget.require(size)
+        await self._budget.require(size)
         peers = self._peers_with(model)
         sources = ", ".join(sorted({peer.name or peer.host for peer in peers})[:HOSTS_SHOWN])
         self._current = _Download(

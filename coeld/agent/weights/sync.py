@@ -237,7 +237,7 @@ class ModelSync:
         assert opened is not None
         if job is _SyncJob.COLLECT:
             self._index.use(opened)
-            self.budget.make_room(0)
+            await self.budget.make_room(0)
             return False
         if job is _SyncJob.UPGRADE:
             return await self._upgrader.step(opened)

@@ -1,6 +1,7 @@
 """What an agent fetches and when: orders of the node first, a model for who has none, the rest."""
 
 import asyncio
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -287,6 +288,42 @@ def test_room_for_what_was_won_is_made_of_copies_or_the_load_fails(
     (event,) = device.events
     assert isinstance(event, LoadFailed)
     assert "device.disk_mb" in event.why
+
+
+def test_the_loop_runs_during_a_deletion_and_does_not_load_what_is_being_deleted(
+    tmp_path, tiny_store, tiny, monkeypatch
+) -> None:
+    needed = sum(ref.bytes for ref in tiny.trunk_blobs() + tiny.text_blobs())
+    copy = tiny.experts[0][0]
+    device = Device(tmp_path, disk_bytes=needed + copy.bytes)
+    with_trunk(device, tiny_store, tiny)
+    with device.store.lock():
+        device.store.put(tiny_store.blob_path(copy).read_bytes())
+    device.swarm = Wanted(frozenset(), (), dict.fromkeys(LOTS, 1))
+    delete, ordered = device.store.delete, threading.Event()
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+
+        def order_the_copy() -> None:
+            device.weights.load(tiny.demand(), LOTS[:1])
+            ordered.set()
+
+        def slow_delete(names) -> None:
+            if not ordered.is_set():
+                loop.call_soon_threadsafe(order_the_copy)
+                assert ordered.wait(10)
+            delete(names)
+
+        monkeypatch.setattr(device.store, "delete", slow_delete)
+        async with holding(tiny_store) as (holder, _server):
+            device.holders = [(tiny.release, holder)]
+            device.weights.load(tiny.demand(), LOTS[1:])
+            await device.until(lambda: device.loaded[1:])
+
+    asyncio.run(main())
+    assert device.loaded == [LOTS[1:], LOTS[:1]]
+    assert device.store.has(copy)
 
 
 def test_what_only_one_other_device_serves_is_copied_first_and_the_budget_is_kept(
