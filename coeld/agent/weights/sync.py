@@ -70,6 +70,13 @@ class _JobState:
     error: str = ""
 
 
+@dataclass(slots=True, eq=False)
+class _LoadOrder:
+    lots: tuple[Lot, ...]
+    """The lots that the engine has not been told to load yet."""
+    form: LotForm
+
+
 class ModelSync:
     """Works while `run` runs. The other methods may be called at any time in the same loop."""
 
@@ -94,7 +101,7 @@ class ModelSync:
         self._wanted = wanted
         self._load = load
         self._emit = emit
-        self._orders: deque[tuple[tuple[Lot, ...], LotForm]] = deque()
+        self._orders: deque[_LoadOrder] = deque()
         self._ordered = asyncio.Event()
         self._jobs: dict[_SyncJob, _JobState] = {}
         self._index = BlobIndex(store)
@@ -140,7 +147,7 @@ class ModelSync:
             if not self._downloader.missing(self._index.blobs_of(model, lots)):
                 self._load(lots, form)
                 return
-        self._orders.append((lots, form))
+        self._orders.append(_LoadOrder(lots, form))
         self._ordered.set()
 
     def forget(self) -> None:
@@ -176,32 +183,27 @@ class ModelSync:
     async def _next_order(self, model: ModelDemand) -> None:
         """Fetch and load the first order's lots. `forget` may drop the order meanwhile."""
         order = self._orders[0]
-        lots, form = order
-
-        def is_current() -> bool:
-            return bool(self._orders) and self._orders[0] is order
-
-        async def load_arrived() -> None:
-            nonlocal lots
-            while True:
-                await asyncio.sleep(PARTIAL_LOAD_S)
-                blobs = dict(zip(lots, self._index.blobs_of(model, lots), strict=True))
-                arrived = [lot for lot in lots if not self._downloader.missing([blobs[lot]])]
-                if 0 < len(arrived) < len(lots) and is_current():
-                    self._load(arrived, form)
-                    lots = tuple(sorted({*lots} - {*arrived}))
-
         try:
-            missing = self._downloader.missing(self._index.blobs_of(model, lots))
+            missing = self._downloader.missing(self._index.blobs_of(model, order.lots))
             download = self._downloader.fetch(missing, model.model, f"{len(missing)} experts")
-            await run_until(load_arrived(), download)
+            await run_until(self._load_arrived(model, order), download)
         except (CoeldError, OSError) as exc:
-            self._emit(LoadFailed(lots, str(exc)))
+            self._emit(LoadFailed(order.lots, str(exc)))
         else:
-            if is_current():
-                self._load(lots, form)
-        if is_current():
+            if order in self._orders:
+                self._load(order.lots, order.form)
+        if order in self._orders:
             self._orders.popleft()
+
+    async def _load_arrived(self, model: ModelDemand, order: _LoadOrder) -> None:
+        """Load the order's lots as their blobs arrive, until cancelled."""
+        while True:
+            await asyncio.sleep(PARTIAL_LOAD_S)
+            blobs = zip(order.lots, self._index.blobs_of(model, order.lots), strict=True)
+            arrived = [lot for lot, blob in blobs if not self._downloader.missing([blob])]
+            if 0 < len(arrived) < len(order.lots) and order in self._orders:
+                self._load(arrived, order.form)
+                order.lots = tuple(sorted({*order.lots} - {*arrived}))
 
     async def _background_step(self, opened: ModelDemand) -> bool:
         """Run the most urgent job that has something to do. Returns False if none has."""
