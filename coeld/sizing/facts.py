@@ -285,10 +285,13 @@ class ModelDemand:
     def servable_bytes(self, room_bytes: int, disk_bytes: int) -> int:
         """Return the bytes of lots that a device can serve with this much memory beside the trunk,
         if it offloads experts to a store of `disk_bytes`."""
-        shared = self.trunk_bytes + self.layers * self.experts * self.carried_bytes
         by_memory = (room_bytes - self.pool_bytes_min) // max(1, self.carried_bytes)
-        by_disk = (disk_bytes - shared) // max(1, self.expert_bytes)
-        return max(room_bytes, min(by_memory, by_disk) * self.lot_bytes)
+        return max(room_bytes, min(by_memory * self.lot_bytes, self.storable_bytes(disk_bytes)))
+
+    def storable_bytes(self, disk_bytes: int) -> int:
+        """Return the bytes of lots whose experts fit a store, beside what every device keeps."""
+        shared = self.trunk_bytes + self.layers * self.experts * self.carried_bytes
+        return (disk_bytes - shared) // max(1, self.expert_bytes) * self.lot_bytes
 
     def requantizable_bytes(self, room_bytes: int) -> int:
         """Return the stored bytes of the lots that fit in a room once they are requantized."""

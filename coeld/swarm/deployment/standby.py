@@ -2,7 +2,7 @@
 
 A block is divided among several devices, so that none needs much spare memory and all of them
 rebuild its KV cache at the same time. The other ranks of a group come first: they have the saved
-inputs. A device only needs room for the loss of one other.
+inputs. A device only needs memory for the loss of one other, but its store holds all its standby.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,15 +29,23 @@ def standby_for(
     owned = shares(blocks, demand.experts)
     used = {node: demand.bytes_of(lots, requantized) for node, lots in owned.items()}
     spare = {node: _spare_bytes(fleet, used) for node in owned}
+    stores = {
+        node: demand.storable_bytes(device.disk_bytes) - demand.bytes_of(owned.get(node, 0))
+        for node, device in fleet.devices.items()
+        if device.disk_bytes
+    }
     found = []
     for block in blocks:
         candidates = _candidates(fleet, blocks, block)
         rooms = spare[block.device]
-        tries = (_divided(fleet, block, nodes, room) for room in rooms for nodes in candidates)
+        stored = [{n: min(size, stores.get(n, size)) for n, size in r.items()} for r in rooms]
+        limits = [*stored, rooms[-1]]  # a standby that must be downloaded is better than none
+        tries = (_divided(fleet, block, nodes, room) for room in limits for nodes in candidates)
         found.append(next(filter(None, tries), ()))
         for node, lots in shares(found[-1], demand.experts).items():
-            for room in rooms:
-                room[node] -= demand.bytes_of(lots)
+            for room in *rooms, stores:
+                if node in room:
+                    room[node] -= demand.bytes_of(lots)
     return tuple(found)
 
 

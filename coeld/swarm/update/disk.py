@@ -45,14 +45,16 @@ class Wanted(NamedTuple):
         """Return blobs to delete, in order, to free `excess_bytes` or as much as is allowed.
 
         Only blobs that other devices serve may go, because a device never deletes what it serves.
-        Those with more copies go first, and among equals the last. `blobs` come in an order
-        specific to this device, so that small disks keep different parts.
+        This device's standby goes after the others. Those with more copies go first, and among
+        equals the last. `blobs` come in an order specific to this device, so that small disks keep
+        different parts.
 
         Parts of the n-gram table that remain on two disks go before the experts. Those that remain
         on one go last: that this device can load its share matters more than their second copy.
         """
         able = [blob for blob in blobs if not any(lot in self.kept for lot in blob.lots)]
         able.sort(key=lambda blob: self.copies(blob.lots))
+        able.sort(key=lambda blob: not any(lot in self.standby for lot in blob.lots))
         experts = [blob for blob in reversed(able) if self.copies(blob.lots) > 0]
         parts = table_parts or {}
         spare = {at: parts[at] for at in self.table.deletable(parts, COPIES)}

@@ -15,7 +15,7 @@ def blob(number: int, *lots: Lot, size: int = 10) -> StoredBlob:
 
 
 def by_the_rules(blobs: list[StoredBlob], wanted: Wanted, excess: int) -> list[StoredBlob]:
-    """One after the other: of those that may go the one that is held most often, then the last."""
+    """One at a time, of those that may go: not a standby, then held most often, then the last."""
     left, gone = list(blobs), []
     while excess > 0:
         worst = None
@@ -25,8 +25,9 @@ def by_the_rules(blobs: list[StoredBlob], wanted: Wanted, excess: int) -> list[S
                 copies = min(copies, wanted.servers.get(lot, 0))
                 if lot in wanted.kept:
                     copies = 0
-            if copies and (worst is None or copies >= worst[0]):
-                worst = copies, each
+            rank = {*each.lots}.isdisjoint(wanted.standby), copies
+            if copies and (worst is None or rank >= worst[0]):
+                worst = rank, each
         if worst is None:
             break
         left.remove(worst[1])
@@ -46,7 +47,8 @@ def test_the_choice_is_that_of_the_rules_one_by_one(seed: int) -> None:
     rng = Random(seed)
     blobs = disk_of(rng)
     kept = rng.sample(LOTS, rng.randint(0, 6))
-    wanted = Wanted(frozenset(kept), (), {lot: rng.randint(0, 3) for lot in LOTS})
+    standby = rng.sample(LOTS, rng.randint(0, 6))
+    wanted = Wanted(frozenset(kept), standby, {lot: rng.randint(0, 3) for lot in LOTS})
     excess = rng.randint(-5, 80)
     assert wanted.to_delete(blobs, excess) == by_the_rules(blobs, wanted, excess), f"seed={seed}"
 
