@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import fields
+from itertools import groupby
 from typing import Any, Final, Protocol
 
 from msgspec import convert
@@ -36,7 +37,8 @@ LETTERS: Final = string.ascii_letters + string.digits
 ID_LETTERS: Final = 9
 """Mistral's templates want a call's id to have this length."""
 REPORT_S: Final = 0.5
-"""The number of generated tokens is sent to the agent at most this often."""
+"""The number of generated tokens is sent to the agent at most this often. So is the text of an
+answer that is not streamed: each event wakes the agent, which takes a core from the kernels."""
 NO_ARGUMENTS: Final = {"type": "object", "properties": {}}
 USUAL: Final = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 """llama.cpp and Ollama sample like this if neither the request nor the model sets a value."""
@@ -213,6 +215,8 @@ class OutputProcessor:
         self._reasoning_tokens = 0
         self._generated_tokens = 0
         self._report_due_s = 0.0
+        self._sends_each_token = ask.stream or ask.logprobs is not None
+        self._unsent: list[OutputPiece] = []
 
     def token(self, token: int) -> bool:
         self._count_token()
@@ -223,7 +227,9 @@ class OutputProcessor:
         if self._sampler.likely:
             logprob = convert(self._text.logprob(self._sampler.likely), events.Logprob)
             self._send(events.TextDelta("", (logprob,)))
-        self._send_pieces(pieces)
+        self._unsent += pieces
+        if self._sends_each_token:
+            self._send_text()
         return stopped
 
     def _count_token(self) -> None:
@@ -232,9 +238,12 @@ class OutputProcessor:
         if (now_s := time.monotonic()) >= self._report_due_s:
             self._report_due_s = now_s + REPORT_S
             self._send(events.DecodeProgress(self._generated_tokens))
+            self._send_text()
 
-    def _send_pieces(self, pieces: Sequence[OutputPiece]) -> None:
-        for kind, text in pieces:
+    def _send_text(self) -> None:
+        pieces, self._unsent = self._unsent, []
+        for kind, run in groupby(pieces, lambda piece: piece.kind):
+            text = "".join(piece.text for piece in run)
             self._send(events.TextDelta(text) if kind == "text" else events.Reasoning(text))
 
     def _send_calls(self, calls: Sequence[Parsed]) -> None:
@@ -246,7 +255,8 @@ class OutputProcessor:
     def done(self, request: Request, reason: FinishReason) -> None:
         ending = self._stream.finish(cut=reason == "length")
         stop = self._stream.stopped_by
-        self._send_pieces(ending.pieces)
+        self._unsent += ending.pieces
+        self._send_text()
         self._send_calls(ending.calls)
         if stop is not None:
             reason = "length" if self._is_json else "stop"

@@ -118,6 +118,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     cache_prompt: bool = True
     kl_budget: float | None = None
     """The answer may lose this much by pruning and quantized transfers, in nats per token."""
+    stream: bool = True
+    """If False, the client waits for the whole answer, so its text may come in longer pieces."""
 
 
 class Admitted(Struct, frozen=True, tag_field="ev", tag="admitted"):

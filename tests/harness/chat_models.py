@@ -120,8 +120,10 @@ class CollectedAnswer:
         self.calls: list[tuple[str, Any]] = []
         self.done: dict[str, Any] = {}
         self.counts = RequestCounts()
+        self.events: list[Payload] = []
 
     def send(self, payload: Payload) -> None:
+        self.events.append(payload)
         match payload:
             case requests.TextDelta(text):
                 self.text += text

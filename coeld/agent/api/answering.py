@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from itertools import islice
 from typing import Any, Final
 
+from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
@@ -92,7 +93,9 @@ class Answering:
         asked = exchange.parsed
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
-        asks = tuple(for_model(ask, model, self._models) for ask in asked.asks)
+        asks = tuple(
+            replace(for_model(ask, model, self._models), stream=asked.stream) for ask in asked.asks
+        )
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
