@@ -14,6 +14,7 @@ import numpy as np
 import psutil
 import pytest
 
+from coeld.engine import native
 from coeld.engine.bench.gpu import force_gpu
 from coeld.engine.bench.measure import compare, logits_of
 from coeld.engine.gpu import accelerator, executor, units
@@ -140,6 +141,16 @@ def test_auto_declines_a_slow_adapter_and_keeps_the_bits_of_the_cpu(moe, cpu) ->
     assert (model.gpu.status.state, model.gpu.status.provider) == ("declined", "WebGPU")
     assert becomes(lambda: {*psutil.Process().children()} <= {*children})
     assert np.array_equal(logits(model), logits(cpu.model))
+
+
+def test_the_gpu_agrees_with_the_avx2_kernels_too(moe, request) -> None:
+    model = opened(*moe)
+    request.addfinalizer(lambda: native.use(None))
+    if not native.use("avx2"):
+        pytest.skip("needs AVX2")
+    with closing(model.gpu):
+        model.use_gpu("on")
+        assert model.gpu.status.state == "active", model.gpu.status.reason
 
 
 def test_without_a_driver_the_cpu_answers(moe, cpu, monkeypatch, tmp_path) -> None:

@@ -168,7 +168,8 @@ class GpuCalibration:
         layout."""
         if isinstance(form, str):
             return {f"{name}.w": random_tiled(self._rng, n, k, form)}
-        levels = self._rng.integers(0, 256, (n, k * form.bits // 8), np.uint8)
+        lowest = 1 if form.bits == 8 else 0  # the kernels do not take the weight -128: see rows.h
+        levels = self._rng.integers(lowest, 256, (n, k * form.bits // 8), np.uint8)
         scale = (12 / k) ** 0.5 / (1 << form.bits)
         scales = scale * self._rng.uniform(0.5, 1.5, (n, k // form.block)).astype(np.float32)
         if name in ("fc1", "fc2"):

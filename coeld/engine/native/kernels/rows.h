@@ -5,6 +5,7 @@
  * A matrix of weights is stored as coeld.store.shape says: N rows of K levels of 2, 3, 4 or 8
  * bits, and for each block of B levels along K a float32 scale; a weight is
  * (level - 2^(bits-1)) * scale. Activations are rounded to int8 with a scale for each such block.
+ * With 8 bits, level 0 must not occur: kernels without VNNI negate weights, and -128 would overflow.
  *
  * The product of a row of activations and a row of weights is defined to the last bit, so that it
  * does not depend on how many rows are multiplied at a time, nor on the processor: whole numbers
