@@ -1,15 +1,16 @@
 """Tracks the paths to one device, and chooses which to use. It does no I/O; time is an argument.
 
 A path costs the time that a token's activations take on it: its round trip, and the transfer of a
-small burst. Queues and busy processors only ever add time, so the least recent sample counts. The
-cost is weighted by the kind of the worse adapter, which decides between paths that measure alike.
-A path that works is left only for a clearly better one.
+small burst. Queues and busy processors only ever add time, so the smallest recent sample counts.
+The cost is weighted by the kind of the worse adapter, which decides between paths that measure
+alike. A path that works is left only for a clearly better one.
 """
 
 import math
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from statistics import median
 from typing import Final
 
 from coeld.agent.paths.candidates import LOOPBACK, PathCandidate
@@ -71,6 +72,12 @@ class Path:
         transfer_s = min(self.transfers_s) if with_transfer else 0.0
         return (OVERHEAD_S + self.rtt_s + transfer_s) * WEIGHTS[self.kind]
 
+    def median_cost(self) -> float:
+        """Return the cost of a measured path by its median samples. With jitter, the smallest
+        samples of two equal paths can differ by more than GAIN."""
+        rtt_s = median(self.rtts_s or [0.0])
+        return (OVERHEAD_S + rtt_s + median(self.transfers_s)) * WEIGHTS[self.kind]
+
     def record(self, rtt_s: float, now: float, loaded: bool) -> None:
         """Add a round trip. On an adapter that is `loaded`, a long one shows only its queue."""
         self.answered_at = now
@@ -117,8 +124,9 @@ def choose(
 
 def _improvement(current: Path, rivals: Collection[Path]) -> Path:
     def gains(path: Path) -> bool:
-        needed = GAIN_TO_BETTER_KIND if path.kind < current.kind else GAIN
-        return needed * path.cost(True) < current.cost(True)
+        if path.kind < current.kind:
+            return GAIN_TO_BETTER_KIND * path.cost(True) < current.cost(True)
+        return GAIN * path.median_cost() < current.cost(True)
 
     better = [path for path in rivals if current.measured and path.measured and gains(path)]
     return min(better, key=lambda path: path.cost(True), default=current)

@@ -64,6 +64,15 @@ def test_a_day_of_jitter_moves_nothing(seed: int) -> None:
         assert choose([wifi, tunnel], wifi, NEVER, now) is wifi, f"{seed=}"
 
 
+def test_one_fast_sample_does_not_replace_an_equal_path_but_many_do() -> None:
+    current, other = path(AdapterKind.WIFI, 5.6, 2.3), path(AdapterKind.WIFI, 1, 1.9)
+    other.remote_adapter = "wlan1"
+    for rtt_ms, expected in ((6, current), (1, other)):
+        for now in range(5):
+            other.record(rtt_ms / 1000, now, loaded=False)
+        assert settled([current, other], current) is expected
+
+
 def test_the_queue_of_a_long_transfer_does_not_drive_it_off_the_cable() -> None:
     cable, wifi = path(AdapterKind.CABLE, 0.2), path(AdapterKind.WIFI, 3)
     for loaded, expected in ((True, cable), (False, wifi)):
