@@ -6,7 +6,11 @@ from typing import Final
 
 from coeld.host.small_files import text
 
+M_TRIM_THRESHOLD: Final = -1
+M_MMAP_THRESHOLD: Final = -3
 M_ARENA_MAX: Final = -8
+REUSED_BYTES: Final = 32 << 20
+"""Buffers up to this size come from the heap. It is the most that glibc allows."""
 MLOCK_ONFAULT: Final = 1
 _mlock2 = getattr(ctypes.CDLL(None), "mlock2", None)
 
@@ -30,7 +34,13 @@ def keep_out_of_swap(address: int, size: int) -> None:
 
 
 def use_one_heap() -> None:
-    """Makes all threads share one malloc arena (glibc only). Their own arenas would keep the memory
-    that a prompt once needed."""
+    """Make all threads share one malloc arena, which keeps freed buffers until `give_memory_back`
+    (glibc only).
+
+    Arenas of their own would keep the memory that a prompt once needed. And by default, glibc
+    unmaps a prefill's buffers after each operator, so that the next one faults them in again.
+    """
     if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         option(M_ARENA_MAX, 1)
+        option(M_MMAP_THRESHOLD, REUSED_BYTES)
+        option(M_TRIM_THRESHOLD, 2 * REUSED_BYTES)
