@@ -58,7 +58,7 @@ def run_dllama(model: Path, count: int, arguments: argparse.Namespace) -> Answer
     command = [program, "inference", *OPTIONS, "--buffer-float-type", "q80", "--temperature", "0"]
     command += ["--model", model, "--tokenizer", model.with_suffix(".t"), "--prompt", prompt]
     command += ["--steps", arguments.prompt + arguments.tokens]
-    machines, output = [Machine(swarm.PI_SPEED)] * count, ""
+    machines, output = [Machine(arguments.speed)] * count, ""
     with Lab(names, PROFILES[arguments.profile], machines=machines) as lab:
         lab.dilate(min(LOADING_DILATION, count))
         for name in names[1:]:
@@ -99,7 +99,7 @@ def run(store: Store, folder: Path, arguments: argparse.Namespace) -> Results:
     with ExitStack() as stack:
         devices = {}
         for count in sorted({1, *arguments.devices}):
-            machines = [Machine(swarm.PI_SPEED)] * count
+            machines = [Machine(arguments.speed)] * count
             started = swarm.swarm(manifest, request, machines, arguments.profile, room=1.4)
             devices[count] = stack.enter_context(started)
         for count, device in [*devices.items()] * arguments.rounds:
@@ -143,6 +143,7 @@ def main() -> int:
     parser.add_argument("--layers", type=int, default=12)
     parser.add_argument("--devices", type=int, nargs="+", choices=(2, 4), default=[2, 4])
     parser.add_argument("--profile", choices=PROFILES, default="lan")
+    parser.add_argument("--speed", type=float, default=swarm.PI_SPEED, help=swarm.SPEED_HELP)
     parser.add_argument("--prompt", type=int, choices=range(64, 2049, 32), default=64, metavar="N")
     parser.add_argument("--tokens", type=int, default=48, help="generated")
     parser.add_argument("--rounds", type=int, default=3)

@@ -24,7 +24,7 @@ from functools import cache, partial
 from pathlib import Path
 from statistics import mean, median
 
-from benchmarks.distributed.swarm import PI_SPEED, TEXT, complete, request_for, swarm
+from benchmarks.distributed.swarm import PI_SPEED, SPEED_HELP, TEXT, complete, request_for, swarm
 from coeld.engine.bench.measure import finish, open_local
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner, store_schedules, stored_schedules
@@ -74,7 +74,7 @@ def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]
     """Return the seconds of each prefill, by budget."""
     manifest, found = STORE.manifest(driver.GRANITE), defaultdict(list)
     request = request_for(STORE, manifest, arguments.text.read_text()[:40_000], arguments.prompt, 1)
-    machines, mode = [Machine(PI_SPEED)] * devices, "tensor" if devices > 1 else "auto"
+    machines, mode = [Machine(arguments.speed)] * devices, "tensor" if devices > 1 else "auto"
     with swarm(manifest, request, machines, arguments.profile, mode) as device:
         if devices > 1 and group_size(device) != devices:
             raise driver.Failed(f"the devices formed a group of {group_size(device)}")
@@ -144,6 +144,7 @@ def main() -> int:
     parser.add_argument("--budgets", type=float, nargs="+", default=[0.01, 0.03, 0.07])
     parser.add_argument("--devices", type=int, nargs="+", choices=(1, 2, 4), default=[1, 4])
     parser.add_argument("--profile", default="lan", help="the lab's links")
+    parser.add_argument("--speed", type=float, default=PI_SPEED, help=SPEED_HELP)
     parser.add_argument("--prompt", type=int, default=1024, help="tokens of the timed prompt")
     parser.add_argument("--repeats", type=int, default=3, help="of each timed prompt")
     parser.add_argument("--count", type=int, choices=(1, 2, 3), default=3, help="prompts per kind")

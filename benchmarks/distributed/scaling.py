@@ -15,7 +15,15 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.distributed.swarm import PI_SPEED, TEXT, complete, request_for, resolve, swarm
+from benchmarks.distributed.swarm import (
+    PI_SPEED,
+    SPEED_HELP,
+    TEXT,
+    complete,
+    request_for,
+    resolve,
+    swarm,
+)
 from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Workload, forecast
 from coeld.sizing.facts import ModelDemand
@@ -127,16 +135,16 @@ def plot(pairs: Pairs, ranks: int, path: Path) -> None:
     figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def run(store: Store, model: str, names: list[str], repeats: int) -> dict[str, Pairs]:
+def run(store: Store, model: str, names: list[str], speed: float, repeats: int) -> dict[str, Pairs]:
     manifest, found = store.manifest(resolve(store, model)), {}
     requests = {
         phase: request_for(store, manifest, TEXT.read_text(), *sizes)
         for phase, sizes in PHASES.items()
     }
-    with swarm(manifest, requests["decode"], [Machine(PI_SPEED)]) as alone:
+    with swarm(manifest, requests["decode"], [Machine(speed)]) as alone:
         for name in names:
             row = ROWS[name]
-            machines = [Machine(PI_SPEED * speed) for speed in row.speeds]
+            machines = [Machine(speed * share) for share in row.speeds]
             with swarm(manifest, requests["decode"], machines, row.profile, room=row.room) as one:
                 found[name] = measure(alone, one, requests, repeats)
                 report(name, manifest.demand(), one, found[name])
@@ -146,6 +154,7 @@ def run(store: Store, model: str, names: list[str], repeats: int) -> dict[str, P
 def main() -> int:
     parser = argparse.ArgumentParser(prog="benchmarks/run scaling", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=ROWS, default=[*ROWS])
+    parser.add_argument("--speed", type=float, default=PI_SPEED, help=SPEED_HELP)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--json", type=Path, help="write all accounts")
     parser.add_argument("--svg", type=Path, help="plot the account of lan-4; needs matplotlib")
@@ -157,7 +166,7 @@ def main() -> int:
     print(f"| tok/s, gain (predicted) | ranks by stage | {' | '.join(PHASES)} |")
     print("|---" * (2 + len(PHASES)) + "|", flush=True)
     for model, names in groupby(arguments.only, lambda name: ROWS[name].model):
-        found |= run(Store(default_store()), model, [*names], arguments.repeats)
+        found |= run(Store(default_store()), model, [*names], arguments.speed, arguments.repeats)
     if arguments.json:
         arguments.json.write_text(json.dumps(found))
     if arguments.svg and "lan-4" in found:
