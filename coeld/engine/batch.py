@@ -62,10 +62,13 @@ class Pruning(NamedTuple):
     experts: bytes
     """Gives the most routed experts of a token in each layer; 0 skips the shared expert, too. The
     model's last layer has no entry: only tokens with outputs reach its experts."""
+    exact: frozenset[Bounded] = frozenset()
+    """The tokens at these positions keep all their experts."""
 
-    def within(self, position: int, count: int) -> range:
+    def within(self, position: int, count: int) -> list[int]:
         """Return which of `count` tokens from `position` on are pruned, counted from the first."""
-        return range(max(0, self.start - position), max(0, min(count, self.stop - position)))
+        span = range(max(self.start, position), min(self.stop, position + count))
+        return [at - position for at in span if at not in self.exact]
 
 
 class Segment(NamedTuple):

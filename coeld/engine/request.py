@@ -22,6 +22,10 @@ REPLAY_TOKENS_MIN: Final = 8
 TRANSFER_SHARE: Final = 0.1
 """Quantized transfers get this share of a pruned request's KL budget, and pruning the rest. Their
 size grows only with the logarithm: a tenth of the budget costs less than two bits per value."""
+LONG_PROMPT_TOKENS: Final = 2048
+LONG_PROMPT_LOSS: Final = 3
+"""Longer prompts use their KL budget divided by this. Losses are estimated on short prompts, and
+looking up facts in 4,000 tokens can lose so many times as much."""
 FinishReason = Literal["stop", "length"]
 
 
@@ -128,9 +132,16 @@ class Request:
         return len(self.tokens) - 1
 
     @property
+    def usable_budget(self) -> float:
+        """Return the KL divergence that pruning and quantized transfers may aim at together."""
+        if len(self.prompt) <= LONG_PROMPT_TOKENS:
+            return self.kl_budget
+        return round(self.kl_budget / LONG_PROMPT_LOSS, 9)  # else 0.15 / 3 is below 0.05
+
+    @property
     def transfer_budget(self) -> float:
         """Return the part of its KL budget that quantized transfers may use."""
-        return self.kl_budget * (TRANSFER_SHARE if self.pruning else 1)
+        return self.usable_budget * (TRANSFER_SHARE if self.pruning else 1)
 
     @property
     def wants_logits(self) -> bool:

@@ -8,7 +8,7 @@ import inspect
 import shlex
 import textwrap
 from collections.abc import Iterator
-from itertools import product
+from itertools import cycle, product
 from random import Random
 from typing import NamedTuple
 
@@ -35,6 +35,48 @@ ERRANDS = (
     "How much are 250 Swiss francs in yen? And make the nursery 21 degrees warm.",
     "We fly to Nairobi on 9 August. Will it rain, and what are 80 euros in Kenyan shillings?",
 )
+CHATS = (
+    """My tomato plants have yellow leaves.
+    Is it the lower leaves or the new ones, and how often do you water?
+    The lower ones. Every evening, a little.
+    Frequent shallow watering washes nitrogen out. Do they grow in pots?
+    Yes, in ten litres each, on a balcony that faces south.
+    That is small for tomatoes. When did you last feed them?
+    Never. The soil was new in April.
+    Potting soil feeds a plant for about six weeks.
+    Some fruit is also black at the bottom.
+    That is blossom end rot, which comes from uneven watering.
+    I will be away for nine days in July.
+    Then you need a drip system or a neighbour.
+    All right, I can go to the garden centre on Saturday. Tell me what to buy there, and why.""",
+    """I want to run ten kilometres in the autumn.
+    How far can you run today, and how often do you train?
+    About three kilometres, twice a week.
+    Then twelve weeks are enough. Does anything hurt?
+    My left knee, when I run downhill.
+    Keep to flat ground for now, and strengthen your hips.
+    I work late on Mondays and Thursdays.
+    Tuesday, Friday and Sunday would suit you, with the long run on Sunday.
+    My shoes are five years old.
+    Their cushioning is worn out, so replace them first.
+    I would like to finish in under seventy minutes.
+    That is seven minutes a kilometre, which is realistic.
+    Good, then I will sign up for the race tonight. What should my first two weeks look like?""",
+    """Our Wi-Fi keeps dropping in the bedroom.
+    Where is the router, and what lies between the two?
+    In the cellar, below two concrete floors.
+    Concrete blocks most of the signal. Are there network cables in the walls?
+    No, only an old television cable.
+    MoCA adapters can carry a network over that.
+    A repeater on the stairs did not help.
+    It only repeats the weak signal that it gets.
+    We rent the house, so I cannot drill.
+    Neither MoCA nor powerline adapters need any holes.
+    I can spend about 150 euros.
+    That buys two adapters and a simple access point.
+    My wife will ask why we need yet more boxes in the house. How do I explain the plan to her?""",
+)
+"""Each line is a turn, and the user has the first."""
 
 
 class Reference(NamedTuple):
@@ -62,6 +104,12 @@ class Following(Sampler):
 def chat(text: ModelText, content: str, tools: tuple[Tool, ...] = ()) -> list[int]:
     ask = GenerationRequest(messages=(Message(role="user", content=content),), tools=tools)
     return text.tokens(prompt_of(text, ask))
+
+
+def conversation(text: ModelText, lines: str) -> list[int]:
+    turns = zip(cycle(("user", "assistant")), lines.splitlines())
+    messages = tuple(Message(role=role, content=line.strip()) for role, line in turns)
+    return text.tokens(prompt_of(text, GenerationRequest(messages=messages)))
 
 
 def lookup(text: ModelText, seed: int) -> list[int]:
@@ -94,6 +142,7 @@ def prompts(text: ModelText, prose: str, count: int) -> Iterator[tuple[str, list
         yield "prose", chat(text, f"{page}\n\n{tasks[at]}")
         yield "code", text.encode(inspect.getsource(sources[at]))[:PROMPT_TOKENS]
         yield "tool calls", chat(text, ERRANDS[at], tools)
+        yield "chat", conversation(text, CHATS[at])
     for seed in range(-(-count // 2)):
         yield "lookup", lookup(text, seed)
 

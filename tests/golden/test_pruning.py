@@ -93,6 +93,14 @@ def test_a_layer_without_experts_equals_one_whose_experts_output_zeros(
     assert np.array_equal(pruned, logits(imported("silenced"), None))
 
 
+@pytest.mark.parametrize("way", ["alone", "pipeline", "group"])
+def test_exact_tokens_keep_all_their_experts(stores, layout, way) -> None:
+    store = stores("olmoe")
+    all_but_some = Pruning(0, 170, bytes(2), frozenset({*range(140), 169}))
+    expected = logits(opened(store), Pruning(140, 169, bytes(2)))
+    assert np.array_equal(logits(layout(store, way).model, all_but_some), expected)
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_pruned_logits_have_the_same_bits_in_every_layout_and_batch(stores, layout, name) -> None:
     store = stores(name)

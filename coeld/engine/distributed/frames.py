@@ -31,7 +31,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 17
+VERSION: Final = 18
 NUMERICS: Final = 3
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")

@@ -25,9 +25,6 @@ from coeld.wire.pruning import PruningState, Schedules
 
 METHOD: Final = 1
 """Stored schedules are measured again when this changes."""
-LONG_PROMPT_TOKENS: Final = 2048
-"""Longer prompts get the schedule for half their budget. Schedules are measured on short prompts,
-and looking up facts in 4,000 tokens loses about twice as much as those do."""
 
 log = logging.getLogger(__name__)
 
@@ -71,12 +68,12 @@ class Pruner:
         if request.unpruned_reason:
             return
         top_k = self._shape.top_k // self._shape.slices
-        budget = request.kl_budget / (2 if len(request.prompt) > LONG_PROMPT_TOKENS else 1)
+        budget = request.usable_budget
         within = [each.experts for each in self.schedules if each.kl_budget <= budget]
         if not within or min(experts := within[-1]) >= top_k:
             request.unpruned_reason = "no pruning of this model stays within so small a budget"
             return
-        request.pruning = pruning_of(len(request.prompt), experts)
+        request.pruning = pruning_of(self._model.text, request.prompt, experts)
         request.chunk_scale = top_k / mean([count for count in experts if count] or [top_k])
         if request.pruning.stop <= request.pruning.start:
             request.unpruned_reason = "the prompt is too short"

@@ -30,7 +30,7 @@ from coeld.wire.requests import GenerationRequest, Message
 FIRST_TOKENS: Final = 4
 LAST_TOKENS: Final = 32
 """So many first and last tokens of a prompt are never pruned: an answer attends to them most."""
-LAST_SHARE: Final = 1 / 16
+LAST_SHARE: Final = 1 / 32
 """Neither is this share at the end of a long prompt, whose question tends to be longer too."""
 BUDGETS: Final = 0.005, 0.01, 0.015, 0.02, 0.03, 0.04, 0.05, 0.07, 0.1, 0.15, 0.2
 """Each of these gets a schedule. A request's budget is rounded down to one of them."""
@@ -41,10 +41,13 @@ TOP_TOKENS: Final = 256
 """An exact prediction keeps so many tokens apart, and all others count as one."""
 
 
-def pruning_of(prompt_tokens: int, experts: Sequence[int]) -> Pruning:
-    """Return the pruning of a prompt of this length, by a schedule's counts of experts."""
-    last = max(LAST_TOKENS, int(LAST_SHARE * prompt_tokens))
-    return Pruning(FIRST_TOKENS, max(0, prompt_tokens - last), bytes(experts))
+def pruning_of(text: ModelText, prompt: Sequence[int], experts: Sequence[int]) -> Pruning:
+    """Return the pruning of a prompt by a schedule's counts of experts. Control tokens are never
+    pruned: they are attention sinks, so an error in one of them reaches all later tokens."""
+    last = max(LAST_TOKENS, int(LAST_SHARE * len(prompt)))
+    control = {*text.control.values()}
+    exact = frozenset(at for at, token in enumerate(prompt) if token in control)
+    return Pruning(FIRST_TOKENS, max(0, len(prompt) - last), bytes(experts), exact)
 
 
 class TopTokens(NamedTuple):
@@ -151,9 +154,9 @@ class ScheduleSearch:
         def take(rows: Rows) -> None:
             found.extend(map(TopTokens.divergence, sample.predictions[len(found) :], rows))
 
-        length = len(sample.prompt)
         request = Scoring("pruning", sample.prompt + sample.answer, 0, self, take=take)
-        request.first, request.pruning = length - 1, pruning_of(length, experts)
+        request.first = len(sample.prompt) - 1
+        request.pruning = pruning_of(self._text, sample.prompt, experts)
         yield request
         return mean(found)
 

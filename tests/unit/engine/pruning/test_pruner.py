@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from coeld.engine.batch import Pruning
 from coeld.engine.bench.measure import TokenCollector, finish
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning import search
@@ -96,13 +97,26 @@ def test_a_request_gets_the_schedule_within_its_budget_or_a_reason(model, tmp_pa
     exact = applied(pruner, 0.0)
     assert (exact.pruning, exact.unpruned_reason, pruner.advance()) == (None, "", False)
     pruner.adopt(SCHEDULES)
-    assert applied(pruner, 0.049).pruning == (4, 68, bytes([3, 1]))
-    assert applied(pruner, 0.05, 4000).pruning == (4, 3750, bytes([3, 1]))
+    assert applied(pruner, 0.049).pruning == Pruning(4, 68, bytes([3, 1]))
+    assert applied(pruner, 0.12, 4000).pruning == Pruning(4, 3875, bytes([3, 1]))
+    assert applied(pruner, 0.15, 4000).pruning.experts == bytes([2, 0])
+    assert applied(pruner, 0.15, 4000).transfer_budget == applied(pruner, 0.05).transfer_budget
     assert applied(pruner, 0.05).chunk_scale == 1.5
     assert "too short" in applied(pruner, 0.05, 36).unpruned_reason
     for budget, images, why in (0.001, None, "budget"), (0.01, None, "budget"), (1, True, "images"):
         request = applied(pruner, budget, images=images)
         assert (request.pruning, why in request.unpruned_reason) == (None, True)
+
+
+def test_control_tokens_are_not_pruned(model, tmp_path) -> None:
+    pruner, _reports = pruner_of(model, tmp_path)
+    pruner.adopt(SCHEDULES)
+    prompt = [7] * 100
+    prompt[20], prompt[41] = model.text.ids_of(["<|im_end|>", "<|im_start|>"])
+    pruner.apply(request := Request("r", prompt, 1, TokenCollector(), kl_budget=0.05))
+    finish(model, request)
+    assert request.pruning.exact == {20, 41}
+    assert request.pruned_tokens == 100 - search.FIRST_TOKENS - search.LAST_TOKENS - 2
 
 
 def test_no_search_begins_where_it_cannot_end(model, tiny, tiny_store, tmp_path) -> None:
