@@ -108,7 +108,7 @@ def plot(rows: dict[tuple[int, float], tuple[float, dict[str, float]]], path: Pa
             axes.annotate(f"{budget:g}", point, (-4, 5), textcoords="offset points", ha="right")
     axes.set_xlabel("measured KL, nats per token (bars: kinds of prompt; labels: kl_budget)")
     axes.set_ylabel("prefill speed over exact")
-    axes.legend(frameon=False)
+    axes.legend(frameon=False, loc="lower right")
     figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
