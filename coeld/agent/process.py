@@ -468,7 +468,6 @@ class Agent:
 def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None:
     """Run a device in the foreground until a signal stops it. Raises StartError."""
     configure_logging()
-    gc.freeze()  # modules stay for good, and would make up most of each full collection's pause
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.get_loop().set_exception_handler(report_loop_error)
