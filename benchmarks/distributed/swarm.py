@@ -59,7 +59,7 @@ DISTINCT_LAYERS = 6
 CONTEXT_TOKENS = 2560
 SETTLING_LINKS = {"pipeline": {"delay_s": 0.005}, "tensor": asdict(PROFILES["lan"].link)}
 PI_SPEED = 0.75
-"""This share of a recent server's core decodes about as fast as a Raspberry Pi 5."""
+"""This share of a recent server's core decodes at least as fast as a Raspberry Pi 5."""
 SPEED_HELP = "of each device, in host cores; a Pi 5 is 11.4 over the GB/s of one core's decode"
 RPC_PORT = 50052
 ANSWER_S_MAX = 240.0
