@@ -15,7 +15,7 @@ from typing import Final, assert_never
 
 from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.model_client import ModelClient
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.errors import EngineGone, FrameError, StartError
 from coeld.host.child import Child, start
 from coeld.host.json_lines import LINE_BYTES_MAX, read_message
@@ -186,7 +186,7 @@ class EngineClient:
             for slot in self.slots:
                 slot.open_if_there()
             self._send(Ping())
-            await asyncio.sleep(PING_S)
+            await asyncio.sleep(aligned_delay_s(PING_S))
             self._missed_pings += 1
         log.error("the engine has not answered %d pings: it is killed", self._missed_pings)
         process.kill()

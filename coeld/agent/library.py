@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from coeld.agent.alias_file import add_aliases, read_aliases
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.weights.adoption import keep
 from coeld.errors import CoeldError
 from coeld.ids import ModelHash
@@ -25,8 +25,9 @@ from coeld.swarm.events import Event, ModelDeleted, StoreListed
 from coeld.swarm.update.residency import sized
 from coeld.wire.demand import Alias, Aliases, Installed, Release
 
-SCAN_S: Final = 1.0
-"""The store is scanned this often: `coeld model` changes it without notifying the daemon."""
+SCAN_S: Final = 2.0
+"""The store is scanned this often: `coeld model` changes it without notifying the daemon.
+A request for an unknown model or for the list of models scans it at once."""
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ class Library:
         while True:
             await self.scan()
             await after_scan()
-            await wait_at_most(self._woken, SCAN_S)
+            await wait_at_most(self._woken, aligned_delay_s(SCAN_S))
             self._woken.clear()
             for name in list(self._to_delete):
                 await self._delete(name)

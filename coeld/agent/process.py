@@ -43,7 +43,7 @@ from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
 from coeld.agent.joining.membership import Membership
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
-from coeld.agent.tasks import report_loop_error
+from coeld.agent.tasks import aligned_delay_s, report_loop_error
 from coeld.agent.time_left import TimeLeft
 from coeld.agent.verdict import decide
 from coeld.agent.weights.transfers import Transfers
@@ -359,7 +359,7 @@ class Agent:
                 await asyncio.to_thread(self._measure_disk)
             self._deliver(self._resources())
             notify("WATCHDOG=1")
-            await asyncio.sleep(SAMPLE_S)
+            await asyncio.sleep(aligned_delay_s(SAMPLE_S))
 
     def _measure_disk(self) -> None:
         store, sensors = Store(self._where.store_dir), self._sensors

@@ -1,11 +1,13 @@
-"""Provides two ways to wait that asyncio lacks, and the handler of the event loop's errors."""
+"""Provides ways to wait that asyncio lacks, and the handler of the event loop's errors."""
 
 import asyncio
 import contextlib
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
+EARLY_S: Final = 0.002
+"""A timer may fire this much too early, because the loop rounds its times."""
 
 
 async def run_until(stop: Coroutine[Any, Any, object], work: Coroutine[Any, Any, T]) -> T | None:
@@ -27,6 +29,15 @@ async def wait_at_most(event: asyncio.Event, timeout_s: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
+
+
+def aligned_delay_s(interval_s: float) -> float:
+    """Return the time until the loop's clock reaches the next multiple of `interval_s`.
+
+    Periodic tasks that wait this long share one wake-up. On an idle device, waking up with cold
+    caches costs more than most of them do.
+    """
+    return EARLY_S + interval_s - (asyncio.get_running_loop().time() + EARLY_S) % interval_s
 
 
 def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

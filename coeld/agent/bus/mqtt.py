@@ -38,6 +38,7 @@ from coeld.agent.bus.link import BrokerLink
 from coeld.agent.bus.rejections import Rejections
 from coeld.agent.bus.repeats import Repeats
 from coeld.agent.bus.topics import Card, Topics, node_of_client
+from coeld.agent.tasks import aligned_delay_s
 from coeld.errors import FrameError, StartError
 from coeld.host.address import parse_ip, resolve
 from coeld.host.tcp import Address
@@ -140,7 +141,7 @@ class ControlBus:
                 while True:  # seeds are an introduction: return to them when no device is reached
                     if self._broker and not any(link.node for link in self._links.values()):
                         await self._listen_at_seeds()
-                    await asyncio.sleep(SEED_CHECK_S)
+                    await asyncio.sleep(aligned_delay_s(SEED_CHECK_S))
                     collector.poll(self._clock())
         finally:
             self._group = None

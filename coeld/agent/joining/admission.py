@@ -27,6 +27,7 @@ from coeld.agent.joining.token_search import (
     find_members,
 )
 from coeld.agent.joining.tokens import Tokens
+from coeld.agent.tasks import aligned_delay_s
 from coeld.errors import BadRequest, Unavailable
 from coeld.host.tcp import Address
 from coeld.settings.network import joined_address
@@ -109,7 +110,7 @@ class Admission:
                 if properties:
                     await stack.enter_async_context(announced(PREFIX, addresses, properties))
                 while self._announcement() == announcement:  # noqa: ASYNC110 - several sources
-                    await asyncio.sleep(ANNOUNCE_S)
+                    await asyncio.sleep(aligned_delay_s(ANNOUNCE_S))
 
     def _announcement(self) -> tuple[list[Address], dict[str, str]]:
         """Revoked tokens and the founding one stay announced, so that a device that still has one

@@ -24,6 +24,7 @@ from coeld.agent.joining.state import Session
 from coeld.agent.paths.candidates import sharing_a_subnet
 from coeld.agent.paths.finder import PathFinder
 from coeld.agent.paths.probes import Greeting
+from coeld.agent.tasks import aligned_delay_s
 from coeld.agent.weights.exchange import BlobServer
 from coeld.errors import StartError
 from coeld.host.address import local_addresses, network_changes
@@ -173,7 +174,7 @@ class EncryptedEndpoint(Endpoint):
     async def _doubt_silent_links(self) -> None:
         heartbeat_s = self.config.swarm.heartbeat_ms / 1000
         while True:
-            await asyncio.sleep(heartbeat_s)
+            await asyncio.sleep(aligned_delay_s(heartbeat_s))
             for node in self._bus.silent(SILENT_HEARTBEATS * heartbeat_s):
                 self._paths.doubt(node)
 

@@ -30,7 +30,7 @@ from coeld.agent.joining.removal import Removal, select
 from coeld.agent.joining.state import Session, SwarmState, put
 from coeld.agent.joining.tokens import PATH as TOKENS_PATH
 from coeld.agent.joining.tokens import Tokens
-from coeld.agent.tasks import run_until
+from coeld.agent.tasks import aligned_delay_s, run_until
 from coeld.errors import BadRequest, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.config import Config
@@ -188,7 +188,7 @@ class Membership:
         while True:
             if self._state.present():
                 self._state.join_error = ""
-            await asyncio.sleep(WATCH_S)
+            await asyncio.sleep(aligned_delay_s(WATCH_S))
 
     # Requests from this machine
 

@@ -17,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from coeld.agent.joining.state import SwarmState, put
+from coeld.agent.tasks import aligned_delay_s
 from coeld.errors import BadRequest, FetchFailed, Starting
 from coeld.host.address import is_scoped
 from coeld.ids import NodeId
@@ -80,7 +81,7 @@ class Tokens:
         """Keep the other members' records up to date, until cancelled."""
         while True:
             await self._share()
-            await asyncio.sleep(SHARE_S)
+            await asyncio.sleep(aligned_delay_s(SHARE_S))
 
     async def create(self, body: Any) -> dict[str, Any]:
         valid_s, state = msgspec.convert(body, _NewToken).valid_s, self._state

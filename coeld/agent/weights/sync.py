@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
 
-from coeld.agent.tasks import run_until, wait_at_most
+from coeld.agent.tasks import aligned_delay_s, run_until, wait_at_most
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.agent.weights.disk_budget import DiskBudget
@@ -172,7 +172,7 @@ class ModelSync:
             elif await self._background_step(opened):
                 continue
             self._ordered.clear()
-            await wait_at_most(self._ordered, POLL_S)
+            await wait_at_most(self._ordered, aligned_delay_s(POLL_S))
 
     def _report_table(self, model: ModelDemand) -> None:
         """Report which parts are here. The engine deletes those that it finds damaged."""

@@ -8,7 +8,7 @@ import ssl
 import pytest
 import uvloop
 
-from coeld.agent.tasks import report_loop_error, run_until
+from coeld.agent.tasks import aligned_delay_s, report_loop_error, run_until
 
 
 def test_work_that_ends_first_gives_its_result() -> None:
@@ -17,6 +17,20 @@ def test_work_that_ends_first_gives_its_result() -> None:
 
 def test_work_is_cancelled_when_the_signal_comes_first() -> None:
     assert asyncio.run(run_until(asyncio.sleep(0), asyncio.Event().wait())) is None
+
+
+@pytest.mark.parametrize(
+    ("now_s", "interval_s", "due_s"),
+    [(7.0, 1, 8), (7.3, 1, 8), (6.9995, 1, 8), (7.6, 0.5, 8), (6.1, 2, 8), (7.3, 5, 10)],
+)
+def test_periodic_tasks_wake_together_and_only_once_after_an_early_timer(
+    monkeypatch, now_s, interval_s, due_s
+) -> None:
+    async def delay_s() -> float:
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
+        return aligned_delay_s(interval_s)
+
+    assert now_s + asyncio.run(delay_s()) == pytest.approx(due_s)
 
 
 def test_an_error_of_the_work_is_raised_as_it_is() -> None:
