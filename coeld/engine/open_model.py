@@ -232,7 +232,7 @@ class OpenModel:
     def mapped_bytes(self) -> int:
         """Count this device's part of head and embedding, and the vision encoder while open."""
         manifest, shape = self.manifest, self.manifest.shape
-        whole = manifest.trunk_bytes - sum(map(tensor_bytes, manifest.trunk))
+        whole = manifest.vocabulary_bytes
         part = whole * len(self.experts.held.weights) // (shape.layers * shape.experts)
         return part + self.text.images.encoder.bytes
 

@@ -39,8 +39,8 @@ class MemoryReading:
 
 
 def read_memory(root: Path = ROOT) -> MemoryReading:
-    known = _fields(f"{root}/proc/meminfo")
-    total, available = known.get("MemTotal", 0), known.get("MemAvailable", 0)
+    meminfo = text(f"{root}/proc/meminfo")
+    total, available = _field_bytes(meminfo, "MemTotal"), _field_bytes(meminfo, "MemAvailable")
     limit, used = memory_limit(root)
     if limit:
         total = min(total, limit)
@@ -51,14 +51,14 @@ def read_memory(root: Path = ROOT) -> MemoryReading:
 
 def anonymous_bytes(pid: int, root: Path = ROOT) -> int:
     """Returns a process's anonymous memory, swap included, or 0 if there is no such process."""
-    fields = _fields(f"{root}/proc/{pid}/status")
-    return fields.get("RssAnon", 0) + fields.get("VmSwap", 0)
+    status = text(f"{root}/proc/{pid}/status")
+    return _field_bytes(status, "RssAnon") + _field_bytes(status, "VmSwap")
 
 
-def _fields(path: str) -> dict[str, int]:
-    """Parses lines like "MemTotal:  123 kB" into bytes, and skips all others."""
-    found = re.findall(r"^(\w+):\s*(\d+) kB$", text(path), re.MULTILINE)
-    return {name: int(value) * 1024 for name, value in found}
+def _field_bytes(lines: str, name: str) -> int:
+    """Returns the bytes of a line like "MemTotal:  123 kB", or 0 if there is none."""
+    found = re.search(rf"^{name}:\s*(\d+) kB$", lines, re.MULTILINE)
+    return int(found[1]) * 1024 if found else 0
 
 
 def _pressure_percent(root: Path) -> int | None:

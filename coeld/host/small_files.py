@@ -26,11 +26,16 @@ def text(path: Path | str) -> str:
     """Returns a small file's text without the end of its line; "" if it is missing or
     unreadable."""
     try:
-        with open(path, "rb") as file:
-            data = file.read(FILE_BYTES_MAX) or b""  # None on EAGAIN: a powered-off Jetson sensor
-            return data.decode(errors="replace").strip("\0\n ")
-    except OSError:
+        file = os.open(path, os.O_RDONLY)  # a file object costs more than the read itself
+        try:
+            data = b""
+            while more := os.read(file, FILE_BYTES_MAX - len(data)):
+                data += more
+        finally:
+            os.close(file)
+    except OSError:  # also EAGAIN, from a powered-off Jetson sensor
         return ""
+    return data.decode(errors="replace").strip("\0\n ")
 
 
 def number(path: Path | str, unknown: int = 0) -> int:

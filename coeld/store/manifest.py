@@ -214,6 +214,11 @@ class Manifest(Record, frozen=True, dict=True):
         """Returns the weight bytes of all but the routed experts; a tied embedding counts once."""
         return sum(map(tensor_bytes, self.trunk_blobs()))
 
+    @cached_property
+    def vocabulary_bytes(self) -> int:
+        """Returns the weight bytes of the embedding and the head; tied ones count once."""
+        return sum(map(tensor_bytes, _once((self.embedding, self.head))))
+
     @property
     def weights_bytes(self) -> int:
         return self.trunk_bytes + sum(map(tensor_bytes, self.expert_blobs()))

@@ -112,12 +112,12 @@ class KernelCalibration:
         few seconds. `busy` is polled throughout, and ends the measurement."""
         used_s = self._used_s
         self._used_s = time.process_time()
-        here = conditions(self._threads, self._name)
-        changed = _limits(here) != _limits(self._conditions)
-        if self._used_s - used_s > IDLE_S or busy() or read_memory().available_bytes < SPARE_BYTES:
-            return
+        changed = any(self._conditions[name] != value for name, value in _limits().items())
         if not changed and time.monotonic() < self._due_s:
             return
+        if self._used_s - used_s > IDLE_S or busy() or read_memory().available_bytes < SPARE_BYTES:
+            return
+        here = conditions(self._threads, self._name)
         found = measure(here["clock_mhz"], stop=busy)
         give_memory_back()
         self._used_s = time.process_time()
@@ -162,17 +162,16 @@ def conditions(threads: int, kernels: str | None = None) -> dict[str, Any]:
     return {
         **processor(),
         "kernels": kernels or use(None),
-        "cores": len(os.sched_getaffinity(0)),
+        **_limits(),
         "threads": threads,
-        "quota": cpu_cores(),
         "clock_mhz": allowed_mhz(),
     }
 
 
-def _limits(here: dict[str, Any]) -> tuple[Any, ...]:
+def _limits() -> dict[str, float]:
     """Return the conditions whose change invalidates earlier speeds. The clock is not one, because
     readers scale the speeds by it."""
-    return here["cores"], here["quota"]
+    return {"cores": len(os.sched_getaffinity(0)), "quota": cpu_cores()}
 
 
 @cache

@@ -5,7 +5,7 @@ ABI/testing/sysfs-class-power); raspberrypi.com (vcgencmd get_throttled, whose v
 shows); docs.nvidia.com (Jetson Linux developer guide, NVML API reference).
 """
 
-import io
+import os
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +15,6 @@ import pytest
 
 from coeld.agent.api.monitoring.metrics import exposition
 from coeld.agent.checks import machine
-from coeld.host import small_files
 from coeld.host.address import local_addresses
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
@@ -442,29 +441,19 @@ def test_only_a_trip_point_that_throttles_is_a_limit(
     assert (heat.limit_celsius, strained(heat, before=False)) == (limit, False)
 
 
-class PoweredOff(io.RawIOBase):
-    """A file whose read(2) fails with EAGAIN."""
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, _: Any) -> None:
-        return None
-
-
 def test_a_hot_orin_with_powered_off_zones_takes_less_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     thermal_zone(tmp_path, "cpu-thermal", 95, {99: "cpufreq-cpu0", 70: "hot-surface-alert"})
     thermal_zone(tmp_path, "tj-thermal", 95, {})
-    off, real_open = thermal_zone(tmp_path, "cv0-thermal", 120, {}) / "temp", open
+    off, real_read = thermal_zone(tmp_path, "cv0-thermal", 120, {}) / "temp", os.read
 
-    def fake_open(path: Path | str, *args: Any, **options: Any) -> Any:
-        if Path(path) == off:
-            return io.BufferedReader(PoweredOff())
-        return real_open(path, *args, **options)
+    def fake_read(file: int, size: int) -> bytes:
+        if os.path.samestat(os.fstat(file), off.stat()):
+            raise BlockingIOError
+        return real_read(file, size)
 
-    monkeypatch.setattr(small_files, "open", fake_open, raising=False)
+    monkeypatch.setattr(os, "read", fake_read)
     heat = sensors(tmp_path).status()["heat"]
     assert (heat["celsius"], heat["limit_celsius"], heat["eased"]) == (95, 99, True)
 
