@@ -4,7 +4,7 @@ A prompt matters to its answer only through its keys and values, and those of la
 little on the experts just before them. How little differs by model, so it is measured:
 
 1. Each of a few bands of layers is pruned hard, alone. That gives each layer a sensitivity s.
-2. Dropping a share x of a layer's experts is assumed to cost s * x ** STEEPNESS. Dropping one
+2. Dropping a share x of a layer's experts is assumed to cost s * (GROWTH ** x - 1). Dropping one
    expert at a time, always where it costs least, then puts all schedules worth having in one order.
 3. Some schedules of that order are measured whole, because losses do not simply add up. A budget
    gets the last one that is within it, by interpolation between those measurements.
@@ -20,8 +20,9 @@ from typing import Final
 import numpy as np
 
 BANDS: Final = 8
-STEEPNESS: Final = 2.5
-"""This fits Granite 3.1 1B's middle layers with 6, 5, 4, 2 and 0 of their 8 experts."""
+GROWTH: Final = 2**8
+"""Each of eight experts costs twice as much to drop as the one before. On Granite 3.1 1B, a factor
+of 1.6 does about as well, and 2.5 or a power of x gives schedules that lose a tenth more."""
 DROPPED_SHARES: Final = 0.08, 0.17, 0.26, 0.35, 0.46, 0.6
 """The schedules that drop these shares of all experts are measured whole."""
 KL_MIN: Final = 1e-6
@@ -75,7 +76,7 @@ class SchedulePlanner:
         centers = [mean(band) for band in self._bands]
         per_layer = [kl / len(band) for kl, band in zip(self._band_kls, self._bands, strict=True)]
         sensitivities = np.exp(np.interp(self._layers, centers, np.log(per_layer)))
-        steps = np.diff(np.linspace(0, 1, self._top_k + 1) ** STEEPNESS)
+        steps = np.diff(GROWTH ** np.linspace(0, 1, self._top_k + 1))
         cheapest = np.argsort(np.outer(sensitivities, steps), None, kind="stable")[:count]
         dropped = np.bincount(cheapest // self._top_k + self._layers.start, None, self._layers.stop)
         return tuple((self._top_k - dropped).tolist())

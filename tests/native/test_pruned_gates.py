@@ -13,7 +13,7 @@ KERNELS.coeld_prune_gates.argtypes = [*[ctypes.c_void_p] * 2, *[ctypes.c_int64] 
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_largest_gates_remain_and_are_scaled_half_way_to_their_former_sum(seed: int) -> None:
+def test_the_largest_gates_remain_and_are_scaled_towards_their_former_sum(seed: int) -> None:
     rng = np.random.default_rng(seed)
     experts = int(rng.choice([8, 32, 512]))
     limits = rng.choice([*range(1, 10), UNPRUNED], 40).astype(np.uint8)
@@ -25,5 +25,5 @@ def test_the_largest_gates_remain_and_are_scaled_half_way_to_their_former_sum(se
     for before, after, limit in zip(gates, found, limits, strict=True):
         kept = before.copy()
         kept[np.argsort(-before, kind="stable")[limit:]] = 0
-        assert np.allclose(after, kept * np.sqrt(before.sum() / kept.sum()), 1e-6, 0), f"{seed=}"
+        assert np.allclose(after, kept * (before.sum() / kept.sum()) ** 0.25, 1e-6, 0), f"{seed=}"
         assert limit < 8 or np.array_equal(after, before), f"{seed=}"

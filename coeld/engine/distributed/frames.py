@@ -32,7 +32,7 @@ from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 18
-NUMERICS: Final = 3
+NUMERICS: Final = 4
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
 TEXT_BYTES_MAX: Final = 4096

@@ -23,7 +23,7 @@ from coeld.host.small_files import read_cached, write_cached
 from coeld.ids import ModelHash
 from coeld.wire.pruning import PruningState, Schedules
 
-METHOD: Final = 1
+METHOD: Final = 2
 """Stored schedules are measured again when this changes."""
 
 log = logging.getLogger(__name__)

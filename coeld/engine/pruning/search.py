@@ -95,8 +95,7 @@ class ScheduleSearch:
         """The model needs routed experts, a tokenizer and a context of CONTEXT_TOKENS_MIN."""
         self._text, shape = model.text, model.manifest.shape
         self._prompt_tokens_max = min(PROMPT_TOKENS_MAX, context_tokens - ANSWER_TOKENS)
-        samples = files("coeld.engine.pruning").joinpath("samples.toml").read_text("utf-8")
-        self._questions: list[str] = tomllib.loads(samples)["prompts"]
+        self._chats = _sample_chats()
         layers = range(shape.dense_layers, shape.layers - 1)
         self._planner = SchedulePlanner(layers, shape.top_k // shape.slices)
         self._requests, self._ended = self._run(), 0
@@ -106,7 +105,7 @@ class ScheduleSearch:
 
     @property
     def percent(self) -> int:
-        return min(99, 100 * self._ended // (len(self._questions) * (1 + self._planner.trials)))
+        return min(99, 100 * self._ended // (len(self._chats) * (1 + self._planner.trials)))
 
     def next_request(self) -> Request | None:
         """Return the request to run after the last has ended, or None when `schedules` is set.
@@ -126,8 +125,8 @@ class ScheduleSearch:
 
     def _run(self) -> Generator[Request, None, None]:
         planner, samples = self._planner, []
-        for question in self._questions:
-            sample = yield from self._answer(question)
+        for turns in self._chats:
+            sample = yield from self._answer(turns)
             samples.append(sample)
         while (experts := planner.next_trial()) is not None:
             divergences = []
@@ -139,8 +138,8 @@ class ScheduleSearch:
             Schedule(budget, planner.within(budget * (1 - TRANSFER_SHARE))) for budget in BUDGETS
         )
 
-    def _answer(self, question: str) -> Generator[Request, None, _Sample]:
-        prompt, recorder = _prompt(self._text, question, self._prompt_tokens_max), _Recorder()
+    def _answer(self, turns: Sequence[str]) -> Generator[Request, None, _Sample]:
+        prompt, recorder = _prompt(self._text, turns, self._prompt_tokens_max), _Recorder()
         request = Request("pruning", prompt, ANSWER_TOKENS, self, sampler=recorder)
         request.eos_tokens = frozenset(self._text.eos_tokens)
         yield request
@@ -161,13 +160,24 @@ class ScheduleSearch:
         return mean(found)
 
 
-def _prompt(text: ModelText, question: str, tokens_max: int) -> list[int]:
-    """Return a question's tokens, without their middle if there are too many."""
-    ask = GenerationRequest(messages=(Message(role="user", content=question),), effort="none")
+def _sample_chats() -> list[list[str]]:
+    """Return the turns of each sample. The user has the first."""
+    file = files("coeld.engine.pruning") / "samples.toml"
+    samples = tomllib.loads(file.read_text("utf-8"))
+    return [[prompt] for prompt in samples["prompts"]] + [samples["chat"]]
+
+
+def _prompt(text: ModelText, turns: Sequence[str], tokens_max: int) -> list[int]:
+    """Return a chat's tokens, without their middle if there are too many."""
+    messages = tuple(
+        Message(role="assistant" if at % 2 else "user", content=turn)
+        for at, turn in enumerate(turns)
+    )
+    ask = GenerationRequest(messages=messages, effort="none")
     try:
         tokens = text.tokens(prompt_of(text, ask))
     except BadRequest:  # there is no chat template, or none that takes a plain question
-        tokens = text.encode(question)
+        tokens = text.encode("\n".join(turns))
     if (excess := len(tokens) - tokens_max) > 0:
         del tokens[tokens_max // 2 : tokens_max // 2 + excess]
     return tokens

@@ -5,7 +5,7 @@ from itertools import pairwise, product
 import numpy as np
 import pytest
 
-from coeld.compression.depth import STEEPNESS, SchedulePlanner
+from coeld.compression.depth import GROWTH, SchedulePlanner
 
 
 def planned(layers: range, top_k: int, kl_of, spread: float = 0.0) -> SchedulePlanner:
@@ -17,13 +17,14 @@ def planned(layers: range, top_k: int, kl_of, spread: float = 0.0) -> SchedulePl
     return planner
 
 
-def losses(sensitivities: np.ndarray, top_k: int, steepness: float = STEEPNESS):
-    return lambda experts: float(sensitivities @ (1 - np.array(experts) / top_k) ** steepness)
+def losses(sensitivities: np.ndarray, top_k: int, curve):
+    return lambda experts: float(sensitivities @ curve(1 - np.array(experts) / top_k))
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_no_schedule_with_as_few_experts_loses_less(seed: int) -> None:
-    kl_of = losses(np.random.default_rng(seed).lognormal(-3, 1, 5), 4)
+    sensitivities = np.random.default_rng(seed).lognormal(-3, 1, 5)
+    kl_of = losses(sensitivities, 4, lambda share: (GROWTH**share - 1) / (GROWTH - 1))
     found = planned(range(5), 4, kl_of).within(0.03)
     others = (each for each in product(range(5), repeat=5) if sum(each) == sum(found))
     assert sum(found) < 20, f"{seed=}"
@@ -35,7 +36,8 @@ def test_budgets_hold_even_if_the_model_is_not_as_assumed(seed: int) -> None:
     rng = np.random.default_rng(seed)
     dense, layers, top_k = rng.integers(3), rng.integers(12, 60), int(rng.choice([2, 4, 8, 10]))
     sensitivities = np.geomspace(0.2, 0.001, layers) * rng.lognormal(0, 0.3, layers)
-    kl_of = losses(sensitivities, top_k, rng.uniform(1.5, 4))
+    steepness = rng.uniform(1.5, 4)
+    kl_of = losses(sensitivities, top_k, lambda share: share**steepness)
     planner, budgets = planned(range(dense, layers), top_k, kl_of, 0.2), (1e-7, 0.01, 0.03, 0.2)
     schedules = [*map(planner.within, budgets)]
     assert schedules[0] == (top_k,) * layers != schedules[-1], f"{seed=}"

@@ -4,8 +4,8 @@
  * have the same limits, so they leave out the same rows without a message. */
 #include "tiles.h"
 
-/* Keep the `limit` largest gates of a row; of equal ones the first. The outputs of different experts are correlated,
- * but far from equal, so the remaining gates are scaled half way (geometrically) to their former sum. */
+/* Keep the `limit` largest gates of a row; of equal ones the first. The outputs of different experts are only weakly
+ * correlated, so the remaining gates are scaled a quarter of the way (geometrically) to their former sum. */
 static void keep_largest(float *gates, int64_t experts, int64_t limit)
 {
     float *chosen[experts], all = 0, kept = 0;
@@ -22,7 +22,7 @@ static void keep_largest(float *gates, int64_t experts, int64_t limit)
         return;
     for (int64_t i = 0; i < limit; i++)
         kept += *chosen[i];
-    const float scale = sqrtf(all / kept);
+    const float scale = sqrtf(sqrtf(all / kept));
     for (int64_t i = 0; i < count; i++)
         *chosen[i] = i < limit ? *chosen[i] * scale : 0;
 }

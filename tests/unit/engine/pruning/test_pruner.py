@@ -127,10 +127,10 @@ def test_no_search_begins_where_it_cannot_end(model, tiny, tiny_store, tmp_path)
 
 
 def test_a_stored_file_opens_and_a_damaged_one_counts_as_missing(tmp_path) -> None:
-    sample = Path(__file__).parents[3] / "samples/pruning-1"
+    sample = Path(__file__).parents[3] / "samples/pruning-2"
     assert stored_schedules(sample, "0123abcd") == ((0.01, (8, 7, 4)), (0.03, (8, 5, 0)))
     text = (sample / "0123abcd.json").read_text()
-    for damaged in text[:50], text.replace("7", "-7"), text.replace('d": 1', 'd": 0'):
+    for damaged in text[:50], text.replace("7", "-7"), text.replace('d": 2', 'd": 1'):
         (tmp_path / "0123abcd.json").write_text(damaged)
         assert stored_schedules(tmp_path, "0123abcd") == ()
 
