@@ -14,7 +14,7 @@ So an error in the assumption costs speed, but never exceeds the budget.
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from statistics import mean, stdev
+from statistics import mean
 from typing import Final
 
 import numpy as np
@@ -59,12 +59,11 @@ class SchedulePlanner:
 
     def record(self, kls: Sequence[float]) -> None:
         """Take the KL divergence of that schedule on each of several texts. Where a budget depends
-        on it, their mean is raised by its standard error, as a margin for other texts."""
-        average = max(KL_MIN, mean(kls))
+        on it, the largest counts: one kind of text can lose twice the mean of all."""
         if len(self._band_kls) < len(self._bands):
-            self._band_kls.append(average)
+            self._band_kls.append(max(KL_MIN, mean(kls)))
         else:
-            self._drop_kls.append(average + stdev(kls) / len(kls) ** 0.5)
+            self._drop_kls.append(max(KL_MIN, *kls))
 
     def within(self, kl_budget: float) -> Experts:
         """Return the schedule that drops most within a budget. It never extrapolates."""
