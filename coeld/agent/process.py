@@ -49,6 +49,7 @@ from coeld.agent.verdict import decide
 from coeld.agent.weights.transfers import Transfers
 from coeld.host import state_dir
 from coeld.host.disk import read_mb_per_s
+from coeld.host.heap import use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.host.notify import notify
 from coeld.host.pause import Pause
@@ -467,6 +468,7 @@ class Agent:
 
 def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None:
     """Run a device in the foreground until a signal stops it. Raises StartError."""
+    use_one_heap()
     configure_logging()
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coeld.engine.bench.threads import choose_threads
 from coeld.engine.process import Engine
 from coeld.engine.vision.images import Images
-from coeld.host.heap import use_one_heap
+from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.wire.ipc.events import StartFailed
 from coeld.wire.ipc.link import AgentLink
@@ -23,6 +23,7 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which closes the link
     sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the scheduler's Python
     use_one_heap()
+    keep_freed_buffers()
     configure_logging()
     Images.pixels_max = options.image_pixels_max
     options = replace(

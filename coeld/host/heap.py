@@ -12,6 +12,7 @@ M_ARENA_MAX: Final = -8
 REUSED_BYTES: Final = 32 << 20
 """Buffers up to this size come from the heap. It is the most that glibc allows."""
 MLOCK_ONFAULT: Final = 1
+_mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
 _mlock2 = getattr(ctypes.CDLL(None), "mlock2", None)
 
 
@@ -34,13 +35,19 @@ def keep_out_of_swap(address: int, size: int) -> None:
 
 
 def use_one_heap() -> None:
-    """Make all threads share one malloc arena, which keeps freed buffers until `give_memory_back`
-    (glibc only).
+    """Make all threads share one malloc arena (glibc only). Call it before any thread starts.
 
-    Arenas of their own would keep the memory that a prompt once needed. And by default, glibc
-    unmaps a prefill's buffers after each operator, so that the next one faults them in again.
+    Otherwise each thread keeps what it once needed: `give_memory_back` cannot shrink its arena.
     """
-    if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
-        option(M_ARENA_MAX, 1)
-        option(M_MMAP_THRESHOLD, REUSED_BYTES)
-        option(M_TRIM_THRESHOLD, 2 * REUSED_BYTES)
+    if _mallopt is not None:
+        _mallopt(M_ARENA_MAX, 1)
+
+
+def keep_freed_buffers() -> None:
+    """Keep large buffers in the heap until `give_memory_back` (glibc only).
+
+    Otherwise a prefill's buffers are unmapped after each operator, and the next faults them in.
+    """
+    if _mallopt is not None:
+        _mallopt(M_MMAP_THRESHOLD, REUSED_BYTES)
+        _mallopt(M_TRIM_THRESHOLD, 2 * REUSED_BYTES)
