@@ -20,7 +20,7 @@ if reason := missing():
 
 WATCHED_S = 30.0
 CORES_MAX, SENT_PER_S_MAX = 0.0125, 2000
-"""A quarter above what is measured (docs/operations.md): machines differ."""
+"""docs/operations.md has the measured figures."""
 
 
 @pytest.fixture(autouse=True)
