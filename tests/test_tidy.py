@@ -20,7 +20,18 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coeld"
 
 GROUPS = ("agent", "sizing", "swarm", "wire")
-SHARED = ("compression", "errors", "host", "ids", "settings", "sizing", "store", "trust", "wire")
+SHARED = (
+    "compression",
+    "errors",
+    "host",
+    "ids",
+    "settings",
+    "sizing",
+    "state_files",
+    "store",
+    "trust",
+    "wire",
+)
 STAGES = ("perception", "deployment", "compression", "update")
 VOCABULARY = (
     "ids",

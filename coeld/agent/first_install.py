@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from coeld import state_files
 from coeld.agent.installer import Installation, Installer
 from coeld.agent.tasks import wait_at_most
 from coeld.errors import CoeldError, ModelError
-from coeld.host.small_files import replace_file, text
 from coeld.ids import NodeId
 from coeld.importing.sources.resolve import resolve
 from coeld.settings.config import Config
@@ -171,12 +171,12 @@ class FirstInstall:
             await self._installer.discard_leftovers(task.name)
 
     def _done_names(self) -> list[str]:
-        return text(self._store.root / DONE_FILE).split()
+        return state_files.read_words(self._store.root / DONE_FILE)
 
     def _record_done(self, name: str) -> None:
         self._store.create()
         names = dict.fromkeys([*self._done_names(), name])
-        replace_file(self._store.root / DONE_FILE, "".join(f"{each}\n" for each in names))
+        state_files.write(self._store.root / DONE_FILE, "\n".join(names).encode())
 
     async def _staged_bytes(self, task: Task) -> int:
         try:

@@ -4,11 +4,12 @@ It is remembered in the state directory: a restart or an upgrade ends no pause.
 """
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from coeld import state_files
 from coeld.errors import CoeldError
-from coeld.host.small_files import number, replace_file
 
 MINUTES_MAX: Final = 365 * 24 * 60
 ENDLESS: Final = -1
@@ -19,8 +20,10 @@ class Pause:
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "paused-until"
-        self._until_s = number(self._path)
+        self._until_s = 0
         """Holds a Unix time, or ENDLESS."""
+        with suppress(OSError, ValueError):
+            self._until_s = int(state_files.read(self._path))
 
     @property
     def is_active(self) -> bool:
@@ -41,7 +44,7 @@ class Pause:
 
     def _keep(self, until_s: int) -> None:
         try:
-            replace_file(self._path, f"{until_s}\n")
+            state_files.write(self._path, b"%d" % until_s)
         except OSError as exc:
             raise CoeldError(
                 f"{self._path} cannot be written: {exc.strerror}. Nothing has changed; make room "

@@ -8,14 +8,13 @@ of interned strings grow by a megabyte.
 """
 
 import contextlib
-import errno
 import glob
 import json
 import os
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.store.folders import flush_directory, replacing
+from coeld import state_files
 
 ROOT: Final = Path("/")
 FILE_BYTES_MAX: Final = 64 * 1024
@@ -55,29 +54,12 @@ def matching(folder: Path | str, pattern: str) -> list[str]:
     return sorted(glob.glob(f"{glob.escape(str(folder))}/{pattern}"))
 
 
-def replace_file(path: Path, text: str) -> None:
-    """Replaces a file atomically, even across a power cut. If a full disk has no room for a second
-    file, the old one is overwritten in place. Raises OSError."""
-    try:
-        with replacing(path, path.parent) as new:
-            new.write(text.encode())
-        flush_directory(path.parent)
-    except OSError as exc:
-        if exc.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
-            raise
-        with path.open("r+") as file:
-            file.write(text)
-            file.truncate()
-            file.flush()
-            os.fsync(file.fileno())
-
-
 def read_cached(path: Path, depends_on: dict[str, Any]) -> Any:
     """Returns the value cached under the same conditions, unvalidated, or None if there is none."""
     try:
-        value = json.loads(text(path))
+        value = json.loads(state_files.read(path))
         return value["value"] if value["depends_on"] == depends_on else None
-    except (ValueError, KeyError, TypeError):
+    except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
@@ -85,4 +67,4 @@ def write_cached(path: Path, depends_on: dict[str, Any], value: Any) -> None:
     """Caches a value with the conditions it depends on. A failed write only costs another
     measurement at the next start."""
     with contextlib.suppress(OSError):
-        replace_file(path, json.dumps({"depends_on": depends_on, "value": value}))
+        state_files.write(path, json.dumps({"depends_on": depends_on, "value": value}).encode())

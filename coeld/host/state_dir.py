@@ -26,8 +26,9 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct, structs
 
+from coeld import state_files
 from coeld.errors import StartError
-from coeld.host.small_files import ROOT, number, replace_file, text
+from coeld.host.small_files import ROOT, number, text
 from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
 
@@ -94,7 +95,7 @@ def next_identity(
         last = _new()
     identity = structs.replace(last, incarnation=last.incarnation + 1, home=home)
     try:
-        replace_file(path, json.dumps(structs.asdict(identity)) + "\n")
+        state_files.write(path, json.dumps(structs.asdict(identity)).encode())
     except OSError as exc:
         raise StartError(
             f"cannot write {path}: {exc.strerror}. Without it this device could not tell its new "
@@ -141,7 +142,7 @@ def _read(path: Path) -> Identity | None:
         return read_versioned(path, Identity, VERSION)
     except FileNotFoundError:
         pass
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, state_files.DamagedFile):
         log.warning("the identity was damaged: this device is a new one for the swarm")
     except OSError as exc:
         raise StartError(

@@ -6,6 +6,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from coeld import state_files
 from coeld.errors import StartError
 
 Value = TypeVar("Value")
@@ -19,7 +20,7 @@ def read_versioned(path: Path, kind: type[Value], known: int) -> Value:
     """Decodes a file. Raises StartError if its version is newer than `known`, since such a file
     must not be replaced as damaged. Also raises OSError, UnicodeDecodeError and
     msgspec.DecodeError."""
-    data = path.read_bytes()
+    data = state_files.read(path)
     if (version := msgspec.json.decode(data, type=_Head).version) > known:
         raise StartError(
             f"{path} was written by a newer coeld: it has version {version}, and this one reads up "

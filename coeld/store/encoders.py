@@ -19,8 +19,8 @@ from typing import Final, Literal
 import msgspec
 
 from coeld.errors import BadChecksum, BadModelFile, BadRequest, ModelError, UnknownModel
+from coeld.state_files import flush_directory
 from coeld.store.checksums import is_sound, keep_crc32
-from coeld.store.folders import flush_directory
 from coeld.store.shape import BlobRef, Count, Record
 from coeld.store.store import NAME_PATTERN, Store, check_name
 from coeld.wire.demand import Replaced

@@ -1,15 +1,13 @@
 """Performs file system operations on a store's folders."""
 
-import contextlib
 import os
 import shutil
-import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from stat import S_ISDIR
-from typing import IO
 
 from coeld.errors import ModelError
+from coeld.state_files import replacing as replacing
 
 
 def tree_bytes(path: Path) -> int:
@@ -26,31 +24,6 @@ def discard(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink()
-
-
-@contextlib.contextmanager
-def replacing(path: Path, folder: Path) -> Iterator[IO[bytes]]:
-    """Yields a temporary file in `folder`, which is flushed and renamed to `path` if all goes
-    well."""
-    file = tempfile.NamedTemporaryFile(suffix=".tmp", dir=folder, delete=False)  # noqa: SIM115
-    try:
-        with file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        Path(file.name).replace(path)
-    except BaseException:
-        Path(file.name).unlink(missing_ok=True)
-        raise
-
-
-def flush_directory(path: Path) -> None:
-    """Syncs a directory, so that a rename or removal survives a power cut."""
-    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 def hand_over(root: Path) -> None:

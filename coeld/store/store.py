@@ -36,6 +36,7 @@ from coeld.errors import (
     UnknownModel,
 )
 from coeld.ids import ModelHash
+from coeld.state_files import flush_directory, replacing
 from coeld.store import folders
 from coeld.store.checksums import is_sound, keep_crc32, pieces_sha256
 from coeld.store.manifest import Manifest, parse_manifest
@@ -407,14 +408,14 @@ class Store:
         damaged."""
         path = self._models / f"{check_name(manifest.name)}.json"
         with self.lock():
-            folders.flush_directory(self._blobs)
+            flush_directory(self._blobs)
             self.record_order(manifest.name)
             if path.exists() and (before := self.manifest(manifest.name)).hash != manifest.hash:
                 assert before.release < manifest.release, "an older one would replace a newer one"
                 kept = self._models / f"{manifest.name}@{before.hash}.json"
                 self._write(kept, [before.to_json().encode()], 0o644)
             self._write(path, [manifest.to_json().encode()], 0o644)
-            folders.flush_directory(self._models)
+            flush_directory(self._models)
 
     def remove(self, name: str) -> None:
         """Remove a model, and the blobs that no other model uses. Raises UnknownModel.
@@ -444,7 +445,7 @@ class Store:
         """Remove these manifests, and of the blobs those that no other names. Raises ModelError."""
         for path in manifests:
             path.unlink(missing_ok=True)
-        folders.flush_directory(self._models)
+        flush_directory(self._models)
         try:
             unused = self.unused_blobs()
         except BadModelFile as exc:
@@ -492,7 +493,7 @@ class Store:
                 (self._blobs / name).unlink(missing_ok=True)
 
     def _write(self, path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> None:
-        with disk_errors(self.partial), folders.replacing(path, self.partial) as file:
+        with disk_errors(self.partial), replacing(path, self.partial) as file:
             file.writelines(pieces)
             file.flush()
             keep_crc32(Path(file.name))

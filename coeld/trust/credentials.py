@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from coeld.host.small_files import replace_file
+from coeld import state_files
 from coeld.host.state_dir import Identity, node_of
 from coeld.ids import NodeId
 from coeld.trust.ciphers import prefer_fast_cipher
@@ -54,7 +54,7 @@ class Credentials:
         )
         parts = [certificate.public_bytes(Encoding.PEM) for certificate in certificates]
         parts.append(own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-        replace_file(self.path, b"".join(parts).decode())
+        state_files.write(self.path, b"".join(parts))
         self._authority = parts[1].decode()
         self.key, self.sealer = key, Sealer(key)
         self.server = self._context(ssl.PROTOCOL_TLS_SERVER, MQTT, HTTP, PATH)

@@ -15,8 +15,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct, structs
 
+from coeld import state_files
 from coeld.errors import StartError
-from coeld.host.small_files import replace_file
 from coeld.host.versioned import read_versioned
 from coeld.settings.kinds import Name
 from coeld.trust.join_token import TOKENS_MAX, Token, TokenRecord
@@ -101,10 +101,10 @@ def read(state_dir: Path) -> SwarmKey | None:
 
 def write(state_dir: Path, key: SwarmKey) -> None:
     """Raises OSError."""
-    replace_file(state_dir / FILE, msgspec.json.encode(key).decode() + "\n")
+    state_files.write(state_dir / FILE, msgspec.json.encode(key))
 
 
 def forget(state_dir: Path) -> None:
     """Raises OSError."""
     for path in (state_dir / FILE, state_dir / "swarm.pem"):
-        path.unlink(missing_ok=True)
+        state_files.remove(path)

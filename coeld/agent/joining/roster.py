@@ -16,8 +16,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct, structs
 
+from coeld import state_files
 from coeld.errors import StartError
-from coeld.host.small_files import replace_file
 from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
@@ -141,7 +141,7 @@ class Roster:
         self._changed = False
         content = _File(tuple(self.members), running=(*self._present, *self._outdated))
         try:
-            replace_file(self._path, msgspec.json.encode(content).decode())
+            state_files.write(self._path, msgspec.json.encode(content))
         except OSError as exc:
             log.warning("the list of members cannot be saved in %s: %s", self._path, exc)
 

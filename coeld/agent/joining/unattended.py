@@ -11,11 +11,11 @@ import time
 from pathlib import Path
 from typing import Final
 
+from coeld import state_files
 from coeld.agent.joining.roster import Roster
 from coeld.agent.joining.state import SwarmState
 from coeld.agent.verdict import SEARCHING
 from coeld.errors import BadRequest
-from coeld.host import small_files
 from coeld.settings.network import SwarmSettings
 from coeld.trust import join_token, swarm_key
 from coeld.trust.join_token import Token
@@ -53,7 +53,7 @@ def leave(state_dir: Path, key: SwarmKey, roster: Roster) -> None:
         ids.append(key.founded_by)
     if ids:
         used = list(dict.fromkeys(_used(state_dir) + ids))[-USED_MAX:]
-        small_files.replace_file(state_dir / USED_FILE, "\n".join(used) + "\n")
+        state_files.write(state_dir / USED_FILE, "\n".join(used).encode())
     swarm_key.forget(state_dir)
     roster.clear()
 
@@ -108,4 +108,4 @@ def _explain_unused(swarm: SwarmSettings, key: SwarmKey) -> None:
 
 
 def _used(state_dir: Path) -> list[str]:
-    return small_files.text(state_dir / USED_FILE).split()
+    return state_files.read_words(state_dir / USED_FILE)

@@ -20,11 +20,12 @@ def test_the_node_stays_and_the_incarnation_rises(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "damage", [b"", b"{", b"[]", b'{"node": "x", "incarnation": 1}', b"\xff" * 9000]
 )
-def test_a_damaged_identity_makes_a_new_device(
+def test_a_damaged_identity_without_a_spare_copy_makes_a_new_device(
     tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = next_identity(tmp_path)
     (tmp_path / "identity.json").write_bytes(damage)
+    (tmp_path / "identity.json.spare").unlink()
     new = next_identity(tmp_path)
     assert "was damaged" in caplog.text
     assert new.node != old.node
@@ -48,7 +49,7 @@ def test_a_directory_that_cannot_be_made_is_explained(tmp_path: Path) -> None:
 
 def test_no_temporary_files_are_left(tmp_path: Path) -> None:
     next_identity(tmp_path)
-    assert [path.name for path in tmp_path.iterdir()] == ["identity.json"]
+    assert {path.name for path in tmp_path.iterdir()} == {"identity.json", "identity.json.spare"}
 
 
 def a_machine(root: Path, serial: str = "", *adapters: str) -> Path:

@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
+from coeld import state_files
 from coeld.errors import BadRequest, CoeldError
-from coeld.host.small_files import replace_file
 
 KEYS_MAX: Final = 1000
 NAME_CHARS_MAX: Final = 64
@@ -41,7 +41,7 @@ class Keys:
         self._path = path
         self._hashes: dict[str, str] = {}
         try:
-            self._hashes = msgspec.json.decode(path.read_bytes(), type=dict[str, str])
+            self._hashes = msgspec.json.decode(state_files.read(path), type=dict[str, str])
         except FileNotFoundError:
             pass
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as exc:
@@ -99,7 +99,7 @@ class Keys:
     def _save(self, hashes: dict[str, str]) -> None:
         """Write the hashes to disk, and only then use them. Raises CoeldError."""
         try:
-            replace_file(self._path, msgspec.json.encode(hashes).decode() + "\n")
+            state_files.write(self._path, msgspec.json.encode(hashes))
         except OSError as exc:
             raise CoeldError(
                 f"the keys cannot be written to {self._path}: {exc.strerror}."

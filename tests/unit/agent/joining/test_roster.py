@@ -58,7 +58,7 @@ def test_a_day_costs_few_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flaps: bool, writes: int
 ) -> None:
     written = []
-    monkeypatch.setattr(module, "replace_file", lambda _path, text: written.append(text))
+    monkeypatch.setattr(module.state_files, "write", lambda _path, text: written.append(text))
     roster = Roster(tmp_path)
     for step in range(24 * 60):
         roster.update([] if flaps and step % 2 else [record(1)], NOW + 60 * step)
