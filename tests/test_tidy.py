@@ -45,6 +45,7 @@ VOCABULARY = (
     "layout",
     "shares",
     "demand",
+    "defaults",
     "pruning",
     "context",
 )

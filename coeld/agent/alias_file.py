@@ -16,7 +16,8 @@ from msgspec import Struct
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import merged
+from coeld.swarm.update.aliases import defaults_of, merged, next_entry
+from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 
 FILE: Final = "aliases.json"
@@ -24,7 +25,8 @@ FILE: Final = "aliases.json"
 
 class _Stored(Struct):
     aliases: Aliases
-    version: Literal[1] = 1
+    version: Literal[1, 2] = 2
+    """Version 2 adds defaults and labels."""
 
 
 def read_aliases(store: Store) -> Aliases:
@@ -63,3 +65,10 @@ def add_aliases(store: Store, entries: Iterable[Alias]) -> None:
             f"cannot write {path}: {exc.strerror}. Check the disk, and run the command as the user "
             "who owns the store (sudo, for the service's)."
         ) from exc
+
+
+def set_own_defaults(store: Store, model: str, defaults: Defaults) -> None:
+    """Set or clear the defaults that a model has under its own name. Raises CoeldError."""
+    aliases = read_aliases(store)
+    if defaults != defaults_of(aliases, model, model):
+        add_aliases(store, [next_entry(aliases, model, model if defaults else "", defaults)])

@@ -13,9 +13,10 @@ from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.weights.adoption import keep
 from coeld.errors import CoeldError
 from coeld.ids import ModelHash
-from coeld.importing.sources.names import installed_name, model_name
+from coeld.importing.sources.catalogue import entry_for
+from coeld.importing.sources.names import alias_name, installed_name, model_name
 from coeld.sizing.context import request_sizes
-from coeld.store.capabilities import can_insert, can_think
+from coeld.store.capabilities import can_insert, can_think, parameter_count, quantization
 from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
@@ -143,7 +144,7 @@ class Library:
             plain, named = model_name(wanted), {alias.name: alias.target for alias in aliases}
             if plain in models:
                 return plain
-            return named.get(plain) or installed_name(wanted) or plain
+            return named.get(alias_name(wanted)) or installed_name(wanted) or plain
         return kept or min(damaged, key=damaged.__getitem__, default="")
 
     def _installed_ns(self) -> dict[str, int]:
@@ -212,6 +213,7 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         if manifest.chat_template:
             template = store.blob_path(manifest.chat_template).read_text("utf-8", "replace")
         tokenizer = store.blob_path(manifest.tokenizer).read_bytes() if manifest.tokenizer else b""
+    entry = entry_for(manifest.source)
     token_bytes, state_bytes = request_sizes(demand)
     return structs.replace(
         sized(demand),
@@ -219,8 +221,10 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         context_tokens=manifest.shape.context_max,
         kv_bytes_per_token=token_bytes,
         state_bytes=state_bytes,
-        can_think=can_think(template),
+        can_think=can_think(template) and not (entry and entry.never_reasons),
         can_see=manifest.vision is not None,
         can_insert=can_insert(tokenizer),
+        parameters=parameter_count(manifest),
+        quantization=quantization(manifest),
         replaces=manifest.replaces,
     )

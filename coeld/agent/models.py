@@ -25,7 +25,7 @@ from coeld.errors import (
     UnknownModel,
 )
 from coeld.host.memory import read_memory
-from coeld.importing.sources.names import find_name
+from coeld.importing.sources.names import alias_name, find_name
 from coeld.importing.sources.names import model_name as model_name
 from coeld.settings.config import Config
 from coeld.sizing.context import context_tokens
@@ -35,9 +35,10 @@ from coeld.swarm.events import (
     RemovalRequested,
 )
 from coeld.swarm.node import Node
-from coeld.swarm.update.aliases import check_free, merged, next_entry, targets
+from coeld.swarm.update.aliases import defaults_of, merged, next_entry, targets
 from coeld.swarm.update.conflicts import conflicts, loses_name
 from coeld.swarm.update.installs import pending
+from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import Aliases, Installed
 from coeld.wire.records import DeviceRecord
 
@@ -60,6 +61,7 @@ class Models:
         self._engine, self._node, self._transfers = engine, node, transfers
         self._settings, self._emit = config.engine, emit
         self._residency = node.residency
+        self._configured = config.model.name
         self.library = Library(engine.store, config.model.name, emit)
         self.embeddings = Embeddings(engine.embeddings, node, transfers)
         self._memory_bytes = read_memory().total_bytes
@@ -103,21 +105,32 @@ class Models:
     def listing(self) -> list[Installed]:
         """List the installed models, and then each again under its aliases."""
         models = {model.name: model for model in self.installed()}
-        aliased = (structs.replace(models[to], name=name) for name, to in self.aliases().items())
+        labels = {alias.name: alias.label or alias.name for alias in self._alias_entries()}
+        aliased = (
+            structs.replace(models[to], name=labels[name]) for name, to in self.aliases().items()
+        )
         return [*models.values(), *aliased]
 
     def aliases(self) -> dict[str, str]:
         """Map each alias to the name of its model."""
         return targets(self._alias_entries(), {model.name for model in self.installed()})
 
+    def defaults(self, wanted: str | None, model: Installed) -> Defaults:
+        """Return the defaults for a request that has found `model` by the name `wanted`."""
+        return defaults_of(
+            self._alias_entries(), alias_name(wanted or self._configured), model.name
+        )
+
     def _alias_entries(self) -> Aliases:
         others = self._node.perception.present()[1:]
         return merged(self.library.listed.aliases, *{record.aliases for record in others})
 
-    async def set_alias(self, name: str, target: str) -> None:
+    async def set_alias(
+        self, name: str, target: str, defaults: Defaults = NO_DEFAULTS, label: str = ""
+    ) -> None:
         """Set an alias in the whole swarm; an empty target removes it. Raises CoeldError."""
-        check_free(name, {model.name for model in self.installed()})
-        await self.library.add_aliases([next_entry(self._alias_entries(), name, target)])
+        entry = next_entry(self._alias_entries(), name, target, defaults, label)
+        await self.library.add_aliases([entry])
 
     def installed(self) -> list[Installed]:
         """List the default first, then chat models, embedding models and rerankers."""
@@ -250,7 +263,7 @@ class Models:
 
     def context_tokens(self, model: Installed) -> int:
         """Return the model's context length on this device, also while it is closed."""
-        client = self.client(self.aliases().get(model.name, model.name))
+        client = self.client(self.aliases().get(alias_name(model.name), model.name))
         if client and client.serves:
             return client.serves[1]
         if model.dimensions:
@@ -316,6 +329,8 @@ class Models:
             await asyncio.sleep(REMOVE_POLL_S)
         if why := self.library.not_deleted.get(name):
             raise ModelError(f"{name} could not be removed from this device: {why}")
+        if defaults_of(self._alias_entries(), name, name):
+            await self.set_alias(name, "")
 
     def _lingers(self, name: str) -> bool:
         if name in self.library.not_deleted:

@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
+from coeld.agent.alias_file import set_own_defaults
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
 from coeld.importing.progress import Progress, stage_of
+from coeld.importing.sources.ollama import OllamaModel
 from coeld.importing.sources.resolve import ModelSource
 from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
@@ -35,6 +37,25 @@ def install(
     store: Store, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
 ) -> Manifest | EncoderManifest:
     """Installs, updates or repairs a chat model or an embedding model. Raises CoeldError."""
+    manifest = _install(store, source, name, options, hooks)
+    is_repair = options.damaged and not options.update
+    if source.from_ollama and not (options.part or is_repair):
+        _keep_modelfile(store, source.from_ollama, name, hooks)
+    return manifest
+
+
+def _keep_modelfile(store: Store, model: OllamaModel, name: str, hooks: InstallHooks) -> None:
+    set_own_defaults(store, name, model.defaults)
+    if model.defaults:
+        hooks.notify(f"kept from its Modelfile: {', '.join(model.defaults.given())}")
+    if model.omitted:
+        instead = "; the GGUF file's chat template is used" if "TEMPLATE" in model.omitted else ""
+        hooks.notify(f"not kept from its Modelfile: {', '.join(model.omitted)}{instead}")
+
+
+def _install(
+    store: Store, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
+) -> Manifest | EncoderManifest:
     try:
         with staged(store, name) as staging:
             hooks = replace(hooks, progress=_shared(hooks.progress, staging))

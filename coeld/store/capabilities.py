@@ -1,6 +1,10 @@
-"""Recognizes what a chat model can do by the markers in its template and tokenizer. Pure."""
+"""Describes a chat model for listings: what it can do, and how many weights it has. Pure."""
 
+from collections import Counter
 from typing import Final
+
+from coeld.store.manifest import Manifest
+from coeld.store.shape import expert_matrices, matrix_form, trunk_matrices
 
 THINKING: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel>": "<channel|>"}
 """Opening and closing markers of reasoning."""
@@ -20,3 +24,25 @@ def can_think(template: str) -> bool:
 def can_insert(tokenizer: bytes) -> bool:
     """Whether a tokenizer's file has fill-in-the-middle tokens. Parsing it takes up to 400 MB."""
     return any(all(f'"{mark}"'.encode() in tokenizer for mark in marks) for marks in FIM_MARKS)
+
+
+def parameter_count(manifest: Manifest) -> int:
+    """Count the weights of a model's matrices, without a vision encoder or an n-gram table."""
+    shape = manifest.shape
+    count = shape.vocab * shape.hidden * (1 if manifest.tied else 2)
+    for layer in range(shape.layers):
+        count += sum(n * k for _, n, k in trunk_matrices(shape, layer=layer))
+        count += shape.routed * shape.hidden if shape.routes(layer) else 0
+    experts = shape.experts * (shape.layers - shape.dense_layers)
+    return count + experts * sum(n * k for _, n, k in expert_matrices(shape))
+
+
+def quantization(manifest: Manifest) -> str:
+    """Name the most common format of the experts: a GGUF type, Q<bits> or F32."""
+    copies = Counter(id(ref.tensors) for ref in manifest.expert_blobs() if not ref.empty)
+    ref = max(manifest.kinds_of_experts(), key=lambda ref: copies[id(ref.tensors)])
+    if ref.empty:
+        return ""
+    name, n, k = expert_matrices(manifest.shape, ref.tiled)[0]
+    bits = matrix_form(ref, name, n, k).bits
+    return ref.tensors[f"{name}.w"].layout or ("F32" if bits == 32 else f"Q{bits}")

@@ -6,6 +6,7 @@ from typing import Annotated, Final, NamedTuple
 from msgspec import Meta, Struct
 
 from coeld.ids import ModelHash
+from coeld.wire.defaults import NO_DEFAULTS, Defaults
 
 SLOTS_MAX: Final = 4
 """So many models can be open at a time. Each costs a tokenizer and graphs besides its weights."""
@@ -73,6 +74,10 @@ class Installed(Struct, frozen=True, array_like=True):
     """It has fill-in-the-middle tokens."""
     replaces: Replaced = ()
     """It is an update of these versions, newest first."""
+    parameters: Counter = 0
+    """This counts the weights of a chat model's matrices."""
+    quantization: Annotated[str, Meta(max_length=16)] = ""
+    """Most of its experts have this format, such as "Q4_K"."""
 
     @property
     def kind(self) -> str:
@@ -126,13 +131,16 @@ class Install(NamedTuple):
 
 
 class Alias(NamedTuple):
-    """Gives a model a second name. Of two entries for one name, the greater one holds."""
+    """Gives a model a second name. Of two entries for one name, the later one holds."""
 
     name: ModelName
     ticket: Counter
     """This is a Lamport clock."""
     target: ModelName
-    """It is empty if the alias was removed."""
+    """It is empty if the alias was removed, and equals `name` for a model's own defaults."""
+    defaults: Defaults = NO_DEFAULTS
+    label: Annotated[str, Meta(max_length=64)] = ""
+    """The alias is listed as this, if it was written with a tag or a slash."""
 
 
 Installs = Annotated[tuple[Install, ...], Meta(max_length=MODELS_MAX)]

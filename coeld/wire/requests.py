@@ -86,7 +86,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """The model answers from these sources, which usually have `title` and `text`."""
     continue_final: bool = False
     """Continue a final assistant message (prefill) instead of starting a new turn."""
-    truncate: bool = False
+    truncate: bool | None = None
     """Drop the oldest turns of a conversation that does not fit the context."""
     context_tokens: int = 0
     """The client may set a limit, beyond which prompts are truncated or refused; 0 sets none."""
@@ -107,8 +107,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     min_p: float | None = None
     repetition_penalty: float | None = None
     """1 applies no penalty."""
-    frequency_penalty: float = 0.0
-    presence_penalty: float = 0.0
+    frequency_penalty: float | None = None
+    presence_penalty: float | None = None
     penalty_window: int | None = None
     """See coeld.engine.sampler.Sampling."""
     logit_bias: dict[int, float] = {}

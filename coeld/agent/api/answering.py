@@ -20,8 +20,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
+from coeld.agent.api.openai.request import ParsedBody
 from coeld.agent.api.server.body_budget import cost_bytes, reserve
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
@@ -93,9 +95,7 @@ class Answering:
         asked = exchange.parsed
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
-        asks = tuple(
-            replace(for_model(ask, model, self._models), stream=asked.stream) for ask in asked.asks
-        )
+        asks = for_model(asked, model, self._models)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
@@ -144,7 +144,19 @@ class Answering:
             self.counters[end] += 1
 
 
-def for_model(ask: GenerationRequest, model: Installed, models: Models) -> GenerationRequest:
+def for_model(asked: ParsedBody, model: Installed, models: Models) -> tuple[GenerationRequest, ...]:
+    """Return the requests for the engine, with the defaults of their alias. Raises BadRequest."""
+    defaults = models.defaults(asked.model, model)
+    choices = len(asked.asks) // asked.prompts
+    asks = (with_defaults(ask, defaults, at % choices) for at, ask in enumerate(asked.asks))
+    return tuple(
+        replace(_with_visible_images(ask, model, models), stream=asked.stream) for ask in asks
+    )
+
+
+def _with_visible_images(
+    ask: GenerationRequest, model: Installed, models: Models
+) -> GenerationRequest:
     """Raises BadRequest if the model cannot see a new image."""
     if model.can_see or not ask.images:
         return ask

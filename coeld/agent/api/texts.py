@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta, Struct
 from starlette.responses import JSONResponse, Response
 
+from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.answering import Answering, for_model
 from coeld.agent.api.anthropic import request as anthropic
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
@@ -121,11 +122,14 @@ class Texts:
         fields = json_object(body)
         params = typed(fields, TokenBody)
         model = await self._models.find_chat(params.model)
-        context_tokens, text = self._models.context_tokens(model), _to_tokenize(params, fields)
+        context_tokens = self._models.context_tokens(model)
+        ask, add_special = _to_tokenize(params, fields)
+        if isinstance(ask, GenerationRequest):
+            ask = with_defaults(ask, self._models.defaults(params.model, model))
         encoded, count = bytearray(b'{"tokens":['), 0
         async with (
             self._queue.using(model.name) as client,
-            aclosing(client.token_chunks(*text)) as chunks,
+            aclosing(client.token_chunks(ask, add_special)) as chunks,
         ):
             async for chunk in chunks:
                 encoded += (b"," if count else b"") + msgspec.json.encode(chunk)[1:-1]
@@ -143,7 +147,7 @@ class Texts:
     async def _count_tokens(self, body: bytes) -> Response:
         asked = anthropic.parse(body)
         model = await self._models.find_chat(asked.model)
-        ask = for_model(asked.asks[0], model, self._models)
+        ask = for_model(asked, model, self._models)[0]
         async with (
             self._queue.using(model.name) as client,
             aclosing(client.token_chunks(ask)) as chunks,

@@ -43,6 +43,8 @@ class CatalogueEntry:
     """An embedding model or reranker needs this much on the one device that runs it."""
     aliases: tuple[str, ...] = ()
     """Lists Ollama's names for the same model, in lower case."""
+    never_reasons: bool = False
+    """The model does not reason, even if its chat template has the markers for it."""
     sampling: dict[str, float] = field(default_factory=dict)
     """Holds the author's recommendations, which GGUF files rarely include."""
 
@@ -56,10 +58,17 @@ def catalogue() -> tuple[CatalogueEntry, ...]:
     )
 
 
-def sampling_for(source: str) -> dict[str, float]:
-    """Returns the recommendations for a file of an entry's repository, hf:ORG/NAME@COMMIT:FILE."""
+def entry_for(source: str) -> CatalogueEntry | None:
+    """Return the entry for a manifest's source: hf:ORG/NAME@COMMIT:FILE, or ollama:NAME."""
+    if source.startswith("ollama:"):
+        return next((e for e in catalogue() if source.removeprefix("ollama:") in e.aliases), None)
     entries = {entry.source.partition("@")[0].lower(): entry for entry in catalogue()}
-    entry = entries.get(source.partition("@")[0].lower())
+    return entries.get(source.partition("@")[0].lower())
+
+
+def sampling_for(source: str) -> dict[str, float]:
+    """Returns the catalogue's recommendations for a model from this source."""
+    entry = entry_for(source)
     return entry.sampling if entry else {}
 
 

@@ -1,12 +1,13 @@
 """Maps what people type for a model to the name of an installed one, in commands and requests."""
 
+import re
 from collections.abc import Container, Mapping
 from typing import Final
 
 from coeld.errors import ModelError
 from coeld.importing.sources.catalogue import lookup
 from coeld.importing.sources.hub_reference import parse_reference
-from coeld.store.store import name_after
+from coeld.store.store import check_name, name_after
 
 LATEST: Final = ":latest"
 """Ollama appends this to names without a tag."""
@@ -16,6 +17,18 @@ def model_name(requested: str) -> str:
     """Returns the store's name for a model. As in Ollama, case and the default tag do not matter;
     another tag follows a hyphen, as in a model that was imported from Ollama."""
     return requested.lower().removesuffix(LATEST).replace(":", "-")
+
+
+def alias_name(requested: str) -> str:
+    """Return the key of an alias, which unlike a model may have a namespace: USER/NAME:TAG."""
+    return model_name(requested).replace("/", "--")
+
+
+def parse_alias(text: str) -> tuple[str, str]:
+    """Return a new alias's key and, if it is written differently, its label. Raises ModelError."""
+    name, label = check_name(alias_name(text)), text.lower().removesuffix(LATEST)
+    is_ollama_name = re.fullmatch(r"([^/:]+/)*[^/:]+(:[^/:]+)?", label)
+    return name, label if is_ollama_name and label != name else ""
 
 
 def installed_name(source: str) -> str:
@@ -32,5 +45,5 @@ def installed_name(source: str) -> str:
 def find_name(requested: str, names: Container[str], aliases: Mapping[str, str] = {}) -> str:
     """Return the one of `names` that is meant, by its name, an alias or its source; "" if none."""
     plain = model_name(requested)
-    candidates = plain, aliases.get(plain), installed_name(requested)
+    candidates = plain, aliases.get(alias_name(requested)), installed_name(requested)
     return next((name for name in candidates if name and name in names), "")

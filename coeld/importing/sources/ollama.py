@@ -1,4 +1,4 @@
-"""Finds the GGUF file of a model that Ollama has on this machine. Ollama need not be running.
+"""Reads a model that Ollama has on this machine. Ollama need not be running.
 
 Manifests are at `manifests[-v2]/HOST/NAMESPACE/MODEL/TAG` and name their layers in `blobs/` by
 digest. A manifest may instead list one child manifest for each of Ollama's runners.
@@ -6,12 +6,13 @@ digest. A manifest may instead list one child manifest for each of Ollama's runn
 
 import os
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
 
-from coeld.errors import BadModelFile, UnsupportedModel
+from coeld.errors import BadModelFile, BadRequest, UnsupportedModel
+from coeld.wire.defaults import NO_DEFAULTS, Defaults
 
 PREFIX: Final = "ollama:"
 SERVICE_FOLDERS: Final = (
@@ -24,6 +25,7 @@ SERVICE_FOLDERS: Final = (
 TREES: Final = ("manifests-v2", "manifests")
 DEFAULT_PARTS: Final = ("registry.ollama.ai/", "ollama.com/", "library/")
 LAYER: Final = "application/vnd.ollama.image."
+USED_LAYERS: Final = frozenset(("model", "projector", "params", "system", "messages"))
 MANIFEST_BYTES_MAX: Final = 1 << 20
 
 
@@ -35,6 +37,16 @@ class _Node(Struct, rename="camel"):
     runner: str = ""
     layers: "list[_Node] | None" = None
     manifests: "list[_Node] | None" = None
+
+
+class OllamaModel(NamedTuple):
+    """Holds what an import takes from the layers of a model."""
+
+    weights: Path
+    projector: Path | None
+    defaults: Defaults
+    omitted: tuple[str, ...]
+    """Names the layers and parameters that the import leaves out."""
 
 
 def manifests() -> dict[str, Path]:
@@ -69,8 +81,8 @@ def is_manifest(path: Path) -> bool:
     return in_tree and path.is_file() and (path.parents[4] / "blobs").is_dir()
 
 
-def weights(manifest: Path) -> Path:
-    """Returns the model's GGUF file. Raises BadModelFile, UnsupportedModel, OSError."""
+def read_model(manifest: Path) -> OllamaModel:
+    """Raises BadModelFile, UnsupportedModel, OSError."""
     name, blobs = name_of(manifest), manifest.parents[4] / "blobs"
     root = _read(manifest, name)
     for node in sorted(root.manifests or [root], key=lambda node: node.runner != "llamacpp"):
@@ -78,14 +90,41 @@ def weights(manifest: Path) -> Path:
         layers = node.layers or (child.is_file() and _read(child, name).layers) or []
         kinds = [layer.media_type.removeprefix(LAYER) for layer in layers]
         if kinds.count("model") == 1 and "adapter" not in kinds:
-            path = blobs / layers[kinds.index("model")].digest.replace(":", "-")
-            if not path.is_file():
-                raise BadModelFile(f"Ollama's {name} lacks {path}: run `ollama pull {name}`.")
-            return path
+            paths = (blobs / layer.digest.replace(":", "-") for layer in layers)
+            return _model(name, dict(zip(kinds, paths, strict=True)))
     raise UnsupportedModel(
         f"Ollama's {name} is not one GGUF file (it is a cloud, MLX or split model, or has a LoRA "
         "adapter): add it from the hub, as hf:ORG/NAME-GGUF:Q4_K_M."
     )
+
+
+def _model(name: str, layers: dict[str, Path]) -> OllamaModel:
+    for kind in USED_LAYERS & layers.keys():
+        if not layers[kind].is_file():
+            raise BadModelFile(f"Ollama's {name} lacks {layers[kind]}: run `ollama pull {name}`.")
+    omitted = [kind.upper() for kind in layers if kind not in USED_LAYERS | {"license"}]
+    defaults = NO_DEFAULTS
+    for key, value in _settings(name, layers).items():
+        try:
+            defaults = defaults.updated({key: value})
+        except BadRequest:
+            omitted.append(key.upper() if key in layers else f"PARAMETER {key} {value}")
+    return OllamaModel(layers["model"], layers.get("projector"), defaults, tuple(omitted))
+
+
+def _settings(name: str, layers: dict[str, Path]) -> dict[str, Any]:
+    """Return the parameters, the system prompt and the messages. Raises BadModelFile, OSError."""
+    found: dict[str, Any] = {}
+    try:
+        if path := layers.get("params"):
+            found |= msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+        if path := layers.get("system"):
+            found["system"] = path.read_text("utf-8")
+        if path := layers.get("messages"):
+            found["messages"] = msgspec.json.decode(path.read_bytes())
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as exc:
+        raise BadModelFile(f"Ollama's {path} is damaged: run `ollama pull {name}`.") from exc
+    return found
 
 
 def _read(path: Path, name: str) -> _Node:

@@ -31,6 +31,7 @@ class ModelSource:
     entry: CatalogueEntry | None = None
     title: str = ""
     """Names the source in the manifest, where the file's own name is meaningless."""
+    from_ollama: ollama.OllamaModel | None = None
 
 
 def resolve(text: str) -> ModelSource:
@@ -56,7 +57,8 @@ def resolve(text: str) -> ModelSource:
 def _from_ollama(manifest: Path) -> ModelSource:
     name = ollama.name_of(manifest)
     try:
-        return ModelSource(ollama.weights(manifest), name, title=ollama.PREFIX + name)
+        model = ollama.read_model(manifest)
+        return ModelSource(model.weights, name, title=ollama.PREFIX + name, from_ollama=model)
     except OSError as exc:
         raise ModelError(
             f"cannot read {exc.filename} ({exc.strerror}): run the command as a user who may."

@@ -5,14 +5,21 @@ it back.
 """
 
 from collections.abc import Container, Iterable
+from typing import Final
 
 from coeld.errors import BadRequest
+from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import COUNTER_MAX, MODELS_MAX, Alias, Aliases
+
+DEFAULTS_BYTES_MAX: Final = 64 << 10
+"""This limits the defaults of all aliases together, which must fit into a device's record."""
 
 
 def merged(*lists: Iterable[Alias]) -> Aliases:
     """Return the latest entry for each name. Beyond MODELS_MAX, the oldest removals go first."""
-    latest = {alias.name: alias for alias in sorted(a for each in lists for a in each)}
+    entries = [alias for each in lists for alias in each]
+    entries.sort(key=lambda a: (a.ticket, a.target, a.defaults.encoded(), a.label))
+    latest = {alias.name: alias for alias in entries}
     ranked = sorted(latest.values(), key=lambda alias: (not alias.target, -alias.ticket))
     return tuple(sorted(ranked[:MODELS_MAX]))
 
@@ -22,13 +29,28 @@ def targets(aliases: Iterable[Alias], models: Container[str]) -> dict[str, str]:
     return {a.name: a.target for a in aliases if a.target in models and a.name not in models}
 
 
-def next_entry(aliases: Aliases, name: str, target: str) -> Alias:
+def defaults_of(aliases: Iterable[Alias], name: str, model: str) -> Defaults:
+    """Return the defaults for a request that reached `model` by `name`: those of that alias, or
+    else the model's own."""
+    found = {alias.name: alias.defaults for alias in aliases if alias.target == model}
+    return found.get(name, found.get(model, NO_DEFAULTS))
+
+
+def next_entry(
+    aliases: Aliases, name: str, target: str, defaults: Defaults = NO_DEFAULTS, label: str = ""
+) -> Alias:
     """Return the entry that sets an alias, or with an empty target removes it. Raises
     BadRequest."""
     if target and sum(bool(a.target) and a.name != name for a in aliases) >= MODELS_MAX:
         raise BadRequest(f"There are {MODELS_MAX} aliases already: remove one first.")
+    others = sum(len(alias.defaults.encoded()) for alias in aliases if alias.name != name)
+    if defaults and others + len(defaults.encoded()) > DEFAULTS_BYTES_MAX:
+        raise BadRequest(
+            f"The defaults of all aliases would exceed {DEFAULTS_BYTES_MAX} bytes: remove an alias "
+            "with a long system prompt first."
+        )
     ticket = max((alias.ticket for alias in aliases), default=0) + 1
-    return Alias(name, min(ticket, COUNTER_MAX), target)
+    return Alias(name, min(ticket, COUNTER_MAX), target, defaults, label)
 
 
 def check_free(name: str, models: Container[str]) -> None:
@@ -37,6 +59,14 @@ def check_free(name: str, models: Container[str]) -> None:
         raise BadRequest(
             f"{name} is an installed model. Choose another name, or remove that model first.",
             "destination",
+        )
+
+
+def check_defaults(defaults: Defaults, model: str, is_chat: bool) -> None:
+    """Raise BadRequest if the defaults would have no effect on the model."""
+    if defaults and not is_chat:
+        raise BadRequest(
+            f"{model} is not a chat model, so it takes no system prompt or parameters."
         )
 
 

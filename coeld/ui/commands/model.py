@@ -7,19 +7,26 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.agent.alias_file import add_aliases, read_aliases
+from coeld.agent.alias_file import add_aliases, read_aliases, set_own_defaults
 from coeld.errors import CoeldError, UnknownModel
-from coeld.host.daemon_client import daemon_status
+from coeld.host.daemon_client import STATUS_S, daemon_status, get_json
 from coeld.importing.install import PARTS
 from coeld.importing.install_options import InstallOptions
-from coeld.importing.sources.names import find_name, model_name
+from coeld.importing.sources.names import alias_name, find_name, model_name, parse_alias
 from coeld.importing.sources.resolve import resolve
 from coeld.store.damage import installed, needs_repair
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import Store, check_name, name_after, size_text
-from coeld.swarm.update.aliases import check_free, check_unaliased, next_entry, targets
+from coeld.store.store import Store, name_after, size_text
+from coeld.swarm.update.aliases import (
+    check_defaults,
+    check_free,
+    check_unaliased,
+    defaults_of,
+    next_entry,
+    targets,
+)
 from coeld.ui.arguments import store_of, store_option
 from coeld.ui.client import POLL_S, socket_of
 from coeld.ui.models.install import install_with_progress
@@ -29,6 +36,7 @@ from coeld.ui.models.precision import (
     check_precision_arguments,
     has_precision_arguments,
 )
+from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
 
 SOURCES: Final = (
     "a name from `coeld model list`, [hf:]ORG/NAME[@REVISION][:QUANT], a Hugging Face URL, a GGUF "
@@ -62,9 +70,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     listing.add_argument("--json", action="store_true", help="for programs")
     listing.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")
     listing.set_defaults(run=_list)
-    copy = commands.add_parser("cp", parents=[store], help="give a model a second name")
+    copy = commands.add_parser(
+        "cp", parents=[store], help="give a model a second name, with optional defaults"
+    )
     copy.add_argument("name", metavar="NAME")
     copy.add_argument("alias", metavar="ALIAS", help="no file is copied; the whole swarm knows it")
+    copy.add_argument("--system", metavar="TEXT", help="the system prompt of requests without one")
+    copy.add_argument(
+        "--set", type=_parameter, action="append", default=[], metavar="KEY=VALUE",
+        help=f"a request default (repeatable); KEY= clears it. Keys: {', '.join(PARAMETERS)}",
+    )  # fmt: skip
     copy.set_defaults(run=_copy, socket=None)
     remove = commands.add_parser("rm", parents=[store], help="remove a model or an alias")
     remove.add_argument("name", metavar="NAME")
@@ -161,22 +176,56 @@ def _list(args: argparse.Namespace) -> None:
     list_models(store_of(args), args)
 
 
+def _parameter(text: str) -> tuple[str, Any]:
+    key, equals, value = text.partition("=")
+    if not equals or key not in PARAMETERS:
+        raise argparse.ArgumentTypeError(f"write KEY=VALUE, with one of {', '.join(PARAMETERS)}")
+    if key != "stop":
+        for number in (int, float):
+            with suppress(ValueError):
+                return key, number(value)
+    return key, value or None
+
+
+def _changed_defaults(args: argparse.Namespace) -> dict[str, Any]:
+    changes = dict(args.set)
+    if "stop" in changes:
+        changes["stop"] = [value for key, value in args.set if key == "stop" and value]
+    return changes if args.system is None else changes | {"system": args.system}
+
+
 def _copy(args: argparse.Namespace) -> None:
-    store, alias = store_of(args), check_name(model_name(args.alias))
-    names = {*stored_names(store), *_daemons_rows(args, store)}
+    store = store_of(args)
+    alias, label = parse_alias(args.alias)
+    rows = _daemons_rows(args, store)
+    names = {*stored_names(store), *rows}
     name = stored_name(store, args.name, names)
     if name not in names:
         raise UnknownModel(
             f"no model {args.name!r} is installed (installed: {', '.join(sorted(names)) or 'none'})"
             ". `coeld model list` shows what can be added."
         )
-    check_free(alias, names)
-    add_aliases(store, [next_entry(read_aliases(store), alias, name)])
-    print(f"{alias} is now a second name for {name}")
+    aliases, changes = read_aliases(store), _changed_defaults(args)
+    defaults = defaults_of(aliases, alias_name(args.name), name).updated(changes)
+    check_defaults(
+        defaults, name, name in store.names() or rows.get(name, {}).get("kind") == "chat"
+    )
+    if not (changes and alias == name):
+        check_free(alias, names)
+    add_aliases(store, [next_entry(aliases, alias, name, defaults, label)])
+    if rows:
+        with suppress(
+            CoeldError
+        ):  # listing makes the daemon scan its store before the next request
+            get_json(socket_of(args), "/v1/models", STATUS_S)
+    if alias != name:
+        print(f"{label or alias} is now a second name for {name}")
+    if changes or defaults:
+        print(f"defaults of {label or alias}: {', '.join(defaults.given()) or 'none'}")
 
 
 def _remove(args: argparse.Namespace) -> None:
-    store, alias = store_of(args), model_name(args.name)
+    store, alias = store_of(args), alias_name(args.name)
     aliases = targets(read_aliases(store), {*stored_names(store), *_daemons_rows(args, store)})
     if alias in aliases and not args.unfinished:
         add_aliases(store, [next_entry(read_aliases(store), alias, "")])
@@ -199,7 +248,10 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str
         print(f"waiting for the answers of {args.name} to end", file=sys.stderr, flush=True)
         while _is_answering(args, store):
             time.sleep(POLL_S)
+    holders = _daemons_rows(args, store).get(args.name, {}).get("devices", ())
     kept.remove(args.name)
+    if len(holders) < 2:
+        set_own_defaults(store, args.name, NO_DEFAULTS)
     print(f"removed {args.name} from {store.root}")
 
 

@@ -22,7 +22,7 @@ from coeld.importing.sources.hub_reference import (
     is_hub_reference,
     parse_reference,
 )
-from coeld.importing.sources.names import model_name
+from coeld.importing.sources.names import alias_name, model_name
 from coeld.importing.sources.resolve import ModelSource, resolve
 from coeld.settings.config import Config, load
 from coeld.store.encoders import EncoderManifest, Encoders, not_for_chat
@@ -73,12 +73,10 @@ def run(args: argparse.Namespace) -> None:
 def _installed(args: argparse.Namespace, store: Store, status: Status | None) -> str:
     """Installs the model if it is missing, and returns its name."""
     served = _served(status)
-    name = model_name(args.source)
+    name = alias_name(args.source)
     # The served ones first: a user who may ask the service may not be able to read its store.
-    if not args.name and (name in served or name in store.names()):
+    if not args.name and (name in served or name in store.names() or name in _aliases(store)):
         return name
-    if not args.name and (target := targets(read_aliases(store), store.names()).get(name)):
-        return target
     if not args.name and name in Encoders(store).names():
         raise not_for_chat(name)
     source = resolve(args.source)
@@ -177,9 +175,15 @@ def _served(status: Status | None) -> set[str]:
     return {name for model in chats for name in (model["name"], *model.get("aliases", ()))}
 
 
+def _aliases(store: Store) -> dict[str, str]:
+    """Returns the aliases of a store's chat models."""
+    return targets(read_aliases(store), store.names())
+
+
 def _serves(status: Status, name: str) -> bool:
     """The daemon may not have listed yet what was installed a moment ago."""
-    return name in _served(status) or name in Store(Path(status["agent"]["store_dir"])).names()
+    store = Store(Path(status["agent"]["store_dir"]))
+    return name in _served(status) or name in store.names() or name in _aliases(store)
 
 
 def _wait_until_loaded(socket: Path, check_alive: Callable[[], None]) -> None:

@@ -42,13 +42,20 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     installed = [_installed(store, kept, name, predict) for kept in kinds for name in kept.names()]
     names = {row["name"] for row in installed}
     in_swarm = {row["name"] for row in status.get("models", ())}
-    aliases = targets(read_aliases(store), names | in_swarm)
+    stored = {alias.name: alias for alias in read_aliases(store)}
+    aliases = targets(stored.values(), names | in_swarm)
+    defaults = {
+        n: a.defaults.given()
+        for n, a in stored.items()
+        if a.defaults and a.target in names | in_swarm
+    }
     entries = sorted(catalogue(), key=lambda entry: (entry.kind, entry.installed_bytes))
     listing: dict[str, list[Row]] = {
         "installed": installed,
         "unfinished": [{"name": name, "bytes": size} for name, size in unfinished(store).items()],
         "available": [_available(entry, predict) for entry in entries if entry.name not in names],
         "aliases": [{"name": name, "model": model} for name, model in aliases.items()],
+        "defaults": [{"name": name, **given} for name, given in defaults.items()],
         "conflicts": [{"name": n, "kept_as": k} for k, n in kept_models(store, status).items()],
     }
     if args.json:
@@ -57,7 +64,9 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     shared = {row["name"] for row in status.get("models", ()) if len(row["devices"]) > 1}
     _print_installed(store, listing["installed"], shared)
     for name, model in aliases.items():
-        print(f"  {name}  alias of {model}")
+        print(f"  {stored[name].label or name}  alias of {model}")
+    for name, given in defaults.items():
+        print(f"  {stored[name].label or name}  has defaults: {', '.join(given)}")
     for conflict in listing["conflicts"]:
         print(f"\nname conflict: {describe(conflict['kept_as'], conflict['name'])}.")
     _print_unfinished(listing["unfinished"], store_option(args, store))

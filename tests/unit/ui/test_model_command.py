@@ -362,7 +362,40 @@ def test_an_alias_is_made_listed_and_removed(
     with pytest.raises(UnknownModel):
         run("cp", "nothing", "other")
     assert (run("rm", "third"), Store(place).names()) == (0, ["tiny"])
-    assert (place / "aliases.json").read_text() == (
-        '{"aliases":[["gpt-4o-mini",1,"tiny"],["third",3,""]],"version":1}\n'
-    ), "this format is stored, and must stay readable"
     assert (run("rm", "tiny", "--force"), Store(place).names()) == (0, [])
+
+
+def listed(capsys: Captured, key: str) -> list:
+    capsys.readouterr()
+    run("list", "--json")
+    return json.loads(capsys.readouterr().out)[key]
+
+
+def test_aliases_of_earlier_releases_are_read(place, tiny_gguf, capsys) -> None:
+    run("add", str(tiny_gguf))
+    (place / "aliases.json").write_text(
+        '{"aliases":[["ada",1,"tiny"],["third",3,""]],"version":1}\n'
+    )
+    assert listed(capsys, "aliases") == [{"name": "ada", "model": "tiny"}]
+
+
+def test_defaults_are_inherited_and_removed_with_their_model(place, tiny_gguf, capsys) -> None:
+    run("add", str(tiny_gguf))
+    run("cp", "tiny", "tiny", "--system", "Be brief.", "--set", "top_k=3")
+    run(
+        "cp",
+        "tiny",
+        "me/fast",
+        "--set=kl_budget=.03",
+        "--set=top_k=",
+        "--set=stop=1",
+        "--set=stop=a=",
+    )
+    assert listed(capsys, "defaults") == [
+        {"name": "me--fast", "system": "Be brief.", "stop": ["1", "a="], "kl_budget": 0.03},
+        {"name": "tiny", "system": "Be brief.", "top_k": 3},
+    ]
+    with pytest.raises(BadRequest, match="temperature"):
+        run("cp", "tiny", "hot", "--set", "temperature=nan")
+    assert run("rm", "me/fast") == run("rm", "tiny") == run("add", str(tiny_gguf)) == 0
+    assert listed(capsys, "defaults") == []

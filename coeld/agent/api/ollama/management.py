@@ -1,4 +1,4 @@
-"""Installs and removes models: serves /api/pull, /api/copy, /api/delete and the catalogue.
+"""Manages models: serves /api/pull, /api/create, /api/copy, /api/delete and the catalogue.
 
 Any client may read the catalogue. Only requests that the gate has not marked as restricted may
 change anything.
@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from coeld.agent.api.answering import ALIVE_S, STREAMED, Answering, body_of
 from coeld.agent.api.exchange import json_line
+from coeld.agent.api.ollama.modelfile import NO_UPLOADS, read_create
 from coeld.agent.api.ollama.models import ModelBody, name_in
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import RESTRICTED
@@ -25,9 +26,9 @@ from coeld.agent.models import Models
 from coeld.agent.tasks import wait_at_most
 from coeld.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
-from coeld.importing.sources.names import installed_name, model_name
-from coeld.store.store import check_name
-from coeld.swarm.update.aliases import check_unaliased
+from coeld.importing.sources.names import alias_name, installed_name, parse_alias
+from coeld.swarm.update.aliases import check_defaults, check_free, check_unaliased
+from coeld.wire.defaults import NO_EFFECT
 
 PROGRESS_S: Final = 0.25
 SUCCESS: Final = b'{"status":"success"}\n'
@@ -63,6 +64,8 @@ class Management:
         """Caches the predictions, after the inputs from which they were made."""
         self.routes = [
             Route("/api/pull", self._pull, methods=["POST"]),
+            Route("/api/create", self._create, methods=["POST"]),
+            Route("/api/blobs/{digest}", _refuse_upload, methods=["POST"]),
             Route("/api/copy", self._copy, methods=["POST"]),
             Route("/api/delete", self._delete, methods=["DELETE"]),
             Route("/catalogue", self._catalogue),
@@ -119,22 +122,41 @@ class Management:
         """The destination becomes an alias: no file is copied, and the model is opened once."""
         _require_right(request)
         params = read(await body_of(request), CopyBody)
+        await self._add_alias(params.destination, params.source, {})
+        return Response()
+
+    async def _create(self, request: Request) -> Response:
+        """The result is an alias with defaults."""
+        _require_right(request)
+        params = read_create(await body_of(request))
+        await self._add_alias(params.model or params.name, params.source, params.changes())
+        ignored = sorted(NO_EFFECT & params.parameters.keys()) + ["license"] * bool(params.license)
+        if not params.stream:
+            return JSONResponse({"status": "success", "x_coeld": {"ignored": ignored}})
+        lines = (json_line({"status": f"ignoring {name}: it has no effect"}) for name in ignored)
+        return Response(b"".join(lines) + SUCCESS, media_type="application/x-ndjson")
+
+    async def _add_alias(self, text: str, source: str, changes: dict[str, Any]) -> None:
+        """The alias inherits the defaults of its source, with these changes."""
         try:
-            alias = check_name(model_name(params.destination))
+            name, label = parse_alias(text)
         except ModelError as exc:
             raise BadRequest(str(exc), "destination") from exc
         await self._models.refresh()
-        if not params.source or (model := self._models.listed(params.source)) is None:
-            raise self._models.unknown(params.source)
-        await self._models.set_alias(alias, model.name)
-        return Response()
+        if not source or (model := self._models.listed(source)) is None:
+            raise self._models.unknown(source)
+        defaults = self._models.defaults(source, model).updated(changes)
+        check_defaults(defaults, model.name, model.kind == "chat")
+        if not (changes and name == model.name):
+            check_free(name, {one.name for one in self._models.installed()})
+        await self._models.set_alias(name, model.name, defaults, label)
 
     async def _delete(self, request: Request) -> Response:
         _require_right(request)
         if not (wanted := name_in(await body_of(request))):
             raise BadRequest("model is missing: the name of the model to remove.", "model")
         await self._models.refresh()
-        name = model_name(wanted)
+        name = alias_name(wanted)
         if name in (aliases := self._models.aliases()):
             await self._models.set_alias(name, "")
         elif found := self._models.listed(wanted):
@@ -171,6 +193,10 @@ class Management:
                 order = {"op": "predict", "store": str(self._models.library.root), "status": status}
                 self._fits = basis, (await run_job(order))["fits"]
         return JSONResponse(self._fits[1])
+
+
+async def _refuse_upload(_: Request) -> Response:
+    raise BadRequest(NO_UPLOADS)
 
 
 def _require_right(request: Request) -> None:

@@ -4,17 +4,20 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld import __version__
 from coeld.agent.api.answering import body_of
+from coeld.agent.api.ollama.modelfile import modelfile_text, parameters_text
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import ANONYMOUS
 from coeld.agent.models import Models
 from coeld.errors import UnknownModel
 from coeld.importing.sources.names import LATEST
+from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
 from coeld.wire.demand import Installed
 
 OLLAMA_VERSION: Final = "0.14.0"
@@ -22,14 +25,6 @@ OLLAMA_VERSION: Final = "0.14.0"
 NEVER: Final = "2300-01-01T00:00:00Z"
 """This is the expiry of a model that stays open until its memory is needed."""
 ANONYMOUS_BODY_BYTES_MAX: Final = 4096
-DETAILS: Final = {
-    "parent_model": "",
-    "format": "coeld",
-    "family": "",
-    "families": [],
-    "parameter_size": "",
-    "quantization_level": "",
-}
 
 
 class ModelBody(Struct):
@@ -53,7 +48,8 @@ class Discovery:
         ]
 
     def _entry(self, request: Request, model: Installed) -> dict[str, Any]:
-        names = {"name": model.name + LATEST, "model": model.name + LATEST, "details": DETAILS}
+        name = model.name if ":" in model.name else model.name + LATEST
+        names = {"name": name, "model": name, "details": _details(request, model)}
         size = model.trunk_bytes + model.lots_bytes or model.disk_bytes
         facts = {"modified_at": self._began, "size": size, "digest": model.release.model}
         return names | _private(request, **facts)
@@ -75,8 +71,14 @@ class Discovery:
         }
 
     async def _show(self, request: Request) -> Response:
-        model = await self._wanted(request)
+        name, model = await self._wanted(request)
+        defaults = self._models.defaults(name, model)
         context_tokens = self._models.context_tokens(model)
+        context_tokens = min(context_tokens, defaults.num_ctx or context_tokens)
+        if ANONYMOUS in request.scope:
+            defaults = NO_DEFAULTS
+        texts = {key: value for key, value in defaults.given().items() if key not in PARAMETERS}
+        count = {"general.parameter_count": model.parameters} if model.parameters else {}
         chat = ["completion", "tools", *(["thinking"] if model.can_think else [])]
         if model.can_see:
             chat.append("vision")
@@ -86,15 +88,17 @@ class Discovery:
         vectors = {"coeld.embedding_length": model.dimensions} if model.kind == "embedding" else {}
         return JSONResponse(
             {
-                "modelfile": "",
-                "parameters": f"num_ctx {context_tokens}",
+                "modelfile": modelfile_text(model.name, defaults),
+                "parameters": parameters_text(replace(defaults, num_ctx=context_tokens)),
+                **texts,
                 "template": _template(model),
-                "details": DETAILS,
+                "details": _details(request, model),
                 "model_info": {
                     "general.architecture": "coeld",
                     "general.basename": model.name,
                     "coeld.context_length": context_tokens,
                     **vectors,
+                    **_private(request, **count),
                 },
                 "capabilities": others.get(model.kind, chat),
                 **_private(request, modified_at=self._began),
@@ -104,14 +108,31 @@ class Discovery:
     async def _version(self, request: Request) -> Response:
         return JSONResponse({"version": OLLAMA_VERSION, **_private(request, coeld=__version__)})
 
-    async def _wanted(self, request: Request) -> Installed:
-        """Return the model that a body names. Raises CoeldError."""
+    async def _wanted(self, request: Request) -> tuple[str, Installed]:
+        """Return the name in a body, and its model. Raises CoeldError."""
         if ANONYMOUS not in request.scope:
-            return await self._models.describe(name_in(await body_of(request)))
+            name = name_in(await body_of(request))
+            return name, await self._models.describe(name)
         name = name_in(await body_of(request, ANONYMOUS_BODY_BYTES_MAX))
         if not name or (model := self._models.listed(name)) is None:  # other errors reveal paths
             raise UnknownModel(f"The model {name!r} is not served here. See /api/tags.")
-        return model
+        return name, model
+
+
+def _details(request: Request, model: Installed) -> dict[str, Any]:
+    known = ANONYMOUS not in request.scope and model.parameters
+    return {
+        "parent_model": "",
+        "format": "coeld",
+        "family": "",
+        "families": [],
+        "parameter_size": _count_text(model.parameters) if known else "",
+        "quantization_level": model.quantization if known else "",
+    }
+
+
+def _count_text(count: int) -> str:
+    return f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.2f}M"
 
 
 def _template(model: Installed) -> str:

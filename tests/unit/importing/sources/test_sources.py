@@ -152,3 +152,15 @@ def test_an_adapter_is_not_dropped_and_damage_is_named(ollama: Path) -> None:
     path.write_text("{")
     with pytest.raises(BadModelFile, match="ollama pull tiny"):
         resolve("tiny")
+
+
+def test_an_import_from_ollama_keeps_its_modelfile_or_says_what_is_lost(ollama, tiny_gguf, capsys):
+    params = b'{"temperature": 0.2, "stop": ["END"], "mirostat": 2, "num_gpu": 1}'
+    layers = {"system": b"Your name is Biscuit.", "params": params, "template": b"{{ .Prompt }}"}
+    pull(ollama, f"{LIBRARY}/biscuit/latest", model=tiny_gguf.read_bytes(), **layers)
+    assert not main(["model", "add", "ollama:biscuit", "--store", "store"])
+    assert "not kept from its Modelfile: TEMPLATE, PARAMETER mirostat 2;" in capsys.readouterr().err
+    main(["model", "list", "--json", "--store", "store"])
+    assert json.loads(capsys.readouterr().out)["defaults"] == [
+        {"name": "biscuit", "system": "Your name is Biscuit.", "temperature": 0.2, "stop": ["END"]}
+    ]

@@ -8,6 +8,8 @@ import pytest
 from starlette.applications import Starlette
 
 from coeld.agent.api.ollama.models import Discovery
+from coeld.agent.api.server.gate import ANONYMOUS
+from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 
 
@@ -19,7 +21,11 @@ def test_capabilities_are_those_of_the_model(able: dict[str, bool], more: list[s
     async def describe(name: str) -> Installed:
         return Installed(name, Release(1, "5e" * 32), **able)
 
-    models = Discovery(SimpleNamespace(describe=describe, context_tokens=lambda _: 2048))
+    models = Discovery(
+        SimpleNamespace(
+            describe=describe, context_tokens=lambda _: 2048, defaults=lambda *_: Defaults()
+        )
+    )
     transport = httpx.ASGITransport(Starlette(routes=models.routes))
 
     async def show() -> httpx.Response:
@@ -30,3 +36,19 @@ def test_capabilities_are_those_of_the_model(able: dict[str, bool], more: list[s
     assert shown["capabilities"] == ["completion", "tools", *more]
     assert "tools" in shown["template"].lower(), "litellm's test for function calling"
     assert (".Suffix" in shown["template"]) == ("insert" in more), "Continue's for completion"
+
+
+def test_a_client_without_a_key_does_not_see_the_system_prompt() -> None:
+    models = SimpleNamespace(
+        listed=lambda name: Installed(name, Release(1, "5e" * 32)),
+        context_tokens=lambda _: 2048,
+        defaults=lambda *_: Defaults(system="private", stop=("private",)),
+    )
+    app = Starlette(routes=Discovery(models).routes)
+    transport = httpx.ASGITransport(lambda scope, *rest: app(scope | {ANONYMOUS: True}, *rest))
+
+    async def show() -> httpx.Response:
+        async with httpx.AsyncClient(transport=transport) as client:
+            return await client.post("http://localhost/api/show", json={"model": "tiny"})
+
+    assert "private" not in asyncio.run(show()).raise_for_status().text

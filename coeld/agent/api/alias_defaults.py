@@ -1,0 +1,53 @@
+"""Applies an alias's defaults to a parsed request, of whichever protocol. Pure."""
+
+from msgspec.structs import replace
+
+from coeld.agent.api.openai.request import REPEAT_LAST_N
+from coeld.wire.defaults import Defaults
+from coeld.wire.requests import GenerationRequest, Message
+
+
+def with_defaults(ask: GenerationRequest, defaults: Defaults, choice: int = 0) -> GenerationRequest:
+    """Fill in what the request leaves out. Each `choice` of a request gets its own seed."""
+    options = {
+        "temperature": defaults.temperature,
+        "top_k": defaults.top_k and max(0, defaults.top_k),
+        "top_p": defaults.top_p,
+        "min_p": defaults.min_p,
+        "repetition_penalty": defaults.repeat_penalty,
+        "frequency_penalty": defaults.frequency_penalty,
+        "presence_penalty": defaults.presence_penalty,
+        "penalty_window": _penalty_window(defaults) if ask.repetition_penalty is None else None,
+        "seed": None if defaults.seed is None else defaults.seed + choice,
+        "max_tokens": defaults.num_predict,
+        "truncate": True if defaults.num_ctx else None,
+        "kl_budget": defaults.kl_budget,
+    }
+    return replace(
+        ask,
+        **{name: value for name, value in options.items() if getattr(ask, name) is None},
+        messages=_messages(ask, defaults),
+        stop=ask.stop or defaults.stop,
+        context_tokens=ask.context_tokens or defaults.num_ctx or 0,
+    )
+
+
+def _penalty_window(defaults: Defaults) -> int | None:
+    if defaults.repeat_last_n is not None:
+        return 1 << 24 if defaults.repeat_last_n == -1 else defaults.repeat_last_n
+    penalties = defaults.repeat_penalty, defaults.frequency_penalty, defaults.presence_penalty
+    return REPEAT_LAST_N if any(penalties) else None
+
+
+def _messages(ask: GenerationRequest, defaults: Defaults) -> tuple[Message, ...] | None:
+    """As in Ollama, a leading system message replaces the alias's."""
+    if not ask.messages:
+        return ask.messages
+    given = ask.messages
+    start = next((at for at, one in enumerate(given) if one.role != "system"), len(given))
+    system = given[:start]
+    if not system and defaults.system:
+        system = (Message(role="system", content=defaults.system),)
+    examples = () if ask.context else defaults.messages  # the context has them already
+    earlier = (Message(role=m.role, content=m.content, reasoning=m.thinking) for m in examples)
+    return *system, *earlier, *given[start:]

@@ -1,0 +1,87 @@
+"""Translates between an alias's defaults and Ollama's Modelfile, as its API carries it. Pure."""
+
+import json
+from typing import Any, Final
+
+from msgspec import Struct
+
+from coeld.agent.api.openai.request import json_object, typed
+from coeld.errors import BadRequest
+from coeld.wire.defaults import PARAMETERS, Defaults
+
+NO_UPLOADS: Final = (
+    "Model files and LoRA adapters cannot be uploaded. Merge an adapter into its base model, "
+    "install the result on a device with `coeld model add PATH`, and name that model in FROM."
+)
+OWN_TEMPLATE: Final = "Prompts are rendered with the model's own chat template: leave it out."
+REFUSED: Final = {
+    **dict.fromkeys(("files", "adapters", "draft_files"), NO_UPLOADS),
+    **dict.fromkeys(("template", "renderer", "parser"), OWN_TEMPLATE),
+    **dict.fromkeys(
+        ("quantize", "quantization", "draft_quantize"),
+        "An alias shares its model's weights: use `coeld model add SOURCE --bits 4 --name NAME`.",
+    ),
+    "remote_host": "Only installed models are served.",
+    "modelfile": "Send from, system and parameters instead, as current Ollama clients do.",
+}
+"""Maps the unsupported fields of /api/create to advice."""
+
+
+class CreateBody(Struct, rename={"source": "from"}):
+    """Holds a request to /api/create. Older clients send `name`."""
+
+    source: str
+    model: str = ""
+    name: str = ""
+    system: str = ""
+    messages: list[dict[str, Any]] = []
+    parameters: dict[str, Any] = {}
+    license: str | list[str] = ""
+    stream: bool = True
+
+    def changes(self) -> dict[str, Any]:
+        """Return the defaults that replace those of the source."""
+        texts = {"system": self.system, "messages": self.messages}
+        return self.parameters | {name: value for name, value in texts.items() if value}
+
+
+def read_create(body: bytes) -> CreateBody:
+    """Raises BadRequest."""
+    fields = json_object(body)
+    for name, advice in REFUSED.items():
+        if fields.get(name):
+            raise BadRequest(f"{name} is not supported. {advice}", name)
+    return typed(fields, CreateBody)
+
+
+def parameters_text(defaults: Defaults) -> str:
+    """Format the `parameters` of /api/show."""
+    pairs = _parameters(defaults)
+    return "\n".join(f"{name} {json.dumps(value, ensure_ascii=False)}" for name, value in pairs)
+
+
+def modelfile_text(model: str, defaults: Defaults) -> str:
+    """Return a Modelfile from which `ollama create` makes the same alias. Its parser refuses
+    `kl_budget`, which is therefore a comment."""
+    lines = [f"FROM {model}"]
+    if defaults.system:
+        lines.append(f"SYSTEM {_quoted(defaults.system)}")
+    for name, value in _parameters(defaults):
+        line = f"PARAMETER {name} {_quoted(str(value))}"
+        lines.append(f"# {line}" if name == "kl_budget" else line)
+    lines += [f"MESSAGE {one.role} {_quoted(one.content)}" for one in defaults.messages]
+    return "\n".join(lines) + "\n"
+
+
+def _parameters(defaults: Defaults) -> list[tuple[str, Any]]:
+    return [
+        (name, one)
+        for name, value in defaults.given().items()
+        if name in PARAMETERS
+        for one in (value if name == "stop" else [value])
+    ]
+
+
+def _quoted(text: str) -> str:
+    is_plain = text and text == text.strip() and "\n" not in text and not text.startswith('"')
+    return text if is_plain else f'"""{text}"""'
