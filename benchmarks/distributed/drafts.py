@@ -166,7 +166,7 @@ def side_by_side(schedulers: list[Scheduler], seed: int, tokens: int) -> list[di
     return [
         {
             "speed": (tokens - 1) / took_s,
-            "drafted": request.drafted_tokens / tokens,
+            "drafted": request.stats.drafted_tokens / tokens,
             "head_ms": 1000 * scheduler.drafter.step_s if scheduler.drafter else 0,
             "token_cost": scheduler._draft_cost,
         }

@@ -269,21 +269,21 @@ class OutputProcessor:
             context=tuple(_text_tokens(request)) if self._wants_context else (),
             repeats=self._sampler.repeats,
             prompt_tokens=len(request.prompt),
-            cached_tokens=request.reused or 0,
+            cached_tokens=request.stats.reused or 0,
             completion_tokens=request.generated,
             reasoning_tokens=self._reasoning_tokens,
-            prefill_s=round(request.prefill_s, 6),
-            decode_s=round(request.decode_s, 6),
-            prefill_split=_split(request.prefill_usage),
-            decode_split=_split(request.decode_usage)
+            prefill_s=round(request.stats.prefill_s, 6),
+            decode_s=round(request.stats.decode_s, 6),
+            prefill_split=_split(request.stats.prefill_usage),
+            decode_split=_split(request.stats.decode_usage)
             | {
-                "drafted_tokens": request.drafted_tokens,
-                "accepted_tokens": request.accepted_tokens,
+                "drafted_tokens": request.stats.drafted_tokens,
+                "accepted_tokens": request.stats.accepted_tokens,
             },
-            stalls=[round(stall_s, 3) for stall_s in request.stalls_s],
+            stalls=[round(stall_s, 3) for stall_s in request.stalls.durations_s],
             wire=_wire(request, shape),
             pruning=_pruning(request) if request.kl_budget else None,
-            gpu=request.prefill_usage.gpu_passes + request.decode_usage.gpu_passes > 0,
+            gpu=request.stats.prefill_usage.gpu_passes + request.stats.decode_usage.gpu_passes > 0,
             narrow={
                 "experts": max(self._requantized_max, self._host.requantized_experts),
                 "of": shape.layers * shape.experts,
@@ -309,7 +309,7 @@ def _pruning(request: Request) -> dict[str, Any]:
     return {
         "pruned": pruning is not None,
         "reason": request.unpruned_reason or None,
-        "tokens": request.pruned_tokens,
+        "tokens": request.stats.pruned_tokens,
         "experts": [*pruning.experts] if pruning else [],
     }
 
@@ -319,13 +319,15 @@ def _wire(request: Request, shape: Shape) -> dict[str, float]:
     clients that read it."""
     limits = request.pruning.experts if request.pruning else b""
     skipped = sum(max(0, shape.top_k // shape.slices - limit) for limit in limits)
-    both = request.prefill_usage, request.decode_usage
+    both = request.stats.prefill_usage, request.stats.decode_usage
     return {
         "kl_budget": request.kl_budget,
-        "kl_estimate": round(sum(u.kl_sum for u in both) / max(1, request.computed_tokens), 6),
+        "kl_estimate": round(
+            sum(u.kl_sum for u in both) / max(1, request.stats.computed_tokens), 6
+        ),
         "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
         "float32_bytes": round(sum(4 * u.values for u in both)),
-        "pruned_pairs": request.pruned_tokens * skipped,
+        "pruned_pairs": request.stats.pruned_tokens * skipped,
         "fused_rows": 0,
     }
 

@@ -143,7 +143,7 @@ class OpenModel:
         """Whether tokens flow: a request that waits for lots, or that was thrown back, wants them
         loaded at full speed."""
         flowing = time.monotonic() - self.scheduler.turned_s < FLOWING_S
-        return flowing and any(r.stalled_s is None for r in list(self.scheduler.active))
+        return flowing and any(r.stalls.since_s is None for r in list(self.scheduler.active))
 
     def follow(self, table: RouteTable) -> None:
         """Adopt a route table. Any thread may call this."""

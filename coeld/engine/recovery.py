@@ -64,11 +64,11 @@ class Recovery:
         """Count a failed attempt that began at `began_s`. Return the requests to give up."""
         self.failures += 1
         for request in active:
-            if request.failing_s is None:
-                request.setbacks += 1
-                request.failing_s = now_s
-            if request.stalled_s is None:
-                request.stalled_s = max(request.committed_s, began_s)
+            if request.stalls.failing_s is None:
+                request.stalls.setbacks += 1
+                request.stalls.failing_s = now_s
+            if request.stalls.since_s is None:
+                request.stalls.since_s = max(request.stats.committed_s, began_s)
         return [request for request in active if self._is_hopeless(request, now_s, patience_s)]
 
     def outcome(
@@ -83,7 +83,7 @@ class Recovery:
         if isinstance(error, RowsMissing):
             advice = "Bring back a device that has it, or run the model's `coeld model add` again."
             return NotCovered(f"The model cannot answer: {error}. {advice}")
-        if request.setbacks > SETBACKS_MAX:
+        if request.stalls.setbacks > SETBACKS_MAX:
             what = "The devices that run this model's layers fail one after the other"
         else:
             what = f"Experts could not be reached for {patience_s:g} s"
@@ -91,24 +91,24 @@ class Recovery:
         return NotCovered(f"{what} ({error}): {advice}", 0)
 
     def _is_hopeless(self, request: Request, now_s: float, patience_s: float) -> bool:
-        if request.setbacks > SETBACKS_MAX:
+        if request.stalls.setbacks > SETBACKS_MAX:
             return True
-        assert request.failing_s is not None
-        renewed_s = max(request.failing_s, self._board.progressed_s) + patience_s
-        latest_s = request.failing_s + PATIENCES_MAX * patience_s
+        assert request.stalls.failing_s is not None
+        renewed_s = max(request.stalls.failing_s, self._board.progressed_s) + patience_s
+        latest_s = request.stalls.failing_s + PATIENCES_MAX * patience_s
         return now_s >= min(renewed_s, latest_s) and self.failures >= ATTEMPTS_MIN
 
 
 def record_progress(request: Request, now_s: float) -> None:
     """Note that a batch of the request has succeeded. A stall ends only beyond the replay."""
-    request.failing_s = None
+    request.stalls.failing_s = None
     if request.computed <= request.reached:
         return
     request.reached = request.computed
-    request.setbacks = 0
-    if request.stalled_s is not None:
-        request.stalls_s.append(now_s - request.stalled_s)
-        request.stalled_s = None
+    request.stalls.setbacks = 0
+    if request.stalls.since_s is not None:
+        request.stalls.durations_s.append(now_s - request.stalls.since_s)
+        request.stalls.since_s = None
 
 
 def _out_of_memory(request: Request, error: CacheFull, route: Route) -> FinishReason | CoeldError:

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import PRIVATE, TOKEN_BITS, Pruning, Segment, Usage
-from coeld.engine.prefill_pace import PrefillPace
+from coeld.engine.batch import PRIVATE, TOKEN_BITS, Pruning, Segment
 from coeld.engine.prompt_images import PromptImages
+from coeld.engine.request_stats import RequestStats, Stalls
 from coeld.engine.sampler import Sampler
 from coeld.engine.speculation import DRAFT_GAIN_MIN, prompt_lookup
 from coeld.errors import CoeldError
@@ -93,31 +93,8 @@ class Request:
     turn: int = 0
     """This is the number of the last batch that considered it."""
 
-    reused: int | None = None
-    """The prefix cache had this many tokens of the prompt."""
-    computed_tokens: int = 0
-    """The count includes replayed and rejected tokens."""
-    pruned_tokens: int = 0
-    """This many of the tokens that it has sent into the pipeline were pruned."""
-    drafted_tokens: int = 0
-    accepted_tokens: int = 0
-    prefill_s: float = 0.0
-    """The batches with its prompt took this long."""
-    pace: PrefillPace | None = None
-    decode_s: float = 0.0
-    """This time runs from its first token to its last."""
-    first_token_s: float = 0.0
-    committed_s: float = 0.0
-    prefill_usage: Usage = field(default_factory=Usage)
-    decode_usage: Usage = field(default_factory=Usage)
-
-    stalled_s: float | None = None
-    """A failure has kept it from getting further since this time."""
-    failing_s: float | None = None
-    """Not even a replay has succeeded since this time."""
-    setbacks: int = 0
-    """Counts the replays that a failure has interrupted since it last got further."""
-    stalls_s: list[float] = field(default_factory=list)
+    stats: RequestStats = field(default_factory=RequestStats)
+    stalls: Stalls = field(default_factory=Stalls)
 
     def __post_init__(self) -> None:
         self.tokens = list(self.prompt)
@@ -159,8 +136,8 @@ class Request:
     @property
     def replay_s(self) -> float:
         """Estimate the time to compute all its tokens again, at the pace of its prompt."""
-        prefilled = min(self.reached, len(self.prompt)) - (self.reused or 0)
-        return self.prefill_s * self.reached / max(REPLAY_TOKENS_MIN, prefilled)
+        prefilled = min(self.reached, len(self.prompt)) - (self.stats.reused or 0)
+        return self.stats.prefill_s * self.reached / max(REPLAY_TOKENS_MIN, prefilled)
 
     def begin(self, shared_tag: int) -> None:
         """Compute its cache keys, when it is first admitted."""
@@ -178,20 +155,12 @@ class Request:
         self.scheduled = self.computed = min(cached)
         self.reached = max(self.reached, self.computed)
         self.route = self.route or route
-        if self.reused is None:
-            self.reused = self.computed
+        if self.stats.reused is None:
+            self.stats.reused = self.computed
 
     def report_prefill(self, demand: ModelDemand) -> None:
         """Report how far the prompt is, and how long the rest will take at its recent pace."""
-        total, cached = len(self.prompt), self.reused or 0
-        remaining_s = None
-        if self.reached >= total:
-            remaining_s = 0.0
-        elif self.reached > cached:
-            now_s = self.committed_s
-            self.pace = self.pace or PrefillPace(cached, now_s - self.prefill_s)
-            remaining_s = self.pace.remaining_s(demand, self.reached, total, now_s)
-        self.progress(PromptProgress(self.reached, cached, self.prefill_s, remaining_s))
+        self.progress(self.stats.prompt_progress(demand, self.reached, len(self.prompt)))
 
     def close(self) -> None:
         """Forget its position in a pipeline that has been closed."""
@@ -217,7 +186,7 @@ class Request:
         outputs = max(0, stop - max(first, self.first_output)) + len(draft)
         spans = self.images.spans if self.images else ()
         pruned = len(self.pruning.within(first, count)) if self.pruning else 0
-        self.pruned_tokens += pruned
+        self.stats.pruned_tokens += pruned
         pruning = self.pruning if pruned else None
         return Segment(self.sequence, first, keys, outputs, len(draft), spans, pruning)
 
@@ -227,38 +196,16 @@ class Request:
 
     def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:
         """Sample from the logits of a segment, for as long as that confirms its draft."""
-        self.drafted_tokens += len(draft)
+        self.stats.drafted_tokens += len(draft)
         for logits, drafted in zip(rows, [*draft, None], strict=False):
             token = self.sampler.choose(logits)
             if reason := self._emit(token):
                 return reason
             if token != drafted:
                 break
-            self.accepted_tokens += 1
+            self.stats.accepted_tokens += 1
             self.scheduled = self.computed = self.reached = self.computed + 1
         return None
-
-    def account(self, usage: Usage, share: float, started_s: float, now_s: float) -> None:
-        """Add a batch of which it had a `share` of the tokens. Pipelined batches overlap, so only
-        the time since its last one counts."""
-        took_s = now_s - max(started_s, self.committed_s)
-        self.committed_s = now_s
-        part = min(1.0, took_s / max(1e-9, usage.trunk_s + usage.wire_s + usage.wait_s))
-        total = self.decode_usage if self.generated else self.prefill_usage
-        total.trunk_s += part * usage.trunk_s
-        total.wire_s += part * usage.wire_s
-        total.wait_s += part * usage.wait_s
-        total.sent_bytes += share * usage.sent_bytes
-        total.received_bytes += share * usage.received_bytes
-        total.values += share * usage.values
-        total.cuts += usage.cuts
-        total.kl_sum += usage.kl_sum
-        total.gpu_passes += usage.gpu_passes
-        if self.generated:
-            self.decode_s = now_s - self.first_token_s
-        else:
-            self.prefill_s += took_s
-            self.first_token_s = now_s
 
     def _emit(self, token: int) -> FinishReason | None:
         if token in self.eos_tokens:

@@ -226,7 +226,7 @@ class Scheduler:
         self._recovery.failures = 0
         segments = flight.batch.segments
         tokens = sum(len(segment.keys) for segment in segments)
-        undisturbed = len(self.active) == 1 and flight.requests[0].stalled_s is None
+        undisturbed = len(self.active) == 1 and flight.requests[0].stalls.since_s is None
         self.times.record(tokens, len(flight.draft), now_s - flight.started_s, undisturbed)
         stop = 0
         for request, segment in zip(flight.requests, segments, strict=True):
@@ -234,8 +234,11 @@ class Scheduler:
             stop += segment.outputs - flight.batch.unscored
             if request.sequence != segment.sequence:  # it has ended meanwhile
                 continue
-            request.account(flight.usage, len(segment.keys) / tokens, flight.started_s, now_s)
-            request.computed_tokens += len(segment.keys)
+            share = len(segment.keys) / tokens
+            request.stats.account(
+                flight.usage, share, flight.started_s, now_s, request.generated > 0
+            )
+            request.stats.computed_tokens += len(segment.keys)
             request.computed = segment.position + len(segment.keys) - len(flight.draft)
             prefilled = request.computed > request.reached and not request.generated
             record_progress(request, now_s)

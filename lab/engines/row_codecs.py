@@ -74,7 +74,7 @@ def measured(model: OpenModel, tokens: Sequence[int], exact: np.ndarray, budget:
     """The window is read twice: the logits of all tokens are no part of what a prompt weighs."""
     finish(model, prompt := Request("r", tokens, 1, TokenCollector(), kl_budget=budget))
     found, scoring = predictions(model, tokens, budget)
-    weighed, judged = prompt.prefill_usage, scoring.prefill_usage
+    weighed, judged = prompt.stats.prefill_usage, scoring.stats.prefill_usage
     kl = (np.exp(exact) * (exact - found)).sum(-1, dtype=np.float64).mean()
     top1 = (found.argmax(-1) == exact.argmax(-1)).mean()
     bits = 8 * (weighed.sent_bytes + weighed.received_bytes) / weighed.values

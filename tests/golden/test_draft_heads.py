@@ -126,7 +126,7 @@ def test_drafts_give_the_same_text_in_fewer_passes(device, way) -> None:
     rig(asked, expected, 0.9)
     request = asked.ask(60, PROMPT, sampler=sampler())
     assert request.tokens == expected
-    assert 25 < request.accepted_tokens < request.drafted_tokens
+    assert 25 < request.stats.accepted_tokens < request.stats.drafted_tokens
 
 
 def test_the_head_reads_the_end_of_the_prompt_and_the_accepted_tokens(device, monkeypatch) -> None:
@@ -160,11 +160,11 @@ def test_drafts_stop_while_the_head_is_wrong_and_resume_when_it_is_right(device)
     expected = device(D).ask(120, PROMPT, sampler=sampler()).tokens
     rig(asked := device(A), [*(token ^ 2 for token in expected[:210]), *expected[210:]], 1.0)
     request = asked.until(asked.submit(120, PROMPT, sampler=sampler()), 20)
-    drafted = request.drafted_tokens
-    assert asked.until(request, 60).drafted_tokens == drafted > 0
+    drafted = request.stats.drafted_tokens
+    assert asked.until(request, 60).stats.drafted_tokens == drafted > 0
     asked.finish()
     assert request.tokens == expected
-    assert request.accepted_tokens > 20
+    assert request.stats.accepted_tokens > 20
 
 
 @SLOW
@@ -175,8 +175,8 @@ def test_drafts_go_on_after_a_failure_and_after_another_request(device) -> None:
     request: Request = asked.until(asked.submit(90, PROMPT, sampler=sampler()), 20)
     for event in device(B).server.close, lambda: asked.submit(5):
         event()
-        accepted = request.accepted_tokens
-        assert asked.until(request, request.generated + 25).accepted_tokens > accepted + 5
+        accepted = request.stats.accepted_tokens
+        assert asked.until(request, request.generated + 25).stats.accepted_tokens > accepted + 5
     asked.finish()
     assert request.tokens == expected
     assert {*asked.failed} == {B}

@@ -75,7 +75,7 @@ def error(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 def passes(request) -> tuple[int, int]:
-    return request.prefill_usage.gpu_passes, request.decode_usage.gpu_passes
+    return request.stats.prefill_usage.gpu_passes, request.stats.decode_usage.gpu_passes
 
 
 def opened(manifest, store, narrow=()) -> OpenModel:
@@ -102,12 +102,12 @@ def test_ranks_agree_in_a_group_with_a_cpu_device(gpu, cpu, leader) -> None:
     try:
         gathered([gpu, cpu])
         request = asked.ask(3)
-        assert (request.listener.tokens, passes(request), request.stalls_s) == (
+        assert (request.listener.tokens, passes(request), request.stalls.durations_s) == (
             expected,
             (1, 2),
             [],
         )
-        assert request.decode_usage.cuts == 2 * gpu.model.manifest.shape.layers
+        assert request.stats.decode_usage.cuts == 2 * gpu.model.manifest.shape.layers
     finally:
         routed([gpu]), routed([cpu])
 

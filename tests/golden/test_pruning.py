@@ -129,7 +129,7 @@ def test_tokens_that_skip_a_layer_are_not_sent(stores, layout) -> None:
     asked = layout(stores("olmoe"), "group")
 
     def values(pruning: Pruning | None) -> float:
-        return asked.ask(1, TOKENS[:60], pruning=pruning).prefill_usage.values
+        return asked.ask(1, TOKENS[:60], pruning=pruning).stats.prefill_usage.values
 
     exact, half, whole = values(None), *(values(Pruning(0, n, bytes(2))) for n in (30, 60))
     assert exact - half == pytest.approx(half - whole, rel=0.01)
@@ -149,8 +149,8 @@ def test_the_next_turn_finds_a_pruned_prefix_and_no_other_request_does(
     first = ask(TOKENS[:200], falling(store, 168))
     turn = first.tokens + TOKENS[300:360]
     second = ask(turn, pruning := falling(store, len(turn) - 32))
-    assert (first.pruned_tokens, second.reused) == (164, len(first.tokens) - 1)
-    assert ask(turn, pruning, 0.02).reused == 0
+    assert (first.stats.pruned_tokens, second.stats.reused) == (164, len(first.tokens) - 1)
+    assert ask(turn, pruning, 0.02).stats.reused == 0
     exact = ask(turn, None, 0.0)
-    assert exact.reused == 0
+    assert exact.stats.reused == 0
     assert exact.listener.tokens == layout(store, "alone").answer(8, turn)

@@ -100,7 +100,7 @@ def test_images_give_the_same_logits_after_a_failure(stores, device, way) -> Non
     assert {*asked.failed} == {B}
     assert np.array_equal(*(each.sampler.logits for each in requests))
     if way == "three ranks":
-        assert requests[0].computed_tokens == requests[1].computed_tokens
+        assert requests[0].stats.computed_tokens == requests[1].stats.computed_tokens
 
 
 @pytest.mark.parametrize("kv_bits", [8, 16])
@@ -110,5 +110,5 @@ def test_a_cached_prefix_may_end_at_any_token_of_a_block(stores, device, kv_bits
     for shared in range(144, 148):
         prompt = TOKENS[:shared] + TOKENS[300:320]
         request = asked.ask(1, prompt, cache_prompt=True, sampler=Recording())
-        assert request.reused == shared
+        assert request.stats.reused == shared
         assert np.array_equal(request.sampler.logits, logits_of(asked.model, prompt, [shared + 19]))

@@ -76,7 +76,7 @@ def test_a_rank_that_joins_gets_what_the_convolution_needs_without_a_prefill(dev
     lost.close()
     leader.finish()
     assert {*leader.calls()} == {B, C}
-    assert request.computed_tokens == 125 + 11
+    assert request.stats.computed_tokens == 125 + 11
     assert is_exact(request, device(D))
 
 
@@ -85,7 +85,7 @@ def test_a_prompt_sends_as_many_numbers_as_all_reduces_would(device) -> None:
     request, shape = leader.ask(1, TOKENS[:tokens]), leader.model.manifest.shape
     all_reduces = 2 * shape.layers - 1  # the last block has only the last token
     values = all_reduces * tokens * shape.hidden * 3  # sent and received, twice three quarters
-    assert request.prefill_usage.values == pytest.approx(values, rel=0.1)
+    assert request.stats.prefill_usage.values == pytest.approx(values, rel=0.1)
 
 
 def test_the_input_of_the_head_gives_the_logits(device, store) -> None:
@@ -126,4 +126,7 @@ def test_a_kl_budget_saves_bytes_and_keeps_the_logits_close(device) -> None:
         finish(leader.model, request)
     exact, lossy = (log_softmax(np.vstack(rows)) for rows in found.values())
     assert 0 < (np.exp(exact) * (exact - lossy)).sum(1).mean() < 0.08
-    assert requests[1].prefill_usage.sent_bytes < 0.9 * requests[0].prefill_usage.sent_bytes
+    assert (
+        requests[1].stats.prefill_usage.sent_bytes
+        < 0.9 * requests[0].stats.prefill_usage.sent_bytes
+    )

@@ -91,5 +91,5 @@ def _run(model: OpenModel, prompt: list[int], tokens: int) -> Run:
             model.scheduler.turn()
         after = asdict(model.gpu.traffic)
         traffic.append({name: round((after[name] - before[name]) / layers, 1) for name in after})
-    speeds = len(prompt) / request.prefill_s, (request.generated - 1) / request.decode_s
+    speeds = len(prompt) / request.stats.prefill_s, (request.generated - 1) / request.stats.decode_s
     return [*zip(speeds, traffic, strict=True)]

@@ -250,7 +250,7 @@ def _run(model: OpenModel, prompts: list[list[int]], gen_tokens: int) -> tuple[f
     if len(prompts) == 1:
         request = request_for(prompts[0], gen_tokens + 1, False)
         cache_bytes = finish(model, request)
-        return request.prefill_s, request.decode_s, cache_bytes
+        return request.stats.prefill_s, request.stats.decode_s, cache_bytes
     model.kv.flush()
     times = [time.perf_counter()]
     for tokens in 1, gen_tokens:

@@ -102,13 +102,13 @@ def test_the_next_turn_encodes_nothing_and_another_image_misses_the_cache(make, 
     again, longer = Images(family), [*PROMPT, *first, 7, 8]
     request = again.submit(device, longer)
     device.finish()
-    assert (again.encoded, request.reused >= len(PROMPT)) == ([], True)
+    assert (again.encoded, request.stats.reused >= len(PROMPT)) == ([], True)
     assert request.listener.tokens == Images(family).answer(make(), longer)
 
     other = Images(family, seeds=(1, 3))
     request = other.submit(device)
     device.finish()
-    assert request.reused < GRIDS[1][0]
+    assert request.stats.reused < GRIDS[1][0]
     assert request.listener.tokens == Images(family, seeds=(1, 3)).answer(make()) != first
 
 
@@ -143,7 +143,7 @@ def test_several_devices_give_the_same_tokens_if_one_fails(make, family, way, co
     devices[1].server.close()
     computed.clear()
     leader.finish()
-    assert request.stalls_s
+    assert request.stalls.durations_s
     if way == "stages" and not leader.model.manifest.state_bytes:
         assert computed == {0: 9, 1: len(request.tokens) - 1, 2: 8}
     assert (request.listener.tokens, images.encoded) == (Images(family).answer(make()), [0, 1])

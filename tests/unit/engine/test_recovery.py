@@ -49,7 +49,7 @@ def test_a_new_route_table_ends_the_wait_and_the_stall_is_recorded(device, expec
     asked.follow(table([asked]))
     meanwhile(asked, lambda: gathered([asked, owner]))
     request = asked.ask()
-    assert (request.listener.tokens, len(request.stalls_s)) == (expected, 1)
+    assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
 
 
 def test_loading_the_experts_here_ends_the_wait(lacking, expected) -> None:

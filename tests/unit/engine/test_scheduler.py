@@ -85,7 +85,7 @@ def test_a_cancelled_prompt_stays_cached_as_far_as_it_was_computed(device) -> No
     abandoned.cancelled.set()
     asked.finish()
     retry = asked.ask(1, [7] * 500, cache_prompt=True, progress=reports.append)
-    assert retry.reused == reports[0].cached_tokens == abandoned.computed == CHUNK_TOKENS
+    assert retry.stats.reused == reports[0].cached_tokens == abandoned.computed == CHUNK_TOKENS
 
 
 class Recording(Sampler):
@@ -125,9 +125,9 @@ def test_a_lossy_prompt_has_batches_of_its_own_and_serves_no_exact_one(
     asked.finish()
     assert exact.listener.tokens == expected
     assert {len(batch.segments) for batch in batches if batch.error} == {1}
-    assert [request.reused for request in lossy] == [0, 299]
-    assert 0 < lossy[0].prefill_usage.kl_sum / 300 <= 0.05 * (1 + 1e-6)
-    assert asked.ask(1, [7] * 300, cache_prompt=True).reused == 0
+    assert [request.stats.reused for request in lossy] == [0, 299]
+    assert 0 < lossy[0].stats.prefill_usage.kl_sum / 300 <= 0.05 * (1 + 1e-6)
+    assert asked.ask(1, [7] * 300, cache_prompt=True).stats.reused == 0
 
 
 def test_others_wait_in_order_and_a_cancelled_one_never_runs(device) -> None:
@@ -139,7 +139,7 @@ def test_others_wait_in_order_and_a_cancelled_one_never_runs(device) -> None:
         seen.append(requests.index(asked.scheduler.active[0]))
         asked.scheduler.turn()
     assert [at for at, _ in groupby(seen)] == [0, 1, 3]
-    assert (requests[2].computed_tokens, len(asked.scheduler.waiting)) == (0, 0)
+    assert (requests[2].stats.computed_tokens, len(asked.scheduler.waiting)) == (0, 0)
 
 
 def test_what_a_token_takes_is_that_of_a_lone_answer(device) -> None:
@@ -162,16 +162,18 @@ def test_speculation_gives_the_same_tokens_in_fewer_passes(device, batches, samp
     drafting.scheduler.times.record = lambda *_measured: None
     request = drafting.ask(100, prompt, sampler=Sampler(sampling), cache_prompt=True)
     assert request.listener.tokens == expected
-    assert 0 < request.accepted_tokens <= request.drafted_tokens
-    assert len(batches) == 2 + 99 - request.accepted_tokens
-    assert drafting.ask(1, request.tokens, cache_prompt=True).reused == len(request.tokens) - 1
+    assert 0 < request.stats.accepted_tokens <= request.stats.drafted_tokens
+    assert len(batches) == 2 + 99 - request.stats.accepted_tokens
+    assert (
+        drafting.ask(1, request.tokens, cache_prompt=True).stats.reused == len(request.tokens) - 1
+    )
 
 
 def test_drafts_resume_after_slow_passes_made_them_look_too_costly(device) -> None:
     asked = device(A)
     asked.scheduler.speculate, asked.scheduler.times = True, PassTimes(draft_cost=1.0)
     repeating = Sampler(Sampling(0, logit_bias={7: 100}))
-    assert asked.ask(100, [7] * 30, sampler=repeating).accepted_tokens > 0
+    assert asked.ask(100, [7] * 30, sampler=repeating).stats.accepted_tokens > 0
 
 
 def test_a_draft_continues_the_longest_match_as_far_as_that_pays() -> None:

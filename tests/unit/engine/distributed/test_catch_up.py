@@ -19,7 +19,7 @@ def answer_with_a_replacement(device, prompts):
     lost.close()
     leader.finish()
     assert {*leader.calls()} == {B, C}
-    again = sum(r.computed_tokens - len(r.prompt) - r.generated + 1 for r in requests)
+    again = sum(r.stats.computed_tokens - len(r.prompt) - r.generated + 1 for r in requests)
     return [request.listener.tokens for request in requests], again
 
 

@@ -169,7 +169,7 @@ def test_only_lossy_prompts_cross_a_link_that_is_known_to_be_slow_small(
     monkeypatch.setattr(Connection, "link", lambda _self: slow if known else None)
     asked, _ = routed([device(A), device(B)], [Span(B, 0, 2), Span(A, 2, 3)])
     asked.peers.links |= {B: slow} if known else {}
-    usage = asked.ask(1, range(3, 103), kl_budget=budget).prefill_usage
+    usage = asked.ask(1, range(3, 103), kl_budget=budget).stats.prefill_usage
     if budget and known:
         assert usage.sent_bytes + usage.received_bytes < usage.values
         assert 0 < usage.kl_sum / 100 <= budget

@@ -45,7 +45,7 @@ def test_the_first_failed_call_switches_to_the_standby(device, expected, route, 
     request, asked.model.board.wait = half_way(asked), pytest.fail
     devices.pop(lost).server.close()
     asked.finish()
-    assert (request.listener.tokens, len(request.stalls_s)) == (expected, 1)
+    assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
     assert [*asked.scheduler.router.avoided] == [node]
     assert [failed for each in devices for failed in each.failed] == [node]
     assert released(*devices)
@@ -78,7 +78,10 @@ def test_the_block_of_a_rank_is_divided_among_cold_standbys(device, expected) ->
     assert not any(each.model.offloader.meter.total.misses for each in devices)
     devices[1].server.close()
     devices[0].finish()
-    assert (request.listener.tokens, request.computed_tokens) == (expected, len(request.tokens) - 1)
+    assert (request.listener.tokens, request.stats.computed_tokens) == (
+        expected,
+        len(request.tokens) - 1,
+    )
     assert all(each.model.offloader.meter.total.misses for each in devices[::2])
 
 
@@ -123,7 +126,7 @@ def test_a_device_that_returns_gets_its_block_back_in_mid_answer(device, expecte
     asked.until(request, 12)
     assert devices[1].model.kv.pinned_bytes()
     asked.finish()
-    assert (request.listener.tokens, len(request.stalls_s)) == (expected, 1)
+    assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
     assert released(*devices)
 
 

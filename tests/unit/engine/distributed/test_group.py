@@ -115,7 +115,9 @@ def test_a_lost_share_is_rebuilt_and_no_token_is_computed_again(device, count) -
     alone = device(D)
     assert [r.listener.tokens for r in requests] == [alone.answer(prompt=p) for p in prompts]
     assert devices[0].failed == [B]
-    assert all(each.computed_tokens + each.reused == len(each.tokens) - 1 for each in requests)
+    assert all(
+        each.stats.computed_tokens + each.stats.reused == len(each.tokens) - 1 for each in requests
+    )
 
 
 def test_a_device_that_freezes_is_the_one_that_is_blamed(device, expected, monkeypatch) -> None:
@@ -142,8 +144,12 @@ def test_a_slow_rank_is_waited_for(device, expected, monkeypatch) -> None:
 
     monkeypatch.setattr(devices[1].model.runner, "forward", slow)
     devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed, request.stalls_s) == (expected, [], [])
-    assert request.decode_s > 1
+    assert (request.listener.tokens, devices[0].failed, request.stalls.durations_s) == (
+        expected,
+        [],
+        [],
+    )
+    assert request.stats.decode_s > 1
 
 
 def test_a_rank_that_diverges_is_noticed_and_its_cache_never_used(device, expected) -> None:
@@ -156,7 +162,7 @@ def test_a_rank_that_diverges_is_noticed_and_its_cache_never_used(device, expect
     assert [*devices[0].scheduler.router.avoided] == [B]
     assert "diverged" in devices[0].scheduler.router.avoided[B]
     devices[1].model.runner.embed = embed
-    assert devices[1].ask(1, request.tokens, cache_prompt=True).reused == 0
+    assert devices[1].ask(1, request.tokens, cache_prompt=True).stats.reused == 0
 
 
 def test_lots_move_in_mid_answer_and_nobody_is_blamed(device, expected) -> None:
@@ -167,8 +173,12 @@ def test_lots_move_in_mid_answer_and_nobody_is_blamed(device, expected) -> None:
         each.model.experts.drop(old)
     gathered(devices)
     devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed, request.stalls_s) == (expected, [], [])
-    assert request.computed_tokens == len(request.tokens) - 1
+    assert (request.listener.tokens, devices[0].failed, request.stalls.durations_s) == (
+        expected,
+        [],
+        [],
+    )
+    assert request.stats.computed_tokens == len(request.tokens) - 1
 
 
 def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device, expected) -> None:
@@ -177,7 +187,7 @@ def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device,
     other.model.drop(LOW)
     asked.finish()
     assert (request.listener.tokens, asked.failed) == (expected, [])
-    assert request.computed_tokens == len(request.tokens) - 1
+    assert request.stats.computed_tokens == len(request.tokens) - 1
 
 
 @pytest.mark.parametrize("replaceable", [True, False])
@@ -227,7 +237,7 @@ def test_a_prefill_sends_less_than_two_copies_of_its_sums_in_a_group_of_any_size
         )
         found = logits_of(gathered(devices)[0].model, tokens, range(100))
         np.testing.assert_array_equal(found, logits_of(alone.model, tokens, range(100)))
-        sent_values = devices[0].ask(1, tokens).prefill_usage.sent_bytes * 8 / 16
+        sent_values = devices[0].ask(1, tokens).stats.prefill_usage.sent_bytes * 8 / 16
     assert 0 < sent_values < 2 * len(tokens) * 320 * 2 * LAYERS
 
 

@@ -73,7 +73,7 @@ def test_the_answer_goes_on_over_the_next_path_and_nobody_is_blamed(
         cable.pull()
         near.peers.paths.doubt = switch
         asked.finish()
-    assert (request.listener.tokens, len(request.stalls_s)) == (expected, 1)
+    assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
     assert not asked.scheduler.router.avoided
     assert not [failed for each in devices for failed in each.failed]
 

@@ -59,8 +59,8 @@ def test_time_is_counted_once_and_bytes_are_those_of_the_activations(device, tin
     asked, _ = routed([device(A), device(B)], (Span(A, 0, 1), Span(B, 1, 3)) * remote)
     request, row_bytes = asked.ask(5), remote * 4 * tiny.shape.hidden
     for usage, took_s, sent, received in (
-        (request.prefill_usage, request.prefill_s, len(PROMPT), 1),
-        (request.decode_usage, request.decode_s, 4, 4),
+        (request.stats.prefill_usage, request.stats.prefill_s, len(PROMPT), 1),
+        (request.stats.decode_usage, request.stats.decode_s, 4, 4),
     ):
         assert min(usage.trunk_s, usage.wire_s, usage.wait_s) >= 0
         assert 0 < usage.trunk_s + usage.wire_s + usage.wait_s <= took_s
@@ -107,7 +107,7 @@ def test_a_replay_stops_before_the_stages_that_have_its_tokens(three, device) ->
     three[0].finish()
     assert request.listener.tokens == device(D).answer(prompt=prompt)
     assert three[0].calls()[C] == 4 + TOKENS - 1, "four chunks and each token, none twice"
-    assert len(request.stalls_s) == 1
+    assert len(request.stalls.durations_s) == 1
 
 
 @pytest.mark.parametrize("seed", seeds(range(12), quick=4))
@@ -141,7 +141,7 @@ def test_a_new_route_is_taken_if_the_replay_is_short_or_the_old_one_is_gone(
     devices[0].finish()
     assert (request.listener.tokens, devices[0].failed) == (expected, [])
     assert (C in devices[0].calls()) == bool(pause_s or given_away)
-    assert len(request.stalls_s) == given_away
+    assert len(request.stalls.durations_s) == given_away
 
 
 @pytest.mark.parametrize("prompts", [[PROMPT] * 6, [[7] * 500]], ids=["decode", "prefill"])
@@ -224,8 +224,12 @@ def test_a_slow_stage_is_waited_for_however_long_it_computes(device, expected, m
 
     monkeypatch.setattr(Rank, "forward", slow)
     devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed, request.stalls_s) == (expected, [], [])
-    assert request.decode_s > 1
+    assert (request.listener.tokens, devices[0].failed, request.stalls.durations_s) == (
+        expected,
+        [],
+        [],
+    )
+    assert request.stats.decode_s > 1
 
 
 def test_failing_all_requests_leaves_nothing_pinned(three) -> None:

@@ -90,7 +90,7 @@ def test_each_turn_computes_only_what_is_new(swarm, exact) -> None:
     history = turn(swarm[0], SYSTEM, 70).tokens
     for asked in (*swarm, swarm[0]):
         request = turn(asked, [*history, 40, 41], 30)
-        assert (request.reused, request.computed_tokens) == (len(history) - 1, 3 + 29)
+        assert (request.stats.reused, request.stats.computed_tokens) == (len(history) - 1, 3 + 29)
         assert exact(request)
         history = request.tokens
 
@@ -100,14 +100,14 @@ def test_a_turn_whose_reasoning_is_dropped_resumes_before_it(swarm, exact, lengt
     question, opens_reasoning = SYSTEM[:length], [201, 202, 203]
     turn(swarm[0], question + opens_reasoning, 140)
     request = turn(swarm[0], [*question, 7, 8, 9])
-    assert request.reused == length
+    assert request.stats.reused == length
     assert exact(request)
-    assert turn(swarm[0], question + opens_reasoning).reused == length + 2, "asked again"
+    assert turn(swarm[0], question + opens_reasoning).stats.reused == length + 2, "asked again"
 
 
 def test_a_system_prompt_is_shared_from_the_third_conversation_on(swarm, exact) -> None:
     requests = [turn(swarm[0], SYSTEM + [201 + n] * 150, 2) for n in range(3)]
-    assert requests[2].reused == len(SYSTEM)
+    assert requests[2].stats.reused == len(SYSTEM)
     assert all(map(exact, requests))
 
 
@@ -135,10 +135,10 @@ def test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact) -> None:
         for each in swarm:
             each.model.kv.flush()
         request = turn(swarm[0], SYSTEM[:50], 90)
-    assert 0 < request.accepted_tokens < request.drafted_tokens
+    assert 0 < request.stats.accepted_tokens < request.stats.drafted_tokens
     assert exact(request)
     following = turn(swarm[0], [*request.tokens, 5])
-    assert following.reused >= len(request.tokens) - 1
+    assert following.stats.reused >= len(request.tokens) - 1
     assert exact(following)
 
 
@@ -147,7 +147,7 @@ def test_a_lost_rank_costs_no_prefill(device, exact) -> None:
     request = devices[0].until(begin(devices[0], SYSTEM, 80), 60)
     devices[1].server.close()
     devices[0].finish()
-    assert request.computed_tokens == len(SYSTEM) + 79
+    assert request.stats.computed_tokens == len(SYSTEM) + 79
     assert exact(request)
 
 
@@ -189,7 +189,7 @@ def test_a_checkpoint_that_is_used_again_survives_a_restart(device, exact, tmp_p
         turn(first, SYSTEM)
         first.model.kv.disk.write()
     request = turn(restarted(), SYSTEM)
-    assert request.reused == 3 * PAGE_TOKENS
+    assert request.stats.reused == 3 * PAGE_TOKENS
     assert exact(request)
 
 

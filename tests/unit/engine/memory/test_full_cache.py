@@ -43,7 +43,7 @@ def test_saved_inputs_give_way_to_the_longest_request_and_to_its_next_turn(two, 
     assert first.listener.tokens == device(D).answer(10, PROMPT)
     assert released(*two)
     second = two[0].ask(10, [*first.tokens, 5], cache_prompt=True)
-    assert (second.generated, second.reused) == (10, len(first.tokens) - 1)
+    assert (second.generated, second.stats.reused) == (10, len(first.tokens) - 1)
 
 
 def test_cached_prefixes_lose_their_saved_inputs_before_their_keys_and_values(two) -> None:
@@ -53,7 +53,7 @@ def test_cached_prefixes_lose_their_saved_inputs_before_their_keys_and_values(tw
     for prompt in prompts:
         two[0].ask(1, prompt, cache_prompt=True)
         assert released(*two)
-    assert [two[0].ask(1, each, cache_prompt=True).reused for each in prompts] == [119] * 3
+    assert [two[0].ask(1, each, cache_prompt=True).stats.reused for each in prompts] == [119] * 3
 
 
 def test_shards_that_a_standby_has_computed_give_way_when_their_owner_is_back(two, device) -> None:
@@ -68,9 +68,9 @@ def test_a_context_that_no_longer_fits_ends_with_its_cause_and_a_shorter_one_goe
     two[0].scheduler.patience_s = 0.2
     short = two[0].until(two[0].submit(40), 5)
     two[0].until(long, 1)
-    computed = long.computed_tokens
+    computed = long.stats.computed_tokens
     gathered(two[:1])[0].finish()
     assert isinstance(long.listener.error, Overloaded)
     assert "A device has left, and the others have no memory for 30" in str(long.listener.error)
-    assert long.computed_tokens == computed, "it does not prefill in vain"
+    assert long.stats.computed_tokens == computed, "it does not prefill in vain"
     assert short.listener.tokens == device(D).answer(40)

@@ -54,7 +54,7 @@ def test_each_turn_computes_only_what_is_new_whichever_device_is_asked(swarm, de
     alone, history = device(D), turn(swarm[0], SYSTEM).tokens
     for asked in (*swarm, swarm[0]):
         request = turn(asked, [*history, 40, 41])
-        assert (request.reused, request.computed_tokens) == (len(history) - 1, 3 + 5)
+        assert (request.stats.reused, request.stats.computed_tokens) == (len(history) - 1, 3 + 5)
         assert request.listener.tokens == alone.answer(6, request.prompt)
         history = request.tokens
 
@@ -66,7 +66,7 @@ def test_interleaved_conversations_all_stay_and_share_their_beginning(swarm) -> 
         for at, talk in enumerate(talks):
             turn(swarm[0], [99 - at] * 40)  # a client asks for a title
             request = turn(swarm[0], [*talk, 5])
-            assert request.reused == len(talk) - 1
+            assert request.stats.reused == len(talk) - 1
             talks[at] = request.tokens
     roots = swarm[0].model.kv._roots.values()  # a pipeline has another for its stages' inputs
     assert {[p.keys for p in root.children].count(SYSTEM[:PAGE_TOKENS]) for root in roots} == {1}
@@ -75,7 +75,7 @@ def test_interleaved_conversations_all_stay_and_share_their_beginning(swarm) -> 
 def test_requests_that_arrive_together_compute_their_common_prefix_once(swarm, device) -> None:
     requests = [swarm[0].submit(4, [*SYSTEM, 10 + n], cache_prompt=True) for n in range(5)]
     swarm[0].finish()
-    assert all(request.reused >= 2 * PAGE_TOKENS for request in requests[1:])
+    assert all(request.stats.reused >= 2 * PAGE_TOKENS for request in requests[1:])
     alone = device(D)
     assert all(each.listener.tokens == alone.answer(4, each.prompt) for each in requests)
 
@@ -83,7 +83,7 @@ def test_requests_that_arrive_together_compute_their_common_prefix_once(swarm, d
 def test_a_request_that_forbids_it_neither_uses_the_cache_nor_leaves_anything(swarm) -> None:
     swarm[0].ask(6, SYSTEM)
     assert becomes(lambda: not any(each.model.kv.bytes for each in swarm))
-    assert (turn(swarm[0], SYSTEM).reused, swarm[0].ask(6, SYSTEM).reused) == (0, 0)
+    assert (turn(swarm[0], SYSTEM).stats.reused, swarm[0].ask(6, SYSTEM).stats.reused) == (0, 0)
 
 
 @pytest.mark.parametrize("seed", seeds(range(15), quick=4))
@@ -114,7 +114,7 @@ def test_a_conversation_outlives_the_asked_device_in_mid_answer(device, expected
     devices[0].until(devices[0].submit(cache_prompt=True), 3)
     devices[0].close()
     again = turn(devices[1], PROMPT)
-    assert (again.reused, again.listener.tokens) == (len(PROMPT) - 1, expected[:6])
+    assert (again.stats.reused, again.listener.tokens) == (len(PROMPT) - 1, expected[:6])
 
 
 def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(device) -> None:
@@ -129,12 +129,12 @@ def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(devic
     begun_narrow = asked.until(asked.submit(cache_prompt=True), 5)
     requantize()
     asked.finish()
-    assert turn(asked, begun_narrow.tokens).reused == 0
+    assert turn(asked, begun_narrow.tokens).stats.reused == 0
     begun_exact = asked.until(asked.submit(prompt=SYSTEM, cache_prompt=True), 5)
     requantize(1)
     asked.finish()
     requantize()
-    assert turn(asked, begun_exact.tokens).reused == len(SYSTEM) + 4
+    assert turn(asked, begun_exact.tokens).stats.reused == len(SYSTEM) + 4
 
 
 def test_the_least_recently_used_prefix_gives_way(swarm, monkeypatch) -> None:
@@ -143,7 +143,7 @@ def test_the_least_recently_used_prefix_gives_way(swarm, monkeypatch) -> None:
     for token in (10, 11, 12, 10, 13):
         turn(swarm[0], [token] * 9)
         assert released(*swarm)
-    assert [turn(swarm[0], [token] * 9).reused for token in (10, 13, 11)] == [8, 8, 0]
+    assert [turn(swarm[0], [token] * 9).stats.reused for token in (10, 13, 11)] == [8, 8, 0]
 
 
 def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm, device) -> None:
@@ -176,7 +176,7 @@ def test_an_8_bit_cache_gives_the_same_tokens_on_any_placement(device) -> None:
     expected = device(D, kv_bits=8).answer(prompt=SYSTEM)
     devices = gathered([device(A, kv_bits=8), device(B), device(C)])
     request = devices[0].until(devices[0].submit(prompt=SYSTEM, cache_prompt=True), 5)
-    assert turn(devices[1], SYSTEM).reused == 0, "it has 16 bits"
+    assert turn(devices[1], SYSTEM).stats.reused == 0, "it has 16 bits"
     devices[1].server.close()
     devices[0].finish()
     assert request.listener.tokens == expected
@@ -204,10 +204,10 @@ def test_only_prefixes_that_are_used_again_survive_a_restart(restarted, tmp_path
     assert not (tmp_path / "cache").exists()
     expected = used(restarted(), 2).tokens
     request = turn(restarted(), SYSTEM)
-    assert (request.reused, request.tokens) == (2 * PAGE_TOKENS, expected)
+    assert (request.stats.reused, request.tokens) == (2 * PAGE_TOKENS, expected)
     modes = [path.stat().st_mode & 0o777 for path in sorted(tmp_path.rglob("*"))]
     assert modes == [0o700, 0o600, 0o600]
-    assert turn(restarted("another model"), SYSTEM).reused == 0
+    assert turn(restarted("another model"), SYSTEM).stats.reused == 0
 
 
 @pytest.mark.parametrize(
@@ -226,7 +226,7 @@ def test_a_damaged_file_is_dropped_and_never_used(restarted, tmp_path, damage) -
     for path, data, other in zip(paths, contents, contents[::-1], strict=True):
         path.write_bytes(damage(data, other))
     request = turn(restarted(), SYSTEM)
-    assert (request.reused, request.tokens) == (0, expected)
+    assert (request.stats.reused, request.tokens) == (0, expected)
     assert sum(path.exists() for path in paths) == 1
 
 
@@ -237,5 +237,5 @@ def test_size_and_writes_of_the_disk_cache_are_bounded(restarted, tmp_path) -> N
     for token in (10, 11, 12):
         used(asked, 2, [token] * len(SYSTEM))
     assert len([*(tmp_path / "cache").iterdir()]) == 3
-    found = [turn(restarted(), [token] * len(SYSTEM)).reused for token in (10, 11, 12)]
+    found = [turn(restarted(), [token] * len(SYSTEM)).stats.reused for token in (10, 11, 12)]
     assert found == [2 * PAGE_TOKENS, PAGE_TOKENS, 0]

@@ -83,7 +83,7 @@ def test_also_in_the_second_turn_of_a_chat(four, device, computed) -> None:
     prompt = [*four[0].ask(7, PROMPT, cache_prompt=True).tokens, 5, 6, 7]
     request = four[0].until(four[0].submit(20, prompt, cache_prompt=True), 5)
     lose(four, 1, computed)
-    assert (request.reused, replayed(computed, 15)) == (len(PROMPT) + 6, [1])
+    assert (request.stats.reused, replayed(computed, 15)) == (len(PROMPT) + 6, [1])
     assert request.listener.tokens == device(A).answer(20, prompt)
     assert released(*four[:2], four[3])
 
@@ -101,7 +101,7 @@ def test_also_after_drafts_have_been_rejected(four, device, computed, monkeypatc
     request = four[0].until(four[0].submit(20, prompt), 14)
     left = 20 - request.generated
     lose(four, lost, computed)
-    assert 0 < request.accepted_tokens < request.drafted_tokens
+    assert 0 < request.stats.accepted_tokens < request.stats.drafted_tokens
     assert (request.listener.tokens, replayed(computed, left)) == (expected, [lost])
 
 
@@ -123,7 +123,7 @@ def test_without_saved_inputs_the_layers_before_compute_again_too(four, device, 
     four[0].model.kv.trim(1 << 62)
     request = four[0].until(four[0].submit(20, prompt, cache_prompt=True), 5)
     lose(four, 1, computed)
-    assert (request.reused, replayed(computed, 15)) == (len(PROMPT) + 6, [0, 1])
+    assert (request.stats.reused, replayed(computed, 15)) == (len(PROMPT) + 6, [0, 1])
     assert request.listener.tokens == device(A).answer(20, prompt)
 
 
@@ -142,7 +142,7 @@ def test_saved_inputs_give_way_before_a_request_is_preempted_or_cut(device) -> N
 def test_a_device_without_memory_for_them_answers_and_fails_over(four, device, computed) -> None:
     four[0].model.kv.limit_bytes = 0
     request = four[0].until(four[0].submit(20, PROMPT), 5)
-    assert (four[0].model.kv.bytes, request.stalls_s) == (0, [])
+    assert (four[0].model.kv.bytes, request.stalls.durations_s) == (0, [])
     four[0].model.kv.limit_bytes = 1 << 40
     lose(four, 1, computed)
     assert replayed(computed, 15) == [0, 1]

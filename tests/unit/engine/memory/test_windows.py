@@ -64,10 +64,10 @@ def test_a_chat_holds_only_its_window_and_computes_only_what_is_new(swarm, exact
     monkeypatch.setattr("coeld.engine.distributed.group.STRAGGLER_FACTOR", float("inf"))
     limit_to_windows(swarm, len(LONG) + 60)
     first = turn(swarm[0], LONG, 20)
-    assert (first.generated, first.computed_tokens <= len(LONG) + 19 + 3 * 128) == (20, True)
+    assert (first.generated, first.stats.computed_tokens <= len(LONG) + 19 + 3 * 128) == (20, True)
     assert released(*swarm)
     second = turn(swarm[0], [*first.tokens, 40, 41], 20)
-    assert (second.reused, second.generated) == (len(first.tokens) - 1, 20)
+    assert (second.stats.reused, second.generated) == (len(first.tokens) - 1, 20)
     assert exact(second)
     assert all(each.model.kv.bytes <= each.model.kv.limit_bytes for each in swarm)
 
@@ -77,7 +77,7 @@ def test_a_turn_whose_reasoning_is_dropped_resumes_before_it(device, exact) -> N
     turn(asked, [*question, 201, 202, 203], BATCH_TOKENS_MAX + 300)
     evict_windows(asked.model.kv)
     request = turn(asked, [*question, 7, 8, 9])
-    assert request.reused == len(question)
+    assert request.stats.reused == len(question)
     assert exact(request)
 
 
@@ -85,10 +85,10 @@ def test_any_position_resumes_until_memory_is_needed_and_then_checkpoints_do(dev
     kv = (asked := device(A)).model.kv
     kv._interval = 5
     turn(asked, LONG, 1)
-    assert turn(asked, [*LONG[:200], 1], 1).reused == 200
+    assert turn(asked, [*LONG[:200], 1], 1).stats.reused == 200
     evict_windows(kv)
     request = turn(asked, [*LONG[:500], 1], 2)
-    assert request.reused == 5 * PAGE_TOKENS
+    assert request.stats.reused == 5 * PAGE_TOKENS
     assert exact(request)
     assert all_counted(kv)
 
@@ -98,7 +98,7 @@ def test_a_lost_rank_costs_no_prefill(device, exact) -> None:
     request = devices[0].until(begin(devices[0], LONG[:400], 20), 10)
     devices[1].server.close()
     devices[0].finish()
-    assert request.computed_tokens == 400 + 19
+    assert request.stats.computed_tokens == 400 + 19
     assert exact(request)
 
 
@@ -125,8 +125,8 @@ def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(devi
     while len(devices[2].model.kv._unpinned) > 8:
         devices[2].model.kv._remove(next(iter(devices[2].model.kv._unpinned)))
     request = turn(devices[0], [*first.tokens, 5], 2)
-    assert request.computed_tokens >= len(LONG) - 5 * PAGE_TOKENS
-    assert (request.stalls_s, exact(request)) == ([], True)
+    assert request.stats.computed_tokens >= len(LONG) - 5 * PAGE_TOKENS
+    assert (request.stalls.durations_s, exact(request)) == ([], True)
 
 
 def test_a_window_that_is_used_again_survives_a_restart(device, exact, tmp_path) -> None:
@@ -136,7 +136,7 @@ def test_a_window_that_is_used_again_survives_a_restart(device, exact, tmp_path)
         request = turn(asked, LONG[:200])
         turn(asked, LONG[:200])
         asked.model.kv.disk.write()
-    assert request.reused == 3 * PAGE_TOKENS
+    assert request.stats.reused == 3 * PAGE_TOKENS
     assert exact(request)
 
 

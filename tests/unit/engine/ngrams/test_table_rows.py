@@ -90,7 +90,7 @@ def test_batches_have_the_rows_of_the_checkpoint_and_prompts_are_read_ahead(swar
     assert len(readers) < len(PROMPT) + prefetch.BLOCK_TOKENS
     for length in 7, 90, 171:
         device.submit(5, random_tokens(Random(length), length))
-    assert device.ask(5, [*PROMPT, 9, 9], cache_prompt=True).reused > 0
+    assert device.ask(5, [*PROMPT, 9, 9], cache_prompt=True).stats.reused > 0
     monkeypatch.setattr(device.scheduler, "_draft", lambda r: [3, 4, 5] if r.generated else [])
     device.ask(8, PROMPT[:45])
     assert any(segment.draft for segment in checked)
@@ -122,7 +122,7 @@ def test_the_death_of_a_holder_changes_no_token_and_interrupts_no_pass(swarm, ex
     asked.until(request, generated)
     dying.server.close()
     asked.finish()
-    assert (request.listener.tokens, request.stalls_s) == (expected, [])
+    assert (request.listener.tokens, request.stalls.durations_s) == (expected, [])
 
 
 def test_a_holder_that_has_lost_its_parts_is_replaced_by_the_next(swarm, expected) -> None:

@@ -116,7 +116,7 @@ def test_control_tokens_are_not_pruned(model, tmp_path) -> None:
     pruner.apply(request := Request("r", prompt, 1, TokenCollector(), kl_budget=0.05))
     finish(model, request)
     assert request.pruning.exact == {20, 41}
-    assert request.pruned_tokens == 100 - search.FIRST_TOKENS - search.LAST_TOKENS - 2
+    assert request.stats.pruned_tokens == 100 - search.FIRST_TOKENS - search.LAST_TOKENS - 2
 
 
 def test_no_search_begins_where_it_cannot_end(model, tiny, tiny_store, tmp_path) -> None:

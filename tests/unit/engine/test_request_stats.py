@@ -2,7 +2,7 @@
 
 import pytest
 
-from coeld.engine.prefill_pace import PrefillPace
+from coeld.engine.request_stats import PrefillPace
 from coeld.store.store import Store
 
 CHUNK, TOTAL = 128, 8192
