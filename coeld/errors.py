@@ -24,6 +24,10 @@ class GpuError(CoeldError):
     """The GPU cannot be used, or has failed. The CPU computes instead."""
 
 
+class WrongResult(CoeldError):
+    """A device has computed something wrong, so the answer was stopped."""
+
+
 class ModelError(CoeldError):
     """Something is wrong with a model, its file or the store."""
 
@@ -160,7 +164,12 @@ class Interrupted(PeerRefused):
 
 
 class Regroup(Interrupted):
-    """A rank answers, but holds up its group or computes other results."""
+    """A rank answers, but holds up its group."""
+
+
+class Diverged(Interrupted):
+    """The ranks of a group have computed different results. `node` is a rank that the majority
+    contradicts, or None if there is no majority."""
 
 
 class FrameError(PeerError):

@@ -14,10 +14,22 @@ Otherwise it stays on the old one until it ends, or until the old weights are dr
 from collections.abc import Sequence
 from typing import Final
 
+import numpy as np
+
+from coeld.compression.rows import Rows
 from coeld.engine.distributed.board import RouteBoard, not_covered
 from coeld.engine.distributed.router import Route
 from coeld.engine.request import FinishReason, Request
-from coeld.errors import CacheFull, CoeldError, NotCovered, Overloaded, PeerError, RowsMissing
+from coeld.errors import (
+    CacheFull,
+    CoeldError,
+    Diverged,
+    NotCovered,
+    Overloaded,
+    PeerError,
+    RowsMissing,
+    WrongResult,
+)
 from coeld.wire.layout import ranks
 
 ATTEMPTS_MIN: Final = 4
@@ -26,6 +38,11 @@ PATIENCES_MAX: Final = 6
 """A swarm that loads lost experts recovers step by step, and each step renews the patience."""
 SETBACKS_MAX: Final = 10
 """A request fails when more of its replays than this are interrupted."""
+DIVERGENCES_MAX: Final = 1
+"""If ranks disagree and no culprit can be replaced, a request is computed again this often."""
+HARDWARE_ADVICE: Final = (
+    "Run coeld doctor --fix on the devices, and check their power supply, cooling and overclocking."
+)
 
 
 class Recovery:
@@ -75,6 +92,10 @@ class Recovery:
         self, request: Request, error: PeerError, route: Route, patience_s: float
     ) -> FinishReason | CoeldError:
         """Return how a request ends that has been given up after this error."""
+        if isinstance(error, Diverged):
+            return WrongResult(
+                f"The answer was stopped because it may be wrong: {error}. {HARDWARE_ADVICE}"
+            )
         if isinstance(error, CacheFull):
             return _out_of_memory(request, error, route)
         table = self._board.table
@@ -91,7 +112,7 @@ class Recovery:
         return NotCovered(f"{what} ({error}): {advice}", 0)
 
     def _is_hopeless(self, request: Request, now_s: float, patience_s: float) -> bool:
-        if request.stalls.setbacks > SETBACKS_MAX:
+        if request.stalls.setbacks > SETBACKS_MAX or request.stalls.divergences > DIVERGENCES_MAX:
             return True
         assert request.stalls.failing_s is not None
         renewed_s = max(request.stalls.failing_s, self._board.progressed_s) + patience_s
@@ -109,6 +130,17 @@ def record_progress(request: Request, now_s: float) -> None:
     if request.stalls.since_s is not None:
         request.stalls.durations_s.append(now_s - request.stalls.since_s)
         request.stalls.since_s = None
+
+
+def check_outputs(logits: Rows, hidden: Rows) -> WrongResult | None:
+    """Return an error if outputs are not finite. Logits other than the largest may be -inf. The
+    hidden states count too, because the LM head quantizes them, which can hide a NaN."""
+    if not len(logits) or (np.isfinite(logits.max(axis=1)).all() and np.isfinite(hidden).all()):
+        return None
+    return WrongResult(
+        "The answer was stopped because the model computed NaN or infinity. Its weights may be "
+        f"damaged, or a device may be faulty. {HARDWARE_ADVICE}"
+    )
 
 
 def _out_of_memory(request: Request, error: CacheFull, route: Route) -> FinishReason | CoeldError:

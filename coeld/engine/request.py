@@ -76,7 +76,7 @@ class Request:
     tag: int = 0
     salt: int = 0
     """It is mixed into the tag of a request that may lose something, so that its pages serve only
-    requests with the same budget."""
+    requests with the same budget and the same pruning schedule."""
     sequence: int | None = None
     """This is its number in the pipeline, while it is open there."""
     route: object = None
@@ -143,7 +143,9 @@ class Request:
         """Compute its cache keys, when it is first admitted."""
         self.tag = shared_tag
         if self.kl_budget or self.pruning:
-            self.salt = (zlib.crc32(repr(self.kl_budget).encode()) >> 2 | 1) << TOKEN_BITS
+            schedule = self.pruning.experts if self.pruning and not self.unpruned_reason else b""
+            losses = repr((self.usable_budget, schedule)).encode()
+            self.salt = (zlib.crc32(losses) >> 2 | 1) << TOKEN_BITS
         if not self.cache_prompt:
             self.make_private()
         self.keys = self._keys(self.tokens, 0)
@@ -198,6 +200,8 @@ class Request:
         """Sample from the logits of a segment, for as long as that confirms its draft."""
         self.stats.drafted_tokens += len(draft)
         for logits, drafted in zip(rows, [*draft, None], strict=False):
+            if not self.tokens_max:
+                return "length"
             token = self.sampler.choose(logits)
             if reason := self._emit(token):
                 return reason
@@ -215,6 +219,31 @@ class Request:
         if self.listener.token(token) or self.sampler.complete:
             return "stop"
         return "length" if self.generated >= self.tokens_max or self.sampler.repeats else None
+
+
+@dataclass(slots=True, eq=False)
+class EchoRequest(Request):
+    """Scores each token of its prompt after the first before it generates. It cannot
+    start from the prefix cache, which holds no logits."""
+
+    score: Callable[[Rows, int], None] = lambda _logits, _token: None
+    """It is called with the logits that predict a token of the prompt, and that token."""
+    scored: int = 0
+
+    @property
+    def first_output(self) -> int:
+        return self.scored + self.generated
+
+    @property
+    def top(self) -> int:
+        return 0
+
+    def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:
+        tokens = self.prompt[self.scored + 1 : self.scored + 1 + len(rows)]
+        for logits, token in zip(rows, tokens, strict=False):
+            self.score(logits, token)
+        self.scored += len(tokens)
+        return Request.consume(self, rows[len(tokens) :], draft)
 
 
 @dataclass(slots=True, eq=False)

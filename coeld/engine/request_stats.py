@@ -98,5 +98,7 @@ class Stalls:
     """Not even a replay has succeeded since this time."""
     setbacks: int = 0
     """Counts the replays that a failure has interrupted since the request last got further."""
+    divergences: int = 0
+    """Counts the wrong results for which no device could be replaced."""
     durations_s: list[float] = field(default_factory=list)
     """Lists the stalls that are over."""

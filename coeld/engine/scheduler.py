@@ -28,9 +28,9 @@ from coeld.engine.memory.stage_inputs import InputLayout, StageInputs
 from coeld.engine.ngrams.prefetch import RowPrefetcher
 from coeld.engine.pass_times import PassTimes
 from coeld.engine.prompt_images import embed_with_images
-from coeld.engine.recovery import Recovery, record_progress
+from coeld.engine.recovery import Recovery, check_outputs, record_progress
 from coeld.engine.request import FinishReason, Request
-from coeld.errors import CacheFull, CoeldError, PeerError
+from coeld.errors import CacheFull, CoeldError, Diverged, PeerError
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 
 WAITING_MAX: Final = 64
@@ -228,6 +228,8 @@ class Scheduler:
         tokens = sum(len(segment.keys) for segment in segments)
         undisturbed = len(self.active) == 1 and flight.requests[0].stalls.since_s is None
         self.times.record(tokens, len(flight.draft), now_s - flight.started_s, undisturbed)
+        hidden = flight.usage.hidden
+        hidden = rows if hidden is None else hidden[flight.batch.unscored :]
         stop = 0
         for request, segment in zip(flight.requests, segments, strict=True):
             start = stop
@@ -244,7 +246,10 @@ class Scheduler:
             record_progress(request, now_s)
             if prefilled:
                 request.report_prefill(self._local.offloader.demand)
-            if reason := request.consume(rows[start:stop], flight.draft):
+            if error := check_outputs(rows[start:stop], hidden[start:stop]):
+                self._local.kv.flush()
+                self._end(request, error)
+            elif reason := request.consume(rows[start:stop], flight.draft):
                 self._end(request, reason)
             elif (drafter := self.drafter) and len(segments) == len(self.active) == 1:
                 drafter.observe(segment, request.computed, flight.usage.hidden)
@@ -336,6 +341,7 @@ class Scheduler:
 
     def _new_pipeline(self) -> Pipeline:
         route, local = self._route(), self._local
+        self.router.check(route)
         # Recurrent layers resume all stages at one position, so saved inputs would not help them.
         saving = self._recovery.saves_inputs and not local.runner.manifest.state_bytes
         inputs = {
@@ -374,7 +380,11 @@ class Scheduler:
             if len(self.active) > 1:
                 self._preempt_newest()
                 return
-        self.router.failed(error, self._local.peers.silent())
+        if not isinstance(error, Diverged):
+            self.router.failed(error, self._local.peers.silent())
+        elif not self.router.exclude(error):
+            for request in self.active:
+                request.stalls.divergences += 1
         self._cached_route = None
         hopeless = recovery.record_failure(self.active, began_s, time.monotonic(), self.patience_s)
         for request in hopeless:

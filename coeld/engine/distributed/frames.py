@@ -22,7 +22,15 @@ from msgspec import Meta, Struct
 
 from coeld.compression.rows import Codec, Coded, Rows, decode, encode
 from coeld.engine.batch import Batch, Natural, Opening
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.errors import (
+    CacheFull,
+    Diverged,
+    FrameError,
+    Interrupted,
+    PeerError,
+    PeerRefused,
+    Regroup,
+)
 from coeld.ids import NodeId
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.sizing.lot_sets import LAYERS_MAX
@@ -43,7 +51,7 @@ CONTROL_BYTES_MAX: Final = 16 << 20
 context."""
 SECRET_BYTES: Final = 32
 """This equals SEAL_KEY_BYTES of seal.h."""
-REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Interrupted, Regroup)}
+REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Diverged, Interrupted, Regroup)}
 Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 Pieces = list[bytes | memoryview]

@@ -5,9 +5,9 @@ each returns its part of the logits with a checksum of its hidden states. When a
 leader raises Interrupted with its name, and the coordinator replaces it by its standby.
 
 A rank returns only its top-k logits, unless the sampler needs all. If the checksums differ, all
-ranks drop their prefix caches and the odd one is replaced for a minute. So is a straggler: a rank
-that decodes STRAGGLER_FACTOR times slower than planned beside the others, if its standby is in
-memory.
+ranks drop their prefix caches, and one that the majority contradicts is replaced for a minute. So
+is a straggler: a rank that decodes STRAGGLER_FACTOR times slower than planned beside the others, if
+its standby is in memory.
 """
 
 import contextlib
@@ -32,7 +32,15 @@ from coeld.engine.distributed.frames import SECRET_BYTES, GroupKey, GroupPlan, P
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.micro_batches import can_split
 from coeld.engine.distributed.rank import Local, Rank
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused, Regroup
+from coeld.errors import (
+    CacheFull,
+    Diverged,
+    FrameError,
+    Interrupted,
+    PeerError,
+    PeerRefused,
+    Regroup,
+)
 from coeld.sizing.lot_sets import to_bytes
 from coeld.trust.ciphers import has_aes
 from coeld.wire.layout import StageBlocks, ranks, shares
@@ -172,16 +180,18 @@ class GroupStage:
             raise Regroup("it is far slower than the other ranks", self._nodes[slowest])
 
     def _compare_checksums(self) -> None:
-        """Ranks that have diverged may have cached wrong keys and values."""
+        """Raises Diverged, after all ranks have dropped the keys and values that may be wrong."""
         checksums = [report.checksum for report in self._mesh.reports]
         if len({*checksums}) == 1:
             return
         self._local.kv.flush()
         self._post(frames.Flush())
         self._ping()
-        usual = Counter(checksums).most_common(1)[0][0]
+        usual, votes = Counter(checksums).most_common(1)[0]
+        if 2 * votes <= len(checksums):
+            raise Diverged(f"devices {', '.join(self._nodes)} have diverged, with no majority")
         odd = next(node for node, each in zip(self._nodes, checksums, strict=True) if each != usual)
-        raise Regroup("ranks have diverged: it computed other hidden states", odd)
+        raise Diverged(f"device {odd} has diverged from the majority of its group", odd)
 
     def _account(self, batch: Batch, usage: Usage, took_s: float) -> None:
         """Add the last pass to `usage`."""
@@ -241,7 +251,7 @@ class GroupStage:
         """Only a rank that has failed is named in the error."""
         try:
             yield
-        except (CacheFull, Regroup):
+        except (CacheFull, Diverged, Regroup):
             raise
         except Interrupted as exc:  # a rank that left may only have noticed another's failure
             raise Interrupted(str(exc)) from exc

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.model.experts import ExpertSet
-from coeld.errors import PeerError, Regroup
+from coeld.errors import Diverged, PeerError, Regroup
 from coeld.ids import NodeId
-from coeld.wire.layout import StageBlocks, alone, stages
+from coeld.wire.layout import StageBlocks, alone, ranks, stages
 from coeld.wire.routes import RouteTable
 
 FAILED_S: Final = 5.0
@@ -40,6 +40,8 @@ class Avoided(NamedTuple):
     since_s: float
     until_s: float
     why: str
+    diverged: bool = False
+    """Its results were wrong, so nothing readmits it early."""
 
 
 class Router:
@@ -80,6 +82,22 @@ class Router:
         """From now on the agent decides when an absent device is used again."""
         self._keep(lambda node, _avoided: node not in table.absent)
 
+    def exclude(self, error: Diverged) -> bool:
+        """Exclude the rank that computed a wrong result. Return False if the error names none, or
+        this device, which would still compute the embeddings and the LM head."""
+        if error.node is None or error.node == self._me:
+            return False
+        now_s = time.monotonic()
+        excluded = Avoided(now_s, now_s + EXCLUDED_S, str(error), diverged=True)
+        self._avoided = self._avoided | {error.node: excluded}
+        return True
+
+    def check(self, route: Route) -> None:
+        """Raises Diverged if the route needs an excluded rank."""
+        for node, each in self._diverged().items():
+            if any(node in ranks(stage) for stage in route.stages):
+                raise Diverged(f"{each.why}, and no other device can replace it")
+
     def failed(self, error: PeerError, silent: Iterable[NodeId] = ()) -> None:
         """Avoid the device that failed, and those that fell `silent` with it, as in a partition. An
         error without a device is usually a refusal: some holder is still loading."""
@@ -90,7 +108,12 @@ class Router:
             until_s = now_s + (EXCLUDED_S if isinstance(error, Regroup) else FAILED_S)
             others = dict.fromkeys(silent, Avoided(now_s, now_s + FAILED_S, "it is silent"))
             failed = {error.node: Avoided(now_s, until_s, str(error))}
-            self._avoided = self._avoided | others | failed
+            self._avoided = self._avoided | others | failed | self._diverged()
 
     def _keep(self, wanted: Callable[[NodeId, Avoided], bool]) -> None:
-        self._avoided = {node: each for node, each in self._avoided.items() if wanted(node, each)}
+        kept = {node: each for node, each in self._avoided.items() if wanted(node, each)}
+        self._avoided = kept | self._diverged()
+
+    def _diverged(self) -> dict[NodeId, Avoided]:
+        current = self.avoided
+        return {n: each for n, each in self._avoided.items() if each.diverged and n in current}

@@ -25,7 +25,7 @@ static void sift_down(Candidate *heap, int64_t count, int64_t at, Candidate one)
     heap[at] = one;
 }
 
-/* The `count` largest of `width` logits, in no order. */
+/* The `count` largest of `width` logits, in no order. A NaN is always among them, so that the leader sees it. */
 static void select_largest(const float *logits, int64_t width, int64_t count, Candidate *heap)
 {
     for (int64_t token = count - 1; token >= 0; token--)
@@ -33,6 +33,11 @@ static void select_largest(const float *logits, int64_t width, int64_t count, Ca
     for (int64_t token = count; token < width; token++)
         if (logits[token] > heap[0].logit)
             sift_down(heap, count, 0, (Candidate){logits[token], (uint32_t)token});
+    int has_nan = 0;
+    for (int64_t token = 0; token < width; token++)
+        has_nan |= logits[token] != logits[token];
+    if (has_nan)
+        heap[0].logit = NAN;
 }
 
 /* Some rows of a pass's results. */

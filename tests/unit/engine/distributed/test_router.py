@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.engine.distributed import router
-from coeld.errors import PeerGone, PeerRefused, Regroup
+from coeld.errors import CacheFull, Diverged, PeerGone, PeerRefused, Regroup
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.layout import alone, ranks
 from coeld.wire.routes import RouteTable
@@ -92,3 +92,17 @@ def test_a_replica_answers_alone_only_with_all_lots_in_memory_in_the_layouts_bit
         made.model.drop(LOTS[:1])
         made.model.load(LOTS[:1], form)
         assert used(made) == [node]
+
+
+def test_nothing_readmits_a_diverged_rank_before_its_minute_is_over(asked, clock) -> None:
+    assert asked.scheduler.router.exclude(Diverged("wrong", B))
+    for error in CacheFull("full"), PeerRefused("not loaded"), PeerGone("gone", B):
+        clock.now_s += 1
+        asked.scheduler.router.failed(error)
+        clock.now_s += router.FAILED_S
+        assert used(asked) == [C]
+    announce(asked, absent=[B])
+    announce(asked)
+    assert used(asked) == [C]
+    clock.now_s += router.EXCLUDED_S
+    assert used(asked) == [B]

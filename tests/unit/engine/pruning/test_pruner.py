@@ -108,6 +108,21 @@ def test_a_request_gets_the_schedule_within_its_budget_or_a_reason(model, tmp_pa
         assert (request.pruning, why in request.unpruned_reason) == (None, True)
 
 
+@pytest.mark.parametrize("length", [30, 130])
+def test_pruned_pages_never_serve_an_unpruned_request(model, tmp_path, monkeypatch, length) -> None:
+    monkeypatch.setattr("coeld.engine.request.LONG_PROMPT_TOKENS", 120)
+    pruner, _reports = pruner_of(model, tmp_path)
+    pruner.adopt(SCHEDULES)
+    first, pruned, unpruned = (
+        applied(pruner, 0.02, n, cache_prompt=True) for n in (100, 110, length)
+    )
+    for request in first, pruned, unpruned:
+        finish(model, request)
+    assert (pruned.unpruned_reason, pruned.stats.reused) == ("", 100)
+    assert unpruned.unpruned_reason
+    assert unpruned.stats.reused == 0
+
+
 def test_control_tokens_are_not_pruned(model, tmp_path) -> None:
     pruner, _reports = pruner_of(model, tmp_path)
     pruner.adopt(SCHEDULES)

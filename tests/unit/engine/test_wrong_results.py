@@ -1,0 +1,84 @@
+"""A device that miscomputes leads to the right answer or to an error, never to other text."""
+
+import itertools
+
+import numpy as np
+import pytest
+
+from coeld.engine.sampler import Sampler, Sampling
+from coeld.errors import WrongResult
+from lab.engines.layouts import Span
+from lab.engines.span_devices import LAYERS, LOTS, A, B, C, D, gathered, routed
+
+
+def corrupt(device, method: str, change, times: float = np.inf) -> None:
+    sound, calls = getattr(device.model.runner, method), itertools.count()
+
+    def faulty(*arguments):
+        out = sound(*arguments)
+        return change(out.copy()) if next(calls) < times else out
+
+    setattr(device.model.runner, method, faulty)
+
+
+def with_value(value: float):
+    def change(rows):
+        rows[0, -2] = value
+        return rows
+
+    return change
+
+
+@pytest.mark.parametrize(("ranks", "faulty"), [(2, [0]), (2, [1]), (3, [0]), (4, [0, 1])])
+def test_the_answer_fails_if_no_culprit_can_be_replaced(device, expected, ranks, faulty) -> None:
+    devices = gathered([device(node) for node in (A, B, C, D)[:ranks]])
+    request = devices[0].until(devices[0].submit(), 5)
+    for rank in faulty:
+        corrupt(devices[rank], "forward", np.negative)
+    with pytest.raises(WrongResult, match="diverged"):
+        devices[0].finish()
+    assert (request.listener.tokens, devices[0].scheduler.router.avoided) == (expected[:5], {})
+
+
+@pytest.mark.parametrize("faulty", [0, 1])
+def test_a_single_disagreement_of_two_ranks_is_computed_again(device, expected, faulty) -> None:
+    devices = gathered([device(A), device(B)])
+    request = devices[0].until(devices[0].submit(), 5)
+    corrupt(devices[faulty], "embed", np.negative, times=1)
+    devices[0].finish()
+    assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
+
+
+def test_the_leader_of_a_remote_pair_is_not_believed_either(device) -> None:
+    devices = routed([device(node) for node in (A, B, C)], [Span((B, C), 0, LAYERS)])
+    corrupt(devices[1], "forward", np.negative)
+    with pytest.raises(WrongResult, match="no majority"):
+        devices[0].answer()
+
+
+def test_a_diverged_rank_without_a_standby_is_not_used_again(device) -> None:
+    thirds = ([lot for lot in LOTS if lot.expert // 3 == third] for third in range(3))
+    devices = gathered([device(n, lots=lots) for n, lots in zip((A, B, C), thirds, strict=True)])
+    corrupt(devices[2], "forward", np.negative, times=1)
+    with pytest.raises(WrongResult, match=f"{C}.*no other device"):
+        devices[0].answer()
+
+
+@pytest.mark.parametrize("method", ["embed", "forward", "logits"])
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+@pytest.mark.parametrize("temperature", [0, 0.8])
+def test_nan_fails_one_request_alone(device, expected, method, value, temperature) -> None:
+    asked, errors = device(A), []
+    hit = asked.submit(sampler=Sampler(Sampling(temperature, top_k=40)), cache_prompt=True)
+    hit.listener.failed = lambda _request, error: errors.append(type(error))
+    other = asked.until(asked.submit(), 1)
+    corrupt(asked, method, with_value(value), times=1)
+    asked.finish()
+    assert (errors, hit.generated, other.listener.tokens) == ([WrongResult], 1, expected)
+    assert asked.ask(cache_prompt=True).listener.tokens == expected
+
+
+def test_a_rank_with_a_nan_logit_is_replaced(device, expected) -> None:
+    asked, faulty = gathered([device(A), device(B)])
+    corrupt(faulty, "logits", with_value(np.nan))
+    assert (asked.answer(), [*asked.scheduler.router.avoided]) == (expected, [B])
