@@ -29,6 +29,7 @@ HARMONY = (
     "{% for m in messages if m.role != 'system' or m is sameas messages[0] %}"
     "{{ raise_exception('both') if m.tool_calls and m.content and m.thinking }}"
     "{{ raise_exception('no call') if m.role == 'tool' and not loop.previtem.tool_calls }}"
+    "{{ '<|channel|>analysis<|message|>' + m.thinking if m.tool_calls and m.thinking }}"
     "<|start|>{{ m.role }}<|channel|>final<|message|>{{ m.content }}"
     "{{ m.tool_calls[0].function | tojson if m.tool_calls }}<|end|>{% endfor %}<|start|>assistant"
 )
@@ -36,8 +37,9 @@ GEMMA = (
     TOOLS + "{% for m in messages %}<{{ m.role }}>"
     "{{ '<|channel>thought ' + m.reasoning_content + '<channel|>' if m.reasoning_content }}"
     "{% for c in m.tool_calls or [] %}<|tool_call>{{ c.function | tojson }}{% endfor %}"
-    "{% if m.tool_calls %}{% for r in messages[loop.index :] if r.role == 'tool' %}{{ r.content }}"
-    "{% endfor %}{% endif %}{{ m.content if m.role != 'tool' }}{% endfor %}<assistant>"
+    "{% for c in m.tool_calls or [] %}"
+    "{% for r in messages if r.tool_call_id == c.id %}[{{ r.content }}]{% endfor %}"
+    "{% endfor %}{{ m.content if m.role != 'tool' }}{% endfor %}<assistant>"
     "{{ '<|channel>thought<channel|>' if enable_thinking is false and not messages[-1].name }}"
 )
 """Results are printed after their calls, and before the text of that message."""

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from functools import reduce
-from itertools import groupby
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
@@ -10,6 +9,7 @@ from msgspec import Meta, Struct
 from coeld.agent.api.anthropic.context_edits import Edit, edited
 from coeld.agent.api.openai import request as openai
 from coeld.agent.api.openai.forms import Schema, ToolName
+from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import json_object, typed
 from coeld.errors import BadRequest
 from coeld.wire.requests import Effort
@@ -252,7 +252,7 @@ def _function(tool: AnthropicTool) -> dict[str, Any]:
 
 def _messages(body: MessagesBody) -> Iterator[dict[str, Any]]:
     blocks = [TextBlock(body.system)] if isinstance(body.system, str) else body.system
-    if system := _text([*map(_without_billing, blocks)]):
+    if system := _parts([*map(_without_billing, blocks)]):
         yield {"role": "system", "content": system}
     for turn in body.messages:
         yield from _turn(turn.role, _blocks(turn.content))
@@ -271,7 +271,7 @@ def _turn(role: str, blocks: Sequence[Block]) -> Iterator[dict[str, Any]]:
     if hosted := dict.fromkeys(block.name for block in blocks if isinstance(block, Hosted)):
         yield {"role": "system", "content": openai.HOSTED_OMITTED % ", ".join(hosted)}
     calls = [_call(block) for block in blocks if isinstance(block, ToolUse)]
-    thought = "\n\n".join(block.thinking for block in blocks if isinstance(block, ThinkingBlock))
+    thought = paragraphs(block.thinking for block in blocks if isinstance(block, ThinkingBlock))
     parts = _parts(blocks)
     if parts or calls or thought or (role == "user" and not results):
         yield {"role": role, "content": parts, "reasoning_content": thought, "tool_calls": calls}
@@ -284,7 +284,8 @@ def _call(block: ToolUse) -> dict[str, Any]:
 def _result(block: ToolResult) -> dict[str, Any]:
     parts = _parts(block.content)
     if block.is_error:
-        parts.insert(0, {"type": "text", "text": "Error: "})
+        first = parts.pop(0)["text"] if parts and "text" in parts[0] else ""
+        parts = _text_parts(f"Error: {first}") + parts
     return {"role": "tool", "tool_call_id": block.tool_use_id, "content": parts}
 
 
@@ -293,38 +294,25 @@ def _blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
 
 
 def _parts(content: str | Sequence[Block] | None) -> list[dict[str, str]]:
-    """Return the attachments, and the texts between them."""
-    parts: list[dict[str, str]] = []
-    for attached, blocks in groupby(_blocks(content), lambda block: bool(_attachment(block))):
-        if attached:
-            parts += map(_attachment, blocks)
-        elif text := _text([*blocks]):
-            parts.append({"type": "text", "text": text})
-    return parts
+    return [part for block in _blocks(content) for part in _block_parts(block)]
 
 
-def _attachment(block: Block) -> dict[str, str]:
-    """Return the part for an image or a file, or an empty one for a block that is text."""
-    match block:
-        case Image(source):
-            return {"type": "image_url", "image_url": source.data}
-        case DocumentBlock(source) if source.type not in ("text", "content"):
-            return {"type": "file"}
-    return {}
-
-
-def _text(content: str | Sequence[Block] | None) -> str:
-    return "\n\n".join(text for block in _blocks(content) for text in _paragraphs(block) if text)
-
-
-def _paragraphs(block: Block) -> Sequence[str | None]:
+def _block_parts(block: Block) -> list[dict[str, str]]:
     match block:
         case TextBlock(text) | Compaction(text):
-            return [text]
-        case DocumentBlock(source, title, context):
-            return [title, context, source.data, _text(source.content)]
+            return _text_parts(text)
+        case Image(source):
+            return [{"type": "image_url", "image_url": source.data}]
+        case DocumentBlock(source, title, context) if source.type in ("text", "content"):
+            return _text_parts(title, context, source.data) + _parts(source.content)
+        case DocumentBlock():
+            return [{"type": "file"}]
         case SearchResult(address, title, content):
-            return [f"{title} ({address})", _text(content)]
+            return _text_parts(f"{title} ({address})") + _parts(content)
         case ToolReference(name):
-            return [f"The tool {name} is now available."]
+            return _text_parts(f"The tool {name} is now available.")
     return []
+
+
+def _text_parts(*texts: str | None) -> list[dict[str, str]]:
+    return [{"type": "text", "text": text} for text in texts if text]

@@ -15,6 +15,7 @@ from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.answer import logprob_json, omissions
+from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import (
     MESSAGES_MAX,
     REPEAT_LAST_N,
@@ -183,7 +184,7 @@ def _messages(turns: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     for message in map(_message, turns):
         role = message.get("role")
         if role == "thinking" and isinstance(message["content"], str):
-            thought += message["content"]
+            thought = paragraphs([thought, message["content"]])
             continue
         yield {"reasoning": thought} | message if thought and role == "assistant" else message
         thought = ""

@@ -10,19 +10,18 @@ holds our own options, and in `usage`: how long it took, and what travelled.
 import contextlib
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import chain, islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct, field
 
-from coeld.agent.api.openai.attachments import Attachments
-from coeld.agent.api.openai.forms import FormatFields, ToolFields, ToolName, form_of, tools_of
-from coeld.agent.api.openai.tool_results import in_call_order
+from coeld.agent.api.openai.forms import FormatFields, ToolFields, form_of, tools_of
+from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL
 from coeld.errors import BadRequest
-from coeld.wire.requests import Call, GenerationRequest, Message
+from coeld.wire.requests import GenerationRequest
 
 Kind = Literal["chat", "text"]
 T = TypeVar("T")
@@ -66,79 +65,6 @@ Stop = Annotated[str, Meta(max_length=1024)]
 Penalty = Annotated[float, Meta(ge=-2, le=2)]
 Factor = Annotated[float, Meta(ge=0.1, le=10)]
 Share = Annotated[float, Meta(ge=0, le=1)]
-
-
-class ImageUrl(Struct):
-    url: str = ""
-
-
-class ContentPart(Struct):
-    """Holds a piece of a message."""
-
-    type: Literal[
-        "text", "input_text", "output_text", "image_url", "input_image",
-        "file", "input_file", "input_audio", "audio_url", "video_url",
-    ]  # fmt: skip
-    text: str | None = None
-    image_url: str | ImageUrl | None = None
-
-    def __post_init__(self) -> None:
-        if self.text is None and self.type.endswith("text"):
-            raise ValueError("Object missing required field `text`")
-
-    def content(self, attachments: Attachments) -> str:
-        """Return the part's text, or its attachment's mark."""
-        if self.type.endswith("text"):
-            return self.text or ""
-        if "image" not in self.type:
-            return attachments.refused("PDF and other files, audio and video are not supported.")
-        url = self.image_url
-        return attachments.image(url.url if isinstance(url, ImageUrl) else url or "")
-
-
-class Called(Struct):
-    """Holds a called function and its arguments, as JSON or as an object."""
-
-    name: ToolName
-    arguments: str | dict[str, Any] = ""
-
-
-class Custom(Struct):
-    """Holds a call of a tool that takes free text."""
-
-    name: ToolName
-    input: str = ""
-
-
-class ToolCall(Struct):
-    """Holds one call in an assistant's message."""
-
-    function: Called | None = None
-    id: str = ""
-    custom: Custom | None = None
-
-    def called(self, where: str) -> Called:
-        """Raises BadRequest."""
-        if self.custom:
-            return Called(self.custom.name, {"input": self.custom.input})
-        if self.function is None:
-            raise BadRequest(f"{where}.function is missing.", f"{where}.function")
-        return self.function
-
-
-class ChatMessage(Struct):
-    """Holds one turn of a conversation."""
-
-    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
-    content: str | list[ContentPart] | None = None
-    reasoning_content: str | None = None
-    reasoning: Any = None
-    """Ollama and vLLM use this name for `reasoning_content`. It is ignored unless it is a
-    string."""
-    tool_calls: list[ToolCall] | None = None
-    function_call: Called | None = None
-    tool_call_id: str | None = None
-    name: str | None = None
 
 
 class StreamOptions(Struct):
@@ -279,7 +205,7 @@ def _chat(params: ChatBody) -> dict[str, Any]:
         given = {"add_generation_prompt": params.add_generation_prompt}
         _refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in params.documents)
-    messages, images = _with_images(params.messages)
+    messages, images = conversation(params.messages, loads)
     return {
         "messages": messages,
         "images": images,
@@ -338,60 +264,6 @@ def _repetition(params: OpenAiBody) -> dict[str, Any]:
         "repetition_penalty": recent if windowed else whole,
         "penalty_window": 1 << 24 if window == -1 else window,
     }
-
-
-def _with_images(turns: list[ChatMessage]) -> tuple[tuple[Message, ...], dict[str, bytes]]:
-    if not any(isinstance(turn.content, list) for turn in turns):
-        return _conversation(turns, lambda turn: str(turn.content or "")), {}
-    attachments = Attachments()
-    return attachments.settled(_conversation(turns, lambda turn: _text(turn, attachments)))
-
-
-def _conversation(
-    turns: list[ChatMessage], text_of: Callable[[ChatMessage], str]
-) -> tuple[Message, ...]:
-    """Convert the turns to the engine's messages. Raises BadRequest, naming the field."""
-    messages = [_message(turn, text_of(turn), index) for index, turn in enumerate(turns)]
-    has_results = any(message.role == "tool" for message in messages)
-    return in_call_order(messages) if has_results else tuple(messages)
-
-
-def _message(turn: ChatMessage, text: str, index: int) -> Message:
-    if turn.role in ("tool", "function"):
-        ident, name = turn.tool_call_id or "", turn.name or ""
-        return Message(role="tool", content=text, call_id=ident, name=name)
-    where = f"messages[{index}]"
-    if turn.content is None and turn.role != "assistant":
-        raise BadRequest(f"{where}.content is missing.", f"{where}.content")
-    given = [ToolCall(turn.function_call)] if turn.function_call else turn.tool_calls or []
-    calls = []
-    for number, call in enumerate(given):
-        called = call.called(f"{where}.tool_calls[{number}]")
-        ident = call.id or f"call_{index}_{number}"
-        calls.append(Call(id=ident, name=called.name, arguments=_arguments(called.arguments)))
-    reasoning = turn.reasoning_content or turn.reasoning
-    return Message(
-        role="system" if turn.role == "developer" else turn.role,
-        content=text,
-        reasoning=reasoning if isinstance(reasoning, str) else "",
-        calls=tuple(calls) if turn.role == "assistant" else (),
-    )
-
-
-def _text(turn: ChatMessage, attachments: Attachments) -> str:
-    if isinstance(turn.content, str):
-        return turn.content
-    return "".join(part.content(attachments) for part in turn.content or ())
-
-
-def _arguments(given: str | dict[str, Any]) -> dict[str, Any] | str:
-    if isinstance(given, dict):
-        return given
-    try:
-        value = loads(given or "{}")
-    except ValueError:
-        return given
-    return value if isinstance(value, dict) else given
 
 
 def read(body: bytes, kind: type[T]) -> T:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
+from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import (
     HOSTED_OMITTED,
     MESSAGES_MAX,
@@ -205,7 +206,7 @@ def turns(items: list[dict[str, Any]]) -> Messages:
                 _add(found, str(item.get("role")), content=item.get("content"))
             case "reasoning":
                 parts = typed(item, Thought, f"input[{number}]")
-                thought = "".join(part.text for part in parts.summary or parts.content)
+                thought = paragraphs(part.text for part in parts.content or parts.summary)
                 _add(found, "assistant", reasoning_content=thought)
             case str(kind) if kind == "function_call" or kind in CLIENT_CALLS:
                 _add(found, "assistant", tool_calls=[_call(item, kind)])
@@ -255,8 +256,11 @@ def _add(found: Messages, role: str, **fields: Any) -> None:
     last = found[-1] if found and found[-1]["role"] == role == "assistant" else {}
     if "tool_calls" in fields:
         fields["tool_calls"] = last.get("tool_calls", []) + fields["tool_calls"]
-    elif last.keys() & fields:
+    elif "content" in last:
         last = {}
+    elif "reasoning_content" in fields:
+        thoughts = last.get("reasoning_content"), fields["reasoning_content"]
+        fields["reasoning_content"] = paragraphs(thoughts)
     if last:
         found.pop()
     found.append({"role": role, **last, **fields})

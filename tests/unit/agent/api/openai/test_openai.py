@@ -58,7 +58,7 @@ def test_text_parts_are_joined_and_developers_are_systems() -> None:
     messages = [{"role": "developer", "content": parts}, {"role": "assistant", "content": None}]
     ask = parse("chat", chat(messages=messages))
     assert ask.asks[0].messages == (
-        Message(role="system", content="ab"),
+        Message(role="system", content="a\n\nb"),
         Message(role="assistant", content=""),
     )
 
