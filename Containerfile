@@ -14,9 +14,9 @@ RUN apt-get update \
 FROM runtime AS tools
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-        gcc libc6-dev python3-venv \
+        ccache gcc git libc6-dev python3-venv \
  && python3 -m venv /tools \
- && /tools/bin/pip install --no-cache-dir 'setuptools>=77'
+ && /tools/bin/pip install --no-cache-dir 'setuptools>=77' 'versioningit>=3.1,<4'
 WORKDIR /source
 
 FROM tools AS libraries
@@ -26,17 +26,18 @@ RUN python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb")
  && python3 -m venv --without-pip /opt/coeld \
  && /tools/bin/pip --python /opt/coeld/bin/python install --no-cache-dir -r requirements.txt
 
-# The kernels get a layer of their own, so that a change of Python source does not compile them.
+# One layer fills the compiler cache, so that a change of Python source does not compile the kernels.
 FROM tools AS package
+ENV CC="ccache gcc"
 COPY pyproject.toml setup.py ./
+COPY scripts/version.py scripts/
 COPY coeld/engine/native/allreduce coeld/engine/native/allreduce
 COPY coeld/engine/native/kernels coeld/engine/native/kernels
 COPY coeld/engine/native/operators coeld/engine/native/operators
 COPY coeld/engine/native/support coeld/engine/native/support
 RUN /tools/bin/python setup.py --quiet build_ext
 COPY . ./
-RUN find build -name '*.so' -exec touch {} + \
- && /tools/bin/pip wheel --no-build-isolation --no-deps --no-index --wheel-dir /wheel . \
+RUN /tools/bin/pip wheel --no-build-isolation --no-deps --no-index --wheel-dir /wheel . \
  && python3 -m venv --without-pip /opt/coeld \
  && /tools/bin/pip --python /opt/coeld/bin/python install --no-deps --no-index /wheel/*.whl
 

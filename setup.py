@@ -3,6 +3,7 @@ serves every Python."""
 
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,7 @@ class Kernels(build_ext):
         return fullname.replace(".", os.sep) + ".so"
 
     def build_extensions(self) -> None:
+        self.force = True  # new sources from an archive can be older than the last build
         compile_files = self.compiler.compile
 
         def compile_all(sources: list[str], **options: Any) -> list[str]:
@@ -50,6 +52,11 @@ class Kernels(build_ext):
 
 
 class Wheel(bdist_wheel):
+    def run(self) -> None:
+        """Nothing of an earlier build may enter the wheel."""
+        shutil.rmtree(self.get_finalized_command("build").build_lib, ignore_errors=True)
+        super().run()
+
     def get_tag(self) -> tuple[str, str, str]:
         return "py3", "none", super().get_tag()[2]
 

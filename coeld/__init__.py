@@ -6,7 +6,17 @@ first loaded, so it is set before any other module of coeld can do that.
 """
 
 import os
+from pathlib import Path
 
-__version__ = "0.1.0"
+
+def installed_version() -> str:
+    """Return the version that is on disk now, which each build writes; "" if there is none."""
+    try:
+        return Path(__file__).with_name("VERSION").read_text("ascii", "replace").strip()
+    except OSError:
+        return ""
+
+
+__version__ = installed_version() or "0.1.0+unknown"
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"

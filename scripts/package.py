@@ -1,5 +1,6 @@
 """What people install, for each kind of processor: a wheel that needs no compiler, and a Debian
-package around it that brings all libraries, for each Python that it may find."""
+package around it that brings all libraries, those for a GPU too, for each Python that it may
+find."""
 
 import os
 import re
@@ -7,7 +8,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -56,8 +56,6 @@ def build_wheel(machine: str) -> Path:
     if not shutil.which(compiler):
         package = f"gcc-{machine}-linux-gnu".replace("_", "-")
         raise SystemExit(f"There is no {compiler}: apt install {package}")
-    for left in (ROOT / "build").glob("lib*/**/*.py"):  # of modules that are gone
-        left.unlink()
     tag = f"manylinux_2_{GLIBC}_{machine}"
     run(
         *(UV, "build", "--quiet", "--wheel", "--python", sys.executable, "--out-dir", DIST),
@@ -74,8 +72,8 @@ def build_wheel(machine: str) -> Path:
 
 
 def version() -> str:
-    found: str = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    return found
+    """Return the version of the wheel that was built last."""
+    return (ROOT / "coeld/VERSION").read_text().strip()
 
 
 def build_package(machine: str, wheel: Path, root: Path) -> Path:
@@ -85,7 +83,7 @@ def build_package(machine: str, wheel: Path, root: Path) -> Path:
         run(
             *(UV, "pip", "install", "--quiet", "--target", libraries / f"python3.{python}"),
             *("--python-version", f"3.{python}", "--python-platform", f"{machine}-{LIBRARIES}"),
-            *("--only-binary", ":all:", wheel),
+            *("--only-binary", ":all:", f"{wheel}[gpu]"),
         )
         shutil.rmtree(libraries / f"python3.{python}/bin")
     run("hardlink", "--quiet", "--content", libraries)  # most files are the same for each Python

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import time
-import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -52,19 +51,18 @@ def debian(suite: str, folder: Path, tools: str = "venv") -> Path:
 def package(machine: str = platform.machine()) -> Path:
     """Returns the checkout's Debian package for a processor, rebuilt if a file is newer."""
     architecture = {"x86_64": "amd64", "aarch64": "arm64"}[machine]
-    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    made = ROOT / f"dist/coeld_{version}_{architecture}.deb"
+    pattern = f"dist/coeld_*_{architecture}.deb"
     folders = (ROOT / name for name in ("coeld", "systemd", "scripts"))
     sources = [
         path
         for folder in folders
         for path in folder.rglob("*")
-        if "__pycache__" not in path.parts and path.is_file()
+        if "__pycache__" not in path.parts and path.name != "VERSION" and path.is_file()
     ]
     newest = max(path.stat().st_mtime for path in (ROOT / "pyproject.toml", *sources))
-    if not made.exists() or made.stat().st_mtime < newest:
+    if all(made.stat().st_mtime < newest for made in ROOT.glob(pattern)):
         subprocess.run([ROOT / "scripts/package", machine], check=True, capture_output=True)
-    return made
+    return max(ROOT.glob(pattern), key=lambda path: path.stat().st_mtime)
 
 
 def wheel(machine: str = platform.machine()) -> Path:
