@@ -9,23 +9,6 @@ import pytest
 FOLDER = Path(__file__).parents[2] / "coeld/engine/native/allreduce"
 WIRE, SEAL = ((FOLDER / name).read_text() for name in ("wire.c", "seal.c"))
 HEADERS = "".join(f"#include <openssl/{name}.h>\n" for name in ("err", "evp", "ssl", "x509"))
-CONSTANTS = {
-    "RECORD_BYTES": "SSL3_RT_MAX_PLAIN_LENGTH",
-    "PEM": "SSL_FILETYPE_PEM",
-    "TLS_1_3": "TLS1_3_VERSION",
-    "SET_MODE": "SSL_CTRL_MODE",
-    "SET_READ_AHEAD": "SSL_CTRL_SET_READ_AHEAD",
-    "SET_VERSION_MIN": "SSL_CTRL_SET_MIN_PROTO_VERSION",
-    "PARTIAL_WRITES_FROM_MOVING_MEMORY": (
-        "SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER"
-    ),
-    "OWN_ORDER_OF_CIPHERS": "SSL_OP_CIPHER_SERVER_PREFERENCE",
-    "BOTH_SHOW_CERTIFICATES": "SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT",
-    "WANT_READ": "SSL_ERROR_WANT_READ",
-    "WANT_WRITE": "SSL_ERROR_WANT_WRITE",
-    "GET_TAG": "EVP_CTRL_AEAD_GET_TAG",
-    "SET_TAG": "EVP_CTRL_AEAD_SET_TAG",
-}
 POINTEES = {
     "trust": "SSL_CTX",
     "ssl": "SSL",
@@ -58,8 +41,7 @@ def errors(code: str) -> str:
 def mismatches(wire: str) -> str:
     """The compiler's errors for every constant and prototype that differs from OpenSSL's."""
     enum = re.search(r"enum \{.*?\};", wire, re.DOTALL)[0]
-    names = {*re.findall(r"(\w+) =", enum)} - {"SOCKETS_MAX"}
-    checks = [(name, f"{name} == ({CONSTANTS[name]})") for name in names]
+    checks = [(name, f"{name} == ({value})") for name, value in re.findall(r"(\w+) = (.+?),", enum)]
     functions = re.findall(r"^ +use\((.*?), (\w+), (\(.*\))\)", wire, re.MULTILINE)
     assert len(functions) == wire.count("use(") > 5
     for result, name, parameters in functions:
@@ -71,7 +53,7 @@ def mismatches(wire: str) -> str:
             (name, f"__builtin_types_compatible_p(__typeof__({name}), {result} {parameters})")
         ]
     asserts = "".join(f'_Static_assert({test}, "{name}");\n' for name, test in checks)
-    return errors(f"typedef const unsigned char *Bytes;\n{enum}{asserts}")
+    return errors(f"typedef const unsigned char *Bytes;\n{asserts}")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -87,7 +69,7 @@ def test_constants_and_prototypes_are_those_of_openssl() -> None:
 @pytest.mark.parametrize(
     ("right", "wrong", "name"),
     [
-        ("SET_MODE = 33", "SET_MODE = 32", "SET_MODE"),
+        ("SSL_CTRL_MODE = 33", "SSL_CTRL_MODE = 32", "SSL_CTRL_MODE"),
         ("void *to, int room", "void *to, size_t room", "SSL_read"),
         ("use(long, SSL_CTX_ctrl", "use(int, SSL_CTX_ctrl", "SSL_CTX_ctrl"),
     ],

@@ -29,7 +29,7 @@ from coeld.settings.config import Config, load
 from coeld.settings.network import is_loopback
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import Store, size_text
-from coeld.trust import swarm_key
+from coeld.trust import ciphers, swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.host_tuning import suggestions
 from coeld.ui.models.conflicts import conflict_checks
@@ -84,6 +84,7 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     yield _python()
     yield from _kernels()
     yield from _clock()
+    yield from _cipher()
     try:
         config = load(arguments.config)
         socket = socket_of(arguments)
@@ -147,6 +148,15 @@ def _clock() -> Iterator[Check]:
     if time.time() < Path(coeld.__file__).stat().st_mtime:
         advice = "Certificates look invalid then. Set it: sudo timedatectl set-ntp true"
         yield Check("clock", f"{time.strftime('%Y-%m-%d %H:%M')} is in the past", advice)
+
+
+def _cipher() -> Iterator[Check]:
+    if not ciphers.has_aes() and not ciphers.can_order_ciphers():
+        yield Check(
+            "suggestion",
+            "weights are transferred slowly, because this processor has no AES instructions and "
+            "this Python cannot select ChaCha20. Install coeld with the system's Python instead",
+        )
 
 
 def _first_model(config: Config, store: Store) -> str:

@@ -1,11 +1,13 @@
 """Which cipher two devices agree on for weights and gossip."""
 
 import contextlib
+import ctypes
 import ssl
 
 import pytest
 
 from coeld.trust import ciphers
+from coeld.ui.commands import doctor
 from lab.engines.trusted import member, swarm
 
 
@@ -23,3 +25,25 @@ def test_chacha20_is_used_if_either_end_lacks_aes(
         with contextlib.suppress(ssl.SSLWantReadError):
             end.do_handshake()
     assert ("AES" if server_aes and client_aes else "CHACHA20") in server.cipher()[0]
+
+
+UNRELATED = ctypes.create_string_buffer(4096)
+
+
+@pytest.mark.parametrize(
+    ("name", "other"),
+    [
+        ("_openssl", lambda: ctypes.CDLL("libm.so.6")),
+        ("_native", lambda _context: ctypes.c_void_p(0)),
+        ("_native", lambda _context: ctypes.c_void_p(8)),
+        ("_native", lambda _context: ctypes.c_void_p(ctypes.addressof(UNRELATED))),
+    ],
+)
+def test_another_build_of_python_keeps_aes_and_doctor_says_so(monkeypatch, name, other) -> None:
+    monkeypatch.setattr(ciphers, "has_aes", lambda: False)
+    monkeypatch.setattr(ciphers, "can_order_ciphers", ciphers.can_order_ciphers.__wrapped__)
+    assert not [*doctor._cipher()]
+    monkeypatch.setattr(ciphers, name, other)
+    ciphers.prefer_fast_cipher(context := ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    assert "AES" in context.get_ciphers()[0]["name"]
+    assert "cannot select ChaCha20" in next(doctor._cipher()).found

@@ -7,8 +7,8 @@
 #include <string.h>
 
 enum {
-    GET_TAG = 0x10,
-    SET_TAG = 0x11,
+    EVP_CTRL_AEAD_GET_TAG = 0x10,
+    EVP_CTRL_AEAD_SET_TAG = 0x11,
 };
 
 #define FUNCTIONS(use)                                                                                          \
@@ -83,7 +83,7 @@ int seal_encrypt(Seal *seal, char *message, int64_t clear, int64_t size)
     const uint64_t number = ++seal->numbers[seal->rank];
     memcpy(message + size - SEAL_BYTES, &number, sizeof number);
     return transform(seal, 1, (uint32_t)seal->rank, (unsigned char *)message, clear, size) && finish(seal) &&
-           EVP_CIPHER_CTX_ctrl(seal->context, GET_TAG, SEAL_TAG_BYTES, message + size - SEAL_TAG_BYTES) == 1;
+           EVP_CIPHER_CTX_ctrl(seal->context, EVP_CTRL_AEAD_GET_TAG, SEAL_TAG_BYTES, message + size - SEAL_TAG_BYTES) == 1;
 }
 
 int seal_decrypt(Seal *seal, int64_t sender, char *message, int64_t clear, int64_t size)
@@ -92,7 +92,7 @@ int seal_decrypt(Seal *seal, int64_t sender, char *message, int64_t clear, int64
     if (size >= clear + SEAL_BYTES)
         memcpy(&number, message + size - SEAL_BYTES, sizeof number);
     if (number <= seal->numbers[sender] || !transform(seal, 0, (uint32_t)sender, (unsigned char *)message, clear, size) ||
-        EVP_CIPHER_CTX_ctrl(seal->context, SET_TAG, SEAL_TAG_BYTES, message + size - SEAL_TAG_BYTES) != 1 || !finish(seal))
+        EVP_CIPHER_CTX_ctrl(seal->context, EVP_CTRL_AEAD_SET_TAG, SEAL_TAG_BYTES, message + size - SEAL_TAG_BYTES) != 1 || !finish(seal))
         return 0;
     seal->numbers[sender] = number;
     return 1;

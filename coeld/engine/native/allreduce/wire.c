@@ -9,19 +9,21 @@
 #include <string.h>
 #include <sys/socket.h>
 
+/* These constants and the functions below are compared with OpenSSL's headers by a test. */
 enum {
-    SOCKETS_MAX = 1 << 24, /* no number of a socket is that large, and no address so small */
-    RECORD_BYTES = 1 << 14,
-    PEM = 1, /* all of libssl from here on */
-    TLS_1_3 = 0x304,
-    SET_MODE = 33,
-    SET_READ_AHEAD = 41,
-    SET_VERSION_MIN = 123,
-    PARTIAL_WRITES_FROM_MOVING_MEMORY = 1 | 2,
-    OWN_ORDER_OF_CIPHERS = 1 << 22,
-    BOTH_SHOW_CERTIFICATES = 1 | 2,
-    WANT_READ = 2,
-    WANT_WRITE = 3,
+    SSL3_RT_MAX_PLAIN_LENGTH = 1 << 14,
+    SSL_FILETYPE_PEM = 1,
+    TLS1_3_VERSION = 0x304,
+    SSL_CTRL_MODE = 33,
+    SSL_CTRL_SET_READ_AHEAD = 41,
+    SSL_CTRL_SET_MIN_PROTO_VERSION = 123,
+    SSL_MODE_ENABLE_PARTIAL_WRITE = 1,
+    SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER = 2,
+    SSL_OP_CIPHER_SERVER_PREFERENCE = 1 << 22,
+    SSL_VERIFY_PEER = 1,
+    SSL_VERIFY_FAIL_IF_NO_PEER_CERT = 2,
+    SSL_ERROR_WANT_READ = 2,
+    SSL_ERROR_WANT_WRITE = 3,
 };
 
 /* What is used of libssl, and of libcrypto, which it brings along. */
@@ -82,18 +84,18 @@ void *wire_trust(const char *pem, int chacha, const char **why)
         return NULL;
     ERR_clear_error();
     void *trust = SSL_CTX_new(TLS_method());
-    if (trust != NULL && SSL_CTX_ctrl(trust, SET_VERSION_MIN, TLS_1_3, NULL) == 1 &&
+    if (trust != NULL && SSL_CTX_ctrl(trust, SSL_CTRL_SET_MIN_PROTO_VERSION, TLS1_3_VERSION, NULL) == 1 &&
         SSL_CTX_set_ciphersuites(trust, chacha ? "TLS_CHACHA20_POLY1305_SHA256:TLS_AES_128_GCM_SHA256"
                                                : "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256") == 1 &&
         SSL_CTX_use_certificate_chain_file(trust, pem) == 1 &&
-        SSL_CTX_use_PrivateKey_file(trust, pem, PEM) == 1 &&
+        SSL_CTX_use_PrivateKey_file(trust, pem, SSL_FILETYPE_PEM) == 1 &&
         SSL_CTX_load_verify_locations(trust, pem, NULL) == 1 && SSL_CTX_set_num_tickets(trust, 0) == 1) {
-        SSL_CTX_ctrl(trust, SET_MODE, PARTIAL_WRITES_FROM_MOVING_MEMORY, NULL);
-        SSL_CTX_ctrl(trust, SET_READ_AHEAD, 1, NULL); /* one system call for a record, not two */
-        SSL_CTX_set_default_read_buffer_len(trust, 4 * RECORD_BYTES);
-        SSL_CTX_set_verify(trust, BOTH_SHOW_CERTIFICATES, NULL);
+        SSL_CTX_ctrl(trust, SSL_CTRL_MODE, SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER, NULL);
+        SSL_CTX_ctrl(trust, SSL_CTRL_SET_READ_AHEAD, 1, NULL); /* one system call for a record, not two */
+        SSL_CTX_set_default_read_buffer_len(trust, 4 * SSL3_RT_MAX_PLAIN_LENGTH);
+        SSL_CTX_set_verify(trust, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, NULL);
         if (chacha) /* also for those who call and could do either */
-            SSL_CTX_set_options(trust, OWN_ORDER_OF_CIPHERS);
+            SSL_CTX_set_options(trust, SSL_OP_CIPHER_SERVER_PREFERENCE);
         return trust;
     }
     *why = reason("libssl does not take it");
@@ -107,7 +109,12 @@ typedef struct {
     const char *why;
 } Secure;
 
-static Secure *secure(int64_t wire) { return wire < SOCKETS_MAX ? NULL : (Secure *)(intptr_t)wire; }
+/* This bit marks a handle as a Secure. Its address is aligned, so a shift by two makes room without loss. */
+static const int64_t SECURE_TAG = INT64_C(1) << 62;
+
+static int64_t handle_of(Secure *one) { return SECURE_TAG | (int64_t)((uintptr_t)one >> 2); }
+
+static Secure *secure(int64_t wire) { return wire > 0 && wire & SECURE_TAG ? (Secure *)((uintptr_t)wire << 2) : NULL; }
 
 int64_t wire_secure(void *trust, int socket, int server)
 {
@@ -116,11 +123,11 @@ int64_t wire_secure(void *trust, int socket, int server)
         return 0;
     *one = (Secure){.ssl = SSL_new(trust), .socket = socket, .why = "it was closed"};
     if (one->ssl == NULL || SSL_set_fd(one->ssl, socket) != 1) {
-        wire_free((intptr_t)one);
+        wire_free(handle_of(one));
         return 0;
     }
     (server ? SSL_set_accept_state : SSL_set_connect_state)(one->ssl);
-    return (intptr_t)one;
+    return handle_of(one);
 }
 
 void wire_free(int64_t wire)
@@ -144,7 +151,7 @@ static int64_t bytes(Secure *one, int returned)
     if (returned > 0)
         return returned;
     const int error = SSL_get_error(one->ssl, returned);
-    if (error == WANT_READ || error == WANT_WRITE)
+    if (error == SSL_ERROR_WANT_READ || error == SSL_ERROR_WANT_WRITE)
         return 0;
     one->why = reason(one->why);
     return -1;
@@ -161,7 +168,8 @@ int64_t wire_send(int64_t wire, const void *from, size_t size)
     while ((size_t)sent < size && taken > 0) {
         const size_t left = size - (size_t)sent;
         ERR_clear_error();
-        taken = bytes(one, SSL_write(one->ssl, (const char *)from + sent, left < RECORD_BYTES ? (int)left : RECORD_BYTES));
+        const int count = left < SSL3_RT_MAX_PLAIN_LENGTH ? (int)left : SSL3_RT_MAX_PLAIN_LENGTH;
+        taken = bytes(one, SSL_write(one->ssl, (const char *)from + sent, count));
         sent += taken > 0 ? taken : 0;
     }
     return sent > 0 || size == 0 ? sent : taken;
@@ -174,8 +182,8 @@ int64_t wire_receive(int64_t wire, void *to, size_t room)
         const ssize_t got = recv((int)wire, to, room, MSG_DONTWAIT);
         return got > 0 ? got : got < 0 && (errno == EAGAIN || errno == EINTR) ? 0 : -1;
     }
-    int64_t have = 0, got = RECORD_BYTES; /* a shorter record is the last as a rule */
-    while ((size_t)have < room && (got == RECORD_BYTES || (got > 0 && wire_pending(wire)))) {
+    int64_t have = 0, got = SSL3_RT_MAX_PLAIN_LENGTH; /* a shorter record is the last as a rule */
+    while ((size_t)have < room && (got == SSL3_RT_MAX_PLAIN_LENGTH || (got > 0 && wire_pending(wire)))) {
         const size_t some = room - (size_t)have;
         ERR_clear_error();
         got = bytes(one, SSL_read(one->ssl, (char *)to + have, some < INT32_MAX ? (int)some : INT32_MAX));

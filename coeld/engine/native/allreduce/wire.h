@@ -1,7 +1,7 @@
 /* Connections to other devices: plain sockets, or TLS 1.3 that lets in members of one swarm alone.
  *
- * To all who read and write one it is a number: that of a socket, or the address of what
- * `wire_secure` made round one, which is never so small. It belongs to one thread at a time. Only
+ * A connection is a handle: the file descriptor of a plain socket, or the tagged pointer that
+ * `wire_secure` returns for a TLS connection. It belongs to one thread at a time. Only
  * `wire_wait` waits, and the handshake happens in the first calls by itself.
  *
  * The cryptography is libssl's (OpenSSL 1.1.1 or later), found at run time: without it `wire_trust`
