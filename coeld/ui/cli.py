@@ -20,29 +20,40 @@ from coeld.errors import CoeldError
 from coeld.settings import environment
 from coeld.settings.config import Config
 
-COMMANDS: Final = {
-    "run": "install a model if needed, then answer a question or chat",
-    "up": "run a device in the foreground",
-    "ask": "ask one question, stream the answer",
-    "chat": "talk, with memory of what was said",
-    "status": "show devices, who owns what, links",
-    "health": "exit with 0 if the daemon answers",
-    "invite": "let one more device join the swarm",
-    "join": "join a swarm with the code of an invitation",
-    "leave": "leave the swarm: this device is on its own again",
-    "remove": "shut a lost or stolen device out of the swarm",
-    "pause": "leave this device's work to the others for a while",
-    "resume": "end a pause",
-    "doctor": "check what is missing and say what to do",
-    "key": "let programs on other machines ask",
-    "service": "run a device as a service of this machine",
-    "config": "print agent.toml with every key explained",
-    "model": "add, list and remove models",
-    "plan": "will a model fit, how fast, what limits it",
-    "bench": "measure this device or the swarm",
-    "eval": "measure a model's quality on a text",
-    "sim": "simulate a swarm with faults",
+GROUPS: Final = {
+    "use a model": {
+        "run": "install a model if needed, then answer a question or chat",
+        "ask": "ask one question and stream the answer",
+        "chat": "start an interactive chat",
+        "model": "add, list and remove models",
+        "key": "manage API keys for programs on other machines",
+    },
+    "run this device": {
+        "service": "install or remove the systemd service",
+        "up": "run the daemon in the foreground",
+        "config": "print agent.toml with every key explained",
+        "pause": "leave this device's work to the others for a while",
+        "resume": "end a pause",
+    },
+    "connect devices": {
+        "invite": "print a code or token with which another device can join",
+        "join": "join a swarm with such a code or token",
+        "leave": "take this device out of its swarm",
+        "remove": "remove a lost, stolen or retired device from the swarm",
+    },
+    "find problems": {
+        "status": "show the swarm's state, devices and requests",
+        "doctor": "find what is wrong and say what to do",
+        "health": "exit with 0 if the daemon answers",
+    },
+    "predict and measure": {
+        "plan": "predict whether a model fits, and how fast it runs",
+        "bench": "measure the speed of this device or the swarm",
+        "eval": "measure a model's quality on a text",
+        "sim": "simulate a swarm with faults",
+    },
 }
+COMMANDS: Final = {name: purpose for group in GROUPS.values() for name, purpose in group.items()}
 """Maps each subcommand to its help line. Its file is commands/NAME.py."""
 
 UNWRITABLE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -53,19 +64,31 @@ def parser_for(words: list[str]) -> argparse.ArgumentParser:
     """Returns the parser, with arguments only for the subcommand that `words` names."""
     parser = argparse.ArgumentParser(
         prog="coeld",
-        description="Turns the small computers you own into one machine that runs a language "
+        description="Turns the small computers you own into one machine that runs a language\n"
         "model none of them could run well alone.",
+        epilog=_command_list(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"coeld {__version__}")
-    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(
+        required=True, metavar="COMMAND", help="see below; `coeld COMMAND --help` lists its options"
+    )
     named = next((word for word in words if word in COMMANDS), None)
     for name, purpose in COMMANDS.items():
-        command = commands.add_parser(name, help=purpose)
+        command = commands.add_parser(name, description=purpose)
         if name == named:
             module = importlib.import_module(f"coeld.ui.commands.{name}")
             command.set_defaults(run=getattr(module, "run", None), wrong=command.error)
             module.add_arguments(command)
     return parser
+
+
+def _command_list() -> str:
+    """List the subcommands by group. completion.bash finds them by their indentation."""
+    lines = []
+    for title, group in GROUPS.items():
+        lines += [f"{title}:", *(f"    {name:<9}{purpose}" for name, purpose in group.items()), ""]
+    return "\n".join(lines)
 
 
 def main(words: list[str] | None = None) -> int:
