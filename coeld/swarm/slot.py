@@ -4,7 +4,7 @@ A slot sees each device as an `Offer`, as if its model were the only one. Deploy
 layout, update carries it out, and the slot advertises the outcome in its `ModelRecord`.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
@@ -50,6 +50,13 @@ PASSES_MAX: Final = 3
 """One decision repeats at most so often: a change of the own record may allow the next step."""
 
 
+class LoggedLayout(NamedTuple):
+    """Remembers what the last log line about a layout described."""
+
+    identity: object
+    absent: frozenset[NodeId]
+
+
 class Placement:
     """Holds a model's state from the moment it is open until the engine closes it."""
 
@@ -58,8 +65,7 @@ class Placement:
         self.switchover, self.holdings = Switchover(), Holdings(demand)
         self.table = RouteTable(demand.model, None)
         self.table_at = -NEVER
-        self.reported: tuple[int, object, frozenset[NodeId]] | None = None
-        """This layout and these absent devices were logged last."""
+        self.logged: LoggedLayout | None = None
 
 
 class Slot:
@@ -198,20 +204,25 @@ class Slot:
         self.due = min(self.rate_meter.due, self.rollout.due, placement_due)
 
     def _place(self, state: Placement, swarm: Swarm, now: float) -> None:
-        auction, switchover, served = state.auction, state.switchover, state.switchover.served
-        if self.rollout.serving:
+        """Take one step of placement: bid, choose the layout, load and route, then advertise."""
+        auction, switchover = state.auction, state.switchover
+        served_before = switchover.served
+        serving = self.rollout.serving  # False while the model switches to another version
+
+        if serving:
             auction.step(swarm, now)
-        decided = auction.winner if auction.winner is auction.best and not auction.pending else None
-        switchover.update(swarm, decided, auction.known)
-        may_load = self.rollout.serving and not self.cramped
-        orders = state.holdings.plan(switchover.wish(swarm), now, may_load)
-        self._placement_due = min(
-            auction.due if self.rollout.serving else NEVER, state.holdings.due
-        )
+        round_is_over = auction.winner is auction.best and not auction.pending
+        switchover.update(swarm, auction.winner if round_is_over else None, auction.known)
+
+        may_load = serving and not self.cramped
+        loads_and_drops = state.holdings.plan(switchover.wish(swarm), now, may_load)
+        self._placement_due = min(auction.due if serving else NEVER, state.holdings.due)
         self._report(state, swarm)
-        self._route(state, swarm, now)
-        self._out += orders  # after the table, which names nothing that is dropped
-        if switchover.served not in (served, state.demand.all_lots):
+        self._send_routes(state, swarm, now)
+        self._out += loads_and_drops  # after the routes, so that no route uses a dropped lot
+
+        still_loading = switchover.served != state.demand.all_lots
+        if still_loading and switchover.served != served_before:
             self._out.append(LoadProgress())
         self._advertise_progress(state, swarm, now)
 
@@ -224,54 +235,56 @@ class Slot:
         if (layout := switchover.next or switchover.layout) is None or missing_bytes:
             return
         absent = frozenset() if switchover.next else switchover.failover.absent & layout.holders
-        before = state.reported
-        state.reported = layout.generation, layout.primary, absent
-        if before != state.reported and layout.blocks(absent):
-            back = before[2] - absent if before and before[:2] == state.reported[:2] else ()
-            self._out.append(Report(summary(swarm, layout, absent, back)))
+        before = state.logged
+        state.logged = LoggedLayout((layout.generation, layout.primary), absent)
+        if before == state.logged or not layout.blocks(absent):
+            return
+        returned: frozenset[NodeId] = frozenset()
+        if before and before.identity == state.logged.identity:
+            returned = before.absent - absent
+        self._out.append(Report(summary(swarm, layout, absent, returned)))
 
-    def _route(self, state: Placement, swarm: Swarm, now: float) -> None:
-        layout, me = state.switchover.layout, swarm.me
-        table = RouteTable(
-            state.demand.model,
-            layout,
-            {n: (o.device.data_host, o.device.data_port) for n, o in swarm.records.items()},
-            state.switchover.failover.absent,
-            state.auction.missing_bytes,
-            max(1, me.budget_bytes) if me.device.offload_bytes else 0,
-            state.holdings.draft_head,
-            {n: from_bytes(t.held) for n, o in swarm.records.items() if (t := o.model.table)},
-            swarm.schedules,
-        )
-        if table == state.table or not (layout or table.missing_bytes or _cold_start(swarm)):
+    def _send_routes(self, state: Placement, swarm: Swarm, now: float) -> None:
+        """Give the engine the route table if it has changed. New addresses alone may wait."""
+        table = _route_table(state, swarm)
+        is_needed = table.layout or table.missing_bytes or _cold_start(swarm)
+        if table == state.table or not is_needed:
             return
         only_addresses = updated(table, addresses=state.table.addresses) == state.table
         if only_addresses and state.auction.best is not state.auction.winner:
             return  # they go with the layout when the round is over
         if only_addresses and now < state.table_at + ADDRESSES_S:
             self._placement_due = min(self._placement_due, state.table_at + ADDRESSES_S)
-        else:
-            state.table, state.table_at = table, now
-            self._out.append(SwapRoutes(table))
+            return
+        state.table = table
+        state.table_at = now
+        self._out.append(SwapRoutes(table))
 
     def _advertise_progress(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Progress travels with the next heartbeat, unless other devices are waiting for it."""
-        holdings, layout, following = state.holdings, state.switchover.layout, state.switchover.next
-        bids, failing = state.auction.carried(swarm, [layout]), holdings.is_failing(now)
-        prepared = following.fingerprint if following and holdings.is_blocked else ""
-        me, serving = swarm.me.model, swarm.serving(swarm.me.origin)
-        urgent = bool({*bids} - {*me.bids}) or prepared not in ("", me.prepared)
-        record = updated(
+        holdings = state.holdings
+        layout = state.switchover.layout
+        old = swarm.me.model
+        prepared = old.prepared
+        if next_layout := state.switchover.next:
+            prepared = next_layout.fingerprint if holdings.is_blocked else ""
+        new = updated(
             self.record,
-            bids=bids,
+            bids=state.auction.carried(swarm, [layout]),
             serving=to_bytes(holdings.serving),
             requantized=to_bytes(holdings.requantized),
             claimed=holdings.claimed,
-            prepared=prepared or (me.prepared if not following else ""),
-            failing=failing,
-            generation=layout.generation if layout else me.generation,
+            prepared=prepared,
+            failing=holdings.is_failing(now),
+            generation=layout.generation if layout else old.generation,
         )
-        self.advertise(record, urgent or failing != me.failing or holdings.is_urgent(serving))
+        others_wait = (
+            any(bid not in old.bids for bid in new.bids)
+            or new.prepared not in ("", old.prepared)
+            or new.failing != old.failing
+            or holdings.is_urgent(swarm.serving(swarm.me.origin))
+        )
+        self.advertise(new, urgent=others_wait)
 
     def _release(self, now: float) -> None:
         """Switch to a newer version of the model together with the other devices."""
@@ -351,6 +364,26 @@ class Slot:
     def _advertise_rates(self, now: float) -> None:
         rates = self.rate_meter.rates(self.record.request_rates, now)
         self.advertise(updated(self.record, request_rates=rates), urgent=False)
+
+
+def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
+    offers = swarm.records.items()
+    addresses = {node: (offer.device.data_host, offer.device.data_port) for node, offer in offers}
+    ngram_parts = {
+        node: from_bytes(offer.model.table.held) for node, offer in offers if offer.model.table
+    }
+    budget_bytes = max(1, swarm.me.budget_bytes) if swarm.me.device.offload_bytes else 0
+    return RouteTable(
+        state.demand.model,
+        state.switchover.layout,
+        addresses,
+        state.switchover.failover.absent,
+        state.auction.missing_bytes,
+        budget_bytes,
+        state.holdings.draft_head,
+        ngram_parts,
+        swarm.schedules,
+    )
 
 
 def _cold_start(swarm: Swarm) -> bool:
