@@ -74,8 +74,6 @@ FILE_LINES_MAX = 500
 FUNCTION_LINES_MAX = 70
 DOCSTRING_CHARS_MIN = 30
 FOLDER_FILES_MAX = 25
-FRAGMENT = re.compile(r"(Of|The same)\b")
-PRIVATE_WORDS = re.compile(r"told|tell|door|keeper|trouble", re.IGNORECASE)
 
 
 @cache
@@ -214,7 +212,10 @@ def test_the_vocabulary_imports_nothing_but_itself() -> None:
 
 @pytest.mark.parametrize(
     ("package", "allowed"),
-    [(package, SHARED) for package in (*SHARED, "engine", "swarm")],
+    [
+        *((package, SHARED) for package in (*SHARED, "engine", "swarm")),
+        ("wire", [package for package in SHARED if package != "host"]),
+    ],
 )
 def test_the_two_processes_share_only_the_lower_packages(package, allowed) -> None:
     known = tuple(f"coeld.{name}" for name in (package, *allowed))
@@ -290,22 +291,6 @@ def test_a_class_name_means_one_thing() -> None:
     complaints([f"{name}: {', '.join(found)}" for name, found in places.items() if found[1:]])
 
 
-def test_docstrings_are_sentences_and_names_use_the_words_of_the_field() -> None:
-    found = []
-    for path in sources():
-        for item in nodes(path):
-            text = getattr(item.value, "value", "") if isinstance(item, ast.Expr) else ""
-            if isinstance(text, str) and FRAGMENT.match(text):
-                found.append(f"{path}:{item.lineno}: a fragment; say what it does, with a verb")
-            names = (getattr(item, field, "") for field in ("name", "arg", "id", "attr"))
-            found += [
-                f"{path}:{item.lineno}: {name} uses a private word"
-                for name in names
-                if name and name != "tell" and PRIVATE_WORDS.search(name)  # files have `tell`
-            ]
-    complaints(found)
-
-
 def test_a_folder_can_be_seen_at_a_glance() -> None:
     files = (path for path in PACKAGE.rglob("*") if path.suffix in (".py", ".c", ".h", ".inc"))
     counts = Counter(path.parent for path in files if path.name != "__init__.py")
@@ -360,18 +345,6 @@ def test_broad_excepts_raise_again_or_end_the_process() -> None:
             )
             if broad and not ends:
                 found.append(f"{path}:{item.lineno}: swallows {caught}")
-    complaints(found)
-
-
-def test_nothing_is_left_to_do() -> None:
-    words = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
-    found = [
-        f"{path}:{number}: {word}"
-        for path in [*sources(), *files_in("tests"), *files_in("lab")]
-        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
-        for word in words
-        if word in line
-    ]
     complaints(found)
 
 

@@ -13,21 +13,30 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, assert_never
 
+import msgspec
+
 from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.model_client import ModelClient
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.errors import EngineGone, FrameError, StartError
 from coeld.host.child import Child, start
-from coeld.host.json_lines import LINE_BYTES_MAX, read_message
+from coeld.host.json_lines import LINE_BYTES_MAX, encode_line, read_message
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
 from coeld.swarm.events import CallFailed, EngineStarted, EngineStopped, Event, LinksMeasured
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.ipc import events
-from coeld.wire.ipc.commands import EngineCommand, GetStats, Ping, SetPaths
+from coeld.wire.ipc.commands import (
+    EngineCommand,
+    Generate,
+    GetStats,
+    Ping,
+    SetPaths,
+    TokenizePrompt,
+)
 from coeld.wire.ipc.kernels import Kernels
-from coeld.wire.ipc.link import encode_command, parse_event
+from coeld.wire.ipc.link import parse_event
 from coeld.wire.ipc.options import ENGINE_COMMAND, EngineOptions
 from coeld.wire.ipc.stats import EngineStats
 from coeld.wire.records import MeasuredLink
@@ -288,3 +297,13 @@ async def receive_event(process: Child) -> events.EngineEvent | None:
     """Return the next event, or None when the engine has gone. Raises FrameError."""
     message = await read_message(process.reader)
     return None if message is None else parse_event(message)
+
+
+def encode_command(command: EngineCommand) -> list[bytes]:
+    """Return the command's line, followed by its image files."""
+    message = msgspec.to_builtins(command, builtin_types=(bytes,))
+    if not isinstance(command, Generate | TokenizePrompt):
+        return [encode_line(message)]
+    images = command.ask.images
+    message["ask"]["images"] = {mark: len(data) for mark, data in images.items()}
+    return [encode_line(message), *images.values()]

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, assert_never
 
+from coeld.engine.agent_link import AgentLink
 from coeld.engine.bench.calibrate import KernelCalibration
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.link_monitor import LinkMonitor
@@ -42,7 +43,6 @@ from coeld.wire.ipc.commands import (
     SlotCommand,
 )
 from coeld.wire.ipc.events import EngineReady, KernelsMeasured, LinksChanged, PeerSilent, Pong
-from coeld.wire.ipc.link import AgentLink
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, PeerCalls, RequestCounts
 from coeld.wire.routes import ChosenPath

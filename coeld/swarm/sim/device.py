@@ -52,7 +52,7 @@ class Spec:
 
 
 @dataclass(slots=True)
-class Stalls:
+class SimStalls:
     """Models a device whose cores are all busy, so that it runs only now and then."""
 
     run_s: float = 0.2
@@ -90,7 +90,7 @@ class SimDevice:
     """Its clock advances so many seconds per second."""
     ahead_s: float = 0.0
     """Its clock showed this at time 0."""
-    stalls: Stalls | None = None
+    stalls: SimStalls | None = None
 
     @property
     def warm(self) -> LotSet:

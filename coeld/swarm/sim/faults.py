@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields
 from random import Random
 
 from coeld.errors import ConfigError
-from coeld.swarm.sim.device import SimNetwork, Stalls
+from coeld.swarm.sim.device import SimNetwork, SimStalls
 from coeld.swarm.sim.world import World
 
 
@@ -63,7 +63,7 @@ class Faults:
         world.network = SimNetwork((self.delay / 6, self.delay), self.loss, self.dup, self.reorder)
         devices = list(world.devices.values())
         for device in rng.sample(devices, round(self.slow * len(devices))):
-            device.stalls = Stalls(max_s=self.stall)
+            device.stalls = SimStalls(max_s=self.stall)
 
     def skew_clocks(self, world: World, rng: Random) -> None:
         """Give each device an inexact clock. Call it before any device starts."""

@@ -38,7 +38,7 @@ from coeld.swarm.events import (
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
-from coeld.swarm.sim.device import SimDevice, SimNetwork, Spec, Stalls
+from coeld.swarm.sim.device import SimDevice, SimNetwork, SimStalls, Spec
 from coeld.wire.records import LINKS_MAX, Delta, MeasuredLink, Message, encode
 
 MODEL = ModelDemand(ModelHash("5e" * 32), "simulated", 30, 8, 350_000, 30_000_000)
@@ -186,7 +186,7 @@ class World:
         if device.life == life:
             self.feed(device, event)
 
-    def _stalled_s(self, stalls: Stalls) -> float:
+    def _stalled_s(self, stalls: SimStalls) -> float:
         """Return how long the present stall still lasts."""
         while stalls.ends <= self.now:
             stalls.begins = self.now + self.rng.uniform(0, stalls.run_s)

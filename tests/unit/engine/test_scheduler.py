@@ -142,7 +142,7 @@ def test_others_wait_in_order_and_a_cancelled_one_never_runs(device) -> None:
     assert (requests[2].stats.computed_tokens, len(asked.scheduler.waiting)) == (0, 0)
 
 
-def test_what_a_token_takes_is_that_of_a_lone_answer(device) -> None:
+def test_the_time_per_token_is_measured_on_a_single_request(device) -> None:
     asked = device(A)
     one, other = asked.submit(), asked.submit()
     asked.until(one, 5)

@@ -261,7 +261,7 @@ def test_a_store_beyond_its_budget_lets_copies_go_and_keeps_what_is_needed(
     assert all(device.store.has(ref) for ref in tiny.trunk_blobs() + tiny.text_blobs())
 
 
-def test_room_for_what_was_won_is_made_of_copies_or_the_load_fails(
+def test_a_full_store_deletes_spare_copies_for_its_share_or_fails_the_load(
     tmp_path, tiny_store, tiny
 ) -> None:
     needed = sum(ref.bytes for ref in tiny.trunk_blobs() + tiny.text_blobs())

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from coeld.agent.engine_client import encode_command
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.remote import RemoteStage
@@ -17,7 +18,7 @@ from coeld.engine.ngrams.hashing import row_ids
 from coeld.engine.ngrams.lookup import RowLookup
 from coeld.errors import NotCovered, PeerError
 from coeld.wire.ipc.commands import SetRoutes
-from coeld.wire.ipc.link import encode_command, parse_command
+from coeld.wire.ipc.link import parse_command
 from coeld.wire.layout import alone
 from coeld.wire.records import TABLE_PARTS_MAX
 from coeld.wire.routes import RouteTable

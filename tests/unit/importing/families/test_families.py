@@ -1,5 +1,6 @@
 """Every family: the tiny checkpoints give the logits of transformers, and bad ones are refused."""
 
+import dataclasses
 import random
 from pathlib import Path
 from typing import Any
@@ -294,8 +295,9 @@ def test_the_same_in_gguf(key: str, value: Any) -> None:
         ("attention_dropout", 0.1),
     ],
 )
-def test_a_key_that_changes_nothing_is_fine(key: str, value: Any) -> None:
-    blueprint(huggingface("llama", **{key: value}))
+def test_a_key_that_does_not_matter_gives_the_same_model(key: str, value: Any) -> None:
+    plain, found = (blueprint(huggingface("llama", **more)) for more in ({}, {key: value}))
+    assert dataclasses.replace(found, checkpoint=plain.checkpoint) == plain
 
 
 def test_what_qwen3_coder_says_that_it_has_not_is_fine() -> None:
