@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from coeld.agent.paths.advice import ONE_WAY, has_other_key, remedy, tried
-from coeld.agent.verdict import UNLOADED, Verdict
+from coeld.agent.verdict import UNLOADED, Verdict, other_versions
 from coeld.settings.network import joined_address
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 
@@ -37,6 +37,8 @@ def checks(status: dict[str, Any]) -> Iterator[Check]:
     yield from _budget(status)
     yield from pause(status)
     yield from network(status)
+    yield from shared_name(status)
+    yield from versions(status)
     for one in status["bus"]["older"]:
         name = one["name"] or one["node"]
         yield Check("versions", f"{name} at {one['host']} speaks an older one", "Update it.")
@@ -48,6 +50,24 @@ def checks(status: dict[str, Any]) -> Iterator[Check]:
     for problem in status["node"].get("troubles", ()):
         yield Check("placement", "is not as it should be", problem)
     yield Check("swarm", verdict.headline, WAIT if verdict.state == "starting" else verdict.remedy)
+
+
+def versions(status: dict[str, Any]) -> Iterator[Check]:
+    """List the builds of coeld, if the running devices have more than one."""
+    if others := other_versions(status):
+        found = [f"{one['name']} has {one['coeld_version'] or '0.1.0'}" for one in others]
+        own = f"this device has {status['versions']['coeld']}"
+        yield Check("versions", f"differ: {', '.join([own, *found])}")
+
+
+def shared_name(status: dict[str, Any]) -> Iterator[Check]:
+    shared = status.get("shared_name")
+    if shared and shared["taken_by"]:
+        advice = "Give this swarm a name of its own: set api.mdns_name on all its devices."
+        yield Check("address", f"{shared['name']} is taken by {shared['taken_by']}", advice)
+    elif shared and shared["holder"]:
+        url = f"http://{shared['name']}:{shared['port']}"
+        yield Check("address", f"{url} leads to {shared['holder']}")
 
 
 def _engine(engine: dict[str, Any]) -> Iterator[Check]:

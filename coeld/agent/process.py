@@ -34,7 +34,7 @@ from coeld.agent.api.server import pausing
 from coeld.agent.api.server import sockets as api_sockets
 from coeld.agent.api.server.app import HttpApi
 from coeld.agent.api.server.keys import Keys
-from coeld.agent.assembly import engine_options, node_config
+from coeld.agent.assembly import engine_options, node_config, shared_name
 from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.first_install import FirstInstall
@@ -166,6 +166,7 @@ class Agent:
             node = node_config(self._reach, self._name, self._bus.port)
             self._node = Node(me, incarnation, node, self._rng)
             self._bus.name_of = self._node.perception.name_of
+            self._mdns = shared_name(config, self._where, self._node, self._deliver)
             options = engine_options(self._reach, me, self._where)
             self._engine = EngineClient(options, self._deliver, self._engine_command)
             self._weights = Transfers(self._engine, self._node, config, self._reach.peer)
@@ -216,6 +217,8 @@ class Agent:
             "sensors": self._sample(),
             "verdict": log_verdicts(self.status, self._changed),
         }
+        if self._mdns:
+            parts["shared-name"] = self._mdns.run()
         if self._config.swarm.brokers:
             parts["home"] = self._update_home_assistant()
         async with asyncio.TaskGroup() as group:
@@ -445,6 +448,7 @@ class Agent:
             "pause": self._pause.status(),
             "weights": self._weights.status(shown.index),
             "network": self._reach.status() | self._members.status(),
+            "shared_name": self._mdns and self._mdns.status(),
             "bus": self._bus.status() | {"inbox_dropped": self._dropped},
             "agent": {
                 "pid": os.getpid(),
@@ -463,6 +467,8 @@ class Agent:
         }
         self._members.hide_former_members(status)
         verdict = self._time_left[shown.index].add_to(decide(status, time.time()), self._clock())
+        if self._mdns:  # the verdict log asks for the status whenever it may have changed
+            self._mdns.observe(verdict.state, status["network"]["paths"])
         return status | {"verdict": verdict._asdict()}
 
 

@@ -60,7 +60,7 @@ def decide(status: Status, now: float) -> Verdict:
         return failure
     obstacle = _obstacle(status)
     if obstacle is None:
-        return _starting(status, now)
+        return _version_split(status, "starting") or _starting(status, now)
     # A missing member explains a lack of memory, of weights or of any model.
     return _missing_members(status, now, "unavailable") or obstacle
 
@@ -68,6 +68,13 @@ def decide(status: Status, now: float) -> Verdict:
 def present(status: Status) -> list[Status]:
     """Return the devices that are running, this one included."""
     return [one for one in status["node"]["members"] if one["status"] in ("alive", "suspect")]
+
+
+def other_versions(status: Status) -> list[Status]:
+    """Return the running devices that have another build of coeld than this one."""
+    versions = {one["node"]: one.get("coeld_version") for one in present(status)}
+    own = versions.get(status["node"]["me"])
+    return [one for one in present(status) if one["name"] and versions[one["node"]] != own]
 
 
 def away(status: Status) -> list[Status]:
@@ -125,10 +132,6 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
         if link["external"] and not link["up"] and link["trouble"]:
             summary = f"The MQTT broker {link['host']}:{link['port']} cannot be used."
             yield Verdict("degraded", summary, _sentence(link["trouble"]))
-    for key, advice in (("older", "Update coeld there."), ("newer", "Update coeld here.")):
-        if others := status["bus"][key]:
-            summary = f"The version of coeld on {_names(others)} is {key}, and incompatible."
-            yield Verdict("degraded", summary, advice)
     if error := status["engine"]["load_trouble"]:
         yield _load_failure(status, "degraded", error)
     if failing := [one for one in present(status) if one["failing"]]:
@@ -153,6 +156,8 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
         return Verdict("starting", _sentence(SEARCHING))
     if error := network["token_trouble"]:
         return Verdict(state, "This device has not joined with its token.", _sentence(error))
+    if split := _version_split(status, state):
+        return split
     if not missing:
         return _never_met(status, state)
     other_key = {path["node"] for path in network["paths"] if has_other_key(path)}
@@ -180,6 +185,21 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
         return Verdict(state, summary, f"{advice}.")
     advice += f". Only if {they} {verb} gone for good, remove {them} from the swarm:"
     return Verdict(state, summary, advice, _removal(missing))
+
+
+def _version_split(status: Status, state: State) -> Verdict | None:
+    """Name the devices that this one cannot work with because of their version of coeld."""
+    known = {one["node"]: one for one in status["network"]["members"]}
+    for key, advice in (("older", "Update coeld there."), ("newer", "Update coeld here.")):
+        if others := [known.get(one["node"], one) for one in status["bus"][key]]:
+            summary = f"The version of coeld on {_names(others)} is {key}, and incompatible."
+            return Verdict(state, summary, advice)
+    # Devices that still gossip may differ in their engines' protocol or numerics.
+    avoided = status["engine"]["stats"].get("avoided", {})
+    if others := [one for one in other_versions(status) if one["node"] in avoided]:
+        summary = f"Requests fail on {_names(others)}, where the version of coeld differs."
+        return Verdict(state, summary, "Install the same version on all devices.")
+    return None
 
 
 def _never_met(status: Status, state: State) -> Verdict | None:

@@ -1,9 +1,19 @@
 """Defines [api]: where the HTTP API listens, and who may use it."""
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from coeld.errors import ConfigError
 from coeld.settings.kinds import Port, Text
+
+Label = Annotated[
+    str,
+    Meta(
+        pattern=r"\A([a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)?\Z",
+        title="a host name without .local, of up to 32 characters out of a-z, 0-9 and -",
+    ),
+]
 
 
 class ApiSettings(Struct, frozen=True):
@@ -18,6 +28,9 @@ class ApiSettings(Struct, frozen=True):
     listen: tuple[Text, ...] = ("127.0.0.1",)
     """Addresses of this device where tcp_port is served; "0.0.0.0" = all, "::" = all of IPv6;
     127.0.0.1 also serves ::1. Other machines and containers need a key: coeld key add NAME."""
+    mdns_name: Label = "coeld"
+    """Clients reach the swarm as NAME.local, which one healthy device holds among those whose
+    tcp_port is open to other machines. Give each swarm of a network its own. "" = none."""
     origins: tuple[Text, ...] = ()
     """Web origins that may send requests without a key, besides those of this machine:
     "https://chat.example", "app://obsidian.md". "*" = every web site. Named origins may also show

@@ -372,6 +372,8 @@ class NodeConfig:
     """This names the swarm, in 1..64 printable characters. Messages of other swarms are ignored."""
     name: str = ""
     """This names the device for people, in 0..64 printable characters. It is only displayed."""
+    coeld_version: str = ""
+    """The device runs this build of coeld. It is only displayed."""
     host: str = ""
     """Other devices reach this device's broker and weights at this address."""
     mqtt_port: int | None = None

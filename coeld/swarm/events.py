@@ -11,7 +11,7 @@ from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.demand import Aliases, Install, Installed
 from coeld.wire.pruning import PruningState
-from coeld.wire.records import MeasuredLink, Message, RolloutProgress, TableHolding
+from coeld.wire.records import MeasuredLink, Message, NameClaim, RolloutProgress, TableHolding
 from coeld.wire.routes import RouteTable
 
 
@@ -64,6 +64,12 @@ class Moved(Event, frozen=True):
 
     host: str
     addresses: tuple[tuple[str, int], ...] = ()
+
+
+class NameClaimed(Event, frozen=True):
+    """This device's claim to the swarm's mDNS name has changed."""
+
+    claim: NameClaim
 
 
 class CallFailed(Event, frozen=True):

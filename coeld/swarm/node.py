@@ -25,6 +25,7 @@ from coeld.swarm.events import (
     MessageReceived,
     ModelEvent,
     Moved,
+    NameClaimed,
     NeighbourLost,
     ResourcesSampled,
     SlotEvent,
@@ -238,6 +239,8 @@ class Node:
                 data_host = host if me.data_host else ""
                 moved = updated(me, host=host, data_host=data_host, addresses=addresses)
                 self.perception.advertise(moved)
+            case NameClaimed(claim):
+                self.perception.advertise(updated(me, name_claim=claim))
             case CallFailed(node):
                 self.perception.membership.suspect(node, now)
             case ResourcesSampled(resources):

@@ -108,6 +108,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
     here = status <= Status.SUSPECT  # the last record of a device that is gone is outdated
     return {name: getattr(device, name) for name in SHOWN_FIELDS} | {
         "node": device.origin,
+        "coeld_version": device.coeld_version,
         "gpu": device.gpu and device.gpu._asdict(),
         "status": status.name.lower(),
         "suspicions": suspicions,

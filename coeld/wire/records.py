@@ -239,6 +239,18 @@ class ModelRecord(Struct, frozen=True, array_like=True):
 NO_MODEL: Final = ModelRecord()
 
 
+class NameClaim(NamedTuple):
+    """Offers to hold the swarm's mDNS name; see coeld.swarm.perception.name_election."""
+
+    name: Name = ""
+    address: Host = ""
+    can_answer: bool = False
+    holds: bool = False
+
+
+NO_CLAIM: Final = NameClaim()
+
+
 class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """Holds everything that a device advertises about itself."""
 
@@ -300,6 +312,9 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     installs: Installs = ()
     """Its `model.install` names these models."""
     aliases: Aliases = ()
+
+    coeld_version: Name = ""
+    name_claim: NameClaim = NO_CLAIM
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

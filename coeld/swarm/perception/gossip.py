@@ -30,6 +30,7 @@ def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> DeviceRe
         cores=config.cores,
         spans_off=not config.spans,
         models=(NO_MODEL,),
+        coeld_version=config.coeld_version,
     )
 
 

@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
 from coeld.agent.api.monitoring.members import held_bytes
-from coeld.agent.checks import machine, network, pause
+from coeld.agent.checks import machine, network, pause, shared_name, versions
 from coeld.host.daemon_client import get_json
 from coeld.settings.network import joined_address
 from coeld.ui.client import add_socket_options, socket_of
@@ -54,12 +54,13 @@ def _print_details(status: dict[str, Any]) -> None:
     for part in (*about_swarm, remarks):
         if shown := part(status):
             console.print(shown)
+    console.print(f"coeld {status['versions']['coeld']}")
     console.print(f"this device: {this_device(status)}")
 
 
 def remarks(status: dict[str, Any]) -> str:
     """Describes what keeps this device from working with others, and what helps."""
-    found = *pause(status), *network(status)
+    found = *pause(status), *network(status), *shared_name(status), *versions(status)
     return "\n".join(f"{check.name} {check.found}. {check.advice}".rstrip() for check in found)
 
 

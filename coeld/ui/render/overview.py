@@ -162,7 +162,7 @@ def request_text(request: Status) -> str:
 def _notes(status: Status) -> Iterator[str]:
     """Yield what needs attention besides the verdict, which covers the swarm and its devices."""
     for note in checks(status):
-        is_news = note.advice or note.name in ("paused", "neighbour")
+        is_news = note.advice or note.name in ("paused", "neighbour", "versions", "address")
         if is_news and note.name not in ("swarm", "device"):
             yield from _wrapped(f"{note.name} {note.found}. {note.advice}")
 

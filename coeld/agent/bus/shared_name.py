@@ -1,0 +1,180 @@
+"""Announces the swarm's name, such as coeld.local, over mDNS while this device holds it.
+
+Only a device whose API port is open to other machines takes part. It gossips its claim, and
+coeld.swarm.perception.name_election chooses the holder.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Sequence
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+from zeroconf import (  # type: ignore[attr-defined]  # its __all__ lacks the first two
+    AddressResolver,
+    DNSAddress,
+    DNSQuestionType,
+    Error,
+    RecordUpdate,
+    RecordUpdateListener,
+    Zeroconf,
+)
+from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
+
+from coeld import state_files
+from coeld.agent.bus.discovery import opened
+from coeld.agent.paths.advice import has_other_key
+from coeld.agent.tasks import aligned_delay_s, run_until
+from coeld.host.address import is_scoped, local_addresses, network_changes, parse_ip
+from coeld.settings.api import ApiSettings
+from coeld.swarm.events import Event, NameClaimed
+from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.perception.name_election import NameElection
+from coeld.wire.records import NO_CLAIM, NameClaim
+
+SERVICE: Final = "_http._tcp.local."
+TTL_S: Final = 10
+"""A client that misses the announcement of a new holder uses the old address at most this long."""
+PROBE_MS: Final = 1500
+"""A responder may delay a repeated answer by a second."""
+DECIDE_S: Final = 0.5
+RETRY_S: Final = 60.0
+RIVAL_FILE: Final = "name-rival"
+"""Holds an established rival, so that a power cut does not give its name to this swarm."""
+
+log = logging.getLogger(__name__)
+
+
+class SharedName(RecordUpdateListener):
+    def __init__(
+        self,
+        api: ApiSettings,
+        state_dir: Path,
+        perception: Perception,
+        deliver: Callable[[Event], None],
+    ) -> None:
+        self._api, self._perception, self._deliver = api, perception, deliver
+        self._name, self._file = f"{api.mdns_name}.local", state_dir / RIVAL_FILE
+        self._others = perception.membership.members.values()
+        self._can_answer = self._is_locked_out = self._must_defend = False
+        self._saved_rival = ""
+        with contextlib.suppress(OSError, ValueError):
+            name, rival = state_files.read_words(self._file)
+            self._saved_rival = rival if name == self._name else ""
+        self._election = NameElection(self._name, self._saved_rival, time.monotonic())
+
+    def observe(self, state: str, paths: Sequence[dict[str, Any]]) -> None:
+        """Take this device's health from its verdict and its paths to the other members."""
+        self._can_answer = state in ("ready", "degraded")
+        is_alone = len(self._perception.present()) == 1
+        self._is_locked_out = is_alone and any(map(has_other_key, paths))
+
+    def status(self) -> dict[str, Any]:
+        holder = self._election.holder
+        return {
+            "name": self._name,
+            "port": self._api.tcp_port,
+            "holder": holder and holder.name,
+            "taken_by": None if holder else self._saved_rival or self._namesake(),
+        }
+
+    async def run(self) -> None:
+        """Run until cancelled, and begin again whenever this device's address changes."""
+        while True:
+            if address := served_address(self._api.listen):
+                await run_until(self._address_leaves(address), self._take_part(address))
+            else:
+                await self._address_leaves("")
+
+    async def _address_leaves(self, address: str) -> None:
+        async with contextlib.aclosing(network_changes()) as changes:
+            async for _ in changes:
+                if served_address(self._api.listen) != address:
+                    return
+
+    async def _take_part(self, address: str) -> None:
+        try:
+            async with opened() as zeroconf:
+                zeroconf.zeroconf.async_add_listener(self, None)
+                await self._probe(zeroconf)
+                await run_until(self._watch_rival(zeroconf), self._follow(zeroconf, address))
+        except (OSError, Error) as exc:
+            log.warning("the name %s cannot be announced: %s", self._name, exc)
+        finally:
+            self._deliver(NameClaimed(NO_CLAIM))
+        await asyncio.sleep(RETRY_S)
+
+    async def _probe(self, zeroconf: AsyncZeroconf) -> None:
+        """Ask who has the name. A unicast reply could go to another mDNS socket of this machine."""
+        resolver = AddressResolver(f"{self._name}.")
+        await resolver.async_request(zeroconf.zeroconf, PROBE_MS, DNSQuestionType.QM)
+
+    async def _watch_rival(self, zeroconf: AsyncZeroconf) -> None:
+        while True:
+            await asyncio.sleep(TTL_S + 1)  # the last answer has left the cache by then
+            if self._election.rival:
+                await self._probe(zeroconf)
+
+    def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
+        """zeroconf calls this with the records of each response on the network."""
+        for record in (update.new for update in records):
+            is_ours = record.key == f"{self._name}." and not record.is_expired(now)
+            if is_ours and isinstance(record, DNSAddress) and len(record.address) in (4, 16):
+                address, me = str(ip_address(record.address)), self._perception.me
+                self._election.heard(address, me, self._others, time.monotonic())
+                self._must_defend |= address != me.name_claim.address
+
+    async def _follow(self, zeroconf: AsyncZeroconf, address: str) -> None:
+        """Announce or withdraw the name, as the election decides."""
+        info = AsyncServiceInfo(
+            SERVICE,
+            f"{self._api.mdns_name}-{self._perception.me.origin}.{SERVICE}",
+            port=self._api.tcp_port,
+            parsed_addresses=[address],
+            server=f"{self._name}.",
+            host_ttl=TTL_S,
+        )
+        holds = False
+        while True:
+            me = self._perception.me
+            held, holds = holds, self._election.decide(me, self._others, time.monotonic())
+            name = "" if self._is_locked_out or self._namesake() else self._name
+            if (claim := NameClaim(name, address, self._can_answer, holds)) != me.name_claim:
+                self._deliver(NameClaimed(claim))
+            self._save_rival()
+            must_defend, self._must_defend = self._must_defend, False
+            if holds != held:
+                log.info("this device %s %s", "answers to" if holds else "gives up", self._name)
+            if holds and (must_defend or not held):
+                await (await zeroconf.async_update_service(info))
+            elif held and not holds:
+                await (await zeroconf.async_unregister_service(info))
+            await asyncio.sleep(aligned_delay_s(DECIDE_S))
+
+    def _namesake(self) -> str | None:
+        """Return the address of a member whose own host name is the swarm's name."""
+        present = self._perception.present()
+        return next((one.host for one in present if one.name.lower() == self._api.mdns_name), None)
+
+    def _save_rival(self) -> None:
+        rival = self._election.rival if self._election.is_established else ""
+        before, self._saved_rival = self._saved_rival, rival
+        with contextlib.suppress(OSError):  # on a read-only disk it is known until a restart
+            if rival and not before:
+                log.warning("%s belongs to %s: set another api.mdns_name", self._name, rival)
+                state_files.write(self._file, f"{self._name} {rival}\n".encode())
+            elif before and not rival:
+                state_files.remove(self._file)
+
+
+def served_address(listen: Sequence[str]) -> str:
+    """Return the most widely reachable address at which the API listens, or ""."""
+    wanted = set(map(parse_ip, listen))
+    for each in local_addresses():
+        ip = each.interface.ip
+        if wanted & {ip, type(ip)(0)} and not is_scoped(each.host):
+            return each.host
+    return ""
