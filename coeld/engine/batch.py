@@ -6,6 +6,7 @@ share pages only if their tags agree too: see `Request.keys`.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Annotated, Final, NamedTuple, Protocol
 
 import numpy as np
@@ -139,6 +140,18 @@ def agreed(open_all: Callable[[Opening], list[list[int]]], opening: Opening) -> 
     return found
 
 
+class RowCount(IntEnum):
+    """Lists what the operators count for each segment, as layers.h does. An expert row is one token
+    at one expert, or at one slice of it."""
+
+    ONNXRUNTIME = 0
+    """ONNX Runtime has computed these expert rows."""
+
+
+RowCounts = NDArray[np.uint32]
+"""This has the shape (segments, len(RowCount))."""
+
+
 @dataclass(slots=True)
 class Usage:
     """Records where the time and the bytes of a batch, or of one phase of a request, went."""
@@ -161,6 +174,11 @@ class Usage:
     """Counts the passes of a stage that used a GPU, or cached tokens that one may have computed."""
     hidden: Rows | None = None
     """The last stage leaves a batch's outputs before the LM head here, for a draft head."""
+    row_counts: RowCounts | None = None
+    """Sums a batch's counts over all stages and ranks."""
+
+    def add_row_counts(self, counts: RowCounts) -> None:
+        self.row_counts = counts if self.row_counts is None else self.row_counts + counts
 
 
 class Stage(Protocol):

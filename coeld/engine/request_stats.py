@@ -1,10 +1,11 @@
 """Records what a request has cost: tokens, time, bytes, and stalls after failures."""
 
 import math
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.engine.batch import Usage
+from coeld.engine.batch import RowCount, Usage
 from coeld.sizing.facts import ModelDemand
 from coeld.wire.requests import PromptProgress
 
@@ -50,6 +51,14 @@ class RequestStats:
     committed_s: float = 0.0
     prefill_usage: Usage = field(default_factory=Usage)
     decode_usage: Usage = field(default_factory=Usage)
+    rows: Counter[RowCount] = field(default_factory=Counter)
+    """Sums the row counts of all devices, with those of replayed and rejected tokens."""
+
+    def count_rows(self, usage: Usage, segment: int) -> None:
+        """Add the counts of one segment of a batch."""
+        if usage.row_counts is not None:
+            for kind, count in zip(RowCount, usage.row_counts[segment].tolist(), strict=True):
+                self.rows[kind] += count
 
     def account(
         self, usage: Usage, share: float, started_s: float, now_s: float, decoding: bool

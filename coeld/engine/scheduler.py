@@ -231,12 +231,13 @@ class Scheduler:
         hidden = flight.usage.hidden
         hidden = rows if hidden is None else hidden[flight.batch.unscored :]
         stop = 0
-        for request, segment in zip(flight.requests, segments, strict=True):
+        for index, (request, segment) in enumerate(zip(flight.requests, segments, strict=True)):
             start = stop
             stop += segment.outputs - flight.batch.unscored
             if request.sequence != segment.sequence:  # it has ended meanwhile
                 continue
             share = len(segment.keys) / tokens
+            request.stats.count_rows(flight.usage, index)
             request.stats.account(
                 flight.usage, share, flight.started_s, now_s, request.generated > 0
             )

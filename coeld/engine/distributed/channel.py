@@ -16,6 +16,7 @@ from typing import Final
 
 import numpy as np
 
+from coeld.engine.batch import RowCount
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection
@@ -96,7 +97,8 @@ class GroupChannel:
         """Until `connect`, nobody is waited for: that measures one rank's share alone."""
         self._plan, self._index, self._number = plan, index, plan.group ^ index
         count, rows = len(plan.ranks), BATCH_TOKENS_MAX * (2 if shape.post_norms else 1)
-        room = max(9 * rows * (shape.hidden + TILE_MAX), 4 * shape.vocab + MESSAGE_SPARE_BYTES)
+        results = 4 * (shape.vocab + BATCH_TOKENS_MAX * len(RowCount)) + MESSAGE_SPARE_BYTES
+        room = max(9 * rows * (shape.hidden + TILE_MAX), results)
         self._buffers = sparse_array((count, room), np.uint8)
         self.group = structs.Group(plan.rank, count, room, exchange=self._number)
         self.address = ctypes.addressof(self.group)

@@ -21,7 +21,7 @@ import numpy as np
 from msgspec import Meta, Struct
 
 from coeld.compression.rows import Codec, Coded, Rows, decode, encode
-from coeld.engine.batch import Batch, Natural, Opening
+from coeld.engine.batch import Batch, Natural, Opening, RowCount, RowCounts
 from coeld.errors import (
     CacheFull,
     Diverged,
@@ -39,7 +39,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 18
+VERSION: Final = 19
 NUMERICS: Final = 4
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -221,6 +221,8 @@ class PeerReply(PeerMessage):
     """See VisionEncoder.quote."""
     ngrams: bytes = b""
     """Has a byte for each row of a `Lookup`, 1 if it was found, and then the rows that were."""
+    row_counts: bytes = b""
+    """See Usage.row_counts."""
 
 
 Request = (
@@ -320,6 +322,13 @@ def unpack_rows(packed: Activations | None, rows: int, width: int) -> Rows:
     out = np.empty((rows, width), np.float32)
     decode(packed.codec, packed.data, out)
     return out
+
+
+def unpack_counts(data: bytes, segments: int) -> RowCounts:
+    """Raises FrameError."""
+    if len(data) != 4 * segments * len(RowCount):
+        raise FrameError("row counts that do not match the batch")
+    return np.frombuffer(data, np.uint32).reshape(segments, -1)
 
 
 def _unpack(decoder: "msgspec.msgpack.Decoder[Any]", payload: memoryview) -> Any:

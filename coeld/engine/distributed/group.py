@@ -204,6 +204,7 @@ class GroupStage:
         usage.wait_s += max(busy_s) - busy_s[0]
         usage.wire_s += took_s - max(busy_s)
         usage.cuts += len(self._layers)
+        usage.add_row_counts(self._rank.row_counts)
         usage.gpu_passes += any(report.used_gpu for report in self._mesh.reports)
         for group in (channel.group for channel in self._mesh.channels):
             usage.sent_bytes += group.sent_bytes

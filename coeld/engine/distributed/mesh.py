@@ -29,6 +29,7 @@ from itertools import pairwise
 import numpy as np
 
 from coeld.compression.rows import Rows, all_reduce_step
+from coeld.engine.batch import RowCounts
 from coeld.engine.distributed.channel import GroupChannel, Meetings
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.frames import GroupPlan
@@ -110,12 +111,14 @@ class Mesh:
         return sum(channel.members[self.rank].busy_us for channel in self.channels)
 
     def gather_results(
-        self, checksum: int, used_gpu: bool, own: Rows | None, top: int
+        self, checksum: int, used_gpu: bool, own: Rows | None, top: int, counts: RowCounts
     ) -> Rows | None:
         """Send this rank's report and its `own` part of the logits to the leader. There, return the
-        logits of all ranks; all but the `top` largest of a row may be -inf. Raises PeerError."""
+        logits of all ranks; all but the `top` largest of a row may be -inf. The leader's `counts`
+        become the sum over all ranks. Raises PeerError."""
         results, logits = self._results, None
         self.reports[self.rank] = structs.RankReport(checksum, used_gpu)
+        results.counts, results.count_values = counts.ctypes.data, counts.size
         results.rows = 0
         if own is not None:
             vocab = self._runner.shape.vocab

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Segment, Usage, expert_limits
+from coeld.engine.batch import TOKEN_MASK, Batch, Opening, RowCount, Segment, Usage, expert_limits
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.micro_batches import halves, interleaved
@@ -87,6 +87,8 @@ class Rank:
         self._lots = mesh.held[mesh.rank] if mesh else layer_set(layers, local.runner.shape.experts)
         self._requantized = local.experts.held.requantized
         self._gpu_calls, self._reuses = 0, False
+        self.row_counts = np.zeros((0, len(RowCount)), np.uint32)
+        """These are of the last pass; a group's leader has the sum over all ranks."""
         self._fresh: set[int] = set()
         """These sequences are open and have had no pass yet."""
         self._last = layers.stop == local.runner.shape.layers
@@ -115,6 +117,7 @@ class Rank:
         usage.hidden = hidden if self._last else None
         usage.trunk_s += time.monotonic() - started_s
         usage.gpu_passes += self.used_gpu
+        usage.add_row_counts(self.row_counts)
         return out
 
     def forward_in_group(
@@ -128,7 +131,9 @@ class Rank:
         hidden = self.hidden_states(batch, hidden, split)
         logits = self.outputs(batch, hidden) if batch.logits and self._last else None
         checksum = zlib.crc32(hidden.data)
-        return hidden, self._mesh.gather_results(checksum, self.used_gpu, logits, batch.top)
+        return hidden, self._mesh.gather_results(
+            checksum, self.used_gpu, logits, batch.top, self.row_counts
+        )
 
     @property
     def used_gpu(self) -> bool:
@@ -159,6 +164,8 @@ class Rank:
             args.tight = batch.tight
         else:
             args = runner.pass_args(held.experts, held.shards)
+        self.row_counts = np.zeros((len(segments), len(RowCount)), np.uint32)
+        args.row_counts = self.row_counts.ctypes.data
         args.page = self.tables[segments[0].sequence].share.layout.for_kernels
         if hidden is None:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])

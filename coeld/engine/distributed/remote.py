@@ -73,6 +73,7 @@ class RemoteStage:
         started_s = max(started_s, self._replied_s)
         self._replied_s = time.monotonic()
         self._account(sent, reply, usage, self._replied_s - started_s)
+        usage.add_row_counts(frames.unpack_counts(reply.row_counts, len(batch.segments)))
         gpu_calls = self._runner.gpu.calls
         if last and batch.logits:
             usage.hidden = out

@@ -168,7 +168,10 @@ class Worker:
         computed_us = int((time.monotonic() - started_s) * 1e6)
         coded = encode_for(self._connection.link(), out, batch.error) if batch.error else None
         output = frames.pack_rows(out, coded)
-        return PeerReply(output=output, computed_us=computed_us, gpu=usage.gpu_passes > 0)
+        counts = b"" if usage.row_counts is None else usage.row_counts.tobytes()
+        return PeerReply(
+            output=output, computed_us=computed_us, gpu=usage.gpu_passes > 0, row_counts=counts
+        )
 
     def _checked(self, batch: Batch, packed: frames.Activations | None) -> Rows | None:
         """Return the batch's hidden states. Raises FrameError."""

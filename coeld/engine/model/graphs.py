@@ -176,8 +176,8 @@ def part_row(
     """Return the table row of an expert, a stripe or a shard. It is valid as long as the weights
     live."""
     *first, last = (weights.matrix(*matrix, stripe, stripes) for matrix in matrices)
-    unused = [0] * (structs.PART_FIELDS - 1 - len(matrices) * structs.MATRIX_FIELDS)
-    return [*(field for matrix in first for field in matrix), *unused, *last, 0]
+    unused = [0] * (4 - len(matrices)) * structs.MATRIX_FIELDS
+    return [*(field for matrix in first for field in matrix), *unused, *last, 0, 0]
 
 
 def expert_rows(shape: Shape, expert: Weights, lot: int) -> list[list[int]]:

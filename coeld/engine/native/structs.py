@@ -9,8 +9,8 @@ from coeld.store.layouts import LAYOUTS
 
 MATRIX_FIELDS: Final = 6
 """A Matrix has this many int64 fields (Weights.matrix)."""
-PART_FIELDS: Final = 4 * MATRIX_FIELDS + 1
-"""A Part has the fields of its matrices, and one for its holders."""
+PART_FIELDS: Final = 4 * MATRIX_FIELDS + 2
+"""A Part has the fields of its matrices, its session and its holders."""
 LAST_BIAS: Final = 3 * MATRIX_FIELDS + 4
 """This field of a Part is `last.bias`."""
 SILENT: Final = CFUNCTYPE(c_int64, c_int64, c_int64)
@@ -72,7 +72,7 @@ class Pass(Structure):
         *int64_fields("experts shards group pager gpu cosine sine segments segment_count"),
         *int64_fields("first_logit logits"),
         ("page", c_int64 * 5),
-        *int64_fields("limits pruned_layers ngrams outputs output_count gates"),
+        *int64_fields("limits pruned_layers ngrams outputs output_count gates row_counts"),
         ("step", c_float),
         ("coarse", c_float),
         ("tight", c_int32),
@@ -104,7 +104,7 @@ class RankReport(Structure):
 
 
 class PassResults(Structure):
-    _fields_ = int64_fields("rows top borders own logits reports")
+    _fields_ = int64_fields("rows top borders own logits reports counts count_values")
 
 
 class Fault(IntEnum):

@@ -60,12 +60,15 @@ static int64_t row_bytes(const PassResults *results, int64_t rank)
     return candidates ? candidates * (int64_t)sizeof(Candidate) : width_of(results, rank) * (int64_t)sizeof(float);
 }
 
+static int64_t counts_bytes(const PassResults *results) { return results->count_values * (int64_t)sizeof *results->counts; }
+
 static void send_chunk(Group *group, const Chunk *chunk)
 {
     const PassResults *results = chunk->all;
     const int64_t width = width_of(results, group->me), candidates = candidates_of(results, group->me);
     char *const message = coeld_message(group);
     char *to = (char *)memcpy(message, &results->reports[group->me], sizeof(RankReport)) + sizeof(RankReport);
+    to = (char *)memcpy(to, results->counts, (size_t)counts_bytes(results)) + counts_bytes(results);
     for (int64_t row = chunk->first; row < chunk->first + chunk->count; row++, to += row_bytes(results, group->me))
         if (candidates)
             select_largest(results->own + row * width, width, candidates, (Candidate *)to);
@@ -99,10 +102,16 @@ static int read_chunk(void *data, int64_t rank, int64_t first, int64_t count, co
     const Chunk *chunk = data;
     const PassResults *results = chunk->all;
     (void)first, (void)count;
-    if (bytes != (int64_t)sizeof(RankReport) + chunk->count * row_bytes(results, rank))
+    if (bytes != (int64_t)sizeof(RankReport) + counts_bytes(results) + chunk->count * row_bytes(results, rank))
         return 0;
     memcpy(&results->reports[rank], from, sizeof(RankReport));
     from += sizeof(RankReport);
+    for (int64_t i = 0; chunk->first == 0 && i < results->count_values; i++) { /* each chunk repeats them */
+        uint32_t theirs;
+        memcpy(&theirs, from + i * (int64_t)sizeof theirs, sizeof theirs);
+        results->counts[i] += theirs;
+    }
+    from += counts_bytes(results);
     for (int64_t row = chunk->first; row < chunk->first + chunk->count; row++, from += row_bytes(results, rank)) {
         float *logits = results->logits + row * chunk->vocab + results->borders[rank];
         if (!read_row(from, width_of(results, rank), candidates_of(results, rank), logits))
@@ -116,7 +125,7 @@ void coeld_gather_results(Group *group, const PassResults *results)
     int64_t widest = 1;
     for (int64_t rank = 1; rank < group->count; rank++)
         widest = row_bytes(results, rank) > widest ? row_bytes(results, rank) : widest;
-    const int64_t rows_max = (group->room - MESSAGE_SPARE_BYTES) / widest, own = width_of(results, 0);
+    const int64_t rows_max = (group->room - MESSAGE_SPARE_BYTES - counts_bytes(results)) / widest, own = width_of(results, 0);
     Chunk chunk = {results, results->borders[group->count]};
     for (int64_t row = 0; group->me == 0 && row < results->rows; row++)
         memcpy(results->logits + row * chunk.vocab, results->own + row * own, (size_t)own * sizeof(float));

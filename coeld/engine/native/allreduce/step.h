@@ -96,10 +96,12 @@ typedef struct {
     const float *own;       /* (rows, this rank's tokens) */
     float *logits;          /* (rows, all tokens), on the leader only */
     RankReport *reports;        /* (ranks); each rank fills in its own */
+    uint32_t *counts;       /* this rank's row counts, to which the leader adds those of the others */
+    int64_t count_values;
 } PassResults;
 
 /* End a pass: the leader gets all reports and logits, with -inf for those that are not needed. A buffer must hold one
- * row of logits and MESSAGE_SPARE_BYTES. */
+ * row of logits, the counts and MESSAGE_SPARE_BYTES. */
 void coeld_gather_results(Group *group, const PassResults *results);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2

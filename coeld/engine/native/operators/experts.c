@@ -1,6 +1,7 @@
 /* The experts of a layer: which rows ask which, who computes them, and their neurons. */
 #include "gpu.h"
 #include "../allreduce/step.h"
+#include "../support/onnxruntime.h"
 
 enum {
     BLOCK_MAX = 128,  /* neurons: a multiple of every block of the last matrix */
@@ -9,11 +10,17 @@ enum {
     FORMS_MAX = 17    /* widths and blocks among the experts of one layer: 4 x 4, and float32 */
 };
 
+enum {
+    SESSION_ROWS = 32,      /* of one run in ONNX Runtime */
+    WAVE_OUTPUTS = 1 << 19  /* values that its sessions return before they are added up */
+};
+
 /* An expert that is computed here. */
 typedef struct {
     const Matrix *first;
     const Rows *x; /* all rows, as that wants them */
     int64_t width;
+    const Session *session; /* if it has one, its term holds its outputs, and `x` is NULL */
 } Asked;
 
 typedef struct {
@@ -33,7 +40,7 @@ typedef struct {
 static WeightRow first_weights(const Experts *job, int64_t task)
 {
     const int64_t tasks = tasks_of(job->widest, job->size), first = task % tasks * job->size;
-    if (task / tasks == job->count)
+    if (task / tasks == job->count || job->asked[task / tasks].session != NULL)
         return (WeightRow){0};
     const Asked *asked = &job->asked[task / tasks];
     return (WeightRow){asked->first, asked->x->k, asked->first->layout ? first : 2 * first};
@@ -63,7 +70,7 @@ static void inner_tile(void *data, size_t task)
     const int64_t tasks = tasks_of(job->widest, job->size), first = (int64_t)task % tasks * job->size;
     const Asked *asked = &job->asked[(int64_t)task / tasks];
     const Term *term = &job->terms[(int64_t)task / tasks];
-    const int64_t n = fewer(asked->width - first, job->size);
+    const int64_t n = asked->session ? 0 : fewer(asked->width - first, job->size);
     float pairs[AT_ONCE * 4 * BLOCK_MAX], out[2 * BLOCK_MAX];
     for (int64_t row = 0; n > 0 && row < term->count; row += AT_ONCE) {
         const int64_t some = fewer(term->count - row, AT_ONCE);
@@ -82,10 +89,55 @@ static int64_t task_neurons(const Experts *job, int64_t rows)
     const int64_t wanted = job->team->threads * (rows < PROMPT_MIN ? 2 * DECODE_TASKS : TASKS_MIN);
     int64_t least = rows < PROMPT_MIN ? TILE_MIN : BLOCK_MAX, size = 2 * BLOCK_MAX;
     for (int64_t e = 0; e < job->count; e++)
-        least = job->terms[e].matrix->block > least ? job->terms[e].matrix->block : least;
+        if (job->terms[e].matrix != NULL && job->terms[e].matrix->block > least)
+            least = job->terms[e].matrix->block;
     while (job->team->threads > 1 && size > least && job->count * tasks_of(job->widest, size) < wanted)
         size /= 2;
     return size;
+}
+
+typedef struct {
+    const Experts *job;
+    const Stream *stream;
+    int64_t tasks; /* for each expert */
+    _Atomic int failed;
+} SessionRuns;
+
+/* Some rows of one expert, in ONNX Runtime. */
+static void run_session(void *data, size_t task)
+{
+    SessionRuns *runs = data;
+    const int64_t e = (int64_t)task / runs->tasks, first = (int64_t)task % runs->tasks * SESSION_ROWS;
+    const Term *term = &runs->job->terms[e];
+    const Session *session = runs->job->asked[e].session;
+    const int64_t rows = fewer(term->count - first, SESSION_ROWS), hidden = runs->stream->hidden;
+    if (session == NULL || rows <= 0)
+        return;
+    float *x = malloc((size_t)(rows * hidden) * sizeof *x);
+    for (int64_t i = 0; x != NULL && i < rows; i++)
+        memcpy(x + i * hidden, runs->stream->x + term->which[first + i] * hidden, (size_t)hidden * sizeof *x);
+    if (x == NULL || !coeld_session_run(session, x, rows, hidden, (float *)term->inner.x + first * hidden, hidden))
+        runs->failed = 1;
+    free(x);
+}
+
+/* The outputs of the experts that have a session. */
+static int run_sessions(Experts *job, const Stream *stream)
+{
+    int64_t most = 0;
+    for (int64_t e = 0; e < job->count; e++) {
+        Term *term = &job->terms[e];
+        if (job->asked[e].session == NULL)
+            continue;
+        if (!rows_new(&term->inner, &(Matrix){.bits = 32}, stream->hidden, term->count))
+            return 0;
+        for (int64_t i = 0; i < term->count; i++)
+            coeld_count_row(stream, term->which[i], COUNT_ONNXRUNTIME);
+        most = term->count > most ? term->count : most;
+    }
+    SessionRuns runs = {job, stream, tasks_of(most, SESSION_ROWS)};
+    job->team->share(job->team, run_session, (size_t)(job->count * runs.tasks), &runs);
+    return !runs.failed;
 }
 
 /* The inner rows of all terms. The stream's rows are rounded once for each form of matrix. */
@@ -94,6 +146,8 @@ static int compute_inner(Experts *job, const Stream *stream)
     for (int64_t e = 0; e < job->count; e++) {
         const Matrix *first = job->asked[e].first;
         Term *term = &job->terms[e];
+        if (job->asked[e].session != NULL)
+            continue;
         int64_t at = 0;
         while (at < job->forms && (job->form[at].bits != first->bits || job->form[at].block != first->block))
             at++;
@@ -108,7 +162,7 @@ static int compute_inner(Experts *job, const Stream *stream)
     }
     job->size = task_neurons(job, stream->rows);
     job->team->share(job->team, inner_tile, (size_t)(job->count * tasks_of(job->widest, job->size)), job);
-    return 1;
+    return run_sessions(job, stream);
 }
 
 /* The rows that ask an expert, and their gates. */
@@ -240,21 +294,40 @@ static uint64_t deal(Group *group, const Part *parts, int64_t count, int64_t wei
 static void take(Experts *job, const RowList *listed, const Part *parts, int64_t e)
 {
     const int64_t width = e < job->shape->count ? job->shape->width : job->shape->shared_width;
-    job->asked[job->count] = (Asked){parts[e].first, NULL, width};
+    job->asked[job->count] = (Asked){parts[e].first, NULL, width, parts[e].session};
     const RowList *list = list_of(job, listed, e);
-    job->terms[job->count++] = (Term){&parts[e].last, .count = list->count, list->which, list->gates};
+    const Matrix *last = parts[e].session ? NULL : &parts[e].last;
+    job->terms[job->count++] = (Term){last, .count = list->count, list->which, list->gates};
 }
 
-/* Take the parts that rows are `asking` and that are resident. Returns how many are left to the pager. */
-static int64_t take_resident(Experts *job, const RowList *listed, const Part *parts, const int32_t *asking, Pager *pager)
+static void free_terms(Experts *job)
 {
-    int64_t offloaded = 0;
+    while (job->count > 0)
+        rows_free(&job->terms[--job->count].inner);
+}
+
+/* Take the parts that rows are `asking` and that are resident. Returns how many are left to the pager; -1: no memory.
+ * Sessions return whole rows of floats, so a prompt's are added to `sums` in several waves. */
+static int64_t take_resident(Experts *job, const RowList *listed, const Part *parts, const Stream *stream,
+                             const int32_t *asking, double **sums)
+{
+    Pager *pager = stream->pass->pager;
+    int64_t offloaded = 0, outputs = 0;
     for (int64_t e = 0; e < job->shape->count + job->shape->shared; e++) {
-        const int resident = pager == NULL || parts[e].last.w != NULL;
+        const int resident = pager == NULL || parts[e].last.w != NULL || parts[e].session != NULL;
         if (pager != NULL)
             offloaded += (pager->asking[e] = resident ? 0 : asking[e]) != 0;
-        if (resident && asking[e] != 0)
-            take(job, listed, parts, e);
+        if (!resident || asking[e] == 0)
+            continue;
+        if (outputs >= WAVE_OUTPUTS * job->team->threads) {
+            const int done = compute_inner(job, stream) && coeld_add_early_terms(job->team, stream, job->terms, job->count, sums);
+            free_terms(job);
+            if (!done)
+                return -1;
+            outputs = 0;
+        }
+        take(job, listed, parts, e);
+        outputs += parts[e].session ? asking[e] * stream->hidden : 0;
     }
     return offloaded;
 }
@@ -263,21 +336,20 @@ static int compute_waves(Experts *job, const RowList *listed, const Part *parts,
                          const int32_t *asking, uint64_t working)
 {
     Pager *pager = stream->pass->pager;
-    int64_t left = take_resident(job, listed, parts, asking, pager);
     double *sums = NULL;
+    int64_t left = take_resident(job, listed, parts, stream, asking, &sums);
     for (int64_t rows = stream->rows;; rows = 0) {
         const int64_t arrived = left > 0 ? pager->next(parts - stream->pass->experts, rows) : 0;
         for (int64_t i = 0; i < arrived; i++, left--)
             take(job, listed, pager->parts, pager->wave[i]);
-        int done = arrived >= 0 && compute_inner(job, stream);
+        int done = left >= 0 && arrived >= 0 && compute_inner(job, stream);
         if (rows > 0 && job->on_gpu.count > 0) /* in the place of an expert that it contains */
             job->terms[job->count++] = job->on_gpu;
         if (done && left == 0)
             done = coeld_add_last_terms(job->team, stream, job->terms, job->count, working, sums), sums = NULL;
         else if (done && job->count > 0)
             done = coeld_add_early_terms(job->team, stream, job->terms, job->count, &sums);
-        while (job->count > 0)
-            rows_free(&job->terms[--job->count].inner);
+        free_terms(job);
         if (!done || left == 0) {
             scratch_free(sums);
             return done;

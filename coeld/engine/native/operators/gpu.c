@@ -62,6 +62,13 @@ Term coeld_gpu_output(const Team *team, const Pass *pass, OwnShards shards, int6
     return term_of(y, rows, n, y != NULL && shards_linear(team, pass, shards, job));
 }
 
+static void count_rows(const ExpertShape *shape, const Stream *stream, const Gates *gates, int64_t part)
+{
+    for (int64_t row = 0; row < stream->rows; row++)
+        if ((part < shape->count ? gates->routed[row * gates->count + part % gates->count] : gates->shared[row]) != 0)
+            coeld_count_row(stream, row, COUNT_ONNXRUNTIME);
+}
+
 Term coeld_gpu_experts(const Team *team, const ExpertShape *shape, const Part *parts, const Stream *stream,
                        const Gates *gates, int32_t *asking)
 {
@@ -71,8 +78,13 @@ Term coeld_gpu_experts(const Team *team, const ExpertShape *shape, const Part *p
     GpuExperts job = {parts - stream->pass->experts, parts, asking, shape->count, shape->width, shape->shared,
                       shape->shared_width, gates->count, gates->routed, gates->shared, stream->rows, stream->hidden,
                       stream->x, malloc((size_t)(stream->rows * stream->hidden) * sizeof(float)), team};
+    int32_t asked[shape->count + shape->shared];
+    memcpy(asked, asking, sizeof asked);
     if (job.y != NULL)
         gpu->experts(&job);
+    for (int64_t part = 0; part < shape->count + shape->shared; part++)
+        if (asking[part] != asked[part])
+            count_rows(shape, stream, gates, part);
     return term_of(job.y, job.rows, job.hidden, count_call(gpu, job.done));
 }
 

@@ -17,7 +17,8 @@ typedef struct Team {
  * its own layout: `first` is then gate and up, or q, k and v. */
 typedef struct {
     Matrix first[3], last;
-    uint64_t holders; /* in a group: a bit for the place of each device that has it */
+    const struct Session *session; /* ONNX Runtime computes this expert, whose matrices are then empty; or NULL */
+    uint64_t holders;              /* in a group: a bit for the place of each device that has it */
 } Part;
 
 enum { SHARDS_MAX = 8 }; /* as in coeld/sizing/shares.py */
@@ -72,6 +73,9 @@ typedef struct {
     const Part *parts;   /* of the layer */
 } Pager;
 
+/* What is counted for each segment of a pass: see RowCount in coeld/engine/batch.py. */
+typedef enum { COUNT_ONNXRUNTIME, ROW_COUNTS } RowCount;
+
 /* A batch on its way through layers. coeld/engine/native/structs.py has the same struct. */
 typedef struct {
     const Part *experts, *shards; /* layer by layer */
@@ -89,6 +93,7 @@ typedef struct {
     const int64_t *outputs; /* the rows that go further than the last layer's mixer, ascending */
     int64_t output_count;
     float *gates;           /* (rows, experts), only for the operator Experts */
+    uint32_t *row_counts;   /* (segments, ROW_COUNTS), or NULL */
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
     int32_t tight; /* whether sums are entropy-coded: see coeld_pack */
@@ -113,7 +118,22 @@ typedef struct {
     float unit; /* without a residual: what stands in for its magnitude */
     const uint8_t *limits; /* (rows), or NULL: the most routed experts of each; 0: no feed-forward block at all */
     const RowSums *sums;   /* (rows), or NULL */
+    const int64_t *origins; /* (rows): which token of the pass each row is; NULL: the one of its own index */
 } Stream;
+
+static inline int64_t origin_of(const Stream *stream, int64_t row) { return stream->origins ? stream->origins[row] : row; }
+
+/* Add 1 to a count of the row's segment. Two micro-batches share their counts. */
+static inline void coeld_count_row(const Stream *stream, int64_t row, RowCount kind)
+{
+    const Pass *pass = stream->pass;
+    if (pass->row_counts == NULL)
+        return;
+    int64_t segment = 0;
+    for (int64_t token = origin_of(stream, row); token >= pass->segments[segment].count; segment++)
+        token -= pass->segments[segment].count;
+    __atomic_add_fetch(&pass->row_counts[segment * ROW_COUNTS + kind], 1, __ATOMIC_RELAXED);
+}
 
 #define MAGNITUDE_MIN 1e-6f /* of a row, so that one of zeros has steps, too */
 

@@ -186,6 +186,7 @@ static int run_gated(const Node *self, const Team *team, Stream *stream)
     GatedBlock block;
     if (!coeld_begin_block(team, self->gates, self->epsilon, stream, &block))
         return 0;
+    block.stream.origins = stream->origins;
     const int done = self->run(self, team, &block.stream);
     coeld_end_block(team, &block, done);
     return done;
@@ -226,13 +227,15 @@ int64_t coeld_run(const Node *nodes, int64_t count, Pass *pass, const float *x, 
     char *between = count > 1 ? aligned_alloc(ALIGNED, 2 * size) : NULL; /* each node writes the half that it does not read */
     const Team team = coeld_team(chosen);
     _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
+    const int64_t *origins = NULL;
     int done = count == 1 || between != NULL;
     for (int64_t i = 0; done && i < count; i++) {
         float *out = i + 1 < count ? (float *)(between + i % 2 * size) : y;
         scratch_use(scratch, sizeof scratch);
-        done = run_node(&nodes[i], &team, (Stream){pass, x, x, out, rows, columns});
+        done = run_node(&nodes[i], &team, (Stream){pass, x, x, out, rows, columns, .origins = origins});
         x = out;
-        rows = nodes[i].run == pick_outputs ? pass->output_count : rows;
+        if (nodes[i].run == pick_outputs)
+            rows = pass->output_count, origins = pass->outputs;
         columns = nodes[i].columns ? nodes[i].columns : columns;
     }
     scratch_use(NULL, 0);

@@ -43,13 +43,15 @@ int coeld_gather_active(const Stream *all, Stream *active)
     *active = *all, active->rows = rows;
     if (rows == all->rows || rows == 0)
         return 1;
-    float *y = scratch_new((size_t)(3 * rows * hidden) * sizeof *y + (size_t)rows * (sizeof(RowSums) + 1));
+    float *y = scratch_new((size_t)(3 * rows * hidden) * sizeof *y + (size_t)rows * (sizeof(int64_t) + sizeof(RowSums) + 1));
     if (y == NULL)
         return 0;
     float *x = y + rows * hidden, *residual = x + rows * hidden;
-    RowSums *sums = (RowSums *)(residual + rows * hidden);
+    int64_t *origins = (int64_t *)(residual + rows * hidden);
+    RowSums *sums = (RowSums *)(origins + rows);
     uint8_t *limits = (uint8_t *)(sums + rows);
     active->sums = all->sums ? sums : NULL;
+    active->origins = origins;
     active->y = y, active->x = x, active->residual = all->residual ? residual : NULL, active->limits = limits;
     for (int64_t row = 0, at = 0; row < all->rows; row++) {
         if (all->limits[row] == 0)
@@ -59,6 +61,7 @@ int coeld_gather_active(const Stream *all, Stream *active)
             memcpy(residual + at * hidden, all->residual + row * hidden, (size_t)hidden * sizeof *x);
         if (all->sums != NULL)
             sums[at] = all->sums[row];
+        origins[at] = origin_of(all, row);
         limits[at++] = all->limits[row];
     }
     return 1;

@@ -41,6 +41,10 @@ def mesh(device):
         yield make
 
 
+def counts():
+    return np.array([[3], [5]], np.uint32)
+
+
 def part(one: Mesh, logits):
     tokens = one.vocabulary[one.rank]
     return np.ascontiguousarray(logits[:, tokens.start : tokens.stop])
@@ -56,7 +60,7 @@ def sent_by_rank(mesh, key, passes: int = 1, top: int = 0) -> list[bytes]:
     rank, (end, _own) = mesh(1, key)
     found = []
     for _ in range(passes):
-        rank.gather_results(7, False, part(rank, some_logits(rank, 1)), top)
+        rank.gather_results(7, False, part(rank, some_logits(rank, 1)), top, counts())
         found.append(end.recv(1 << 16))
     return found
 
@@ -65,7 +69,7 @@ def receive(mesh, key, *pieces: bytes, top: int = 0) -> None:
     leader, (end, _own) = mesh(0, key)
     for piece in pieces:
         end.sendall(piece)
-        leader.gather_results(7, False, part(leader, some_logits(leader, 1)), top)
+        leader.gather_results(7, False, part(leader, some_logits(leader, 1)), top, counts())
 
 
 @pytest.mark.parametrize("key", [None, *KEYS])
@@ -78,12 +82,14 @@ def test_the_leader_gets_the_logits_that_the_sampler_can_choose(mesh, key, rows,
     rank, _ = mesh(1, key, ends)
     logits, theirs = some_logits(leader, rows, top % 100), leader.vocabulary[1]
     with ThreadPoolExecutor(1) as pool:
-        sent = pool.submit(rank.gather_results, 8, True, part(rank, logits), top)
-        found = leader.gather_results(7, False, part(leader, logits), top)
+        sent = pool.submit(rank.gather_results, 8, True, part(rank, logits), top, counts())
+        summed = counts() * 10
+        found = leader.gather_results(7, False, part(leader, logits), top, summed)
     for row in logits[:, theirs.start :] if 0 < 8 * top < len(theirs) else ():
         row[np.setdiff1d(range(len(row)), top_tokens(row, top))] = -np.inf
     assert sent.result() is None
     np.testing.assert_array_equal(found, logits)
+    np.testing.assert_array_equal(summed, counts() * 11)
     assert [(each.checksum, each.used_gpu) for each in leader.reports] == [(7, 0), (8, 1)]
 
 
