@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.model.threads import use_threads
+from coeld.engine.model.threads import pooled_options
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from lab.daemons.mosquitto import Mosquitto
@@ -36,7 +36,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def one_thread_pool() -> None:
     """ONNX Runtime wants to know before its first session in this process."""
-    use_threads(1)
+    pooled_options()
 
 
 @pytest.fixture(scope="session")

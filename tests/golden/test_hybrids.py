@@ -93,7 +93,7 @@ def test_smoothed_int8_weights_stay_close(stores, name) -> None:
     model = opened(stores(name))
     print(kl := divergence(name, logits_of(model, TOKENS, ROWS.tolist())))
     assert kl <= 0.01
-    assert all(probe() < 1e-3 for probe in model.experts.probes().values())
+    assert all(probe().error() < 1e-3 for probe in model.experts.probes().values())
 
 
 @each_family
@@ -129,7 +129,9 @@ def test_a_budget_is_kept(folders, tmp_path, name) -> None:
 def test_all_kernels_of_this_processor_give_the_same_bits(stores, name) -> None:
     model = opened(stores(name))
     try:
-        usable = filter(native.use, ("plain", "avx2", "avx512", "vnni", "neon", "dotprod"))
+        usable = filter(
+            native.use, ("plain", "avx2", "avxvnni", "avx512", "vnni", "neon", "dotprod")
+        )
         assert len({logits_of(model, TOKENS[:70], [0, 69]).tobytes() for _ in usable}) == 1
     finally:
         native.use(None)

@@ -7,7 +7,7 @@ import pytest
 
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.graphs import some_experts
-from coeld.engine.model.verification import open_model
+from coeld.engine.native.sessions import CpuSession
 from coeld.engine.open_model import OpenModel
 from coeld.errors import BadModelFile
 from coeld.ids import Lot
@@ -59,7 +59,8 @@ def test_every_family(store, tmp_path, name: str) -> None:
     expert, shape = model.experts.held.weights[Lot(0, 0)][0], model.manifest.shape
     x = np.random.default_rng(0).standard_normal((5, shape.hidden), np.float32)
     gate = np.full((5, 1), 0.5, np.float32)
-    (exact,) = open_model(str(store.blob_path(expert.ref))).run(None, {"x": x, "gate": gate})
+    session = CpuSession(store.blob_path(expert.ref).read_bytes(), gated=True)
+    exact = gate * session.run(x, x.shape[1])
     found = some_experts(shape, [expert])(x, gate)
     assert np.linalg.norm(found - exact) < 0.02 * np.linalg.norm(exact)
 
@@ -77,7 +78,7 @@ def test_every_matrix_may_have_its_own_type(store, mixed, trunk_bits) -> None:
 def test_every_layout_of_a_model_is_compared_with_onnx_runtime(store, mixed) -> None:
     probes = opened(store, mixed).experts.probes()
     assert {key.split(",")[0] for key in probes} == {*MIXED} - {"F16"}
-    assert max(probe() for probe in probes.values()) < 1e-5
+    assert max(probe().error() for probe in probes.values()) < 1e-5
 
 
 @pytest.mark.parametrize("bits", [None, 32])

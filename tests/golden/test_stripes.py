@@ -107,7 +107,8 @@ def test_a_lot_is_an_expert_that_onnx_runtime_computes_alike(sources, tmp_path, 
     model = opened(tmp_path, sources[source])
     manifest, store = model.manifest, Store(tmp_path)
     assert manifest.shape.stripes == STRIPES.get(source, 3)
-    assert max(probe() for probe in model.experts.probes().values()) < 0.03
+    for probe in model.experts.probes().values():
+        assert max(probe().error(), probe().error(in_numpy=True)) < 0.03
     x = np.random.default_rng(0).normal(size=(3, manifest.shape.hidden)).astype("f4")
     session = ort.InferenceSession(store.blob_path(manifest.experts[1][2]), _shared_threads())
     (expected,) = session.run(None, {"x": x, "gate": np.ones((3, 1), "f4")})

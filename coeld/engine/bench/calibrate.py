@@ -1,10 +1,12 @@
 """Checks that this processor's kernels compute correctly, and measures how fast they are.
 
 A stored expert is an ONNX model by itself, and so the contract: on its first use each weight layout
-is run by ONNX Runtime's own operators and by our kernels, and if they do not agree, plain C
-computes from then on. Bids are made of how fast the kernels run (coeld.engine.bench.timing). Both
-are remembered on disk under everything they depend on, so only the first engine on a machine takes
-that time; a machine that was busy measured too little and is not remembered.
+is run by ONNX Runtime's own operators and by our kernels. Where ONNX Runtime fails or differs,
+numpy decides. Wrong kernels are replaced by plain C, which is checked in the same way.
+
+Bids are made of how fast the kernels run (coeld.engine.bench.timing). Checks and speeds are
+remembered on disk under everything they depend on, so only the first engine on a machine takes that
+time; a machine that was busy measured too little and is not remembered.
 
 Whatever is in the way makes kernels look slower than they are, never quicker. So they are measured
 again while the device has nothing to do, ever more seldom, and under the same conditions the best
@@ -13,6 +15,7 @@ run counts. Where a quota has changed they are measured at once, and only that c
 
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable
 from functools import cache
@@ -26,8 +29,10 @@ from onnxruntime.capi import onnxruntime_pybind11_state as state
 
 from coeld.engine.bench.timing import measure
 from coeld.engine.model.experts import ExpertSet
+from coeld.engine.model.verification import ROUNDING, KernelCheck
 from coeld.engine.native import check_preference, library, use
-from coeld.errors import FrameError
+from coeld.engine.native.sessions import OnnxRuntimeError
+from coeld.errors import FrameError, ModelError
 from coeld.host.cgroups import cpu_cores
 from coeld.host.clock import allowed_mhz
 from coeld.host.heap import give_memory_back
@@ -39,9 +44,6 @@ log = logging.getLogger(__name__)
 
 BUSY: Final = 0.5
 """From this 1-minute load per core on, measurements are not remembered."""
-ROUNDING: Final = 0.03
-"""Two results for an expert may differ by this fraction, where one rounds activations to int8 and
-the other does not: each of two matrices adds about a hundredth."""
 AGAIN_S: Final = (30.0, 3600.0)
 """These are the first and the longest pause between two measurements."""
 IDLE_S: Final = 0.05
@@ -51,7 +53,7 @@ SPARE_BYTES: Final = 160 << 20
 MOVED: Final = 0.1
 """A speed that changes by this fraction is published."""
 UNABLE: Final = state.Fail, state.InvalidGraph, state.NotImplemented, state.RuntimeException
-"""ONNX Runtime raises these where its own operators cannot run an expert."""
+"""ONNX Runtime's Python API raises these where it cannot run a graph."""
 
 
 class KernelCalibration:
@@ -61,14 +63,10 @@ class KernelCalibration:
         """This takes two seconds if nothing is remembered. `notify` gets later measurements."""
         self._file, self._threads, self._notify = file, threads, notify
         self._proof = file.with_stem(f"{file.stem}-kernels")
-        """This file holds the warning about the kernels, or the layouts for which they are
-        correct."""
-        known = read_cached(self._proof, processor())
-        self._checked = {*map(str, known)} if isinstance(known, list) else set()
-        self._unable: set[str] = set()
-        """ONNX Runtime could not run these layouts, so they are not tried again before the next
-        start."""
-        self._warning = known if isinstance(known, str) else ""
+        """This file holds the warning, if any, and then the layouts that were computed right."""
+        known = read_cached(self._proof, _checked_under())
+        self._warning, *checked = map(str, known if known and isinstance(known, list) else [""])
+        self._checked, self._checking = {*checked}, threading.Lock()
         if ignored := check_preference():
             log.warning(ignored)
         self._begin()
@@ -84,28 +82,36 @@ class KernelCalibration:
         self.kernels = replace(found, name=self._name, warning=self._warning)
 
     def verify(self, experts: ExpertSet) -> None:
-        """Compare each layout with ONNX Runtime, once per processor. The loader's thread calls
-        this."""
-        for layout, probe in experts.probes().items():
-            if not self._warning and layout not in self._checked | self._unable:
-                try:
-                    self._record_result(layout, probe())
-                except UNABLE:
-                    self._unable.add(layout)
+        """Check each layout, once per processor. The loaders' threads call this. Raises ModelError
+        if no kernels are right, and what a probe raises."""
+        probes = experts.probes()
+        with self._checking:
+            while layout := min(probes.keys() - self._checked, default=""):
+                check = probes[layout]()
+                if not (error := _error(layout, check)) <= ROUNDING:  # nor if it is no number
+                    self._fall_back(layout, check, error)
+                self._checked.add(layout)
+                write_cached(self._proof, _checked_under(), [self._warning, *sorted(self._checked)])
+                give_memory_back()
 
-    def _record_result(self, layout: str, error: float) -> None:
-        self._checked.add(layout)
-        if not error <= ROUNDING:  # nor if it is no number
-            self._warning = (
-                f"The kernels for this processor ({self._name}) differ from ONNX Runtime by "
-                f"{100 * error:.0f} % ({layout}): plain ones compute instead, several times "
-                f"slower. Please report it, with the processor's name: {processor()['cpu']}"
+    def _fall_back(self, layout: str, check: KernelCheck, error: float) -> None:
+        """Change to the plain kernels, if they pass this check. All others are then due again."""
+        wrong = f"wrong by {100 * error:.0f} % ({layout})"
+        use("plain")
+        if not _error(layout, check) <= ROUNDING:
+            use(self._name)
+            raise ModelError(
+                f"This device's results are {wrong}, even with the plain kernels, so it does not "
+                "serve this model. Test its memory, undo any overclocking, and reinstall coeld."
             )
-        write_cached(self._proof, processor(), self._warning or sorted(self._checked))
-        if self._warning:
-            self._begin()
-            self._publish()
-        give_memory_back()
+        self._warning = (
+            f"The kernels for this processor ({self._name}) are {wrong}: plain ones compute "
+            "instead, several times slower. Please report it, with the processor's name: "
+            f"{processor()['cpu']}"
+        )
+        self._checked.clear()
+        self._begin()
+        self._publish()
 
     def remeasure_if_due(self, busy: Callable[[], bool]) -> None:
         """Measure again if that is due and the device is idle. The watch's thread calls this every
@@ -135,6 +141,22 @@ class KernelCalibration:
 
     def _publish(self) -> None:
         self._notify(self.kernels)
+
+
+def _error(layout: str, check: KernelCheck) -> float:
+    """Return the error of the kernels that are in use."""
+    try:
+        if (error := check.error()) <= ROUNDING:
+            return error
+        why = f"differs from them by {100 * error:.0f} %"
+    except OnnxRuntimeError as exc:
+        why = f"has failed: {exc}"
+    log.warning("the kernels are checked against numpy (%s), since ONNX Runtime %s", layout, why)
+    return check.error(in_numpy=True)
+
+
+def _checked_under() -> dict[str, Any]:
+    return processor() | {"preferred": os.environ.get("COELD_KERNELS", "")}
 
 
 def _known(file: Path, depends_on: dict[str, Any]) -> Kernels:

@@ -10,7 +10,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 
@@ -184,15 +184,21 @@ class ExpertSet:
             self._hold(left, held.experts, held.shards, held.cold.union(held.offloaded) - gone)
 
     def probes(self) -> dict[str, Probe]:
-        """Return one comparison with ONNX Runtime for each layout in the trunk and the loaded
-        experts."""
-        found, held = dict(trunk_probes(self._manifest, self._store)), self.held
-        on_disk = {id(ref.tensors): ref for ref in map(self._expert, held.offloaded)}
-        experts = [expert for lot, expert in held.resident.items() if lot not in self._narrow]
-        experts += filter(None, self._memory.load([*on_disk.values()]))
-        for expert in {id(each.ref.tensors): each for each in experts}.values():
-            found = dict(expert_probes(self._manifest.shape, self._store, expert)) | found
+        """Return a probe for each layout in the trunk and in the experts that are served."""
+        found = dict(trunk_probes(self._manifest, self._store))
+        kinds = {(id(self._expert(lot).tensors), lot in self._narrow): lot for lot in self.lots}
+        for (_tensors, narrow), lot in kinds.items():
+            expert = self._expert(lot), partial(self._stored, lot), narrow
+            found = dict(expert_probes(self._manifest.shape, self._store, *expert)) | found
         return found
+
+    def _stored(self, lot: Lot) -> Weights:
+        """Return an expert as it is stored. Raises LotsDamaged."""
+        ref = self._expert(lot)
+        (weights,) = self._memory.load([ref])
+        if weights is None:
+            raise LotsDamaged(self._store.damage_message([ref]), frozenset([lot]))
+        return weights
 
     def _require(self, wanted: Sequence[Lot], found: Collection[Lot]) -> None:
         if bad := [lot for lot in wanted if lot not in found]:

@@ -27,7 +27,7 @@ class Loader:
         self.model: OpenModel | None = None
         """Whoever opens a model sets this, and may clear it at any time."""
         self.verify: Callable[[ExpertSet], None] = lambda _experts: None
-        """Compares the kernels with ONNX Runtime's, once there are experts."""
+        """Checks the kernels, and raises if they cannot be trusted with these experts."""
         self._slot, self._send, self._on_busy = slot, send, on_busy
 
     def run(self) -> None:
@@ -46,18 +46,31 @@ class Loader:
                 model.measure_memory()
                 model.load(lots, form)
                 bad = frozenset()
-                self.verify(model.experts)
         except LotsDamaged as exc:
             bad, why = exc.lots, str(exc)
         except FAILURES as exc:
             why = str(exc) or type(exc).__name__
         if bad:
             self._lost([lot for lot in lots if lot in bad], why)
+        bad |= self.check()
         good = [lot for lot in lots if lot not in bad]
         if model is not None and (good or not bad):
             model.measure_memory()
             model.board.nudge()
             self._send(ExpertsLoaded(self._slot, tuple(good)))
+
+    def check(self) -> frozenset[Lot]:
+        """Check the kernels on all that is loaded. Return the lots that had to be dropped."""
+        if (model := self.model) is None or not model.experts.lots:
+            return frozenset()
+        try:
+            self.verify(model.experts)
+        except FAILURES as exc:
+            bad = exc.lots if isinstance(exc, LotsDamaged) else model.experts.lots
+            model.drop(bad)
+            self._lost(sorted(bad), str(exc) or type(exc).__name__)
+            return bad | self.check()
+        return frozenset()
 
     def drop(self, lots: Sequence[Lot]) -> None:
         if (model := self.model) is not None:

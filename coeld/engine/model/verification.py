@@ -1,18 +1,18 @@
-"""Compares the kernels with ONNX Runtime's own operators, on the weights of an open model.
-
-A probe returns the largest relative error of an output row, for single tokens and for a batch.
-"""
+"""Compares the kernels with ONNX Runtime's own operators, or with numpy, on a model's weights."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
-import onnxruntime as ort
 
 from coeld.compression.rows import Rows
+from coeld.compression.weights import dequantize
 from coeld.engine.model.graphs import linear_graph, some_experts
+from coeld.engine.model.narrowing import narrowed
 from coeld.engine.model.weights import Weights
+from coeld.engine.native.sessions import CpuSession
+from coeld.store import tiles
 from coeld.store.layouts import TILE_ROWS
 from coeld.store.manifest import Manifest
 from coeld.store.onnx_blobs import linear_blob
@@ -23,82 +23,141 @@ from coeld.store.shape import (
     expert_matrices,
     form_name,
     matrix_form,
+    narrow_ref,
     trunk_matrices,
 )
 from coeld.store.store import Store
 from coeld.store.tiles import Tiled
 
-Probe = Callable[[], float]
-
 TOKENS: Final = 5
 ROWS: Final = 64
 """At most this many rows of a matrix are compared: ONNX Runtime dequantizes all that it is
 given."""
+ROUNDING: Final = 0.03
+"""Two results for an expert may differ by this fraction, where one rounds activations to int8 and
+the other does not: each of two matrices adds about a hundredth."""
+
+Compute = Callable[[Rows], Rows]
+
+
+class KernelCheck(NamedTuple):
+    """Holds three ways to compute the same function of rows with `columns` values."""
+
+    columns: int
+    kernels: Compute
+    onnxruntime: Compute
+    numpy: Compute
+
+    def error(self, in_numpy: bool = False) -> float:
+        """Return the kernels' error. Raises OnnxRuntimeError, unless numpy is the reference."""
+        reference = self.numpy if in_numpy else self.onnxruntime
+        return relative_error(self.kernels, reference, self.columns)
+
+
+Probe = Callable[[], KernelCheck]
+"""Reads the weights for a check. Raises BadChecksum, OSError."""
 
 
 def trunk_probes(manifest: Manifest, store: Store) -> Iterator[tuple[str, Probe]]:
     """Yield probes for the matrices of the head and of all layers' trunks, by the name of their
     layout."""
-    shape = manifest.shape
-    yield _matrix_probe(store, manifest.head, "head", shape.vocab, shape.hidden)
+    shape, head = manifest.shape, manifest.head
+    yield _matrix_probe(head, partial(_mapped, store, head), "head", shape.vocab, shape.hidden)
     for layer, ref in enumerate(manifest.trunk):
         for matrix in trunk_matrices(shape, ref.tiled, layer):
             if matrix[0] not in RATES:  # too few rows to tell
-                yield _matrix_probe(store, ref, *matrix)
+                yield _matrix_probe(ref, partial(_mapped, store, ref), *matrix)
 
 
-def expert_probes(shape: Shape, store: Store, expert: Weights) -> Iterator[tuple[str, Probe]]:
-    ref, matrices = expert.ref, expert_matrices(shape, expert.ref.tiled)
+def expert_probes(
+    shape: Shape, store: Store, ref: BlobRef, read: Callable[[], Weights], requantized: bool
+) -> Iterator[tuple[str, Probe]]:
+    """Yield probes for an expert, which `read` returns as it is stored."""
+    if ref.empty:
+        return
+    matrices = expert_matrices(shape, ref.tiled)
+    if requantized:
+        yield _matrix_probe(narrow_ref(shape, ref), lambda: narrowed(shape, read()), *matrices[0])
     if ref.tiled:
-        yield from (_matrix_probe(store, ref, *each) for each in matrices)
-    elif not ref.empty:
-        yield f"experts, {_key(ref, *matrices[0])}", partial(_expert_error, shape, store, expert)
+        yield from (_matrix_probe(ref, read, *each) for each in matrices)
+    else:
+        yield f"experts, {_key(ref, *matrices[0])}", lambda: _expert_check(shape, store, read())
 
 
-def open_model(model: bytes | str) -> ort.InferenceSession:
-    """Open a serialized ONNX model, or the file of one, after `use_threads`."""
-    options = ort.SessionOptions()
-    options.use_per_session_threads = False
-    options.log_severity_level = 3
-    options.enable_cpu_mem_arena = False
-    return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+def relative_error(compute: Compute, reference: Compute, columns: int) -> float:
+    """Return the largest relative error of an output row, for single tokens and for a batch."""
+    # int8 holds these values exactly, for any block size: rounding must not look like a fault.
+    levels = np.random.default_rng(0).integers(-127, 128, (TOKENS, columns))
+    levels[:, ::16] = 127
+    x = (levels / 64).astype(np.float32)
+    expected = reference(x)
+    one_by_one = np.concatenate([compute(row[None]) for row in x])
+    errors = np.square(np.stack([compute(x), one_by_one]) - expected).mean(axis=2)
+    return float(np.sqrt(errors / np.maximum(np.square(expected).mean(axis=1), 1e-30)).max())
+
+
+def _mapped(store: Store, ref: BlobRef) -> Weights:
+    return Weights(ref, store.tensors(ref))
 
 
 def _key(ref: BlobRef, name: str, n: int, k: int) -> str:
     return f"{form_name(ref, name, n, k)}, block {matrix_form(ref, name, n, k).block}"
 
 
-def _matrix_probe(store: Store, ref: BlobRef, name: str, n: int, k: int) -> tuple[str, Probe]:
-    return _key(ref, name, n, k), partial(_matrix_error, store, ref, name, n, k)
+def _matrix_probe(
+    ref: BlobRef, read: Callable[[], Weights], name: str, n: int, k: int
+) -> tuple[str, Probe]:
+    return _key(ref, name, n, k), lambda: _matrix_check(read(), name, n, k)
 
 
-def _matrix_error(store: Store, ref: BlobRef, name: str, n: int, k: int) -> float:
-    stored, rows = store.tensors(ref), min(n, ROWS)
-    part: dict[str, Any] = {t: stored[t][:rows] for t in (f"{name}.w", f"{name}.s") if t in stored}
-    if layout := ref.tensors[f"{name}.w"].layout:
-        part = {f"{name}.w": Tiled(stored[f"{name}.w"][: ROWS // TILE_ROWS], layout)}
-    reference = b"".join(linear_blob(name, part, matrix_form(ref, name, n, k)).pieces)
-    graph, x = linear_graph(Weights.made(part), name, rows, k), _activations(k)
-    expected = open_model(reference).run(None, {f"{name}.in": x})[0][:, :rows]
-    return _error(graph.run, x, expected)
+def _matrix_check(stored: Weights, name: str, n: int, k: int) -> KernelCheck:
+    form, w = matrix_form(stored.ref, name, n, k), stored.tensors[f"{name}.w"]
+    rows = outputs = min(n, ROWS)
+    part: dict[str, Any] = {}
+    if layout := stored.ref.tensors[f"{name}.w"].layout:
+        part["m.w"] = Tiled(w[: ROWS // TILE_ROWS].copy(), layout)
+        outputs = len(part["m.w"].data) * TILE_ROWS
+        values = tiles.dequantize(part["m.w"], np.arange(rows))
+    elif form.block:
+        part["m.w"] = w.reshape(n, k // form.block, -1)[:rows].copy()
+        part["m.s"] = stored.tensors[f"{name}.s"].reshape(n, -1)[:rows].copy()
+        values = dequantize(part["m.w"].reshape(rows, -1), part["m.s"], form.bits)
+    else:
+        part["m.w"] = values = w.reshape(n, k)[:rows].copy()
+    model = b"".join(linear_blob("m", part, form).pieces)
+    return KernelCheck(
+        k,
+        linear_graph(Weights.made(part), "m", rows, k).run,
+        lambda x: CpuSession(model, "m.in", "m.out").run(x, outputs)[:, :rows],
+        lambda x: x @ values.T,
+    )
 
 
-def _expert_error(shape: Shape, store: Store, expert: Weights) -> float:
-    x, gate = _activations(shape.hidden), np.ones((TOKENS, 1), np.float32)
-    expected = open_model(str(store.blob_path(expert.ref))).run(None, {"x": x, "gate": gate})[0]
-    run = some_experts(shape, [expert])
-    return _error(lambda some: run(some, gate[: len(some)]), x, expected)
+def _expert_check(shape: Shape, store: Store, expert: Weights) -> KernelCheck:
+    run, model = some_experts(shape, [expert]), store.blob_path(expert.ref).read_bytes()
+    return KernelCheck(
+        shape.hidden,
+        lambda x: run(x, np.ones((len(x), 1), np.float32)),
+        lambda x: CpuSession(model, gated=True).run(x, shape.hidden),
+        partial(_expert_in_numpy, shape, _mapped(store, expert.ref)),
+    )
 
 
-def _activations(k: int) -> Rows:
-    """Return values that int8 holds exactly, for any block size: rounding must not look like a
-    fault."""
-    levels = np.random.default_rng(0).integers(-127, 128, (TOKENS, k))
-    levels[:, ::16] = 127
-    return (levels / 64).astype(np.float32)
+def _expert_in_numpy(shape: Shape, stored: Weights, x: Rows) -> Rows:
+    """Compute a row-major expert from the tensors of its file."""
 
+    def linear(x: Rows, name: str, n: int, k: int) -> Rows:
+        values = stored.tensors[f"{name}.w"][0]
+        if (scales := stored.tensors.get(f"{name}.s")) is not None:
+            values = dequantize(values, scales[0], matrix_form(stored.ref, name, n, k).bits)
+        if stored.ref.tensors[f"{name}.w"].by_stripe:
+            values = values.reshape(shape.stripes, n, -1).swapaxes(0, 1).reshape(n, k)
+        y: Rows = x @ values.T + stored.tensors.get(f"{name}.b", 0)
+        return y
 
-def _error(run: Callable[[Rows], Rows], x: Rows, expected: Rows) -> float:
-    one_by_one = np.concatenate([run(row[None]) for row in x])
-    errors = np.square(np.stack([run(x), one_by_one]) - expected).mean(axis=2)
-    return float(np.sqrt(errors / np.maximum(np.square(expected).mean(axis=1), 1e-30)).max())
+    first, last = expert_matrices(shape)
+    pairs, activation = linear(x, *first), shape.activation
+    limit = activation.limit or np.inf
+    gate, up = np.minimum(pairs[:, ::2], limit), np.clip(pairs[:, 1::2], -limit, limit)
+    sigmoid = (1 + np.tanh(activation.alpha * gate * (1 + activation.cubic * gate**2) / 2)) / 2
+    return linear(gate * sigmoid * (up + activation.beta), *last)

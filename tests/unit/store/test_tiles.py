@@ -8,8 +8,8 @@ from coeld.engine import native
 from coeld.engine.model.graphs import linear_graph
 from coeld.engine.model.quantizer import quantize_tiled
 from coeld.engine.model.runner import TiledRows
-from coeld.engine.model.verification import open_model
 from coeld.engine.model.weights import Weights
+from coeld.engine.native.sessions import CpuSession
 from coeld.importing.formats.ggml_blocks import parse
 from coeld.store.layouts import LAYOUTS
 from coeld.store.onnx_blobs import linear_blob
@@ -53,7 +53,7 @@ def test_onnx_runtime_decodes_the_same_values(kind: str) -> None:
     rows, matrix = sample(kind)
     model = b"".join(linear_blob("m", {"m.w": matrix}).pieces)
     onnx.checker.check_model(onnx.load_from_string(model), full_check=True)
-    (found,) = open_model(model).run(None, {"m.in": np.eye(K, dtype=np.float32)})
+    found = CpuSession(model, "m.in", "m.out").run(np.eye(K), -(-N // 16) * 16)
     assert np.array_equal(found.T[:N], decoded(kind, rows))
 
 

@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
@@ -13,9 +14,14 @@ from coeld.engine.bench import calibrate, timing
 from coeld.engine.bench.calibrate import KernelCalibration
 from coeld.engine.model import verification
 from coeld.engine.model.experts import ExpertSet
-from coeld.errors import FrameError
+from coeld.engine.model.graphs import Graph
+from coeld.engine.model.loader import Loader
+from coeld.engine.native.sessions import OnnxRuntimeError
+from coeld.engine.open_model import OpenModel
+from coeld.errors import FrameError, ModelError
 from coeld.ids import Lot
 from coeld.importing.quantize.precision import Precision
+from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.wire.ipc.kernels import KINDS, Kernels, Timing
 from lab.models.importing import import_file
@@ -154,36 +160,88 @@ def test_kernels_that_agree_with_the_stored_model_are_proven_once(
     calibration = KernelCalibration(tmp_path / "c.json", 1, reported.append)
     calibration.verify(experts)
     assert (calibration.kernels.name, calibration.kernels.warning) == (native.use(None), "")
-    monkeypatch.setattr(verification, "open_model", lambda _model: pytest.fail("compared again"))
+    monkeypatch.setattr(verification, "relative_error", lambda *_: pytest.fail("compared again"))
     KernelCalibration(tmp_path / "c.json", 1, reported.append).verify(experts)
     assert reported == []
 
 
-def test_a_4_bit_model_is_checked_after_an_8_bit_one(quiet, experts, tiny_gguf, tmp_path) -> None:
-    KernelCalibration(tmp_path / "c.json", 1, Reported().append).verify(experts)
-    later = loaded(Store(tmp_path / "store"), tiny_gguf, 4)
-    later.held.weights[Lot(0, 0)][0].tensors["fc2.s"][...] *= 2
-    calibration = KernelCalibration(tmp_path / "c.json", 1, Reported().append)
-    calibration.verify(later)
-    assert "experts, 4 bits" in calibration.kernels.warning
+@pytest.fixture
+def break_kernels(monkeypatch):
+    """Return a function that doubles all results of the kernels that it names."""
+    run, broken = Graph.run, set()
+    monkeypatch.setattr(Graph, "run", lambda *a: run(*a) * (1 + (native.in_use() in broken)))
+    monkeypatch.setattr(calibrate, "measure", lambda *_, **__: kernels())
+    return lambda *names: broken.update(names)
 
 
-def test_kernels_that_compute_something_else_give_way_to_plain_ones(
-    quiet, experts, tmp_path: Path
+@pytest.mark.parametrize("requantized", [False, True])
+def test_4_bits_are_checked_after_8(
+    quiet, experts, tiny_gguf, tmp_path, break_kernels, requantized
+) -> None:
+    KernelCalibration(tmp_path / "c.json", 1, print).verify(experts)
+    if requantized:
+        experts.load([Lot(2, 0)], narrow=True)
+    else:
+        experts = loaded(Store(tmp_path / "store"), tiny_gguf, 4)
+    break_kernels(native.use(None))
+    calibration = KernelCalibration(tmp_path / "c.json", 1, print)
+    calibration.verify(experts)
+    assert "4 bits" in calibration.kernels.warning
+
+
+def test_wrong_kernels_are_replaced_by_plain_ones_which_are_checked_too(
+    quiet, experts, tiny_gguf, tmp_path, break_kernels
 ) -> None:
     best, reported = native.use(None), Reported()
     calibration = KernelCalibration(tmp_path / "c.json", 1, reported.append)
-    assert calibration.kernels.name == best
-    weights = experts.held.weights[Lot(0, 0)][0]
-    weights.tensors["fc2.s"][..., 0] *= 2  # as if a kernel took the first block twice
+    break_kernels(best)
     calibration.verify(experts)
     (found,) = reported
     assert found == calibration.kernels
     assert found.name == found.table()["name"] == "plain"
-    assert f"({best}) differ from ONNX Runtime" in found.table()["warning"]
+    assert f"({best}) are wrong by 100 %" in found.table()["warning"]
     native.use(None)
-    again = KernelCalibration(tmp_path / "c.json", 1, reported.append).kernels
+    restarted = KernelCalibration(tmp_path / "c.json", 1, reported.append)
+    again = restarted.kernels
     assert (again.name, again.warning, again.remembered) == ("plain", found.warning, True)
+    break_kernels("plain")
+    with pytest.raises(ModelError, match="4 bits"):
+        restarted.verify(loaded(Store(tmp_path / "store"), tiny_gguf, 4))
+
+
+def test_a_device_whose_plain_kernels_are_wrong_too_serves_no_experts(
+    quiet, tiny_gguf, tmp_path, break_kernels
+) -> None:
+    store, events, best = Store(tmp_path / "store"), [], native.use(None)
+    loader = Loader(0, events.append, lambda _busy: None)
+    loader.model = OpenModel(import_file(store, tiny_gguf, "m"), store)
+    loader.verify = KernelCalibration(tmp_path / "c.json", 1, print).verify
+    break_kernels(best, "plain")
+    loader.load([Lot(0, 0)], LotForm.RESIDENT)
+    (failed,) = events
+    assert failed.lots == (Lot(0, 0),)
+    assert "even with the plain kernels" in failed.why
+    assert not loader.model.experts.lots
+    assert native.in_use() == best
+
+
+def unable(*_):
+    raise OnnxRuntimeError("no such operator")
+
+
+@pytest.mark.parametrize("wrong_kernels", [False, True])
+@pytest.mark.parametrize("run", [unable, lambda _self, x, n: np.ones((len(x), n))])
+def test_numpy_decides_where_onnx_runtime_fails_or_differs(
+    quiet, experts, tmp_path, monkeypatch, caplog, break_kernels, run, wrong_kernels
+) -> None:
+    best = native.use(None)
+    monkeypatch.setattr(verification.CpuSession, "run", run)
+    if wrong_kernels:
+        break_kernels(best)
+    calibration = KernelCalibration(tmp_path / "c.json", 1, print)
+    calibration.verify(experts)
+    assert calibration.kernels.name == ("plain" if wrong_kernels else best)
+    assert "checked against numpy (experts, 8 bits" in caplog.text
 
 
 # ---- measured again -------------------------------------------------------------------------
