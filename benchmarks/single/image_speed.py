@@ -118,7 +118,7 @@ def coeld_s(model: OpenModel, image: bytes) -> float:
     )
     took_s = time.process_time() - began_s
     peak = 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
-    tokens = len(prompt.tokens) - len(prompt.images.text_of(prompt.tokens))
+    tokens = sum(prompt.images.within(at, 1) for at in range(len(prompt.tokens)))
     print(
         f"coeld: {took_s:.1f} s, {tokens} image tokens, {(peak - before) / 1e6:.0f} MB more memory"
     )

@@ -3,31 +3,34 @@
 import secrets
 import string
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import fields
+from functools import partial
 from itertools import groupby
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import convert
 from msgspec.structs import replace
 
 from coeld.engine.batch import Usage
-from coeld.engine.request import FinishReason, Request
+from coeld.engine.request import EchoRequest, FinishReason, Request
 from coeld.engine.sampler import Sampler, Sampling
 from coeld.engine.text.calls import Parsed
-from coeld.engine.text.chat_template import offered
+from coeld.engine.text.chat_template import offered, unused_fields
 from coeld.engine.text.dialects import HARMONY, HERMES, Expected, thoughts_after
+from coeld.engine.text.echo import PromptEcho
 from coeld.engine.text.grammars import grammar_of
 from coeld.engine.text.masks import Mask, Masking, in_lark
 from coeld.engine.text.output_parser import OutputParser, OutputPiece
-from coeld.engine.text.prompts import FIM_ENDS, prefill_of, prompt_for
+from coeld.engine.text.prompts import FIM_ENDS, Prompt, prefill_of, prompt_for
 from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
 from coeld.store.shape import NARROW_BITS, Shape
 from coeld.wire import requests as events
+from coeld.wire.images import OMITTED, without
 from coeld.wire.ipc.events import Payload
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
@@ -63,6 +66,15 @@ class OutputSink(Protocol):
     def send(self, payload: Payload) -> None: ...
 
 
+class PromptReport(NamedTuple):
+    """Holds what `Done` says about the prompt, under the same names."""
+
+    dropped_messages: int
+    omitted_attachments: int
+    ignored_fields: tuple[str, ...]
+    context: list[int] | None
+
+
 def request_for(
     ask: GenerationRequest,
     files: Files,
@@ -75,6 +87,7 @@ def request_for(
     """Build the request for the scheduler. `files` are the images of `ask`, and `kl_budget` applies
     if it sets none. Raises BadRequest, ContextTooLong."""
     prompt = prompt_for(text, ask, context, files)
+    report = _report(text, ask, prompt, context)
     stream, mask = _output_format(text, ask, prompt.source, prompt.tokens, host)
     if not ask.shift:
         context = context.at_most(ask.context_tokens)
@@ -89,19 +102,43 @@ def request_for(
         top_logprobs=ask.logprobs,
         endless=ask.ignore_eos or not ask.repetition_guard,
     )
-    output = OutputProcessor(ask, text, stream, sampler, prompt.dropped_messages, sink, host)
-    return Request(
+    echo = PromptEcho(ask, prompt.tokens, text, sink.send) if ask.echo else None
+    output = OutputProcessor(ask, text, stream, sampler, report, echo, sink, host)
+    make: Callable[..., Request] = Request
+    if echo and ask.logprobs is not None:
+        make, kl_budget = partial(EchoRequest, score=echo.score), 0.0
+    elif ask.kl_budget is not None:
+        kl_budget = ask.kl_budget
+    return make(
         id=sink.id,
         prompt=prompt.tokens,
-        tokens_max=tokens_max,
+        tokens_max=0 if ask.max_tokens == 0 else tokens_max,
         listener=output,
         progress=sink.send,
         sampler=sampler,
         eos_tokens=_end_tokens(text, ask),
-        kl_budget=kl_budget if ask.kl_budget is None else ask.kl_budget,
+        kl_budget=kl_budget,
         cache_prompt=ask.cache_prompt,
         images=prompt.images,
     )
+
+
+def _report(
+    text: ModelText, ask: GenerationRequest, prompt: Prompt, context: Context
+) -> PromptReport:
+    """Raises BadRequest if the request is strict, and a part of it has no effect."""
+    ignored = (*ask.ignored_fields, *unused_fields(text, ask))
+    omitted = (text.decode(prompt.tokens) if ask.context else prompt.source).count(OMITTED)
+    advice = "Leave that out, or turn off x_coeld.strict."
+    if ask.strict and ignored:
+        raise BadRequest(f"{', '.join(ignored)} would be ignored. {advice}", ignored[0])
+    if ask.strict and omitted:
+        why = f"the conversation has an image or a file that {text.manifest.name} cannot be shown"
+        raise BadRequest(f"messages: {why}. {advice}", "messages")
+    tokens = None if ask.context is None else prompt.tokens
+    if tokens and prompt.images:  # tokens cannot carry an image, so the next turn finds a note
+        tokens = prompt_for(text, without(ask, ask.images), context, {}).tokens
+    return PromptReport(prompt.dropped_messages, omitted, ignored, tokens)
 
 
 def _end_tokens(text: ModelText, ask: GenerationRequest) -> frozenset[int]:
@@ -136,7 +173,7 @@ def _output_format(
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
     reader = None if ask.messages is None else OutputParser(expected)
     before = prompt_tokens if reader is None or prefill_of(ask) else ()
-    return text.stream(ask.stop, reader, before), mask
+    return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask
 
 
 def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
@@ -199,17 +236,18 @@ class OutputProcessor:
         text: ModelText,
         stream: Stream,
         sampler: Sampler,
-        dropped_messages: int,
+        report: PromptReport,
+        echo: PromptEcho | None,
         sink: OutputSink,
         host: AnswerHost,
     ) -> None:
         self._text = text
         self._stream = stream
         self._sampler = sampler
-        self._dropped_messages = dropped_messages
+        self._report = report
+        self._echo = echo
         self._send = sink.send
         self._host = host
-        self._wants_context = ask.context is not None
         self._is_json = ask.form is not None and ask.form.kind == "json_schema"
         self._requantized_max = 0
         self._reasoning_tokens = 0
@@ -219,6 +257,8 @@ class OutputProcessor:
         self._unsent: list[OutputPiece] = []
 
     def token(self, token: int) -> bool:
+        if self._echo:
+            self._echo.flush()
         self._count_token()
         self._requantized_max = max(self._requantized_max, self._host.requantized_experts)
         pieces, stopped = self._stream.push(token)
@@ -253,6 +293,11 @@ class OutputProcessor:
             self._send(events.Arguments(index, arguments))
 
     def done(self, request: Request, reason: FinishReason) -> None:
+        if self._echo:
+            # Evaluation harnesses expect an entry for the generated token, even if it is the end.
+            if (likely := self._sampler.likely) and likely[0].token in request.eos_tokens:
+                self._echo.add(likely)
+            self._echo.flush()
         ending = self._stream.finish(cut=reason == "length")
         stop = self._stream.stopped_by
         self._unsent += ending.pieces
@@ -261,12 +306,16 @@ class OutputProcessor:
         if stop is not None:
             reason = "length" if self._is_json else "stop"
         shape = self._text.manifest.shape
+        report = self._report
+        generated = request.tokens[len(request.prompt) :]
         done = events.Done(
             finish_reason="tool_calls" if ending.calls else reason,
             stop_sequence=stop if reason == "stop" else None,
             incomplete_call=ending.incomplete_call,
-            dropped_messages=self._dropped_messages,
-            context=tuple(_text_tokens(request)) if self._wants_context else (),
+            dropped_messages=report.dropped_messages,
+            omitted_attachments=report.omitted_attachments,
+            ignored_fields=report.ignored_fields,
+            context=(*report.context, *generated) if report.context else (),
             repeats=self._sampler.repeats,
             prompt_tokens=len(request.prompt),
             cached_tokens=request.stats.reused or 0,
@@ -330,7 +379,3 @@ def _wire(request: Request, shape: Shape) -> dict[str, float]:
         "pruned_pairs": request.stats.pruned_tokens * skipped,
         "fused_rows": 0,
     }
-
-
-def _text_tokens(request: Request) -> list[int]:
-    return request.images.text_of(request.tokens) if request.images else request.tokens

@@ -44,7 +44,7 @@ from coeld.wire.ipc.events import (
 )
 from coeld.wire.ipc.failure import NO_MEMORY, Failure
 from coeld.wire.ipc.stats import RequestCounts
-from coeld.wire.requests import Admitted, GenerationRequest
+from coeld.wire.requests import REPORTED_SAMPLING, Admitted, GenerationRequest
 
 DECODED_CHARS_MAX: Final = 16 << 20
 PAUSE_S_MAX: Final = 60
@@ -164,7 +164,8 @@ class JobRunner:
             assert self.pruner is not None
             self.pruner.apply(request)
         self._count_request(len(request.prompt))
-        reply.send(Admitted(len(request.prompt)))
+        sampling = {name: getattr(request.sampler.sampling, name) for name in REPORTED_SAMPLING}
+        reply.send(Admitted(len(request.prompt), sampling))
         model.scheduler.submit(request)
         self._on_generate(model)
 

@@ -76,10 +76,6 @@ class PromptImages:
             begin, end = max(first, span.start), min(first + len(hidden), span.stop)
             hidden[begin - first : end - first] = rows[begin - span.start : end - span.start]
 
-    def text_of(self, tokens: list[int]) -> list[int]:
-        """Return the tokens without the images' placeholders."""
-        return [token for at, token in enumerate(tokens) if not self.within(at, 1)]
-
     def cancel(self) -> None:
         for embedding in self._embeddings.values():
             embedding.cancel()

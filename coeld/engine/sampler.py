@@ -3,12 +3,12 @@ given its generator.
 
 Order as in vLLM and transformers: penalties, biases, what a given form forbids; temperature, then
 top-k, then top-p on what is left. Min-p compares with the likeliest token, so its place does not
-matter.
+matter. With `temperature_last`, the order is llama.cpp's.
 """
 
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, Protocol
 
 import numpy as np
@@ -52,6 +52,8 @@ class Sampling:
 
     min_p: float = 0.0
     """Keeps only tokens whose probability is at least this share of the likeliest one's."""
+    temperature_last: bool = False
+    """Top-p and min-p see the probabilities before the temperature is applied."""
     repetition_penalty: float = 1.0
     """The logits of earlier tokens are divided by this, or multiplied if they are negative."""
     frequency_penalty: float = 0.0
@@ -82,13 +84,13 @@ def choose(logits: NDArray[np.float32], sampling: Sampling, generator: np.random
     """Return the next token for logits (V,)."""
     if sampling.temperature < GREEDY_BELOW:
         return int(logits.argmax())
-    if sampling.top_k == 0 and sampling.top_p >= 1:
-        tokens, weights = None, _weights(logits, sampling)
-    else:
-        tokens = _likely(logits, sampling)
-        weights = _weights(logits[tokens], sampling)
+    filtering = replace(sampling, temperature=1.0) if sampling.temperature_last else sampling
+    tokens = None if sampling.top_k == 0 and sampling.top_p >= 1 else _likely(logits, filtering)
+    candidates = logits if tokens is None else logits[tokens]
+    weights = _weights(candidates, sampling)
     if sampling.min_p:
-        weights[weights < sampling.min_p] = 0
+        shares = _weights(candidates, filtering) if sampling.temperature_last else weights
+        weights[shares < sampling.min_p] = 0
     place = _place(weights, 1 - generator.random())
     return place if tokens is None else int(tokens[place])
 
@@ -217,16 +219,16 @@ class Sampler:
     ) -> None:
         """`likely` lists the `top_logprobs` likeliest tokens beside the chosen one. An `endless`
         answer goes on even if it repeats itself."""
-        self._sampling = sampling or Sampling()
-        self._generator = self._sampling.generator()
+        self.sampling = sampling or Sampling()
+        self._generator = self.sampling.generator()
         self._seen = np.unique(np.asarray(prompt, np.int64))
         """Holds the tokens of prompt and answer, each once; without penalties, of the prompt."""
-        self._penalizes = any(self._sampling.penalties)
+        self._penalizes = any(self.sampling.penalties)
         self._counts: Counter[int] = Counter()
         """Counts the tokens in the penalty window or, without one, those in the answer."""
         self._window: deque[int] = deque()
-        if self._sampling.penalty_window:
-            for token in prompt[-self._sampling.penalty_window :]:
+        if self.sampling.penalty_window:
+            for token in prompt[-self.sampling.penalty_window :]:
                 self._count(token)
         self._rules, self._top_logprobs = rules, top_logprobs
         self._repeats = None if endless else RepetitionGuard()
@@ -243,7 +245,7 @@ class Sampler:
         """Return how many of the largest logits decide the next token; 0: all may. Each token whose
         logit is lowered may let one more in. So may each token of a draft, for the rows after
         it."""
-        sampling = self._sampling
+        sampling = self.sampling
         raises = min(sampling.penalties) < 0 or max(sampling.logit_bias.values(), default=0) > 0
         if self._rules is not None or self._top_logprobs is not None or raises:
             return 0
@@ -259,7 +261,7 @@ class Sampler:
     def choose(self, logits: NDArray[np.float32]) -> int:
         """Return the next token for logits (V,)."""
         adjusted = self._adjusted(logits)
-        token = choose(adjusted, self._sampling, self._generator)
+        token = choose(adjusted, self.sampling, self._generator)
         if self._top_logprobs is not None:
             self.likely = likeliest(logits, token, self._top_logprobs)
         if self._penalizes and token not in self._counts and not (self._seen == token).any():
@@ -272,10 +274,10 @@ class Sampler:
 
     def _count(self, token: int) -> None:
         self._counts[token] += 1
-        if self._sampling.penalty_window is None:
+        if self.sampling.penalty_window is None:
             return
         self._window.append(token)
-        if len(self._window) > self._sampling.penalty_window:
+        if len(self._window) > self.sampling.penalty_window:
             oldest = self._window.popleft()
             self._counts[oldest] -= 1
             if not self._counts[oldest]:
@@ -294,7 +296,7 @@ class Sampler:
         return loops
 
     def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
-        sampling = self._sampling
+        sampling = self.sampling
         if self._rules is None and not sampling.adjusts:
             return logits
         logits = logits.copy()

@@ -8,13 +8,14 @@ To add a sampler option, give `GenerationRequest` and coeld.engine.sampler.Sampl
 same name, and parse it in coeld.agent.api.openai.request.
 """
 
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
 Role = Literal["system", "user", "assistant", "tool"]
 Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 FinishReason = Literal["stop", "length", "tool_calls"]
+REPORTED_SAMPLING: Final = ("temperature", "top_p", "frequency_penalty", "presence_penalty")
 
 
 class Call(Struct, frozen=True, kw_only=True):
@@ -73,6 +74,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """This is a text or its tokens."""
     suffix: str = ""
     """The model fills in the middle between `prompt` and this."""
+    echo: bool = False
+    """The answer begins with `prompt`, and `logprobs` covers its tokens, too."""
     tools: tuple[Tool, ...] = ()
     """If a request names one tool, only that one is here, and a call is "required"."""
     tool_choice: Literal["auto", "none", "required"] = "auto"
@@ -88,6 +91,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """Continue a final assistant message (prefill) instead of starting a new turn."""
     truncate: bool | None = None
     """Drop the oldest turns of a conversation that does not fit the context."""
+    truncate_ahead: bool = False
+    """Drop turns earlier and more of them, for a client that does not send them again."""
     context_tokens: int = 0
     """The client may set a limit, beyond which prompts are truncated or refused; 0 sets none."""
     shift: bool = True
@@ -98,6 +103,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     stop: tuple[str, ...] = ()
     stop_token_ids: tuple[int, ...] = ()
     ignore_eos: bool = False
+    skip_special_tokens: bool = True
     repetition_guard: bool = True
     """End an answer that only repeats itself."""
     temperature: float | None = None
@@ -105,6 +111,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     top_k: int | None = None
     """0 keeps all tokens."""
     min_p: float | None = None
+    temperature_last: bool | None = None
     repetition_penalty: float | None = None
     """1 applies no penalty."""
     frequency_penalty: float | None = None
@@ -120,12 +127,18 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """The answer may lose this much by pruning and quantized transfers, in nats per token."""
     stream: bool = True
     """If False, the client waits for the whole answer, so its text may come in longer pieces."""
+    ignored_fields: tuple[str, ...] = ()
+    """These fields of the client's request have no effect. `Done` reports them."""
+    strict: bool = False
+    """Refuse the request instead of ignoring a field or omitting an attachment."""
 
 
 class Admitted(Struct, frozen=True, tag_field="ev", tag="admitted"):
     """The request is valid and will be answered, perhaps after others."""
 
     prompt_tokens: int
+    sampling: dict[str, float] = {}
+    """This has the values of REPORTED_SAMPLING, with all defaults applied."""
 
 
 class PromptProgress(Struct, frozen=True, tag_field="ev", tag="progress"):
@@ -150,7 +163,8 @@ class Logprob(Struct, frozen=True):
     """Gives the probability of a token as a natural logarithm."""
 
     token: str
-    logprob: float
+    logprob: float | None
+    """The first token of an echoed prompt has none."""
     bytes: tuple[int, ...]
     top: tuple["Logprob", ...] = ()
     """These were the likeliest tokens in its place, in descending order."""
@@ -202,6 +216,9 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     """The output was cut off after a tool call had begun, so no call was delivered."""
     dropped_messages: int = 0
     """`GenerationRequest.truncate` removed this many messages."""
+    omitted_attachments: int = 0
+    """The prompt has a note in place of this many images and files."""
+    ignored_fields: tuple[str, ...] = ()
     context: tuple[int, ...] = ()
     """This holds the tokens of prompt and answer, if `GenerationRequest.context` was given."""
     prefill_s: float

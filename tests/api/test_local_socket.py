@@ -404,14 +404,12 @@ def test_coeld_chat_remembers(device: Device) -> None:
 
 def test_coeld_chat_forgets_the_oldest_turns_when_the_context_is_full(device: Device) -> None:
     words = ("chat", "--system", "be brief")
-    done = coeld(device, *words, stdin="first\nsecond\nthird\nrecall\nrecall toolong\necho\n")
-    answers = [line for line in done.stdout.split("> ") if line.startswith("{")]
-    recalled, last = map(json.loads, answers)
-    contents = [message["content"] for message in recalled["messages"]]
-    assert contents == ["be brief", "third", "you said: third ", "recall"]
+    done = coeld(device, *words, stdin="first\nsecond\nthird\noverflow\ntoolong\necho\n")
+    messages = json.loads(done.stdout.split("> ")[-2])["messages"]
+    asked = [one["content"] for one in messages if one["role"] != "assistant"]
+    assert (asked, len(messages)) == (["be brief", "third", "overflow", "echo"], 6)
     assert "the oldest 4 messages are forgotten" in done.stderr
-    assert "The prompt does not fit." in done.stderr  # alone neither
-    assert [message["content"] for message in last["messages"]][:4] == contents
+    assert "The prompt does not fit." in done.stderr
 
 
 def test_ctrl_c_in_coeld_chat_keeps_the_question_and_what_was_answered(device: Device) -> None:

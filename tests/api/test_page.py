@@ -123,6 +123,17 @@ def test_a_talk_with_markup_that_stays_text_and_a_history_that_outlives_the_page
     assert browser.complaints == []
 
 
+def test_turns_that_the_device_has_dropped_are_not_sent_again(url: str, browser: Browser) -> None:
+    browser.open(url)
+    browser.until("document.getElementById('model').value === 'tiny'")
+    for count, text in enumerate(("first", "second", "third", "overflow", "echo"), 1):
+        ask(browser, text)
+        browser.until(f"document.querySelectorAll('.reply').length === {count} && {ANSWERED}")
+    shown = text_of(browser, ".reply:last-child")
+    assert ("second" in shown, shown.count("third")) == (False, 2)
+    assert "without the oldest 4 messages" in shown
+
+
 MARKDOWN = """\
 Here are two things:
 1. First, with `code`

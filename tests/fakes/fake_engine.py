@@ -130,7 +130,7 @@ class FakeEngine:
         if mode == "uncovered":
             text = "12345 bytes of experts have no owner."
             self.reply(ident, Failure("NotCovered", text, missing_bytes=12345))
-        elif mode == "toolong" or (mode == "recall" and len(ask.messages) > 4):
+        elif mode == "toolong":
             text, code = "The prompt does not fit.", "context_length_exceeded"
             self.reply(ident, Failure("ContextTooLong", text, "messages", code))
         elif mode == "babble":
@@ -164,6 +164,7 @@ class FakeEngine:
                 completion_tokens=job.sent,
                 prompt_tokens=7,
                 cached_tokens=0,
+                dropped_messages=job.dropped,
                 prefill_s=0.5,
                 decode_s=2.0,
                 decode_split={},
@@ -187,7 +188,8 @@ class Job:
         self.mode, self.slot = mode, slot
         self.sent = 0
         self.most = ask.max_tokens
-        if mode in ("echo", "recall"):
+        self.dropped = 4 if mode == "overflow" and ask.truncate and ask.truncate_ahead else 0
+        if mode == "echo":
             self.words = iter([json.dumps(msgspec.to_builtins(ask), sort_keys=True)])
         elif mode in ("forever", "slowly", "crash", "fail"):
             self.words = itertools.repeat("word ")

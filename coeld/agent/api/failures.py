@@ -64,7 +64,14 @@ def for_path(path: str, response: JSONResponse) -> JSONResponse:
 
 
 def as_ollama(response: JSONResponse) -> JSONResponse:
-    return _with_body(response, {"error": _error_of(response)["message"]})
+    error = _error_of(response)
+    message = error["message"]
+    if "n_ctx" in error and error["param"] == "messages":
+        message += (
+            " To have the oldest turns of a chat dropped, send truncate: true, or in `ollama run`: "
+            f"/set parameter num_ctx {error['n_ctx']}"
+        )
+    return _with_body(response, {"error": message})
 
 
 def as_anthropic(response: JSONResponse) -> JSONResponse:

@@ -87,11 +87,12 @@ function update(node, message, last, busy, again) {
   ]).filter(Boolean));
 }
 
-function told({ tokens, speed, forgotten, cut }) {
+function told({ tokens, speed, forgotten, omitted, cut }) {
   const parts = [];
   if (tokens) parts.push(`${tokens} tokens`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);
+  if (omitted) parts.push(`without ${omitted} of the images, which this model was not shown`);
   if (cut) parts.push("cut off before its end");
   return parts.join(", ");
 }

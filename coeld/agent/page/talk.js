@@ -22,8 +22,10 @@ const pause = (signal) =>
 /** Answer the chat's last message; `changed` is called whenever there is something to show. */
 export async function answer(chat, model, changed) {
   const control = new AbortController();
-  const sent = chat.messages.filter(isSaid).map(forApi);
-  const reply = { role: "assistant", content: "" };
+  // What the device has dropped is not sent again, so that it finds the rest in its prefix cache.
+  const forgotten = chat.messages.findLast((one) => one.role === "assistant" && one.model === model)?.forgotten ?? 0;
+  const sent = chat.messages.filter(isSaid).slice(forgotten).map(forApi);
+  const reply = { role: "assistant", content: "", model, forgotten };
   chat.messages.push(reply);
   running.set(chat.id, control);
   changed();
@@ -42,7 +44,7 @@ export async function answer(chat, model, changed) {
   }
 }
 
-/** Ask until the answer is there: later, where the device is not ready; for less, where the context is full. */
+/** Ask until the answer is there, again and again while the device is not ready. */
 async function insist(chat, sent, model, reply, signal, changed) {
   const ends = Date.now() + PATIENCE_MS;
   for (;;) {
@@ -51,9 +53,7 @@ async function insist(chat, sent, model, reply, signal, changed) {
       return await hear([...system, ...sent], model, reply, signal, changed);
     } catch (error) {
       const fresh = !reply.content && !reply.reasoning;
-      if (fresh && error.code === "context_length_exceeded" && forgetTurn(sent)) {
-        reply.forgotten = chat.messages.filter(isSaid).length - sent.length;
-      } else if (fresh && error.passing && Date.now() < ends) {
+      if (fresh && error.passing && Date.now() < ends) {
         reply.waiting = error.message;
         changed();
         await pause(signal);
@@ -62,15 +62,11 @@ async function insist(chat, sent, model, reply, signal, changed) {
   }
 }
 
-/** Take the oldest question and its answer out; false if there is but the last one. */
-function forgetTurn(sent) {
-  const next = sent.findIndex((one, at) => at > 0 && one.role === "user");
-  if (next > 0) sent.splice(0, next);
-  return next > 0;
-}
-
 async function hear(messages, model, reply, signal, changed) {
-  const body = { messages, ...(model && { model }), stream_options: { include_usage: true }, return_progress: true };
+  const body = {
+    messages, ...(model && { model }), stream_options: { include_usage: true }, return_progress: true,
+    x_coeld: { truncate_ahead: true },
+  };
   let begun = false;
   for await (const chunk of stream("v1/chat/completions", body, signal)) {
     if (!chunk) {
@@ -89,6 +85,9 @@ async function hear(messages, model, reply, signal, changed) {
     if (chunk.usage) {
       reply.tokens = chunk.usage.completion_tokens;
       reply.speed = chunk.usage.x_coeld?.decode_tokens_per_s;
+      reply.omitted = chunk.usage.x_coeld.omitted_attachments;
+      const earlier = messages.filter((one) => one.role !== "system").length - 1; // an alias may add its own
+      reply.forgotten += Math.min(earlier, chunk.usage.x_coeld.dropped_messages);
     }
     changed(delta.content || delta.reasoning_content);
   }

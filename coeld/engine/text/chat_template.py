@@ -8,10 +8,10 @@ rewritten first (coeld.engine.text.history).
 import hashlib
 import json
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain, product
+from itertools import chain, product, takewhile
 from typing import Any, Final, NamedTuple
 
 from jinja2 import Template, TemplateError
@@ -41,6 +41,7 @@ To call one, write nothing but this, with its name and its arguments as JSON:
 </tool_call>
 The answer comes in <tool_response>. Call a tool only if it helps."""
 DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
+EFFORT_VARIABLE: Final = re.compile(r"(?<![\w.])(enable_thinking|thinking|reasoning_effort)\b")
 PROBE: Final = "coeld_probe"
 PREAMBLE: Final = "coeld_preamble"
 BARE_TOOL: Final = Tool(name="f")
@@ -55,9 +56,13 @@ class Support(NamedTuple):
     calls: bool
     parallel_calls: bool
     reasoning_with_preamble: bool
+    preamble: bool
+    earlier_preamble: bool
+    """A preamble is still printed when its turn is over."""
     preamble_in_place: bool
     """The preamble is not moved behind the results of its calls, as Gemma's template does."""
     without_user: bool
+    repeated_roles: bool
     user_after_result: bool
     results: bool
     orphan_results: bool
@@ -100,6 +105,21 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
     return prompt + (text.dialect.forced_opening if tools and ask.tool_choice == "required" else "")
 
 
+def unused_fields(text: ModelText, ask: GenerationRequest) -> Iterator[str]:
+    """Yield the fields of a chat request that this model's template has no place for."""
+    if text.template is None or ask.messages is None:
+        return
+    if any(name not in text.written for name in ask.template.keys() - {"documents"}):
+        yield "chat_template_kwargs"
+    if ask.effort not in (None, "none") and not EFFORT_VARIABLE.search(text.written):
+        yield "reasoning_effort"
+    support = _support(text.template)
+    if text.knows_tools and support.calls and not support.preamble:
+        rounds = takewhile(lambda one: not history.ends_tool_rounds(one), reversed(ask.messages))
+        if any(one.calls and one.content for one in rounds):
+            yield "messages[].content"
+
+
 def _with_image_parts(
     render: Callable[[Collection[str]], str],
     messages: Messages,
@@ -130,9 +150,14 @@ def _adapted(messages: Messages, support: Support, text: ModelText) -> Messages:
     results = text.knows_tools and support.results
     if not (results and support.orphan_results):
         messages = history.results_as_user(messages, only_orphans=results)
+    if not support.repeated_roles:
+        messages = history.alternating(messages)
+    calls = text.knows_tools and support.calls
+    if calls and not (support.earlier_preamble and support.preamble_in_place):
+        messages = history.preambles_in_answers(messages)
     if not support.user_after_result:
         messages = history.with_answers_to_results(messages)
-    if not (text.knows_tools and support.calls):
+    if not calls:
         return history.calls_as_content(messages, text.dialect)
     if not (support.reasoning_with_preamble and support.preamble_in_place):
         messages = history.preambles_as_reasoning(messages, always=not support.preamble_in_place)
@@ -183,12 +208,15 @@ def _support(template: Template) -> Support:
     announced = printed(user, replace(calling, content=PREAMBLE), result)
     return Support(
         system=prints(system, user, answer),
-        later_system=prints(replace(system, content="."), user, answer, system, user),
+        later_system=printed(system, user, answer, system, user).count(PROBE) >= 2,
         documents=prints(user, documents=[{"doc_id": 0, "title": ".", "text": PROBE}]),
         calls=prints(user, replace(calling, calls=(probe,)), done),
         parallel_calls=prints(user, replace(calling, calls=(call, probe)), done, done),
         reasoning_with_preamble=prints(user, replace(calling, content=".", reasoning="."), result),
         preamble_in_place=PREAMBLE not in announced.partition(PROBE)[2],
+        preamble=PREAMBLE in announced,
+        earlier_preamble=prints(user, replace(calling, content=PROBE), done, answer, user),
+        repeated_roles=bool(printed(user, user, answer, answer, user)),
         without_user=bool(printed(system)),
         user_after_result=bool(printed(user, calling, done, user)),
         results=prints(user, calling, result),

@@ -81,6 +81,44 @@ def preambles_as_reasoning(messages: Messages, always: bool) -> Messages:
     ]
 
 
+def preambles_in_answers(messages: Messages) -> Messages:
+    """Move the preambles of each finished turn to the beginning of its answer. A turn that the
+    user has interrupted gets an answer for them."""
+    found: list[Message] = []
+    pending: list[int] = []
+    for message in messages:
+        if message.calls and message.content:
+            pending.append(len(found))
+        elif pending and ends_tool_rounds(message):
+            preambles = _joined(*(found[at].content for at in pending))
+            for at in pending:
+                found[at] = replace(found[at], content="")
+            pending = []
+            if message.role == "user":
+                found.append(Message(role="assistant", content=preambles))
+            else:
+                message = replace(message, content=_joined(preambles, message.content))
+        found.append(message)
+    return found
+
+
+def ends_tool_rounds(message: Message) -> bool:
+    return message.role in ("user", "assistant") and not message.calls
+
+
+def alternating(messages: Messages) -> Messages:
+    """Join consecutive messages of the user, and an answer with the assistant's next message."""
+    found: list[Message] = []
+    for message in _merge_users(messages):
+        if found and found[-1].role == message.role == "assistant" and not found[-1].calls:
+            earlier = found.pop()
+            content = _joined(earlier.content, message.content)
+            reasoning = _joined(earlier.reasoning, message.reasoning)
+            message = replace(message, content=content, reasoning=reasoning)
+        found.append(message)
+    return found
+
+
 def one_call_per_turn(messages: Messages) -> Messages:
     """Each call becomes a turn of its own, followed by its result."""
     rounds: list[list[Message]] = []

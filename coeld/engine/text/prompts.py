@@ -20,6 +20,9 @@ from coeld.wire.requests import GenerationRequest, Message
 
 ANSWER_SHARE: Final = 8
 """Truncation leaves one part in so many of the context free for the answer."""
+AHEAD_ANSWER_SHARE: Final = 4
+"""With `truncate_ahead` it leaves this part free. It then drops turns until the prompt has half of
+its allowed length, so that the next turns find it in the prefix cache."""
 PLACEHOLDER: Final = secrets.token_hex(16)
 """Marks a position in a rendered prompt."""
 FIM_ENDS: Final = ("<|fim_pad|>", "<fim_pad>", "<|file_sep|>", "<|repo_name|>")
@@ -41,7 +44,8 @@ def prompt_for(
 ) -> Prompt:
     """`files` are the images, if they have been read already. Raises BadRequest, ContextTooLong."""
     asked = context.at_most(ask.context_tokens)
-    budget = asked.tokens - min(ask.max_tokens or asked.tokens, asked.tokens // ANSWER_SHARE)
+    share = AHEAD_ANSWER_SHARE if ask.truncate_ahead else ANSWER_SHARE
+    budget = asked.tokens - min(ask.max_tokens or asked.tokens, asked.tokens // share)
     build = _continued if ask.context else _fresh
     ask, files = text.images.read(ask) if files is None else (ask, files)
     prompt = build(text, ask, files, context, budget)
@@ -101,9 +105,15 @@ def _fresh(
     whole = starting_at(0)
     if not ask.truncate or len(whole.tokens) <= budget:
         return whole
-    cuts = list(_cuts(messages, question, max(1, context.at_most(ask.context_tokens).tokens // 2)))
-    first = bisect_left(cuts[:-1], True, key=lambda cut: len(starting_at(cut).tokens) <= budget)
-    return starting_at(cuts[first])
+    step_bytes = max(1, context.at_most(ask.context_tokens).tokens // 2)
+    cuts = list(_cuts(messages, question, 1 if ask.truncate_ahead else step_bytes))
+    previous_turn = max((cut for cut in cuts if cut < question), default=0)
+
+    def fits(cut: int) -> bool:
+        ahead = ask.truncate_ahead and cut < previous_turn  # that turn stays if it fits at all
+        return len(starting_at(cut).tokens) <= (budget // 2 if ahead else budget)
+
+    return starting_at(cuts[bisect_left(cuts[:-1], True, key=fits)])
 
 
 def _fill_in_the_middle(text: ModelText, ask: GenerationRequest) -> str:

@@ -7,7 +7,7 @@ before, so that it is not treated as the start of a text (sentencepiece would ad
 
 import re
 import secrets
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
@@ -127,7 +127,7 @@ class ModelText:
         spellings = {token.content for _, token in added}
         self.dialect = HARMONY if channels else dialect_of(self.written, spellings)
         self.knows_tools = "tools" in self.written
-        self._marks = {self.control[mark]: mark for mark in MARKS & self.control.keys()}
+        self._special = {index: spelling for spelling, index in self.control.items()}
         more = self.ids_of(GEMMA_ENDS) if self.ids_of(GEMMA_ENDS[:1]) else ()
         self.eos_tokens = tuple(dict.fromkeys((*manifest.eos_tokens, *more)))
         drop_breaks(self.tokenizer)
@@ -203,10 +203,19 @@ class ModelText:
         stop: Sequence[str] = (),
         reader: OutputParser | None = None,
         before: Sequence[int] = (),
+        skip_special_tokens: bool = True,
     ) -> "Stream":
-        """`before` is the plain prompt that is to be continued."""
+        """`before` is the plain prompt that is to be continued. A special token that `reader`
+        knows, or that is part of a stop string, is never skipped."""
         tail = whole_tail(self.tokenizer, before, len(before))
-        return Stream(self.tokenizer, stop, reader, self._marks if reader else {}, tail)
+
+        def special_text(token: int) -> str:
+            spelling = self._special.get(token, "")
+            if not spelling or not skip_special_tokens or (reader and spelling in MARKS):
+                return spelling
+            return spelling if any(spelling in text for text in stop) else ""
+
+        return Stream(self.tokenizer, stop, reader, special_text, tail)
 
     def logprob(self, likely: Sequence[Likely]) -> dict[str, Any]:
         """Return the fields of a Logprob for the first token, with the others as its
@@ -305,13 +314,13 @@ class Stream:
         tokenizer: Tokenizer,
         stop: Sequence[str],
         reader: OutputParser | None,
-        marks: Mapping[int, str],
+        special_text: Callable[[int], str],
         before: Sequence[int] = (),
     ) -> None:
-        """Without a `reader`, all is text. `marks` are the control tokens that it reads, and
+        """Without a `reader`, all is text. `special_text` spells the special tokens that count.
         `before` is what the text continues. Sentencepiece drops the first space of a text, and of
         one that continues another there is none to drop."""
-        self._tokenizer, self._reader, self._marks = tokenizer, reader, marks
+        self._tokenizer, self._reader, self._special_text = tokenizer, reader, special_text
         self._decode = DecodeStream(skip_special_tokens=True)
         for token in before:
             self._decode.step(tokenizer, token)
@@ -322,7 +331,7 @@ class Stream:
 
     def push(self, token: int) -> tuple[list[OutputPiece], bool]:
         """Return what is now certain, and whether a stop text was completed (it is cut off)."""
-        text = self._marks.get(token) or self._decode.step(self._tokenizer, token) or ""
+        text = self._special_text(token) or self._decode.step(self._tokenizer, token) or ""
         if self._reader is None:
             return self._before_stop([OutputPiece("text", text)])
         return self._before_stop(self._reader.push(text))

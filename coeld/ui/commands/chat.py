@@ -1,16 +1,17 @@
 """`coeld chat` holds a conversation in the terminal.
 
-The whole history is sent each time. When the context is full, the oldest turns are dropped.
+The history is sent each time. The daemon drops the oldest turns when the answer needs their room,
+and they are not sent again.
 """
 
 import argparse
 import re
 import sys
-from collections.abc import Iterator
+from itertools import tee
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.errors import BadRequest, CoeldError
+from coeld.errors import CoeldError
 from coeld.ui.client import socket_of, stream_with_retries
 from coeld.ui.commands.ask import add_asking_options, sampling, show
 from coeld.ui.daemon_lease import leased
@@ -81,51 +82,30 @@ def _send_message(
     messages: Messages, text: str, arguments: argparse.Namespace, socket: Path
 ) -> None:
     """Sends a message, prints the answer, and records both. An unanswered message is dropped."""
-    messages.append({"role": "user", "content": text})
+    question = {"role": "user", "content": text}
+    body: dict[str, Any] = sampling(arguments) | {"messages": [*messages, question]}
+    body.setdefault("x_coeld", {})["truncate_ahead"] = True
     pieces: list[str] = []
     try:
-        show(
-            _request_within_context(messages, arguments, socket),
-            pieces,
-            socket,
-            arguments.max_tokens,
+        chunks, seen = tee(
+            stream_with_retries(socket, "/v1/chat/completions", body, arguments.wait)
         )
+        show(chunks, pieces, socket, arguments.max_tokens)
+        *_, last = seen
+        _forget(messages, last["usage"]["x_coeld"]["dropped_messages"])
     except KeyboardInterrupt:
         if not pieces:
             print(file=sys.stderr)
     except CoeldError as exc:
         print(f"coeld: {exc}", file=sys.stderr)
     if any(pieces):
-        messages.append({"role": "assistant", "content": "".join(pieces)})
-    else:
-        messages.pop()
+        messages += [question, {"role": "assistant", "content": "".join(pieces)}]
 
 
-def _request_within_context(
-    messages: Messages, arguments: argparse.Namespace, socket: Path
-) -> Iterator[dict[str, Any]]:
-    """Returns the answer's chunks, and drops the oldest turns from `messages` until they fit the
-    context. If even the last one does not fit, it raises CoeldError and drops none."""
-    kept = list(messages)
-    while True:
-        body = sampling(arguments) | {"messages": kept}
-        try:
-            chunks = stream_with_retries(socket, "/v1/chat/completions", body, arguments.wait)
-            break
-        except BadRequest as exc:
-            if exc.code != "context_length_exceeded" or not _forget_a_turn(kept):
-                raise
-    if forgotten := len(messages) - len(kept):
-        text = f"the context is full: the oldest {forgotten} messages are forgotten."
+def _forget(messages: Messages, count: int) -> None:
+    """Removes the oldest messages after the system message."""
+    if count:
+        first = sum(message["role"] == "system" for message in messages)
+        del messages[first : first + count]
+        text = f"the context is nearly full: the oldest {count} messages are forgotten."
         print(f"coeld: {text}", file=sys.stderr)
-        messages[:] = kept
-    return chunks
-
-
-def _forget_a_turn(messages: Messages) -> bool:
-    """Removes the oldest question and its answer. Returns False if only the last one is left."""
-    asked = [at for at, message in enumerate(messages) if message["role"] == "user"]
-    if len(asked) < 2:
-        return False
-    del messages[asked[0] : asked[1]]
-    return True

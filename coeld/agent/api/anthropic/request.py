@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 from coeld.agent.api.anthropic.context_edits import Edit, edited
 from coeld.agent.api.openai import request as openai
 from coeld.agent.api.openai.forms import Schema, ToolName
+from coeld.agent.api.openai.ignored import undeclared
 from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import json_object, typed
 from coeld.errors import BadRequest
@@ -181,7 +182,10 @@ def parse(raw: bytes) -> openai.ParsedBody:
     _tag_hosted_blocks(fields.get("messages"))
     shared = openai.shared(fields) | {name: fields.get(name) for name in SHARED_FIELDS}
     body = typed(fields, MessagesBody)
-    asked = openai.parse("chat", shared | _chat_fields(body))
+    ignored = [*undeclared(fields, body, shared)]
+    if body.output_config.effort not in (None, _effort(body)):
+        ignored.append("output_config.effort")
+    asked = openai.parse("chat", shared | _chat_fields(body), ignored)
     edits = body.context_management.get("edits", ())
     return asked._replace(asks=tuple(reduce(edited, edits, ask) for ask in asked.asks))
 

@@ -7,7 +7,7 @@ Ollama silently cuts a conversation that exceeds the context; here that takes `t
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Annotated, Any, ClassVar, Final, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 
 from msgspec import Meta, Struct, structs
 
@@ -15,13 +15,15 @@ from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.answer import logprob_json, omissions
+from coeld.agent.api.openai.ignored import others, undeclared
 from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import (
     MESSAGES_MAX,
     REPEAT_LAST_N,
+    SHARED,
     ParsedBody,
+    json_object,
     parse,
-    read,
     shared,
     typed,
 )
@@ -30,6 +32,7 @@ from coeld.wire.requests import AnswerEvent, Arguments, CallBegun, Done, Reasoni
 
 RENAMED: Final = {"thinking": "reasoning_content", "tool_name": "name"}
 """OpenAI has other names for these fields of a message."""
+OPTIONS: Final = SHARED | {"num_ctx", "num_predict"}
 ROLES: Final = ("system", "developer", "user", "assistant", "tool", "function", "thinking")
 
 
@@ -75,6 +78,9 @@ class GenerateBody(OllamaBody, kw_only=True):
     context: list[int] = []
 
 
+Body = TypeVar("Body", bound=OllamaBody)
+
+
 class Ollama(Exchange):
     """Implements what both kinds of answers have in common."""
 
@@ -87,6 +93,13 @@ class Ollama(Exchange):
         reason = "unload" if self.keep_alive_s == 0 else "load"
         self._end: dict[str, Any] = {"done": True, "done_reason": reason}
 
+    def _read(self, body: bytes, kind: type[Body]) -> Body:
+        """Decode a body, and note the fields that are ignored. Raises BadRequest."""
+        fields = json_object(body)
+        params = typed(fields, kind)
+        self._ignored = [*undeclared(fields, params), *others(params.options, OPTIONS, "options.")]
+        return params
+
     def _parse(
         self, body: OllamaBody, kind: Literal["chat", "text"], source: dict[str, Any]
     ) -> None:
@@ -96,12 +109,14 @@ class Ollama(Exchange):
             self.parsed = ParsedBody(kind, body.model, False, False, ())
             return
         tokens = max(0, typed(body.options, Options, "options").num_ctx)
-        truncate = tokens > 0 if body.truncate is None else body.truncate
-        common = {"model": body.model, "stream": body.stream, "truncate": truncate}
-        if body.logprobs:
-            top = body.top_logprobs
-            common |= {"logprobs": top if kind == "text" else True, "top_logprobs": top}
-        self.parsed = parse(kind, common | source | _sampling(body))
+        common: dict[str, Any] = {"model": body.model, "stream": body.stream}
+        if kind == "chat":
+            common["truncate"] = True if tokens and body.truncate is None else body.truncate
+            common |= {"logprobs": body.logprobs, "top_logprobs": body.top_logprobs}
+        else:
+            common["truncate"] = body.truncate or None
+            common["logprobs"] = body.top_logprobs if body.logprobs else None
+        self.parsed = parse(kind, common | source | _sampling(body), self._ignored)
         self._amend(context_tokens=tokens, shift=body.shift)
 
     def _amend(self, **fields: Any) -> None:
@@ -144,7 +159,7 @@ class OllamaChat(Ollama):
     """Answers one request to /api/chat."""
 
     def __init__(self, body: bytes) -> None:
-        params = read(body, OllamaChatBody)
+        params = self._read(body, OllamaChatBody)
         messages = [*_messages(params.messages)]
         source: dict[str, Any] = {"tools": params.tools, "documents": params.documents}
         if messages and not params.format:  # a format describes a whole answer
@@ -156,7 +171,7 @@ class OllamaGenerate(Ollama):
     """Answers one request to /api/generate."""
 
     def __init__(self, body: bytes) -> None:
-        params = read(body, GenerateBody)
+        params = self._read(body, GenerateBody)
         if params.template:
             raise BadRequest("template is not supported here: use raw or /api/chat.", "template")
         if params.raw or params.suffix:
@@ -208,7 +223,8 @@ def _message(turn: dict[str, Any]) -> dict[str, Any]:
 
 def _sampling(body: OllamaBody) -> dict[str, Any]:
     """Translate the options that affect the answer. The others say how Ollama should run."""
-    found = {"x_coeld": body.x_coeld, "think": body.think} | shared(body.options)
+    found: dict[str, Any] = {"x_coeld": body.x_coeld, "think": body.think, "temperature_last": True}
+    found |= shared(body.options)
     counts = found.get("frequency_penalty") or found.get("presence_penalty")
     if counts and found.get("repeat_last_n") is None:
         found["repeat_last_n"] = REPEAT_LAST_N

@@ -52,6 +52,8 @@ class Completions(Exchange):
         if isinstance(piece, Done):
             self._choices.append(self._choice(piece))
             chunks.append(self._chunk({}, self._reason(piece)))
+            if not self.parsed.include_usage and any((omitted := omissions(piece)).values()):
+                chunks[-1]["x_coeld"] = omitted
             self._done.append(piece)
             self._pieces, self._text_chars = [], 0
             if self.parsed.include_usage and len(self._done) == len(self.parsed.asks):
@@ -146,7 +148,7 @@ class Completions(Exchange):
         return {
             "tokens": [one.token for one in probs],
             "token_logprobs": [one.logprob for one in probs],
-            "top_logprobs": [{top.token: top.logprob for top in one.top} for one in probs],
+            "top_logprobs": [*map(_top_by_text, probs)],
             "text_offset": offsets,
         }
 
@@ -158,6 +160,16 @@ class Completions(Exchange):
 
     def _counts(self) -> dict[str, Any]:
         return {"usage": usage(self._done, self.parsed.prompts), "timings": timings(self._done[-1])}
+
+
+def _top_by_text(one: Logprob) -> dict[str, float | None] | None:
+    """Parts of characters all have the same text, which stands for the likeliest of them."""
+    if one.logprob is None:
+        return None
+    found: dict[str, float | None] = {}
+    for top in one.top:
+        found.setdefault(top.token, top.logprob)
+    return found
 
 
 def logprob_json(one: Logprob) -> dict[str, Any]:
@@ -199,10 +211,11 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
 def omissions(*answers: Done) -> dict[str, Any]:
     """Return what was left out of the prompt or the output; every protocol reports it in
     `x_coeld`."""
+    optional = "pruning", "omitted_attachments", "ignored_fields"
     return {
         "dropped_messages": max(done.dropped_messages for done in answers),
         "incomplete_call": any(done.incomplete_call for done in answers),
-        **({"pruning": answers[-1].pruning} if answers[-1].pruning else {}),
+        **{name: value for name in optional if (value := getattr(answers[-1], name))},
     }
 
 

@@ -58,6 +58,8 @@ class ToolChoiceObject(Struct):
 class NamedSchema(Struct):
     """Holds `response_format.json_schema`."""
 
+    name: Any = None
+    """It only labels the schema."""
     schema: Schema | None = None
     strict: bool | None = None
 

@@ -6,7 +6,7 @@ and tool results are ordered here, so that one conversation gives one prompt.
 
 from collections.abc import Callable, Iterable
 from itertools import groupby
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 
@@ -15,6 +15,8 @@ from coeld.agent.api.openai.forms import ToolName
 from coeld.agent.api.openai.tool_results import in_call_order
 from coeld.errors import BadRequest
 from coeld.wire.requests import Call, Message
+
+ASSISTANT_FIELDS: Final = ("tool_calls", "function_call", "reasoning_content", "reasoning")
 
 Loads = Callable[[str], Any]
 
@@ -96,6 +98,12 @@ class ChatMessage(Struct):
     tool_call_id: str | None = None
     name: str | None = None
 
+    def unused(self) -> list[str]:
+        """Return the fields that have no effect in this role. An assistant's name is not shown,
+        because the model would begin its own answers with it."""
+        fields = ("name",) if self.role == "assistant" else ASSISTANT_FIELDS
+        return [field for field in fields if getattr(self, field)]
+
 
 def paragraphs(texts: Iterable[str | None]) -> str:
     """Join the parts of a message, or of its reasoning, with blank lines."""
@@ -134,7 +142,7 @@ def _message(turn: ChatMessage, text: str, index: int, loads: Loads) -> Message:
     reasoning = turn.reasoning_content or turn.reasoning
     return Message(
         role="system" if turn.role == "developer" else turn.role,
-        content=text,
+        content=f"{turn.name}: {text}" if turn.name and turn.role != "assistant" else text,
         reasoning=reasoning if isinstance(reasoning, str) else "",
         calls=tuple(calls) if turn.role == "assistant" else (),
     )

@@ -3,14 +3,14 @@
 OpenAI's request is the common form: the other protocols translate theirs into it. Pure.
 
 What would change the answer is checked or refused: types, ranges, roles, and the fields listed in
-unsupported.py. Fields that no server defines are ignored, as by OpenAI. `x_coeld` in a request
-holds our own options, and in `usage`: how long it took, and what travelled.
+unsupported.py. Other fields are ignored, as by OpenAI, and reported (ignored.py). `x_coeld` holds
+our own options.
 """
 
 import contextlib
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
@@ -18,8 +18,9 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from coeld.agent.api.openai.forms import FormatFields, ToolFields, form_of, tools_of
+from coeld.agent.api.openai.ignored import report, undeclared
 from coeld.agent.api.openai.messages import ChatMessage, conversation
-from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL
+from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
 from coeld.errors import BadRequest
 from coeld.wire.requests import GenerationRequest
 
@@ -49,11 +50,12 @@ TOOL_FIELDS: Final = frozenset(ToolFields.__struct_fields__)
 AS_THEY_ARE: Final = (
     *("temperature", "top_p", "top_k", "min_p", "frequency_penalty", "presence_penalty"),
     *("logit_bias", "cache_prompt", "ignore_eos", "stop_token_ids"),
+    *("temperature_last", "skip_special_tokens"),
 )
 """The engine knows these fields by the same name."""
 SHARED: Final = frozenset((
     *AS_THEY_ARE, *EVERYWHERE, "repetition_penalty", "repeat_penalty", "repeat_last_n", "seed",
-    "stop", "chat_template_kwargs", "x_coeld",
+    "stop", "echo", "chat_template_kwargs", "x_coeld",
 ))  # fmt: skip
 """The other protocols accept, or refuse, these fields under the same name."""
 REPEAT_LAST_N: Final = 64
@@ -77,6 +79,8 @@ class Ours(Struct, frozen=True):
 
     kl_budget: Annotated[float, Meta(ge=0, le=KL_BUDGET_MAX)] | None = None
     repetition_guard: bool = True
+    truncate_ahead: bool = False
+    strict: bool = False
 
 
 class OpenAiBody(FormatFields, kw_only=True):
@@ -94,16 +98,18 @@ class OpenAiBody(FormatFields, kw_only=True):
     top_p: Share | None = None
     top_k: Annotated[int, Meta(ge=0, le=1 << 24)] | None = None
     min_p: Share | None = None
+    temperature_last: bool | None = None
     repetition_penalty: Factor | None = None
     repeat_penalty: Factor | None = None
     repeat_last_n: Annotated[int, Meta(ge=-1, le=1 << 24)] | None = None
-    frequency_penalty: Penalty = 0.0
-    presence_penalty: Penalty = 0.0
+    frequency_penalty: Penalty | None = None
+    presence_penalty: Penalty | None = None
     logit_bias: dict[int, Annotated[float, Meta(ge=-100, le=100)]] = field(default_factory=dict)
     seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
     stop: Stop | Annotated[list[Stop], Meta(max_length=STOPS_MAX)] = field(default_factory=list)
     stop_token_ids: Annotated[tuple[int, ...], Meta(max_length=STOPS_MAX)] = ()
     ignore_eos: bool = False
+    skip_special_tokens: bool = True
     cache_prompt: bool = True
     x_coeld: Ours = Ours()
 
@@ -115,7 +121,7 @@ class ChatBody(OpenAiBody, kw_only=True):
     documents: list[str | dict[str, Any]] = field(default_factory=list)
     continue_final_message: bool = False
     add_generation_prompt: bool = True
-    truncate: bool = False
+    truncate: bool | None = None
     logprobs: bool = False
     top_logprobs: Annotated[int, Meta(ge=0, le=20)] = 0
 
@@ -126,6 +132,8 @@ class CompletionBody(OpenAiBody, kw_only=True):
     prompt: str | Annotated[list[str | int | list[int]], Meta(min_length=1)]
     """Holds texts, or their tokens."""
     suffix: str = ""
+    echo: bool = False
+    max_tokens: Annotated[int, Meta(ge=0, le=1 << 24)] | None = None
     logprobs: Annotated[int, Meta(ge=0, le=20)] | None = None
 
 
@@ -146,9 +154,9 @@ class ParsedBody(NamedTuple):
     """A stream reports the progress of the prefill."""
 
 
-def parse(kind: Kind, body: bytes | dict[str, Any]) -> ParsedBody:
-    """Parse a request body, or another protocol's request in OpenAI's form. Raises BadRequest,
-    naming the field."""
+def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ()) -> ParsedBody:
+    """Parse a request body, or another protocol's request in OpenAI's form, whose translation has
+    `ignored` some fields. Raises BadRequest, naming the field."""
     given = json_object(body) if isinstance(body, bytes) else body
     value = {name: found for name, found in given.items() if found is not None}
     for name in UNSET:
@@ -160,17 +168,25 @@ def parse(kind: Kind, body: bytes | dict[str, Any]) -> ParsedBody:
     if options and not params.stream:
         raise BadRequest("stream_options is only allowed with stream: true.", "stream_options")
     include_usage = bool(options and options.include_usage)
+    ignored = [*ignored, *_without_effect(params, given)]
     if isinstance(params, CompletionBody):
-        sources = _texts(params)
+        sources: list[dict[str, Any]] = [
+            source | {"echo": params.echo} for source in _texts(params)
+        ]
+        ignored += undeclared(value, params, NEUTRAL[kind])
     else:
         sources = [_chat(params)]
-        if value.keys() & TOOL_FIELDS:
-            sources[0] |= tools_of(typed(value, ToolFields))
+        ignored += undeclared(value, params, {*NEUTRAL[kind], *TOOL_FIELDS, "store"})
+        if tool_fields := {name: value[name] for name in value if name in TOOL_FIELDS}:
+            tools = typed(tool_fields, ToolFields)
+            sources[0] |= tools_of(tools)
+            ignored += undeclared(tool_fields, tools)
+    reported = report(ignored)
     form = form_of(params, loads) if value.keys() & FORMAT_FIELDS else None
     if params.n * len(sources) > ANSWERS_MAX:
         raise BadRequest(f"n: at most {ANSWERS_MAX} answers in all.", "n")
     asks = (
-        GenerationRequest(**source, **_sampling(params, i), form=form)
+        GenerationRequest(**source, **_sampling(params, i), form=form, ignored_fields=reported)
         for source in sources
         for i in range(params.n)
     )
@@ -197,7 +213,30 @@ def _refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...
         if found is None or any(found == one and type(found) is type(one) for one in harmless):
             continue
         text = "is not supported here, and ignoring it would change the answer: leave it out."
-        raise BadRequest(f"{name} {text}", name)
+        raise BadRequest(f"{name} {text} {REMEDIES.get(name, '')}".rstrip(), name)
+
+
+def _without_effect(params: ChatBody | CompletionBody, given: dict[str, Any]) -> Iterator[str]:
+    """Yield the known fields that have no effect in this request."""
+    limit = _max_tokens(params)
+    unused: dict[str, object] = {
+        "max_tokens": params.max_tokens not in (None, limit),
+        "n_predict": params.n_predict not in (None, limit),
+        "top_k": given.get("top_k") == -1,  # llama.cpp and vLLM read this as "off"
+        "return_progress": params.return_progress and not params.stream,
+        "store": given.get("store"),
+    }
+    if isinstance(params, ChatBody):
+        unused["top_logprobs"] = params.top_logprobs and not params.logprobs
+        yield from (f"messages[].{name}" for turn in params.messages for name in turn.unused())
+    elif params.echo and params.logprobs is not None:
+        unused["x_coeld.kl_budget"] = params.x_coeld.kl_budget
+    yield from (name for name, is_unused in unused.items() if is_unused)
+
+
+def _max_tokens(params: OpenAiBody) -> int | None:
+    limits = params.max_completion_tokens, params.max_tokens, params.n_predict
+    return next((limit for limit in limits if limit is not None), None)
 
 
 def _chat(params: ChatBody) -> dict[str, Any]:
@@ -211,14 +250,19 @@ def _chat(params: ChatBody) -> dict[str, Any]:
         "images": images,
         "documents": tuple(documents),
         "continue_final": params.continue_final_message,
-        "truncate": params.truncate,
+        "truncate": params.x_coeld.truncate_ahead or params.truncate,
+        "truncate_ahead": params.x_coeld.truncate_ahead,
     }
 
 
 def _texts(params: CompletionBody) -> list[dict[str, Any]]:
     """Return the prompts that are to be continued."""
     prompts = [params.prompt] if isinstance(params.prompt, str) else params.prompt
+    if params.max_tokens == 0 and not params.echo:
+        raise BadRequest("max_tokens: 0 is only allowed with echo: true.", "max_tokens")
     if params.suffix:
+        if params.echo:
+            raise BadRequest("echo cannot be combined with suffix: leave one out.", "echo")
         if not all(isinstance(one, str) for one in prompts):
             raise BadRequest("suffix: the prompt must be text, not tokens.", "suffix")
         return [{"prompt": one, "suffix": params.suffix} for one in prompts]
@@ -241,13 +285,14 @@ def _sampling(params: ChatBody | CompletionBody, number: int) -> dict[str, Any]:
     else:
         logprobs = params.logprobs
     return {name: getattr(params, name) for name in AS_THEY_ARE} | {
-        "max_tokens": params.max_completion_tokens or params.max_tokens or params.n_predict,
+        "max_tokens": _max_tokens(params),
         **_repetition(params),
         "repetition_guard": params.x_coeld.repetition_guard,
         "seed": None if params.seed is None else params.seed + number,
         "stop": tuple(text for text in stop if text),
         "logprobs": logprobs,
         "kl_budget": params.x_coeld.kl_budget,
+        "strict": params.x_coeld.strict,
     }
 
 

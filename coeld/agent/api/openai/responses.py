@@ -1,28 +1,28 @@
 """Translates requests to OpenAI's /v1/responses into chat requests. Pure."""
 
 import json
-from collections import OrderedDict
-from collections.abc import Sequence
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from collections.abc import Iterator
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
+from coeld.agent.api.openai.ignored import others, undeclared
 from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import (
     HOSTED_OMITTED,
     MESSAGES_MAX,
+    SHARED,
     json_object,
     parse,
     shared,
     typed,
 )
-from coeld.agent.api.openai.responses_answer import ResponseBuilder, response_id
+from coeld.agent.api.openai.responses_answer import ResponseBuilder
+from coeld.agent.api.openai.responses_store import Conversations
 from coeld.agent.api.openai.responses_tools import Tools, qualified
 from coeld.errors import BadRequest
-from coeld.wire.requests import AnswerEvent, Done
+from coeld.wire.requests import GenerationRequest
 
-KEPT_CHARS_MAX: Final = 16 << 20
-"""The stored conversations may have this size in total."""
 ITEMS_MAX: Final = 4 * MESSAGES_MAX
 UNSUPPORTED: Final = ("background", "conversation", "prompt")
 CLIENT_CALLS: Final = {
@@ -40,6 +40,11 @@ HOSTED_ITEMS: Final = (
     *("compaction", "program", "program_output"),
 )
 """OpenAI's servers add these to a conversation that began there."""
+ITEM_FIELDS: Final = frozenset((
+    "role", "content", "summary", "call_id", "name", "namespace", "output", "tools",
+    *CLIENT_CALLS.values(),
+))  # fmt: skip
+LOGPROBS: Final = "message.output_text.logprobs"
 
 Messages = list[dict[str, Any]]
 
@@ -59,12 +64,12 @@ class ResponsesBody(Struct, kw_only=True):
     text: dict[str, Any] = {}
     reasoning: dict[str, Any] = {}
     max_output_tokens: int | None = None
-    temperature: float | None = None
-    top_p: float | None = None
     include: list[str] = []
     top_logprobs: int = 0
     metadata: dict[str, Any] = {}
-    truncation: Literal["auto", "disabled"] = "disabled"
+    truncation: Literal["auto", "disabled"] | None = None
+    safety_identifier: Any = None
+    prompt_cache_key: Any = None
     background: bool = False
     conversation: Any = None
     prompt: Any = None
@@ -83,60 +88,6 @@ class Thought(Struct):
     content: list[ReasoningPart] = []
 
 
-class Stored(NamedTuple):
-    """Holds a response: the conversation up to its end, its output items, and the size of both."""
-
-    messages: Messages
-    output: Sequence[dict[str, Any]]
-    chars: int
-
-
-class Conversations:
-    """Stores the conversation up to each response, for requests that continue it. The oldest go
-    first."""
-
-    def __init__(self) -> None:
-        self._kept: OrderedDict[str, Stored] = OrderedDict()
-        self._chars = 0
-
-    def keep(self, ident: str, messages: Messages, output: Sequence[dict[str, Any]] = ()) -> None:
-        """Store a conversation. It has no instructions, since those hold for one response only."""
-        chars = len(json.dumps([messages, output]))
-        if chars > KEPT_CHARS_MAX:
-            return
-        self._kept[ident] = Stored(messages, output, chars)
-        self._chars += chars
-        while self._chars > KEPT_CHARS_MAX:
-            self._chars -= self._kept.popitem(last=False)[1].chars
-
-    def before(self, ident: str | None) -> Messages:
-        """Return the conversation that ended with the response `ident`. Raises BadRequest."""
-        if ident is None:
-            return []
-        if ident not in self._kept:
-            raise BadRequest(
-                f"The response {ident!r} is not known here, or not any more: send the whole "
-                "conversation as input.",
-                "previous_response_id",
-                "previous_response_not_found",
-            )
-        return self._kept[ident].messages
-
-    def resolve(self, item: dict[str, Any], number: int) -> dict[str, Any]:
-        """Return the output item that an `item_reference` names; any other item as it is. Raises
-        BadRequest."""
-        if item.get("type") != "item_reference" and item.keys() != {"id"}:
-            return item
-        ident = str(item.get("id"))
-        stored = self._kept.get(response_id(ident))
-        for found in stored.output if stored else ():
-            if found["id"] == ident:
-                return found
-        where = f"input[{number}].id"
-        text = f"the item {ident!r} is not stored here, or not any more. Send the item itself."
-        raise BadRequest(f"{where}: {text}", where)
-
-
 class Responses(ResponseBuilder):
     """Answers one request to /v1/responses."""
 
@@ -151,25 +102,56 @@ class Responses(ResponseBuilder):
         items = [conversations.resolve(item, number) for number, item in enumerate(items)]
         self._tools = Tools(self._body.tools, items)
         self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
-        self.parsed = parse("chat", shared(fields) | _chat(self._body, self._messages, self._tools))
-        self._echoed = _echoed(self._body)
+        chat = shared(fields) | _chat(self._body, self._messages, self._tools)
+        ignored = [*_ignored(fields, self._body, items), *self._tools.ignored_fields]
+        self.parsed = parse("chat", chat, ignored)
+        self._echoed = _echoed(self._body, self.parsed.asks[0])
 
-    def take(self, piece: AnswerEvent) -> bytes:
-        events = super().take(piece)
-        if isinstance(piece, Done) and self._body.store:
-            ident, output = self._response["id"], self._response["output"]
-            self._conversations.keep(ident, self._messages + turns(output), output)
-        return events
+    def _store(self) -> bool:
+        messages = self._messages + turns(self._response["output"])
+        return self._conversations.keep(self._response, messages)
 
 
-def _echoed(body: ResponsesBody) -> dict[str, Any]:
+def _ignored(
+    fields: dict[str, Any], body: ResponsesBody, items: list[dict[str, Any]]
+) -> Iterator[str]:
+    yield from undeclared(fields, body, SHARED)
+    yield from others(body.text, ("format", "verbosity"), "text.")
+    yield from others(body.reasoning, ("effort",), "reasoning.")
+    if {*body.include} - {LOGPROBS}:
+        yield "include"
+    for item in items:
+        yield from others(item, ITEM_FIELDS, "input[].")
+
+
+def _echoed(body: ResponsesBody, ask: GenerationRequest) -> dict[str, Any]:
+    """Return the settings that a response repeats, with all fields that Open Responses requires."""
     names = (
-        "instructions", "previous_response_id", "store", "tools", "tool_choice", "reasoning",
-        "max_output_tokens", "temperature", "top_p", "metadata", "truncation",
+        "instructions", "previous_response_id", "store", "max_output_tokens", "metadata",
+        "top_logprobs", "background", "safety_identifier", "prompt_cache_key",
     )  # fmt: skip
-    echoed = {name: getattr(body, name) for name in names}
-    echoed["text"] = {"format": {"type": "text"}} | body.text
-    return echoed | {"parallel_tool_calls": body.parallel_tool_calls is not False}
+    form = body.text.get("format") or {"type": "text"}
+    if form["type"] == "json_schema":
+        form = {"name": "", "description": None} | form | {"strict": bool(form.get("strict"))}
+    choice = body.tool_choice
+    if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
+        choice = {"mode": "auto"} | choice
+    function = dict.fromkeys(("description", "parameters", "strict"))
+    return {name: getattr(body, name) for name in names} | {
+        "text": body.text | {"format": form},
+        "tools": [function | tool if tool["type"] == "function" else tool for tool in body.tools],
+        "tool_choice": choice,
+        "parallel_tool_calls": body.parallel_tool_calls is not False,
+        "reasoning": {"effort": None, "summary": None} | body.reasoning,
+        "truncation": body.truncation or "disabled",
+        "max_tool_calls": None,
+        "service_tier": "default",
+        # Admitted replaces these four by the values in effect.
+        "temperature": 1.0 if ask.temperature is None else ask.temperature,
+        "top_p": 1.0 if ask.top_p is None else ask.top_p,
+        "frequency_penalty": ask.frequency_penalty or 0.0,
+        "presence_penalty": ask.presence_penalty or 0.0,
+    }
 
 
 def _chat(body: ResponsesBody, messages: Messages, tools: Tools) -> dict[str, Any]:
@@ -183,7 +165,7 @@ def _chat(body: ResponsesBody, messages: Messages, tools: Tools) -> dict[str, An
         "model": body.model,
         "messages": first + messages,
         "stream": body.stream,
-        "truncate": body.truncation == "auto",
+        "truncate": body.truncation and body.truncation == "auto",
         "tools": tools.functions,
         "tool_choice": tools.choice(body.tool_choice),
         "parallel_tool_calls": body.parallel_tool_calls,
@@ -191,7 +173,7 @@ def _chat(body: ResponsesBody, messages: Messages, tools: Tools) -> dict[str, An
         "reasoning_effort": body.reasoning.get("effort"),
         "max_completion_tokens": body.max_output_tokens,
         "verbosity": body.text.get("verbosity"),
-        "logprobs": body.top_logprobs > 0 or "message.output_text.logprobs" in body.include,
+        "logprobs": body.top_logprobs > 0 or LOGPROBS in body.include,
         "top_logprobs": body.top_logprobs,
     }
 
@@ -203,7 +185,9 @@ def turns(items: list[dict[str, Any]]) -> Messages:
     for number, item in enumerate(items):
         match item.get("type", "message"):
             case "message":
-                _add(found, str(item.get("role")), content=item.get("content"))
+                _add(
+                    found, str(item.get("role")), content=item.get("content"), name=item.get("name")
+                )
             case "reasoning":
                 parts = typed(item, Thought, f"input[{number}]")
                 thought = paragraphs(part.text for part in parts.content or parts.summary)

@@ -1,5 +1,7 @@
-"""Builds a response of /v1/responses, and the stream event for each step. Pure."""
+"""Builds a response of /v1/responses, and the stream event for each step."""
 
+import time
+from abc import abstractmethod
 from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
@@ -73,7 +75,8 @@ class ResponseBuilder(Exchange):
             "output": [],
             "usage": None,
             **self._echoed,
-            "created_at": now_s,
+            "created_at": int(now_s),
+            "completed_at": None,
             "model": model,
         }
         self._events = b""
@@ -87,7 +90,8 @@ class ResponseBuilder(Exchange):
         if isinstance(piece, TextDelta):
             self._logprobs += map(logprob_json, piece.logprobs)
         match piece:
-            case Admitted():
+            case Admitted(sampling=sampling):
+                self._response |= sampling
                 self._emit("response.created", response=self._response)
                 self._emit("response.in_progress", response=self._response)
             case Reasoning(text=text) if text:
@@ -169,6 +173,7 @@ class ResponseBuilder(Exchange):
         self._close(status)
         self._response["x_coeld"] = omissions(done) | {"ignored_tools": self._tools.ignored}
         self._response["status"] = status
+        self._response["completed_at"] = None if cut else int(time.time())
         self._response["incomplete_details"] = {"reason": "max_output_tokens"} if cut else None
         self._response["usage"] = {
             "input_tokens": done.prompt_tokens,
@@ -177,7 +182,13 @@ class ResponseBuilder(Exchange):
             "output_tokens_details": {"reasoning_tokens": done.reasoning_tokens},
             "total_tokens": done.prompt_tokens + done.completion_tokens,
         }
+        if self._response["store"]:
+            self._response["store"] = self._store()
         self._emit(f"response.{status}", response=self._response)
+
+    @abstractmethod
+    def _store(self) -> bool:
+        """Store the finished response, and return whether there was room for it."""
 
     def _flush(self) -> bytes:
         events, self._events = self._events, b""

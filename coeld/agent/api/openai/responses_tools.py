@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import Struct, structs
 
 from coeld.agent.api.openai.forms import Function, ToolName
+from coeld.agent.api.openai.ignored import others
 from coeld.agent.api.openai.request import typed
 
 
@@ -32,6 +33,7 @@ class Tools:
         """`items` is the input, which can add tools and redefine them. Raises BadRequest."""
         self.functions: list[dict[str, Any]] = []
         self.ignored: list[str] = []
+        self.ignored_fields: list[str] = []
         self._names: dict[str, dict[str, str]] = {}
         for index, tool in enumerate(tools):
             self._add(tool, f"tools[{index}]")
@@ -65,12 +67,15 @@ class Tools:
         kind = typed(tool, AnyTool, path).type
         if kind == "function":
             self._add_function(typed(tool, Function, path), namespace)
+            self.ignored_fields += others(tool, Function.__struct_fields__, "tools[].")
         elif kind == "namespace" and not namespace:
             group = typed(tool, Namespace, path)
+            self.ignored_fields += others(tool, Namespace.__struct_fields__, "tools[].")
             for index, member in enumerate(group.tools):
                 self._add(member, f"{path}.tools[{index}]", group.name)
         else:
             self.ignored.append(kind)
+            self.ignored_fields.append(path)
 
     def _add_function(self, function: Function, namespace: str) -> None:
         if namespace:

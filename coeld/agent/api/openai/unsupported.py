@@ -14,7 +14,6 @@ EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
     # OpenAI
     "audio": (),
     "best_of": ONE,
-    "echo": (False,),
     "modalities": (["text"],),
     "moderation": (),
     "verbosity": ("medium",),
@@ -41,14 +40,21 @@ EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
     "min_tokens": OFF,
     "prompt_embeds": (),
     "prompt_logprobs": (),
-    "skip_special_tokens": (True,),
     "structural_tag": (),
     "thinking_token_budget": (-1,),
     "truncate_prompt_tokens": (),
     "use_beam_search": (False,),
 }
 NEUTRAL: Final = {
-    "chat": EVERYWHERE | {"suffix": EMPTY, "add_special_tokens": (False,)},
+    "chat": EVERYWHERE | {"echo": (False,), "suffix": EMPTY, "add_special_tokens": (False,)},
     "text": EVERYWHERE | {"add_special_tokens": (True,)},
 }
 """Maps each kind of request to its fields and their harmless values."""
+REMEDIES: Final = {
+    "echo": "Only /v1/completions has it.",
+    "prompt_logprobs": "Use echo and logprobs on /v1/completions.",
+    "n_probs": "Use logprobs.",
+    "mirostat": "Sample with temperature and min_p or top_p instead.",
+    "samplers": "temperature_last selects llama.cpp's usual order.",
+    "lora": "Merge the LoRA adapter into its base model, and add the result with coeld model add.",
+}

@@ -26,7 +26,8 @@ from coeld.agent.api.ollama import models as ollama_models
 from coeld.agent.api.ollama.management import Management
 from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.request import read
-from coeld.agent.api.openai.responses import Conversations, Responses
+from coeld.agent.api.openai.responses import Responses
+from coeld.agent.api.openai.responses_store import Conversations
 from coeld.agent.api.server import page
 from coeld.agent.api.server.formula import serve_formula
 from coeld.agent.api.server.gate import Gate
@@ -37,7 +38,7 @@ from coeld.agent.checks import checks
 from coeld.agent.installer import Installer
 from coeld.agent.models import Models, model_name
 from coeld.agent.request_queue import RequestQueue
-from coeld.errors import CoeldError, Overloaded
+from coeld.errors import BadRequest, CoeldError, Overloaded
 from coeld.wire.demand import Installed
 from coeld.wire.ipc.failure import NO_MEMORY
 
@@ -80,6 +81,7 @@ class HttpApi:
         self._has_scanned = False
         self._started_s = int(time.time())
         self._answering = Answering(models, queue)
+        self._conversations = Conversations()
         text_api = texts.Texts(models, queue, self._answering)
         self.for_devices = text_api.for_devices
         app = Starlette(
@@ -90,7 +92,8 @@ class HttpApi:
                 Route("/v1/models/{name:path}", self._model),
                 self._answering.at("/v1/chat/completions", partial(Completions, "chat")),
                 self._answering.at("/v1/completions", partial(Completions, "text")),
-                self._answering.at("/v1/responses", partial(Responses, Conversations())),
+                self._answering.at("/v1/responses", partial(Responses, self._conversations)),
+                Route("/v1/responses/{id}", self._stored_response, methods=["GET", "DELETE"]),
                 self._answering.at("/v1/messages", Messages),
                 self._answering.at("/api/chat", ollama.OllamaChat),
                 self._answering.at("/api/generate", ollama.OllamaGenerate),
@@ -144,6 +147,18 @@ class HttpApi:
             "x_coeld": {"kind": model.kind, "state": self._models.state(model.name)},
         }
 
+    async def _stored_response(self, request: Request) -> Response:
+        ident = request.path_params["id"]
+        if (response := self._conversations.response(ident)) is None:
+            why = "only the device that gave a response keeps it, until it restarts or needs room"
+            raise HTTPException(404, f"this response is not stored here: {why}")
+        if request.method == "DELETE":
+            self._conversations.delete(ident)
+            return JSONResponse({"id": ident, "object": "response", "deleted": True})
+        if request.query_params.get("stream") == "true":
+            raise BadRequest("A stored response cannot be streamed: leave stream out.", "stream")
+        return JSONResponse(response)
+
     async def _metrics(self, _: Request) -> Response:
         text = metrics.exposition(await self._full_status())
         return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
@@ -195,6 +210,8 @@ class HttpApi:
     async def _http_error(self, request: Request, exc: Exception) -> Response:
         assert isinstance(exc, HTTPException)
         text = f"{request.method} {request.url.path}: {exc.detail}."
+        if exc.detail in ("Not Found", "Method Not Allowed"):  # from the router
+            text += " coeld does not serve this route; docs/api.md lists those that it does."
         found = plain(exc.status_code, text, "invalid_request_error")
         found.headers.update(exc.headers or {})
         return self._refuse(request, found)

@@ -67,7 +67,7 @@ def test_a_chat_is_asked_as_ollamas_clients_mean_it() -> None:
     [
         ({"options": {"num_ctx": 4096, "num_keep": 4}}, (4096, True, True)),
         ({"options": {"num_ctx": 4096}, "truncate": False, "shift": False}, (4096, False, False)),
-        ({"options": {"num_ctx": -1}, "shift": None}, (0, False, True)),
+        ({"options": {"num_ctx": -1}, "shift": None}, (0, None, True)),
     ],
 )
 def test_num_ctx_truncates_unless_that_is_forbidden(fields, expected) -> None:

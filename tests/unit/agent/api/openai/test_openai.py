@@ -83,7 +83,9 @@ def test_prompts_are_texts_or_tokens_one_or_several(prompt: Any, found: list[Any
 def test_null_and_minus_one_mean_the_default() -> None:
     names = ("max_tokens", "temperature", "top_p", "seed", "stop", "n", "stream", "model")
     assert parse("chat", chat(**dict.fromkeys(names))) == parse("chat", chat())
-    minus = dict.fromkeys(("max_tokens", "max_completion_tokens", "top_k", "seed"), -1)
+    minus = dict.fromkeys(("max_tokens", "max_completion_tokens", "seed"), -1)
+    (ask,) = parse("chat", chat(top_k=-1)).asks
+    assert (ask.top_k, ask.ignored_fields) == (None, ("top_k",))
     assert parse("chat", chat(**minus)) == parse("chat", chat())
 
 
@@ -186,11 +188,11 @@ def test_a_bad_chat_body_is_refused_by_the_name_of_the_field(
 UNSUPPORTED: dict[str, list[tuple[str, Any, list[Any]]]] = {
     "chat": [
         ("modalities", ["text", "audio"], [None, ["text"]]),
+        ("echo", True, [None, False]),
         ("suffix", "!", [None, ""]),
         ("add_generation_prompt", False, [None, True]),
     ],
     "text": [
-        ("echo", True, [None, False]),
         ("best_of", 2, [None, 1]),
     ],
 }
@@ -257,7 +259,9 @@ def test_what_an_answer_may_lose_is_passed_on_and_checked() -> None:
 
 def test_whole_numbers_may_be_written_as_floats() -> None:
     floats = chat(max_tokens=5.0, seed=7.0, n=2.0, top_k=-1.0, temperature=1.0)
-    assert parse("chat", floats) == parse("chat", chat(max_tokens=5, seed=7, n=2, temperature=1))
+    assert parse("chat", floats) == parse(
+        "chat", chat(max_tokens=5, seed=7, n=2, top_k=-1, temperature=1)
+    )
 
 
 @pytest.mark.parametrize("escaped", [True, False])

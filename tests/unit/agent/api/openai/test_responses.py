@@ -143,13 +143,33 @@ def test_a_response_that_is_not_to_be_stored_is_not() -> None:
         known.before("resp_1")
 
 
+def answered(known: Conversations, ident: str, **fields: Any) -> dict[str, Any]:
+    return events(begun(known, ident, **fields), Admitted(1), TextDelta("x"), DONE)[-1]["response"]
+
+
 def test_the_oldest_conversations_are_forgotten() -> None:
     known = Conversations()
-    for number in range(20):
-        known.keep(str(number), [{"role": "user", "content": "x" * (1 << 20)}])
-    assert known.before("19")
-    with pytest.raises(BadRequest):
-        known.before("0")
+    for name in "abc":
+        answered(known, name, input=name * (6 << 20))
+    assert not answered(known, "d", input="d" * (17 << 20))["store"]
+    assert [name for name in "abcd" if known.response(f"resp_{name}")] == ["b", "c"]
+
+
+def test_a_photo_is_stored_once_however_many_responses_refer_to_it() -> None:
+    known = Conversations()
+    other = answered(known, "other", input="Hi")
+    before_bytes = known.size_bytes
+    photo = {"role": "user", "content": [{"type": "input_image", "image_url": "A" * (4 << 20)}]}
+    answered(known, "0", input=[photo])
+    for turn in range(1, 5):
+        answered(known, str(turn), input="And?", previous_response_id=f"resp_{turn - 1}")
+    answered(known, "5", input=[photo, HELLO])
+    assert known.response("resp_other") == other
+    assert 4 << 20 < known.size_bytes < 5 << 20
+    for turn in range(6):
+        assert known.before(f"resp_{turn}")[0]["content"] == photo["content"]
+        known.delete(f"resp_{turn}")
+    assert known.size_bytes == before_bytes
 
 
 def test_what_an_assistant_thinks_says_and_calls_is_one_message() -> None:

@@ -1,0 +1,110 @@
+"""Keeps recent responses of /v1/responses in memory, with their conversations. Pure.
+
+The turns of a conversation repeat its earlier messages, its instructions and its tools. Each of
+these is stored once, under its hash, for as long as any response refers to it.
+"""
+
+import hashlib
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from coeld.agent.api.openai.responses_answer import response_id
+from coeld.errors import BadRequest
+
+STORED_BYTES_MAX: Final = 16 << 20
+"""All stored values together may have this size as JSON."""
+REFERENCE_BYTES: Final = 8
+REPEATED_FIELDS: Final = ("instructions", "tools")
+
+Json = dict[str, Any]
+
+
+@dataclass(slots=True)
+class _Entry:
+    value: Json
+    digest: bytes
+    size_bytes: int
+    references: int = 0
+
+
+class _Stored(NamedTuple):
+    fields: list[_Entry]
+    """Their union is the response."""
+    messages: list[_Entry]
+
+
+class Conversations:
+    """Stores each response and the conversation up to its end. The oldest are evicted first."""
+
+    def __init__(self) -> None:
+        self._responses: dict[str, _Stored] = {}
+        self._entries: dict[bytes, _Entry] = {}
+        self.size_bytes = 0
+
+    def keep(self, response: Json, messages: list[Json]) -> bool:
+        """Store a response. Returns False, and evicts nothing, if it exceeds the limit alone."""
+        own = dict(response)
+        repeated = {name: own.pop(name) for name in REPEATED_FIELDS}
+        stored = _Stored([*map(self._share, (own, repeated))], [*map(self._share, messages)])
+        self._responses[response["id"]] = stored
+        entries = stored.fields + stored.messages
+        if sum(entry.size_bytes + REFERENCE_BYTES for entry in entries) > STORED_BYTES_MAX:
+            self.delete(response["id"])
+            return False
+        while self.size_bytes > STORED_BYTES_MAX:
+            self.delete(next(iter(self._responses)))
+        return True
+
+    def response(self, ident: str) -> Json | None:
+        if (stored := self._responses.get(ident)) is None:
+            return None
+        return {name: value for entry in stored.fields for name, value in entry.value.items()}
+
+    def delete(self, ident: str) -> None:
+        """Remove a stored response. Those that continue it keep their whole conversations."""
+        stored = self._responses.pop(ident)
+        for entry in stored.fields + stored.messages:
+            entry.references -= 1
+            self.size_bytes -= REFERENCE_BYTES
+            if not entry.references:
+                self.size_bytes -= self._entries.pop(entry.digest).size_bytes
+
+    def before(self, ident: str | None) -> list[Json]:
+        """Return the conversation that ended with the response `ident`. Raises BadRequest."""
+        if ident is None:
+            return []
+        if ident not in self._responses:
+            raise BadRequest(
+                f"The response {ident!r} is not known here, or not any more: send the whole "
+                "conversation as input.",
+                "previous_response_id",
+                "previous_response_not_found",
+            )
+        return [entry.value for entry in self._responses[ident].messages]
+
+    def resolve(self, item: Json, number: int) -> Json:
+        """Return the output item that an `item_reference` names; any other item as it is. Raises
+        BadRequest."""
+        if item.get("type") != "item_reference" and item.keys() != {"id"}:
+            return item
+        ident = str(item.get("id"))
+        stored = self.response(response_id(ident))
+        output: list[Json] = stored["output"] if stored else []
+        for found in output:
+            if found["id"] == ident:
+                return found
+        where = f"input[{number}].id"
+        text = f"the item {ident!r} is not stored here, or not any more. Send the item itself."
+        raise BadRequest(f"{where}: {text}", where)
+
+    def _share(self, value: Json) -> _Entry:
+        encoded = msgspec.json.encode(value)
+        digest = hashlib.sha256(encoded).digest()
+        if (entry := self._entries.get(digest)) is None:
+            entry = self._entries[digest] = _Entry(value, digest, len(encoded))
+            self.size_bytes += entry.size_bytes
+        entry.references += 1
+        self.size_bytes += REFERENCE_BYTES
+        return entry
