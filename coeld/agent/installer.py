@@ -41,6 +41,8 @@ class Installation:
     """The source comes from the configuration, so it may be a path."""
     stages: dict[str, tuple[int, int]] = field(default_factory=dict)
     """Holds the completed and total bytes of each stage. Import and download overlap."""
+    notices: list[str] = field(default_factory=list)
+    """Holds what `coeld model add` would print, such as warnings about unused tensors."""
     error: CoeldError | None = None
     """After the installation has ended, this is None only if it succeeded."""
     listeners: int = 0
@@ -140,7 +142,11 @@ class Installer:
 
     async def _install(self, installation: Installation) -> None:
         def record_progress(event: dict[str, Any]) -> None:
-            installation.stages[event["stage"]] = event["completed"], event["total"]
+            if event["ev"] == "notice":
+                log.info("%s", event["text"])
+                installation.notices.append(event["text"])
+            else:
+                installation.stages[event["stage"]] = event["completed"], event["total"]
 
         log.info("installing %s from %s", installation.name, installation.source)
         order: dict[str, Any] = {

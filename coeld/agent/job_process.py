@@ -23,12 +23,12 @@ import msgspec
 from coeld.errors import CoeldError, ModelError
 from coeld.host.daemon_client import room_elsewhere
 from coeld.host.json_lines import LineSocket
-from coeld.importing.install import install
+from coeld.importing.install import install, usable_source
 from coeld.importing.install_options import InstallHooks, InstallOptions
 from coeld.importing.progress import stage_of
 from coeld.importing.sources.catalogue import catalogue, lookup
 from coeld.importing.sources.hub_reference import parse_reference
-from coeld.importing.sources.resolve import ModelSource, resolve
+from coeld.importing.sources.resolve import ModelSource
 from coeld.planning.fit import catalogue_demand, fit
 from coeld.planning.fleet import swarm_machines
 from coeld.store.damage import needs_repair
@@ -50,7 +50,13 @@ def _hub_source(text: str) -> ModelSource:
 
 def _install(link: LineSocket, store: Store, order: dict[str, Any]) -> dict[str, Any]:
     name = order["name"]
-    source = resolve(order["source"]) if order["trusted"] else _hub_source(order["source"])
+
+    def notify(line: str) -> None:
+        link.write({"ev": "notice", "text": line})
+
+    source = (
+        usable_source(order["source"], notify) if order["trusted"] else _hub_source(order["source"])
+    )
     reported_s: dict[str, float] = {}
 
     def report(done: int, total: int, what: str) -> None:
@@ -64,15 +70,11 @@ def _install(link: LineSocket, store: Store, order: dict[str, Any]) -> dict[str,
 
     hooks = InstallHooks(
         progress=report,
-        notify=_write_to_log,
+        notify=notify,
         disk_full_advice=partial(room_elsewhere, Path(order["socket"])),
     )
     install(store, source, name, InstallOptions(damaged=needs_repair(store, name)), hooks)
     return {}
-
-
-def _write_to_log(line: str) -> None:
-    sys.stderr.write(f"{line}\n")  # inherited from the agent
 
 
 def _predict(store: Store, status: dict[str, Any]) -> dict[str, Any]:

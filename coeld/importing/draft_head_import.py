@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 
 from coeld.errors import BadModelFile, UnsupportedModel
-from coeld.importing.families.settings import text_config
+from coeld.importing.families.settings import is_number, text_config
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.progress import Progress
 from coeld.importing.quantize.precision import DEFAULT_BITS, Precision, plan_import
@@ -65,9 +65,12 @@ class DraftHeadImport:
         if (self._plan.shape.family, self._plan.shape.vocab) != (model.family, model.vocab):
             raise UnsupportedModel(f"{source.source} has the draft head of another model.")
         self._form = head_form(model.hidden, trunk_bits or DEFAULT_BITS)
-        own = [tensor for name, tensor in source.tensors.items() if name.startswith(prefix)]
-        self.paths = {tensor.path for tensor in own}
-        self.installed_bytes = sum(tensor.bytes for tensor in own)
+        own = {name: tensor for name, tensor in source.tensors.items() if name.startswith(prefix)}
+        viewed = {id(tensor) for tensor in view.tensors.values()}
+        self.used = {name for name in own if id(own[name]) in viewed}.union(*self._inputs.values())
+        self.unused = own.keys() - self.used
+        self.paths = {tensor.path for tensor in own.values()}
+        self.installed_bytes = sum(tensor.bytes for tensor in own.values())
         """The size in the source serves as an estimate."""
 
     def run(self, store: Store, progress: Progress) -> DraftHead:
@@ -131,7 +134,8 @@ def _gguf_config(config: Mapping[str, Any]) -> dict[str, Any]:
     own = f"{config.get('general.architecture')}."
     changes = {"block_count": 1, "nextn_predict_layers": 0, "attention.recurrent_layers": [False]}
     if isinstance(ratios := config.get(f"{own}attention.compress_ratios"), list):
-        changes["attention.compress_ratios"] = ratios[-1:]
+        # Converters record the block size for the head's layer, for the others, or for both.
+        changes["attention.compress_ratios"] = [max(filter(is_number, ratios), default=0)]
     of_table = f"{own}ple.", f"{own}embedding_length_per_layer_input"
     kept = {key: value for key, value in config.items() if not key.startswith(of_table)}
     return kept | {own + key: value for key, value in changes.items()}

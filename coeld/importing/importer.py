@@ -36,6 +36,7 @@ from coeld.wire.demand import replaced_by_update
 FRAMING_BYTES: Final = 8 << 10
 """The ONNX graph adds about this much to the weights of a blob."""
 
+UNHASHED_PARTS: Final = ("sampling", "vision", "draft_head")
 NO_WORDS: Final = Vocabulary(b"", None, (), False, None)
 
 
@@ -64,6 +65,8 @@ def import_checkpoint(
         words = checkpoint.vocabulary(plan.shape.vocab) or NO_WORDS
         progress(0, checkpoint.bytes, "checking the source")
         journal = Journal(store, _journal_key(plan, precision))
+        if not plan.tied and "embedding" not in journal.parts:
+            journal.parts.pop("head", None)  # an earlier release may have taken the model for tied
         written = sum(ref.bytes for refs in journal.parts.values() for ref in refs)
         store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
         ngrams = ngram_import(plan, precision)
@@ -109,7 +112,10 @@ def import_checkpoint(
 
 
 def _is_same(manifest: Manifest, before: Manifest) -> bool:
-    return structs.replace(manifest, version=before.version).hash == before.hash
+    """The hash leaves out some parts, and a fine-tune may have changed only those."""
+    parts = ((getattr(manifest, key), getattr(before, key)) for key in UNHASHED_PARTS)
+    changed = any(new and new != old for new, old in parts)
+    return not changed and structs.replace(manifest, version=before.version).hash == before.hash
 
 
 def installed_bytes(checkpoint: Checkpoint, precision: Precision) -> int:

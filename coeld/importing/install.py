@@ -4,6 +4,7 @@
 loaded inside the functions, because numpy, onnx and tokenizers take half a second to import.
 """
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -15,8 +16,10 @@ from coeld.agent.alias_file import set_own_defaults
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
 from coeld.importing.progress import Progress, stage_of
-from coeld.importing.sources.ollama import OllamaModel
-from coeld.importing.sources.resolve import ModelSource
+from coeld.importing.sources.catalogue import entry_for
+from coeld.importing.sources.ollama import PREFIX, OllamaModel, canonical
+from coeld.importing.sources.resolve import ModelSource, from_catalogue, resolve
+from coeld.importing.sources.stamps import record_stamp, stamp_of
 from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
@@ -33,36 +36,48 @@ PARTS: Final = {"vision": "vision encoder", "draft_head": "draft head"}
 """Names the parts that can be added to an installed model, by their fields in the manifest."""
 
 
+def usable_source(text: str, notify: Callable[[str], None]) -> ModelSource:
+    """Resolves a source. Ollama stores some models in a dialect of its own; if its file is refused,
+    a name that the catalogue knows means the catalogue's. Raises ModelError."""
+    try:
+        source = resolve(text)
+        if source.from_ollama and entry_for(source.title):
+            _check_gguf(source.from_ollama.weights, source.title)
+        return source
+    except (BadModelFile, UnsupportedModel) as exc:
+        if (entry := entry_for(PREFIX + canonical(text.strip()))) is None:
+            raise
+        why = f"Ollama's file cannot be imported ({str(exc).partition('. ')[0]})"
+        if text.strip().lower().startswith(PREFIX):
+            raise UnsupportedModel(
+                f"{why}. Use the catalogue's: coeld model add {entry.name}"
+            ) from exc
+        notify(f"{why}: using {entry.name} from the catalogue")
+        return from_catalogue(entry)
+
+
+def _check_gguf(path: Path, title: str) -> None:
+    from coeld.importing.encoders.encoder_import import open_local
+    from coeld.importing.families import blueprint
+
+    checkpoint = open_local(path)
+    checkpoint.source = title
+    checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
+
+
 def install(
     store: Store, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
 ) -> Manifest | EncoderManifest:
     """Installs, updates or repairs a chat model or an embedding model. Raises CoeldError."""
-    manifest = _install(store, source, name, options, hooks)
-    is_repair = options.damaged and not options.update
-    if source.from_ollama and not (options.part or is_repair):
-        _keep_modelfile(store, source.from_ollama, name, hooks)
-    return manifest
-
-
-def _keep_modelfile(store: Store, model: OllamaModel, name: str, hooks: InstallHooks) -> None:
-    set_own_defaults(store, name, model.defaults)
-    if model.defaults:
-        hooks.notify(f"kept from its Modelfile: {', '.join(model.defaults.given())}")
-    if model.omitted:
-        instead = "; the GGUF file's chat template is used" if "TEMPLATE" in model.omitted else ""
-        hooks.notify(f"not kept from its Modelfile: {', '.join(model.omitted)}{instead}")
-
-
-def _install(
-    store: Store, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
-) -> Manifest | EncoderManifest:
     try:
         with staged(store, name) as staging:
             hooks = replace(hooks, progress=_shared(hooks.progress, staging))
             try:
                 if options.part:
                     return _add_part(staging, source, name, options.part, options, hooks)
-                return _import(staging, source, name, options, hooks)
+                if options.damaged and not options.update:
+                    return _import(staging, source, name, options, hooks)
+                return _import_and_record(staging, source, name, options, hooks)
             except DiskFull as exc:
                 raise DiskFull(f"{exc}{hooks.disk_full_advice(staging.peak_bytes)}") from exc
     except NothingToInstall:
@@ -93,11 +108,47 @@ def _shared(progress: Progress, staging: Staging) -> Progress:
     return report
 
 
+def _import_and_record(
+    staging: Staging, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
+) -> Manifest | EncoderManifest:
+    """Also keeps a chat model's Modelfile and stamp, even if an update finds the same weights."""
+    stamp = stamp_of(source)
+
+    def record(manifest: Manifest | EncoderManifest | None) -> None:
+        if isinstance(manifest, Manifest):
+            record_stamp(staging, manifest, stamp)
+            if source.from_ollama:
+                _keep_modelfile(staging, source.from_ollama, manifest, hooks)
+
+    try:
+        manifest = _import(staging, source, name, options, hooks)
+    except NothingToInstall:
+        record(installed(staging, name))
+        raise
+    record(manifest)
+    return manifest
+
+
+def _keep_modelfile(
+    store: Store, model: OllamaModel, manifest: Manifest, hooks: InstallHooks
+) -> None:
+    set_own_defaults(store, manifest.name, model.defaults)
+    if model.defaults:
+        hooks.notify(f"kept from its Modelfile: {', '.join(model.defaults.given())}")
+    if model.omitted:
+        replaced = "TEMPLATE" in model.omitted and manifest.chat_template
+        instead = "; the GGUF file's chat template is used" if replaced else ""
+        hooks.notify(f"not kept from its Modelfile: {', '.join(model.omitted)}{instead}")
+
+
 def _import(
     staging: Staging, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
 ) -> Manifest | EncoderManifest:
     from coeld.importing.encoders.encoder_import import EncoderFolder, EncoderImport
+    from coeld.importing.families import blueprint
+    from coeld.importing.families.drawing import untie_trained_head
     from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
+    from coeld.importing.omissions import omissions
 
     repair = options.damaged and not options.update
     may_exist = options.update or repair
@@ -115,6 +166,8 @@ def _import(
             if is_chat_model:
                 raise _taken(name, "a chat model")
             encoder = EncoderImport(checkpoint, _encoder_bits(options, source) == 8)
+            for line in omissions(checkpoint, encoder.unused):
+                hooks.notify(line)
             _reserve(name, encoder.installed_bytes, staging, download, hooks)
             return encoder.run(staging, name, hooks.progress, repair)
         if is_encoder:
@@ -126,10 +179,14 @@ def _import(
             size = installed_bytes(checkpoint, precision)
         vision = _vision_if_any(checkpoint, source, options, hooks)
         head = _head_if_any(checkpoint, options, hooks)
+        for line in omissions(checkpoint, _unused_tensors(checkpoint, vision, head)):
+            hooks.notify(line)
         if download:
             download.keep({*checkpoint.files, *(vision.paths if vision else ())})
         size += sum(part.installed_bytes for part in (vision, head) if part)
         _reserve(name, size, staging, download, hooks)
+        if untie_trained_head(blueprint(checkpoint)):  # it reads weights, so it needs the download
+            hooks.notify("its lm_head differs from its embedding: ignoring tie_word_embeddings")
         if options.budget_bytes:
             precision = choose_precision(checkpoint, options, hooks)
         return import_checkpoint(
@@ -143,6 +200,20 @@ def _import(
             vision=vision,
             draft_head=head,
         )
+
+
+def _unused_tensors(
+    checkpoint: "Checkpoint", *parts: "VisionImport | DraftHeadImport | None"
+) -> set[str]:
+    from coeld.importing.families import blueprint
+    from coeld.importing.families.drawing import other_tensors
+    from coeld.importing.ngram_import import is_table_tensor
+
+    plan = blueprint(checkpoint)
+    unused = {n for n in other_tensors(plan) if not (plan.shape.ngrams and is_table_tensor(n))}
+    for part in filter(None, parts):
+        unused = (unused - part.used) | part.unused
+    return unused
 
 
 def _size_within(checkpoint: "Checkpoint", budget_bytes: int, options: InstallOptions) -> int:
@@ -205,6 +276,7 @@ def _add_part(
 ) -> Manifest:
     from coeld.importing.draft_head_import import DraftHeadImport
     from coeld.importing.encoders.vision_import import VisionImport
+    from coeld.importing.omissions import warning
 
     manifest = staging.manifest(name)
     if getattr(manifest, field):
@@ -217,6 +289,8 @@ def _add_part(
             part = VisionImport(found, manifest.shape, tokenizer, options.bits != 32)
         else:
             part = DraftHeadImport(checkpoint, manifest.shape, options.bits, options.trunk_bits)
+        for line in warning("tensors", part.unused):
+            hooks.notify(line)
         if download:
             download.keep(part.paths)
         _reserve(manifest.name, part.installed_bytes, staging, download, hooks)
@@ -228,7 +302,10 @@ def _add_part(
 def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint":
     """Returns the mmproj file beside a GGUF file, or else the checkpoint itself."""
     from coeld.importing.encoders.vision_import import local_projector
+    from coeld.importing.formats.gguf import GgufFile
 
+    if source.from_ollama and source.from_ollama.projector:
+        return GgufFile(source.from_ollama.projector)
     if (
         isinstance(source.location, Path)
         and checkpoint.config.get("general.architecture") != "clip"

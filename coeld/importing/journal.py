@@ -18,11 +18,11 @@ class Journal:
         self._path = store.partial / f"{key}.journal"
         self._state = store.partial / f"{key}.state.journal"
         self.parts: dict[str, list[BlobRef]] = {}
-        """Holds the finished parts whose blobs are still in the store."""
+        """Holds the finished parts whose blobs are intact in the store."""
         for line in self._path.read_bytes().splitlines() if self._path.exists() else []:
             with suppress(msgspec.MsgspecError, ValueError):  # a crash has cut it short
                 part, refs = msgspec.json.decode(line, type=tuple[str, list[BlobRef]])
-                if all(map(store.has, refs)):
+                if all(map(store.read, refs)):
                     self.parts[part] = refs
 
     def record(self, part: str, refs: list[BlobRef]) -> None:

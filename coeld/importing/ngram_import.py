@@ -168,6 +168,12 @@ def _shards(source: Checkpoint, dim: int) -> list[str]:
     return [name for _number, name in found]
 
 
+def is_table_tensor(name: str) -> bool:
+    """Whether the import of an n-gram table reads this tensor."""
+    constants = tuple(f".ple_embedding.{tensor}" for tensor, _ in CONSTANTS.values())
+    return bool(ROWS.fullmatch(name)) or name.endswith(constants)
+
+
 def _constant(source: Checkpoint, tensor: str, key: str) -> Any:
     """Return a list of integers. They have up to 63 bits, and must never pass through floats."""
     if source.kind == "gguf":

@@ -42,6 +42,7 @@ class EncoderGraph(GraphBuilder):
         # Checkpoints that were saved with a head prefix all names, as in "bert.embeddings".
         prefixes = (name.removesuffix(WORDS) for name in checkpoint.tensors if name.endswith(WORDS))
         self._prefix = next(prefixes, "")
+        self.unused = set(checkpoint.tensors)
         x = self._embeddings()
         bias = self._relative_bias() if config.family.relative_bias else ""
         for index in range(self._size.num_hidden_layers):
@@ -186,4 +187,5 @@ class EncoderGraph(GraphBuilder):
         found = self._checkpoint.tensors[name].shape
         if found != (shape[0] or found[0], *shape[1:]):
             raise unusable(source, "model", f"tensor {name} has the shape {found}, not {shape}")
+        self.unused.discard(name)
         return name

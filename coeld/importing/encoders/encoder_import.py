@@ -1,6 +1,8 @@
 """Imports a sentence-transformers model into the store: graph, weights, tokenizer, manifest."""
 
+import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +23,11 @@ from coeld.importing.formats.files import LOCAL, Files
 from coeld.importing.formats.folder import Folder, read_config
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.formats.hf_folder import HfFolder
+from coeld.importing.formats.refusals import (
+    refuse_adapter,
+    refuse_other_file,
+)
+from coeld.importing.omissions import IRRELEVANT_ENCODER_TENSORS
 from coeld.importing.progress import Progress
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.staging import NothingToInstall
@@ -45,18 +52,31 @@ class EncoderFolder(HfFolder):
 def open_local(path: Path) -> Checkpoint:
     """Opens a folder, or any part of a GGUF file, with a model of either kind. Raises
     ModelError."""
+    checkpoint: Checkpoint
     try:
+        neighbours = _listing(path if path.is_dir() else path.parent)
         if path.is_dir():
+            refuse_adapter(neighbours, path.resolve().name)
             config = read_config(path, path.resolve().name)
             embeds = is_encoder(config, (path / MODULES).exists())
-            return EncoderFolder(path) if embeds else HfFolder(path)
-        if path.exists() and not path.is_file():
+            checkpoint = EncoderFolder(path) if embeds else HfFolder(path)
+        elif path.exists() and not path.is_file():
             raise ModelError(f"{path} is neither a file nor a folder.")
-        checkpoint = GgufFile(path)
+        else:
+            refuse_other_file(path)
+            checkpoint = GgufFile(path)
     except OSError as exc:
         raise ModelError(f"cannot open {exc.filename or path}: {exc.strerror}.") from exc
     refuse_gguf_encoder(checkpoint)
+    checkpoint.neighbours = neighbours
     return checkpoint
+
+
+def _listing(folder: Path) -> frozenset[str]:
+    """A file can be readable in a folder that cannot be listed."""
+    with suppress(PermissionError, FileNotFoundError):
+        return frozenset(p.name + "/" * os.path.isdir(p) for p in folder.iterdir())  # noqa: PTH112
+    return frozenset()
 
 
 class EncoderImport:
@@ -66,6 +86,7 @@ class EncoderImport:
         self._checkpoint, self._config = checkpoint, checkpoint.encoder
         self._graph = EncoderGraph(checkpoint, checkpoint.encoder, quantized)
         self.installed_bytes = self._graph.weights_bytes + len(checkpoint.tokenizer)
+        self.unused = {n for n in self._graph.unused if not IRRELEVANT_ENCODER_TENSORS.search(n)}
 
     def run(
         self,

@@ -60,6 +60,9 @@ class VisionImport:
         self.config = read_vision_config(source, family, shape)
         self._graph = VisionGraph(self.config, quantized)
         self.installed_bytes = self._graph.weights_bytes
+        self.used = set(self.config.names.values())
+        self.unused = source.tensors.keys() - self.used if source.kind == "gguf" else set()
+        """An mmproj file may also hold an audio encoder."""
 
     @property
     def paths(self) -> set[Path]:

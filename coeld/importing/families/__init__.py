@@ -30,6 +30,7 @@ from coeld.importing.families import (
 from coeld.importing.families.drawing import Blueprint, build_blueprint
 from coeld.importing.families.family import Family
 from coeld.importing.formats.checkpoint import Checkpoint, Kind
+from coeld.importing.formats.refusals import refuse_other_gguf
 
 FAMILIES: Final[tuple[Family, ...]] = (
     llama.FAMILY,
@@ -73,6 +74,7 @@ def check_family(kind: Kind, config: Mapping[str, Any], source: str) -> Family:
     """Returns the family of a configuration. Raises UnsupportedModel, which lists the known
     ones."""
     if kind == "gguf":
+        refuse_other_gguf(config, source)
         key = "general.architecture"
         known = {each.architecture: each for each in reversed(FAMILIES) if each.architecture}
         if config.get(key) == llama.FAMILY.architecture and config.get("llama.expert_count"):

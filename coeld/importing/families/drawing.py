@@ -53,6 +53,7 @@ ROWS: Final = 4096
 """This many rows of the embedding and the head are read at a time."""
 MULTIMODAL: Final = ("model.language_model.", "model.text_model.")
 """Multimodal Hugging Face folders use these prefixes in place of "model."."""
+LM_HEAD: Final = "lm_head.weight"
 JOINED: Final = "ffn_gate_up_exps."
 """Tensors with this prefix hold both the gate and the up matrices of a layer's experts."""
 IGNORED: Final = (".rotary_emb.inv_freq", ".attn_rot_embd")
@@ -134,7 +135,7 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
     gguf, h, width = settings.gguf, shape.hidden, shape.residual_width
     root = "" if gguf else _root(settings)
     embedding = TensorSource(_embedding(settings), (shape.vocab, h))
-    head = TensorSource("output.weight" if gguf else "lm_head.weight", embedding.shape)
+    head = TensorSource("output.weight" if gguf else LM_HEAD, embedding.shape)
     tied = settings.flag("tie_word_embeddings", "", default=not settings.has(head.name))
     norm = _norm(settings, traits, root + traits.final_norm[0], traits.final_norm[1], width)
     joined = settings.has(f"blk.{shape.dense_layers}.{JOINED}weight")
@@ -385,24 +386,42 @@ def _tensors(blueprint: Blueprint) -> Iterator[tuple[str, tuple[int, ...]]]:
             yield blueprint.prefix(layer) + name, shape
 
 
+def untie_trained_head(blueprint: Blueprint) -> bool:
+    """Untie a checkpoint whose head differs from its embedding, as transformers does, and return
+    whether it did. Merged fine-tunes are often saved so. Reads both tensors. Raises ModelError."""
+    checkpoint, embedding = blueprint.checkpoint, blueprint.embedding
+    if not blueprint.tied or LM_HEAD not in checkpoint.tensors:
+        return False
+    if checkpoint.tensors[LM_HEAD].shape == embedding.shape and all(
+        np.array_equal(rows, checkpoint.read(LM_HEAD, start, start + ROWS))
+        for start, rows in blueprint.rows(embedding)
+    ):
+        return False
+    checkpoint.config = {**checkpoint.config, "tie_word_embeddings": False}
+    return True
+
+
+def other_tensors(blueprint: Blueprint) -> set[str]:
+    """Returns the checkpoint's tensors that are not part of the blueprint's layers and ends."""
+    checkpoint = blueprint.checkpoint
+    known = {name for name, _ in _tensors(blueprint)}
+    known.add(FACTORS if checkpoint.kind == "gguf" else LM_HEAD)  # see untie_trained_head
+    return {name for name in checkpoint.tensors.keys() - known if not name.endswith(IGNORED)}
+
+
 def _check(blueprint: Blueprint, skipped: tuple[str, ...]) -> None:
     """Checks that every needed tensor is there with its shape, and that no other is."""
-    checkpoint, known = blueprint.checkpoint, set()
+    checkpoint = blueprint.checkpoint
     tensors = checkpoint.tensors
     for name, shape in _tensors(blueprint):
-        known.add(name)
         found = tensors[name].shape if name in tensors else "no such tensor"
         if found != shape:
             raise BadModelFile(
                 f"tensor {name!r} of {checkpoint.source}: {found}, expected {shape}. "
                 "The file is incomplete or damaged; get it again."
             )
-    if blueprint.tied:
-        known.add("lm_head.weight")  # some tools write the embedding twice
-    if checkpoint.kind == "gguf":
-        known.add(FACTORS)
-    for name in sorted(tensors.keys() - known):
-        if not name.endswith(IGNORED) and not name.startswith(skipped):
+    for name in sorted(other_tensors(blueprint)):
+        if not name.startswith(skipped):
             raise UnsupportedModel(
                 f"{checkpoint.source} has a tensor {name!r} that models of the family "
                 f"{blueprint.shape.family!r} do not have here: coeld would compute something else."

@@ -64,6 +64,8 @@ class Checkpoint(ABC):
         """Opens the mmproj file beside a GGUF file on the hub."""
         self.files: list[Path] = []
         """Lists all files that an import depends on."""
+        self.neighbours: frozenset[str] = frozenset()
+        """Names the files of its folder or repository. Those of subfolders contain a slash."""
 
     @abstractmethod
     def vocabulary(self, rows: int) -> Vocabulary | None:

@@ -4,6 +4,7 @@ Pre-tokenizers as in llama.cpp, src/llama-vocab.cpp (LLAMA_VOCAB_PRE_TYPE_*).
 """
 
 import re
+from collections.abc import Iterator
 from typing import Any, Final
 
 from coeld.errors import BadModelFile, UnsupportedModel
@@ -172,6 +173,14 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
         chat_template=checked(template, _others(file, tokens), file.source) or None,
         sampling=recommended(sampling | sampling_for(file.source)),
     )
+
+
+def unused_settings(file: Checkpoint) -> Iterator[str]:
+    """Yields the keys that change prompts or sampling in llama.cpp, and are not applied here."""
+    prefixes = "tokenizer.chat_template.", "tokenizer.ggml.add_eos_token", "general.sampling."
+    for key, value in file.config.items():
+        if key.startswith(prefixes) and value and key not in SAMPLING.values():
+            yield key
 
 
 def _others(file: Checkpoint, tokens: list[str]) -> dict[str, str]:

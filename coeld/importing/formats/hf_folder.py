@@ -14,6 +14,9 @@ from coeld.importing.formats.checkpoint import Checkpoint, Kind, unusable
 from coeld.importing.formats.files import LOCAL, Files
 from coeld.importing.formats.folder import CONFIG, Folder, read_config
 from coeld.importing.formats.hf_vocabulary import COMPATIBLE, read_vocabulary
+from coeld.importing.formats.refusals import (
+    MERGE,
+)
 from coeld.importing.formats.safetensors_file import read_header
 from coeld.importing.formats.vocabulary import Vocabulary
 
@@ -26,6 +29,8 @@ TEXTS: Final = (
     "chat_template.jinja",
 )
 """An import depends on these files besides the configuration. Each may be absent."""
+COMPARED: Final = ("added_tokens.json", "chat_template.json", "special_tokens_map.json")
+"""These older files usually repeat what TEXTS say."""
 PROCESSORS: Final = ("preprocessor_config.json", "processor_config.json")
 """Either says how images are scaled."""
 CARD: Final = "README.md"
@@ -50,6 +55,8 @@ class HfFolder(Checkpoint, Folder):
         self.files += [compatible.path(name) for name in TEXTS if compatible.has(name)]
         for name in [WHOLE] if files.exists(folder / WHOLE) else shards(self):
             self._add(self.path(name), read_header(self.path(name), files))
+        if any(".lora_" in name for name in self.tensors):
+            raise UnsupportedModel(f"{self.source} has an unmerged LoRA adapter. {MERGE}")
 
     def _licence(self) -> str:
         """Returns the value of `license:` in the front matter of the model card."""

@@ -8,7 +8,7 @@ Qwen4's own tokenizer is Python code, which is never run. Its folder has the usu
 tokenizer-compat/, and these take precedence.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tokenizers import Tokenizer
@@ -72,6 +72,29 @@ def read_vocabulary(folder: Folder, config: Mapping[str, Any], rows: int) -> Voc
     )
 
 
+def unused_settings(folder: Folder) -> Iterator[str]:
+    """Yields what the tokenizer's other files say beyond, or against, what the import takes."""
+    own = _holder(folder, "tokenizer_config.json").json_if_any("tokenizer_config.json")
+    if isinstance(templates := own.get("chat_template"), list):
+        names = (one.get("name") for one in templates if isinstance(one, dict))
+        yield from (f"chat template {name}" for name in names if name != "default")
+    if _processor_template(folder).strip() not in ("", _chat_template(folder, own).strip()):
+        yield "the template in chat_template.json"
+    if own.get("add_eos_token"):
+        yield "add_eos_token in tokenizer_config.json"
+    special = folder.json_if_any("special_tokens_map.json")
+    for key in special.keys() & {"bos_token", "eos_token"}:
+        if _text(special[key]) != _text(own.get(key)):
+            yield f"{key} in special_tokens_map.json"
+    added = {*folder.json_if_any("added_tokens.json")}
+    if isinstance(decoder := own.get("added_tokens_decoder"), dict):
+        added |= {str(_text(token)) for token in decoder.values()}
+    if added:
+        known = _holder(folder, "tokenizer.json").json_if_any("tokenizer.json").get("added_tokens")
+        for token in added - {_text(token) for token in known or ()}:
+            yield f"added token {token}, which tokenizer.json lacks"
+
+
 def _holder(folder: Folder, name: str) -> Folder:
     """Returns the folder from which this file of the tokenizer is read."""
     inner = folder.subfolder(COMPATIBLE)
@@ -103,7 +126,7 @@ def _add_bos(configured: Any, tokenizer: Tokenizer, bos: int) -> bool:
 
 
 def _chat_template(folder: Folder, config: Mapping[str, Any]) -> str:
-    """Reads the template from its own file, or else from the configuration."""
+    """Reads the template from its own file, the configuration, or else the processor's file."""
     if (holder := _holder(folder, "chat_template.jinja")).has("chat_template.jinja"):
         try:
             return holder.text("chat_template.jinja").decode()
@@ -117,4 +140,9 @@ def _chat_template(folder: Folder, config: Mapping[str, Any]) -> str:
         raise BadModelFile(
             f"the chat_template in tokenizer_config.json of {folder.source} is no text."
         )
-    return found or ""
+    return found or _processor_template(folder)
+
+
+def _processor_template(folder: Folder) -> str:
+    found = folder.json_if_any("chat_template.json").get("chat_template")
+    return found if isinstance(found, str) else ""

@@ -29,6 +29,8 @@ class CatalogueEntry:
     download_bytes: int
     sha256: str = ""
     """Identifies its GGUF file, if the hash is known, should the pinned commit disappear."""
+    fallback_tag: str = ""
+    """An unpinned entry installs this quantization if its repository lacks that of `source`."""
     shape: str = ""
     """Names the file in coeld/planning/shapes with a chat model's dimensions."""
     bits: int = 8

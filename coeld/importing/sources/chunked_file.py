@@ -19,6 +19,7 @@ import msgspec
 from coeld.importing.sources.hub_client import HubFile, Repository
 
 CHUNK_BYTES: Final = 8 << 20
+TAIL_BYTES: Final = 64
 
 
 def chunks_of(offset: int, length: int) -> range:
@@ -38,6 +39,8 @@ class ChunkedFile:
         self._crcs: list[int] = []
         with suppress(FileNotFoundError, msgspec.DecodeError):
             self._crcs = msgspec.json.decode((self.folder / "crcs").read_bytes(), type=list[int])
+        if not self.verified:
+            self.delete([index for index in self.stored() if self._ends_in_zeros(index)])
 
     @property
     def verified(self) -> bool:
@@ -96,6 +99,12 @@ class ChunkedFile:
             self._path(index).unlink(missing_ok=True)
             self._checked.discard(index)
 
+    def _ends_in_zeros(self, index: int) -> bool:
+        """After a power cut, a file can have its size but not its content."""
+        with self._path(index).open("rb") as chunk:
+            chunk.seek(max(0, chunk.seek(0, os.SEEK_END) - TAIL_BYTES))
+            return not any(chunk.read())
+
     def _restore(self, index: int) -> None:
         for _ in range(2):  # the copy on disk, then a fresh one
             self._fetch(*self._gap(index))
@@ -103,6 +112,7 @@ class ChunkedFile:
                 self._checked.add(index)
                 return
             self.delete([index])
+        (self.folder / "crcs").unlink(missing_ok=True)  # the record itself may be damaged
         raise self._repository.corrupt(self._file)
 
     def _gap(self, index: int) -> tuple[int, int]:

@@ -37,6 +37,7 @@ from coeld.importing.formats.folder import CONFIG, TEXT_BYTES_MAX, Folder, read_
 from coeld.importing.formats.gguf import TABLE_FILE, GgufFile
 from coeld.importing.formats.hf_folder import (
     CARD,
+    COMPARED,
     INDEX,
     PROCESSORS,
     TEXTS,
@@ -46,6 +47,7 @@ from coeld.importing.formats.hf_folder import (
     shards,
 )
 from coeld.importing.formats.hf_vocabulary import COMPATIBLE
+from coeld.importing.formats.refusals import refuse_adapter
 from coeld.importing.progress import Progress
 from coeld.importing.sources.catalogue import CatalogueEntry
 from coeld.importing.sources.download import Download
@@ -78,8 +80,11 @@ def open_hub(
             repository = _at_main(entry, reference, session)
         download = Download(repository, staging, progress)
         try:
-            opener = _open_gguf if _is_gguf(repository) else _open_safetensors
-            checkpoint = opener(repository, download)
+            if _is_gguf(repository):
+                checkpoint = _open_gguf(repository, download, entry.fallback_tag if entry else "")
+            else:
+                checkpoint = _open_safetensors(repository, download)
+            checkpoint.neighbours = frozenset(repository.files)
             if not isinstance(checkpoint, EncoderFolder):
                 checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
         except (BadModelFile, UnsupportedModel) as exc:
@@ -124,11 +129,19 @@ def _is_gguf(repository: Repository) -> bool:
     return bool(repository.reference.selector) or only_gguf
 
 
-def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
+def _selected(repository: Repository, fallback_tag: str) -> list[str]:
+    reference = repository.reference
     try:
-        names = select_gguf(repository.reference, repository.files)
+        return select_gguf(reference, repository.files)
     except UnknownModel as exc:
+        if fallback_tag:
+            with suppress(UnknownModel):
+                return select_gguf(replace(reference, selector=fallback_tag), repository.files)
         raise repository.offline or exc from None
+
+
+def _open_gguf(repository: Repository, download: Download, fallback_tag: str) -> Checkpoint:
+    names = _selected(repository, fallback_tag)
     paths = [download.add(repository.files[name]) for name in names]
     tables = [file for name, file in repository.files.items() if TABLE_FILE.search(name)]
     checkpoint = GgufFile(paths[0], download, lambda: map(download.add, tables))
@@ -142,6 +155,7 @@ def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
 
 def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
     folder, title, files = download.folder, repository.title, repository.files
+    refuse_adapter(files, title)
     tokenizers = {"tokenizer.json", f"{COMPATIBLE}/tokenizer.json"}
     complete = CONFIG in files and files.keys() & tokenizers and files.keys() & {WHOLE, INDEX}
     if repository.offline and not complete:
@@ -159,7 +173,7 @@ def _open_safetensors(repository: Repository, download: Download) -> Checkpoint:
         if name not in files:
             raise repository.offline or unusable(title, "model", f"{name[:200]!r} is missing")
         download.add(files[name])
-    for name in (CARD, *TEXTS, *PROCESSORS, *(f"{COMPATIBLE}/{text}" for text in TEXTS)):
+    for name in (CARD, *TEXTS, *COMPARED, *PROCESSORS, *(f"{COMPATIBLE}/{text}" for text in TEXTS)):
         _save(repository, folder, name)
     return (EncoderFolder if embeds else HfFolder)(folder, title, download)
 
@@ -173,9 +187,9 @@ def _check_encoder(repository: Repository, folder: Folder) -> None:
 
 
 def _save(repository: Repository, folder: Path, name: str) -> None:
-    """Fetch a text file, if the repository has it and an earlier run has not."""
+    """Fetch a text file, if the repository has it. An earlier run's copy has no checksum."""
     file, path = repository.files.get(name), folder / name
-    if file is None or (path.exists() and path.stat().st_size == file.size):
+    if file is None:
         return
     if file.size > TEXT_BYTES_MAX:
         raise unusable(repository.title, "model", f"{name} has more than {TEXT_BYTES_MAX} bytes")

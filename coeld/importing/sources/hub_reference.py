@@ -20,7 +20,7 @@ REFERENCE: Final = re.compile(
 PAGE: Final = re.compile(r"([^/]+/[^/]+)/(tree|blob|resolve)/([^/]+)(?:/(.+))?")
 SUFFIX: Final = re.compile(r"(?:-\d{5}-of-\d{5})?\.gguf$", re.IGNORECASE)
 COMPANION: Final = re.compile(
-    r"mmproj|imatrix$|^(?:eagle3|mtp)-|(?:^|/|(?<!no)-)ple(?:[-.]|$)", re.IGNORECASE
+    r"mmproj|imatrix$|(?:^|/)(?:eagle3|mtp|dflash)[-/]|(?:^|/|(?<!no)-)ple(?:[-.]|$)", re.IGNORECASE
 )
 """Matches GGUF files that are not the model: vision projectors, importance matrices, draft
 heads, n-gram tables."""
@@ -90,7 +90,9 @@ def select_gguf(reference: HubReference, paths: Iterable[str]) -> list[str]:
         models.setdefault(SUFFIX.sub("", path), []).append(path)
     stems = [stem for stem in models if not COMPANION.search(stem)] or [*models]
     if reference.selector:
-        found = _matching(stems, reference.selector) or _matching(models, reference.selector)
+        found = _matching(stems, reference.selector)
+        if SUFFIX.search(reference.selector) or COMPANION.search(f"{reference.selector}/"):
+            found = found or _matching(models, reference.selector)
     else:
         found = next(filter(None, (_matching(stems, tag) for tag in DEFAULT_TAGS)), stems)
     if len(found) != 1:

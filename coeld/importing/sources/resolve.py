@@ -47,11 +47,15 @@ def resolve(text: str) -> ModelSource:
     if may_be_ollamas and (manifest := ollama.manifests().get(name)):
         return _from_ollama(manifest)
     if entry:
-        return ModelSource(parse_reference(entry.source), entry.name, entry)
+        return from_catalogue(entry)
     if is_hub_reference(text) or _is_repository(text):
         reference = parse_reference(text)
         return ModelSource(reference, reference.label)
     raise _unknown(text)
+
+
+def from_catalogue(entry: CatalogueEntry) -> ModelSource:
+    return ModelSource(parse_reference(entry.source), entry.name, entry)
 
 
 def _from_ollama(manifest: Path) -> ModelSource:

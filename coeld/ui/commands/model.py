@@ -10,10 +10,9 @@ from typing import Any, Final
 from coeld.agent.alias_file import add_aliases, read_aliases, set_own_defaults
 from coeld.errors import CoeldError, UnknownModel
 from coeld.host.daemon_client import STATUS_S, daemon_status, get_json
-from coeld.importing.install import PARTS
+from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
 from coeld.importing.sources.names import alias_name, find_name, model_name, parse_alias
-from coeld.importing.sources.resolve import resolve
 from coeld.store.damage import installed, needs_repair
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
@@ -93,7 +92,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _add(args: argparse.Namespace) -> int:
     check_precision_arguments(args)
     store = store_of(args)
-    source = resolve(args.model)
+    source = usable_source(args.model, lambda line: print(line, file=sys.stderr))
     start = time.monotonic()
     name = model_name(args.name) if args.name else name_after(source.label)
     as_it_is = source.entry and not (

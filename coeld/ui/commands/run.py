@@ -2,10 +2,11 @@
 
 import argparse
 import os
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,15 +16,11 @@ from coeld.agent.alias_file import read_aliases
 from coeld.errors import BadRequest, ModelError
 from coeld.host.daemon_client import daemon_status
 from coeld.host.memory import default_budget_bytes, read_memory
+from coeld.importing.install import usable_source
 from coeld.importing.install_options import InstallOptions
-from coeld.importing.sources.hub_reference import (
-    SUFFIX,
-    HubReference,
-    is_hub_reference,
-    parse_reference,
-)
 from coeld.importing.sources.names import alias_name, model_name
 from coeld.importing.sources.resolve import ModelSource, resolve
+from coeld.importing.sources.stamps import is_imported_from
 from coeld.settings.config import Config, load
 from coeld.store.encoders import EncoderManifest, Encoders, not_for_chat
 from coeld.store.store import Store, name_after, size_text
@@ -76,16 +73,19 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
     name = alias_name(args.source)
     # The served ones first: a user who may ask the service may not be able to read its store.
     if not args.name and (name in served or name in store.names() or name in _aliases(store)):
+        _warn_if_folder_changed(args.source, name, store)
         return name
     if not args.name and name in Encoders(store).names():
         raise not_for_chat(name)
-    source = resolve(args.source)
+    source = usable_source(args.source, _notify)
     name = model_name(args.name) if args.name else name_after(source.label)
     if name in served and not os.access(store.root, os.R_OK):
+        if not source.entry:
+            _notify(f"using the installed {name}; this user cannot compare it with {args.source}")
         return name
     if name in store.names():
         if not (source.entry and source.entry.name == name):
-            _check_same_source(source, name, store)
+            _check_same_source(source, args.source, name, store)
         return name
     _warn_if_too_large(source, status)
     if name in Encoders(store).names():
@@ -96,23 +96,35 @@ def _installed(args: argparse.Namespace, store: Store, status: Status | None) ->
     return name
 
 
-def _check_same_source(source: ModelSource, name: str, store: Store) -> None:
-    """Two sources can have the same default name. Raises ModelError."""
-    installed_from = store.manifest(name).source
-    wanted, from_hub = source.location, is_hub_reference(installed_from)
-    if isinstance(wanted, HubReference):
-        repository = parse_reference(installed_from).repository if from_hub else ""
-        same = repository.lower() == wanted.repository.lower()
-    else:
-        title = source.title or (wanted.resolve() if wanted.is_dir() else wanted).name
-        newer = wanted.is_file() and wanted.stat().st_mtime_ns > store.installed_ns(name)
-        same = SUFFIX.sub("", title) == SUFFIX.sub("", installed_from) and not newer
-    if not same:
+def _check_same_source(source: ModelSource, text: str, name: str, store: Store) -> None:
+    """A source can change, and two can have the same default name. Raises ModelError."""
+    manifest = store.manifest(name)
+    try:
+        is_same = is_imported_from(store, manifest, source)
+    except OSError as exc:
+        raise ModelError(f"cannot read {exc.filename}: {exc.strerror}.") from exc
+    if not is_same:
         raise ModelError(
-            f"{name!r} is installed already, from another or older source ({installed_from}): use "
-            f"that with `coeld run {name}`, or give this one another --name."
+            f"{name!r} is installed already, from another or older source ({manifest.source}): use "
+            f"that with `coeld run {name}`, replace it with `{_update_command(text, name)}`, or "
+            "give this one another --name."
         )
-    _notify(f"using the installed {name}, from {installed_from}")
+    _notify(f"using the installed {name}, from {manifest.source}")
+
+
+def _warn_if_folder_changed(text: str, name: str, store: Store) -> None:
+    """An installed model's name may also be that of a model's folder in the current directory."""
+    with suppress(ModelError, OSError):
+        is_folder = Path(text, "config.json").exists()
+        if is_folder and not is_imported_from(store, store.manifest(name), resolve(text)):
+            _notify(
+                f"using the installed {name}, which differs from the folder {text}. To replace it: "
+                f"{_update_command(text, name)}"
+            )
+
+
+def _update_command(text: str, name: str) -> str:
+    return f"coeld model add {shlex.quote(text)} --name {name} --update"
 
 
 def _warn_if_too_large(source: ModelSource, status: Status | None) -> None:

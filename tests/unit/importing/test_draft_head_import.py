@@ -58,3 +58,10 @@ def test_a_model_with_a_damaged_head_is_installed_without_it(tmp_path, capsys, m
     )
     assert store.manifest("m").draft_head is None
     assert "without its draft head" in capsys.readouterr().err
+
+
+def test_a_head_takes_the_block_size_of_the_trunk_if_it_has_none(tmp_path) -> None:
+    checkpoint, key = converted("qwen4_moe"), "qwen4exp.attention.compress_ratios"
+    checkpoint.config[key] = [4] * (len(checkpoint.config[key]) - 1) + [0]
+    assert add(store := Store(tmp_path / "s"), write_gguf(tmp_path / "m.gguf", checkpoint)) == 0
+    assert store.manifest("m").draft_head

@@ -116,6 +116,8 @@ class Management:
                 sent = stages
                 quiet_s += PROGRESS_S
                 await wait_at_most(installation.ended, PROGRESS_S)
+        for notice in installation.notices:
+            yield json_line({"status": notice})
         yield json_line({"error": str(installation.error)}) if installation.error else SUCCESS
 
     async def _copy(self, request: Request) -> Response:

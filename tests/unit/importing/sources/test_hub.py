@@ -34,6 +34,7 @@ from lab.daemons import driver
 from lab.daemons.agents import running
 from lab.daemons.hub_server import COMMIT, TOKEN, Hub, running_hub
 from lab.models.memory_checkpoint import gguf_spelling
+from lab.models.rewriting import rewrite, tensors_in
 from lab.models.tiny_checkpoints import write_folder
 from lab.models.tiny_files import write_gguf
 from lab.models.tiny_gguf import write_tiny_llama
@@ -203,8 +204,8 @@ def test_nothing_of_a_bad_download_is_reused(hub, store, expected, fault, kind, 
     assert add(store, SOURCE).blobs() == expected
 
 
-def interrupt_import(store: Store, *words: str) -> None:
-    blobs = iter(range(30))
+def interrupt_import(store: Store, *words: str, after: int = 30) -> None:
+    blobs = iter(range(after))
 
     def count() -> None:
         if next(blobs, None) is None:
@@ -230,6 +231,35 @@ def test_freed_and_damaged_chunks_are_fetched_again(hub, store, gguf, expected) 
     assert add(store, SOURCE).blobs() == expected
     assert 0 < hub.weight_bytes() < gguf.stat().st_size / 2
     assert_clean(store)
+
+
+@pytest.mark.parametrize("source", ["hf:tiny/mixtral", SOURCE])
+def test_an_import_resumes_after_all_its_files_were_zeroed(store, tmp_path, source) -> None:
+    interrupt_import(store, source, after=8)
+    for path in filter(Path.is_file, store.partial.rglob("*")):
+        path.write_bytes(bytes(path.stat().st_size))
+    assert add(store, source).hash == add(Store(tmp_path / "whole"), source).hash
+    assert_clean(store)
+
+
+def test_a_fine_tune_on_the_hub_is_treated_as_a_local_one(hub, store, tmp_path, capsys) -> None:
+    tuned = hub.repositories["tiny/tuned"] = write_folder(tmp_path / "tuned", "llama")
+    tensors = tensors_in(tuned)
+    rewrite(tuned, tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"] * 2})
+    (tuned / "adapter_config.json").write_text("{}")
+    with pytest.raises(UnsupportedModel, match="LoRA"):
+        add(store, "tiny/tuned")
+    (tuned / "adapter_config.json").rename(tuned / "steering.json")
+    assert not add(store, "tiny/tuned").tied
+    assert "steering.json" in capsys.readouterr().err
+
+
+def test_an_entry_whose_tag_only_a_draft_head_has_takes_its_fallback(hub, store, gguf, tmp_path):
+    folder = hub.repositories["unsloth/Qwen4-35B-A3B-GGUF"] = tmp_path / "repository"
+    (folder / "MTP").mkdir(parents=True)
+    (folder / "MTP/mtp-m-Q4_K_M.gguf").write_bytes(b"a draft head")
+    shutil.copy(gguf, folder / "m-UD-IQ4_XS.gguf")
+    assert add(store, "qwen4-35b-a3b").source.endswith("m-UD-IQ4_XS.gguf")
 
 
 def test_the_download_shrinks_as_the_model_grows(store, gguf, monkeypatch) -> None:

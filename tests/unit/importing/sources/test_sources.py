@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 
 from coeld.errors import BadModelFile, ModelError, UnknownModel, UnsupportedModel
+from coeld.importing.install import usable_source
 from coeld.importing.sources.hub_reference import HubReference, select_gguf
 from coeld.importing.sources.resolve import resolve
 from coeld.store.store import Store, name_after
 from coeld.ui.cli import main
+from lab.models.tiny_gguf import write_tiny_llama
 
 PAGE = "https://huggingface.co/Org/M-GGUF"
 LIBRARY = "manifests/registry.ollama.ai/library"
@@ -79,6 +81,10 @@ def test_an_existing_folder_is_not_taken_for_a_repository() -> None:
     [
         ("", "m-Q4_K_M", "m-Q8_0 m-UD-Q4_K_M"),
         ("", "m-IQ3_S", "mmproj-Q8_0 m-imatrix"),
+        ("Q4_K_M", "UD-Q4_K_M/m-UD-Q4_K_M", "MTP/mtp-m-Q4_K_M MTP/m-shared-Q4_K_M"),
+        ("", "m-UD-IQ4_XS", "MTP/mtp-m-Q4_K_M MTP/m-shared-Q4_K_M"),
+        ("Q8_0", "m-MTP-Q8_0", "dflash-m-Q8_0"),
+        ("mtp-m-Q8_0", "MTP/mtp-m-Q8_0", "m-Q8_0"),
         ("q2_k", "m.Q2_K", "m.Q2_K_L m-UD-Q2_K_XL"),
         ("F16", "m-f16", "m-BF16 mmproj-F16"),
         ("Q4_K_XL", "m-UD-Q4_K_XL", "m-Q4_K_M"),
@@ -164,3 +170,15 @@ def test_an_import_from_ollama_keeps_its_modelfile_or_says_what_is_lost(ollama, 
     assert json.loads(capsys.readouterr().out)["defaults"] == [
         {"name": "biscuit", "system": "Your name is Biscuit.", "temperature": 0.2, "stop": ["END"]}
     ]
+
+
+@pytest.mark.parametrize("dialect", [{"architecture": "gptoss"}, {"pre": "unheard-of"}])
+def test_the_catalogue_replaces_a_file_in_ollamas_own_dialect(ollama, tiny_gguf, dialect) -> None:
+    refused, lines = write_tiny_llama(Path("m.gguf"), **dialect), []
+    pull(ollama, f"{LIBRARY}/gpt-oss/20b", model=refused.read_bytes())
+    pull(ollama, f"{LIBRARY}/llama3.2/3b", model=tiny_gguf.read_bytes())
+    assert usable_source("llama3.2:3b", lines.append).from_ollama
+    assert usable_source("gpt-oss:20b", lines.append).entry.name == "gpt-oss-20b"
+    assert all(value in line for value, line in zip(dialect.values(), lines, strict=True))
+    with pytest.raises(UnsupportedModel, match="coeld model add gpt-oss-20b"):
+        usable_source("ollama:gpt-oss:20b", lines.append)
