@@ -104,6 +104,9 @@ def test_all_four_protocols_and_the_terminal_show_the_model_the_same(
         found = llama.generate("seeing", "What?", images=[IMAGES[0]], options=options)
         assert (found.response, found.prompt_eval_count) == expected
         assert 3 not in found.context, "the image's placeholder"
+        later = {"model": "seeing", "prompt": "And?", "context": found.context, "stream": False}
+        reply = device.request("POST", "/api/generate", later | {"options": options})[-1]
+        assert reply["x_coeld"]["omitted_attachments"] == 1
         assert ["vision" in llama.show(name).capabilities for name in ("seeing", "blind")] == [1, 0]
     inputs = {one.id: one.architecture["input_modalities"] for one in client.models.list()}
     assert inputs == {"seeing": ["text", "image"], "blind": ["text"]}

@@ -170,3 +170,12 @@ def test_a_streamed_response_reports_an_overflow_as_an_event(client: openai.Open
     assert (last.type, last.response.error.code) == ("response.failed", "context_length_exceeded")
     with pytest.raises(openai.BadRequestError, match="context_length_exceeded"):
         client.responses.create(model=MODEL, input="word " * 600)
+
+
+def test_a_stored_response_is_retrieved_and_deleted(client: Any) -> None:
+    made = client.responses.create(model=MODEL, input="Say hi.", max_output_tokens=2, top_p=0.5)
+    assert (made.temperature, made.top_p) == (0.8, 0.5)
+    assert client.responses.retrieve(made.id) == made
+    client.responses.delete(made.id)
+    with pytest.raises(openai.NotFoundError, match="not stored here"):
+        client.responses.retrieve(made.id)

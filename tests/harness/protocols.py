@@ -1,8 +1,10 @@
-"""Writes one conversation in each of the four protocols, as their clients do."""
+"""Draws conversations, and writes them in each of the four protocols, as their clients do."""
 
 import json
 from base64 import b64encode
 from dataclasses import dataclass, field
+from itertools import count
+from random import Random
 from typing import Any
 
 from coeld.agent.api.anthropic.answer import Messages
@@ -38,6 +40,35 @@ class Turn:
 
     def text_parts(self, kind: str = "text") -> list[Json]:
         return [{"type": kind, "text": text} for text in self.texts]
+
+
+def random_conversation(random: Random, images=()) -> tuple[list[Turn], list[dict]]:
+    """Return turns and tools. Each text is a word such as q7q that occurs once."""
+    unique = (f"q{number}q" for number in count())
+
+    def texts(least: int = 1) -> list[str]:
+        return [next(unique) for _ in range(random.randint(least, 3))]
+
+    def with_images(role: str, **fields) -> Turn:
+        return Turn(role, texts(), [one for one in images if random.random() < 0.2], **fields)
+
+    schema = {"type": "object", "properties": {"x": {"type": "string"}}}
+    tools = [
+        {"name": f"f{n}", "description": "Acts.", "parameters": schema}
+        for n in range(random.randrange(3))
+    ]
+    turns = [Turn("system", texts()) for _ in range(random.randrange(3))]
+    for left in reversed(range(random.randint(1, 3))):
+        turns += [with_images("user") for _ in range(random.choice([1, 1, 2]))]
+        while tools and random.random() < 0.5:
+            calls = [(f"id{x[1:-1]}", random.choice(tools)["name"], {"x": x}) for x in texts()]
+            turns.append(Turn("assistant", texts(0), thoughts=texts(0), calls=calls))
+            turns += [with_images("tool", call_id=c[0]) for c in random.sample(calls, len(calls))]
+        if left:
+            answers = range(random.choice([0, 1, 1, 2]))
+            turns += [Turn("assistant", texts(), thoughts=texts(0)) for _ in answers]
+            turns += [Turn("system", texts())] * (random.random() < 0.2)
+    return turns, tools
 
 
 def exchange_of(protocol: str, body: Json) -> Exchange:

@@ -50,6 +50,17 @@ def test_min_p_keeps_what_is_likely_enough_beside_the_likeliest(seed: int, top_k
     assert len(drawn) > len(allowed) / 2
 
 
+@pytest.mark.parametrize("cutoff", [{"min_p": 0.1}, {"top_p": 0.93}, {"min_p": 0.1, "top_k": 6}])
+def test_with_temperature_last_the_filters_see_the_models_own_probabilities(cutoff) -> None:
+    logits = -np.arange(8, dtype=np.float32)
+    assert draws(logits, Sampling(2.0, seed=1, **cutoff), 300) == {0, 1, 2, 3, 4}
+    sampling = Sampling(2.0, seed=1, temperature_last=True, **cutoff)
+    generator = sampling.generator()
+    counts = np.bincount([choose(logits, sampling, generator) for _ in range(1000)])
+    weights = np.exp(logits[:3] / 2)
+    assert counts / 1000 == pytest.approx(weights / weights.sum(), abs=0.05)
+
+
 def test_draws_follow_the_softmax_at_the_given_temperature() -> None:
     logits = np.array([0.0, 1.0, 2.0], np.float32)
     sampling = Sampling(temperature=2.0, seed=1)

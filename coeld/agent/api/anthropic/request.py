@@ -201,9 +201,11 @@ def _tag_hosted_blocks(messages: Any) -> None:
 
 def _chat_fields(body: MessagesBody) -> dict[str, Any]:
     choice, output = body.tool_choice, body.output_config.format or body.output_format
+    messages = [*_messages(body)]
+    prefilled = bool(messages) and messages[-1]["role"] == body.messages[-1].role == "assistant"
     return {
-        "messages": [*_messages(body)],
-        "continue_final_message": body.messages[-1].role == "assistant",
+        "messages": messages,
+        "continue_final_message": prefilled,
         **({"stop": body.stop_sequences} if body.stop_sequences else {}),
         "tools": [*map(_function, _available_tools(body))],
         "tool_choice": {"name": choice.name} if choice.type == "tool" else choice.type,

@@ -115,7 +115,10 @@ class Ollama(Exchange):
             common |= {"logprobs": body.logprobs, "top_logprobs": body.top_logprobs}
         else:
             common["truncate"] = body.truncate or None
-            common["logprobs"] = body.top_logprobs if body.logprobs else None
+            if body.logprobs:
+                common["logprobs"] = body.top_logprobs
+            elif body.top_logprobs:
+                self._ignored.append("top_logprobs")
         self.parsed = parse(kind, common | source | _sampling(body), self._ignored)
         self._amend(context_tokens=tokens, shift=body.shift)
 
@@ -180,6 +183,8 @@ class OllamaGenerate(Ollama):
                     other = "raw" if params.raw else "suffix"
                     text = f"{name} cannot be combined with {other}: leave one out."
                     raise BadRequest(text, name)
+            if params.raw and params.suffix:
+                self._ignored.append("raw")
             self._parse(params, "text", {"prompt": params.prompt, "suffix": params.suffix})
             return
         first = [{"role": "system", "content": params.system}] if params.system else []

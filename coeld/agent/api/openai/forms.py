@@ -119,6 +119,11 @@ class ToolFields(Struct, kw_only=True):
     think: Effort | bool | None = None
     enable_thinking: bool | None = None
 
+    def unused(self) -> list[str]:
+        """Return the fields that have no effect: `tools` and `functions` each have their own."""
+        fields = ("tool_choice", "parallel_tool_calls") if self.functions else ("function_call",)
+        return [field for field in fields if getattr(self, field) not in ("auto", None, False)]
+
 
 def form_of(params: FormatFields, loads: Callable[[str], Any]) -> OutputFormat | None:
     """`loads` parses a schema that is given as a string. Raises BadRequest."""

@@ -180,7 +180,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
         if tool_fields := {name: value[name] for name in value if name in TOOL_FIELDS}:
             tools = typed(tool_fields, ToolFields)
             sources[0] |= tools_of(tools)
-            ignored += undeclared(tool_fields, tools)
+            ignored += [*undeclared(tool_fields, tools), *tools.unused()]
     reported = report(ignored)
     form = form_of(params, loads) if value.keys() & FORMAT_FIELDS else None
     if params.n * len(sources) > ANSWERS_MAX:
@@ -228,6 +228,8 @@ def _without_effect(params: ChatBody | CompletionBody, given: dict[str, Any]) ->
     }
     if isinstance(params, ChatBody):
         unused["top_logprobs"] = params.top_logprobs and not params.logprobs
+        if params.messages[-1].role != "assistant":
+            unused["continue_final_message"] = params.continue_final_message
         yield from (f"messages[].{name}" for turn in params.messages for name in turn.unused())
     elif params.echo and params.logprobs is not None:
         unused["x_coeld.kl_budget"] = params.x_coeld.kl_budget

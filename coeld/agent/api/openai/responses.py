@@ -41,7 +41,7 @@ HOSTED_ITEMS: Final = (
 )
 """OpenAI's servers add these to a conversation that began there."""
 ITEM_FIELDS: Final = frozenset((
-    "role", "content", "summary", "call_id", "name", "namespace", "output", "tools",
+    "role", "content", "call_id", "name", "namespace", "output", "tools",
     *CLIENT_CALLS.values(),
 ))  # fmt: skip
 LOGPROBS: Final = "message.output_text.logprobs"
@@ -121,7 +121,10 @@ def _ignored(
     if {*body.include} - {LOGPROBS}:
         yield "include"
     for item in items:
-        yield from others(item, ITEM_FIELDS, "input[].")
+        if item.get("type") == "reasoning":
+            yield from undeclared(item, typed(item, Thought), path="input[].")
+        else:
+            yield from others(item, ITEM_FIELDS, "input[].")
 
 
 def _echoed(body: ResponsesBody, ask: GenerationRequest) -> dict[str, Any]:

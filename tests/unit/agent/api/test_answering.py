@@ -16,6 +16,7 @@ from coeld.agent.api.ollama import chat as ollama
 from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.errors import ContextTooLong, EngineGone
+from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent, PromptProgress, TextDelta
 
@@ -30,6 +31,9 @@ class Models:
 
     async def find_chat(self, name: str) -> Installed:
         return Installed(name, Release(1, "5e" * 32))
+
+    def defaults(self, *_: Any) -> Defaults:
+        return Defaults()
 
     async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
         for one in self._says:

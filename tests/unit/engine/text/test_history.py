@@ -77,6 +77,31 @@ def test_text_before_a_call_stays_before_its_result(family) -> None:
     assert prompt.index("Let me see.") < prompt.index("<|tool_call>") < prompt.index("sum 1")
 
 
+def test_text_before_a_call_moves_to_the_answer_if_the_template_omits_it(family) -> None:
+    source = turns(ALL_CALLS).replace("m.content", "m.content if not m.tool_calls")
+    text = with_template(family("llama"), source)
+    calling = user("Add."), assistant("Wait.", 1), result(1)
+    done = scripted(text, GenerationRequest(messages=calling), "3").done
+    assert done["ignored_fields"] == ("messages[].content",)
+    for answer, shown in ((assistant("3"),), "Wait.\n\n3"), ((), "Wait."):
+        ask = GenerationRequest(messages=(*calling, *answer, user("Go on.")))
+        assert f"sum 1<assistant>{shown}<user>" in prompt_of(text, ask)
+        assert scripted(text, ask, "4").done["ignored_fields"] == ()
+
+
+def test_messages_are_joined_where_roles_must_alternate(family) -> None:
+    check = "{{ raise_exception('no') if loop.previtem and loop.previtem.role == m.role }}"
+    ask = GenerationRequest(messages=(*map(user, "ab"), *map(assistant, "cd"), user("e")))
+    prompt = prompt_of(with_template(family("mistral"), turns(check)), ask)
+    assert prompt == "<user>a\n\nb<assistant>c\n\nd<user>e<assistant>"
+
+
+def test_a_template_that_prints_only_the_last_system_message_gets_all(family) -> None:
+    source = "{{ (messages | selectattr('role', 'eq', 'system') | list | last).content }}"
+    ask = GenerationRequest(messages=(system("a"), system("b"), user("c")))
+    assert prompt_of(with_template(family("qwen"), source), ask) == "a\n\nb"
+
+
 def test_a_tool_round_needs_no_user_message(family) -> None:
     messages = system("Add."), assistant("", 1), result(1)
     assert "sum 1" in prompt_of(
@@ -209,6 +234,21 @@ def test_truncation_drops_the_oldest_turns_and_rarely_moves_the_cut(family) -> N
     assert 1 < len(set(dropped)) < sum(map(bool, dropped)) / 3
     with pytest.raises(ContextTooLong):
         prompt_for(text, GenerationRequest(messages=(*messages,)), SMALL)
+
+
+def test_truncating_ahead_leaves_room_for_answers_and_keeps_the_prefix_for_turns(family) -> None:
+    text, messages, cuts = family("smollm2"), [], 0
+    ask = GenerationRequest(truncate=True, truncate_ahead=True)
+    for turn in range(40):
+        messages.append(user(f"Question {turn}?"))
+        prompt = prompt_for(text, replace(ask, messages=(*messages,)), SMALL)
+        assert len(prompt.tokens) <= (384 if prompt.dropped_messages else 768)
+        cuts += prompt.dropped_messages > 0
+        messages = [*messages[prompt.dropped_messages :], assistant("word " * 60)]
+    assert 0 < cuts <= 6
+    long_turn = user("word " * 650), assistant("Read."), user("And?")
+    prompt = prompt_for(text, replace(ask, messages=(*messages, *long_turn)), SMALL)
+    assert prompt.dropped_messages == len(messages)
 
 
 def test_a_clients_own_limit_drops_old_turns_or_refuses_and_may_end_the_answer(family) -> None:

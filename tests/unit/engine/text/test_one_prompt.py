@@ -1,7 +1,6 @@
 """A conversation gives the same prompt in every protocol, with all its texts apart."""
 
 import re
-from itertools import count
 from random import Random
 
 import pytest
@@ -12,38 +11,9 @@ from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.models.tiny_vision import IMAGES, write_seeing
 from tests.harness.chat_models import CONTEXT, NAMES
-from tests.harness.protocols import BODIES, Turn, exchange_of
+from tests.harness.protocols import BODIES, exchange_of, random_conversation
 
 WORD = re.compile(r"q\d+q")
-
-
-def random_conversation(random: Random, images=()) -> tuple[list[Turn], list[dict]]:
-    """Return turns and tools. Each text is a WORD that occurs once."""
-    unique = (f"q{number}q" for number in count())
-
-    def texts(least: int = 1) -> list[str]:
-        return [next(unique) for _ in range(random.randint(least, 3))]
-
-    def with_images(role: str, **fields) -> Turn:
-        return Turn(role, texts(), [one for one in images if random.random() < 0.2], **fields)
-
-    schema = {"type": "object", "properties": {"x": {"type": "string"}}}
-    tools = [
-        {"name": f"f{n}", "description": "Acts.", "parameters": schema}
-        for n in range(random.randrange(3))
-    ]
-    turns = [Turn("system", texts()) for _ in range(random.randrange(3))]
-    for left in reversed(range(random.randint(1, 3))):
-        turns += [with_images("user") for _ in range(random.choice([1, 1, 2]))]
-        while tools and random.random() < 0.5:
-            calls = [(f"id{x[1:-1]}", random.choice(tools)["name"], {"x": x}) for x in texts()]
-            turns.append(Turn("assistant", texts(0), thoughts=texts(0), calls=calls))
-            turns += [with_images("tool", call_id=c[0]) for c in random.sample(calls, len(calls))]
-        if left:
-            answers = range(random.choice([0, 1, 1, 2]))
-            turns += [Turn("assistant", texts(), thoughts=texts(0)) for _ in answers]
-            turns += [Turn("system", texts())] * (random.random() < 0.2)
-    return turns, tools
 
 
 def check(text: ModelText, seed: int, images=()) -> None:

@@ -21,6 +21,7 @@ from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.server import body_budget, sockets
 from coeld.agent.api.server.body_budget import Budget
 from coeld.errors import CoeldError, Overloaded
+from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent
 
@@ -87,6 +88,9 @@ class Models:
 
     async def find_chat(self, _: str) -> Installed:
         return Installed("tiny", Release(1, "5e" * 32), can_see=True)
+
+    def defaults(self, *_: Any) -> Defaults:
+        return Defaults()
 
     async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
         yield Admitted(1)
