@@ -45,6 +45,7 @@ VOCABULARY = (
     "layout",
     "shares",
     "demand",
+    "shared_table",
     "defaults",
     "pruning",
     "context",

@@ -1,4 +1,4 @@
-"""Reads and writes the store's `aliases.json`, this device's copy of the swarm's aliases.
+"""Reads and writes the store's `aliases.json`, which holds the aliases of the shared table.
 
 Commands and the daemon both change it. They lock the store's folder for that, and not the store,
 whose lock an import holds for hours.
@@ -7,12 +7,13 @@ whose lock an import holds for hours.
 import fcntl
 import os
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
 
+from coeld import state_files
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
 from coeld.store.store import Store
@@ -29,13 +30,22 @@ class _Stored(Struct):
     """Version 2 adds defaults and labels."""
 
 
+class _DamagedAliases(BadModelFile):
+    """Nothing is lost if this file is replaced."""
+
+
 def read_aliases(store: Store) -> Aliases:
     """Raises ModelError."""
     path = store.root / FILE
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Stored).aliases
+        return msgspec.json.decode(state_files.read(path), type=_Stored).aliases
     except (FileNotFoundError, NotADirectoryError):
         return ()
+    except state_files.DamagedFile as exc:
+        raise _DamagedAliases(
+            f"{path} is damaged. The daemon restores it if another device has the aliases; "
+            "otherwise delete it."
+        ) from exc
     except OSError as exc:
         raise ModelError(f"cannot read {path}: {exc.strerror}. Check its permissions.") from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
@@ -54,11 +64,9 @@ def add_aliases(store: Store, entries: Iterable[Alias]) -> None:
             folder = os.open(store.root, os.O_RDONLY)
             stack.callback(os.close, folder)
             fcntl.flock(folder, fcntl.LOCK_EX)
-            data = msgspec.json.encode(_Stored(merged(read_aliases(store), entries)))
-            with folders.replacing(path, store.root) as file:
-                file.write(data + b"\n")
-                os.fchmod(file.fileno(), 0o644)
-            os.fsync(folder)
+            with suppress(_DamagedAliases):
+                entries = (*read_aliases(store), *entries)
+            state_files.write(path, msgspec.json.encode(_Stored(merged(entries))), 0o644)
         folders.hand_over(store.root)
     except OSError as exc:
         raise ModelError(

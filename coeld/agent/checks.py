@@ -166,7 +166,7 @@ def network(status: dict[str, Any]) -> Iterator[Check]:
         )
         yield Check("address", f"{host} is not an address of this device now", advice)
     members = {each["node"] for each in reach.get("members", ())}
-    # If a member has another key, the verdict says which of the two has to join again.
+    # If a member has another key, the verdict says what to do.
     paths = (p for p in reach.get("paths", ()) if not (has_other_key(p) and p["node"] in members))
     yield from _paths(paths, status["node"]["members"])
     covered = {each["address"] for path in reach.get("paths", ()) for each in path["tried"]}
@@ -176,7 +176,8 @@ def network(status: dict[str, Any]) -> Iterator[Check]:
             continue
         if link.get("trouble") and (alone or link["external"]):
             yield Check(what, f"{link['host']}:{link['port']} cannot be used", link["trouble"])
-    if alone and not any(map(has_other_key, reach.get("paths", ()))):
+    is_locked_out = reach.get("excluded_by") or any(map(has_other_key, reach.get("paths", ())))
+    if alone and not is_locked_out:
         yield from _other_swarms(bus.get("apart", ()), reach.get("encrypted", False))
         if advice := reach.get("advice") if not reach.get("token_trouble") else "":
             yield Check("network", advice)
@@ -184,7 +185,8 @@ def network(status: dict[str, Any]) -> Iterator[Check]:
 
 def _other_swarms(apart: Iterable[dict[str, str]], has_key: bool) -> Iterator[Check]:
     how = (
-        "To add it to this one: `coeld invite` here, then `coeld leave` and `coeld join CODE` there"
+        "To add it to this one, unless you have removed it: `coeld invite` here, "
+        "then `coeld leave` and `coeld join CODE` there"
         if has_key
         else "To work with it: `coeld invite` there and `coeld join CODE` here; without keys, the "
         "same swarm.name"

@@ -22,7 +22,7 @@ from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import running_imports
 from coeld.store.store import Store
-from coeld.swarm.events import Event, ModelDeleted, StoreListed
+from coeld.swarm.events import Event, StoreListed
 from coeld.swarm.update.residency import sized
 from coeld.wire.demand import Alias, Aliases, Installed, Release
 
@@ -59,6 +59,10 @@ class Library:
 
     def delete(self, name: str) -> None:
         self._to_delete.add(name)
+        self.wake()
+
+    def wake(self) -> None:
+        """Make `run` scan now."""
         self._woken.set()
 
     async def run(self, after_scan: Callable[[], Awaitable[None]]) -> None:
@@ -133,7 +137,7 @@ class Library:
             return read_aliases(self._store)
         except CoeldError as exc:
             self.warn_once("aliases cannot be read", exc)
-            return self.listed.aliases
+            return ()
 
     def _default(self, names: Iterable[str], aliases: Aliases) -> str:
         """Choose model.name, or else the first chat model installed, preferring intact ones."""
@@ -178,7 +182,7 @@ class Library:
         return found
 
     async def _delete(self, name: str) -> None:
-        """Delete a model. It is tried again if another process holds the store's lock."""
+        """Delete a model. After a failure, or while the store is locked, each scan tries again."""
         store = Store(self.root)
         try:
             owner = store if store.changed(name) else Encoders(store)
@@ -189,10 +193,9 @@ class Library:
                 return
             if name in self._installed_ns():  # else a daemon that shares the store was first
                 self.not_deleted[name] = str(exc)
-                log.error("%s cannot be removed: %s", name, exc)
+                self.warn_once(f"{name} cannot be removed", exc)
+                return
         self._to_delete.discard(name)
-        await self.scan()
-        self._emit(ModelDeleted(name))
 
 
 def _embedding_model(manifest: EncoderManifest) -> Installed:

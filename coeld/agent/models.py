@@ -15,6 +15,7 @@ from coeld.agent.embeddings import Embeddings
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient
+from coeld.agent.replica import Replica
 from coeld.agent.verdict import UNLOADED
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import (
@@ -25,6 +26,7 @@ from coeld.errors import (
     UnknownModel,
 )
 from coeld.host.memory import read_memory
+from coeld.ids import NodeId
 from coeld.importing.sources.names import alias_name, find_name
 from coeld.importing.sources.names import model_name as model_name
 from coeld.settings.config import Config
@@ -32,15 +34,18 @@ from coeld.sizing.context import context_tokens
 from coeld.store.encoders import not_for_chat
 from coeld.swarm.events import (
     Event,
-    RemovalRequested,
+    SharedTableChanged,
 )
 from coeld.swarm.node import Node
-from coeld.swarm.update.aliases import defaults_of, merged, next_entry, targets
+from coeld.swarm.update.aliases import defaults_of, next_entry, targets
 from coeld.swarm.update.conflicts import conflicts, loses_name
+from coeld.swarm.update.deletions import is_deleted, pending_deletions, with_deletion, with_done
 from coeld.swarm.update.installs import pending
+from coeld.swarm.update.replication import with_rows
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import Aliases, Installed
 from coeld.wire.records import DeviceRecord
+from coeld.wire.shared_table import SharedTable
 
 REMOVE_S: Final = 5.0
 """A removal is awaited this long. It continues afterwards if answers still use the model."""
@@ -56,6 +61,7 @@ class Models:
         node: Node,
         transfers: Transfers,
         config: Config,
+        replica: Replica,
         emit: Callable[[Event], None],
     ) -> None:
         self._engine, self._node, self._transfers = engine, node, transfers
@@ -67,12 +73,22 @@ class Models:
         self._memory_bytes = read_memory().total_bytes
         self._holders: dict[str, tuple[Installed, DeviceRecord]] = {}
         """This maps each name to a device that has it, or to the last one that had it."""
+        self._replica = replica
+        self._merged_aliases: Aliases = ()
+        """The store had these aliases when they last entered the shared table."""
+        replica.on_change = self._table_changed
+        self._table_changed()
 
     async def run(self) -> None:
         """Watch the store until cancelled."""
         await self.library.run(self._after_scan)
 
+    def _table_changed(self) -> None:
+        self._emit(SharedTableChanged(self._replica.digest, pending_deletions(self._replica.table)))
+        self.library.wake()
+
     async def _after_scan(self) -> None:
+        self._confirm_deletions()
         self._engine.embeddings.expire(self._residency.models)
         present = self._node.perception.present()
         self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
@@ -92,7 +108,9 @@ class Models:
         return {
             name: (model, holder)
             for name, (model, holder) in self._holders.items()
-            if name in unserved and holder.origin not in present
+            if name in unserved
+            and holder.origin not in present
+            and not is_deleted(self._residency.table.pending_deletions, holder.origin, model)
         }
 
     # Names and aliases
@@ -122,8 +140,11 @@ class Models:
         )
 
     def _alias_entries(self) -> Aliases:
-        others = self._node.perception.present()[1:]
-        return merged(self.library.listed.aliases, *{record.aliases for record in others})
+        """Return the shared table's aliases, after adding those that commands have stored."""
+        if (stored := self.library.listed.aliases) != self._merged_aliases:
+            self._merged_aliases = stored
+            self._replica.accept(with_rows(self._replica.table, SharedTable(aliases=stored)))
+        return self._replica.table.aliases
 
     async def set_alias(
         self, name: str, target: str, defaults: Defaults = NO_DEFAULTS, label: str = ""
@@ -131,6 +152,7 @@ class Models:
         """Set an alias in the whole swarm; an empty target removes it. Raises CoeldError."""
         entry = next_entry(self._alias_entries(), name, target, defaults, label)
         await self.library.add_aliases([entry])
+        self.library.wake()
 
     def installed(self) -> list[Installed]:
         """List the default first, then chat models, embedding models and rerankers."""
@@ -320,10 +342,18 @@ class Models:
     # Removal
 
     async def remove(self, name: str) -> None:
-        """Remove it from all present devices. Raises ModelError if this one cannot delete it."""
+        """Remove it from all members. Raises ModelError if this one cannot delete it."""
         self.library.not_deleted.pop(name, None)
+        copies = {
+            *self.installed(),
+            *(m for r in self._node.perception.present() for m in r.installed),
+        }
+        table, members = self._replica.table, self._members()
+        for model in copies:
+            if model.name == name:
+                table = with_deletion(table, model, members)
         self._holders.pop(name, None)
-        self._emit(RemovalRequested(name))
+        self._replica.accept(table)  # a full disk must not prevent what frees it
         until_s = time.monotonic() + REMOVE_S
         while self._lingers(name) and time.monotonic() < until_s:  # noqa: ASYNC110 - by gossip
             await asyncio.sleep(REMOVE_POLL_S)
@@ -332,12 +362,39 @@ class Models:
         if defaults_of(self._alias_entries(), name, name):
             await self.set_alias(name, "")
 
+    def being_removed(self, name: str) -> bool:
+        return self._node.node_id in self._deleting(name)
+
+    def _members(self) -> set[NodeId]:
+        """A swarm without a key knows only the devices that gossip remembers."""
+        perception = self._node.perception
+        running = {record.origin for record in perception.present()}
+        if self._replica.key is None:
+            return running.union(perception.membership.members)
+        return running.union(row.id for row in self._replica.table.members if not row.left)
+
+    def _deleting(self, name: str) -> set[NodeId]:
+        """Return the devices that have yet to delete the model."""
+        rows = self._replica.table.deletions
+        return {row.device for row in rows if row.name == name and not row.done}
+
     def _lingers(self, name: str) -> bool:
+        """Return whether a running device lists the model, or is about to delete it. That can take
+        long while answers use it."""
         if name in self.library.not_deleted:
             return False
-        deleting = name in self._residency.to_delete and name not in self._residency.residents
-        announced = name in self._node.perception.me.removing
-        return name in self._residency.models or deleting or announced
+        present = self._node.perception.present()
+        if any(model.name == name for record in present for model in record.installed):
+            return True
+        is_answering = any(
+            name in record.in_use and record.table_digest == self._replica.digest
+            for record in present
+        )
+        return not is_answering and any(r.origin in self._deleting(name) for r in present)
 
-    def being_removed(self, name: str) -> bool:
-        return name in self._residency.to_delete or name in self._node.perception.me.removing
+    def _confirm_deletions(self) -> None:
+        if "" in self.library.errors:  # an unreadable store may still have them
+            return
+        opened = (resident.model for resident in self._residency.residents.values())
+        held = [*self.library.listed.models, *opened]
+        self._replica.accept(with_done(self._replica.table, self._node.node_id, held))

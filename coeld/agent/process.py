@@ -170,7 +170,11 @@ class Agent:
             options = engine_options(self._reach, me, self._where)
             self._engine = EngineClient(options, self._deliver, self._engine_command)
             self._weights = Transfers(self._engine, self._node, config, self._reach.peer)
-            self._models = Models(self._engine, self._node, self._weights, config, self._deliver)
+            replica = self._members.replica
+            table_route = self._members.replicate(me, self._reach.peer)
+            self._models = Models(
+                self._engine, self._node, self._weights, config, replica, self._deliver
+            )
             self._queue = RequestQueue(
                 self._models,
                 self._engine,
@@ -180,13 +184,14 @@ class Agent:
                 self._deliver,
                 self._restart.is_set,
             )
-            keys, origins = Keys(folder / "keys.json"), config.api.origins
+            keys = Keys(folder / "keys.json", replica, self._members.replicator.share)
+            origins = config.api.origins
             local = self._members.routes + pausing.routes(self._pause)
             self._installer = Installer(self._models, str(self._where.socket))
             self._api = HttpApi(
                 self._models, self._queue, self._installer, self.status, origins, keys, local
             )
-            self._weights.server.app.router.routes.append(self._api.for_devices)
+            self._weights.server.app.router.routes.extend((self._api.for_devices, table_route))
             await self._run_parts([each.dup() for each in sockets])
 
     def _reach_of(self, key: SwarmKey | None) -> Endpoint:
@@ -468,7 +473,7 @@ class Agent:
         self._members.hide_former_members(status)
         verdict = self._time_left[shown.index].add_to(decide(status, time.time()), self._clock())
         if self._mdns:  # the verdict log asks for the status whenever it may have changed
-            self._mdns.observe(verdict.state, status["network"]["paths"])
+            self._mdns.observe(verdict.state, status["network"])
         return status | {"verdict": verdict._asdict()}
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
-from coeld.agent.paths.advice import ONE_WAY, has_other_key
+from coeld.agent.paths.advice import ONE_WAY, REJOIN, has_other_key
 
 Status = dict[str, Any]
 State = Literal["ready", "starting", "degraded", "unavailable"]
@@ -152,6 +152,13 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
 def _missing_members(status: Status, now: float, state: State) -> Verdict | None:
     """Explain why this device is not together with all of its swarm, if it is not."""
     network, missing = status["network"], away(status)
+    if member := network["excluded_by"]:
+        return Verdict(
+            state,
+            "This device was removed from its swarm, or was away when another one was.",
+            f"To join again, get a CODE with `coeld invite` on {member}, then run:",
+            "coeld leave && coeld join CODE",
+        )
     if network["token_trouble"] == SEARCHING:
         return Verdict("starting", _sentence(SEARCHING))
     if error := network["token_trouble"]:
@@ -161,18 +168,10 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
     if not missing:
         return _never_met(status, state)
     other_key = {path["node"] for path in network["paths"] if has_other_key(path)}
-    rekeyed = [one for one in missing if one["node"] in other_key]
-    if len(rekeyed) >= len(present(status)):  # otherwise it is they who have missed a new key
-        return Verdict(
-            state,
-            "This device was removed from its swarm, or was away when another one was.",
-            f"To join again, get a CODE with `coeld invite` on {_name(rekeyed[0])}, then run:",
-            "coeld leave && coeld join CODE",
-        )
-    if rekeyed:
-        summary = f"The swarm's key has changed, and has not reached {_names(rekeyed)}."
-        advice = "Run `coeld leave` and `coeld join CODE` there, with a CODE from:"
-        return Verdict(state, summary, advice, "coeld invite")
+    if rekeyed := [one for one in missing if one["node"] in other_key]:
+        summary = f"The swarm's key on {_names(rekeyed)} differs from this device's."
+        advice = f"Members settle that within a minute, unless one is locked out. {REJOIN}"
+        return Verdict(state, summary, advice)
     heard_of = {one["node"] for one in status["node"]["members"]}
     is_unheard = any(one["node"] not in heard_of for one in missing)
     if is_unheard and status["agent"]["uptime_s"] < SEARCH_S:
@@ -184,7 +183,7 @@ def _missing_members(status: Status, now: float, state: State) -> Verdict | None
     if state == "unavailable" or not network["encrypted"]:  # a removal would mend nothing
         return Verdict(state, summary, f"{advice}.")
     advice += f". Only if {they} {verb} gone for good, remove {them} from the swarm:"
-    return Verdict(state, summary, advice, _removal(missing))
+    return Verdict(state, summary, advice, _removal(missing, present(status)))
 
 
 def _version_split(status: Status, state: State) -> Verdict | None:
@@ -225,10 +224,11 @@ def _absence(missing: Sequence[Status], now: float) -> str:
     return f"{_names(missing)} {verb} been away{since(latest, now) or ' for a while'}"
 
 
-def _removal(missing: Sequence[Status]) -> str:
+def _removal(missing: Sequence[Status], running: Sequence[Status]) -> str:
     """A removal also drops the other members that are away, which `--yes` confirms."""
     first = missing[0]
-    device = first["node"] if first["name"].startswith("-") else _name(first)
+    is_ambiguous = any(one["name"] == first["name"] for one in (*missing[1:], *running))
+    device = first["node"] if is_ambiguous or first["name"].startswith("-") else _name(first)
     return f"coeld remove {shlex.quote(device)} --gone{' --yes' if missing[1:] else ''}"
 
 

@@ -187,16 +187,12 @@ class UnloadRequested(ModelEvent, frozen=True):
     """The default model is unloaded too, until the next request for it."""
 
 
-class RemovalRequested(ModelEvent, frozen=True):
-    """The model is to be deleted on all devices."""
+class SharedTableChanged(ModelEvent, frozen=True):
+    """This device's copy of the shared table has changed."""
 
-    name: str
-
-
-class ModelDeleted(ModelEvent, frozen=True):
-    """DeleteModel is over, whether it worked or not."""
-
-    name: str
+    digest: str = ""
+    pending_deletions: frozenset[tuple[str, str, str]] = frozenset()
+    """Each names a device, and the name and hash of a model that it has yet to delete."""
 
 
 # ---- effects ---------------------------------------------------------------------------
@@ -298,7 +294,7 @@ class RefuseRequest(Struct, frozen=True):
 
 
 class DeleteModel(Struct, frozen=True):
-    """Delete the model from this device's store; answered by ModelDeleted."""
+    """Delete the model from this device's store; StoreListed follows."""
 
     name: str
 

@@ -5,11 +5,12 @@ it, for the key pair that its id is made of. All TCP between devices is TLS 1.3 
 show one that this authority has signed: no other is trusted, nothing older is spoken, and a new key
 is a new authority. Certificates are good for ever, since small computers start in 1970.
 
-`swarm.pem` holds it all for those who want a file: Python's `ssl`, and the engine
-(coeld.engine.distributed.tls). What a connection is for is agreed on within the handshake (ALPN).
+`swarm.pem` holds it all for the engine (coeld.engine.distributed.tls). What a connection is for
+is agreed on within the handshake (ALPN).
 """
 
 import datetime
+import os
 import ssl
 from pathlib import Path
 from typing import Final
@@ -45,35 +46,48 @@ class Credentials:
 
     def use(self, key: SwarmKey) -> None:
         """Derive the certificates and contexts from `key`. Raises OSError."""
-        identity = self._identity
-        authority = Ed25519PrivateKey.from_private_bytes(key.derive("authority"))
-        own = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(identity.secret))
-        certificates = (
-            _certificate(identity.node, own.public_key(), authority),
-            _certificate("coeld", authority.public_key(), authority),
-        )
-        parts = [certificate.public_bytes(Encoding.PEM) for certificate in certificates]
-        parts.append(own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-        state_files.write(self.path, b"".join(parts))
-        self._authority = parts[1].decode()
+        authority, pem = _issue(self._identity, key.derive("authority"))
+        state_files.write(self.path, pem)
         self.key, self.sealer = key, Sealer(key)
-        self.server = self._context(ssl.PROTOCOL_TLS_SERVER, MQTT, HTTP, PATH)
-        self.mqtt = self._context(ssl.PROTOCOL_TLS_CLIENT, MQTT)
-        self.http = self._context(ssl.PROTOCOL_TLS_CLIENT, HTTP)
-        self.path_probe = self._context(ssl.PROTOCOL_TLS_CLIENT, PATH)
+        self.server = _context(ssl.PROTOCOL_TLS_SERVER, authority, pem, MQTT, HTTP, PATH)
+        self.mqtt = _context(ssl.PROTOCOL_TLS_CLIENT, authority, pem, MQTT)
+        self.http = _context(ssl.PROTOCOL_TLS_CLIENT, authority, pem, HTTP)
+        self.path_probe = _context(ssl.PROTOCOL_TLS_CLIENT, authority, pem, PATH)
 
-    def _context(self, protocol: int, *purposes: str) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # a device is known by its certificate, whatever its address
-        context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(cadata=self._authority)
-        context.load_cert_chain(self.path)
-        prefer_fast_cipher(context)
+    def for_key_exchange(self, first_key: str, protocol: int) -> ssl.SSLContext:
+        """Return a context that accepts every device that was ever a member. Raises OSError."""
+        seed = SwarmKey(self.key.name, first_key).derive("key exchange authority")
+        return _context(protocol, *_issue(self._identity, seed))
+
+
+def _issue(identity: Identity, seed: bytes) -> tuple[str, bytes]:
+    """Return, in PEM, the authority's certificate, and the device's chain with its private key."""
+    authority = Ed25519PrivateKey.from_private_bytes(seed)
+    own = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(identity.secret))
+    certificates = (
+        _certificate(identity.node, own.public_key(), authority),
+        _certificate("coeld", authority.public_key(), authority),
+    )
+    parts = [certificate.public_bytes(Encoding.PEM) for certificate in certificates]
+    parts.append(own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    return parts[1].decode(), b"".join(parts)
+
+
+def _context(protocol: int, authority: str, pem: bytes, *purposes: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # a device is known by its certificate, whatever its address
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=authority)
+    with os.fdopen(os.memfd_create(FILE), "wb", buffering=0) as file:  # `ssl` needs a path
+        file.write(pem)
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    prefer_fast_cipher(context)
+    if purposes:
         context.set_alpn_protocols(list(purposes))
-        if protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # nobody resumes: each connection proves itself
-        return context
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0  # nobody resumes: each connection proves itself
+    return context
 
 
 def device_of(certificate: bytes) -> NodeId:

@@ -1,4 +1,4 @@
-"""Defines join tokens: the text that a new device is given, and the record that members keep.
+"""Defines join tokens: the text that a new device is given.
 
 A token is a random secret with its expiry, and perhaps addresses of the swarm. It says nothing
 about the swarm's key. Its public id and the password of the join handshake are both hashes of the
@@ -11,12 +11,13 @@ import zlib
 from collections.abc import Iterable
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, Struct
 
 from coeld.errors import BadRequest
+from coeld.wire.shared_table import TOKENS_MAX, TokenRecord, UnixTime
 
 PREFIX: Final = "coeld-join-"
 FORMAT: Final = "1"
@@ -24,33 +25,6 @@ VALID_S: Final = 24 * 3600
 VALID_S_MAX: Final = 365 * 24 * 3600
 ADDRESSES_MAX: Final = 6
 CHARS_MAX: Final = 4096
-TOKENS_MAX: Final = 32
-"""A swarm keeps the records of this many tokens: those that expire last."""
-ID_PATTERN: Final = r"\A[0-9a-f]{12}\Z"
-
-TokenId = Annotated[str, Meta(pattern=ID_PATTERN)]
-UnixTime = Annotated[int, Meta(ge=0, lt=10**11)]
-State = Literal["valid", "expired", "revoked"]
-STATES: Final = ("valid", "expired", "revoked")
-"""A token's state only moves to the right."""
-
-
-class TokenRecord(Struct, frozen=True, array_like=True):
-    """Holds what members store in order to admit devices with a token."""
-
-    id: TokenId
-    created_at: UnixTime
-    expires_at: UnixTime
-    state: State
-    password: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{32})?\Z")]
-    """The password is empty once the token is no longer valid."""
-
-    def ended(self, state: State) -> "TokenRecord":
-        """Return the record in that state, unless it has ended already."""
-        return structs.replace(self, state=state, password="") if self.state == "valid" else self
-
-    def __repr__(self) -> str:
-        return f"TokenRecord({self.id}, {self.state})"
 
 
 class Token(Struct, frozen=True, array_like=True):
@@ -131,24 +105,14 @@ def looks_like_token(text: str) -> bool:
     return PREFIX + FORMAT in text.lower()
 
 
-def merged(*lists: Iterable[TokenRecord]) -> tuple[TokenRecord, ...]:
-    """Return the union, in which an ended token stays ended. The order of merging does not
-    matter."""
-    records = sorted((r for each in lists for r in each), key=lambda r: STATES.index(r.state))
-    by_id = {record.id: record for record in records}
-    return tuple(sorted(by_id.values(), key=lambda r: (r.expires_at, r.id))[-TOKENS_MAX:])
-
-
-def added(records: Iterable[TokenRecord], token: Token) -> tuple[TokenRecord, ...]:
+def check_room(records: Iterable[TokenRecord], token: Token) -> None:
     """Raises BadRequest if no record has expired that could make room: to drop a revoked one
     early would let a member that missed the revocation bring the token back."""
-    records = tuple(records)
     if sum(record.expires_at > token.created_at for record in records) >= TOKENS_MAX:
         raise BadRequest(
             f"this swarm has {TOKENS_MAX} tokens that have not reached their expiry, which is the "
             "limit. Reuse one, as it admits any number of devices, or use a code: coeld invite."
         )
-    return merged(records, [token.record])
 
 
 def _checksum(data: bytes) -> bytes:

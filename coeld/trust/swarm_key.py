@@ -19,7 +19,15 @@ from coeld import state_files
 from coeld.errors import StartError
 from coeld.host.versioned import read_versioned
 from coeld.settings.kinds import Name
-from coeld.trust.join_token import TOKENS_MAX, Token, TokenRecord
+from coeld.trust.join_token import Token
+from coeld.wire.shared_table import (
+    TOKENS_MAX,
+    ApiKeyRow,
+    MemberRow,
+    RemovalRow,
+    SharedTable,
+    TokenRecord,
+)
 
 FILE: Final = "swarm.json"
 VERSION: Final = 1
@@ -39,20 +47,31 @@ class SwarmKey(Struct, frozen=True):
     brokers_only: bool = True
     version: int = VERSION
     tokens: Annotated[tuple[TokenRecord, ...], Meta(max_length=TOKENS_MAX)] = ()
-    """They are in this file so that one write replaces the key and revokes them."""
     founded_by: Text = ""
     """Holds the id of the token with which a device founded this swarm, if one did."""
     rank: Text = ""
     """When one token has founded two swarms, the one with the larger rank joins the other."""
+    members: tuple[MemberRow, ...] = ()
+    api_keys: tuple[ApiKeyRow, ...] = ()
+    removals: tuple[RemovalRow, ...] = ()
+    """Earlier releases ignore these three fields, and can still use the file."""
+
+    @property
+    def table(self) -> SharedTable:
+        """Return the rows of the shared table that are stored with the key."""
+        return SharedTable(self.members, self.tokens, self.api_keys, self.removals)
+
+    def with_table(self, table: SharedTable) -> "SwarmKey":
+        return structs.replace(
+            self,
+            members=table.members,
+            tokens=table.tokens,
+            api_keys=table.api_keys,
+            removals=table.removals,
+        )
 
     def token(self, token_id: str) -> TokenRecord | None:
         return next((record for record in self.tokens if record.id == token_id), None)
-
-    def rekeyed(self, key: str) -> "SwarmKey":
-        """Return the swarm after a removal. The removed device knows every token, so all are
-        revoked."""
-        tokens = tuple(record.ended("revoked") for record in self.tokens)
-        return structs.replace(self, key=key, tokens=tokens)
 
     def with_neighbours(self, first: Iterable[str]) -> "SwarmKey":
         neighbours = tuple(dict.fromkeys((*first, *self.neighbours)))

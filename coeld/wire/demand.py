@@ -144,4 +144,4 @@ class Alias(NamedTuple):
 
 
 Installs = Annotated[tuple[Install, ...], Meta(max_length=MODELS_MAX)]
-Aliases = Annotated[tuple[Alias, ...], Meta(max_length=MODELS_MAX)]
+Aliases = tuple[Alias, ...]

@@ -35,7 +35,6 @@ from coeld.wire.demand import COUNTER_MAX as COUNTER_MAX
 from coeld.wire.demand import (
     MODELS_MAX,
     SLOTS_MAX,
-    Aliases,
     Counter,
     Installed,
     Installs,
@@ -48,7 +47,7 @@ from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
 from coeld.wire.pruning import NOT_MEASURED, PruningState
 
-VERSION: Final = 8
+VERSION: Final = 9
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
@@ -307,11 +306,10 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     wants: Annotated[tuple[Want, ...], Meta(max_length=MODELS_MAX)] = ()
     in_use: ModelNames = ()
     """It runs or may begin requests for these models, so no device may close them."""
-    removing: ModelNames = ()
-    """Every device is to delete these models."""
     installs: Installs = ()
     """Its `model.install` names these models."""
-    aliases: Aliases = ()
+    table_digest: Fingerprint = ""
+    """It is equal on devices that have the same shared table (coeld.wire.shared_table)."""
 
     coeld_version: Name = ""
     name_claim: NameClaim = NO_CLAIM
@@ -331,7 +329,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
 
     def demand(self) -> tuple[object, ...]:
         """Return the values that decide which models are open."""
-        models = self.installed, self.wants, self.in_use, self.removing
+        models = self.installed, self.wants, self.in_use
         return models, self.memory_budget_bytes, self.stays_wide
 
     @cached_property

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from coeld.agent.api.server.keys import Keys
+from coeld.agent.replica import Replica
 from coeld.settings.config import load
 from coeld.trust import swarm_key
 from lab.daemons.agents import running, serving
@@ -26,6 +27,10 @@ from tests.harness.browser import FOUND, Browser
 SAMPLE = Path(__file__).parents[1] / "samples/state-1"
 API_KEY = "coeld-jOAbXu-7EXX9qTTwSD2Zw0jAb3_FTi9ICW1VXDDDewM"
 pytestmark = pytest.mark.swarm
+
+
+def keys_in(folder: Path) -> Keys:
+    return Keys(folder / "keys.json", Replica(folder), share=None)
 
 
 @pytest.fixture(scope="module")
@@ -55,19 +60,19 @@ def test_the_swarm_key_derives_the_same_label() -> None:
 
 
 def test_the_api_key_is_still_accepted() -> None:
-    keys = Keys(SAMPLE / "keys.json")
+    keys = keys_in(SAMPLE)
     assert (keys.names, keys.opens(API_KEY), keys.opens(API_KEY[:-1])) == (["phone"], True, False)
 
 
 def test_only_a_key_that_was_made_for_it_manages_models() -> None:
-    assert not Keys(SAMPLE / "keys.json").manages(API_KEY)
-    keys = Keys(SAMPLE.with_name("keys-2") / "keys.json")
+    assert not keys_in(SAMPLE).manages(API_KEY)
+    keys = keys_in(SAMPLE.with_name("keys-2"))
     rights = [(keys.opens(key), keys.manages(key)) for key in ("coeld-plain", "coeld-admin")]
     assert rights == [(True, False), (True, True)]
 
 
 def test_only_a_key_that_was_made_for_it_is_an_owner_key() -> None:
-    keys = Keys(SAMPLE.with_name("keys-3") / "keys.json")
+    keys = keys_in(SAMPLE.with_name("keys-3"))
     secrets = "coeld-plain", "coeld-admin", "coeld-owner"
     rights = [(keys.opens(key), keys.manages(key), keys.owns(key)) for key in secrets]
     assert rights == [(True, False, False), (True, True, False), (True, True, True)]

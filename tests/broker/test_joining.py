@@ -129,13 +129,13 @@ def test_who_stays_gets_the_new_key_and_who_is_removed_does_not(
         ):
             status, said = remove(*words)
             assert (status, reason in said) == (1, True), said
-        assert swarm_key.read(first.folder / "state") == old
+        assert swarm_key.read(first.folder / "state").key == old.key
         status, said = remove("stolen", "--yes")
         assert (status, "coeld join): asleep." in said) == (0, True), said
         stolen.wait(lambda status: alive(status) == 1, 10)
         for device in (first, second):
             device.wait(lambda status: alive(status) == 2, 10)
         keys = [swarm_key.read(device.folder / "state").key for device in devices]
-        assert keys[0] == keys[1] != old.key == keys[2]
+        assert keys[0] == keys[1] not in (old.key, keys[2])
         for device, other in ((first, "b"), (second, "a")):
             assert [member.name for member in Roster(device.folder / "state").members] == [other]

@@ -10,9 +10,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
 from starlette.applications import Starlette
 from starlette.requests import Request
 
+from coeld.agent.api.server.keys import Keys
 from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining.membership import Membership
 from coeld.agent.joining.state import Session
@@ -20,9 +22,11 @@ from coeld.host.state_dir import next_identity
 from coeld.settings.config import Config
 from coeld.settings.network import NetworkSettings, SwarmSettings
 from coeld.trust.credentials import Credentials
+from coeld.trust.join_token import Token, parse
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
 from lab.daemons.driver import free_ports
+from tests.fakes.bus import eventually
 
 HOST = "127.0.0.1"
 
@@ -66,6 +70,11 @@ class Device:
     def advice(self) -> str:
         return self.members.status().get("advice", "")
 
+    @property
+    def api_keys(self) -> Keys:
+        members = self.members
+        return Keys(self.folder / "keys.json", members.replica, lambda: members.replicator.share())
+
     async def post(self, path: str, **body: Any) -> Any:
         """The answer to a request on the local socket."""
 
@@ -78,11 +87,16 @@ class Device:
 
     def _others(self) -> list[DeviceRecord]:
         others = (each for each in self._home.devices if each is not self)
-        return [each.record for each in others if each.record and each.key == self.key]
+        return [
+            structs.replace(each.record, table_digest=each.members.replica.digest)
+            for each in others
+            if each.record and each.key == self.key
+        ]
 
     async def _run(self, restart: asyncio.Event) -> None:
         while True:
             restart.clear()
+            self.members.replicate("0" * 16, peer=None)  # without a key it has no peers
             with contextlib.ExitStack() as stack:
                 async with asyncio.TaskGroup() as group:
                     tasks = [group.create_task(self._open(stack))] if self.key else []
@@ -105,13 +119,22 @@ class Device:
             return HttpPeer(HOST, record.blob_port, lambda: credentials.http, **names)
 
         calls = lambda: [(HOST, self.port)], listener.renewed, lambda _address: None, peer
-        self.members.begin(Session(identity.node, credentials, *calls, lambda: None, lambda: None))
+        self.members.begin(
+            Session(identity.node, credentials, *calls, lambda: None, lambda: None, list)
+        )
         stack.callback(self.members.close)
         version = identity.node, identity.incarnation, 1
         self.record = DeviceRecord(*version, self.name, host=HOST, blob_port=self.port)
         stack.callback(setattr, self, "record", None)
-        app = Starlette(routes=self.members.for_devices)
-        return listener.run(app, asyncio.Protocol, self.members.handle_join)
+        app = Starlette(
+            routes=[*self.members.for_devices, self.members.replicate(identity.node, peer)]
+        )
+        return listener.run(
+            app,
+            asyncio.Protocol,
+            self.members.handle_join,
+            key_exchange=self.members.key_exchange.answer,
+        )
 
 
 class Home:
@@ -132,3 +155,20 @@ async def home(folder: Path) -> AsyncIterator[Home]:
         yield made
         for device in made.devices:
             await device.stop()
+
+
+async def united(*devices: Device) -> None:
+    """Wait until all have the same key and table."""
+    await eventually(
+        lambda: (
+            all(d.record for d in devices)
+            and len({(d.key, d.members.replica.digest) for d in devices}) == 1
+        )
+    )
+
+
+async def minted(device: Device, **body: int) -> Token:
+    while "token" not in (answer := await device.post("/tokens/create", **body)):
+        assert answer["error"]["code"] == "starting"
+        await eventually(lambda: device.record)
+    return parse(answer["token"], "the answer")

@@ -135,7 +135,6 @@ class DemandWorld(World):
             case events.DeleteModel(name):
                 del self.stores[device.id][name]
                 self.after(0, self._list, device)
-                self.after(0, self.feed, device, events.ModelDeleted(name))
             case _:
                 super()._perform(device, effect)
 

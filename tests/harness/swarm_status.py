@@ -58,7 +58,8 @@ def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[
             {"name": "tiny", "kind": "chat", "default": True, "state": "open", "devices": nodes}
         ],
         "installs": [],
-        "network": {"encrypted": False, "members": [], "paths": [], "token_trouble": ""},
+        "network": {"encrypted": False, "members": [], "paths": [], "token_trouble": ""}
+        | {"excluded_by": ""},
         "versions": {"coeld": "1"},
         "agent": {
             "rss_bytes": 1, "uptime_s": 600, "default_model": "tiny", "store_dir": "/my models",

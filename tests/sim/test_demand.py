@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from coeld.swarm.events import RemovalRequested, UnloadRequested
+from coeld.swarm.events import SharedTableChanged, UnloadRequested
 from coeld.swarm.update.residency import WARM_S
 from tests.harness.simulated_demand import DemandWorld, model
 
@@ -128,7 +128,9 @@ def test_a_removed_model_finishes_its_answer_and_is_then_deleted() -> None:
     world = DemandWorld(1, TWO_FIT, A, B)
     request = world.ask("b", at=1, answer_s=60)
     world.run(20)
-    world.feed(world.all[1], RemovalRequested("b"))
+    pending = frozenset((device.id, "b", B.model) for device in world.all)
+    for device in world.all:
+        world.feed(device, SharedTableChanged(pending_deletions=pending))
     world.run(1)
     late = world.ask("b")
     world.run(35)

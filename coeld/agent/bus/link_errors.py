@@ -1,9 +1,9 @@
 """Explains why a broker cannot be used, and what to do about it."""
 
-from typing import Final
-
 import aiomqtt
 from aiomqtt.exceptions import MqttConnectError
+
+from coeld.agent.paths.advice import REJOIN
 
 
 def forbidden(base: str) -> str:
@@ -12,9 +12,6 @@ def forbidden(base: str) -> str:
         "It lets no message pass. Allow this device's user the swarm's topics in the broker's "
         f"access list; for mosquitto: topic readwrite {base}#"
     )
-
-
-JOIN: Final = "`coeld invite` there, then `coeld leave` and `coeld join CODE` here"
 
 
 def explain_external(exc: aiomqtt.MqttError) -> str:
@@ -40,7 +37,7 @@ def explain_neighbour(exc: aiomqtt.MqttError) -> str:
     if isinstance(exc, MqttConnectError):
         return "It is in a swarm of another name. Set swarm.name to the same on all devices."
     if _is_distrusted(exc):
-        return f"It has another key: one of the two was removed, or away meanwhile. Run {JOIN}."
+        return f"It has another key. {REJOIN}"
     return (
         f"It does not answer ({exc}). Is it on, does coeld run there in the same swarm, and does "
         "its firewall let that port through?"

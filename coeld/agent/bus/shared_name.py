@@ -66,11 +66,12 @@ class SharedName(RecordUpdateListener):
             self._saved_rival = rival if name == self._name else ""
         self._election = NameElection(self._name, self._saved_rival, time.monotonic())
 
-    def observe(self, state: str, paths: Sequence[dict[str, Any]]) -> None:
-        """Take this device's health from its verdict and its paths to the other members."""
+    def observe(self, state: str, network: dict[str, Any]) -> None:
+        """Take this device's health from its verdict and the `network` section of /status."""
         self._can_answer = state in ("ready", "degraded")
         is_alone = len(self._perception.present()) == 1
-        self._is_locked_out = is_alone and any(map(has_other_key, paths))
+        has_old_key = is_alone and any(map(has_other_key, network["paths"]))
+        self._is_locked_out = has_old_key or bool(network["excluded_by"])
 
     def status(self) -> dict[str, Any]:
         holder = self._election.holder

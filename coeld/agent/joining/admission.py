@@ -15,7 +15,6 @@ import time
 from typing import Final
 
 import msgspec
-from msgspec import structs
 
 from coeld.agent.joining.search import ROUND_S, Browser, announced, parsed
 from coeld.agent.joining.state import SwarmState
@@ -31,10 +30,10 @@ from coeld.agent.tasks import aligned_delay_s
 from coeld.errors import BadRequest, Unavailable
 from coeld.host.tcp import Address
 from coeld.settings.network import joined_address
-from coeld.trust import join_token
+from coeld.swarm.update.replication import merged
 from coeld.trust.handshake import NO_INVITATION, Channel, Line
-from coeld.trust.join_token import TokenRecord
 from coeld.trust.swarm_key import SwarmKey
+from coeld.wire.shared_table import TokenRecord
 
 ANNOUNCE_S: Final = 1.0
 """The announcement is checked this often for being out of date."""
@@ -180,13 +179,13 @@ class Admission:
         ours = state.to_hand_out()
         if theirs.rank < ours.rank:
             log.info("merging into an earlier swarm that the token %s has founded", record.id)
-            key = structs.replace(theirs, tokens=join_token.merged(theirs.tokens, ours.tokens))
+            key = theirs.with_table(merged(theirs.table, self._key.table))
             key = key.with_neighbours((*found_at, *self._key.neighbours))
             if (key.name, key.brokers) == (ours.name, ours.brokers):
                 state.switch(key)
             else:
                 state.enter(key)
         else:
-            state.save(self._key.with_neighbours(found_at))
+            state.replica.replace_key(self._key.with_neighbours(found_at))
         if address and (session := state.session):
             session.introduce(address)

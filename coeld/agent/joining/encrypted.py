@@ -92,6 +92,7 @@ class EncryptedEndpoint(Endpoint):
             peer=self.peer,
             rekeying=lambda: self._bus.rekeying(),
             accept_links=self._paths.accept_links,
+            foreign_hosts=lambda: [each["host"] for each in self._bus.apart.values()],
         )
         members.begin(session)
 
@@ -117,6 +118,7 @@ class EncryptedEndpoint(Endpoint):
         if present is not self._observed:
             self._observed = present
             self._paths.observe(present[1:])
+            self._members.replicator.wake()
 
     def doubt(self, node: NodeId) -> None:
         self._paths.doubt(node, verify=True)
@@ -151,7 +153,11 @@ class EncryptedEndpoint(Endpoint):
         parts = {
             "paths": paths.run(),
             "listener": self._listener.run(
-                weights.app, bus.protocol, members.handle_join, paths.protocol
+                weights.app,
+                bus.protocol,
+                members.handle_join,
+                paths.protocol,
+                members.key_exchange.answer,
             ),
             "own-addresses": self._follow_addresses(),
             "silent-links": self._doubt_silent_links(),

@@ -2,67 +2,52 @@
 
 What a swarm's key protects holds as long as the right devices have it. `coeld invite` makes one
 when there is none, so the first device needs no other. To remove a device is to give all others a
-new key: over TLS to each, which shows a certificate of its own, so that the removed one cannot take
-anybody's place. A member that does not answer is tried again for a while, and has to join anew
-after that.
+new key (coeld.swarm.update.key_changes).
 
 Only users of the unix socket may ask for any of this, except that an owner's key may invite.
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from msgspec import Struct, structs
+from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from coeld.agent.api.server.local import Act, local_route
+from coeld.agent.bus.topics import NODE_ID
 from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining import unattended
 from coeld.agent.joining.removal import Removal, select
-from coeld.agent.joining.state import Session, SwarmState, put
-from coeld.agent.joining.tokens import PATH as TOKENS_PATH
+from coeld.agent.joining.replicator import PATH as TABLE_PATH
+from coeld.agent.joining.replicator import Replicator, TableMessage
+from coeld.agent.joining.roster import RosterEntry
+from coeld.agent.joining.state import Session, SwarmState, check_not_excluded, put
 from coeld.agent.joining.tokens import Tokens
 from coeld.agent.tasks import aligned_delay_s, run_until
 from coeld.errors import BadRequest, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
+from coeld.swarm.update.key_changes import excluded_by, with_removal
+from coeld.swarm.update.replication import without_member
 from coeld.trust import join_token, swarm_key
 from coeld.trust.swarm_key import SwarmKey
-from coeld.wire.records import DeviceRecord, Node
+from coeld.wire.records import DeviceRecord
 
 if TYPE_CHECKING:  # cryptography takes memory
     from coeld.agent.joining.admission import Admission
+    from coeld.agent.joining.key_exchange import KeyExchange
 
-RETRY_S: Final = 2.0
-MISSED_S: Final = 600.0
-"""A member that has missed a new key is tried again for this long."""
-REPLY_S: Final = 0.2
-"""A new key is adopted after this delay, so that the reply leaves before its connection closes."""
 WATCH_S: Final = 1.0
-"""The list of members is updated this often."""
+"""The list of members and the tokens' states are updated this often."""
 
 log = logging.getLogger(__name__)
-
-
-class _NewKey(SwarmKey, frozen=True):
-    """Forms the body of PUT /key. Older releases neither send nor read `removed`."""
-
-    removed: tuple[NodeId, ...] = ()
-
-
-class _Left(Struct):
-    """Forms the body of PUT /left."""
-
-    device: Node
 
 
 class _AcceptLinks(Struct):
@@ -73,6 +58,8 @@ class Membership:
     """Handles a device's membership requests, over all restarts of the agent in this process."""
 
     _admission: "Admission"
+    key_exchange: "KeyExchange"
+    replicator: Replicator
 
     def __init__(
         self,
@@ -87,9 +74,10 @@ class Membership:
         `retire` deletes a device ("" for this one) from Home Assistant. Raises StartError."""
         self._state = SwarmState(state_dir, name, config, restart, others)
         self.roster = self._state.roster
-        self._tokens, self._retire = Tokens(self._state), retire
+        self.replica = self._state.replica
+        self._tokens = Tokens(self._state, lambda: self.replicator.share())
+        self._retire = retire
         self._invited = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
         acts: dict[str, Act] = {
             "/invite": self._invite,
             "/join": self._join,
@@ -102,13 +90,7 @@ class Membership:
         }
         self.routes = [local_route(path, act) for path, act in acts.items()]
         """These are served on the local socket."""
-        handlers = {
-            "/key": self._receive_key,
-            "/left": self._receive_left,
-            "/links/accept": self._receive_accepted_links,
-            TOKENS_PATH: self._tokens.take,
-        }
-        self.for_devices = [Route(path, take, methods=["PUT"]) for path, take in handlers.items()]
+        self.for_devices = [Route("/links/accept", self._receive_accepted_links, methods=["PUT"])]
         """These are served to the other members."""
 
     @property
@@ -125,7 +107,8 @@ class Membership:
         ]
         join_error = self._state.join_error
         advice = {"advice": join_error} if join_error else {}
-        return {"members": members, "token_trouble": join_error} | advice
+        excluded = excluded_by(self.replica.table)
+        return {"members": members, "token_trouble": join_error, "excluded_by": excluded} | advice
 
     def hide_former_members(self, status: dict[str, Any]) -> None:
         """Drop devices that were removed or have left from the lists of /status. Gossip and the
@@ -148,24 +131,31 @@ class Membership:
     def begin(self, session: Session) -> None:
         """Start a session, in which this device runs with its key."""
         from coeld.agent.joining.admission import Admission
+        from coeld.agent.joining.key_exchange import KeyExchange
 
-        self._state.opened, self._admission = session, Admission(self._state, self._tokens)
+        self._state.open(session)
+        self._admission = Admission(self._state, self._tokens)
+        self.key_exchange = KeyExchange(self._state, session)
+
+    def replicate(self, me: NodeId, peer: Callable[[DeviceRecord], HttpPeer]) -> Route:
+        """Prepare `run`, with or without a key. Return a route to serve to the other devices."""
+        self.replicator = Replicator(self._state, me, peer)
+        return self.replicator.route
 
     def close(self) -> None:
         """End the session."""
         self._state.opened = None
         self.roster.flush()
-        for task in self._tasks:
-            task.cancel()
 
     async def run(self) -> None:
         """Do the background work, with or without a key, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(unattended.join(self._state), name="join")
+            group.create_task(self.replicator.run(), name="replicator")
             if session := self._state.opened:
                 group.create_task(self._announce(session), name="invitations")
                 group.create_task(self._watch(), name="roster")
-                group.create_task(self._tokens.run(), name="tokens")
+                group.create_task(self.key_exchange.run(), name="key-exchange")
                 group.create_task(self._admission.run(), name="admission")
 
     async def _announce(self, session: Session) -> None:
@@ -186,6 +176,7 @@ class Membership:
 
     async def _watch(self) -> None:
         while True:
+            self._tokens.current()
             if self._state.present():
                 self._state.join_error = ""
             await asyncio.sleep(aligned_delay_s(WATCH_S))
@@ -196,6 +187,7 @@ class Membership:
         from coeld.trust.invitation import VALID_S, Invitation
 
         state = self._state
+        check_not_excluded(self.replica.table)
         if state.key is None:
             state.enter(SwarmKey(state.config.swarm.name, swarm_key.new_key()))
         state.withdraw_invitation()
@@ -224,11 +216,15 @@ class Membership:
         if (key := state.key) is None:
             raise BadRequest("this device is in no swarm that it could leave.")
         session, present = state.session, state.present()
+        table = self.replica.table
+        proof = self.replicator.proof(session.me) if session else ""
         unattended.leave(state.state_dir, key, self.roster)
-        state.key, state.join_error = None, ""
+        self.replica.replace_key(None)
+        state.join_error = ""
         state.withdraw_invitation()
         if session:
-            await _put_to_all([*map(session.peer, present)], "/left", _Left(session.me))
+            farewell = TableMessage(proof, without_member(table, session.me))
+            await _put_to_all([*map(session.peer, present)], TABLE_PATH, farewell)
         if not state.config.swarm.brokers:  # with brokers of its own it stays visible
             await self._retire("")
         state.restart()
@@ -236,48 +232,60 @@ class Membership:
 
     async def _remove(self, body: Any) -> dict[str, Any]:
         """Give all but one device a new key."""
-        state = self._state
-        if (key := self._tokens.current()) is None or (session := state.session) is None:
-            raise BadRequest("this device is in no encrypted swarm: there is nobody to remove.")
-        removal, present = msgspec.convert(body, Removal), state.present()
-        own = state.name, session.me
-        removed, locked_out = select(removal, self.roster.present, self.roster.away, own)
-        ids = tuple(member.id for member in removed)
-        new = _NewKey(key.name, swarm_key.new_key(), removed=ids)
-        old_tls = session.credentials.http
-        staying = [
-            replace(session.peer(device), tls=lambda: old_tls)
-            for device in present
-            if device.origin not in ids
-        ]
-        for device in filter(None, ids or (removal.device,)):
+        state, removal = self._state, msgspec.convert(body, Removal)
+        await self.replicator.share()
+        if self._was_removed(removal.device):
+            nothing = dict.fromkeys(("renewed", "missed", "locked_out", "revoked_tokens"), ())
+            return {"removed": removal.device, "repeated": True, **nothing}
+        removed, locked_out = self._select(removal)
+        devices = [str(member.id) for member in removed] or [removal.device]
+        leaving = {member.id for member in removed + locked_out}
+        present = state.present()
+        staying = [device for device in present if device.origin not in leaving]
+        for device in filter(None, devices):
             await self._retire(device)
-        session.rekeying()
-        missed = await _put_to_all(staying, "/key", new)
-        for peer in missed:
-            self._spawn(self._resend_key(peer, new))
-        self._adopt(new)
+        await self.replicator.prepare_key_change(staying)
+
+        session, key = self._encrypted()
+        kept = [session.me, *(device.origin for device in staying)]
+        state.commit(with_removal(self.replica.table, key.key, swarm_key.new_key(), devices, kept))
+        async with asyncio.TaskGroup() as group:
+            deliver = self.key_exchange.deliver
+            sent = {
+                d.origin: group.create_task(deliver(session.peer(d)), name="key") for d in present
+            }
         return {
             "removed": removal.device,
-            "renewed": [peer.name or peer.node for peer in staying if peer not in missed],
-            "missed": [peer.name or peer.node for peer in missed],
+            "renewed": [d.name or d.origin for d in staying if sent[d.origin].result()],
+            "missed": [d.name or d.origin for d in staying if not sent[d.origin].result()],
             "locked_out": [member.name or member.id for member in locked_out],
             "revoked_tokens": [record.id for record in key.tokens if record.state == "valid"],
         }
 
-    async def _resend_key(self, peer: HttpPeer, key: _NewKey) -> None:
-        """A member that never gets the key is locked out, and forgotten like one that was away."""
-        has_key = False
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MISSED_S):
-                    while await _put_to_all([peer], "/key", key):  # noqa: ASYNC110 - elsewhere
-                        await asyncio.sleep(RETRY_S)
-                    has_key = True
-                    log.info("%s has the swarm's new key now", peer.name or peer.node)
-        finally:
-            if not has_key:
-                self.roster.forget(each.id for each in self.roster.away if each.id == peer.node)
+    def _encrypted(self) -> tuple[Session, SwarmKey]:
+        """Raises BadRequest unless this device is a member of an encrypted swarm."""
+        if (key := self._tokens.current()) is None or (session := self._state.session) is None:
+            raise BadRequest("this device is in no encrypted swarm: there is nobody to remove.")
+        check_not_excluded(self.replica.table)
+        return session, key
+
+    def _was_removed(self, device: str) -> bool:
+        """Return whether this is the id of a removed device that has not joined again."""
+        table = self.replica.table
+        known = {each.id for each in table.members} | {each.id for each in self.roster.members}
+        is_listed = any(device in removal.devices for removal in table.removals)
+        return is_listed and device not in known and bool(NODE_ID.match(device))
+
+    def _select(self, removal: Removal) -> tuple[list[RosterEntry], list[RosterEntry]]:
+        """A running device whose row has never arrived cannot get the key, and counts as away."""
+        session, _ = self._encrypted()
+        present = [
+            each
+            for each in self.roster.present
+            if self.replica.table.member(each.id) or removal.device in (each.name, each.id)
+        ]
+        away = [each for each in self.roster.members if each not in present]
+        return select(removal, present, away, own=(self._state.name, session.me))
 
     async def _accept_links(self, _: Any) -> dict[str, Any]:
         """Make all running members take their present links as the intended ones."""
@@ -307,59 +315,10 @@ class Membership:
             if invitation.taken != taken:
                 log.info("%s has joined the swarm", invitation.taken)
 
-    async def _receive_key(self, request: Request) -> Response:
-        """Accept the new key that follows a removal."""
-        try:
-            new = msgspec.json.decode(await request.body(), type=_NewKey)
-        except msgspec.DecodeError:
-            return Response(status_code=400)
-        if self.key is None:  # it has left, and hands over
-            return Response(status_code=410)
-        if session := self._state.session:
-            session.rekeying()
-        self._spawn(self._adopt_soon(new))
-        return Response(status_code=204)
-
-    async def _receive_left(self, request: Request) -> Response:
-        """A member has left, so it is not one that a removal would lock out."""
-        try:
-            left = msgspec.json.decode(await request.body(), type=_Left)
-        except msgspec.DecodeError:
-            return Response(status_code=400)
-        self._state.present()
-        self.roster.forget([left.device])
-        if self.key:
-            with contextlib.suppress(OSError):  # an outdated address only costs attempts
-                self._state.save(self._without_former_neighbours(self.key))
-        return Response(status_code=204)
-
     async def _receive_accepted_links(self, _: Request) -> Response:
         if session := self._state.session:
             session.accept_links()
         return Response(status_code=204)
-
-    async def _adopt_soon(self, new: _NewKey) -> None:
-        await asyncio.sleep(REPLY_S)
-        log.info("the swarm has a new key: a device was removed")
-        self._adopt(new)
-
-    # Helpers
-
-    def _adopt(self, new: _NewKey) -> None:
-        if self.key is None or self._state.session is None:  # it has left meanwhile
-            return
-        self._state.present()
-        self.roster.forget([*new.removed, *(member.id for member in self.roster.away)])
-        self._state.switch(self._without_former_neighbours(self.key.rekeyed(new.key)))
-
-    def _without_former_neighbours(self, key: SwarmKey) -> SwarmKey:
-        former = self.roster.former_addresses()
-        return structs.replace(key, neighbours=tuple(n for n in key.neighbours if n not in former))
-
-    def _spawn(self, work: Any) -> None:
-        task = asyncio.create_task(work, name="new-key")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 async def _put_to_all(peers: list[HttpPeer], path: str, body: Struct) -> list[HttpPeer]:

@@ -1,7 +1,8 @@
 """Checks a removal before `coeld remove` replaces the swarm's key, which cannot be undone.
 
 A mistyped name would leave the intended device in the swarm, and every member that is away loses
-access together with the removed one. Both are refused unless the owner has asked for them.
+access together with the removed one. Both are refused unless the owner has asked for them. A name
+that fits several devices is always refused.
 """
 
 import difflib
@@ -26,6 +27,8 @@ class Removal(Struct, frozen=True):
     """The device may be one that this one has never seen."""
     yes: bool = False
     """Other members that are away may be locked out."""
+    only_gone: bool = False
+    """Refuse, with the code "running", if the device is not away."""
 
 
 def select(
@@ -40,13 +43,15 @@ def select(
     here, gone = ([m for m in group if wanted in (m.name, m.id)] for group in (present, away))
     if gone and (removal.gone or removal.unknown):
         removed = gone  # a replacement may already run under the lost device's name
-    elif len(here) > 1:
-        ids = " or ".join(member.id for member in here)
-        raise BadRequest(f"several devices are called {wanted!r}: say which, {ids}.")
-    elif gone and not here:
+    elif len(gone) == 1 and not here:
         raise BadRequest(f"{_described(gone[0])} is away. To remove it anyway, add --gone.")
     else:
-        removed = here
+        removed = here or gone
+    if len(removed) > 1:
+        choices = " or ".join(map(_described, removed))
+        raise BadRequest(f"several devices are called {wanted!r}. Give the id of one: {choices}.")
+    if removal.only_gone and here and not gone:
+        raise BadRequest(f"{wanted} is not gone: it is running.", code="running")
     if not removed:
         _check_unknown(removal, [*present, *away], own)
     locked_out = [member for member in away if member not in removed]
@@ -82,4 +87,5 @@ def _check_unknown(removal: Removal, members: Sequence[RosterEntry], own: Sequen
 
 def _described(member: RosterEntry) -> str:
     seen = time.strftime("%Y-%m-%d %H:%M", time.localtime(member.last_seen))
-    return f"{member.name or 'a device'} (id {member.id}, last seen {seen})"
+    where = f" at {member.addresses[0]}" if member.addresses else ""
+    return f"{member.name or 'a device'} (id {member.id}, last seen {seen}{where})"

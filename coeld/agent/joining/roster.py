@@ -1,10 +1,9 @@
-"""Lists the other members of the swarm that this device has seen, kept across restarts.
+"""Remembers when and where this device has last seen each other member, across restarts.
 
-Gossip forgets a device soon after it has gone. `members.json` remembers it until it is removed, so
-that `coeld remove` can tell a lost device from a typo and name who would be locked out. The list
-grants nothing: only the swarm's key does. It is written at once when a member is added or
-forgotten, and otherwise rarely, to spare SD cards. After a power loss, the saved time of a member
-that was running may therefore be a day old: such a member counts as away since this device's start.
+The shared table says who is a member. `members.json` only adds this device's own observations, and
+grants nothing. It is written at once when a member is added or forgotten, and otherwise rarely, to
+spare SD cards. After a power loss, the saved time of a member that was running may therefore be a
+day old: such a member counts as away since this device's start.
 """
 
 import logging
@@ -22,6 +21,7 @@ from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.wire.records import DeviceRecord, Node
+from coeld.wire.shared_table import MemberRow
 
 FILE: Final = "members.json"
 VERSION: Final = 1
@@ -61,6 +61,9 @@ class Roster:
         self._path = state_dir / FILE
         saved = _read(self._path)
         self._members = {member.id: member for member in saved.members}
+        self._rows: tuple[MemberRow, ...] | None = None
+        self._listed = set(self._members)
+        """The table has listed these. A device that gossip reports may not have its row yet."""
         self._outdated = {*saved.running}
         """The first `update` corrects the times of these members."""
         self._present: dict[NodeId, int] = {}
@@ -90,6 +93,20 @@ class Roster:
         former = {address for member in self.former for address in member.addresses}
         return former.difference(*(member.addresses for member in self.members))
 
+    def follow(self, rows: tuple[MemberRow, ...], me: NodeId, now: float) -> None:
+        """Add and drop members as the shared table does. One that this device has never seen counts
+        as away since Unix time `now`."""
+        if rows == self._rows:
+            return
+        names = {row.id: row.name for row in rows if not row.left and row.id != me}
+        self.forget(self._listed.union(row.id for row in rows) - names.keys())
+        self._rows = rows
+        self._listed = set(names)
+        for node in sorted(names.keys() - self._members.keys()):
+            self._members[node] = RosterEntry(node, names[node], int(now))
+            self._forgotten.pop(node, None)
+            self._changed = True
+
     def update(self, present: Iterable[DeviceRecord], now: float) -> None:
         """Note the devices that are present at Unix time `now`."""
         records = [r for r in present if self._forgotten.get(r.origin) != r.incarnation]
@@ -98,7 +115,7 @@ class Roster:
             self._members[node] = structs.replace(self._members[node], last_seen=int(now))
             self._changed = True
         self._outdated.clear()
-        added = not seen.keys() <= self._members.keys()
+        added = not seen.keys() <= {member.id for member in self.members if member.addresses}
         self._changed |= not self._present.keys() <= seen.keys()
         self._present = seen
         for record in records:
@@ -128,6 +145,7 @@ class Roster:
     def clear(self) -> None:
         """Drop all members, because this device has left its swarm or joins another."""
         self.forget(self._members)
+        self._rows = None
         self._forgotten.clear()
         self.former.clear()
 

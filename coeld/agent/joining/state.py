@@ -1,14 +1,16 @@
 """Holds a device's place in its swarm: the key, the other members, and how to reach them.
 
 Inviting, removing, tokens and merging all change the key through this one object, which keeps the
-file, the TLS credentials and the list of members in step.
+replica, the TLS credentials and the list of members in step.
 """
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,13 +19,19 @@ from msgspec import Struct, structs
 
 from coeld.agent import http_client
 from coeld.agent.joining.roster import Roster
+from coeld.agent.replica import Replica
+from coeld.errors import BadRequest
+from coeld.host.state_dir import hardware
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
+from coeld.swarm.update.key_changes import excluded_by
+from coeld.swarm.update.replication import with_member, with_rows
 from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord
+from coeld.wire.shared_table import TABLE_BYTES_MAX, MemberRow, SharedTable
 
 if TYPE_CHECKING:  # cryptography takes memory
     from coeld.trust.credentials import Credentials
@@ -31,7 +39,6 @@ if TYPE_CHECKING:  # cryptography takes memory
 
 REQUEST_S: Final = 5.0
 """One request to another member may take this long."""
-ANSWER_BYTES_MAX: Final = 1 << 16
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +61,8 @@ class Session:
     """Announces that connections are about to break, because the members change their key."""
     accept_links: Callable[[], None]
     """Stops reporting the cables that are lost now."""
+    foreign_hosts: Callable[[], Sequence[str]]
+    """Returns the hosts that announce another swarm or key on the local network."""
 
 
 class SwarmState:
@@ -69,13 +78,18 @@ class SwarmState:
     ) -> None:
         """`name` is this device's. Raises StartError."""
         self.state_dir, self.name, self.config = state_dir, name, config
-        self.restart, self._others = restart, others
-        self.key = swarm_key.read(state_dir)
+        self.restart, self.others = restart, others
+        self.replica = Replica(state_dir)
+        self._machine = _machine(state_dir, name, config)
         self.roster = Roster(state_dir)
         self.invitation: Invitation | None = None
         self.opened: Session | None = None
         self.join_error = ""
         """Says why this device has not joined with its token, and what to do."""
+
+    @property
+    def key(self) -> SwarmKey | None:
+        return self.replica.key
 
     @property
     def session(self) -> Session | None:
@@ -84,36 +98,50 @@ class SwarmState:
         current = self.opened and self.key and self.opened.credentials.key.key == self.key.key
         return self.opened if current else None
 
+    def open(self, session: Session) -> None:
+        """Begin a session, and list this device as a member."""
+        table = self.replica.table
+        if not (table.members or table.removals):  # earlier releases had only the roster
+            rows = tuple(MemberRow(each.id, name=each.name) for each in self.roster.members)
+            table = with_rows(table, SharedTable(members=rows))
+        self.opened = session
+        self.replica.accept(self._with_me(table, session, ()))
+        self.roster.follow(self.replica.table.members, session.me, time.time())
+
     def present(self) -> list[DeviceRecord]:
         """Return the other members that are running. This also updates the roster."""
         if self.session is None:
             return []
-        others = self._others()
+        others = self.others()
+        self.roster.follow(self.replica.table.members, self.session.me, time.time())
         self.roster.update(others, time.time())
         members = {member.id for member in self.roster.present}
         return [record for record in others if record.origin in members]
 
     def to_hand_out(self) -> SwarmKey:
-        """Return what a new device gets: the key, and how to find the other members."""
+        """Return what a new device gets: the key, and how to find the other members. The API keys
+        follow with the table."""
         assert self.key is not None
         present = self.present()[: swarm_key.NEIGHBOURS_MAX - 1]  # the new device adds this one
         others = (joined_address(each.host, each.blob_port) for each in present)
-        key = structs.replace(self.key, neighbours=()).with_neighbours(others)
+        key = structs.replace(self.key, neighbours=(), api_keys=()).with_neighbours(others)
         if brokers := self.config.swarm.brokers:
             return structs.replace(
                 key, brokers=brokers, brokers_only=self.config.swarm.brokers_only
             )
         return key
 
-    def save(self, key: SwarmKey) -> None:
-        """Store a change that needs no new connections. Raises OSError."""
-        if key != self.key:
-            swarm_key.write(self.state_dir, key)
-            self.key = key
+    def commit(self, table: SharedTable) -> None:
+        """Apply a command of the owner, which may change the key. Raises OSError."""
+        self._apply(self.replica.commit, table)
+
+    def accept(self, table: SharedTable) -> None:
+        """Apply what another device has sent, which may change the key."""
+        self._apply(self.replica.accept, table)
 
     def enter(self, key: SwarmKey) -> None:
         """Restart the agent as a member of that swarm. Raises OSError."""
-        self.save(key)
+        self.replica.replace_key(key)
         self.roster.clear()
         self.withdraw_invitation()
         self.join_error = ""
@@ -122,12 +150,9 @@ class SwarmState:
     def switch(self, key: SwarmKey) -> None:
         """Use another key without a restart. Raises OSError."""
         session = self.session
-        self.save(key)
-        self.withdraw_invitation()
+        self.replica.replace_key(key)
         if session:
-            session.rekeying()
-            session.credentials.use(key)
-            session.renewed()
+            self._reconnect(session, key)
 
     def report(self, join_error: str) -> None:
         """Show it in the status, and log it once."""
@@ -140,8 +165,58 @@ class SwarmState:
             self.invitation.withdraw()
         self.invitation = None
 
+    def _apply(self, store: Callable[[SharedTable], None], table: SharedTable) -> None:
+        if (session := self.session) is None:
+            store(table)
+            return
+        self.present()
+        store(self._with_me(table, session, self.others()))
+        key = self.key
+        assert key is not None
+        if key.key != session.credentials.key.key:
+            if member := excluded_by(table):
+                log.info("%s reports that this device is no longer in the swarm", member)
+            else:
+                log.info("the swarm has a new key: a device was removed")
+            self.roster.forget(m.id for m in self.roster.members if not table.member(m.id))
+            self._reconnect(session, key)
+        self.present()
+        former = self.roster.former_addresses()
+        neighbours = tuple(each for each in key.neighbours if each not in former)
+        with contextlib.suppress(OSError):  # an outdated address only costs attempts
+            self.replica.replace_key(structs.replace(key, neighbours=neighbours))
+
+    def _with_me(
+        self, table: SharedTable, session: Session, running: Sequence[DeviceRecord]
+    ) -> SharedTable:
+        me = MemberRow(session.me, name=self.name, machine=self._machine)
+        return with_member(table, me, {record.origin for record in running})
+
+    def _reconnect(self, session: Session, key: SwarmKey) -> None:
+        self.withdraw_invitation()
+        session.rekeying()
+        session.credentials.use(key)
+        session.renewed()
+
+
+def check_not_excluded(table: SharedTable) -> None:
+    """Raise BadRequest if this device knows that it is no longer a member."""
+    if member := excluded_by(table):
+        raise BadRequest(
+            "this device was removed from its swarm, or was away when another one was. Run this "
+            f"command on {member}, or `coeld leave` here first."
+        )
+
+
+def _machine(state_dir: Path, name: str, config: Config) -> str:
+    """Return `MemberRow.machine`. Several daemons may share the hardware."""
+    if not (names := hardware()):
+        return ""
+    parts = names, str(state_dir), name, config.network.mqtt_port
+    return sha256(repr(parts).encode()).hexdigest()[:16]
+
 
 async def put(peer: http_client.HttpPeer, path: str, body: Struct) -> bytes:
     """Send a request to another member. Raises OSError, FetchFailed."""
     async with asyncio.timeout(REQUEST_S):
-        return await http_client.request(peer, path, ANSWER_BYTES_MAX, msgspec.json.encode(body))
+        return await http_client.request(peer, path, TABLE_BYTES_MAX, msgspec.json.encode(body))

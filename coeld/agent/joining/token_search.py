@@ -22,9 +22,10 @@ from coeld.host.tcp import Address
 from coeld.settings.network import SwarmSettings, joined_address, split_address
 from coeld.trust import swarm_key
 from coeld.trust.handshake import WrongDevice, connected
-from coeld.trust.join_token import Token, TokenRecord
+from coeld.trust.join_token import Token
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import Name
+from coeld.wire.shared_table import TokenRecord
 
 PREFIX: Final = "token"
 """The names of token announcements begin with this."""

@@ -4,6 +4,11 @@ from typing import Any, Final
 
 OTHER_KEY: Final = "it has another swarm key"
 REFUSED: Final = "connection refused"
+REJOIN: Final = (
+    "Run `coeld leave` and `coeld join CODE` on the device that has missed a removal. Take the "
+    "CODE only from `coeld invite` on the device where you ran `coeld remove`."
+)
+"""A code from any other device might be that of a swarm which includes the removed one."""
 ONE_WAY: Final = (
     "Let this device's firewall pass network.mqtt_port (1884/tcp). If it is in a container or "
     "behind a router, publish that port and name the outside address in network.announce."
@@ -29,10 +34,7 @@ def remedy(path: dict[str, Any]) -> str:
     errors = {each["error"] for each in path["tried"]}
     name = path["name"] or path["node"]
     if has_other_key(path):
-        return (
-            "It has another key: one of the two was removed, or away meanwhile. Run `coeld invite` "
-            "there, then `coeld leave` and `coeld join CODE` here."
-        )
+        return f"It has another key. {REJOIN}"
     ports = sorted({each["address"].rpartition(":")[2] for each in path["tried"]})
     firewall = f"firewall pass TCP port {' or '.join(ports)}"
     if path["reaches_us"]:

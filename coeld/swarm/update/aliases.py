@@ -1,4 +1,4 @@
-"""Keeps second names for models in a last-writer-wins map that all devices gossip and store. Pure.
+"""Keeps second names for models as last-writer-wins rows of the shared table. Pure.
 
 A removed alias stays as an entry without a target, so that a device which was off does not bring
 it back.
@@ -11,17 +11,16 @@ from coeld.errors import BadRequest
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import COUNTER_MAX, MODELS_MAX, Alias, Aliases
 
-DEFAULTS_BYTES_MAX: Final = 64 << 10
-"""This limits the defaults of all aliases together, which must fit into a device's record."""
+DEFAULTS_BYTES_MAX: Final = 1 << 20
+"""This limits the defaults of all aliases together, since the table is always sent whole."""
 
 
 def merged(*lists: Iterable[Alias]) -> Aliases:
-    """Return the latest entry for each name. Beyond MODELS_MAX, the oldest removals go first."""
+    """Return the latest entry for each name."""
     entries = [alias for each in lists for alias in each]
     entries.sort(key=lambda a: (a.ticket, a.target, a.defaults.encoded(), a.label))
     latest = {alias.name: alias for alias in entries}
-    ranked = sorted(latest.values(), key=lambda alias: (not alias.target, -alias.ticket))
-    return tuple(sorted(ranked[:MODELS_MAX]))
+    return tuple(latest[name] for name in sorted(latest))
 
 
 def targets(aliases: Iterable[Alias], models: Container[str]) -> dict[str, str]:

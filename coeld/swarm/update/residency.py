@@ -22,16 +22,15 @@ from coeld.swarm.events import (
     DeleteModel,
     Effect,
     InstallsChanged,
-    ModelDeleted,
     ModelEvent,
     RefuseRequest,
-    RemovalRequested,
     RequestEnded,
     RequestQueued,
+    SharedTableChanged,
     StoreListed,
     UnloadRequested,
 )
-from coeld.swarm.update.removals import Removals
+from coeld.swarm.update.deletions import is_deleted
 from coeld.wire.copying import updated
 from coeld.wire.demand import (
     COUNTER_MAX,
@@ -161,7 +160,7 @@ class Residency:
     def __init__(self) -> None:
         self.store: StoreListed | None = None
         self.models: Models = {}
-        """This holds the newest version of each model that a device has and none is removing."""
+        """This holds the newest version of each model that a device has and is not to delete."""
         self.residents: dict[str, Resident] = {}
         self.uses: dict[str, Use] = {}
         self.unloaded = ""
@@ -170,8 +169,10 @@ class Residency:
         self.due = NEVER
         """At this time, `step` has something to do even without an event."""
         self._selected: list[str] = []
-        self._removals = Removals()
+        self.table = SharedTableChanged()
         self._installs: tuple[Install, ...] = ()
+        self._reinstalled: set[str] = set()
+        """Others use a new installation of these models, so deleting the old one cannot wait."""
         self.to_delete: dict[str, bool] = {}
         """This maps the models to delete from this device to whether that was ordered yet."""
 
@@ -196,10 +197,8 @@ class Residency:
                 self.uses.get(name, Use()).release()
                 if default_too:
                     self._unload(name, True)
-            case RemovalRequested(name):
-                self._removals.request(name, now)
-            case ModelDeleted(name):
-                self.to_delete.pop(name, None)
+            case SharedTableChanged():
+                self.table = event
 
     def _unload(self, name: str, unloaded: bool) -> None:
         if self.store and name == self.store.default:
@@ -216,7 +215,7 @@ class Residency:
         `ready` slots can answer, or are known to lack memory. The `switching` slots change to a new
         version, and begin no requests."""
         others = records[1:]
-        self.models = self._models(records, now)
+        self.models = self._models(records)
         theirs = [want for record in others for want in record.wants]
         budgets = [record.memory_budget_bytes for record in records]
         effects = self._refuse(records)
@@ -226,7 +225,8 @@ class Residency:
             self._select(theirs, budgets, ready, now)
             effects += self._begin(theirs, switching, now)
             self._queue(theirs, now)
-        effects += self._close({name for record in others for name in record.in_use})
+        in_use = {name for record in others for name in record.in_use}
+        effects += self._close(in_use - self._reinstalled)
         effects += self._open(budgets, now) + self._delete()
         self._summarize(theirs, now)
         return effects
@@ -249,16 +249,22 @@ class Residency:
 
     # Installed models
 
-    def _models(self, records: Sequence[DeviceRecord], now: float) -> Models:
+    def _models(self, records: Sequence[DeviceRecord]) -> Models:
         """Return the models that requests may name, and note which are to be deleted here."""
         assert self.store is not None
-        others = records[1:]
-        removed = self._removals.step(others, now)
-        for model in self.store.models:
-            if model.name in removed:
-                self.to_delete.setdefault(model.name, False)
-        listed = [*self._listed(), *(model for record in others for model in record.installed)]
-        return {m.name: m for m in sorted(listed, key=lambda m: m.release) if m.name not in removed}
+        me, pending = records[0].origin, self.table.pending_deletions
+        self.to_delete = {
+            model.name: self.to_delete.get(model.name, False)
+            for model in self.store.models
+            if is_deleted(pending, me, model)
+        }
+        theirs = [
+            m for r in records[1:] for m in r.installed if not is_deleted(pending, r.origin, m)
+        ]
+        closing = {name for device, name, _ in pending if device == me}
+        self._reinstalled = closing.intersection(model.name for model in theirs)
+        listed = [*self._listed(), *(model for model in theirs if model.name not in closing)]
+        return {model.name: model for model in sorted(listed, key=lambda model: model.release)}
 
     def _listed(self) -> list[Installed]:
         assert self.store is not None
@@ -405,7 +411,6 @@ class Residency:
         self.uses = {want.name: self.uses[want.name] for want in wants if want.name in self.uses}
         timers = [use.warm_until for use in self.uses.values()]
         timers += [self._turn_ends(name) for name, use in self.uses.items() if use.queued]
-        timers += self._removals.announced.values()
         self.due = min((at for at in timers if at > now), default=NEVER)
         self._advertised_wants = tuple(wants)
 
@@ -417,9 +422,8 @@ class Residency:
             wants=self._advertised_wants,
             in_use=tuple(self._in_use()),
             installed=tuple(self._listed()[:MODELS_MAX]),
-            aliases=self.store.aliases,
             installs=self._installs,
-            removing=tuple(sorted(self._removals.announced)[:MODELS_MAX]),
+            table_digest=self.table.digest,
         )
 
 

@@ -8,8 +8,6 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import structs
-
 from coeld.errors import StartError, Unavailable
 from coeld.host.daemon_client import STATUS_S, daemon_status, post_json
 from coeld.host.places import places
@@ -99,13 +97,16 @@ def _ask_daemon(path: Path, valid_s: int) -> dict[str, Any]:
 
 
 def _add_to_stored_swarm(folder: Path, valid_s: int) -> dict[str, Any]:
+    from coeld.agent.joining.tokens import add_token
+    from coeld.agent.replica import Replica
+
     with locked(folder):
-        key = swarm_key.read(folder)
+        replica = Replica(folder)
+        key = replica.key
         assert key is not None
         token = join_token.new_token(time.time(), valid_s, False, key.neighbours)
-        tokens = join_token.added(key.tokens, token)
         try:
-            swarm_key.write(folder, structs.replace(key, tokens=tokens))
+            add_token(replica, token)
         except OSError as exc:
             raise StartError(f"the state directory cannot be written: {exc}.") from exc
     print("No daemon runs here. The token works once it does: coeld up", file=sys.stderr)

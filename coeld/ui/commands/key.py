@@ -37,7 +37,12 @@ def run_add(arguments: argparse.Namespace) -> None:
 
 
 def run_remove(arguments: argparse.Namespace) -> None:
-    post_json(socket_of(arguments), "/keys", {"remove": arguments.name})
+    answer = post_json(socket_of(arguments), "/keys", {"remove": arguments.name})
+    if missed := ", ".join(answer.get("missed", ())):
+        print(
+            f"Not reached: {missed}. They accept it until they meet another member.",
+            file=sys.stderr,
+        )
 
 
 def run_list(arguments: argparse.Namespace) -> None:
@@ -47,3 +52,7 @@ def run_list(arguments: argparse.Namespace) -> None:
             print(f"{name}  (owner)")
         else:
             print(f"{name}  (manages models)" if name in keys.get("manage_models", ()) else name)
+    if local := ", ".join(keys.get("local", ())):
+        print(
+            f"Valid on this device only: {local}. A new key works on every member.", file=sys.stderr
+        )

@@ -3,10 +3,18 @@
 import argparse
 import json
 import sys
+from pathlib import Path
+from typing import Any, Final
 
 from coeld.errors import BadRequest
 from coeld.host.daemon_client import post_json
 from coeld.ui.client import add_socket_options, socket_of
+
+QUESTIONS: Final = {
+    "running": ("Remove it anyway?", {"only_gone": False}),
+    "lockout": ("Lock them out?", {"yes": True}),
+}
+"""This maps the code of a refusal to a question, and to what a yes changes in the request."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -25,26 +33,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    path = socket_of(arguments)
     body = {key: getattr(arguments, key) for key in ("device", "gone", "unknown", "yes")}
-    try:
-        done = post_json(path, "/remove", body)
-    except BadRequest as exc:
-        if exc.code != "lockout" or not sys.stdin.isatty():
-            raise
-        print(f"coeld: {exc}\nLock them out? [y/N] ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise BadRequest("nothing was changed.") from exc
-        done = post_json(path, "/remove", body | {"yes": True})
+    body["only_gone"] = arguments.gone and not arguments.yes and sys.stdin.isatty()
+    done = _remove(socket_of(arguments), body)
     if arguments.json:
         print(json.dumps(done))
+        return
+    if done.get("repeated"):
+        print(f"{done['removed']} has been removed already. Nothing was changed.")
         return
     print(f"{done['removed']} is out: its key opens nothing any more.")
     print(f"The new key has gone to {', '.join(done['renewed']) or 'nobody else'}.")
     if missed := done["missed"]:
         print(
-            f"Not reached: {', '.join(missed)}. A device that is back within ten minutes gets the "
-            "key; after that it has to join again (coeld leave, coeld join)."
+            f"Not reached, or unable to save it: {', '.join(missed)}. They get it whenever they "
+            "meet a member that has it."
         )
     if locked_out := done.get("locked_out"):
         print(
@@ -55,3 +58,18 @@ def run(arguments: argparse.Namespace) -> None:
             f"All join tokens are revoked, because it knew them: {', '.join(revoked)}. "
             "For new devices: coeld invite --token"
         )
+
+
+def _remove(path: Path, body: dict[str, Any]) -> dict[str, Any]:
+    """Send the request, and ask at a terminal for what it lacks. Raises CoeldError."""
+    while True:
+        try:
+            return post_json(path, "/remove", body)
+        except BadRequest as exc:
+            if exc.code not in QUESTIONS or not sys.stdin.isatty():
+                raise
+            question, consent = QUESTIONS[exc.code]
+            print(f"coeld: {exc}\n{question} [y/N] ", end="", file=sys.stderr, flush=True)
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                raise BadRequest("nothing was changed.") from exc
+            body = body | consent

@@ -40,7 +40,7 @@ UNCOVERED = {"node.routes.covered": 60}
 SHORT = UNCOVERED | {"node.routes.missing_bytes": 412_300_000}
 EMPTY = {"node.model": None, "models": [], "engine.trouble": "no model", "agent.default_model": ""}
 NEW = ALONE | EMPTY | {"network.encrypted": False, "network.members": []}
-REMOVED = ALONE | {"network.paths": [path_to(KITCHEN, REFUSED), path_to(ATTIC, OTHER_KEY)]}
+REMOVED = ALONE | {"network.members": [], "network.excluded_by": "attic"}
 DOWNLOAD = {"weights.download": {"done_bytes": 30, "total_bytes": 120, "remaining_s": 9.0}}
 OPENING = {"opening": True, "versions": {"model": "tiny"}}
 INSTALL = {"name": "big", "device": "attic", "progress": None}
@@ -115,8 +115,13 @@ SITUATIONS = {
     "removed": (REMOVED, "degraded: This device was removed", REJOIN),
     "another missed the key": (
         UNPLUGGED | {"network.paths": [path_to(KITCHEN, OTHER_KEY)]},
-        "degraded: The swarm's key has changed, and has not reached kitchen.",
-        "coeld invite",
+        "degraded: The swarm's key on kitchen differs from this device's.",
+        "",
+    ),
+    "a namesake is away": (
+        {"network.members": [seen(member(5, name="attic"))]},
+        "degraded: attic has been away",
+        f"coeld remove {member(5, name='attic')['node']} --gone",
     ),
     "always on Wi-Fi": ({"network.paths": [path_to(ATTIC, kind="wifi")]}, "ready: ", ""),
     "cable pulled": (

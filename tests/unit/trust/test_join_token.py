@@ -11,9 +11,11 @@ import pytest
 from msgspec import structs
 
 from coeld.errors import BadRequest
+from coeld.swarm.update.replication import merged
 from coeld.trust import join_token, swarm_key
 from coeld.trust.invitation import read_code
-from coeld.trust.join_token import PREFIX, TOKENS_MAX, added, merged, new_token, parse
+from coeld.trust.join_token import PREFIX, TOKENS_MAX, check_room, new_token, parse
+from coeld.wire.shared_table import SharedTable
 
 SAMPLES = Path(__file__).parents[2] / "samples"
 TEXT = (SAMPLES / "tokens-1/token").read_text().strip()
@@ -86,17 +88,22 @@ def test_records_merge_alike_in_any_order(seed: int) -> None:
     for record in (record for each in lists for record in each):
         states.setdefault((record.expires_at, record.id), set()).add(record.state)
     expected = [
-        (key[1], next(s for s in ("revoked", "expired", "valid") if s in states[key]))
+        (key[1], next(s for s in ("expired", "revoked", "valid") if s in states[key]))
         for key in sorted(states)[-TOKENS_MAX:]
     ]
     for _ in range(5):
-        result = functools.reduce(merged, rng.sample(lists, len(lists)))
+        tables = [SharedTable(tokens=tuple(each)) for each in rng.sample(lists, len(lists))]
+        result = functools.reduce(merged, tables).tokens
         assert [(record.id, record.state) for record in result] == expected
 
 
 def test_a_revoked_token_is_not_dropped_before_its_expiry() -> None:
     full = [new_token(0, 100, False).record.ended("revoked") for _ in range(TOKENS_MAX)]
     with pytest.raises(BadRequest, match="limit"):
-        added(full, new_token(99, 100, False))
+        check_room(full, new_token(99, 100, False))
     later = new_token(100, 100, False)
-    assert later.record in added(full, later)
+    check_room(full, later)
+    assert (
+        later.record
+        in merged(SharedTable(tokens=tuple(full)), SharedTable(tokens=(later.record,))).tokens
+    )

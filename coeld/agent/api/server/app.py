@@ -186,17 +186,22 @@ class HttpApi:
     async def _key_names(self, _: Request) -> Response:
         keys = self._keys
         return JSONResponse(
-            {"names": keys.names, "manage_models": keys.managers, "owner": keys.owners}
+            {
+                "names": keys.names,
+                "manage_models": keys.managers,
+                "owner": keys.owners,
+                "local": keys.local,
+            }
         )
 
     async def _change_keys(self, request: Request) -> Response:
         """{"add": name, "manage_models": false, "owner": false} answers with the key,
-        {"remove": name} with nothing."""
+        {"remove": name} with the members that it has `missed`, if any."""
         wanted = read(await body_of(request), KeyChange)
         if wanted.add is not None:
-            return JSONResponse({"key": self._keys.add(wanted.add, wanted.right)})
-        self._keys.remove(wanted.remove)
-        return JSONResponse({})
+            return JSONResponse({"key": await self._keys.add(wanted.add, wanted.right)})
+        missed = await self._keys.remove(wanted.remove)
+        return JSONResponse({"missed": missed} if missed else {})
 
     # Errors
 

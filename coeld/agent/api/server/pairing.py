@@ -37,7 +37,7 @@ async def serve_pairing(keys: Keys, request: Request) -> Response:
     if _is_only_for_this_machine(page):
         port = (request.scope.get("server") or ("", None))[1] or 0
         page = page_url(_listening_at(port), [one.host for one in local_addresses()], port)
-    url = f"{page}#key={keys.add(wanted.name)}"
+    url = f"{page}#key={await keys.add(wanted.name)}"
     rows = ["".join(map(str, row)) for row in segno.make_qr(url, error="m").matrix]
     return JSONResponse({"name": wanted.name, "url": url, "qr": rows})
 

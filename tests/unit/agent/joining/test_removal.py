@@ -23,6 +23,8 @@ OWN = "desk", "0123456789abcdef"
         (Removal(ATTIC.id), [GARAGE], [], "no such device"),
         (Removal("attic"), [GARAGE], [ATTIC], "add --gone"),
         (Removal("garage"), [GARAGE, OLD_GARAGE], [], "several devices"),
+        (Removal("garage", gone=True, yes=True), [], [GARAGE, OLD_GARAGE], "several devices"),
+        (Removal("garage", gone=True, only_gone=True), [GARAGE], [], "it is running"),
         (Removal("desk", unknown=True), [GARAGE], [], "is this device"),
         (Removal("garage"), [GARAGE], [ATTIC], f"are away: attic (id {ATTIC.id}, last seen 19"),
         (Removal("shed", unknown=True), [GARAGE], [ATTIC], "confirm with --yes"),

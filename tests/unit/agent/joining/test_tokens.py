@@ -3,59 +3,19 @@
 import functools
 import logging
 import time
-from collections.abc import Awaitable, Callable
-from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
 import pytest
-import uvloop
 from msgspec import structs
 
-from coeld.agent.joining import admission, membership, search, token_search, tokens, unattended
+from coeld.agent.joining import tokens, unattended
 from coeld.agent.joining.token_search import JoinerInfo, exchange
 from coeld.errors import BadRequest
 from coeld.trust import swarm_key
-from coeld.trust.join_token import Token, new_token, parse
+from coeld.trust.join_token import Token, new_token
 from tests.fakes.bus import eventually
-from tests.harness.joining import HOST, Device, Home, home
-
-Scenario = Callable[[Home], Awaitable[None]]
-
-
-@pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
-    """Runs a scenario with short pauses."""
-    for module, name in (
-        (search, "ROUND_S"),
-        (search, "GRACE_S"),
-        (admission, "ROUND_S"),
-        (admission, "APART_S"),
-        (token_search, "ROUND_S"),
-        (token_search, "FOUND_AFTER_S"),
-        (tokens, "SHARE_S"),
-        (membership, "WATCH_S"),
-        (membership, "REPLY_S"),
-        (unattended, "RETRY_S"),
-    ):
-        monkeypatch.setattr(module, name, 0.01)
-
-    async def main(scenario: Scenario) -> None:
-        async with home(tmp_path) as made:
-            await scenario(made)
-
-    return lambda scenario: uvloop.run(main(scenario))
-
-
-async def united(*devices: Device) -> None:
-    await eventually(lambda: all(d.record and d.key == devices[0].key for d in devices))
-
-
-async def minted(device: Device, **body: int) -> Token:
-    while "token" not in (answer := await device.post("/tokens/create", **body)):
-        assert answer["error"]["code"] == "starting"
-        await eventually(lambda: device.record)
-    return parse(answer["token"], "the answer")
+from tests.harness.joining import HOST, Device, Home, minted, united
 
 
 async def two_members(house: Home) -> tuple[Device, Device, Token]:
@@ -186,7 +146,8 @@ def test_a_removed_device_is_not_readmitted_even_with_a_wiped_state(run) -> None
         await united(first, second)
         await first.stop()
         wiped.start(**settings)
-        await eventually(lambda: "revoked" in wiped.advice and "revoked" in stolen.advice)
+        await eventually(lambda: "revoked" in wiped.advice)
+        assert stolen.members.status()["excluded_by"] == "first"
         assert wiped.key is None
         assert stolen.key != second.key
 

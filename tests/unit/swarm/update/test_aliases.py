@@ -21,9 +21,9 @@ def test_the_last_change_of_each_alias_holds_in_any_order(seed: int) -> None:
     assert found == {name: target for name, target in expected.items() if target}, f"{seed=}"
 
 
-def test_a_full_list_drops_removals_and_refuses_more_aliases() -> None:
+def test_a_full_list_keeps_removals_and_refuses_more_aliases() -> None:
     full = merged(Alias(f"a{number}", number, "m") for number in range(MODELS_MAX))
-    assert merged(full, [Alias("gone", 999, "")]) == full
+    assert merged(full, [Alias("gone", 999, "")]) == (*full, Alias("gone", 999, ""))
     assert next_entry(full, "a0", "n").target == "n"
     with pytest.raises(BadRequest, match="remove one"):
         next_entry(full, "more", "m")

@@ -1,0 +1,164 @@
+"""Simulated swarms that replicate the shared table, on disks that can lose power at any write.
+
+Gossip, residency, the merge and `Replica` with its file formats are the daemon's. Only sockets and
+disks are simulated. Every device copies each model that its swarm lists.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from coeld.agent.replica import Replica
+from coeld.swarm import events
+from coeld.swarm.sim.device import SimDevice, Spec
+from coeld.swarm.sim.world import World
+from coeld.swarm.update.deletions import pending_deletions, with_done
+from coeld.swarm.update.key_changes import after_message, message_for
+from coeld.swarm.update.replication import merged, with_member, with_rows
+from coeld.trust.swarm_key import SwarmKey
+from coeld.wire.demand import Installed
+from coeld.wire.shared_table import MemberRow, SharedTable
+
+
+class PowerCut(Exception):
+    pass
+
+
+class TableWorld(World):
+    """`read` and `write` have to replace those of coeld.state_files."""
+
+    def __init__(self, seed: int, devices: int) -> None:
+        super().__init__(seed, [Spec(1 << 30, engine=False)] * devices)
+        self.introductions = devices - 1
+        self.all = [*self.devices.values()]
+        key = msgspec.json.encode(SwarmKey("home", self.secret()))
+        self.files = {Path(id, "swarm.json"): key for id in self.devices}
+        self.replicas: dict[str, Replica] = {}
+        self.stores: dict[str, dict[str, Installed]] = {id: {} for id in self.devices}
+        self.crash_points = 0
+        """Each write has two: before it and after it."""
+        self.crash_at = -1
+        self.crash_all = False
+        """The power cut hits all devices, and not only the writer."""
+
+    def secret(self) -> str:
+        return self.rng.randbytes(32).hex()
+
+    def table(self, device: SimDevice) -> SharedTable:
+        return self.replicas[device.id].table
+
+    def key(self, device: SimDevice) -> str:
+        return self.replicas[device.id].key.key
+
+    def read(self, path: Path) -> bytes:
+        if path not in self.files:
+            raise FileNotFoundError(path)
+        return self.files[path]
+
+    def write(self, path: Path, content: bytes) -> None:
+        self._crash_point()
+        self.files[path] = content
+        self._crash_point()
+
+    def start(self, device: SimDevice) -> None:
+        if device.node:
+            return
+        replica = self.replicas[device.id] = Replica(Path(device.id))
+        aliases = self.files.get(Path(device.id, "aliases"), b"{}")
+        super().start(device)
+        self.commit(
+            device, with_rows(replica.table, msgspec.json.decode(aliases, type=SharedTable))
+        )
+        self.after(self.rng.random(), self._each_second, device, device.life)
+
+    def commit(self, device: SimDevice, table: SharedTable) -> bool:
+        """Return whether the device has survived the change, and so could confirm it."""
+        replica = self.replicas[device.id]
+        with self._powered(device):
+            if table.aliases != replica.table.aliases:
+                stored = msgspec.json.encode(SharedTable(aliases=table.aliases))
+                self.write(Path(device.id, "aliases"), stored)
+            replica.commit(with_member(table, MemberRow(device.id), ()))
+        self.feed(device, events.SharedTableChanged(replica.digest, pending_deletions(table)))
+        return device.node is not None
+
+    def _crash_point(self) -> None:
+        self.crash_points += 1
+        if self.crash_points == self.crash_at:
+            raise PowerCut
+
+    @contextlib.contextmanager
+    def _powered(self, device: SimDevice) -> Iterator[None]:
+        try:
+            yield
+        except PowerCut:
+            for each in self.up() if self.crash_all else [device]:
+                self.crash(each, noticed=False)
+                self.after(self.rng.uniform(1, 5), self.start, each)
+
+    def _each_second(self, device: SimDevice, life: int) -> None:
+        if device.node is None or device.life != life:
+            return
+        self.after(1, self._each_second, device, life)
+        digests = {r.origin: r.table_digest for r in device.node.perception.present()}
+        for peer in self.all:
+            if peer.id in digests and digests[peer.id] != self.replicas[device.id].digest:
+                self._send_table(device, peer)
+            elif peer.id not in digests and self.table(device).member(peer.id):
+                self._send_key(device, peer)
+        store = self.stores[device.id]
+        for peer in self.up():
+            if self._reaches(peer.id, device.id) and self.key(peer) == self.key(device):
+                listed = device.node.residency.models
+                store |= {name: m for name, m in self.stores[peer.id].items() if name in listed}
+        self.feed(device, events.StoreListed(tuple(store.values())))
+        if (table := with_done(self.table(device), device.id, store.values())) != self.table(
+            device
+        ):
+            self.commit(device, table)
+
+    def _send_table(self, sender: SimDevice, to: SimDevice, is_reply: bool = False) -> None:
+        key, table = self.key(sender), self.table(sender)
+
+        def receive() -> None:
+            if (
+                key == self.key(to)
+                and self.commit(to, merged(self.table(to), table))
+                and not is_reply
+            ):
+                self._send_table(to, sender, is_reply=True)
+
+        self._carry(sender, to, receive)
+
+    def _send_key(self, sender: SimDevice, to: SimDevice, is_reply: bool = False) -> None:
+        message = message_for(self.table(sender), to.id)
+
+        def receive() -> None:
+            table = after_message(self.table(to), self.key(to), self.secret(), sender.id, message)
+            if self.commit(to, table) and not is_reply:
+                self._send_key(to, sender, is_reply=True)
+
+        self._carry(sender, to, receive)
+
+    def _carry(self, sender: SimDevice, to: SimDevice, receive: Callable[[], None]) -> None:
+        for delay_s in self.network.delays(self.rng):
+            self.after(delay_s, lambda: to.node and self._reaches(sender.id, to.id) and receive())
+
+    def _arrive(self, to: SimDevice, event: events.MessageReceived) -> None:
+        if to.node and self.key(to) == self.key(self.devices[event.sender]):
+            super()._arrive(to, event)
+
+    def _perform(self, device: SimDevice, effect: events.Effect) -> None:
+        if isinstance(effect, events.DeleteModel):
+            self.after(0.1, self._delete, device, device.life, effect.name)
+        else:
+            super()._perform(device, effect)
+
+    def _delete(self, device: SimDevice, life: int, name: str) -> None:
+        if device.node and device.life == life:
+            with self._powered(device):
+                self._crash_point()
+                del self.stores[device.id][name]
+                self._crash_point()
