@@ -66,6 +66,9 @@ spec:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: COELD_SWARM_TOKEN_FILE, value: /etc/coeld-token/token}
             - {name: COELD_SWARM_NEIGHBOURS, value: coeld}
+            # Set this to at least 15 % of the largest disk; 20 GB suits 128 GB. Below 5 % free, k3s
+            # evicts pods, also those of other applications, until 15 % are free.
+            - {name: COELD_DEVICE_DISK_FREE_MB, value: "20000"}
             - {name: COELD_MODEL_INSTALL, value: granite-3.1-1b-a400m}
           ports:
             - {name: swarm, containerPort: 1884}

@@ -33,8 +33,8 @@ class ApiSettings(Struct, frozen=True):
     tcp_port is open to other machines. Give each swarm of a network its own. "" = none."""
     origins: tuple[Text, ...] = ()
     """Web origins that may send requests without a key, besides those of this machine:
-    "https://chat.example", "app://obsidian.md". "*" = every web site. Named origins may also show
-    the web page in a frame."""
+    "https://chat.example", "chrome-extension://*", "http://192.168.1.*". "*" = every web site.
+    Origins without a wildcard may also show the web page in a frame."""
 
     def __post_init__(self) -> None:
         if self.listen != ("127.0.0.1",) and not self.tcp_port:

@@ -7,7 +7,7 @@ A variable that is no setting only gets a warning, because other programs use th
 import json
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from coeld.errors import ConfigError
-from coeld.settings.text_files import read_text
+from coeld.settings.text_files import decoded, read_text
 from coeld.settings.toml_text import Override, accepts, is_list, nested_keys, without_password
 
 PREFIX: Final = "COELD_"
@@ -28,6 +28,9 @@ SERVICE_LINK: Final = re.compile(
     r"\w+_(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
 )
 """Kubernetes sets these NAME=VALUE pairs in every pod for a service named coeld or coeld-*."""
+ASSIGNMENT: Final = re.compile(r"^[ \t]*(\w+)[ \t]*=((?:\\[\s\S]|.)*)", re.MULTILINE)
+"""A backslash continues a value on the next line."""
+NOT_UTF8: Final = re.compile("[\ud800-\udfff]")
 BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(
     ("false", "no", "off", "0"), False
 )
@@ -62,11 +65,35 @@ def warnings(kind: type, environ: Mapping[str, str]) -> Iterator[str]:
 
 def read_environment_file(path: Path) -> dict[str, str]:
     """Returns the NAME=VALUE lines of a file for systemd's EnvironmentFile=, or nothing if this
-    user cannot read it."""
-    with suppress(ConfigError):
-        lines = re.findall(r"^[ \t]*(\w+)[ \t]*=(.*)$", read_text(path), re.MULTILINE)
-        return {name: _unquoted(value.strip()) for name, value in lines}
-    return {}
+    user may not read it. Only the values of settings must be UTF-8. Raises ConfigError."""
+    try:
+        text = decoded(path.read_bytes(), "surrogateescape")
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return {}
+    except (OSError, ValueError) as exc:
+        reason = exc.strerror if isinstance(exc, OSError) else exc
+        raise ConfigError(f"{path} cannot be read: {reason}.") from exc
+    text = re.sub(r"\r\n?", "\n", text)
+    found = {}
+    for match in ASSIGNMENT.finditer(text):
+        name, value = match.groups()
+        if name.startswith(PREFIX) and NOT_UTF8.search(value):
+            line = text.count("\n", 0, match.start()) + 1
+            raise ConfigError(f"{path}, line {line}: {name} is not UTF-8. Save the file as UTF-8.")
+        found[name] = _unquoted(value.replace("\\\n", "").strip())
+    return found
+
+
+def strip_quotes(environ: MutableMapping[str, str]) -> None:
+    """Strips literal quotes from the variables that are read elsewhere, as from settings."""
+    for name in environ.keys() & {*OTHER_VARIABLES, "OLLAMA_MODELS"}:
+        environ[name] = _without_quotes(environ[name])
+
+
+def _without_quotes(value: str) -> str:
+    """A list in a Compose file, and `docker run --env-file`, pass quotes on as part of a value."""
+    quoted = re.fullmatch(r"""\s*('[^']*'|"[^"]*")\s*""", value)
+    return quoted[1][1:-1] if quoted else value
 
 
 def _unquoted(text: str) -> str:
@@ -84,10 +111,10 @@ def _keys_by_variable(kind: type) -> dict[str, tuple[str, Any]]:
 
 def _ours(environ: Mapping[str, str]) -> dict[str, str]:
     return {
-        name: value.strip()
+        name: text
         for name, value in environ.items()
         if name.upper().startswith(PREFIX)
-        and value.strip()
+        and (text := _without_quotes(value).strip())
         and not SERVICE_LINK.match(f"{name}={value}")
     }
 
@@ -118,11 +145,13 @@ def _value(name: str, text: str, wanted: Any) -> Any:
     """Converts `text` to the key's type where it can. The caller refuses what remains wrong."""
     if len(text) > VALUE_CHARS_MAX:
         raise ConfigError(f"{name}: the value is longer than {VALUE_CHARS_MAX} characters.")
-    if re.search("[\ud800-\udfff]", text):
+    if NOT_UTF8.search(text):
         raise ConfigError(f"{name}: the value is not UTF-8.")
     if is_list(wanted):
         is_ipv6 = re.match(r"\[[0-9a-fA-F]*:[0-9a-fA-F]*:", text)
-        return _array(name, text) if text.startswith("[") and not is_ipv6 else text
+        if text.startswith("[") and not is_ipv6:
+            return _array(name, text)
+        return ",".join(map(_without_quotes, re.split("[,\n]", text)))
     if wanted is bool:
         return BOOLEANS.get(text.lower(), text)
     if not accepts(wanted, text) and re.fullmatch(r"[-+.\w]{1,30}", text):

@@ -6,11 +6,18 @@ from pathlib import Path
 from typing import Final
 
 from coeld.errors import ConfigError
+from coeld.settings.file_kinds import HEAD_BYTES, FileKind, kind_of
 
 MARKS: Final = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+NOT_TEXT: Final = {
+    FileKind.PDF: "extract its text, for example with `pdftotext FILE -`",
+    FileKind.IMAGE: "a model sees one with `coeld ask --image FILE`",
+    FileKind.ARCHIVE: "unpack it, or export it as plain text",
 }
 
 UNITS: Final = {
@@ -27,15 +34,32 @@ def size_bytes(text: str) -> int:
     return int(float(found[1]) * UNITS[found[2]])
 
 
+def encoding_of(data: bytes) -> str:
+    """Returns the codec for a text that begins so; it drops a byte-order mark. Without a mark,
+    UTF-16 is recognized if the text is mostly Latin. Raises ValueError as `decoded` does."""
+    if (kind := kind_of(data)) in NOT_TEXT:
+        raise ValueError(f"it is {kind}, not text; {NOT_TEXT[kind]}")
+    if mark := next(filter(data.startswith, MARKS), None):
+        return MARKS[mark]
+    head = data[:HEAD_BYTES]
+    even, odd = head[::2].count(0), head[1::2].count(0)
+    if abs(odd - even) > len(head) / 3:
+        return "utf-16-le" if odd > even else "utf-16-be"
+    if even or odd:
+        raise ValueError(
+            "it has NUL bytes, so it is binary, or UTF-16 without a byte-order mark; "
+            "save it as UTF-8 text"
+        )
+    return "utf-8-sig"
+
+
 def decoded(data: bytes, errors: str = "strict", whole: bool = True) -> str:
-    """Decodes UTF-8, or UTF-16 with a byte-order mark, and drops the mark. Unless `whole`, the last
-    character may be cut. Raises a ValueError whose text continues "cannot be read: "."""
-    mark = next((mark for mark in MARKS if data.startswith(mark)), b"")
-    decoder = codecs.getincrementaldecoder(MARKS.get(mark, "utf-8"))(errors)
+    """Decodes UTF-8, UTF-16 or UTF-32. Unless `whole`, the last character may be cut. Raises a
+    ValueError whose text continues "cannot be read: "."""
     try:
-        return decoder.decode(data[len(mark) :], final=whole)
+        return codecs.getincrementaldecoder(encoding_of(data))(errors).decode(data, final=whole)
     except UnicodeDecodeError as exc:
-        line = data.count(b"\n", 0, exc.start) + 1
+        line = exc.object.count(b"\n", 0, exc.start) + 1
         raise ValueError(f"line {line} is not UTF-8; save it as UTF-8") from exc
 
 

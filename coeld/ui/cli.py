@@ -94,6 +94,7 @@ def _command_list() -> str:
 def main(words: list[str] | None = None) -> int:
     """Run the command line; returns the exit status."""
     _prepare_streams()
+    environment.strip_quotes(os.environ)
     words = sys.argv[1:] if words is None else words
     try:
         arguments = _parse(words)

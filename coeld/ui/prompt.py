@@ -5,6 +5,7 @@ Lines that are pasted together are one message. readline detects that by bracket
 """
 
 import contextlib
+import io
 import json
 import os
 import select
@@ -12,6 +13,9 @@ import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Final
+
+from coeld.errors import BadRequest
+from coeld.settings.text_files import encoding_of
 
 HISTORY_MAX: Final = 1000
 """This many messages are kept for the next run."""
@@ -26,10 +30,17 @@ class LineReader:
         self.by_hand = sys.stdin.isatty()
         self._history = usual_history()
         self._readline = self._prepare() if self.by_hand else None
+        self._knows_encoding = self.by_hand
 
     def read(self) -> str:
         """Returns the next message. Raises EOFError at the end, KeyboardInterrupt at Ctrl-C."""
-        lines = [input("> ")]
+        if self._knows_encoding:
+            lines = [input("> ")]
+        else:
+            print("> ", end="", flush=True)  # a program may wait for the prompt before it writes
+            _detect_encoding()
+            self._knows_encoding = True
+            lines = [input()]
         with contextlib.suppress(EOFError):
             while self.by_hand and select.select([sys.stdin], [], [], PASTED_S)[0]:
                 lines.append(input("  "))
@@ -69,6 +80,17 @@ class LineReader:
             self._history.touch(mode=0o600)
             with self._history.open("a", encoding="utf-8") as history:
                 history.write(json.dumps(text) + "\n")
+
+
+def _detect_encoding() -> None:
+    """Makes piped input readable in any Unicode encoding and line ending. Raises BadRequest."""
+    stdin = sys.stdin
+    if isinstance(stdin, io.TextIOWrapper) and isinstance(stdin.buffer, io.BufferedReader):
+        try:
+            encoding = encoding_of(stdin.buffer.peek())
+        except ValueError as exc:
+            raise BadRequest(f"standard input cannot be read: {exc}.") from exc
+        stdin.reconfigure(encoding=encoding, errors=stdin.errors, newline=None)
 
 
 def usual_history() -> Path:

@@ -27,7 +27,7 @@ def first_answer(coeld: Path, store: Path) -> str:
                     if "listens on" in line:
                         break
                 ask = [coeld, "ask", *QUESTION]
-                return subprocess.check_output(ask, cwd=folder, input="", text=True)
+                return subprocess.check_output(ask, cwd=folder, stdin=subprocess.DEVNULL, text=True)
             finally:
                 up.terminate()
                 sys.stderr.write(up.stderr.read())

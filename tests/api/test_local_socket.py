@@ -281,9 +281,8 @@ def test_curl_works(device: Device) -> None:
 
 def coeld(device: Device, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "coeld", *words, "--socket", str(device.socket)]
-    return subprocess.run(
-        command, input=stdin, capture_output=True, text=True, timeout=30, check=False
-    )
+    piped = {"input": stdin} if stdin else {"stdin": subprocess.DEVNULL}
+    return subprocess.run(command, **piped, capture_output=True, text=True, timeout=30, check=False)
 
 
 def test_coeld_ask_prints_the_answer_and_explains_errors(device: Device) -> None:

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 import select
 import stat
 import sys
@@ -89,7 +90,7 @@ def run(arguments: argparse.Namespace) -> None:
     if arguments.raw and arguments.image:
         arguments.wrong("--image needs the chat template, which --raw leaves out")
     images = [*map(_image_part, arguments.image)]
-    text = read_question(arguments.text)
+    text = read_question(arguments.text, arguments.raw)
     if not text.strip():
         if not arguments.text:
             arguments.wrong("what is the question?")
@@ -125,11 +126,16 @@ def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any
     show(chunks, [], socket, arguments.max_tokens, arguments.stats)
 
 
-def read_question(words: list[str]) -> str:
-    """Joins the words with any piped text, which goes where "-" stands, or after them."""
+def read_question(words: list[str], raw: bool = False) -> str:
+    """Joins the words with any piped text, which goes where "-" stands, or after them. Unless
+    `raw`, its line endings become LF, so that the answer does not depend on the editor."""
     if "-" not in words and not _is_piped_in():
         return " ".join(words)
     piped = _standard_input()
+    if not raw:
+        piped = re.sub(r"\r\n?", "\n", piped)
+    if not piped.strip() and {*words} - {"-"}:
+        print("coeld: standard input is empty: only the question is sent", file=sys.stderr)
     if "-" in words:
         return " ".join(piped if word == "-" else word for word in words)
     return "\n\n".join(text for text in (" ".join(words), piped) if text.strip())

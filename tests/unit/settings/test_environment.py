@@ -10,7 +10,7 @@ from coeld.errors import ConfigError
 from coeld.host import child
 from coeld.settings import config
 from coeld.settings.config import Config, load
-from coeld.settings.environment import warnings
+from coeld.settings.environment import strip_quotes, warnings
 from coeld.ui.cli import main
 
 CHANGED = Path(__file__).parents[2] / "promises/agent_changed.toml"
@@ -79,7 +79,7 @@ def test_values_are_read_by_the_type_of_their_key(key: str, text: str, value: ob
         ("COELD_MODEL_INSTALL", "[" * 900 + "]" * 900, "list"),
         ("COELD_MODEL_INSTALL", f"[{'9' * 99}]", "list"),
         ("COELD_DEVICE_NAME", "K\udcfcche", "not UTF-8"),
-        ("COELD_DEVICE_NAME_FILE", "/dev/zero", "longer than"),
+        ("COELD_DEVICE_NAME_FILE", "/dev/zero", "NUL bytes"),
         ("COELD_SWARM_BROKERS_FILE", "missing", "missing cannot be read"),
         ("COELD_SWARM_BROKERS_FILE", "mqtt://me:secret@pi", "cannot be read"),
         ("COELD_SWARM_BROKERS", "http://me:secret@pi", "must look like"),
@@ -176,3 +176,32 @@ def test_commands_find_the_socket_by_a_variable_and_a_flag_overrides_it(
     assert "hunter2" not in said
     assert main(["status", "--socket", "flag.sock"]) == 1
     assert "flag.sock" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_only_the_settings_in_the_services_file_must_be_utf8(end: str) -> None:
+    text = "# Küche\nCOELD_DEVICE_STORE_DIR=/mnt/\\\nssd\n"
+    config.SYSTEM_VARIABLES.write_text(text, "cp1252", newline=end)
+    assert load(None, {}).device.store_dir == "/mnt/ssd"
+    config.SYSTEM_VARIABLES.write_text(text + "COELD_DEVICE_NAME=Küche", "cp1252", newline=end)
+    with pytest.raises(ConfigError, match="line 4: COELD_DEVICE_NAME is not UTF-8"):
+        load(None, {})
+    config.SYSTEM_VARIABLES.write_bytes(bytes(40))
+    with pytest.raises(ConfigError, match=r"agent\.env cannot be read"):
+        load(None, {})
+
+
+@pytest.mark.parametrize("origins", ['"*,app://a"', '"*", "app://a"', """'["*", "app://a"]'"""])
+def test_literal_quotes_are_removed(origins: str) -> None:
+    environ = {"COELD_API_ORIGINS": origins, "COELD_API_TCP_PORT": '"80"', "COELD_ENGINE_GPU": '""'}
+    environ |= {"COELD_DEVICE_STORE_DIR": '"/Bo\'s ssd"', "COELD_STORE": "'/data'"}
+    strip_quotes(environ)
+    found = load(None, environ)
+    assert (found.api.origins, found.api.tcp_port) == (("*", "app://a"), 80)
+    assert (found.device.store_dir, environ["COELD_STORE"]) == ("/Bo's ssd", "/data")
+
+
+def test_a_value_in_a_large_file_is_refused() -> None:
+    Path("name").write_text("x" * 1_000_000)
+    with pytest.raises(ConfigError, match="longer than"):
+        load(None, {"COELD_DEVICE_NAME_FILE": "name"})

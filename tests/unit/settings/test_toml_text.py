@@ -53,6 +53,9 @@ def test_a_profile_and_a_link_may_be_written_as_people_write_them() -> None:
     assert read_fleet("4 x Raspberry Pi 5, Intel N100") == read_fleet("4xraspberry-pi-5,n100")
 
 
-def test_an_endless_file_is_refused() -> None:
+def test_a_large_or_endless_file_is_refused(tmp_path: Path) -> None:
+    (large := tmp_path / "large.toml").write_text("#" * (8 << 20))
     with pytest.raises(ConfigError, match="is larger than"):
+        load(large)
+    with pytest.raises(ConfigError, match="NUL bytes"):
         load(Path("/dev/zero"))

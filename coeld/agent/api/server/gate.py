@@ -63,7 +63,7 @@ class Gate:
 
     def __init__(self, app: ASGIApp, origins: Iterable[str], keys: Keys) -> None:
         self._app, self._keys = app, keys
-        self._origins = {origin.rstrip("/") for origin in origins}
+        self._origins = [*map(origin_pattern, origins)]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
@@ -139,12 +139,23 @@ class Gate:
             )
         if origin is None or origin.startswith(APP_ORIGINS):
             return ""
-        if _host(origin) in names or {origin, "*"} & self._origins:
+        if _host(origin) in names or any(one.fullmatch(origin) for one in self._origins):
             return ""
         return (
             f"pages of {origin!r} may not ask. Admit them in agent.toml, with [api] origins = "
             f'["{origin}"], or give them a key. {GET_KEY}'
         )
+
+
+def origin_pattern(entry: str) -> re.Pattern[str]:
+    """Compile an entry of api.origins. A `*` in an address or port matches only numbers, so that
+    http://192.168.* does not admit http://192.168.example.com."""
+    first, *rest = re.split(r"\*+", entry.rstrip("/"))
+    pattern = re.escape(first)
+    for text in rest:
+        is_number = pattern.endswith((".", ":")) and not re.search("[a-zA-Z]", text)
+        pattern += ("[0-9.:]+" if is_number else ".*") + re.escape(text)
+    return re.compile(pattern, re.IGNORECASE)
 
 
 def _is_local(scope: Scope) -> bool:

@@ -1,0 +1,60 @@
+"""Piped text reaches the model the same, however it was saved. Other files are named."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from coeld.errors import BadRequest
+from coeld.ui.commands.ask import read_question
+from coeld.ui.prompt import LineReader
+
+TEXT = "Rita pays 41 € for the lunch.\nGrüße\n"
+
+
+@pytest.fixture
+def pipe(tmp_path, monkeypatch):
+    def redirect(data):
+        (tmp_path / "input").write_bytes(data)
+        monkeypatch.setattr(
+            "sys.stdin", stack.enter_context((tmp_path / "input").open(newline="\n"))
+        )
+
+    with ExitStack() as stack:
+        yield redirect
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize(
+    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+)
+def test_encodings_and_line_endings_give_the_same_text(pipe, encoding, end):
+    saved = TEXT.replace("\n", end)
+    for raw, expected in (False, TEXT), (True, saved):
+        pipe(saved.encode(encoding))
+        assert read_question([], raw) == expected
+    pipe(saved.encode(encoding))
+    reader = LineReader()
+    assert [reader.read(), reader.read()] == TEXT.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("data", "advice"),
+    [
+        (b"%PDF-1.4\n1 0 obj", "a PDF.*pdftotext"),
+        (b"\xff\xd8\xff\xe0\x00\x10JFIF", "an image.*--image"),
+        (b"PK\x03\x04\x14\x00", "office document"),
+        ("Привет, мир".encode("utf-16-le"), "UTF-16 without"),
+        (TEXT.encode("utf-32-le"), "NUL"),
+    ],
+)
+def test_what_cannot_be_read_is_refused_with_advice(pipe, data, advice):
+    for read in lambda: read_question(["Summarize"]), lambda: LineReader().read():
+        pipe(data)
+        with pytest.raises(BadRequest, match=advice):
+            read()
+
+
+def test_empty_input_gets_a_warning(pipe, capsys):
+    pipe(b"")
+    assert read_question(["Summarize"]) == "Summarize"
+    assert "standard input is empty" in capsys.readouterr().err
