@@ -19,8 +19,10 @@ if reason := missing():
     pytestmark.append(pytest.mark.skip(reason=reason))
 
 WATCHED_S = 30.0
-CORES_MAX, SENT_PER_S_MAX = 0.0125, 2000
-"""docs/operations.md has the measured figures."""
+SENT_PER_S_MAX = 2000
+LOAD_MAX = 1.7
+"""Limits a device's CPU time, as a multiple of `reference_load` in the same seconds. That is
+1.25 % of a core of an EPYC (Zen 3)."""
 
 
 @pytest.fixture(autouse=True)
@@ -65,13 +67,24 @@ def used(device: HomeDevice) -> Iterator[float]:
     yield sum(process.io_counters().write_bytes for process in processes)
 
 
+def reference_load() -> float:
+    """Do fixed Python work ten times a second for WATCHED_S, and return its share of a core."""
+    began_s = time.thread_time()
+    for _ in range(int(10 * WATCHED_S)):
+        time.sleep(0.1)
+        sorted({str(number): number for number in range(2000)})
+    return (time.thread_time() - began_s) / WATCHED_S
+
+
 def is_quiet(device: HomeDevice) -> bool:
     before = [*used(device)]
-    time.sleep(WATCHED_S)
+    reference = reference_load()
     rates = ((now - then) / WATCHED_S for now, then in zip(used(device), before, strict=True))
     agent, engine, sent, written = rates
     print(f"agent {agent:.2%}, engine {engine:.2%}, {sent:.0f} B/s, {60 * written:.0f} B/min")
-    return agent + engine <= CORES_MAX and sent <= SENT_PER_S_MAX and 60 * written <= 8000
+    load = (agent + engine) / reference
+    print(f"{load:.2f} times the reference load of {reference:.2%}")
+    return load <= LOAD_MAX and sent <= SENT_PER_S_MAX and 60 * written <= 8000
 
 
 def test_a_device_that_nobody_asks_comes_to_rest(tmp_path: Path) -> None:
