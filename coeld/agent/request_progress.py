@@ -1,8 +1,10 @@
-"""Follows one request by its events, for /status and the log. It never keeps any of its text."""
+"""Follows one request for /status, /metrics and the log. It never keeps any of its text."""
 
 import logging
 from collections.abc import Callable
 from typing import Any, Final
+
+from prometheus_client import CollectorRegistry, Histogram
 
 from coeld.errors import CoeldError, RequestError
 from coeld.host.durations import duration_text
@@ -18,6 +20,22 @@ from coeld.wire.requests import (
 LOG_FIRST_S: Final = 10.0
 """A prefill that takes longer than this reports its progress in the log."""
 LOG_INTERVAL_S: Final = 30.0
+
+LATENCIES: Final = CollectorRegistry()
+FIRST_TOKEN: Final = Histogram(
+    "coeld_time_to_first_token_seconds",
+    "Time from a request's arrival to its first generated token, including the queue.",
+    ["model"],
+    registry=LATENCIES,
+    buckets=(0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600),
+)
+PER_TOKEN: Final = Histogram(
+    "coeld_time_per_output_token_seconds",
+    "Mean time per generated token after the first, observed once per answer.",
+    ["model"],
+    registry=LATENCIES,
+    buckets=(0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 1, 2.5),
+)
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +63,12 @@ class RequestProgress:
                 self._prefill, self._prefill_at_s = event, self._clock()
                 self._log_prefill()
             case DecodeProgress(generated_tokens):
+                if not self._generated_tokens:
+                    FIRST_TOKEN.labels(self._model).observe(self._clock() - self._began_s)
                 self._generated_tokens = generated_tokens
             case Done():
+                if (later_tokens := event.completion_tokens - 1) > 0:
+                    PER_TOKEN.labels(self._model).observe(event.decode_s / later_tokens)
                 self._log_done(event)
                 self._answers_left -= 1
                 self._began_s = self._clock()

@@ -5,6 +5,7 @@ import logging
 import pytest
 from msgspec.structs import replace
 
+from coeld.agent.api.monitoring.metrics import histograms
 from coeld.agent.request_progress import EmbeddingProgress, RequestProgress
 from coeld.errors import BadRequest, EngineGone
 from coeld.wire.requests import Admitted, DecodeProgress, Embedded, PromptProgress, TextDelta
@@ -69,3 +70,15 @@ def test_an_embedding_request_is_listed_and_logged(caplog: pytest.LogCaptureFixt
     progress.finish(Embedded([], 50))
     assert progress.complete
     assert caplog.messages == ["minilm: answered in 2.0 s: 3 texts, 50 tokens at 25.0 tok/s"]
+
+
+def test_each_answer_enters_the_latency_histograms_once() -> None:
+    now_s = 0.0
+    progress = RequestProgress("timed", 1, lambda: now_s)
+    for now_s in 3.0, 4.0:
+        progress.take(DecodeProgress(int(now_s)))
+    progress.take(replace(DONE, completion_tokens=9, decode_s=2.0))
+    lines = histograms().splitlines()
+    for name, seconds in ("to_first_token", 3.0), ("per_output_token", 0.25):
+        assert f'coeld_time_{name}_seconds_count{{model="timed"}} 1.0' in lines
+        assert f'coeld_time_{name}_seconds_sum{{model="timed"}} {seconds}' in lines

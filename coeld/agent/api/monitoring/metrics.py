@@ -7,7 +7,10 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from prometheus_client import generate_latest
+
 from coeld.agent.api.monitoring.members import celsius, held_bytes, name_of
+from coeld.agent.request_progress import LATENCIES
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 Status = dict[str, Any]
@@ -29,6 +32,11 @@ def exposition(status: Status) -> str:
     return "\n".join(lines) + "\n"
 
 
+def histograms() -> str:
+    """Render the latencies of the requests to this device."""
+    return generate_latest(LATENCIES).decode()
+
+
 def _braced(labels: dict[str, str]) -> str:
     texts = [f'{name}="{_escaped(value)}"' for name, value in labels.items()]
     return "{" + ",".join(texts) + "}" if texts else ""
@@ -48,16 +56,16 @@ def _local_and_swarm(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "info", "Version and open model.", [(version, 1)]
     yield "experts_wanted", "Experts that the model has.", table["total"]
     yield "experts_served", "Experts that some device serves.", table["covered"]
-    yield "experts_narrow", "Experts held in fewer bits than stored.", table["narrow"]
+    yield "experts_narrow", "Experts requantized for lack of memory.", table["narrow"]
     yield "memory_missing_bytes", "Memory the swarm lacks for the model.", table["missing_bytes"]
-    yield "answers_running", "Answers under way at this device.", stats.get("requests")
-    yield "answers_waiting", "Answers that wait for their turn.", stats.get("waiting")
+    yield "answers_running", "Requests running on this device.", stats.get("requests")
+    yield "answers_waiting", "Requests queued on this device.", stats.get("waiting")
     ends = [({"end": end}, count) for end, count in status["api"].items() if end != "requests"]
-    yield "requests_total", "Requests to this device, by their end.", ends
-    yield "prompt_tokens_total", "Tokens of prompts read.", asked.get("prompt_tokens")
+    yield "requests_total", "Requests to this device, by outcome.", ends
+    yield "prompt_tokens_total", "Prompt tokens received.", asked.get("prompt_tokens")
     yield "tokens_total", "Tokens generated for this device.", asked.get("tokens")
-    yield "token_seconds", "What a token of a lone answer takes.", _s(stats.get("token_us"))
-    yield "engine_restarts_total", "Engines that ended by themselves.", engine["restarts"]
+    yield "token_seconds", "Decode time per token of a single request.", _s(stats.get("token_us"))
+    yield "engine_restarts_total", "Restarts of the engine after a crash.", engine["restarts"]
     yield "engine_resident_bytes", "Memory of the engine.", stats.get("rss_bytes")
     yield "kv_cache_bytes", "Memory of the KV cache.", _kv_bytes(stats)
     yield "kv_cache_limit_bytes", "Memory the KV cache may use.", stats.get("kv_limit_bytes")
@@ -65,10 +73,10 @@ def _local_and_swarm(status: Status) -> Iterator[tuple[str, str, Samples]]:
     yield "agent_resident_bytes", "Memory of the agent.", status["agent"]["rss_bytes"]
     yield "memory_available_bytes", "Memory free on this device.", memory["available_bytes"]
     pressure = memory["pressure_percent"] / 100 if memory.get("pressure_known", True) else None
-    yield "memory_pressure_ratio", "Time in which programs wait for memory.", pressure
-    yield "disk_free_bytes", "Room on the store's disk.", sensors["disk"]["free_bytes"]
-    yield "weights_fetched_bytes_total", "From other devices.", weights["fetched_bytes"]
-    yield "weights_sent_bytes_total", "To other devices.", weights["sent_bytes"]
+    yield "memory_pressure_ratio", "Share of time that processes stall on memory.", pressure
+    yield "disk_free_bytes", "Free space on the store's disk.", sensors["disk"]["free_bytes"]
+    yield "weights_fetched_bytes_total", "Weights fetched from peers.", weights["fetched_bytes"]
+    yield "weights_sent_bytes_total", "Weights sent to peers.", weights["sent_bytes"]
 
 
 def _offload(status: Status) -> Iterator[tuple[str, str, Samples]]:
@@ -77,10 +85,18 @@ def _offload(status: Status) -> Iterator[tuple[str, str, Samples]]:
         ("experts", "Experts that this device serves from disk.", offload.get("lots")),
         ("hits_total", "Offloaded experts that were in memory.", offload.get("hits")),
         ("misses_total", "Offloaded experts that had to be read.", offload.get("misses")),
-        ("read_bytes_total", "Read from disk for forward passes.", offload.get("read_bytes")),
-        ("wait_seconds_total", "Forward passes waited for the disk.", offload.get("wait_s")),
-        ("hit_ratio", "Of the last generated tokens.", offload.get("hit_rate")),
-        ("token_read_bytes", "Read per generated token.", offload.get("token_read_bytes")),
+        ("read_bytes_total", "Bytes of experts read from disk.", offload.get("read_bytes")),
+        (
+            "wait_seconds_total",
+            "Time that forward passes waited for the disk.",
+            offload.get("wait_s"),
+        ),
+        (
+            "hit_ratio",
+            "Recent share of offloaded experts found in memory.",
+            offload.get("hit_rate"),
+        ),
+        ("token_read_bytes", "Bytes read per generated token.", offload.get("token_read_bytes")),
         ("token_wait_seconds", "Disk wait per generated token.", _s(offload.get("token_wait_us"))),
     ):
         yield f"offload_{name}", about, value
@@ -100,16 +116,16 @@ def _devices(status: Status) -> Iterator[tuple[str, str, Samples]]:
     members = [(_named(member, node), member) for member in node["members"]]
     here = [(name, member) for name, member in members if member["status"] in ("alive", "suspect")]
     alive = [(name, member["status"] == "alive") for name, member in members]
-    yield "device_alive", "1: it answers.", alive
+    yield "device_alive", "1 if the device answers heartbeats, else 0.", alive
     loads = [(name, member["cpu_load_percent"] / 100) for name, member in here]
-    yield "device_load_ratio", "Of its processor.", loads
+    yield "device_load_ratio", "CPU utilization of the device.", loads
     heat = [(name, celsius(member, status) or None) for name, member in here]
-    yield "device_temperature_celsius", "Of its hottest place.", heat
+    yield "device_temperature_celsius", "Highest temperature among the device's sensors.", heat
     budgets = [(name, member["memory_budget_bytes"]) for name, member in here]
-    yield "device_budget_bytes", "Memory it gives for weights.", budgets
+    yield "device_budget_bytes", "Memory budget of the device.", budgets
     held = [(name, held_bytes(member, node["model"])) for name, member in here]
-    yield "device_weights_bytes", "Weights it holds.", held
-    yield "device_experts", "Experts it serves.", [(n, m["serving"]) for n, m in here]
+    yield "device_weights_bytes", "Size of the weights in the device's memory.", held
+    yield "device_experts", "Experts that the device serves.", [(n, m["serving"]) for n, m in here]
 
 
 def _links(status: Status) -> Iterator[tuple[str, str, Samples]]:
@@ -118,11 +134,14 @@ def _links(status: Status) -> Iterator[tuple[str, str, Samples]]:
     links = [(names.get(link["node"]), link) for link in engine["links"]]
     known = [(name, link) for name, link in links if name]
     round_trips = [(name, _s(link["rtt_us"])) for name, link in known]
-    yield "link_round_trip_seconds", "From here to it.", round_trips
+    yield "link_round_trip_seconds", "Round-trip time to the device.", round_trips
     speeds = [(name, link["mb_per_s"] * 1e6 or None) for name, link in known]
-    yield "link_bytes_per_second", "From here to it, where measured.", speeds
+    yield "link_bytes_per_second", "Measured bandwidth to the device.", speeds
     peers = [(names.get(to), peer) for to, peer in engine["stats"].get("peers", {}).items()]
-    for field, about in ("calls", "Calls of it."), ("failures", "Calls of it that failed."):
+    for field, about in (
+        ("calls", "Calls to the device."),
+        ("failures", "Failed calls to the device."),
+    ):
         yield f"link_{field}_total", about, [(name, peer[field]) for name, peer in peers if name]
 
 

@@ -160,7 +160,7 @@ class HttpApi:
         return JSONResponse(response)
 
     async def _metrics(self, _: Request) -> Response:
-        text = metrics.exposition(await self._full_status())
+        text = metrics.exposition(await self._full_status()) + metrics.histograms()
         return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
 
     async def _status(self, request: Request) -> Response:
