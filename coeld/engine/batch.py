@@ -14,6 +14,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
+from coeld.wire.records import Node
 
 DRAFT_TOKENS_MAX: Final = 7
 POSITION_MAX: Final = 1 << 24
@@ -27,6 +28,8 @@ Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Bounded = Annotated[int, Meta(ge=0, le=POSITION_MAX)]
 IMAGES_MAX: Final = 1024
 """One sequence has at most this many images."""
+SOURCES_MAX: Final = 16
+"""A rank asks at most this many devices for the pages that it lacks."""
 UNPRUNED: Final = 255
 """A token with this limit uses all its experts, as in layers.h."""
 
@@ -123,10 +126,12 @@ class Opening(NamedTuple):
     sequences: list[tuple[Natural, list[Natural]]]
     """Holds a new number for each, and the keys to look up in the prefix cache."""
     kv_bits: Natural = 16
-    lean: bool = False
-    """Memory is short: drop the saved layer inputs, and save no more."""
     limits: tuple[Natural, ...] = ()
     """The sequences are open already: look them up again, for at most so many tokens each."""
+    epoch: Natural = 0
+    """A cache of an earlier epoch is flushed first; see KVCache.epoch."""
+    sources: Annotated[tuple[Node, ...], Meta(max_length=SOURCES_MAX)] = ()
+    """Missing pages may be fetched from these devices."""
 
 
 def agreed(open_all: Callable[[Opening], list[list[int]]], opening: Opening) -> list[list[int]]:

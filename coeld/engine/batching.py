@@ -81,11 +81,10 @@ def ready_to_open(active: Sequence[Request]) -> list[Request]:
     ]
 
 
-def stages_needed(request: Request) -> range:
-    """Return the stages that must compute the request's scheduled tokens. A replay skips the stages
-    at both ends that still have them."""
-    lacking = [at for at, cached in enumerate(request.cached) if cached < request.scheduled]
-    return range(lacking[0], lacking[-1] + 1)
+def stages_needed(request: Request) -> int:
+    """Return how many stages must compute the request's scheduled tokens. A replay skips the last
+    stages if they still have them."""
+    return max(at for at, cached in enumerate(request.cached, 1) if cached < request.scheduled)
 
 
 def _chunks(

@@ -12,6 +12,7 @@ from typing import Final, Literal
 from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
+from coeld.engine.distributed.copier import Copier
 from coeld.engine.distributed.frames import NUMERICS
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
@@ -85,6 +86,7 @@ class OpenModel:
         self.demand = self.offloader.demand
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
         self.local = Local(self.runner, self.experts, self.kv, self.peers, self.offloader)
+        self.copier = Copier(self.local)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
         if table := manifest.ngram_table:
             check_type(table)
@@ -117,6 +119,7 @@ class OpenModel:
     def close(self) -> None:
         """Fail all requests, and release the connections, the GPU and the offloader."""
         self.scheduler.fail_all(NoModel(REPLACED))
+        self.copier.close()
         self.peers.close()
         self.gpu.close()
         self.offloader.close()
@@ -126,6 +129,8 @@ class OpenModel:
         """Free what has expired, and save the prefix cache. `pinned_kv_bytes` is what the requests
         of all models use: an idle model's prefix cache leaves room for that to double."""
         self.kv.expire()
+        keys, cached = self.scheduler.latest
+        self.copier.maintain(keys[:cached], self.scheduler.kv_bits)
         self.text.images.encoder.close_if_idle()
         self.measure_memory()
         if pinned_kv_bytes and not self.kv.pinned_bytes():
@@ -150,6 +155,7 @@ class OpenModel:
         self.requantized_experts = narrow_experts(self.manifest, table.requantized)
         self.scheduler.router.follow(table)
         self.board.pin(table)
+        self.copier.follow(table)
         if self.offloader.budget_bytes != table.budget_bytes:
             self.offloader.budget_bytes = table.budget_bytes
             self.measure_memory()
@@ -210,7 +216,8 @@ class OpenModel:
     def welcome(self, connection: Connection) -> Worker:
         table = self.manifest.ngram_table
         look_up = RowLookup(table, self._store, self.peers).serve if table else None
-        return Worker(self.local, self._meetings, connection, self.text.images.serve, look_up)
+        encode, copies = self.text.images.serve, self.copier.service()
+        return Worker(self.local, self._meetings, connection, encode, look_up, copies)
 
     def measure_memory(self) -> None:
         """Divide the available memory among KV cache, expert pool and GPU, from any thread."""

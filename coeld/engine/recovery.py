@@ -2,10 +2,11 @@
 
 There is one way to recover, whether a device failed, the layout changed or memory ran out: the
 scheduler closes the pipeline, builds a new one, and opens all requests again. That takes a few
-round trips. Whatever the prefix caches lack is then replayed, as a prefill.
+round trips. A rank that has taken over shards restores them from copies
+(coeld.engine.distributed.restore), and the tokens after the last copy are replayed, as a prefill.
 
-When a KV cache is full, its unpinned pages are gone already. The running requests first drop their
-saved inputs; after that the newest request is preempted, and resumes later.
+When a KV cache is full, its copies and unpinned pages are gone already. The newest request is then
+preempted, and resumes later.
 
 A running answer moves to a new layout at once if that costs at most `scheduler.PAUSE_S_MAX`.
 Otherwise it stays on the old one until it ends, or until the old weights are dropped.
@@ -30,7 +31,6 @@ from coeld.errors import (
     RowsMissing,
     WrongResult,
 )
-from coeld.wire.layout import ranks
 
 ATTEMPTS_MIN: Final = 4
 """However short the patience, it can take this many attempts to find the device that has failed."""
@@ -52,28 +52,6 @@ class Recovery:
         self._board = board
         self.failures = 0
         """Counts the failed attempts since the last batch that succeeded."""
-        self._input_drops = 0
-
-    @property
-    def saves_inputs(self) -> bool:
-        """Inputs are saved for failover until memory runs out."""
-        return not self._input_drops
-
-    def reset(self) -> None:
-        self.failures = 0
-        self._input_drops = 0
-
-    def drop_saved_inputs(self, route: Route) -> bool:
-        """Have the next attempt drop the saved inputs. Return False if that cannot help any more.
-
-        A device that was still computing the failed batch keeps its inputs until it is full too, so
-        there is one attempt for each device of the route.
-        """
-        devices = ranks(tuple(block for stage in route.stages for block in stage))
-        if self._input_drops >= len(devices):
-            return False
-        self._input_drops += 1
-        return True
 
     def record_failure(
         self, active: Sequence[Request], began_s: float, now_s: float, patience_s: float

@@ -16,15 +16,13 @@ import zlib
 from collections import deque
 from typing import Final, NamedTuple
 
-from coeld.compression.rows import Rows
-from coeld.engine.batch import TOKEN_BITS, Batch, Opening, Usage
+from coeld.engine.batch import PRIVATE, TOKEN_BITS, Batch, Opening, Usage
 from coeld.engine.batching import BatchPlan, is_decoding, next_batch, ready_to_open, stages_needed
 from coeld.engine.distributed.pipeline import Pending, Pipeline
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.router import Route, Router
 from coeld.engine.drafter import Drafter, with_history
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
-from coeld.engine.memory.stage_inputs import InputLayout, StageInputs
 from coeld.engine.ngrams.prefetch import RowPrefetcher
 from coeld.engine.pass_times import PassTimes
 from coeld.engine.prompt_images import embed_with_images
@@ -63,8 +61,7 @@ class Scheduler:
     def __init__(self, local: Local, patience_s: float, kv_bits: int = 16) -> None:
         self._local = local
         self._board = local.peers.board
-        self._kv_bits = kv_bits
-        self._input_layout = InputLayout(local.runner.manifest)
+        self.kv_bits = kv_bits
 
         self.patience_s = patience_s
         self.active_max = WAITING_MAX
@@ -88,6 +85,8 @@ class Scheduler:
         self._batches = 0
         self.turned_s = float("-inf")
         """The last batch came back at this time."""
+        self.latest: tuple[list[int], int] = [], 0
+        """Holds the keys of the request that was computed last, and how many are cached."""
         self.times = PassTimes()
         self._recovery = Recovery(self._board)
 
@@ -176,12 +175,12 @@ class Scheduler:
         if lone and self.drafter and lone.draft_room > 0:
             batch = with_history(batch, lone)
 
-        stages, hidden = self._stages(requests, batch, pipeline)
+        stages, hidden = self._stages(requests), None
         usage, started_s = Usage(), time.monotonic()
         if self.ngrams:
             batch = batch._replace(ngrams=self.ngrams.rows(requests, batch.segments))
         images = [request.images for request in requests]
-        if stages.start == 0 and any(images):
+        if any(images):
             hidden = embed_with_images(batch.segments, images, self._local.runner.embed)
         inline = lone is not None and not self._flights and lone.scheduled >= lone.available
         result = pipeline.submit(batch, usage, stages, hidden, inline)
@@ -208,16 +207,12 @@ class Scheduler:
         top = max(tops) if tops and all(tops) else 0  # 0 means all logits
         return Batch(segments, plan.considered[0].wants_logits, top, plan.error)
 
-    def _stages(
-        self, requests: list[Request], batch: Batch, pipeline: Pipeline
-    ) -> tuple[range, Rows | None]:
-        """Return the stages that compute a batch, and the saved input of the first, if any."""
-        needed = [stages_needed(request) for request in requests]
-        entry, hidden = pipeline.entry(batch, min(each.start for each in needed))
-        stages = range(entry, max(each.stop for each in needed))
+    def _stages(self, requests: list[Request]) -> range:
+        """Return the stages that compute a batch."""
+        count = max(map(stages_needed, requests))
         for request in requests:  # a stage that computes a segment forgets the tokens after it
-            request.cached[stages.start : stages.stop] = [0] * len(stages)
-        return stages, hidden
+            request.cached[:count] = [0] * count
+        return range(count)
 
     def _postprocess(self, flight: Flight) -> None:
         """Wait for a batch, and hand its outputs to its requests. Raises PeerError."""
@@ -245,6 +240,7 @@ class Scheduler:
             request.computed = segment.position + len(segment.keys) - len(flight.draft)
             prefilled = request.computed > request.reached and not request.generated
             record_progress(request, now_s)
+            self.latest = request.keys, request.computed
             if prefilled:
                 request.report_prefill(self._local.offloader.demand)
             if error := check_outputs(rows[start:stop], hidden[start:stop]):
@@ -276,7 +272,9 @@ class Scheduler:
         if not new:
             return
         sequences = [(random.getrandbits(62), each.keys[: each.first_output]) for each in new]
-        opening = Opening(sequences, self._kv_bits, lean=not self._recovery.saves_inputs)
+        may_exist = any(each.reached or not each.tag & PRIVATE for each in new)
+        sources = self.router.sources() if may_exist else ()
+        opening = Opening(sequences, self.kv_bits, epoch=self._local.kv.epoch, sources=sources)
         found = pipeline.open(opening)
         for request, (number, keys), cached in zip(new, sequences, found, strict=True):
             request.open(number, [min(n, len(keys)) for n in cached], pipeline.route.stages)
@@ -302,6 +300,8 @@ class Scheduler:
         if self.pipeline is not None and request.sequence is not None:
             self.pipeline.free(request.sequence)
         request.sequence = None
+        if request.tag & PRIVATE and self.latest[0] is request.keys:
+            self.latest = [], 0
         self._fitting += 1
         if isinstance(outcome, CoeldError):
             request.listener.failed(request, outcome)
@@ -326,12 +326,14 @@ class Scheduler:
         if self.pipeline is not None and self._should_switch(self.pipeline.route):
             self._close(abort=True)
         if self.pipeline is None:
-            self.pipeline = self._new_pipeline()
+            route = self._route()
+            self.router.check(route)
+            self.pipeline = Pipeline(self._local, route)
         return self.pipeline
 
     def _should_switch(self, current: Route) -> bool:
         """Return whether to leave the current route now. Within one layout that is always cheap:
-        the device that comes back, or its standby, has most of the KV cache."""
+        the device that comes back, or its standby, has copies of the KV cache."""
         best = self._route()
         if best.requantized != current.requantized:
             return True
@@ -339,18 +341,6 @@ class Scheduler:
             return False
         cheap = sum(request.replay_s for request in self.active) <= PAUSE_S_MAX
         return cheap or best.generation == current.generation
-
-    def _new_pipeline(self) -> Pipeline:
-        route, local = self._route(), self._local
-        self.router.check(route)
-        # Recurrent layers resume all stages at one position, so saved inputs would not help them.
-        saving = self._recovery.saves_inputs and not local.runner.manifest.state_bytes
-        inputs = {
-            at: StageInputs(local.kv, self._input_layout, blocks[0].first)
-            for at, blocks in enumerate(route.stages)
-            if at and saving
-        }
-        return Pipeline(local, route, inputs)
 
     def _close(self, abort: bool) -> None:
         if self.pipeline is not None:
@@ -367,7 +357,7 @@ class Scheduler:
         if self.ngrams:
             self.ngrams.rest()
         self._fitting = WAITING_MAX
-        self._recovery.reset()
+        self._recovery.failures = 0
 
     # ---- failures ---------------------------------------------------------------------------
 
@@ -375,12 +365,11 @@ class Scheduler:
         """Close the pipeline, and prepare the next attempt."""
         self._close(abort=True)
         recovery = self._recovery
-        if isinstance(error, CacheFull):
-            if recovery.drop_saved_inputs(self._route()):
-                return
-            if len(self.active) > 1:
-                self._preempt_newest()
-                return
+        if isinstance(error, CacheFull) and len(self.active) > 1:
+            self._preempt_newest()
+            return
+        if isinstance(error, Diverged):  # the next opening then flushes the other stages too
+            self._local.kv.flush()
         if not isinstance(error, Diverged):
             self.router.failed(error, self._local.peers.silent())
         elif not self.router.exclude(error):

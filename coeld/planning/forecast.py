@@ -7,14 +7,14 @@ What a change would bring is worked out by making it and placing again.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import permutations
-from typing import Final
+from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.planning.account import DISK, NETWORK, Account, TimeRow
 from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_between
-from coeld.planning.memory import DeviceMemory, available_bytes, device_memory
+from coeld.planning.memory import DeviceMemory, available_bytes, copied_tokens, device_memory
 from coeld.planning.shape import WIDTHS, ShapeFile
-from coeld.sizing.context import CACHE_SHARE, cache_share
+from coeld.sizing.context import CACHE_SHARE, COPY_PAGES, PAGE_TOKENS, cache_share
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet
 from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
@@ -45,6 +45,14 @@ class Workload:
     """A running swarm may have measured this; see `Fleet`."""
 
 
+class LossCost(NamedTuple):
+    """Predicts the worst loss of one device in mid-answer, without the reading of weights."""
+
+    context_tokens: int
+    recomputed_tokens: int
+    recompute_s: float
+
+
 @dataclass(frozen=True, slots=True)
 class Forecast:
     """Describes what a fleet would do with a model, timed at the device that answers fastest."""
@@ -73,6 +81,17 @@ class Forecast:
     slowest: str = ""
     """This names the device that a token waits for longest, and how long."""
     memories: tuple[DeviceMemory, ...] = ()
+    losses: tuple[LossCost, ...] = ()
+    """These are for the workload's context, the longest protected one, and the longest request."""
+
+    @property
+    def request_tokens(self) -> int:
+        return self.layout.context_tokens[0] if self.layout else 0
+
+    @property
+    def protected_tokens(self) -> int:
+        """Count the tokens of all requests whose KV cache outlasts the loss of any one device."""
+        return copied_tokens(self.memories) if self.layout and all(self.layout.standby) else 0
 
     @property
     def fits(self) -> bool:
@@ -279,7 +298,9 @@ def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
     for at, (machine, lots) in enumerate(zip(plan.machines, plan.held, strict=True)):
         weights = demand.trunk_bytes + demand.bytes_of(lots, layout.requantized_lots)
         weights = min(weights, machine.budget_bytes)  # the rest is offloaded
-        memory = device_memory(demand, machine, weights, plan.route, node_of(at), at == plan.asker)
+        node, asked = node_of(at), at == plan.asker
+        assigned = plan.owned[at] | layout.standby_lots(node)
+        memory = device_memory(demand, machine, weights, plan.route, node, asked, assigned)
         memories.append(memory)
         if machine.memory_known:
             missing += memory.missing(plan.usage.context_tokens)
@@ -302,7 +323,25 @@ def _timed(plan: Forecast, model: CostModel) -> Forecast:
         prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,
         parts=account.parts(),
         slowest=account.slowest(),
+        losses=_losses(plan, model),
     )
+
+
+def _losses(plan: Forecast, model: CostModel) -> tuple[LossCost, ...]:
+    layout, asker = plan.layout, node_of(plan.asker)
+    if layout is None or not all(layout.standby):
+        return ()
+    others = {block.device for stage in plan.route for block in stage} - {asker}
+    routes = [stages(layout.blocks([node]) or ()) for node in others]
+    uncopied = PAGE_TOKENS * (COPY_PAGES if plan.demand.state_bytes else 1)
+    longest = plan.request_tokens
+    found = []
+    for tokens in sorted({plan.usage.context_tokens, min(plan.protected_tokens, longest), longest}):
+        kept = max(0, min(copied_tokens(plan.memories, tokens), tokens - uncopied))
+        if tokens and routes:
+            worst_ns = max(model.prompt_ns(route, asker, tokens - kept, kept) for route in routes)
+            found.append(LossCost(tokens, tokens - kept, round(worst_ns / 1e9, 3)))
+    return tuple(found)
 
 
 def limit(found: Forecast) -> str:

@@ -2,20 +2,29 @@
 
 Weights come first, within their budget. The buffers of a batch and the KV cache take what is left
 of the device's memory: the reserve beside the budget, and what the weights leave of the budget. The
-ranks of a tensor-parallel group also save each layer's inputs, and the device that is asked those
-of each pipeline stage, to recover with little or no prefill. These are dropped first when memory is
-short. See coeld.engine.memory.budget.
+copies of the KV cache that a standby keeps come last. See coeld.engine.memory.budget.
 """
 
+from bisect import bisect
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from coeld.host.memory import RESERVE_BYTES, RESERVE_PERCENT
 from coeld.ids import NodeId
 from coeld.planning.fleet import Machine
-from coeld.sizing.context import PAGE_TOKENS, CacheShare, cache_share
-from coeld.sizing.facts import TOKENIZER_BYTES, TOKENIZER_PEAK_BYTES, ModelDemand, buffer_bytes
-from coeld.wire.layout import StageBlocks, ranks, shares
+from coeld.sizing.context import CACHE_SHARE, PAGE_TOKENS, CacheShare, cache_share
+from coeld.sizing.facts import (
+    STATES_PER_REQUEST,
+    TOKENIZER_BYTES,
+    TOKENIZER_PEAK_BYTES,
+    ModelDemand,
+    buffer_bytes,
+)
+from coeld.sizing.lot_sets import LotSet
+from coeld.wire.layout import StageBlocks, shares
+
+RECENT_CHECKPOINTS: Final = 6
+"""In a swarm, a request keeps up to this many more (coeld.engine.memory.checkpoints)."""
 
 
 class DeviceMemory(NamedTuple):
@@ -32,22 +41,39 @@ class DeviceMemory(NamedTuple):
     """This is its peak, for which cached prefixes are evicted. It is 0 unless the device is
     asked."""
     cache: CacheShare
-    saved_per_token: int
+    standby: CacheShare
+    """It keeps copies of this share of other devices' caches."""
 
     @property
     def spare(self) -> int:
-        """Return the room for the KV cache and saved inputs, negative if the rest does not fit."""
+        """Return the room for the KV cache and the copies, negative if the rest does not fit."""
         kept = self.tokenizer * TOKENIZER_BYTES // TOKENIZER_PEAK_BYTES
         return self.available - self.weights - self.buffers - kept
 
-    def saved(self, tokens: int) -> int:
-        """Return the bytes of the saved inputs, or 0 if they do not fit beside the KV cache."""
-        size = self.saved_per_token * -(-tokens // PAGE_TOKENS) * PAGE_TOKENS
-        return size if self.cache.bytes(tokens) + size <= self.spare else 0
+    def copies(self, tokens: int) -> int:
+        """Return the bytes of the copies, as far as they fit beside the KV cache."""
+        return max(0, min(self.standby.bytes(tokens), self._cache_limit - self.cache.bytes(tokens)))
+
+    def protects(self, tokens: int, context_tokens: int) -> bool:
+        """Return whether the copies of `tokens` fit beside a KV cache of `context_tokens`."""
+        copies = _with_checkpoints(self.standby, tokens)
+        own = _with_checkpoints(self.cache, context_tokens)
+        return not copies or own + copies <= self._cache_limit
+
+    @property
+    def _cache_limit(self) -> int:
+        return min(self.spare, int(self.available * CACHE_SHARE))
 
     def missing(self, tokens: int) -> int:
         at_peak = self.weights + self.buffers + self.tokenizer - self.available
         return max(0, self.cache.bytes(tokens) - self.spare, at_peak)
+
+
+def _with_checkpoints(share: CacheShare, tokens: int) -> int:
+    """Add the recent checkpoints, and those at intervals, which take up to half as much as keys and
+    values."""
+    regular = tokens * share.per_token // 2 if share.state or share.per_window_token else 0
+    return share.bytes(tokens) + regular + RECENT_CHECKPOINTS * share.state // STATES_PER_REQUEST
 
 
 def available_bytes(machine: Machine) -> int:
@@ -66,29 +92,30 @@ def device_memory(
     route: Sequence[StageBlocks],
     node: NodeId,
     asked: bool,
+    standby: LotSet = 0,
 ) -> DeviceMemory:
     own = shares((block for stage in route for block in stage), demand.experts).get(node, 0)
-    groups = [stage for stage in route if len(stage) > 1 and node in ranks(stage)]
-    grouped_layers = sum(len(stage[0].layers) for stage in groups)
-    borders = len(route) - 1 if asked and not demand.state_bytes else 0
     return DeviceMemory(
         available=available_bytes(machine),
         weights=weights,
         buffers=demand.overhead_bytes() + buffer_bytes(demand),
         tokenizer=TOKENIZER_PEAK_BYTES * demand.vocab if asked else 0,
         cache=cache_share(demand, own),
-        saved_per_token=grouped_layers * demand.saved_input_bytes + borders * 4 * demand.hidden,
+        standby=cache_share(demand, standby & ~own)._replace(per_position=0),
     )
 
 
-def cached_tokens(memories: Sequence[DeviceMemory], saving: bool = False) -> int:
-    """Count the tokens of all requests that the KV caches hold; with `saving`, beside saved
-    inputs."""
-    counts = []
-    for memory in memories:
-        cache = memory.cache
-        if saving:
-            cache = cache._replace(per_token=cache.per_token + memory.saved_per_token)
-        if cache.bytes(1):
-            counts.append(cache.tokens(memory.spare))
-    return min(counts, default=0)
+def cached_tokens(memories: Sequence[DeviceMemory]) -> int:
+    """Count the tokens of all requests that the KV caches hold."""
+    return min((m.cache.tokens(m.spare) for m in memories if m.cache.bytes(1)), default=0)
+
+
+def copied_tokens(memories: Sequence[DeviceMemory], context_tokens: int = 0) -> int:
+    """Count the tokens that fit with their copies, while the caches hold at least
+    `context_tokens`."""
+
+    def exceeds(tokens: int) -> bool:
+        return not all(each.protects(tokens, max(tokens, context_tokens)) for each in memories)
+
+    lengths = range(PAGE_TOKENS, cached_tokens(memories) + 1, PAGE_TOKENS)
+    return PAGE_TOKENS * bisect(lengths, False, key=exceeds)

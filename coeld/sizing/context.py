@@ -18,6 +18,9 @@ PAGE_TOKENS: Final = 64
 """A page of the KV cache holds this many tokens, as in flash.h."""
 WINDOW_EXTRA_TOKENS: Final = 512 + PAGE_TOKENS
 """A sliding window keeps this many more tokens: a batch, and the rest of a page."""
+COPY_PAGES: Final = 2
+"""Within an answer, recurrent checkpoints this many pages apart are copied to the standby. One can
+be 50 times as large as a page's keys and values."""
 OS_PAGE_BYTES_MAX: Final = 16_384
 """A Raspberry Pi 5 has such pages. Plans assume them, which costs other devices about 1 %."""
 

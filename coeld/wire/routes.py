@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from coeld.ids import ModelHash, NodeId
-from coeld.wire.layout import Layout
+from coeld.wire.layout import Blocks, Layout
 from coeld.wire.pruning import Schedules
 
 
@@ -40,6 +40,8 @@ class RouteTable(Struct, frozen=True):
     """Has a bit for each part of the model's n-gram table that a device has on its disk."""
     schedules: Schedules = ()
     """All devices are to use these pruning schedules, if any has some."""
+    upcoming: Blocks = ()
+    """These are the primary blocks of the layout that is being prepared."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

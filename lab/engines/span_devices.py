@@ -73,6 +73,7 @@ class Device:
 
     def close(self) -> None:
         self.scheduler._go_idle()
+        self.model.copier.close()
         self.server.close()
         self.peers.close()
 
@@ -122,3 +123,8 @@ def becomes(condition) -> bool:
 def released(*devices: Device) -> bool:
     """Whether no page is pinned any more."""
     return becomes(lambda: not any(each.model.kv.pinned_bytes() for each in devices))
+
+
+def copied(*devices: Device) -> bool:
+    """Whether all have sent the copies that they can."""
+    return becomes(lambda: not any(each.model.copier.busy for each in devices))

@@ -69,10 +69,10 @@ class AttentionLayers:
 
     def run(self, *chunks: Chunk) -> Rows:
         """Run one batch, and return its rows after the last layer."""
-        segments = np.zeros((len(chunks), 10), np.int64)
+        segments = np.zeros((len(chunks), 8), np.int64)
         for segment, (pages, position, x) in zip(segments, chunks, strict=True):
             segment[:3] = pages.addresses.ctypes.data, position, len(x)
-            segment[5:7] = pages.images.ctypes.data, len(pages.images)
+            segment[3:5] = pages.images.ctypes.data, len(pages.images)
         args = structs.Pass(page=(self.kv_bits, COUNTS_BYTES), step=graphs.STEP_FLOAT32)
         args.shards = self._shards.ctypes.data
         args.segments, args.segment_count = segments.ctypes.data, len(segments)

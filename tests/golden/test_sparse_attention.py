@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coeld.engine.bench.measure import logits_of
 from coeld.store.store import Store
 from lab.engines.layouts import Span
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
 from lab.models.hybrid_gguf import GOLDEN
 from lab.models.tiny_hybrids import ROWS, golden_tokens, write_hybrid
 from lab.models.tiny_vision import write_seeing
@@ -86,7 +86,7 @@ def test_three_devices_give_the_golden_logits_also_after_a_failure(stores, devic
     "way", ["three ranks", *(pytest.param(w, marks=SLOW) for w in [*ROUTES][1:])]
 )
 def test_images_give_the_same_logits_after_a_failure(stores, device, way) -> None:
-    """A rank rebuilds the index keys, with the images' positions, from its saved inputs."""
+    """The copies include the index keys, which depend on the images' positions."""
     alone, *devices = (device(stores("seeing"), node, kv_bits=8) for node in (D, A, B, C))
     asked, lost, _ = arranged(devices, way)
     requests = []
@@ -94,13 +94,14 @@ def test_images_give_the_same_logits_after_a_failure(stores, device, way) -> Non
         prompt = prompt_of(each.model)
         request = each.submit(12, prompt.tokens, images=prompt.images, sampler=Recording())
         requests.append(each.until(request, 6))
+    assert copied(*devices)
     lost.server.close()
     alone.finish()
     asked.finish()
     assert {*asked.failed} == {B}
     assert np.array_equal(*(each.sampler.logits for each in requests))
-    if way == "three ranks":
-        assert requests[0].stats.computed_tokens == requests[1].stats.computed_tokens
+    again = requests[1].stats.computed_tokens - requests[0].stats.computed_tokens
+    assert again < 64 < len(prompt.tokens)
 
 
 @pytest.mark.parametrize("kv_bits", [8, 16])

@@ -12,7 +12,7 @@ from coeld.engine.distributed.micro_batches import halves
 from coeld.engine.request import Scoring
 from coeld.store.store import Store
 from lab.engines.layouts import Span
-from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, gathered, routed
+from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, copied, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
 from tests.golden.test_families import log_softmax
@@ -73,10 +73,11 @@ def test_a_rank_that_joins_gets_what_the_convolution_needs_without_a_prefill(dev
     devices = [device(A, LOW), device(B, HIGH), device(C, HIGH)]
     leader, lost, _spare = routed(devices, [Span((A, B), 0, 3)])
     request = leader.until(leader.submit(12, TOKENS[:125], sampler=Recording()), 6)
+    assert copied(*devices)
     lost.close()
     leader.finish()
     assert {*leader.calls()} == {B, C}
-    assert request.stats.computed_tokens == 125 + 11
+    assert request.stats.computed_tokens < 125 + 11 + 8
     assert is_exact(request, device(D))
 
 

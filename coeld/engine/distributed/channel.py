@@ -21,7 +21,7 @@ from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.distributed.frames import GroupPlan, Meet, PeerReply
-from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.memory.page import sparse_array
 from coeld.engine.native import function, structs
 from coeld.engine.native.structs import Fault
 from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow

@@ -8,20 +8,22 @@ measures a link.
 
 A connection begins with HELLO both ways. The caller then makes the other end a pipeline stage
 (`Lead`) or a rank of its own group (`Enquiry`, `GroupPlan`), and sends `Open`, `Forward` and
-`Free`. Each request is answered in order, or refused by ERROR, except where noted otherwise.
+`Free`. Or it exchanges copies of KV pages, beginning with `ListCopies`.
+
+Each request is answered in order, or refused by ERROR, except where noted otherwise.
 """
 
 import json
 import struct
 from enum import IntEnum
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 from msgspec import Meta, Struct
 
 from coeld.compression.rows import Codec, Coded, Rows, decode, encode
-from coeld.engine.batch import Batch, Natural, Opening, RowCount, RowCounts
+from coeld.engine.batch import POSITION_MAX, Batch, Natural, Opening, RowCount, RowCounts
 from coeld.errors import (
     CacheFull,
     Diverged,
@@ -32,6 +34,7 @@ from coeld.errors import (
     Regroup,
 )
 from coeld.ids import NodeId
+from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.sizing.lot_sets import LAYERS_MAX
 from coeld.sizing.shares import GROUP_MAX, WORK_MAX
@@ -39,7 +42,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 19
+VERSION: Final = 20
 NUMERICS: Final = 4
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -54,6 +57,7 @@ SECRET_BYTES: Final = 32
 REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Diverged, Interrupted, Regroup)}
 Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Pieces = list[bytes | memoryview]
 """A frame is a list of pieces, for scatter/gather sending."""
 
@@ -150,18 +154,6 @@ class Open(PeerMessage):
     opening: Opening
 
 
-class Inputs(PeerMessage):
-    """Carries the saved layer inputs of one page of a sequence that has just been opened."""
-
-    sequence: Natural
-    position: Natural
-    keys: Annotated[list[Natural], Meta(min_length=1)]
-    kernels: str
-    """These kernels have written the inputs."""
-    data: memoryview
-    """This view of the connection's buffer is valid until its next frame."""
-
-
 class Forward(PeerMessage):
     """Compute a batch. A stage replies with its outputs. A rank does not reply: its results travel
     like its sums, and if it fails, it refuses the next `PeerPing` with the reason."""
@@ -181,8 +173,54 @@ class Free(PeerMessage):
 class Flush(PeerMessage):
     """Ranks have diverged: forget the prefix cache. There is no reply."""
 
+    epoch: Natural
+
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+
+
+class ListCopies(PeerMessage):
+    """List the shards that you have of these pages. Further requests name them by their index."""
+
+    epoch: Natural
+    kv_bits: Literal[8, 16]
+    digests: Annotated[list[Digest], Meta(max_length=POSITION_MAX // PAGE_TOKENS)]
+    shared: Natural
+    """The pages after this many are private."""
+    idle_s: Seconds | None
+    """They were last used this long ago; None if the caller will store none."""
+
+
+class CopyListing(NamedTuple):
+    """Sets of shards are encoded like those of lots."""
+
+    epoch: Natural
+    kernels: str
+    held: list[bytes]
+    assigned: bytes
+    """The device keeps these shards, by its own route table."""
+
+
+class PackedCopy(NamedTuple):
+    """Holds a coeld.engine.memory.page.Copy."""
+
+    shards: bytes
+    data: bytes
+    gpu: bool
+
+
+class StoreCopy(PeerMessage):
+    index: Natural
+    copy: PackedCopy
+
+
+class FetchCopy(PeerMessage):
+    index: Natural
+    shards: bytes
+
+
+class DropCopies(PeerMessage):
+    shards: dict[Natural, bytes]
 
 
 class Encode(PeerMessage):
@@ -223,8 +261,12 @@ class PeerReply(PeerMessage):
     """Has a byte for each row of a `Lookup`, 1 if it was found, and then the rows that were."""
     row_counts: bytes = b""
     """See Usage.row_counts."""
+    listing: CopyListing | None = None
+    copy: PackedCopy | None = None
+    stored: bool = False
 
 
+CopyRequest = ListCopies | StoreCopy | FetchCopy | DropCopies
 Request = (
     PeerPing
     | Relay
@@ -233,7 +275,7 @@ Request = (
     | GroupPlan
     | Meet
     | Open
-    | Inputs
+    | CopyRequest
     | Forward
     | Free
     | Flush

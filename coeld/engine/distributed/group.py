@@ -25,7 +25,6 @@ import numpy as np
 from coeld.compression.rows import TIGHT_BYTES_PER_S_MAX, Rows, kl_of_all_reduces
 from coeld.engine.batch import Batch, Opening, Usage, agreed
 from coeld.engine.distributed import frames
-from coeld.engine.distributed.catch_up import send_inputs
 from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peer
 from coeld.engine.distributed.frames import SECRET_BYTES, GroupKey, GroupPlan, PeerReply, RankInfo
@@ -100,9 +99,7 @@ class GroupStage:
             for peer, reply in zip(self._others, self._replies(), strict=True):
                 if len(reply.cached) != len(opening.sequences):
                     raise FrameError("a reply for other sequences", peer.node)
-                tables = (self._rank.tables[number] for number, _keys in opening.sequences)
-                both = zip(tables, reply.cached, strict=True)
-                found.append([send_inputs(self._local.peers, peer, *each) for each in both])
+                found.append([*reply.cached])
         return [[*lengths] for lengths in zip(*found, strict=True)]
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
@@ -125,6 +122,7 @@ class GroupStage:
                 self._ping()
                 raise
             self._compare_checksums()
+        self._rank.seal()
         self._account(batch, usage, time.monotonic() - started_s)
         if logits is None:
             return self._rank.outputs(batch, hidden)
@@ -185,7 +183,7 @@ class GroupStage:
         if len({*checksums}) == 1:
             return
         self._local.kv.flush()
-        self._post(frames.Flush())
+        self._post(frames.Flush(self._local.kv.epoch))
         self._ping()
         usual, votes = Counter(checksums).most_common(1)[0]
         if 2 * votes <= len(checksums):

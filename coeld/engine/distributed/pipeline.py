@@ -8,10 +8,9 @@ A stage is a `Rank` on this device, a `GroupStage` that this device leads, or a 
 whose other end is one of the first two.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from functools import partial
-from itertools import product
 from typing import Any, TypeVar
 
 from coeld.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
@@ -20,7 +19,6 @@ from coeld.engine.distributed.group import GroupStage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.remote import RemoteStage
 from coeld.engine.distributed.router import Route
-from coeld.engine.memory.stage_inputs import StageInputs
 from coeld.errors import Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.wire.layout import StageBlocks, leader, ranks
@@ -55,9 +53,9 @@ class _Inline(Executor):
 class Pipeline:
     """The scheduler's thread uses it. An error's `node` is the device that failed, if one did."""
 
-    def __init__(self, local: Local, route: Route, inputs: Mapping[int, StageInputs]) -> None:
-        """`inputs` saves the inputs of some stages, by their index. Raises PeerError."""
-        self._local, self.route, self._inputs = local, route, inputs
+    def __init__(self, local: Local, route: Route) -> None:
+        """Raises PeerError."""
+        self._local, self.route = local, route
         self._failures: dict[NodeId, object] = {}
         """Each device is counted once, although all batches in flight fail with it."""
         self._freeing: list[Future[None]] = []
@@ -76,27 +74,12 @@ class Pipeline:
         return [*map(type, self.stages)] == [Rank]
 
     def open(self, opening: Opening) -> list[list[int]]:
-        """Return, for each sequence, how many tokens each stage has cached. Raises PeerError.
-
-        With saved inputs, stages with sliding windows may differ, so that only lost layers compute
-        again. One that then lacks a window raises CacheFull, and the next attempt has no inputs.
-        """
-        if self._local.kv.has_state and not self._inputs:
-            return agreed(self._open, opening)
-        for inputs, (number, keys) in product(self._inputs.values(), opening.sequences):
-            inputs.open(number, keys)
-        return self._open(opening)
+        """Return, for each sequence, how many tokens each stage has cached. Raises PeerError."""
+        return agreed(self._open, opening) if self._local.kv.has_state else self._open(opening)
 
     def _open(self, opening: Opening) -> list[list[int]]:
         found = _results(self._on_all(lambda at: self.stages[at].open(opening)))
         return [[*cached] for cached in zip(*found, strict=True)]
-
-    def entry(self, batch: Batch, stage: int) -> tuple[int, Rows | None]:
-        """Return the last stage up to this one whose inputs for a batch are saved, and those
-        inputs. Without any, return the first stage, and None."""
-        able = (at for at in range(stage, 0, -1) if at in self._inputs)
-        saved = ((at, self._inputs[at].read(batch.segments)) for at in able)
-        return next(((at, hidden) for at, hidden in saved if hidden is not None), (0, None))
 
     def submit(
         self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None, inline: bool
@@ -107,13 +90,10 @@ class Pipeline:
         if len(self.stages) == 1 or (inline and all(each.done() for each in self._freeing)):
             out = self._run_inline(batch, usage, stages, hidden, inline)
             return lambda: out
-        inputs: dict[int, Rows] = {}
         before: Pending | None = None if hidden is None else lambda: hidden
 
         def start(at: int, before: Pending | None) -> Pending:
             hidden = before() if before else None
-            if at in self._inputs and hidden is not None:
-                inputs[at] = hidden.copy()  # a stage may overwrite its input
             return self._start(at, batch, hidden, usage, inline=False)
 
         def finish(at: int, started: Future[Pending]) -> Rows:
@@ -122,13 +102,11 @@ class Pipeline:
         for at in stages:
             before = partial(finish, at, self._threads[at].submit(start, at, before))
         assert before is not None
-        return partial(self._save_all, batch, inputs, before)
+        return before
 
     def free(self, sequence: int) -> None:
         both = zip(self.stages, self._threads, strict=True)
         self._freeing = [thread.submit(stage.free, [sequence]) for stage, thread in both]
-        for inputs in self._inputs.values():
-            inputs.free(sequence)
 
     def error_allowed(self, kl_budget: float) -> float:
         """Return the error allowed in each transfer. There are two for every remote stage and every
@@ -147,8 +125,8 @@ class Pipeline:
             stage.abort()
         for thread in self._threads:
             thread.shutdown(cancel_futures=abort)
-        for each in (*self.stages, *self._inputs.values()):
-            each.close()
+        for stage in self.stages:
+            stage.close()
 
     def _stage(self, blocks: StageBlocks) -> Stage | RemoteStage:
         if self._local.me in ranks(blocks):
@@ -159,30 +137,9 @@ class Pipeline:
         self, batch: Batch, usage: Usage, stages: range, hidden: Rows | None, inline: bool
     ) -> Rows:
         for at in stages:
-            is_remote = isinstance(self.stages[at], RemoteStage)
-            if not is_remote:  # it may overwrite its input
-                self._save(at, batch, hidden)
-            pending = self._start(at, batch, hidden, usage, inline)
-            if is_remote:  # while that device computes
-                self._save(at, batch, hidden)
-            hidden = self._call(at, pending)
+            hidden = self._call(at, self._start(at, batch, hidden, usage, inline))
         assert hidden is not None
         return hidden
-
-    def _save_all(self, batch: Batch, inputs: dict[int, Rows], outputs: Pending) -> Rows:
-        out = outputs()
-        for at, hidden in inputs.items():
-            self._save(at, batch, hidden)
-        return out
-
-    def _save(self, at: int, batch: Batch, hidden: Rows | None) -> None:
-        """Keep the inputs of a stage, if they are to be saved."""
-        if at not in self._inputs or hidden is None:
-            return
-        row = 0
-        for segment in batch.segments:
-            self._inputs[at].write(segment, hidden[row : row + len(segment.keys)])
-            row += len(segment.keys)
 
     def _on_all(self, work: Callable[[int], T]) -> list[Future[T]]:
         threads = enumerate(self._threads)

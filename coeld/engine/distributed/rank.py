@@ -20,7 +20,9 @@ from coeld.engine.batch import TOKEN_MASK, Batch, Opening, RowCount, Segment, Us
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.micro_batches import halves, interleaved
-from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache
+from coeld.engine.distributed.restore import Restorer
+from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
+from coeld.engine.memory.page import BlockTable
 from coeld.engine.memory.page_layout import OS_PAGE, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
@@ -48,6 +50,10 @@ class Local(NamedTuple):
     def me(self) -> NodeId:
         return self.peers.introduction.node
 
+    @property
+    def caches_gpu_results(self) -> bool:
+        return bool(self.runner.gpu.calls or self.kv.has_gpu_copies)
+
     def replicated_lots(self, stage: StageBlocks, requantized: Collection[int]) -> LotSet:
         """Return the lots of a stage that are resident here. Raises PeerRefused unless this device
         serves its own blocks, in the bits that the layout wants."""
@@ -71,8 +77,8 @@ class PassInputs(NamedTuple):
         (segment,), (whole,), parts = self.segments, self.described, []
         for half in halves(segment):
             first, count = half.position - segment.position, len(half.keys)
-            rebuild, rows = whole.rebuild and not first, slice(first, first + count)
-            described = whole._replace(position=half.position, tokens=count, rebuild=rebuild)
+            rows = slice(first, first + count)
+            described = whole._replace(position=half.position, tokens=count)
             ngrams = None if self.ngrams is None else self.ngrams[rows]
             parts.append(PassInputs([half], [described], self.hidden[rows], ngrams))
         return parts
@@ -91,28 +97,41 @@ class Rank:
         """These are of the last pass; a group's leader has the sum over all ranks."""
         self._fresh: set[int] = set()
         """These sequences are open and have had no pass yet."""
+        self._unsealed: Sequence[Segment] = ()
+        """These segments of the last pass wait for `seal`."""
         self._last = layers.stop == local.runner.shape.layers
 
     def open(self, opening: Opening) -> list[int]:
         kv, share = self._local.kv, self._share(opening)
-        for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
-            if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
-                raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
-            table = kv.open(number, share, keys, self._guest, limit)
-            if opening.lean:
-                kv.drop_spare(table)
-                before = table  # it keeps the pages pinned while they are looked up again
-                table = kv.open(number, share, keys, self._guest, limit)
-                kv.release(before)
-            if number in self.tables:
-                kv.release(self.tables[number])
-            self.tables[number] = table
-            self._fresh.add(number)
+        kv.advance(opening.epoch)
+        self.seal()
+        with contextlib.closing(Restorer(kv, self._local.peers, opening.sources)) as restorer:
+            for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
+                if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
+                    raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
+                self._use(kv.open(number, share, keys, self._guest, limit))
+                if restorer.restore(self.tables[number], keys[:limit]):
+                    self._use(kv.open(number, share, keys, self._guest, limit))
         return [self.tables[number].length for number, _keys in opening.sequences]
+
+    def _use(self, table: BlockTable) -> None:
+        if earlier := self.tables.get(table.number):
+            self._local.kv.release(earlier)
+        self.tables[table.number] = table
+        self._fresh.add(table.number)
+
+    def seal(self) -> None:
+        """Let the pages that the last pass has filled be copied. In a group, the checksums must
+        have agreed. A rank knows that when its leader goes on without a flush."""
+        segments, self._unsealed = self._unsealed, ()
+        for each in segments:
+            final = each.position + len(each.keys) - each.draft
+            self._local.kv.seal(self.tables[each.sequence], final)
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         started_s = time.monotonic()
         hidden = self.hidden_states(batch, hidden)
+        self.seal()
         out = self.outputs(batch, hidden)
         usage.hidden = hidden if self._last else None
         usage.trunk_s += time.monotonic() - started_s
@@ -126,6 +145,7 @@ class Rank:
         """Run a pass with the other ranks, and bring its results to the leader. Return the hidden
         states and, on the leader, the logits if the batch has any here. Raises PeerError."""
         assert self._mesh is not None
+        self.seal()
         if split:
             self._mesh.connect_second_channel()
         hidden = self.hidden_states(batch, hidden, split)
@@ -139,7 +159,9 @@ class Rank:
     def used_gpu(self) -> bool:
         """Return whether a GPU was used in the last pass; or at any time, if that built on the
         prefix cache."""
-        return bool(self._local.runner.gpu.calls > (0 if self._reuses else self._gpu_calls))
+        if self._reuses:
+            return self._local.caches_gpu_results
+        return bool(self._local.runner.gpu.calls > self._gpu_calls)
 
     def hidden_states(self, batch: Batch, hidden: Rows | None, split: bool = False) -> Rows:
         """Run the layers, with `split` as two micro-batches. At least one row comes out. Raises
@@ -177,6 +199,7 @@ class Rank:
             out = self._run_halves(inputs, args) if split else self._run_layers(inputs, args)
         if self._mesh:
             self._mesh.end()
+        self._unsealed = segments
         return out
 
     def _run_layers(self, inputs: PassInputs, args: structs.Pass) -> Rows:
@@ -213,6 +236,7 @@ class Rank:
         return self._local.runner.logits(hidden, vocabulary) if batch.logits else hidden
 
     def free(self, sequences: Sequence[int]) -> None:
+        self.seal()
         self._fresh.difference_update(sequences)
         for number in self.tables.keys() & sequences:
             self._local.kv.release(self.tables.pop(number), ended=True)
@@ -241,17 +265,15 @@ class Rank:
         shards[layers.start : layers.stop] = own
         if (ngrams := self._local.runner.shape.ngrams) and ngrams.layer in layers:
             shards[-1] = True
-        return layout.share(shards, layers if self._mesh and not opening.lean else range(0))
+        return layout.share(shards)
 
     def _extend(self, segment: Segment, images: Table | None) -> KernelSegment:
         """Make room for a segment in the KV cache, and describe it to the kernels."""
         table = self.tables[segment.sequence]
         self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
-        rebuild, table.rebuild = table.rebuild, False
         tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)
         spans = (0, 0) if images is None else (images.ctypes.data, len(images))
-        saved = bool(table.share.saved)
-        return KernelSegment(*tokens, rebuild, saved, *spans, segment.draft, *table.recurrent)
+        return KernelSegment(*tokens, *spans, segment.draft, *table.recurrent)
 
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:

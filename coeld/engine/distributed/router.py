@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from coeld.engine.batch import SOURCES_MAX
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.model.experts import ExpertSet
 from coeld.errors import Diverged, PeerError, Regroup
@@ -77,6 +78,14 @@ class Router:
             return Route(own, *known, until_s)
         blocks = next(filter(None, map(layout.blocks, choices)), layout.primary)
         return Route(stages(blocks), *known, until_s)
+
+    def sources(self) -> tuple[NodeId, ...]:
+        """Return the devices that ranks may ask for KV pages, those of the layout first."""
+        table = self._board.table
+        if table is None or (layout := table.layout) is None:
+            return ()
+        present = table.addresses.keys() - table.absent - self.avoided.keys()
+        return tuple(sorted(present, key=lambda n: (n not in layout.devices, n))[:SOURCES_MAX])
 
     def follow(self, table: RouteTable) -> None:
         """From now on the agent decides when an absent device is used again."""

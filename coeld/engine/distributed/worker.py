@@ -1,4 +1,4 @@
-"""Serves one incoming connection, as a stage, a rank or a relay."""
+"""Serves one incoming connection, as a stage, a rank, a standby or a relay."""
 
 import contextlib
 import time
@@ -9,9 +9,9 @@ from typing import Final
 from coeld.compression.rows import Rows, encode_for
 from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Stage, Usage
 from coeld.engine.distributed import frames
-from coeld.engine.distributed.catch_up import take_inputs
 from coeld.engine.distributed.channel import MEET_S, Meetings
 from coeld.engine.distributed.connection import Connection, relay
+from coeld.engine.distributed.copy_session import CopyService
 from coeld.engine.distributed.frames import PeerReply
 from coeld.engine.distributed.group import offer
 from coeld.engine.distributed.mesh import Mesh
@@ -37,7 +37,9 @@ class Worker:
         connection: Connection,
         encode: Callable[[frames.Encode], PeerReply],
         look_up: Callable[[frames.Lookup], PeerReply] | None,
+        copies: CopyService,
     ) -> None:
+        self._copies = copies
         self._encode, self._look_up = encode, look_up
         self._local, self._meetings, self._connection = local, meetings, connection
         self._stage: Stage | None = None
@@ -73,19 +75,15 @@ class Worker:
                 return self._encode(request)
             case frames.Lookup() if self._look_up:
                 return self._look_up(request)
-            case frames.Flush():
-                self._local.kv.flush()
+            case frames.Flush(epoch):
+                self._local.kv.advance(epoch)
             case frames.Free(sequences) if self._stage is not None:
                 self._stage.free(sequences)
                 self._lengths = {n: at for n, at in self._lengths.items() if n not in sequences}
-            case (
-                frames.Lead()
-                | frames.GroupPlan()
-                | frames.Open()
-                | frames.Inputs()
-                | frames.Forward()
-            ):
+            case frames.Lead() | frames.GroupPlan() | frames.Open() | frames.Forward():
                 return self._compute(request)
+            case _ if isinstance(request, frames.CopyRequest):
+                return self._copies.handle(request)
         return None
 
     def close(self) -> None:
@@ -100,7 +98,7 @@ class Worker:
             raise FrameError(f"an invalid stage of layers {layers.start} to {layers.stop}")
 
     def _compute(
-        self, request: frames.Lead | frames.GroupPlan | frames.Open | frames.Inputs | frames.Forward
+        self, request: frames.Lead | frames.GroupPlan | frames.Open | frames.Forward
     ) -> PeerReply | None:
         try:
             if isinstance(request, frames.Lead | frames.GroupPlan):
@@ -109,8 +107,6 @@ class Worker:
                 raise Interrupted("this connection has no stage")
             if isinstance(request, frames.Open):
                 return self._open(self._stage, request.opening)
-            if isinstance(request, frames.Inputs):
-                return self._take_inputs(request)
             return self._forward(self._stage, request)
         except PeerError as exc:
             is_rank = self._rank is not None
@@ -147,13 +143,6 @@ class Worker:
         cached = stage.open(opening)
         self._lengths.update(zip(new, cached, strict=True))
         return PeerReply(cached=tuple(cached))
-
-    def _take_inputs(self, sent: frames.Inputs) -> PeerReply:
-        if self._rank is None or sent.sequence not in self._lengths:
-            raise FrameError("saved inputs of a sequence that is not open on a rank")
-        length = take_inputs(self._local.kv, self._rank.tables[sent.sequence], sent)
-        self._lengths[sent.sequence] = length
-        return PeerReply(cached=(length,))
 
     def _forward(self, stage: Stage, request: frames.Forward) -> PeerReply | None:
         batch = request.batch

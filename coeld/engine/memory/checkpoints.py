@@ -11,13 +11,15 @@ a checkpoint is followed by saved inputs without a gap. Checkpoints are taken
 - at intervals, as far as they take at most half as much memory as keys and values;
 - at the latest full page, replacing the one before: for the next turn, and for failures.
 
-Those that no sequence needs are evicted like pages, least recently used first.
+Those that no sequence needs are evicted like pages, least recently used first. In a swarm a few
+replaced checkpoints stay for a while: after a loss, all devices go back to the last one whose copy
+had arrived.
 
 The state of a sliding-window layer is the keys and values in its window, so a checkpoint spans
 several pages. What lies behind the window and in no checkpoint is evicted before any page.
 
-This one mechanism serves the next turn, accepted drafts, preemption and a rank that takes over
-shards. Stages and ranks open a sequence again until they agree on a position (`batch.agreed`).
+This one mechanism serves the next turn, accepted drafts, preemption and failover. Stages and ranks
+open a sequence again until they agree on a position (`batch.agreed`).
 
 Tokens go through a recurrence one after the other, so its bits do not depend on the chunks. A live
 state never includes draft tokens.
@@ -25,9 +27,8 @@ state never includes draft tokens.
 
 import math
 import time
-import weakref
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -35,9 +36,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.batch import PRIVATE
-from coeld.engine.memory.kv_cache import PAGE_TOKENS, BlockTable, KVCache, Page
-from coeld.engine.memory.page_layout import Share
+from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
+from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix
+from coeld.engine.memory.page_layout import ShardSet, Share
 from coeld.errors import CacheFull, FrameError
+from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.store.manifest import Manifest
 
@@ -49,6 +52,9 @@ REWRITTEN_TOKENS: Final = 16
 reasoning."""
 PROMPT_PAGES: Final = 8
 """Within a prompt the latest checkpoint moves on in steps of so many pages."""
+HISTORY_PAGES: Final = COPY_PAGES, PROMPT_PAGES, 64
+"""In a swarm, the last two checkpoints at multiples of each of these stay. The slower a link, the
+coarser are those whose copies arrive in time."""
 
 
 @dataclass(slots=True)
@@ -70,8 +76,14 @@ class _Sequence:
     held: set[Page] = field(default_factory=set)
     temporary: dict[Page, int] = field(default_factory=dict)
     """Records what it has added to pages, and frees when it moves on."""
+    history: dict[Page, int] = field(default_factory=dict)
+    """Maps the replaced checkpoints that it keeps for failover to their positions in pages."""
     keep: NDArray[np.uint8] | None = None
     """The kernels read these flags; they are None before the first pass."""
+
+    def check(self, position: int) -> None:
+        if position < self.floor:
+            raise FrameError(f"a segment at {position}, before the state at {self.floor}")
 
 
 def cache_for(manifest: Manifest) -> KVCache:
@@ -93,21 +105,15 @@ class CheckpointCache(KVCache):
         self._idle: dict[Page, float] = {}
         """Maps pages with a checkpoint or saved inputs that no sequence holds to the time of their
         release."""
-        self._in_groups = weakref.WeakSet[Page]()
-        """The saved inputs of these pages stay, for a rank that takes over another's shards."""
 
     def open(
         self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
     ) -> BlockTable:
-        if not share.layout.state_mask:  # the saved inputs of a pipeline stage
-            return super().open(number, share, keys, guest)
         with self._lock:  # first, so that nothing is pinned if it fails
             live = self._map(share.order, None, [])
         table = super().open(number, share, keys, guest)
         with self._lock:
             matched = table.length
-            if share.saved or share.layout.window:
-                self._in_groups.update(table.pages)
             for page in table.pages:  # some may have come from disk
                 if page not in self._idle:
                     self._mark_idle(page)
@@ -135,8 +141,7 @@ class CheckpointCache(KVCache):
     def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
         """Raises FrameError too."""
         sequence, committed = self._sequences[table], position + len(keys) - draft
-        if position < sequence.floor:
-            raise FrameError(f"a segment at {position}, before the state at {sequence.floor}")
+        sequence.check(position)
         with self._lock:
             lasting = self._lasting(sequence, committed, private=bool(keys[0] & PRIVATE))
             wanted = _wanted(sequence, lasting, position, committed, draft)
@@ -148,27 +153,31 @@ class CheckpointCache(KVCache):
                 needed.add(sequence.checkpoint)
             self._hold(table, needed & {*range(-(-position // PAGE_TOKENS))})
             super().extend(table, position, keys)
-            if table.share.saved:
-                self._in_groups.update(table.pages[position // PAGE_TOKENS :])
             self._hold(table, needed)
+            if states:
+                self._thin_history(sequence, max(states) + 1, HISTORY_PAGES)
             self._populate(sequence.live, table.share.state)
             sequence.keep = self._prepare(table, wanted, lasting)
             sequence.checkpoint = max(states, default=sequence.checkpoint)
             sequence.position = sequence.floor = committed
             table.recurrent = sequence.live_for_kernels.ctypes.data, sequence.keep.ctypes.data
 
-    def receive(self, table: BlockTable, position: int, keys: list[int]) -> None:
+    def restore(
+        self, table: BlockTable, prefix: Prefix, keys: list[int], copies: Sequence[Copy]
+    ) -> None:
         with self._lock:
-            super().extend(table, position, keys)
-            self._in_groups.add(table.last)
-            self._sequences[table].floor = table.length
+            super().restore(table, prefix, keys, copies)
+            if prefix.page and any(copy.shards & prefix.layout.state_shards for copy in copies):
+                self._mark_idle(prefix.page)
 
     def release(self, table: BlockTable, ended: bool = False) -> None:
         with self._lock:
             if sequence := self._sequences.get(table):
+                if ended:
+                    self._thin_history(sequence, sequence.checkpoint + 1, (COPY_PAGES,))
                 sequence.temporary.clear()
                 self._hold(table, ())
-                self.bytes -= self._sequences.pop(table).live.bytes
+                self._page_bytes -= self._sequences.pop(table).live.bytes
             super().release(table, ended)
 
     def pinned_bytes(self, guests_only: bool = False) -> int:
@@ -177,6 +186,25 @@ class CheckpointCache(KVCache):
                 each for table, each in self._sequences.items() if table.guest or not guests_only
             )
             return super().pinned_bytes(guests_only) + sum(each.live.bytes for each in own)
+
+    def _worth_copying(self, table: BlockTable, index: int) -> ShardSet:
+        share = table.share
+        skipped = 0 if self._copies_state(table, index) else share.layout.state_shards
+        return share.all_shards & ~skipped
+
+    def _copies_state(self, table: BlockTable, index: int) -> bool:
+        sequence = self._sequences[table]
+        lasts = not sequence.temporary.get(table.pages[index], 0) & KEEP_STATE
+        return lasts or index <= sequence.tail or (index + 1) % COPY_PAGES == 0
+
+    def _thin_history(self, sequence: _Sequence, latest: int, steps: Sequence[int]) -> None:
+        for page, at in list(sequence.history.items()):
+            if not any(at % step == 0 and latest - at < 2 * step for step in (1, *steps)):
+                del sequence.history[page]
+                if page in self._idle:  # else it is held, evicted or removed
+                    del self._idle[page]
+                    self._discard(page, KEEP_STATE)
+                    self._mark_idle(page)
 
     def _lasting(self, sequence: _Sequence, committed: int, private: bool) -> dict[int, int]:
         passed = range(sequence.position // PAGE_TOKENS, committed // PAGE_TOKENS)
@@ -217,30 +245,34 @@ class CheckpointCache(KVCache):
             if self._holders[page] > 1:
                 self._holders[page] -= 1
             elif self._holders.pop(page, 0):  # else it has been removed
-                self._release_page(page, temporary)
+                self._leave_page(sequence, page, temporary)
         sequence.held = pages
 
-    def _release_page(self, page: Page, temporary: int) -> None:
+    def _leave_page(self, sequence: _Sequence, page: Page, temporary: int) -> None:
+        if self.is_copied and temporary & KEEP_STATE and page.prefix is not None:
+            sequence.history[page] = page.prefix.index + 1
+            temporary &= ~KEEP_STATE
         self._discard(page, temporary)
         self._mark_idle(page)
 
     def _mark_idle(self, page: Page) -> None:
-        inputs = 0 if page in self._in_groups else page.layout.saved_mask
-        if page not in self._holders and page.resident & (page.layout.state_mask | inputs):
+        kept = page.layout.state_mask | page.layout.saved_mask
+        if page not in self._holders and page.resident & kept:
             self._idle[page] = time.monotonic()
 
     def _discard(self, page: Page, what: int) -> None:
         layout = page.layout
         if what & KEEP_STATE:
             page.filled[layout.stateful, :-1] = 0
+            page.sealed &= ~layout.state_shards
             self._free(page, layout.states, layout.saved)
-        if what & KEEP_INPUTS and page not in self._in_groups:
+        if what & KEEP_INPUTS:
             self._free_saved(page)
 
-    def _evict(self) -> bool:
+    def _evict_own(self) -> bool:
         page = min(self._idle, key=self._idle.__getitem__, default=None)
-        if page is None or self._idle[page] > next(iter(self._unpinned.values()), float("inf")):
-            return super()._evict()
+        if page is None or self._idle[page] > super()._oldest_s():
+            return super()._evict_own()
         del self._idle[page]
         self._discard(page, KEEP_STATE | KEEP_INPUTS)
         return True
@@ -252,24 +284,18 @@ class CheckpointCache(KVCache):
 
 
 class WindowCache(CheckpointCache):
-    """A sequence holds its window, and one batch more: after a failure, later pipeline stages
-    resume that much earlier."""
+    """A sequence holds its window, and one batch more: after a failure it resumes where the
+    copies end, which is usually less than that much earlier."""
 
     def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
-        """Raises CacheFull too if the window before `position` has been evicted."""
-        if (sequence := self._sequences.get(table)) is None:
-            KVCache.extend(self, table, position, keys)
-            return
+        sequence = self._sequences[table]
+        sequence.check(position)
         window = table.share.layout.window
         first, stop = max(0, position - window) // PAGE_TOKENS, position + len(keys)
         held = range(first - BATCH_TOKENS_MAX // PAGE_TOKENS, -(-stop // PAGE_TOKENS))
         with self._lock:
-            table.rebuild |= position < sequence.floor
-            if table.rebuild and _resumable_window(table, position)[0] < position:
-                raise CacheFull(f"the sliding window before token {position} has been evicted")
             self._hold(table, held)
             KVCache.extend(self, table, position, keys)
-            self._in_groups.update(table.pages[position // PAGE_TOKENS :])
             self._hold(table, held)
             for index, page in enumerate(table.pages[first:], first):
                 state = table.share.within(page.order).state
@@ -283,8 +309,16 @@ class WindowCache(CheckpointCache):
         ends = range(index, index + window_pages)
         return any(end in sequence.lasting or (end + 1) % self._interval == 0 for end in ends)
 
-    def _release_page(self, page: Page, temporary: int) -> None:
+    def _leave_page(self, sequence: _Sequence, page: Page, temporary: int) -> None:
         self._idle[page] = -math.inf if temporary else time.monotonic()
+        if temporary:
+            page.sealed &= ~page.layout.state_shards
+
+    def _copies_state(self, table: BlockTable, index: int) -> bool:
+        return self._idle.get(table.pages[index]) != -math.inf
+
+    def _oldest_s(self) -> float:
+        return -math.inf if -math.inf in self._idle.values() else super()._oldest_s()
 
 
 def _resumable_window(table: BlockTable, tokens: int) -> tuple[int, int]:

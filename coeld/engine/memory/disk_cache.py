@@ -18,7 +18,8 @@ from typing import Final
 
 import numpy as np
 
-from coeld.engine.memory.kv_cache import Page, StoredPage
+from coeld.engine.memory.kv_cache import StoredPage
+from coeld.engine.memory.page import Page
 from coeld.engine.memory.page_layout import OS_PAGE, PageLayout, os_pages, shard_order
 
 DAY_S: Final = 86_400

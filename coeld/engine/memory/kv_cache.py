@@ -2,8 +2,9 @@
 
 A page holds 64 tokens of all layers. It is a sparse mapping: only the layers and shards that this
 device computes become memory (coeld.engine.memory.page_layout). Pages form a tree by their keys,
-and a sequence pins one path in it. Unpinned pages stay until their memory is needed. Their saved
-inputs go first, then the pages, least recently used first.
+and a sequence pins one path in it. Unpinned pages stay until their memory is needed, and then go
+least recently used first. The copies of other devices' pages (coeld.engine.memory.copies) share
+that memory.
 
 Keys and values do not depend on who computed them, so a page serves any request, route or group.
 Pages only grow: a sequence that differs from a page in the middle continues on a copy.
@@ -16,22 +17,24 @@ private tag.
 
 import contextlib
 import errno
+import math
 import mmap
 import threading
 import time
-from collections.abc import Sequence
-from math import prod
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.batch import PRIVATE
+from coeld.engine.memory.copies import COPY_HANDICAP_S, CopyStore
+from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix, sparse
 from coeld.engine.memory.page_layout import (
     OS_PAGE,
     PageLayout,
     ShardOrder,
-    Shards,
+    ShardSet,
     Share,
     os_pages,
     page_mask,
@@ -41,64 +44,8 @@ from coeld.sizing.context import PAGE_TOKENS as PAGE_TOKENS
 from coeld.sizing.facts import buffer_bytes
 from coeld.store.manifest import Manifest
 
-NO_RESERVE: Final = 0x4000
-"""This is MAP_NORESERVE of Linux."""
 ORPHAN_S: Final = 120.0
 """Unpinned private pages wait this long for their request to resume."""
-
-
-class Page:
-    """Holds the keys and values of up to 64 tokens, as a node in the tree of prefixes."""
-
-    def __init__(self, order: ShardOrder, parent: "Page | None", keys: list[int]) -> None:
-        self.order, self.parent, self.keys = order, parent, keys
-        self.layout = layout = order.layout
-        self.children: list[Page] = []
-        self.users: list[int] = []
-        """These sequences pin it."""
-        self.creator = -1
-        """Only this sequence may shorten it: the one that made it, until another looks it up."""
-        self.mapping = sparse(layout.bytes)
-        self.memory = np.frombuffer(self.mapping, np.uint8).reshape(-1, OS_PAGE)
-        self.filled = np.frombuffer(self.mapping, np.int32, prod(layout.slots)).reshape(
-            layout.slots
-        )
-        """The kernels count here, by layer, the tokens of each shard and then of the saved
-        inputs."""
-        self.for_kernels = self.memory.ctypes.data, order.offsets.ctypes.data
-        """This is a Page of layers.h."""
-        self.resident = 0
-
-    @property
-    def bytes(self) -> int:
-        return self.resident.bit_count() * OS_PAGE
-
-    def usable(self, share: Share, keys: Sequence[int]) -> int:
-        """Return how many of these keys it has for a rank, or can rebuild from saved inputs."""
-        matching = common_prefix(self.keys, keys)
-        return matching and self.present(share.shards, matching)
-
-    def present(self, shards: Shards, tokens_max: int) -> int:
-        counts = np.maximum(self.filled[:, :-1], self.filled[:, -1:])
-        return int(counts.min(initial=tokens_max, where=shards))
-
-
-class BlockTable:
-    """Lists the pages of one sequence on one rank."""
-
-    def __init__(self, number: int, share: Share, root: Page, guest: bool) -> None:
-        self.number, self.share, self.root, self.guest = number, share, root, guest
-        self.pages: list[Page] = []
-        self.addresses: NDArray[np.int64] = np.zeros(0, np.int64)
-        self.length = 0
-        self.rebuild = True
-        """No pass has yet rebuilt the keys and values that exist only as saved inputs."""
-        self.recurrent = 0, 0
-        """Holds the addresses `live` and `keep` of a Segment in layers.h."""
-
-    @property
-    def last(self) -> Page:
-        return self.pages[-1] if self.pages else self.root
 
 
 class StoredPage(NamedTuple):
@@ -126,7 +73,7 @@ class KVCache:
         self.layouts = {bits: PageLayout(manifest, 32 if exact else bits) for bits in (8, 16)}
         self.has_state = bool(self.layouts[16].state_mask)
         """Recurrent and sliding-window layers have a state, and resume only at some positions."""
-        self.bytes = 0
+        self._page_bytes = 0
         self.limit_bytes = self.cached_bytes_max = 1 << 62
         """The first limits all pages; above the second, unpinned pages are evicted."""
         self.disk: Disk | None = None
@@ -138,17 +85,26 @@ class KVCache:
         """Maps pages to the time of their release, oldest first. Children come before their parent,
         so the first is a leaf."""
         self._lock = threading.RLock()
+        self.copies = CopyStore(self._lock)
+        self.epoch = 0
+        """Counts the flushes of the swarm's caches. Only devices in one epoch exchange copies."""
+        self.is_copied = False
+        """Devices of this swarm copy their pages to each other."""
+        self.has_gpu_copies = False
+        """Some pages were restored from copies that a GPU may have computed."""
+        self.on_sealed: Callable[[BlockTable, bool], None] = lambda _table, _ended: None
+        """It is called when a sequence has sealed pages, and with True when it has ended."""
+
+    @property
+    def bytes(self) -> int:
+        return self._page_bytes + self.copies.bytes
 
     def open(
         self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
     ) -> BlockTable:
         """Pin the longest cached prefix of `keys`, of at most `limit` tokens. Raises CacheFull."""
         keys = keys[:limit]
-        with self._lock:
-            if share.layout not in self._roots:
-                self._roots[share.layout] = self._map(share.order, None, [])
-            table = BlockTable(number, share, self._roots[share.layout], guest)
-            self._tables.add(table)
+        table = self._new_table(number, share, guest)
         while table.length == len(table.pages) * PAGE_TOKENS < len(keys):
             wanted = keys[table.length : table.length + PAGE_TOKENS]
             stored = self._take_stored(table, wanted)
@@ -162,33 +118,82 @@ class KVCache:
         assert position <= table.length
         with self._lock:
             self._shorten(table, -(-position // PAGE_TOKENS))
-            for page in table.pages if table.rebuild else ():
-                self._populate(page, table.share.within(page.order).kv)
+            del table.sealed[position // PAGE_TOKENS :]
             table.length = position
             while table.length < position + len(keys):
                 done, offset = table.length - position, table.length % PAGE_TOKENS
                 some = keys[done : done + PAGE_TOKENS - offset]
                 page = self._page_for(table, offset, some)
-                self._populate(page, table.share.within(page.order).kv | table.share.saved)
+                self._populate(page, table.share.within(page.order).kv)
                 table.length += len(some)
             table.addresses = np.array([page.for_kernels for page in table.pages], np.int64)
 
-    def receive(self, table: BlockTable, position: int, keys: list[int]) -> None:
-        """Make room for tokens whose saved inputs another rank sends, before the first pass."""
-        self.extend(table, position, keys)
-
-    def drop_spare(self, table: BlockTable) -> None:
-        """Free saved inputs, and the shards of earlier routes, unless another sequence may need
-        them."""
+    def seal(self, table: BlockTable, tokens: int) -> None:
+        """Let the full pages among a sequence's first `tokens` be copied. These tokens must be
+        final: no drafts, and computed by passes that have succeeded."""
+        if tokens // PAGE_TOKENS <= len(table.sealed):
+            return
         with self._lock:
-            while self._evict_saved():  # the sequence may yet extend into such a page
-                pass
-            for page in (page for page in table.pages if {*page.users} == {table.number}):
-                share = table.share.within(page.order)
-                self._free_saved(page)
-                page.filled[:, :-1] *= share.shards | share.stateful
-                for index in os_pages(page.resident & ~share.kv & ~share.state).tolist():
-                    self._free(page, index * OS_PAGE, (index + 1) * OS_PAGE)
+            if not self._is_current(table):
+                return
+            for index in range(len(table.sealed), tokens // PAGE_TOKENS):
+                page, parent = table.pages[index], table.sealed[-1] if index else None
+                table.sealed.append(self.copies.child(page.layout, parent, page.keys))
+                shards = page.complete & self._worth_copying(table, index)
+                self.copies.seal(table.sealed[-1], page, shards)
+            self.copies.touch(table.sealed, time.monotonic())
+        self.on_sealed(table, False)
+
+    def store(self, path: Sequence[Prefix], index: int, copy: Copy, epoch: int) -> bool:
+        """Keep another device's copy of the page `path[index]`. Return False if there is no room:
+        it displaces only later copies of its path, and what was used long before."""
+        before_s = path[index].used_s - COPY_HANDICAP_S
+        with self._lock:
+            if epoch != self.epoch:
+                return False
+            while self.bytes + copy.bytes > min(self.limit_bytes, self.cached_bytes_max):
+                if min(self._oldest_s(), self.copies.oldest_s()) < before_s:
+                    self._evict()
+                elif not self.copies.evict_last(path[index + 1 :]):
+                    return False
+            self.copies.add(path[index], copy)
+        return True
+
+    def pin_pages(self, number: int, share: Share, keys: list[int], guest: bool) -> BlockTable:
+        """Pin the full pages that have these keys, whatever their shards, for `restore`. Raises
+        CacheFull."""
+        with self._lock:
+            table = self._new_table(number, share, guest)
+            for stop in range(PAGE_TOKENS, len(keys) + 1, PAGE_TOKENS):
+                wanted = keys[stop - PAGE_TOKENS : stop]
+                if not (found := [page for page in table.last.children if page.keys == wanted]):
+                    break
+                self._pin(table, max(found, key=lambda page: page.prefix is not None))
+        return table
+
+    def restore(
+        self, table: BlockTable, prefix: Prefix, keys: list[int], copies: Sequence[Copy]
+    ) -> None:
+        """Move copies into a page of the table, or into its next one. Raises CacheFull."""
+        with self._lock:
+            if not self._is_current(table):
+                return
+            if prefix.index == len(table.pages):
+                self._populate(self._page_for(table, 0, keys), page_mask(0, prefix.layout.blocks))
+            page = table.pages[prefix.index]
+            for copy in copies:
+                self.copies.drop(prefix, copy.shards)
+                self._populate(page, page.order.mask(page.layout.as_array(copy.shards)))
+                page.write(copy)
+                self.copies.seal(prefix, page, copy.shards)
+                self.has_gpu_copies |= copy.gpu
+
+    def drop(self, prefix: Prefix, shards: ShardSet) -> None:
+        """Free these shards of a page and their copies, unless a sequence uses them."""
+        with self._lock:
+            self.copies.drop(prefix, shards)
+            if prefix.page is not None:
+                self._drop_unused(prefix.page, shards)
 
     def release(self, table: BlockTable, ended: bool = False) -> None:
         """Unpin its pages. Private ones go if the sequence has `ended`."""
@@ -198,12 +203,17 @@ class KVCache:
                 page = self._unpin(table)
                 if ended and page.keys[0] & PRIVATE:
                     self._remove_unused(page)
+            for prefix in table.sealed:
+                if ended and prefix.private:
+                    self.copies.drop(prefix, prefix.copied)
+        if ended and table.sealed:
+            self.on_sealed(table, True)
 
     def trim(self, spare_bytes: int = 0) -> None:
         """Evict until so many bytes are free within the limits, or all pages are pinned."""
         with self._lock:
             most = min(self.limit_bytes, self.cached_bytes_max) - spare_bytes
-            while self.bytes > most and (self._evict_saved() or self._evict()):
+            while self.bytes > most and self._evict():
                 pass
 
     def expire(self) -> None:
@@ -212,44 +222,79 @@ class KVCache:
             for page, since_s in list(self._unpinned.items()):
                 if page.keys[0] & PRIVATE and time.monotonic() - since_s >= ORPHAN_S:
                     self._remove_unused(page)
+            self.copies.expire(time.monotonic() - ORPHAN_S)
 
     def flush(self) -> None:
-        """Nothing that is cached now will be found again."""
+        """Nothing that is cached now will be found again: neither here, nor on any device that
+        learns of the new epoch."""
+        self.advance(self.epoch + 1)
+
+    def advance(self, epoch: int) -> None:
+        """Forget all pages and copies if this epoch is newer."""
         with self._lock:
-            self._roots.clear()
-            self.trim(self.limit_bytes)
+            if epoch > self.epoch:
+                self._roots.clear()
+                self.copies.clear()
+                self.epoch = epoch
+                self.trim(self.limit_bytes)
 
     def pinned_bytes(self, guests_only: bool = False) -> int:
         with self._lock:
             tables = (table for table in self._tables if table.guest or not guests_only)
             return sum(page.bytes for page in {page for table in tables for page in table.pages})
 
-    def _evict_saved(self) -> bool:
-        """Free the saved inputs that were used least recently. Return False if all are in use."""
-        page = next((one for one in self._unpinned if one.resident & one.layout.saved_mask), None)
-        if page is None:
-            return False
-        if page.layout.persistent:
-            self._free_saved(page)
-        else:
-            self._remove(page)
-        return True
+    def _new_table(self, number: int, share: Share, guest: bool) -> BlockTable:
+        with self._lock:
+            if share.layout not in self._roots:
+                self._roots[share.layout] = self._map(share.order, None, [])
+            table = BlockTable(number, share, self._roots[share.layout], guest)
+            self._tables.add(table)
+        return table
+
+    def _is_current(self, table: BlockTable) -> bool:
+        """Return whether it was opened in this epoch."""
+        return table.root is self._roots.get(table.share.layout)
+
+    def _worth_copying(self, table: BlockTable, index: int) -> ShardSet:
+        return table.share.all_shards
+
+    def _drop_unused(self, page: Page, shards: ShardSet) -> None:
+        for table in self._tables:
+            if table.number in page.users:
+                shards &= ~table.share.all_shards
+        if not shards:
+            return
+        layout, dropped = page.layout, page.layout.as_array(shards)
+        page.filled[:, :-1][dropped] = 0
+        page.sealed &= ~shards
+        kept = page.order.mask(layout.shards & ~dropped) | layout.saved_mask
+        for index in os_pages(page.resident & ~kept).tolist():
+            self._free(page, index * OS_PAGE, (index + 1) * OS_PAGE)
 
     def _free_saved(self, page: Page) -> None:
         page.filled[:, -1] = 0
         self._free(page, page.layout.saved, page.layout.bytes)
 
+    def _oldest_s(self) -> float:
+        return next(iter(self._unpinned.values()), math.inf)
+
     def _evict(self) -> bool:
         """Free what was used least recently. Return False if all is in use."""
+        if self.copies.oldest_s() - COPY_HANDICAP_S < self._oldest_s():
+            self.copies.evict_oldest()
+            return True
+        return self._evict_own()
+
+    def _evict_own(self) -> bool:
         if oldest := next(iter(self._unpinned), None):
             self._remove(oldest)
         return oldest is not None
 
     def _free(self, page: Page, first: int, stop: int) -> None:
         page.mapping.madvise(mmap.MADV_DONTNEED, first, stop - first)
-        self.bytes -= page.bytes
+        self._page_bytes -= page.bytes
         page.resident &= ~page_mask(first, stop - first)
-        self.bytes += page.bytes
+        self._page_bytes += page.bytes
 
     def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
         with self._lock:
@@ -260,13 +305,14 @@ class KVCache:
             self._pin(table, page)
             table.length += tokens
             page.creator = -1
-        if self.disk is not None and tokens == PAGE_TOKENS and _may_persist(table, keys):
+        persists = not (keys[-1] & PRIVATE or self.has_gpu_copies)
+        if self.disk is not None and tokens == PAGE_TOKENS and persists:
             self.disk.reused(page)
         return True
 
     def _take_stored(self, table: BlockTable, keys: list[int]) -> bool:
         """Load a full page that is on disk but not in memory."""
-        if self.disk is None or len(keys) < PAGE_TOKENS or not _may_persist(table, keys):
+        if self.disk is None or len(keys) < PAGE_TOKENS or keys[-1] & PRIVATE:
             return False
         with self._lock:
             if any(page.keys == keys for page in table.last.children):
@@ -279,6 +325,8 @@ class KVCache:
             self._pin(table, page)
             self._populate(page, stored.resident)
             page.memory[os_pages(stored.resident)] = stored.memory
+            if page.layout.window or not self.has_state:
+                self._free_saved(page)  # older files have the inputs of attention layers
             page.creator = -1
             table.length += page.usable(table.share, keys)
             return True
@@ -341,17 +389,24 @@ class KVCache:
         return Page(order, parent, keys)
 
     def _reserve(self, size: int) -> None:
+        """The last to go are the shards that pinned pages still have of earlier routes."""
         self.trim(size)
+        for page in (page for table in self._tables for page in reversed(table.pages)):
+            if self.bytes + size <= self.limit_bytes:
+                return
+            self._drop_unused(page, page.layout.all_shards)
         if self.bytes + size > self.limit_bytes:
             raise CacheFull(f"the KV cache is full at {self.bytes / 1e6:.0f} MB")
 
     def _populate(self, page: Page, wanted: int) -> None:
         """Touch the memory now, so that `bytes` is what the system sees. Raises CacheFull."""
-        if new := wanted & ~page.resident:
+        while new := wanted & ~page.resident:
             self._reserve(new.bit_count() * OS_PAGE)
+            if wanted & ~page.resident != new:  # a part of this very page was evicted
+                continue
             page.memory[os_pages(new), 0] = 0
             page.resident |= new
-            self.bytes += new.bit_count() * OS_PAGE
+            self._page_bytes += new.bit_count() * OS_PAGE
 
     def _pin(self, table: BlockTable, page: Page) -> None:
         self._unpinned.pop(page, None)
@@ -373,23 +428,16 @@ class KVCache:
         assert page.parent is not None
         del self._unpinned[page]
         page.parent.children.remove(page)
-        self.bytes -= page.bytes
+        page.unseal()
+        self._page_bytes -= page.bytes
 
 
-def _may_persist(table: BlockTable, keys: list[int]) -> bool:
-    return table.share.layout.persistent and not keys[-1] & PRIVATE
-
-
-def _preference(found: tuple[int, Page]) -> tuple[int, int]:
-    """Among pages with equally many usable tokens, prefer the one whose recurrent layers can replay
-    most."""
+def _preference(found: tuple[int, Page]) -> tuple[int, bool, int]:
+    """Among pages with equally many usable tokens, prefer a sealed one, and then the one whose
+    recurrent layers can replay most."""
     tokens, page = found
-    return tokens, int(page.filled[:, -1].max(initial=0, where=page.layout.stateful))
-
-
-def common_prefix(one: Sequence[int], other: Sequence[int]) -> int:
-    differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
-    return len(one) if one == other else next(differing, min(len(one), len(other)))
+    replayable = int(page.filled[:, -1].max(initial=0, where=page.layout.stateful))
+    return tokens, page.prefix is not None, replayable
 
 
 def _agree(one: list[int], other: list[int]) -> bool:
@@ -404,15 +452,3 @@ def _can_map(size: int) -> bool:
             raise
         return False
     return True
-
-
-def sparse(size: int) -> mmap.mmap:
-    """Return zeros that become memory only where they are written. Huge pages would defeat that."""
-    pages = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | NO_RESERVE)
-    with contextlib.suppress(OSError):  # a kernel without huge pages
-        pages.madvise(mmap.MADV_NOHUGEPAGE)
-    return pages
-
-
-def sparse_array(shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:
-    return np.frombuffer(sparse(np.dtype(dtype).itemsize * prod(shape)), dtype).reshape(shape)

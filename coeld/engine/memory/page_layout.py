@@ -1,16 +1,16 @@
 """Defines where things are in a page of the KV cache, and which of its OS pages a rank writes.
 
-A page has four regions: token counts, keys and values, states, and saved inputs. Memory comes in
-whole OS pages, 16 KB on a Raspberry Pi 5, which is about the size of one shard. Therefore the
-shards of the rank that creates a page lie together at the start of their region. The others follow,
-in case that rank takes them over. Sets of OS pages are bit masks.
+A page has four regions: token counts, keys and values, states, and the saved inputs of recurrent
+layers. Memory comes in whole OS pages, 16 KB on a Raspberry Pi 5, which is about the size of one
+shard. Therefore the shards of the rank that creates a page lie together at the start of their
+region. The others follow, in case that rank takes them over. Sets of OS pages are bit masks.
 
 What the convolution of an n-gram table needs of each token (native/operators/ngrams.c) counts as
 the keys and values of one more layer, with one shard that every rank of that stage has.
 """
 
 import mmap
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache, reduce
 from math import prod
 from operator import or_
@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.sizing.context import PAGE_TOKENS
+from coeld.sizing.lot_sets import LotSet
 from coeld.sizing.shares import carriers
 from coeld.store.manifest import Manifest
 from coeld.store.shape import Attention, Mixer, state_bytes
@@ -29,13 +30,12 @@ CACHED_ORDERS_MAX: Final = 64
 
 Shards = NDArray[np.bool_]
 """A set of shards has the shape (layers, the most shards that a layer has)."""
+ShardSet = int
+"""Has a bit for each flat index of `Shards`."""
 
 
 class PageLayout:
     """Locates the regions of a page, as byte offsets: PageLayout in layers.h."""
-
-    persistent = True
-    """Persistent pages may go to the disk cache."""
 
     def __init__(self, manifest: Manifest, bits: int) -> None:
         shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
@@ -56,6 +56,10 @@ class PageLayout:
         self.carriers = np.zeros(self.shards.shape, np.int64)
         for layer, count in enumerate(manifest.layer_shards):
             self.carriers[layer, :count] = carriers(layer, shape.experts, count)
+        self.all_shards = shard_set(self.shards)
+        self.state_shards = shard_set(self.shards & self.stateful[:, None])
+        self.ngram_shard = bool(self.ngram_bytes) << shape.layers * manifest.shards
+        self._shape = shape
         self.saved_bytes = PAGE_TOKENS * manifest.saved_input_bytes
         self.blocks = whole_pages(4 * prod(self.slots))
         self.states = self.blocks + whole_pages(int(sizes[~self.stateful].sum()))
@@ -67,14 +71,52 @@ class PageLayout:
         if self.state_mask:
             self.for_kernels += (self.states,)
 
-    def share(self, shards: Shards, saved: range) -> "Share":
-        """Return the share of a rank that computes `shards` and saves the inputs of some layers."""
+    def share(self, shards: Shards) -> "Share":
+        """Return the share of a rank that computes `shards`."""
         shards = shards & self.shards
         order = shard_order(self, np.packbits(self.shards & ~shards).tobytes())
         full, stateful = shards & ~self.stateful[:, None], shards & self.stateful[:, None]
         kv, state = order.mask(full), order.mask(stateful)
         replayed = self._of_inputs(np.flatnonzero(stateful.any(axis=1)).tolist())
-        return Share(order, full, kv, self._of_inputs(saved), saved, stateful, state, replayed)
+        return Share(order, shard_set(shards), full, kv, stateful, state, replayed)
+
+    def carried_by(self, lots: LotSet) -> ShardSet:
+        """Return the shards of a device that computes these lots."""
+        experts, ngrams, found = self._shape.experts, self._shape.ngrams, 0
+        for index in indices(self.all_shards & ~self.ngram_shard):
+            lot = index // self.shards.shape[1] * experts + int(self.carriers.flat[index])
+            found |= (lots >> lot & 1) << index
+        if ngrams and lots >> ngrams.layer * experts & (1 << experts) - 1:
+            found |= self.ngram_shard
+        return found
+
+    def as_array(self, shards: ShardSet) -> Shards:
+        found = np.zeros_like(self.shards)
+        found.flat[[*indices(shards)]] = True
+        return found
+
+    def spans(self, shards: ShardSet) -> Iterator[tuple[int, slice]]:
+        """Yield the index of each shard, and its place when all are packed in that order."""
+        stop = 0
+        for index in indices(shards):
+            start, stop = stop, stop + self.shard_bytes.item(index)
+            yield index, slice(start, stop)
+
+    def packed_bytes(self, shards: ShardSet) -> int:
+        return sum(map(self.shard_bytes.item, indices(shards)))
+
+    def split(self, shards: ShardSet, bytes_max: int) -> Iterator[ShardSet]:
+        """Divide shards into sets of at most `bytes_max`, or of one larger shard. States are in
+        sets of their own, which come last."""
+        for kind in shards & ~self.state_shards, shards & self.state_shards:
+            some = start = 0
+            for index, span in self.spans(kind):
+                if some and span.stop - start > bytes_max:
+                    yield some
+                    some, start = 0, span.start
+                some |= 1 << index
+            if some:
+                yield some
 
     def _of_inputs(self, layers: Iterable[int]) -> int:
         size = self.saved_bytes
@@ -105,6 +147,9 @@ class ShardOrder:
         """They count from the start of each shard's region, as `Page.offsets` in layers.h."""
         for members in sequence[~stateful], sequence[stateful]:
             self.offsets.flat[members] = sizes.flat[members].cumsum() - sizes.flat[members]
+        regions = np.where(layout.stateful, layout.states, layout.blocks)
+        self.starts = self.offsets + regions[:, None]
+        """They count from the start of the page."""
 
     def mask(self, shards: Shards) -> int:
         """Return the OS pages of these shards, and of the page's counts."""
@@ -140,8 +185,7 @@ def shard_order(layout: PageLayout, others: bytes = b"") -> ShardOrder:
 def _mask(order: ShardOrder, shards: bytes) -> int:
     layout = order.layout
     chosen = np.frombuffer(shards, np.bool_).reshape(order.offsets.shape)
-    starts = order.offsets + np.where(layout.stateful, layout.states, layout.blocks)[:, None]
-    masks = map(page_mask, starts[chosen].tolist(), layout.shard_bytes[chosen].tolist())
+    masks = map(page_mask, order.starts[chosen].tolist(), layout.shard_bytes[chosen].tolist())
     return reduce(or_, masks, page_mask(0, layout.blocks))
 
 
@@ -150,11 +194,10 @@ class Share(NamedTuple):
     `order`."""
 
     order: ShardOrder
+    all_shards: ShardSet
     shards: Shards
     """These are its shards of full attention."""
     kv: int
-    saved: int
-    saved_layers: range
     stateful: Shards
     """These are its other shards. In some pages it also writes their state and their layers'
     inputs."""
@@ -171,6 +214,16 @@ class Share(NamedTuple):
             return self
         kv, state = order.mask(self.shards), order.mask(self.stateful)
         return self._replace(order=order, kv=kv, state=state)
+
+
+def shard_set(shards: Shards) -> ShardSet:
+    return int.from_bytes(np.packbits(shards, bitorder="little").tobytes(), "little")
+
+
+def indices(shards: ShardSet) -> Iterator[int]:
+    while shards:
+        yield (shards & -shards).bit_length() - 1
+        shards &= shards - 1
 
 
 def whole_pages(size: int) -> int:

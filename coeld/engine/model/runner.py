@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import POSITION_MAX
-from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.memory.page import sparse_array
 from coeld.engine.model.graphs import (
     STEP,
     STEP_FLOAT32,

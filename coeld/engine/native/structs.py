@@ -54,8 +54,6 @@ class KernelSegment(NamedTuple):
     pages: int
     position: int
     tokens: int
-    rebuild: bool
-    save: bool
     images: int
     image_count: int
     draft: int

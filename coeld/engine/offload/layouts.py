@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.memory.page import sparse_array
 from coeld.engine.model.graphs import Table, part_row
 from coeld.engine.model.weights import Array, Weights
 from coeld.engine.offload.read_queue import Extents, address_of

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.engine.memory.kv_cache import sparse_array
+from coeld.engine.memory.page import sparse_array
 from coeld.engine.native.structs import PART_FIELDS
 from coeld.engine.offload.layouts import Layouts
 from coeld.engine.offload.read_queue import new_buffer, release_stock

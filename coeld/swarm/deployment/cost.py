@@ -135,13 +135,15 @@ class CostModel:
         calls = Cost(calls=sum(self.call_ns(stage, coordinator) for stage in route))
         return _total([*map(self.stage, route), calls, self._head(route[-1], coordinator)])
 
-    def prompt_ns(self, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int) -> int:
+    def prompt_ns(
+        self, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int, cached: int = 0
+    ) -> int:
         """Return the time of a prefill, in which the stages work on different batches at once."""
         if not tokens:
             return 0
         rows = min(tokens, self._batch_rows(route))
         full_batches, last_rows = divmod(tokens, rows)
-        mean_context = tokens // 2
+        mean_context = cached + tokens // 2
         full = self._batch(route, coordinator, rows, mean_context)
         total_ns = full.latency_ns + (full_batches - 1) * full.interval_ns
         if last_rows:

@@ -1,8 +1,8 @@
 """Chooses the devices that stand in for each block of a layout. Pure.
 
-A block is divided among several devices, so that none needs much spare memory and all of them
-rebuild its KV cache at the same time. The other ranks of a group come first: they have the saved
-inputs. A device only needs memory for the loss of one other, but its store holds all its standby.
+A block is divided among several devices, so that none needs much spare memory for its weights and
+the copies of its KV cache. The other ranks of a group come first. A device only needs memory for
+the loss of one other, but its store holds all its standby.
 """
 
 from collections.abc import Mapping, Sequence

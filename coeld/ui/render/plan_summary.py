@@ -32,7 +32,8 @@ def _fit(plan: Forecast) -> str:
         share = f"{len(plan.requantized) * routed} of {plan.demand.layers * routed} experts"
         return f"Fits with {share} in 4 bits instead of 8: answers are worse."
     if plan.runs:
-        return f"Fits in memory, with a context of {plan.usage.context_tokens:,} tokens."
+        tokens = plan.request_tokens or plan.usage.context_tokens
+        return f"Fits in memory, with a context of {tokens:,} tokens."
     if plan.layout:
         context = f"{plan.usage.context_tokens:,} tokens"
         return f"Does not fit: the weights do, but {missing} are missing for {context}."

@@ -7,9 +7,10 @@ from msgspec import to_builtins
 from rich.console import Console
 from rich.table import Table
 
+from coeld.host.durations import duration_text
 from coeld.planning.fleet import profiles
 from coeld.planning.forecast import Forecast, changes, limit
-from coeld.planning.memory import DeviceMemory, cached_tokens
+from coeld.planning.memory import DeviceMemory, cached_tokens, copied_tokens
 from coeld.planning.shape import ShapeFile
 from coeld.planning.toml_file import shipped
 from coeld.sizing.facts import ModelDemand
@@ -50,13 +51,16 @@ def as_json(
                 "takeover_s": takeovers_s[index],
                 "memory_known": machine.memory_known,
                 **_memory_fields(plan.memories[index], plan.usage.context_tokens),
+                "saved_input_bytes": 0,  # a published key
             }
             for index, machine in enumerate(plan.machines)
         ],
         "context_tokens": plan.usage.context_tokens,
         "kv_cache_tokens": cached_tokens(plan.memories),
-        "kv_cache_tokens_with_saved_inputs": cached_tokens(plan.memories, saving=True),
-        "request_tokens": _request_tokens(plan),
+        "kv_cache_tokens_with_saved_inputs": copied_tokens(plan.memories),  # a published key
+        "protected_tokens": plan.protected_tokens,
+        "losses": [loss._asdict() for loss in plan.losses],
+        "request_tokens": plan.request_tokens,
         "whole_layers": plan.whole,
         "narrow_experts": len(plan.requantized) * demand.routed,
         "asked": plan.machines[plan.asker].name,
@@ -82,12 +86,8 @@ def _memory_fields(memory: DeviceMemory, tokens: int) -> dict[str, int]:
         "held_weights_bytes": memory.weights,
         "buffer_bytes": memory.buffers + memory.tokenizer,
         "kv_cache_bytes": memory.cache.bytes(tokens),
-        "saved_input_bytes": memory.saved(tokens),
+        "kv_copy_bytes": memory.copies(tokens),
     }
-
-
-def _request_tokens(plan: Forecast) -> int:
-    return plan.layout.context_tokens[0] if plan.layout else 0
 
 
 def show(
@@ -115,6 +115,7 @@ def show(
         _show_speed(console, plan)
         if count > 1:
             console.print(_losses(plan))
+            _show_protection(console, plan)
     elif plan.layout:
         console.print(
             "A lower memory.budget_mb (here --budget-mb) means fewer replicas, and leaves more "
@@ -142,7 +143,7 @@ def _structure(demand: ModelDemand) -> str:
 
 
 def _show_memory(console: Console, plan: Forecast) -> None:
-    tokens, headings = plan.usage.context_tokens, ("buffers", "KV cache", "saved inputs", "free")
+    tokens, headings = plan.usage.context_tokens, ("buffers", "KV cache", "KV copies", "free")
     title = f"memory in MB with {tokens:,} tokens of context"
     table = table_of(title, "device", "available", "weights", *headings)
     for machine, memory in zip(plan.machines, plan.memories, strict=True):
@@ -152,13 +153,12 @@ def _show_memory(console: Console, plan: Forecast) -> None:
     console.print(table)
     if not all(machine.memory_known for machine in plan.machines):
         console.print("Available memory is estimated: the budget and the default reserve.")
-    most, saving = cached_tokens(plan.memories), cached_tokens(plan.memories, saving=True)
-    saved = f" ({saving:,} with saved inputs, which are dropped first)" if saving < most else ""
+    most = cached_tokens(plan.memories)
     peak_mb = plan.memories[plan.asker].tokenizer / 1e6
     console.print(
         f"The asked device's buffers include {peak_mb:.0f} MB for the tokenizer's peak.\n"
-        f"The KV cache holds {most:,} tokens of all requests together{saved}. By default one "
-        f"request may have {_request_tokens(plan):,} (engine.context_tokens)."
+        f"The KV cache holds {most:,} tokens of all requests together. By default one "
+        f"request may have {plan.request_tokens:,} (engine.context_tokens)."
     )
 
 
@@ -201,6 +201,20 @@ def _losses(plan: Forecast) -> Table:
             _takeover_text(seconds),
         )
     return table
+
+
+def _show_protection(console: Console, plan: Forecast) -> None:
+    console.print(
+        f"Copies of the KV cache protect {plan.protected_tokens:,} tokens of all requests."
+    )
+    if not plan.losses:
+        return
+    takeovers_s = plan.takeovers_s
+    reading = _takeover_text(None if None in takeovers_s else max(s or 0.0 for s in takeovers_s))
+    table = table_of("what a loss costs", "context", "computed again", "in", "a disk reads")
+    for tokens, again, took_s in plan.losses:
+        table.add_row(f"{tokens:,} tokens", f"up to {again:,}", duration_text(took_s), reading)
+    console.print(table)
 
 
 def _takeover_text(seconds: float | None) -> str:

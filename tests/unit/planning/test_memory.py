@@ -1,4 +1,4 @@
-"""A plan counts KV cache, saved inputs and buffers as the engine does, and beside the budget."""
+"""A plan counts KV cache, its copies and buffers as the engine does, and beside the budget."""
 
 import json
 from dataclasses import replace
@@ -29,26 +29,32 @@ def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None
         for each in two:
             each.close()
     demand = tiny.demand()
-    per_token = demand.kv_bytes_per_token + 2 * demand.layers * demand.saved_input_bytes
+    per_token = demand.kv_bytes_per_token
     slack = 2 * 2 * (demand.layers + 2) * OS_PAGE  # ranks, pages; header and rounding
     assert 0 <= allocated - 128 * per_token <= slack
 
 
-def test_ranks_share_the_kv_cache_and_each_saves_all_inputs() -> None:
+def test_ranks_share_the_kv_cache_and_the_copies_of_it() -> None:
     demand = QWEN.quantized_demand("Q4_0")
     plan = forecast(demand, read_fleet(f"4x{PI5}"), Workload())
-    assert {(m.cache.per_token, m.saved_per_token) for m in plan.memories} == {(24_576, 48 * 2560)}
+    assert {m.cache.per_token for m in plan.memories} == {24_576}
+    assert sum(m.standby.per_token for m in plan.memories) == demand.kv_bytes_per_token
+    assert plan.protected_tokens >= 20_000
+    short, protected, longest = plan.losses
+    assert short.recomputed_tokens == protected.recomputed_tokens == 64
+    assert 40_960 - plan.protected_tokens < longest.recomputed_tokens < longest.context_tokens
+    assert short.recompute_s < protected.recompute_s < longest.recompute_s
     for machine, each in zip(plan.machines, plan.memories, strict=True):
         assert each.weights <= machine.budget_bytes
         assert each.spare >= RESERVE_BYTES - demand.overhead_bytes(asked=True)
 
 
-def test_pipeline_stages_cache_their_layers_and_the_asked_device_saves_their_inputs() -> None:
+def test_pipeline_stages_cache_their_layers_and_each_has_one_copy() -> None:
     demand = QWEN.demand(4, 4)
     machines = [replace(machine, link="wifi") for machine in read_fleet(f"4x{PI5}")]
     memories = forecast(demand, machines, Workload()).memories
     assert sum(each.cache.per_token for each in memories) == demand.kv_bytes_per_token
-    assert [each.saved_per_token for each in memories] == [3 * 4 * demand.hidden, 0, 0, 0]
+    assert sum(each.standby.per_token for each in memories) == demand.kv_bytes_per_token
 
 
 def test_a_context_within_the_reserve_takes_nothing_from_the_weights() -> None:
@@ -63,7 +69,7 @@ def test_as_many_tokens_fit_as_the_plan_says_and_no_more() -> None:
     most = memory.cached_tokens(forecast(demand, machines, Workload()).memories)
     full, over = (forecast(demand, machines, Workload(context_tokens=n)) for n in (most, most + 1))
     assert (full.fits, over.fits) == (True, False)
-    assert full.memories[0].saved(most) == 0, "saved inputs give way"
+    assert memory.copied_tokens(full.memories, most) == 0, "copies give way"
 
 
 def test_a_long_context_makes_the_plan_take_fewer_bits() -> None:
@@ -83,10 +89,13 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     assert reported["kv_cache_tokens"] >= reported["request_tokens"] > reported["context_tokens"]
     with_rope_and_counts = 2048 * (24_576 + 512) + 32 * 16_384
     assert reported["devices"][0]["kv_cache_bytes"] == with_rope_and_counts
+    assert reported["protected_tokens"] == reported["kv_cache_tokens_with_saved_inputs"]
+    assert main([*COMMAND, "--quant", "q4_0"]) == 0
+    assert "with a context of 40,960 tokens" in capsys.readouterr().out
     long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000"]
     assert main(long) == 3
     said = " ".join(capsys.readouterr().out.split())
-    assert "saved inputs" in said
+    assert "KV copies" in said
     assert "the weights do" in said
     assert main([*long, "--budget-mb", "5000"]) == 0
 

@@ -128,25 +128,6 @@ static int64_t window_start(const Attention *job, int64_t position)
     return job->shape->window > 0 && position >= job->shape->window ? position - job->shape->window + 1 : 0;
 }
 
-/* Recompute from saved inputs the keys and values before a segment that another rank had, or that were evicted. */
-static int rebuild(const Attention *of, const Segment *segment)
-{
-    for (int64_t at = window_start(of, segment->position) / PAGE_TOKENS * PAGE_TOKENS; at < segment->position; at += PAGE_TOKENS) {
-        const Page *page = &segment->pages[at / PAGE_TOKENS];
-        const int64_t count = fewer(segment->position - at, PAGE_TOKENS);
-        Attention job = {of->team, of->shape, of->pass, of->shards, .segment_count = 1, .rows = count};
-        job.segments = &(Segment){segment->pages, at, count, .images = segment->images, segment->image_count};
-        job.x = saved_rows(of->pass, &of->shape->place, page, of->x.k);
-        for (int64_t i = 0; i < of->count; i++)
-            if (*filled(&of->shape->place, page, of->which[i]) < count)
-                job.which[job.count++] = of->which[i];
-        if (job.count > 0 && !project(&job))
-            return 0;
-        scratch_free(job.qkv);
-    }
-    return 1;
-}
-
 /* ---- attending --------------------------------------------------------------------------- */
 
 /* Queries of one segment and KV head, numbered token by token, over some partitions. Few queries get a task for
@@ -371,9 +352,6 @@ static int run_tasks(Attention *job)
 /* What all of the job's shards attend to, one after the other, as their last matrices want it. */
 static int attend(Attention *job, Rows *attended)
 {
-    for (const Segment *segment = job->segments; segment < job->segments + job->segment_count; segment++)
-        if (segment->rebuild && !rebuild(job, segment))
-            return 0;
     const Matrix *last = &job->shards[job->which[0]].last;
     const int done = project(job) && coeld_select(job) && run_tasks(job) &&
                      (output_on_gpu(job) ||
@@ -416,10 +394,6 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
                      .rows = rows, .q_width = shape->heads * shape->dim, .input = stream->x};
     if (!rows_of(team, &job.x, &shape->place.form, stream->hidden, stream->x, rows))
         return 0;
-    const int failed = pass->group != NULL && pass->group->fault; /* then the rows are garbage */
-    for (int64_t i = 0, row = 0; !failed && i < job.segment_count; row += job.segments[i++].count)
-        if (job.segments[i].save)
-            save_inputs(pass, &shape->place, &job.segments[i], rows_from(&job.x, row));
     uint64_t working;
     job.count = coeld_own_shards(stream, &shape->place, shards, weights, job.which, &working);
     Rows attended = {0};

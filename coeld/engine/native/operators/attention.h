@@ -17,7 +17,7 @@ typedef struct {
     int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with their gates, keys and values */
     float *qkv, *y;         /* (count, rows, width) and (count, rows, q_width) */
     struct Task *tasks;
-    const float *input; /* `x` before rounding; NULL when saved inputs are projected */
+    const float *input; /* `x` before rounding */
     Term on_gpu;        /* the output projection, if the GPU has computed it */
     int32_t *selected;  /* (rows, budget / MICRO_TOKENS): the micro-blocks of the rows that select, ascending */
 } Attention;

@@ -28,7 +28,7 @@ enum { SHARDS_MAX = 8 }; /* as in coeld/sizing/shares.py */
 typedef struct {
     int64_t bits;               /* of keys and values */
     int64_t blocks;             /* of full attention: a block for each KV head of each shard, see flash.h */
-    int64_t saved, saved_bytes; /* for each layer the quantized inputs of attention, and their size */
+    int64_t saved, saved_bytes; /* by layer, the quantized inputs of recurrent mixers, and their size */
     int64_t states;             /* of the recurrent layers (recurrent.h), or the blocks of sliding-window layers */
 } PageLayout;
 
@@ -53,8 +53,6 @@ typedef struct {
 typedef struct {
     const Page *pages;
     int64_t position, count;
-    int64_t rebuild; /* earlier pages may have saved inputs in place of keys and values */
-    int64_t save;    /* keep the inputs, so that this rank can take over the shards of another */
     const ImageSpan *images; /* of the whole sequence, in order */
     int64_t image_count;
     /* Only for recurrent layers, see recurrent.h: */

@@ -1,10 +1,10 @@
-/* What all mixers keep in a page of the KV cache: how many tokens it has, and the saved inputs. */
+/* What all mixers keep in a page of the KV cache: how many tokens it has of each shard. */
 #ifndef COELD_PAGES_H
 #define COELD_PAGES_H
 
 #include "tiles.h"
 
-/* `slot`: a shard, or `slots` for the saved inputs. */
+/* `slot`: a shard, or `slots` for the saved inputs of a recurrent layer. */
 static inline int32_t *filled(const Place *place, const Page *page, int64_t slot)
 {
     return (int32_t *)page->memory + place->layer * (place->slots + 1) + slot;
@@ -14,12 +14,6 @@ static inline int32_t *filled(const Place *place, const Page *page, int64_t slot
 static inline char *shard_in(const Place *place, const Page *page, int64_t region, int64_t shard)
 {
     return page->memory + region + page->offsets[place->layer * place->slots + shard];
-}
-
-static inline Rows saved_rows(const Pass *pass, const Place *place, const Page *page, int64_t k)
-{
-    return rows_at(page->memory + pass->page.saved + place->layer * pass->page.saved_bytes, &place->form, k,
-                   PAGE_TOKENS);
 }
 
 /* Count a segment's tokens as present, unless that leaves a gap. Other threads may be writing the same. */
@@ -33,17 +27,6 @@ static inline void mark_filled(const Place *place, const Segment *segment, int64
                !__atomic_compare_exchange_n(count, &old, first + n, 0, __ATOMIC_RELEASE, __ATOMIC_RELAXED))
             ;
     }
-}
-
-/* `x` begins with the segment's rows. */
-static inline void save_inputs(const Pass *pass, const Place *place, const Segment *segment, Rows x)
-{
-    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n) {
-        const Rows page = saved_rows(pass, place, &segment->pages[at / PAGE_TOKENS], x.k);
-        n = fewer(stop - at, PAGE_TOKENS - at % PAGE_TOKENS);
-        rows_copy(rows_from(&page, at % PAGE_TOKENS), rows_from(&x, at - segment->position), n);
-    }
-    mark_filled(place, segment, place->slots);
 }
 
 /* The shards that this rank computes, and their number. `working`: the ranks that have any. */

@@ -29,6 +29,23 @@ static float *state_in(const Job *job, const Page *page, int64_t shard)
     return (float *)shard_in(&job->mixer->place, page, job->pass->page.states, shard);
 }
 
+static Rows saved_rows(const Pass *pass, const Place *place, const Page *page, int64_t k)
+{
+    return rows_at(page->memory + pass->page.saved + place->layer * pass->page.saved_bytes, &place->form, k,
+                   PAGE_TOKENS);
+}
+
+/* `x` begins with the segment's rows. */
+static void save_inputs(const Pass *pass, const Place *place, const Segment *segment, Rows x)
+{
+    for (int64_t at = segment->position, stop = at + segment->count, n; at < stop; at += n) {
+        const Rows page = saved_rows(pass, place, &segment->pages[at / PAGE_TOKENS], x.k);
+        n = fewer(stop - at, PAGE_TOKENS - at % PAGE_TOKENS);
+        rows_copy(rows_from(&page, at % PAGE_TOKENS), rows_from(&x, at - segment->position), n);
+    }
+    mark_filled(place, segment, place->slots);
+}
+
 static int64_t stride_of(const Job *job) { return job->mixer->width + job->mixer->gate_width; }
 
 static int64_t outputs_of(const Job *job) { return job->replayed == job->rows ? job->mixer->width : stride_of(job); }
@@ -215,7 +232,7 @@ static void save_wanted(const Job *job, const Segment *segment, int64_t row)
     Segment some = *segment;
     for (const int64_t stop = some.position + some.count; some.position < stop; some.position += some.count) {
         some.count = fewer(stop - some.position, PAGE_TOKENS - some.position % PAGE_TOKENS);
-        if (segment->save || (job->count > 0 && segment->keep[some.position / PAGE_TOKENS] & KEEP_INPUTS))
+        if (job->count > 0 && segment->keep[some.position / PAGE_TOKENS] & KEEP_INPUTS)
             save_inputs(job->pass, &job->mixer->place, &some, rows_from(&job->x, row));
         row += some.count;
     }

@@ -19,6 +19,7 @@ from lab.engines.span_devices import (
     B,
     C,
     D,
+    copied,
     following,
     gathered,
     released,
@@ -64,7 +65,7 @@ def test_two_devices_fail(device, expected, route, between: int) -> None:
     assert released(asked)
 
 
-def test_the_block_of_a_rank_is_divided_among_cold_standbys(device, expected) -> None:
+def test_the_block_of_a_rank_is_divided_among_cold_standbys(device) -> None:
     devices = [device(node, lots=[]) for node in (A, B, C)]
     thirds = [Block(each.node, 0, LAYERS, 8 * at, 8 * at + 8) for at, each in enumerate(devices)]
     halves = thirds[0]._replace(begin=8, end=12), thirds[2]._replace(begin=12, end=16)
@@ -74,13 +75,15 @@ def test_the_block_of_a_rank_is_divided_among_cold_standbys(device, expected) ->
         each.model.load(lots_of(block, EXPERTS))
     for each, block in zip(devices[::2], halves, strict=True):
         each.model.load(lots_of(block, EXPERTS), LotForm.COLD)
-    request = half_way(following(devices, replace(routes, layout=layout))[0])
+    asked, prompt = following(devices, replace(routes, layout=layout))[0], range(5, 69)
+    request = asked.until(asked.submit(prompt=prompt), 4)
+    assert copied(*devices)
     assert not any(each.model.offloader.meter.total.misses for each in devices)
     devices[1].server.close()
     devices[0].finish()
     assert (request.listener.tokens, request.stats.computed_tokens) == (
-        expected,
-        len(request.tokens) - 1,
+        device(A).answer(prompt=prompt),
+        len(request.tokens) - 1 + 3,  # those after the full page are computed again
     )
     assert all(each.model.offloader.meter.total.misses for each in devices[::2])
 

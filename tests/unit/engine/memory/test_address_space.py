@@ -22,9 +22,7 @@ def exhaust_addresses(name: str) -> None:
     """Runs in a process of its own, which has addresses for so many more pages."""
     kv = cache_for(manifest := manifest_of(name))
     layout, buffers = kv.layouts[16], buffer_bytes(manifest.shape)
-    share = layout.share(
-        np.broadcast_to(np.arange(manifest.shards) == 0, layout.shards.shape), range(0)
-    )
+    share = layout.share(np.broadcast_to(np.arange(manifest.shards) == 0, layout.shards.shape))
     used = int(Path("/proc/self/statm").read_text().split()[0]) * mmap.PAGESIZE
     resource.setrlimit(resource.RLIMIT_AS, (used + buffers + PAGES * layout.bytes,) * 2)
     for number in range(PAGES):

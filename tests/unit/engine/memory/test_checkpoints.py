@@ -83,7 +83,8 @@ def turn(asked, prompt, tokens: int = 6):
 
 def all_counted(kv) -> bool:
     pages = [page for root in kv._roots.values() for page in pages_below(root)]
-    return kv.bytes == sum(page.bytes for page in pages) and not kv._holders
+    copies = [copy for prefix in kv.copies._prefixes.values() for copy in prefix.copies]
+    return kv.bytes == sum(each.bytes for each in pages + copies) and not kv._holders
 
 
 def test_each_turn_computes_only_what_is_new(swarm, exact) -> None:
@@ -140,23 +141,6 @@ def test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact) -> None:
     following = turn(swarm[0], [*request.tokens, 5])
     assert following.stats.reused >= len(request.tokens) - 1
     assert exact(following)
-
-
-def test_a_lost_rank_costs_no_prefill(device, exact) -> None:
-    devices = gathered([device(node) for node in (A, B, C)])
-    request = devices[0].until(begin(devices[0], SYSTEM, 80), 60)
-    devices[1].server.close()
-    devices[0].finish()
-    assert request.stats.computed_tokens == len(SYSTEM) + 79
-    assert exact(request)
-
-
-def test_a_lost_stage_gives_the_same_logits(device, exact) -> None:
-    devices = routed([device(node) for node in (A, B, C)], CHAIN)
-    request = devices[0].until(begin(devices[0], SYSTEM, 30), 10)
-    devices[2].server.close()
-    devices[0].finish()
-    assert exact(request)
 
 
 @SLOW

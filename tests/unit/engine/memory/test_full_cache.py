@@ -38,7 +38,7 @@ def two(device, monkeypatch):
     return devices
 
 
-def test_saved_inputs_give_way_to_the_longest_request_and_to_its_next_turn(two, device) -> None:
+def test_copies_give_way_to_the_longest_request_and_to_its_next_turn(two, device) -> None:
     first = two[0].ask(10, PROMPT, cache_prompt=True)
     assert first.listener.tokens == device(D).answer(10, PROMPT)
     assert released(*two)
@@ -46,10 +46,8 @@ def test_saved_inputs_give_way_to_the_longest_request_and_to_its_next_turn(two, 
     assert (second.generated, second.stats.reused) == (10, len(first.tokens) - 1)
 
 
-def test_cached_prefixes_lose_their_saved_inputs_before_their_keys_and_values(two) -> None:
+def test_cached_prefixes_lose_their_copies_before_their_keys_and_values(two) -> None:
     prompts = [random_tokens(Random(seed), 120) for seed in range(3)]
-    for kv in (each.model.kv for each in two):
-        kv.limit_bytes += 2 * kv.layouts[16].saved_mask.bit_count() * OS_PAGE
     for prompt in prompts:
         two[0].ask(1, prompt, cache_prompt=True)
         assert released(*two)

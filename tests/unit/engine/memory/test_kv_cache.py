@@ -15,10 +15,10 @@ from coeld.host.heap import give_memory_back, resident_bytes
 from tests.harness.seeds import seeds
 
 
-def share_of(kv: KVCache, manifest, layers=slice(None), saved=range(0)):
+def share_of(kv: KVCache, manifest, layers=slice(None)):
     shards = np.zeros((manifest.shape.layers, manifest.shards), np.bool_)
     shards[layers] = True
-    return kv.layouts[16].share(shards, saved)
+    return kv.layouts[16].share(shards)
 
 
 def slots(page):

@@ -11,12 +11,12 @@ from coeld.errors import Overloaded
 from lab.engines.span_devices import (
     CHAIN,
     LOTS,
-    PROMPT,
     A,
     B,
     C,
     D,
     becomes,
+    copied,
     gathered,
     random_route,
     random_tokens,
@@ -43,7 +43,7 @@ def turn(asked, prompt, tokens: int = 6):
 
 
 def limit(devices, pages: float) -> None:
-    """To so many pages as these devices fill them, saved inputs included."""
+    """To so many pages as these devices fill them."""
     devices[0].ask(1, [3], cache_prompt=True)
     assert released(*devices)
     for kv in (each.model.kv for each in devices):
@@ -109,12 +109,14 @@ def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(devic
         said = [request.tokens for request in requests]
 
 
-def test_a_conversation_outlives_the_asked_device_in_mid_answer(device, expected) -> None:
+def test_a_conversation_outlives_the_asked_device_in_mid_answer(device) -> None:
     devices = gathered([device(node) for node in (A, B, C)], (3, 1, 1))
-    devices[0].until(devices[0].submit(cache_prompt=True), 3)
+    devices[0].until(devices[0].submit(prompt=SYSTEM, cache_prompt=True), 3)
+    assert copied(*devices)
     devices[0].close()
-    again = turn(devices[1], PROMPT)
-    assert (again.stats.reused, again.listener.tokens) == (len(PROMPT) - 1, expected[:6])
+    again = turn(devices[1], SYSTEM)
+    assert again.stats.reused == len(SYSTEM) // PAGE_TOKENS * PAGE_TOKENS
+    assert again.listener.tokens == device(D).answer(6, SYSTEM)
 
 
 def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(device) -> None:
@@ -137,8 +139,7 @@ def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(devic
     assert turn(asked, begun_exact.tokens).stats.reused == len(SYSTEM) + 4
 
 
-def test_the_least_recently_used_prefix_gives_way(swarm, monkeypatch) -> None:
-    monkeypatch.setattr("coeld.engine.memory.kv_cache.KVCache._evict_saved", lambda _: False)
+def test_the_least_recently_used_prefix_gives_way(swarm) -> None:
     limit(swarm, 3)
     for token in (10, 11, 12, 10, 13):
         turn(swarm[0], [token] * 9)
@@ -157,9 +158,9 @@ def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm,
     assert swarm[0].scheduler.preemptions > 0
 
 
-def test_saved_inputs_are_dropped_before_a_request_is_refused(device) -> None:
+def test_copies_are_dropped_before_a_request_is_refused(device) -> None:
     devices = gathered([device(A), device(B)])
-    limit(devices, 2.9)
+    limit(devices, len(SYSTEM) // PAGE_TOKENS + 1)
     assert devices[0].answer(6, SYSTEM) == device(D).answer(6, SYSTEM)
 
 

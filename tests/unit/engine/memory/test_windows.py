@@ -9,7 +9,18 @@ from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.page_layout import OS_PAGE
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.store.store import Store
-from lab.engines.span_devices import CHAIN, A, B, C, gathered, random_tokens, released, routed
+from lab.engines.span_devices import (
+    CHAIN,
+    A,
+    B,
+    C,
+    copied,
+    following,
+    random_tokens,
+    released,
+    routed,
+    table,
+)
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
 from lab.models.tiny_hybrids import write_hybrid
@@ -41,13 +52,13 @@ def tiny(tiny_store):
 
 def limit_to_windows(swarm, tokens: int) -> None:
     """Leave each device memory for so many tokens of its full-attention layers and for one window;
-    none for saved inputs."""
+    none for copies."""
     swarm[0].until(swarm[0].submit(2, LONG[:3]), 1)
     swarm[0].scheduler._chunk_tokens = lambda _stages: 128
     window = swarm[0].model.kv.layouts[16].window
     held = (window + BATCH_TOKENS_MAX + 128) // PAGE_TOKENS + 2
     for kv in (each.model.kv for each in swarm):
-        share = next(table.share for table in kv._tables if table.share.layout.persistent)
+        share = next(iter(kv._tables)).share
         pages = (tokens // PAGE_TOKENS + 2) * share.kv.bit_count() + held * share.state.bit_count()
         kv.limit_bytes = pages * OS_PAGE
     swarm[0].finish()
@@ -93,35 +104,26 @@ def test_any_position_resumes_until_memory_is_needed_and_then_checkpoints_do(dev
     assert all_counted(kv)
 
 
-def test_a_lost_rank_costs_no_prefill(device, exact) -> None:
-    devices = gathered([device(node) for node in (A, B, C)])
-    request = devices[0].until(begin(devices[0], LONG[:400], 20), 10)
-    devices[1].server.close()
+@pytest.mark.parametrize("route", [(), CHAIN], ids=["group", "pipeline"])
+def test_a_lost_device_costs_only_the_tokens_after_the_last_page(device, exact, route) -> None:
+    devices = [device(node) for node in (A, B, C)]
+    following(devices, table(devices, route))
+    request = devices[0].until(begin(devices[0], LONG[:900], 20), 10)
+    assert copied(*devices)
+    devices[2].close()
     devices[0].finish()
-    assert request.stats.computed_tokens == 400 + 19
-    assert exact(request)
-
-
-def test_only_a_lost_stage_computes_the_context_again(device, exact, computed) -> None:
-    devices = routed([device(node) for node in (A, B, C)], CHAIN)
-    request = devices[0].until(begin(devices[0], LONG[:400], 20), 10)
-    devices[1].server.close()
-    computed.clear()
-    devices[0].finish()
-    assert [computed[layer] > 400 for layer in range(3)] == [False, True, False]
+    assert request.stats.computed_tokens == 900 + 19 + 909 % PAGE_TOKENS
     assert exact(request)
 
 
 def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(device, exact) -> None:
-    devices = routed([device(node) for node in (A, B, C)], CHAIN)
+    devices = routed([device(node) for node in (A, B, C)], CHAIN, standby=((),) * 3)
     for each in devices:
         each.model.kv._interval = 5
     first = turn(devices[0], LONG, 2)
     assert released(*devices)
     evict_windows(devices[1].model.kv)
     evict_windows(devices[0].model.kv)
-    while devices[0].model.kv._evict_saved():
-        pass
     while len(devices[2].model.kv._unpinned) > 8:
         devices[2].model.kv._remove(next(iter(devices[2].model.kv._unpinned)))
     request = turn(devices[0], [*first.tokens, 5], 2)

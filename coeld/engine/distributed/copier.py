@@ -1,0 +1,300 @@
+"""Copies sealed KV pages and checkpoints to the devices that would need them, in the background
+(cf. Strati et al., DéjàVu, 2024).
+
+The route table *assigns* each device the shards of its primary and standby blocks, and those of the
+layout that is being prepared. There is one rule: a device sends what it has to each device that is
+assigned it and lacks it, and then drops what it is not assigned itself. It applies the rule to a
+sequence whenever that seals a page, and to all cached conversations when the table changes. That
+covers failover, moves, devices that return, and new standbys.
+
+No pass waits for a copy. One small message is under way at a time, and while this device computes,
+each is followed by a pause of the same length. On a slow link, copies lag.
+"""
+
+import math
+import threading
+import time
+from collections.abc import Sequence
+from functools import reduce
+from operator import or_
+from typing import Final, NamedTuple
+
+from coeld.engine.distributed.client import Peer
+from coeld.engine.distributed.copy_session import CopyService, RemoteCopies
+from coeld.engine.distributed.rank import Local
+from coeld.engine.memory.copies import resumable_pages
+from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.engine.memory.page import BlockTable, Prefix
+from coeld.engine.memory.page_layout import PageLayout, ShardSet
+from coeld.errors import PeerError
+from coeld.ids import NodeId
+from coeld.wire.layout import shares
+from coeld.wire.routes import RouteTable
+
+MESSAGE_BYTES: Final = 1 << 18
+"""A token's packets queue behind at most this much, or one shard: 2 ms on gigabit Ethernet."""
+TURN_S: Final = 2.0
+"""After this time a conversation with a backlog lets the others have their turn."""
+BUSY_S: Final = 1.0
+"""A device counts as computing for this long after a pass. It keeps its connections that long."""
+RETRY_S: Final = 5.0
+"""A device that has failed is left out for this long, or until the route table changes."""
+END_S: Final = 0.5
+SURVEYS: Final = 3
+"""A conversation's copies are counted until this many counts in a row agree."""
+
+
+class Backlog(NamedTuple):
+    """Names a conversation whose pages are to be copied."""
+
+    last: Prefix
+    computed: ShardSet = 0
+    """This device computes these shards of it, so it decides which of their checkpoints stay."""
+    ended: bool = False
+
+
+class Coverage(NamedTuple):
+    tokens: int
+    protected_tokens: int
+    """This many would not be computed again, whichever single device were lost."""
+
+
+def assignments(layout: PageLayout, table: RouteTable) -> dict[NodeId, ShardSet]:
+    if table.layout is None:
+        return {}
+    blocks = [*table.layout.primary, *table.upcoming]
+    blocks += (block for standby in table.layout.standby for block in standby)
+    lots = shares(blocks, table.layout.experts)
+    return {node: layout.carried_by(lots[node]) for node in lots if node in table.addresses}
+
+
+class Copier:
+    """Any thread may call it. Its own thread runs while there is work, and ends with `close`."""
+
+    def __init__(self, local: Local) -> None:
+        self._local, self._kv = local, local.kv
+        self._changed = threading.Condition()
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._connections: dict[NodeId, Peer] = {}
+
+        self._placement: object = None
+        self._targets: dict[NodeId, ShardSet] = {}
+        self._assigned: ShardSet = 0
+        self._failed_s: dict[NodeId, float] = {}
+
+        self._running: dict[tuple[int, ShardSet], Backlog] = {}
+        """Maps the number and the shards of sequences to their backlogs, oldest first."""
+        self._cached: list[Prefix] = []
+        self._rescan = False
+        self._epoch = 0
+        """The other devices were last notified of this epoch."""
+        self.busy = False
+        """Some copies have yet to be sent or counted."""
+
+        self.coverage: Coverage | None = None
+        """Describes the conversation that was last given to `maintain`."""
+        self._watched: tuple[list[int], int] = [], 16
+        self._surveys_left, self._survey_due = 0, False
+        self._kv.on_sealed = self._sealed
+
+    def follow(self, table: RouteTable) -> None:
+        placement = table.layout, table.upcoming, table.addresses, table.absent
+        if placement == self._placement:
+            return
+        layout, me = self._kv.layouts[16], self._local.me
+        targets = assignments(layout, table)
+        assigned = targets.pop(me, 0)
+        is_replica = table.layout is None or me in table.layout.replicas
+        with self._changed:
+            self._placement, self._targets = placement, targets
+            self._assigned = layout.all_shards if is_replica else assigned
+            self._kv.is_copied = bool(targets)
+            self.coverage = self.coverage if targets else None
+            self._start_over()
+
+    def maintain(self, keys: list[int], kv_bits: int) -> None:
+        """Retry failed devices, and update `coverage` for these keys. Call it every few seconds."""
+        with self._changed:
+            failed_s = min(self._failed_s.values(), default=math.inf)
+            if time.monotonic() - failed_s >= RETRY_S or self._epoch != self._kv.epoch:
+                self._start_over()
+            if (keys, kv_bits) != self._watched:
+                self._watched, self._surveys_left = (keys, kv_bits), SURVEYS
+            if not keys:
+                self.coverage = None
+            elif self._surveys_left:
+                self._survey_due = True
+                self._wake()
+
+    def service(self) -> CopyService:
+        return CopyService(self._kv, lambda: self._assigned, lambda: self._local.caches_gpu_results)
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed.set()
+            self._changed.notify()
+            thread = self._thread
+            for peer in self._connections.values():
+                peer.hang_up()
+        if thread is not None:
+            thread.join(END_S)
+
+    def _sealed(self, table: BlockTable, ended: bool) -> None:
+        shards = table.share.all_shards
+        with self._changed:
+            if self._targets:
+                self._running[table.number, shards] = Backlog(table.sealed[-1], shards, ended)
+                self._wake()
+
+    def _start_over(self) -> None:
+        self._failed_s, self._epoch = {}, self._kv.epoch
+        self._rescan, self._surveys_left = True, SURVEYS
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._closed.is_set() or not self._targets:
+            return
+        self.busy = True
+        self._changed.notify()
+        if self._thread is None or not self._thread.is_alive():
+            self._thread = threading.Thread(target=self._run, name="copier", daemon=True)
+            self._thread.start()
+
+    # The copier's thread
+
+    def _run(self) -> None:
+        while self._wait_for_work():
+            if self._rescan:
+                self._rescan = False
+                if self._kv.epoch:
+                    self._list([*self._targets], [])
+                self._cached = self._kv.copies.conversations()
+            if self._survey_due:
+                self._survey_due = False
+                self._survey(*self._watched)
+            if self._running:
+                with self._changed:
+                    key = next(iter(self._running))
+                    backlog = self._running.pop(key)
+                if not self._copy(backlog):
+                    with self._changed:
+                        self._running.setdefault(key, backlog)
+            elif self._cached and self._copy(Backlog(self._cached[-1])):
+                self._cached.pop()
+
+    def _wait_for_work(self) -> bool:
+        """Return False if the thread is to end."""
+        with self._changed:
+            while not self._closed.is_set():
+                if self._running or self._cached or self._rescan or self._survey_due:
+                    return True
+                self.busy = False
+                if not (self._connections and self._is_computing()):
+                    break
+                self._changed.wait(BUSY_S)
+            while self._connections:
+                self._connections.popitem()[1].close()
+            self._thread, self.busy = None, False
+        return False
+
+    def _is_computing(self) -> bool:
+        idle_s = self._local.runner.idle_s
+        return idle_s is not None and idle_s < BUSY_S
+
+    def _copy(self, backlog: Backlog) -> bool:
+        """Apply the rule to one conversation. Return False if its turn has ended first."""
+        path, targets, assigned = backlog.last.path(), self._targets, self._assigned
+        offered = backlog.computed or reduce(or_, (prefix.held for prefix in path))
+        nodes = [node for node, shards in targets.items() if shards & offered]
+        remotes = self._list(nodes, path, time.monotonic() - backlog.last.used_s)
+        receivers = [each for each in remotes if self._drop_obsolete(each, path, backlog)]
+        until_s = time.monotonic() + TURN_S
+        for index, prefix in enumerate(path):
+            held = prefix.held & offered
+            for remote in receivers:
+                if lacking := held & targets[remote.node] & remote.portable & ~remote.held[index]:
+                    if time.monotonic() > until_s or self._closed.is_set():
+                        return False
+                    if not self._send(remote, prefix, lacking):
+                        receivers = [each for each in receivers if each is not remote]
+            if (surplus := held & ~assigned) and targets is self._targets:
+                kept = reduce(or_, (each.held[index] & each.assigned for each in remotes), 0)
+                self._kv.drop(prefix, surplus & kept)
+        return True
+
+    def _drop_obsolete(self, remote: RemoteCopies, path: list[Prefix], backlog: Backlog) -> bool:
+        """Drop the copies of replaced checkpoints, and of private pages whose sequence has ended.
+        Return False if the peer has failed."""
+        states = backlog.computed & self._assigned & backlog.last.layout.state_shards
+        obsolete = {}
+        for prefix, held in zip(path, remote.held, strict=True):
+            if shards := held if backlog.ended and prefix.private else held & states & ~prefix.held:
+                obsolete[prefix.index] = shards
+        try:
+            if obsolete:
+                remote.drop(obsolete)
+        except PeerError:
+            self._failed(remote.node)
+            return False
+        return True
+
+    def _send(self, remote: RemoteCopies, prefix: Prefix, shards: ShardSet) -> bool:
+        """Return False if the peer has failed or has no room."""
+        for some in prefix.layout.split(shards, MESSAGE_BYTES):
+            started_s = time.monotonic()
+            copy = self._kv.copies.read(prefix, some)
+            try:
+                if copy and not remote.store(prefix.index, copy, self._local.caches_gpu_results):
+                    return False
+            except PeerError:
+                self._failed(remote.node)
+                return False
+            if self._is_computing():
+                self._closed.wait(min(time.monotonic() - started_s, BUSY_S))
+        return True
+
+    def _survey(self, keys: list[int], kv_bits: int) -> None:
+        layout = self._kv.layouts[kv_bits]
+        path = self._kv.copies.path_of(layout, keys)
+        devices = [remote.held for remote in self._list([*self._targets] if path else [], path)]
+        devices.append([prefix.held for prefix in path])
+        twice = map(_held_twice, zip(*devices, strict=True))
+        found = Coverage(len(keys), PAGE_TOKENS * resumable_pages(layout, layout.all_shards, twice))
+        with self._changed:
+            self._surveys_left = (
+                max(0, self._surveys_left - 1) if found == self.coverage else SURVEYS
+            )
+            self.coverage = found if self._targets else None
+
+    def _list(
+        self, nodes: Sequence[NodeId], path: list[Prefix], idle_s: float | None = None
+    ) -> list[RemoteCopies]:
+        """Name a conversation to these devices. Those that fail are left out."""
+        peers, found = self._local.peers, []
+        for node in nodes:
+            if node in self._failed_s or self._closed.is_set():
+                continue
+            try:
+                if node not in self._connections:
+                    (peer,) = peers.connect([node])
+                    with self._changed:
+                        self._connections[node] = peer
+                found.append(RemoteCopies(self._kv, peers, self._connections[node], path, idle_s))
+            except PeerError:
+                self._failed(node)
+        return found
+
+    def _failed(self, node: NodeId) -> None:
+        with self._changed:
+            if peer := self._connections.pop(node, None):
+                peer.close()
+            self._failed_s[node] = time.monotonic()
+
+
+def _held_twice(by_device: Sequence[ShardSet]) -> ShardSet:
+    once = twice = 0
+    for shards in by_device:
+        twice |= once & shards
+        once |= shards
+    return twice

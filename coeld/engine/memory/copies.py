@@ -1,0 +1,187 @@
+"""Keeps the copies that this device has of other devices' KV pages, and finds pages by name.
+
+A full page is named by a digest of all keys up to its end, so its name is the same on all devices.
+Once it is *sealed* it never changes, and a copy of it can be missing but not out of date. Copies
+lie outside the tree of pages, where no kernel reads them, until a sequence needs their shards
+(coeld.engine.distributed.restore).
+
+The copies of the least recently used conversation are evicted first, from its end.
+"""
+
+import math
+import threading
+import weakref
+from array import array
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from typing import Final
+
+import numpy as np
+
+from coeld.engine.batch import PRIVATE
+from coeld.engine.memory.page import Copy, Page, Prefix
+from coeld.engine.memory.page_layout import PageLayout, ShardSet
+from coeld.sizing.context import PAGE_TOKENS
+
+COPY_HANDICAP_S: Final = 60.0
+"""In eviction a copy counts as this much older than a page. So it never displaces the pages of its
+own conversation, nor anything of another that is in use."""
+
+
+class CopyStore:
+    """Shares the lock of its KV cache, which also makes room for it."""
+
+    def __init__(self, lock: threading.RLock) -> None:
+        self._lock = lock
+        self.bytes = 0
+        self._prefixes = weakref.WeakValueDictionary[tuple[PageLayout, bytes], Prefix]()
+        self._with_copies: set[Prefix] = set()
+        self._by_age: list[Prefix] = []
+        """Caches the order of eviction, the next one last; it is empty when that has changed."""
+
+    def child(self, layout: PageLayout, parent: Prefix | None, keys: list[int]) -> Prefix:
+        """Return the prefix that continues `parent` with a page of keys."""
+        assert len(keys) == PAGE_TOKENS
+        digest = sha256((parent.digest if parent else b"") + array("Q", keys).tobytes()).digest()
+        return self._named(layout, parent, digest, bool(keys[-1] & PRIVATE))
+
+    def path_of(self, layout: PageLayout, keys: list[int]) -> list[Prefix]:
+        """Return the prefixes of all full pages of these keys."""
+        path: list[Prefix] = []
+        for stop in range(PAGE_TOKENS, len(keys) + 1, PAGE_TOKENS):
+            parent = path[-1] if path else None
+            path.append(self.child(layout, parent, keys[stop - PAGE_TOKENS : stop]))
+        return path
+
+    def path_named(self, layout: PageLayout, digests: Sequence[bytes], shared: int) -> list[Prefix]:
+        """Return the prefixes that another device names; all after the first `shared` are
+        private."""
+        known, last = len(digests), None
+        while known and (last := self._prefixes.get((layout, digests[known - 1]))) is None:
+            known -= 1
+        for index in range(known, len(digests)):
+            last = self._named(layout, last, digests[index], index >= shared)
+        return last.path() if last else []
+
+    def conversations(self) -> list[Prefix]:
+        """Return the last prefix of each path that has anything here, least recently used first."""
+        with self._lock:
+            held = [prefix for prefix in self._prefixes.values() if prefix.held]
+        inner: set[Prefix] = set()
+        for prefix in held:
+            while prefix.parent is not None and prefix.parent not in inner:
+                inner.add(prefix := prefix.parent)
+        return sorted({*held} - inner, key=lambda prefix: prefix.used_s)
+
+    def seal(self, prefix: Prefix, page: Page, shards: ShardSet) -> None:
+        """Publish complete shards of a page under its name."""
+        with self._lock:
+            if prefix.page is not None and prefix.page is not page:  # forks can become equal
+                prefix.page.unseal()
+            prefix.page, page.prefix = page, prefix
+            page.creator = -1  # from now on nobody may shorten it
+            page.sealed |= shards
+            self.drop(prefix, page.sealed)
+
+    def touch(self, path: Iterable[Prefix], used_s: float) -> None:
+        with self._lock:
+            self._by_age = []
+            for prefix in path:
+                if prefix.used_s < used_s:
+                    prefix.used_s = used_s
+
+    def read(self, prefix: Prefix, shards: ShardSet) -> Copy | None:
+        """Pack shards from the page and its copies. Return None unless all are still here."""
+        with self._lock:
+            if not shards or shards & ~prefix.held:
+                return None
+            copies = [copy for copy in prefix.copies if copy.shards & shards]
+            spans = prefix.layout.spans
+            found = {at: copy.data[span] for copy in copies for at, span in spans(copy.shards)}
+            if page := prefix.page:
+                found |= {at: page.shard(at) for at, _span in spans(shards & page.sealed)}
+            data = np.concatenate([found[at] for at, _span in spans(shards)])
+        return Copy(shards, data, any(copy.gpu for copy in copies))
+
+    def add(self, prefix: Prefix, copy: Copy) -> None:
+        with self._lock:
+            if copy.shards & ~prefix.held:
+                self._by_age = []
+                self._set(prefix, (*prefix.copies, copy))
+
+    def drop(self, prefix: Prefix, shards: ShardSet) -> None:
+        """Free the copies that have no other shards than these."""
+        with self._lock:
+            self._set(prefix, tuple(copy for copy in prefix.copies if copy.shards & ~shards))
+
+    # The KV cache calls the following with the lock held.
+
+    def oldest_s(self) -> float:
+        return self._oldest().used_s if self._with_copies else math.inf
+
+    def evict_oldest(self) -> None:
+        self._set(self._oldest(), ())
+
+    def evict_last(self, path: Sequence[Prefix]) -> bool:
+        """Free the copies of the last page that has any. Return False if none has."""
+        if last := next((prefix for prefix in reversed(path) if prefix.copies), None):
+            self._set(last, ())
+        return last is not None
+
+    def expire(self, before_s: float) -> None:
+        """Free the copies of private pages that were last used before then."""
+        for prefix in list(self._with_copies):
+            if prefix.private and prefix.used_s <= before_s:
+                self._set(prefix, ())
+
+    def clear(self) -> None:
+        """Free all copies, and unseal all pages."""
+        for prefix in list(self._prefixes.values()):
+            self._set(prefix, ())
+            if prefix.page is not None:
+                prefix.page.unseal()
+
+    def _named(
+        self, layout: PageLayout, parent: Prefix | None, digest: bytes, private: bool
+    ) -> Prefix:
+        new = Prefix(layout, digest, parent, parent.index + 1 if parent else 0, private)
+        with self._lock:
+            return self._prefixes.setdefault((layout, digest), new)
+
+    def _oldest(self) -> Prefix:
+        while self._by_age and not self._by_age[-1].copies:
+            self._by_age.pop()
+        if not self._by_age:
+            self._by_age = sorted(self._with_copies, key=lambda each: (-each.used_s, each.index))
+        return self._by_age[-1]
+
+    def _set(self, prefix: Prefix, copies: tuple[Copy, ...]) -> None:
+        self.bytes -= sum(copy.bytes for copy in prefix.copies)
+        shards = 0
+        for copy in copies:
+            self.bytes += copy.bytes
+            shards |= copy.shards
+        prefix.copies, prefix.copied = copies, shards
+        if copies:
+            self._with_copies.add(prefix)
+        else:
+            self._with_copies.discard(prefix)
+
+
+def state_pages(layout: PageLayout) -> int:
+    """Return how many consecutive pages hold one checkpoint."""
+    return max(1, -(-layout.window // PAGE_TOKENS))
+
+
+def resumable_pages(layout: PageLayout, shards: ShardSet, available: Iterable[ShardSet]) -> int:
+    """Return after how many pages `shards` can resume at the latest, given what is `available` of
+    each page. That takes all keys and values up to there, and a checkpoint there."""
+    best = after_gap = 0
+    for count, found in enumerate(available, 1):
+        if shards & ~found & ~layout.state_shards:
+            break
+        if shards & ~found:
+            after_gap = count
+        elif not after_gap or count - after_gap >= state_pages(layout):
+            best = count
+    return best

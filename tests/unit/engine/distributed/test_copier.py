@@ -1,0 +1,272 @@
+"""Copies of the KV cache between real engines: what a loss or a move costs, and that the logits
+stay those of one device."""
+
+import threading
+from random import Random
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from coeld.engine import native
+from coeld.engine.distributed.copier import Copier
+from coeld.engine.distributed.copy_session import CopyService
+from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.engine.request import Request
+from coeld.store.store import Store
+from lab.engines.layouts import Span
+from lab.engines.span_devices import (
+    CHAIN,
+    LAYERS,
+    A,
+    B,
+    C,
+    D,
+    becomes,
+    copied,
+    following,
+    random_tokens,
+    released,
+    routed,
+    table,
+)
+from lab.models.importing import import_file
+from lab.models.tiny_checkpoints import write_folder
+from lab.models.tiny_hybrids import write_hybrid
+from tests.unit.engine.memory import test_checkpoints as recurrent
+from tests.unit.engine.memory.test_checkpoints import all_counted, begin, turn
+
+PROMPT = random_tokens(Random(0), 4 * PAGE_TOKENS + 30)
+FULL = 4 * PAGE_TOKENS
+GROUP = (Span((A, B, C), 0, LAYERS),)
+SLOW = pytest.mark.slow
+OTHERS = "qwen3_moe", "gpt_oss", "lfm2_moe", "qwen4_moe", "gemma4"
+exact = recurrent.exact
+
+
+@pytest.fixture(
+    scope="module", params=["qwen3_5_moe", *(pytest.param(name, marks=SLOW) for name in OTHERS)]
+)
+def tiny_store(request, tmp_path_factory) -> Store:
+    root, family = tmp_path_factory.mktemp("copies"), request.param
+    if family in ("qwen3_moe", "gpt_oss"):
+        window = {"sliding_window": 100} if family == "gpt_oss" else {}
+        folder = write_folder(root / "m", family, max_position_embeddings=4096, **window)
+    else:
+        folder = write_hybrid(root / "m", family)
+    import_file(store := Store(root / "store"), folder, "tiny")
+    return store
+
+
+@pytest.fixture(scope="module")
+def tiny(tiny_store):
+    return tiny_store.manifest("tiny")
+
+
+@pytest.fixture(params=[GROUP, CHAIN], ids=["group", "pipeline"])
+def route(request):
+    return request.param
+
+
+@pytest.fixture
+def three(device, route):
+    """The first is the standby of the others, and the second is that of the first."""
+    return routed([device(node) for node in (A, B, C)], route)
+
+
+@pytest.fixture
+def no_fetching(monkeypatch) -> None:
+    monkeypatch.setattr("coeld.engine.distributed.restore.FETCH_PAGES_MIN", 1 << 30)
+
+
+def rested(*devices) -> bool:
+    return released(*devices) and copied(*devices)
+
+
+def resumes_at(asked, request: Request, lost) -> int:
+    """Lose a device, and return the start of the page in which the request resumed."""
+    before = request.stats.computed_tokens
+    lost.close()
+    asked.finish()
+    position = len(request.tokens) - 1 - (request.stats.computed_tokens - before)
+    return position - position % PAGE_TOKENS
+
+
+def coverage(asked):
+    asked.model.maintain(0)
+    assert copied(asked)
+    return asked.model.copier.coverage
+
+
+@pytest.mark.parametrize(("lost", "shared"), [(1, True), (2, False)])
+def test_a_loss_costs_only_the_tokens_after_the_last_page(three, exact, lost, shared) -> None:
+    request = three[0].until(begin(three[0], PROMPT, 8, shared), 4)
+    assert copied(*three)
+    assert coverage(three[0]) == (len(PROMPT) + 3, FULL)
+    assert resumes_at(three[0], request, three.pop(lost)) == FULL
+    assert exact(request)
+    assert rested(*three)
+    assert all(all_counted(each.model.kv) for each in three)
+    assert shared or not any(each.model.kv.bytes for each in three)
+
+
+def test_a_standby_outside_the_route_takes_over_a_cache_of_8_bits(device, route) -> None:
+    devices = routed([device(node, kv_bits=8) for node in (D, A, B, C)], route)
+    request = devices[1].until(begin(devices[1], PROMPT), 3)
+    assert copied(*devices)
+    assert resumes_at(devices[1], request, devices[3]) == FULL
+    alone = turn(device(A, kv_bits=8), PROMPT)
+    assert np.array_equal(request.sampler.logits, alone.sampler.logits)
+
+
+def test_the_next_turn_is_cached_after_the_asked_device_and_then_its_standby_are_lost(
+    three, exact, no_fetching
+) -> None:
+    history = turn(three[0], PROMPT).tokens
+    assert rested(*three)
+    three.pop(0).close()
+    assert copied(*routed(three, [Span(B, 0, LAYERS)]))
+    three.pop(0).close()
+    request = turn(three[0], [*history, 5])
+    assert request.stats.reused == FULL
+    assert exact(request)
+
+
+def test_a_move_is_prepared_in_the_background_and_frees_the_old_holder(
+    three, device, route, exact, no_fetching
+) -> None:
+    turn(three[0], PROMPT[: FULL - 2], 3)
+    history = [*turn(three[0], PROMPT).tokens, 5]
+    assert rested(*three)
+    devices = [*three, new := device(D)]
+    after = table(devices, [Span(D, 0, LAYERS)])
+    following(devices, replace(table(devices, route), upcoming=after.layout.primary))
+    assert copied(*devices)
+    assert new.model.kv.copies.bytes
+    assert copied(*following(devices[::-1], after))
+    assert not any(each.model.kv.copies.conversations() for each in three[1:])
+    request = turn(new, history)
+    assert request.stats.reused == FULL
+    assert exact(request)
+
+
+def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) -> None:
+    monkeypatch.setattr(Copier, "_copy", lambda *_: True)
+    history = turn(three[0], PROMPT).tokens
+    assert coverage(three[0]).protected_tokens == 0
+    request = turn(routed([*three, device(D)])[-1], [*history, 5])
+    assert request.stats.reused == FULL
+    assert exact(request)
+
+
+@SLOW
+def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
+    three, exact, monkeypatch
+) -> None:
+    request = three[0].until(begin(three[0], PROMPT, 180), 3)
+    assert copied(*three)
+    over, handle = threading.Event(), CopyService.handle
+    monkeypatch.setattr(CopyService, "handle", lambda *both: over.wait() and handle(*both))
+    try:
+        three[0].until(request, 175)
+        assert resumes_at(three[0], request, three[1]) == FULL
+    finally:
+        over.set()
+    assert exact(request)
+
+
+@SLOW
+def test_rejected_drafts_are_never_copied(three, device, exact, monkeypatch) -> None:
+    prompt = PROMPT[: FULL - 8]
+    right, three[0].scheduler.speculate = device(D).answer(20, prompt), True
+
+    def draft(request, _cost) -> list[int]:
+        assert copied(*three)
+        return [right[request.generated], 1, 1, 1] if request.generated < 12 else []
+
+    monkeypatch.setattr(Request, "draft", draft)
+    request = three[0].until(begin(three[0], prompt, 20), 16)
+    assert 0 < request.stats.accepted_tokens < request.stats.drafted_tokens
+    assert [len(each.model.kv.copies.conversations()) for each in three] == [1] * 3
+    assert resumes_at(three[0], request, three[2]) == FULL
+    assert exact(request)
+
+
+def test_a_rank_that_diverges_leaves_no_copies_even_outside_its_group(device, exact) -> None:
+    devices = routed([device(node) for node in (D, A, B, C)], GROUP)
+    spare, asked, wrong, _ = devices
+    request = asked.until(begin(asked, PROMPT), 3)
+    assert copied(*devices)
+    for prefix in spare.model.kv.copies.conversations()[0].path():
+        for copy in prefix.copies:
+            copy.data[:] = 0
+    forward = wrong.model.runner.forward
+    wrong.model.runner.forward = lambda *arguments: forward(*arguments) + 1
+    asked.finish()
+    assert B in asked.scheduler.router.avoided
+    assert exact(request)
+
+
+def test_a_device_that_has_missed_a_flush_passes_nothing_on(device) -> None:
+    stale, flushed = device(A), device(B)
+    turn(stale, PROMPT)
+    flushed.model.kv.flush()
+    stale.follow(table([stale, flushed]))
+    assert copied(stale)
+    assert (stale.model.kv.bytes, flushed.model.kv.bytes) == (0, 0)
+
+
+@SLOW
+def test_other_kernels_take_all_but_the_rows_of_an_ngram_table(device, tiny, exact, monkeypatch):
+    monkeypatch.setattr(native, "in_use", lambda: threading.current_thread().name)
+    asked, lost = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
+    request = asked.until(begin(asked, PROMPT), 3)
+    assert copied(lost)
+    assert resumes_at(asked, request, lost) == (0 if tiny.ngram_table else FULL)
+    assert exact(request)
+
+
+def test_an_answer_from_copies_of_a_gpu_says_so(device) -> None:
+    asked, lost = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
+    lost.model.runner.gpu.calls = 1
+    turn(asked, PROMPT)
+    assert rested(lost)
+    lost.close()
+    assert turn(asked, PROMPT).stats.prefill_usage.gpu_passes
+
+
+@SLOW
+def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(device, tiny) -> None:
+    asked, owner = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
+    turn(asked, PROMPT[:9], min(1000, tiny.shape.context_max - 10))
+    assert rested(owner)
+    kept, own = (each.model.kv.copies.conversations()[0].path() for each in (asked, owner))
+    assert [prefix.held for prefix in kept] == [prefix.held for prefix in own]
+    assert becomes(lambda: not asked.server._connections)
+
+
+@SLOW
+@pytest.mark.parametrize("seed", range(4))
+def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
+    device, exact, monkeypatch, seed
+) -> None:
+    monkeypatch.setattr("coeld.engine.distributed.restore.FETCH_PAGES_MIN", 1)
+    rng, devices = Random(seed), [device(node) for node in (A, B, C)]
+    asked, said = devices[0], [PROMPT, PROMPT[:140]]
+    asked.scheduler.speculate = True
+    for step in range(6):
+        routed(rng.sample(devices, 3), rng.choice((GROUP, CHAIN)))
+        prompts = [talk[: rng.randint(100, 330)] + random_tokens(rng, 9) for talk in said]
+        requests = [begin(asked, each, rng.randint(1, 90), rng.random() < 0.8) for each in prompts]
+        for _ in range(rng.randrange(70)):
+            asked.scheduler.turn()
+        kv = rng.choice(devices).model.kv
+        kv.cached_bytes_max = rng.choice((1 << 62, kv.bytes, kv.bytes // 2))
+        kv.trim()
+        devices[lost := rng.randint(1, 2)].close()
+        asked.finish()
+        assert all(map(exact, requests)), f"{step=}"
+        devices[lost], said = device(devices[lost].node), [each.tokens for each in requests]
+        asked.scheduler.router._avoided = {}
+    assert rested(*devices)
+    assert all(all_counted(each.model.kv) for each in devices)
