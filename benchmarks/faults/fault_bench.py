@@ -251,12 +251,7 @@ class Bench:
         if acts.error is not None:
             raise driver.Failed(f"{fault}: {acts.error}") from acts.error
         same = transcript.text == self.text and bool(transcript.reason)
-        at = sum(
-            1
-            for _ in takewhile(
-                lambda pair: pair[0] == pair[1], zip(transcript.text, self.text, strict=False)
-            )
-        )
+        at = same_chars(transcript.text, self.text)
         if left == "decoder":
             retry = transcribe(self.devices[1], self.prompt, self.tokens)
             same = not transcript.reason and retry.text == self.text
@@ -289,6 +284,10 @@ class Bench:
         what = self.lasting(kind, victim, other)
         begin, end = partial(self.havoc.begin, what), partial(self.havoc.end, what)
         return self.row(fault, left, begin, end, aim_s)
+
+
+def same_chars(one: str, other: str) -> int:
+    return sum(takewhile(bool, map(str.__eq__, one, other)))
 
 
 def budget_mb(share: float, model: str) -> int:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.api.serving import prose
-from benchmarks.faults.fault_bench import LASTS_S, PROMPT, Bench, Row, budget_mb
+from benchmarks.faults.fault_bench import LASTS_S, PROMPT, Bench, Row, budget_mb, same_chars
 from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import (
@@ -26,14 +26,15 @@ from lab.network import Machine
 
 Ready = Callable[[Bench], None]
 CONTEXT_TOKENS = 2000
-GROUP_AIMS_S = 0.7, 1.5
+GROUP_AIMS_S = 0.5, 1.5
 """For the pause after a kill in a group with standby: with a short context, and a long one."""
 LOSSY_GROUP_AIM_S = 0.8 * LASTS_S
 """It is shorter than the fault, so a group that stands still until the loss ends misses it."""
 GROUP_ONLY = "spans = false"
 """For Granite, a group and a pipeline cost about the same."""
-PIPELINE_AIM_S, PIPELINE_AIM_PREFILLS = 1.0, 0.3
-"""In a pipeline: so long, plus that share of one device's time to prefill the context."""
+PIPELINE_AIM_S = 1.1
+NEXT_TURN_AIM_S = 1.5
+"""For the first token of a cached conversation, after a device is gone."""
 
 
 @contextmanager
@@ -75,24 +76,42 @@ def last_rank(bench: Bench) -> LabDevice:
 
 def pipeline(folder: Path, model: str) -> Iterator[Row]:
     """Three devices on Wi-Fi, any two of which hold the model."""
-    prompts = contexts()
-    with swarm(folder / "alone", model, [budget_mb(1.0, model)]) as (alone,):
-        driver.wait_settled([alone], 1, alone.now())
-        transcribe(alone, "Warm up.", 1)
-        with alone.lab.dilated(alone.lab.dilation):
-            firsts = [transcribe(alone, prompt, 1) for prompt in prompts.values()]
     with swarm(folder, model, [budget_mb(0.55, model)] * 3, profile="wifi") as devices:
         bench = Bench(devices, tokens=60)
-        for (context, prompt), first in zip(prompts.items(), firsts, strict=True):
+        for context, prompt in contexts().items():
             bench.use_prompt(prompt)
             bench.rest()
             victim = bench.owner()
-            if group_size(bench.asker) or not first.reason:
-                raise driver.Failed(first.error or "the devices have formed no pipeline")
-            prefill_s = first.ended_s - first.began_s
-            fault = f"a stage killed, {context} (one device's prefill: {prefill_s:.2f} s)"
-            aim_s = PIPELINE_AIM_S + PIPELINE_AIM_PREFILLS * prefill_s
-            yield bench.disaster(fault, "pipeline", "kill", victim.name, aim_s=aim_s)
+            if group_size(bench.asker):
+                raise driver.Failed("the devices have formed no pipeline")
+            fault = f"a stage killed, {context}"
+            yield bench.disaster(fault, "pipeline", "kill", victim.name, aim_s=PIPELINE_AIM_S)
+
+
+def next_turn(folder: Path, model: str) -> Iterator[Row]:
+    """The asked device goes between two turns, and the client asks another. That happens twice, so
+    the second time needs the copies that were made after the first."""
+    with swarm(folder, model, [budget_mb(0.75, model)] * 4, swarm=GROUP_ONLY) as devices:
+        bench = Bench(devices, tokens=10)
+        bench.rest()
+        bench.use_prompt([*contexts().values()][-1])
+        for how, remove in ("killed", LabDevice.kill), ("stopped", LabDevice.stop):
+            bench.rest()
+            before = generation(bench)
+            remove(bench.asker)
+            bench.asker = bench.present[0]
+            with bench.lab.dilated(bench.lab.dilation):
+                turn = transcribe(bench.asker, bench.prompt, bench.tokens)
+            turn.at_s.insert(0, turn.began_s)  # the wait for the first token counts as a silence
+            whole_s, same = bench.settle(), turn.text == bench.text
+            texts = {transcribe(each, bench.prompt, bench.tokens).text for each in bench.present}
+            fault = f"asked device {how}, {CONTEXT_TOKENS:,} cached tokens asked elsewhere"
+            at, agree = same_chars(turn.text, bench.text), texts == {bench.text}
+            row = Row(fault, "standby", turn, whole_s, same, at, agree, 0.0, NEXT_TURN_AIM_S)
+            print(row, flush=True)
+            yield row
+            if how == "killed":
+                bench.wait(lambda old=before: generation(bench) > old, "the model is placed anew")
 
 
 def devices_fail(bench: Bench, left: str, ready: Ready = Bench.rest) -> Iterator[Row]:
@@ -373,6 +392,7 @@ def moves(folder: Path, model: str) -> Iterator[Row]:
 SCENES = {
     "group": group,
     "pipeline": pipeline,
+    "next-turn": next_turn,
     "moves": moves,
     "replicas": replicas,
     "replicas-links": replicas_links,

@@ -15,8 +15,10 @@ ends 10 s later where it has an end. A row of the table says
 
 A standby is in memory ("replica") or has to be read, at least in part, from disk ("disk").
 Where parts only move ("moved") the longest silence may be twice the median and 500 ms. The scenes
-`group` and `pipeline` kill a device after a short and after a long prompt. Each scene is a swarm of
-its own. With --random, schedules of random faults instead, in real time (lab.daemons.chaos). Exit
+`group` and `pipeline` kill a device after a short prompt and after 2,000 tokens, the `long-` scenes
+after 16,000, on models of their own. Each scene is a swarm of its own.
+
+With --random, schedules of random faults instead, in real time (lab.daemons.chaos). Exit
 status 1 if a promise is broken, or if a scene does not come to its end.
 """
 
@@ -28,11 +30,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.faults.fault_scenes import SCENES
+from benchmarks.faults import fault_scenes
+from benchmarks.faults.long_scenes import LONG_SCENES
 from lab.daemons import chaos, driver
 from lab.daemons.lab_swarm import ALWAYS
 from lab.network import missing
 
+SCENES = fault_scenes.SCENES | LONG_SCENES
 COLUMNS = (
     "fault", "what is left", "longest silence", "aim", "whole again", "text", "afterwards",
     "verdict",

@@ -1,7 +1,7 @@
 """Asks four daemons in small control groups for the longest request that they offer.
 
 The model has the widths and experts of a real one, fewer layers, and random weights. Each daemon
-measures its own memory, which is so small that it limits the context and that saved inputs must
+measures its own memory, which is so small that it limits the context and that KV copies must
 give way. The answer and its log-probabilities must be those of one device without a limit.
 """
 

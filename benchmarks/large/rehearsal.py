@@ -43,6 +43,8 @@ RESTART_AIM_S = 20
 WAIT_S_MAX = 1200
 """A step that takes longer than this hangs."""
 KILL_AT_TOKEN = 8
+KILL_PROMPT_TOKENS = 136
+"""Two full pages of the KV cache are then restored from their copies."""
 REST_S = COLLECT_S + 5
 EVENTS = DEVICES + 2
 """The layout may change at the start, at each join, at the kill and at the return."""
@@ -265,7 +267,8 @@ def restart(devices: list[Device], prompt: list[int], expected: str) -> bool:
 def failover(devices: list[Device], prompt: list[int], expected: str) -> bool:
     victim, others = devices[-1], devices[:-1]
     suspected = suspicions(devices) - suspicions(others, but=victim.name)
-    met = [kill_in_mid_answer(devices[0], victim, prompt), restart(devices, prompt, expected)]
+    longer = [*islice(cycle(prompt), KILL_PROMPT_TOKENS)]
+    met = [kill_in_mid_answer(devices[0], victim, longer), restart(devices, prompt, expected)]
     suspected += suspicions(devices, but=victim.name)
     return row("healthy devices suspected", str(suspected), not suspected) and all(met)
 
