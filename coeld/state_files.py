@@ -51,17 +51,22 @@ def write(path: Path, content: bytes, mode: int = 0o600) -> None:
 def read(path: Path) -> bytes:
     """Returns a file's content, from the spare copy if necessary, and changes nothing. Raises
     FileNotFoundError, DamagedFile, or another OSError."""
+    return read_checked(path)[0]
+
+
+def read_checked(path: Path) -> tuple[bytes, bool]:
+    """Works like `read`, and also returns whether the content had a checksum."""
     data = _bytes(path)
-    if (content := verified(data)) is not None:
-        return content
+    if (content := _verified(data)) is not None:
+        return content, True
     spare = _spare_bytes(path)
-    content = verified(spare)
+    content = _verified(spare)
     truncated = content is not None and spare.startswith(data)
     if not truncated and _is_plain(path, data):
-        return data
+        return data, False
     if content is None:
         raise DamagedFile(path)
-    return content
+    return content, True
 
 
 def read_words(path: Path) -> list[str]:
@@ -83,15 +88,18 @@ def remove(path: Path) -> None:
 def is_intact(path: Path) -> bool:
     """Returns whether a file has a valid checksum and an identical spare copy. Raises OSError."""
     data = _bytes(path)
-    return verified(data) is not None and data == _spare_bytes(path)
+    return _verified(data) is not None and data == _spare_bytes(path)
 
 
 def repair(path: Path) -> bool:
     """Rewrites a file and its spare copy from what `read` returns, and returns whether the file was
     damaged. The caller excludes other writers. Raises as `read` and `write` do."""
-    content = read(path)
-    damaged = _bytes(path) not in (content, with_checksum(content))
-    write(path, content, stat.S_IMODE(path.stat().st_mode))
+    (content, had_checksum), before = read_checked(path), path.stat()
+    damaged = had_checksum and _bytes(path) != with_checksum(content)
+    write(path, content, stat.S_IMODE(before.st_mode))
+    if os.geteuid() == 0 != before.st_uid:  # `sudo coeld doctor --fix` on the service's files
+        for copy in path, spare_of(path):
+            os.chown(copy, before.st_uid, before.st_gid, follow_symlinks=False)
     return damaged
 
 
@@ -103,7 +111,7 @@ def with_checksum(content: bytes) -> bytes:
     return content + _checksum_line(content)
 
 
-def verified(data: bytes) -> bytes | None:
+def _verified(data: bytes) -> bytes | None:
     """Returns the content before the checksum, or None if that is wrong or missing."""
     content = data[:-_LINE_BYTES]
     return content if data[-_LINE_BYTES:] == _checksum_line(content) else None

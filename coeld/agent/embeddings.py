@@ -43,7 +43,8 @@ class Embeddings:
         if len(order.texts) > TEXTS_MAX:
             param = "documents" if model.kind == "reranker" else "input"
             raise BadRequest(f"{param} has more than {TEXTS_MAX} texts: send it in parts.", param)
-        here = [None] if model in self._node.perception.me.installed else []
+        own = {each.name: each.release for each in self._node.perception.me.installed}
+        here = [None] if own.get(model.name) == model.release else []
         failure: CoeldError = NoModel(f"No device that has {model.name} is there: ask again later.")
         for holder in (*here, *self._transfers.holders(model)):
             try:

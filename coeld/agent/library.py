@@ -12,19 +12,19 @@ from coeld.agent.alias_file import add_aliases, read_aliases
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.weights.adoption import keep
 from coeld.errors import CoeldError
-from coeld.ids import ModelHash
 from coeld.importing.sources.catalogue import entry_for
 from coeld.importing.sources.names import alias_name, installed_name, model_name
 from coeld.sizing.context import request_sizes
 from coeld.store.capabilities import can_insert, can_think, parameter_count, quantization
-from coeld.store.damage import installed, missing_files
+from coeld.store.damage import installed, missing_files, shelf_of
 from coeld.store.encoders import EncoderManifest, Encoders
+from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest
 from coeld.store.staging import running_imports
 from coeld.store.store import Store
 from coeld.swarm.events import Event, StoreListed
 from coeld.swarm.update.residency import sized
-from coeld.wire.demand import Alias, Aliases, Installed, Release
+from coeld.wire.demand import Alias, Aliases, Installed
 
 SCAN_S: Final = 2.0
 """The store is scanned this often: `coeld model` changes it without notifying the daemon.
@@ -174,12 +174,13 @@ class Library:
                 found = _chat_model(store.manifest(name), store)
             else:
                 found = _embedding_model(Encoders(store).manifest(name))
+            unconfirmed = manifest_files.is_unconfirmed(shelf_of(store, name).manifest_path(name))
         except (CoeldError, OSError) as exc:
             self.errors[name] = str(exc)
             log.error("%s is not served: %s", name, exc)
             return None
         self.errors.pop(name, None)
-        return found
+        return structs.replace(found, unconfirmed=unconfirmed)
 
     async def _delete(self, name: str) -> None:
         """Delete a model. After a failure, or while the store is locked, each scan tries again."""
@@ -201,7 +202,7 @@ class Library:
 def _embedding_model(manifest: EncoderManifest) -> Installed:
     return Installed(
         manifest.name,
-        Release(manifest.version, ModelHash(manifest.hash)),
+        manifest.release,
         disk_bytes=manifest.bytes,
         context_tokens=manifest.tokens_max,
         dimensions=manifest.dimensions,

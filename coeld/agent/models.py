@@ -15,6 +15,7 @@ from coeld.agent.embeddings import Embeddings
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient
+from coeld.agent.repair.replication import Replication
 from coeld.agent.replica import Replica
 from coeld.agent.verdict import UNLOADED
 from coeld.agent.weights.transfers import Transfers
@@ -70,6 +71,7 @@ class Models:
         self._configured = config.model.name
         self.library = Library(engine.store, config.model.name, emit)
         self.embeddings = Embeddings(engine.embeddings, node, transfers)
+        self.replication = Replication(self.library, node, transfers, engine.slots)
         self._memory_bytes = read_memory().total_bytes
         self._holders: dict[str, tuple[Installed, DeviceRecord]] = {}
         """This maps each name to a device that has it, or to the last one that had it."""
@@ -93,7 +95,8 @@ class Models:
         present = self._node.perception.present()
         self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
         for model in self.library.listed.models:
-            if loses_name(model, self._residency.models.get(model.name, model)):
+            served = self._residency.models.get(model.name, model)
+            if loses_name(model, served) and not model.unconfirmed:
                 await self.library.keep(model, is_open=model.name in self._residency.residents)
         if (aliases := self._alias_entries()) != self.library.listed.aliases:
             try:

@@ -42,6 +42,7 @@ from coeld.agent.installer import Installer
 from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
 from coeld.agent.joining.membership import Membership
 from coeld.agent.models import Models
+from coeld.agent.repair.self_repair import SelfRepair
 from coeld.agent.request_queue import RequestQueue
 from coeld.agent.tasks import aligned_delay_s, report_loop_error
 from coeld.agent.time_left import TimeLeft
@@ -68,6 +69,7 @@ from coeld.swarm.events import (
     EngineStarted,
     EngineStopped,
     Event,
+    LoadFailed,
     LoadLots,
     MessageReceived,
     ModelEvent,
@@ -82,7 +84,7 @@ from coeld.swarm.events import (
     Tick,
 )
 from coeld.swarm.node import Node
-from coeld.swarm.node_status import predicted_token_us
+from coeld.swarm.node_status import token_time
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.records import DeviceRecord
@@ -175,6 +177,7 @@ class Agent:
             self._models = Models(
                 self._engine, self._node, self._weights, config, replica, self._deliver
             )
+            self._repair = SelfRepair(self._where, self._models.replication, self._deliver)
             self._queue = RequestQueue(
                 self._models,
                 self._engine,
@@ -216,6 +219,7 @@ class Agent:
             "membership": self._members.run(),
             "weights": self._weights.run(),
             "store": self._models.run(),
+            "repair": self._repair.run(),
             "installer": self._installer.run(),
             "first-install": first_install.run(),
             "node": self._drive_node(),
@@ -282,6 +286,8 @@ class Agent:
             event = Tick()
         if isinstance(event, CallFailed | NeighbourLost):
             self._reach.doubt(event.node)
+        if isinstance(event, LoadFailed):
+            self._repair.load_failed(event.why)
         if isinstance(event, EngineStopped):
             self._weights.forget()
         if isinstance(event, EngineStarted):  # its speed comes before what it makes possible
@@ -413,14 +419,6 @@ class Agent:
 
     # What the API asks
 
-    def _token(self, index: int, measured_us: int) -> dict[str, Any] | None:
-        """Compare a lone request's measured time per token with the prediction for its route."""
-        if (predicted_us := predicted_token_us(self._node.slots[index])) is None:
-            return None
-        found = {"predicted_us": predicted_us, "measured_us": measured_us or None}
-        off = predicted_us / measured_us - 1 if measured_us else None
-        return found | {"error_percent": None if off is None else round(100 * off, 1)}
-
     async def status(self, model: str = "") -> dict[str, Any]:
         """`node`, `engine` and `weights` describe one model: this one, if it is open."""
         shown = self._models.client(model) or self._models.shown
@@ -446,10 +444,11 @@ class Agent:
                 "kernels": self._engine.kernels.table() if self._engine.kernels else {},
                 "gpu": msgspec.to_builtins(shown.gpu),
                 "links": [link._asdict() for link in self._engine.links],
-                "token": self._token(shown.index, stats.token_us if stats else 0),
+                "token": token_time(self._node.slots[shown.index], stats.token_us if stats else 0),
                 "stats": msgspec.to_builtins(stats) if stats else {},
             },
             "sensors": self._sensors.status(),
+            "storage": self._repair.status(),
             "pause": self._pause.status(),
             "weights": self._weights.status(shown.index),
             "network": self._reach.status() | self._members.status(),

@@ -18,6 +18,10 @@ UNLOADED: Final = "the default model was unloaded: the next request opens it"
 SEARCHING: Final = "this device is looking for the swarm of its join token"
 DAMAGED: Final = "is missing or damaged"
 """The store says this of a file that it cannot use."""
+READ_ONLY: Final = (
+    "Linux does that to a card or disk that fails. Nothing can be saved or repaired on it: copy "
+    "what you need and replace it, or mount it for writing."
+)
 STILL_ANSWERS: Final = "The model still answers."
 SEARCH_S: Final = 10.0
 """For this long after its start, a device looks for the members before it calls them away."""
@@ -125,6 +129,7 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
     """Yield the reasons why a swarm that answers works with less than it had."""
     if error := status["agent"]["store_trouble"]:
         yield Verdict("degraded", "The model store cannot be read.", _sentence(error))
+    yield from _storage_faults(status)
     if missing := _missing_members(status, now, "degraded"):
         yield missing
     yield from _bad_paths(status)
@@ -136,7 +141,7 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
         yield _load_failure(status, "degraded", error)
     if failing := [one for one in present(status) if one["failing"]]:
         summary = f"Some weights cannot be loaded on {_names(failing)}."
-        yield Verdict("degraded", summary, "Run `coeld doctor --fix` there.")
+        yield Verdict("degraded", summary, "If this lasts, run `coeld doctor` there.")
     if at_risk := status["node"]["table_at_risk"]:
         summary = f"The disks are too small for a second copy of {_model(status)}'s n-gram table."
         yield Verdict("degraded", summary, _sentence(at_risk))
@@ -147,6 +152,30 @@ def _impairments(status: Status, now: float) -> Iterator[Verdict]:
     if slow := [one for one in present(status) if one["node"] in avoided]:
         summary = f"Requests avoid {_names(slow)} for now, after slow or failed replies."
         yield Verdict("degraded", summary, "If this lasts, check the load and the network there.")
+
+
+def _storage_faults(status: Status) -> Iterator[Verdict]:
+    """Yield the read-only disks of all devices, and the files that they cannot repair."""
+    if read_only := [one for one in present(status) if one["read_only"]]:
+        summary = f"The card or disk of {_names(read_only)} is read-only."
+        if status["sensors"]["disk"].get("blocked") and read_only == [_me(status)]:
+            advice = f"{READ_ONLY} If the store was moved, let the service write there:"
+            yield Verdict("degraded", summary, advice, "sudo coeld service install")
+        yield Verdict("degraded", summary, READ_ONLY)
+    for damage in status["storage"]["damaged"]:
+        yield _damaged_file("degraded", damage)
+    for one in present(status):
+        if one["damaged_file"] and one["node"] != status["node"]["me"]:
+            summary = f"{one['damaged_file']} on {_name(one)} is damaged."
+            yield Verdict("degraded", summary, "Run `coeld doctor` there.")
+
+
+def _damaged_file(state: State, damage: Status) -> Verdict:
+    return Verdict(state, f"{damage['path']} on this device is damaged.", damage["advice"])
+
+
+def _me(status: Status) -> Status:
+    return next(one for one in present(status) if one["node"] == status["node"]["me"])
 
 
 def _missing_members(status: Status, now: float, state: State) -> Verdict | None:
@@ -257,6 +286,9 @@ def _own_failure(status: Status) -> Verdict | None:
     """Return a cause on this device that no other device can mend."""
     if error := status["agent"]["store_trouble"]:
         return Verdict("unavailable", "The model store cannot be read.", _sentence(error))
+    for damage in status["storage"]["damaged"]:
+        if damage["model"] == _model(status) and damage["path"].endswith(".json"):
+            return _damaged_file("unavailable", damage)
     if status["engine"]["failed"] and not status["weights"]["download"]:
         summary = f"{_model(status)} cannot be opened."
         error = status["engine"]["trouble"]
@@ -307,7 +339,7 @@ def _more_memory(status: Status) -> str:
     add = "add a device: run `coeld join CODE` there, with a CODE from:"
     if status["agent"]["budget_is_measured"]:
         return f"End other programs, choose a smaller model, or {add}"
-    me = next(one for one in present(status) if one["node"] == status["node"]["me"])
+    me = _me(status)
     return (
         f"coeld may use {me['memory_budget_bytes'] / 1e6:,.0f} MB here: raise memory.budget_mb in "
         f"agent.toml, choose a smaller model, or {add}"
@@ -337,14 +369,15 @@ def _load_failure(status: Status, state: State, error: str) -> Verdict:
 
 
 def _repair(status: Status) -> tuple[str, str]:
-    """Return the advice and the command for damaged files. `doctor --fix` deletes them, which helps
-    only if another device can supply them."""
+    """Return the advice and the command for damaged weights."""
     name, me = _model(status), status["node"]["me"]
     cause = "Some of the model's files are missing or damaged"
+    if paths := [one["path"] for one in status["storage"]["damaged"] if one["model"] == name]:
+        cause += f", such as {paths[0]}"
     if any(one["name"] == name and one["devices"] == [me] for one in status["models"]):
         advice = f"{cause}, and no running device has a copy. Repeat its installation:"
         return advice, _add_command(status, name)
-    return f"{cause}. Find them all, so that other devices replace them:", "coeld doctor --fix"
+    return f"{cause}, and are being fetched again. If this lasts, run:", "coeld doctor --fix"
 
 
 def _starting(status: Status, now: float) -> Verdict:

@@ -2,8 +2,8 @@
 
 `identity.json` holds the node id, generated once, and the incarnation, which is raised and flushed
 to disk before anything is published: a restarted device always outranks its earlier runs. If the
-file is damaged, the device gets a new id. The swarm then sees one device die and another arrive,
-which costs one re-plan and is better than refusing to start.
+file and its spare copy are damaged, the device gets a new id. The swarm then sees one device die
+and another arrive, which costs one re-plan and is better than refusing to start.
 
 A copy of the directory (a cloned SD card, a backup on a second machine) would duplicate the device.
 So the file also records its directory and machine, and a copy gets a new id. If the hardware has no
@@ -31,6 +31,7 @@ from coeld.errors import StartError
 from coeld.host.small_files import ROOT, number, text
 from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
+from coeld.store.folders import is_read_only
 
 VERSION: Final = 1
 """identity.json is written in this version."""
@@ -56,7 +57,7 @@ def locked(state_dir: Path) -> Iterator[None]:
     """Own the directory while the block runs; creates it. Raises StartError."""
     try:
         state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        lock = (state_dir / "lock").open("a")
+        lock = (state_dir / "lock").open("r" if is_read_only(state_dir) else "a")
     except OSError as exc:
         raise StartError(
             f"the state directory {state_dir} cannot be used: {exc.strerror}. Choose another one "
@@ -79,7 +80,7 @@ def next_identity(
     """Loads or creates the identity, raises its incarnation, and saves it.
 
     `certified` requires an id that a certificate can prove. `taken` says that another device uses
-    the last id. The caller holds `locked`. Raises StartError if the directory cannot be written.
+    the last id. The caller holds `locked`. Raises StartError if a writable disk refuses it.
     """
     path = state_dir / "identity.json"
     home = (str(state_dir.stat().st_ino), *hardware(root))
@@ -97,6 +98,8 @@ def next_identity(
     try:
         state_files.write(path, json.dumps(structs.asdict(identity)).encode())
     except OSError as exc:
+        if is_read_only(state_dir):  # gossip raises an incarnation that others have seen before
+            return identity
         raise StartError(
             f"cannot write {path}: {exc.strerror}. Without it this device could not tell its new "
             "life from its last one. Make room or choose another device.state_dir."

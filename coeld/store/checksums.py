@@ -69,7 +69,7 @@ def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool
     """Returns whether a file is unaltered. If `memory` is given, the file is read into those
     pieces, which add up to its size. Raises OSError."""
     with FileIO(path) as file:
-        kept, found = _kept(file.fileno()), 0
+        kept, found = kept_crc32(file.fileno()), 0
         if not memory:
             return (kept is not None and _crc32(file) == kept) or file_sha256(path) == sha256
         for piece in memory:
@@ -81,7 +81,7 @@ def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool
 
 def is_sound_copy(path: Path, content: memoryview, sha256: str) -> bool:
     """Returns whether `content`, which was read from the file, is unaltered."""
-    return crc32(content) == _kept(path) or pieces_sha256([content]) == sha256
+    return crc32(content) == kept_crc32(path) or pieces_sha256([content]) == sha256
 
 
 def pieces_sha256(pieces: Sequence[bytes | memoryview]) -> str:
@@ -91,7 +91,7 @@ def pieces_sha256(pieces: Sequence[bytes | memoryview]) -> str:
     return digest.hexdigest()
 
 
-def _kept(file: int | Path) -> int | None:
+def kept_crc32(file: int | Path) -> int | None:
     with suppress(OSError, ValueError):
         return int(os.getxattr(file, ATTRIBUTE))
     return None

@@ -1,22 +1,38 @@
 """Finds the files of an installed model, of either kind, that are missing or damaged."""
 
+from collections.abc import Sequence
+
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
+from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 
+AnyManifest = Manifest | EncoderManifest
 
-def installed(store: Store, name: str) -> Manifest | EncoderManifest | None:
+
+def shelf_of(store: Store, name: str) -> Store | Encoders:
+    """Returns the part of the store that has this model, if any has. Raises ModelError."""
+    return store if name in store.names() else Encoders(store)
+
+
+def installed(store: Store, name: str) -> AnyManifest | None:
     """Return the manifest of a chat or embedding model, if there is one. Raises ModelError."""
-    shelf = store if name in store.names() else Encoders(store)
+    shelf = shelf_of(store, name)
     return shelf.manifest(name) if name in shelf.names() else None
 
 
-def missing_files(store: Store, manifest: Manifest | EncoderManifest) -> int:
+def files_of(store: Store, manifest: AnyManifest) -> tuple[Store, Sequence[BlobRef]]:
+    """Returns a model's files, and the store in which they are blobs."""
+    if isinstance(manifest, EncoderManifest):
+        return Encoders(store).files(manifest.name), manifest.files()
+    return store, manifest.blobs()
+
+
+def missing_files(store: Store, manifest: AnyManifest) -> int:
     """Counts the missing files without reading any. A file is deleted as soon as it is found to be
     damaged."""
-    if isinstance(manifest, EncoderManifest):
-        return sum(not Encoders(store).path(manifest, ref).exists() for ref in manifest.files())
-    return sum(not store.has(ref) for ref in manifest.blobs())
+    files, refs = files_of(store, manifest)
+    return sum(not files.has(ref) for ref in refs)
 
 
 def needs_repair(store: Store, name: str) -> bool:
@@ -24,8 +40,7 @@ def needs_repair(store: Store, name: str) -> bool:
     ModelError, OSError."""
     if (manifest := installed(store, name)) is None:
         return False
-    if isinstance(manifest, EncoderManifest):
-        return bool(Encoders(store).remove_damaged(manifest))
-    bad = [ref for ref in manifest.blobs() if not store.read(ref)]
-    store.remove_damaged(bad)
+    files, refs = files_of(store, manifest)
+    bad = [ref for ref in refs if not files.read(ref)]
+    files.remove_damaged(bad)
     return bool(bad)

@@ -19,14 +19,15 @@ from typing import Final, Literal
 import msgspec
 
 from coeld.errors import BadChecksum, BadModelFile, BadRequest, ModelError, UnknownModel
+from coeld.ids import ModelHash
 from coeld.state_files import flush_directory
 from coeld.store.checksums import is_sound, keep_crc32
+from coeld.store.integrity import manifest_files
 from coeld.store.shape import BlobRef, Count, Record
 from coeld.store.store import NAME_PATTERN, Store, check_name
-from coeld.wire.demand import Replaced
+from coeld.wire.demand import Release, Replaced
 
 MANIFEST: Final = "manifest.json"
-MANIFEST_BYTES_MAX: Final = 1 << 20
 COPY_BYTES: Final = 1 << 20
 
 Pooling = Literal["mean", "cls", "max", "mean_sqrt_len_tokens", "lasttoken"]
@@ -78,6 +79,24 @@ class EncoderManifest(Record, frozen=True, kw_only=True):
         parts = self.graph.sha256, self.tokenizer.sha256, self.tokens_max, self.prompt
         return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()
 
+    @property
+    def release(self) -> Release:
+        return Release(self.version, ModelHash(self.hash))
+
+    def to_json(self) -> str:
+        fields = msgspec.to_builtins(self)
+        if not self.replaces:
+            del fields["replaces"]  # older releases refuse keys that they do not know
+        return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
+
+
+def parse_encoder_manifest(data: bytes) -> EncoderManifest:
+    """Raises BadModelFile."""
+    try:
+        return msgspec.json.decode(data, type=EncoderManifest)
+    except (msgspec.DecodeError, ValueError) as exc:
+        raise BadModelFile(f"it is damaged, or from a newer version of coeld ({exc}).") from exc
+
 
 class Encoders:
     """Manages the embedding models of a store. Reading needs no lock."""
@@ -93,24 +112,35 @@ class Encoders:
 
     def manifest(self, name: str) -> EncoderManifest:
         """Raises UnknownModel, BadModelFile, ModelError."""
-        path = self._folder(name) / MANIFEST
+        path = self.manifest_path(name)
         try:
-            with path.open("rb") as file:
-                manifest = msgspec.json.decode(file.read(MANIFEST_BYTES_MAX), type=EncoderManifest)
+            manifest = parse_encoder_manifest(manifest_files.read(path))
             if manifest.name != name:
-                raise ValueError(f"it is the manifest of {manifest.name!r}")
+                raise BadModelFile(f"it is the manifest of {manifest.name!r}.")
         except FileNotFoundError:
             raise self._unknown(name) from None
         except OSError as exc:
             raise ModelError(f"cannot read {path}: {exc.strerror}.") from exc
-        except (msgspec.DecodeError, ValueError) as exc:
-            raise BadModelFile(
-                f"{path} is damaged, or from a newer version of coeld ({exc}). {_repair(name)}"
-            ) from exc
+        except BadModelFile as exc:
+            raise BadModelFile(f"{path} cannot be used: {exc} {_repair(name)}") from exc
         return manifest
 
+    def manifest_path(self, name: str) -> Path:
+        return self._folder(name) / MANIFEST
+
     def installed_ns(self, name: str) -> int:
-        return (self._folder(name) / MANIFEST).stat().st_mtime_ns
+        return self.manifest_path(name).stat().st_mtime_ns
+
+    def files(self, name: str) -> Store:
+        """Returns a view of the store in which this model's files are the blobs."""
+        return Store(self._store.root, blobs=self._folder(name))
+
+    def find_file(self, sha256: str) -> Path | None:
+        return next(self._root.glob(f"*/{sha256}"), None)
+
+    def abandoned_folders(self) -> list[Path]:
+        """Returns the folders that an import or a transfer has left without a manifest."""
+        return [path for path in self._root.glob("*/") if not (path / MANIFEST).exists()]
 
     def path(self, manifest: EncoderManifest, ref: BlobRef) -> Path:
         return self._folder(manifest.name) / ref.sha256
@@ -154,19 +184,20 @@ class Encoders:
 
     def save(self, manifest: EncoderManifest) -> None:
         """Install a model whose files are staged, in place of one of that name. Raises OSError."""
-        folder = self._folder(manifest.name)
-        fields = msgspec.to_builtins(manifest)
-        if not manifest.replaces:
-            del fields["replaces"]  # older releases refuse keys that they do not know
-        written = self.stage([msgspec.json.format(msgspec.json.encode(fields), indent=1)])
-        folder.mkdir(parents=True, exist_ok=True)
+        self._folder(manifest.name).mkdir(parents=True, exist_ok=True)
         for ref in manifest.files():
             self._staged(ref).replace(self.path(manifest, ref))
+        self.save_manifest(manifest)
+
+    def save_manifest(self, manifest: EncoderManifest) -> None:
+        """Install a model whose files are in its folder, and delete those of other versions; the
+        caller holds the store's lock. Raises OSError."""
+        folder = self._folder(manifest.name)
+        folder.mkdir(parents=True, exist_ok=True)
         flush_directory(folder)
-        self._staged(written).replace(folder / MANIFEST)
-        flush_directory(folder)
-        current = {folder / MANIFEST, *(self.path(manifest, ref) for ref in manifest.files())}
-        for path in set(folder.iterdir()) - current:
+        manifest_files.write(folder / MANIFEST, manifest.to_json().encode())
+        current = {self.path(manifest, ref) for ref in manifest.files()}
+        for path in set(folder.iterdir()) - current - set(folder.glob(f"{MANIFEST}*")):
             path.unlink()
 
     def copy(self, manifest: EncoderManifest, name: str) -> None:

@@ -1,5 +1,6 @@
 """Performs file system operations on a store's folders."""
 
+import errno
 import os
 import shutil
 from collections.abc import Iterable
@@ -7,7 +8,6 @@ from pathlib import Path
 from stat import S_ISDIR
 
 from coeld.errors import ModelError
-from coeld.state_files import replacing as replacing
 
 
 def tree_bytes(path: Path) -> int:
@@ -24,6 +24,18 @@ def discard(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink()
+
+
+def is_read_only(folder: Path) -> bool:
+    """Returns whether a store or a state directory is on a read-only file system, without writing.
+    After an error, ext4 may refuse writes although it is still mounted for writing."""
+    try:
+        if os.statvfs(folder).f_flag & os.ST_RDONLY:
+            return True
+        os.close(os.open(f"{folder}/lock", os.O_WRONLY))
+    except OSError as exc:
+        return exc.errno in (errno.EROFS, errno.EIO)
+    return False
 
 
 def hand_over(root: Path) -> None:

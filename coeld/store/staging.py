@@ -94,11 +94,10 @@ class Staging(Store):
                 self.delete(blobs & self._store.unused_blobs(ignoring=self.partial))
         rmtree(self.partial)
 
-    def _write(self, path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> None:
-        if path.parent == self._blobs:
-            with disk_errors(self.root), (self.partial / BLOB_LIST).open("a") as file:
-                file.write(f"\n{path.name}")
-        super()._write(path, pieces, mode)
+    def _write(self, path: Path, pieces: Iterable[bytes | memoryview]) -> None:
+        with disk_errors(self.root), (self.partial / BLOB_LIST).open("a") as file:
+            file.write(f"\n{path.name}")
+        super()._write(path, pieces)
 
 
 @contextmanager

@@ -10,7 +10,7 @@
 
 Every file appears under its final name by one rename of a complete, flushed temporary file, and the
 blobs' folder is flushed before a manifest is written, so a crash or a power cut leaves at most
-rubbish in `partial/`, which the next change of the store clears away. Reading needs no lock. The
+temporary files, which the next change of the store clears away. Reading needs no lock. The
 agent uses this module too, so numpy is imported only by the one function that needs it.
 """
 
@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO
 from unicodedata import combining, normalize
 
+from coeld import state_files
 from coeld.errors import (
     BadChecksum,
     BadModelFile,
@@ -36,9 +37,9 @@ from coeld.errors import (
     UnknownModel,
 )
 from coeld.ids import ModelHash
-from coeld.state_files import flush_directory, replacing
 from coeld.store import folders
 from coeld.store.checksums import is_sound, keep_crc32, pieces_sha256
+from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef, TensorRef
 
@@ -52,8 +53,6 @@ ORDER: Final = "order"
 IMPORT_SUFFIX: Final = ".import"
 BLOB_LIST: Final = "blobs"
 """This file in an unfinished import's folder lists the blobs that the import has stored."""
-MANIFEST_BYTES_MAX: Final = 64 << 20
-"""This is several times the manifest of the largest known model."""
 
 
 def default_store() -> Path:
@@ -137,9 +136,9 @@ def size_text(count: int) -> str:
 class Store:
     """Manages the models of one device. Creating the object touches nothing on disk."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, blobs: Path | None = None) -> None:
         self.root = root
-        self._blobs = root / "blobs"
+        self._blobs = blobs or root / "blobs"
         self._models = root / "models"
         self.partial = root / "partial"
         self._locked = self._seen = False
@@ -181,14 +180,15 @@ class Store:
         return [*dict.fromkeys([*recorded, *sorted(times, key=times.__getitem__)])]
 
     def _recorded(self) -> list[str]:
-        with suppress(OSError):
-            return (self.root / ORDER).read_text("latin-1").split()
-        return []
+        return state_files.read_words(self.root / ORDER)
+
+    def manifest_path(self, name: str) -> Path:
+        return self._models / f"{check_name(name)}.json"
 
     def manifest(self, name: str) -> Manifest:
         """Returns the newest version. Raises UnknownModel, or BadModelFile when the manifest is
         damaged."""
-        return self._read(self._models / f"{check_name(name)}.json", name)
+        return self._read(self.manifest_path(name), name)
 
     def versions(self, name: str) -> list[Manifest]:
         """Returns all versions that are here, the newest last. Raises as `manifest` does."""
@@ -207,22 +207,19 @@ class Store:
 
     def _read(self, path: Path, name: str) -> Manifest:
         try:
-            with path.open("rb") as file:
-                data = file.read(MANIFEST_BYTES_MAX + 1)
-        except FileNotFoundError:
-            raise self._unknown(name) from None
-        self._seen = True
-        try:
-            if len(data) > MANIFEST_BYTES_MAX:
-                raise BadModelFile("it is too long.")
-            manifest = self._parse(path, data)
+            manifest = self._parse(path, manifest_files.read(path))
             if manifest.name != name:
                 raise BadModelFile(f"it is the manifest of {manifest.name!r}.")
+            if "@" in path.stem and not path.stem.endswith(manifest.hash):
+                raise BadModelFile("it is damaged (its hash has changed).")
+        except FileNotFoundError:
+            raise self._unknown(name) from None
         except BadModelFile as exc:
             raise BadModelFile(
                 f"{path} cannot be used: {exc} Remove the model and add it again: "
                 f"coeld model rm {name}"
             ) from exc
+        self._seen = True
         return manifest
 
     def _parse(self, path: Path, data: bytes) -> Manifest:
@@ -237,14 +234,14 @@ class Store:
         """Returns a stamp that changes when a version is added or removed, or () without the
         model."""
         try:
-            stat = (self._models / f"{check_name(name)}.json").stat()
+            stat = self.manifest_path(name).stat()
             return stat.st_ino, stat.st_mtime_ns, self._models.stat().st_mtime_ns
         except FileNotFoundError:
             return ()
 
     def installed_ns(self, name: str) -> int:
         """Returns when the newest version of an installed model was saved."""
-        return (self._models / f"{check_name(name)}.json").stat().st_mtime_ns
+        return self.manifest_path(name).stat().st_mtime_ns
 
     def _unknown(self, name: str) -> UnknownModel:
         return UnknownModel(
@@ -347,7 +344,7 @@ class Store:
                     f"another coeld process is adding or removing a model in {self.root}. "
                     "Wait for it to finish, then run the command again."
                 ) from None
-            for path in self.partial.glob("*.tmp"):
+            for path in *self.partial.glob("*.tmp"), *self._models.glob("*.tmp"):
                 folders.discard(path)
             self._locked = True
             try:
@@ -369,7 +366,7 @@ class Store:
         with suppress(ModelError, OSError):
             names = list(dict.fromkeys([*self.in_order(), *more]))
             if names != self._recorded():
-                self._write(self.root / ORDER, [f"{name}\n".encode() for name in names], 0o644)
+                state_files.write(self.root / ORDER, "\n".join(names).encode(), 0o644)
 
     def _lock_file(self) -> TextIO:
         try:
@@ -399,30 +396,29 @@ class Store:
         damaged. Raises DiskFull."""
         ref = BlobRef(pieces_sha256(pieces), sum(map(len, pieces)), tensors or {})
         if not self.read(ref):
-            self._write(self.blob_path(ref), pieces, 0o444)
+            self._write(self.blob_path(ref), pieces)
         return ref
 
     def save(self, manifest: Manifest) -> None:
         """Make the model exist, when it can be opened with the blobs that are here. What it
         replaces stays, as an older version. Raises DiskFull; BadModelFile when what it replaces is
         damaged."""
-        path = self._models / f"{check_name(manifest.name)}.json"
-        with self.lock():
-            flush_directory(self._blobs)
+        path = self.manifest_path(manifest.name)
+        with self.lock(), disk_errors(self.root):
+            state_files.flush_directory(self._blobs)
             self.record_order(manifest.name)
             if path.exists() and (before := self.manifest(manifest.name)).hash != manifest.hash:
                 assert before.release < manifest.release, "an older one would replace a newer one"
                 kept = self._models / f"{manifest.name}@{before.hash}.json"
-                self._write(kept, [before.to_json().encode()], 0o644)
-            self._write(path, [manifest.to_json().encode()], 0o644)
-            flush_directory(self._models)
+                manifest_files.write(kept, before.to_json().encode())
+            manifest_files.write(path, manifest.to_json().encode())
 
     def remove(self, name: str) -> None:
         """Remove a model, and the blobs that no other model uses. Raises UnknownModel.
 
         Unfinished imports stay: a model is often removed to make room for one.
         """
-        path = self._models / f"{check_name(name)}.json"
+        path = self.manifest_path(name)
         if not path.exists():
             raise self._unknown(name)
         with self.lock():
@@ -444,8 +440,7 @@ class Store:
     def _forget(self, manifests: Iterable[Path], blobs: Set[str]) -> None:
         """Remove these manifests, and of the blobs those that no other names. Raises ModelError."""
         for path in manifests:
-            path.unlink(missing_ok=True)
-        flush_directory(self._models)
+            manifest_files.remove(path)
         try:
             unused = self.unused_blobs()
         except BadModelFile as exc:
@@ -492,9 +487,9 @@ class Store:
             for name in names:
                 (self._blobs / name).unlink(missing_ok=True)
 
-    def _write(self, path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> None:
-        with disk_errors(self.partial), replacing(path, self.partial) as file:
+    def _write(self, path: Path, pieces: Iterable[bytes | memoryview]) -> None:
+        with disk_errors(self.partial), state_files.replacing(path, self.partial) as file:
             file.writelines(pieces)
             file.flush()
             keep_crc32(Path(file.name))
-            os.fchmod(file.fileno(), mode)
+            os.fchmod(file.fileno(), 0o444)

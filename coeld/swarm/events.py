@@ -150,6 +150,23 @@ class Drained(SlotEvent, frozen=True):
     """No request of this device is under way, and none begins (see Admit)."""
 
 
+class StorageChecked(Event, frozen=True):
+    """This device's disk was checked. The fields are those of its record."""
+
+    read_only: bool = False
+    damaged_file: str = ""
+
+
+class WeightsChecked(SlotEvent, frozen=True):
+    """All damaged weights were deleted from the disk, and another device can supply them."""
+
+
+class VersionReplaced(SlotEvent, frozen=True):
+    """This version has replaced a manifest that could not be trusted."""
+
+    model: ModelHash
+
+
 class StoreListed(ModelEvent, frozen=True):
     """This device's store holds these models; `default` is "" if it has no default model."""
 

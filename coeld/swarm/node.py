@@ -29,6 +29,7 @@ from coeld.swarm.events import (
     NeighbourLost,
     ResourcesSampled,
     SlotEvent,
+    StorageChecked,
     Tick,
 )
 from coeld.swarm.node_status import describe
@@ -241,6 +242,8 @@ class Node:
                 self.perception.advertise(moved)
             case NameClaimed(claim):
                 self.perception.advertise(updated(me, name_claim=claim))
+            case StorageChecked(read_only, path):
+                self.perception.advertise(updated(me, read_only=read_only, damaged_file=path))
             case CallFailed(node):
                 self.perception.membership.suspect(node, now)
             case ResourcesSampled(resources):

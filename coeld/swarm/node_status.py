@@ -17,7 +17,7 @@ from coeld.wire.records import DeviceRecord, Rates, Status, Versions
 
 _MEMORY = "memory_budget_bytes", "spare_bytes", "cache_bytes"
 _MEASURED = *_MEMORY, "cpu_load_percent", "celsius", "kernel_mb_per_s", "row_mb_per_s", "cut_us"
-_DISK = "disk_mb_per_s", "disk_free_bytes", "offload_bytes"
+_DISK = "disk_mb_per_s", "disk_free_bytes", "offload_bytes", "read_only", "damaged_file"
 SHOWN_FIELDS = "name", "data_port", *_MEASURED, "sparing", "stays_wide", "probed", *_DISK
 """These fields of a device's record are shown unchanged."""
 NO_ROUTES: dict[str, Any] = {
@@ -57,6 +57,15 @@ def describe(slot: Slot) -> dict[str, Any]:
             "ignored_bids": state.auction.ignored if state else 0,
         },
     }
+
+
+def token_time(slot: Slot, measured_us: int) -> dict[str, Any] | None:
+    """Compare a lone request's measured time per token with the prediction for its route."""
+    if (predicted_us := predicted_token_us(slot)) is None:
+        return None
+    found = {"predicted_us": predicted_us, "measured_us": measured_us or None}
+    off = predicted_us / measured_us - 1 if measured_us else None
+    return found | {"error_percent": None if off is None else round(100 * off, 1)}
 
 
 def predicted_token_us(slot: Slot) -> int | None:

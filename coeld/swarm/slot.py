@@ -13,6 +13,7 @@ from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.events import (
     Drained,
     Effect,
+    EndRequests,
     EngineStarted,
     LoadFailed,
     LoadProgress,
@@ -27,6 +28,8 @@ from coeld.swarm.events import (
     SwapRoutes,
     TableChecked,
     Used,
+    VersionReplaced,
+    WeightsChecked,
 )
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.problems import lost_table, lost_weights, problems
@@ -310,6 +313,12 @@ class Slot:
                 wait_s = self.placement.holdings.failed(lots, why, now)
                 text = f"{len(lots)} experts could not be loaded ({why})"
                 self._out.append(Report(f"{text}: next attempt in {wait_s:.0f} s"))
+            case WeightsChecked() if self.placement:
+                self.placement.holdings.forget_failures()
+            case VersionReplaced(model) if self.name and self.record.hash != model:
+                why = f"This device's copy of {self.name} was damaged, and is repaired. Ask again."
+                self.close()
+                self._out += EndRequests(why), OpenVersion(self.name, model)
             case ReleaseFound(demand, progress):
                 self.rollout.found(demand, progress)
                 self._advertise_versions()

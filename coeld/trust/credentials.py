@@ -5,13 +5,17 @@ it, for the key pair that its id is made of. All TCP between devices is TLS 1.3 
 show one that this authority has signed: no other is trusted, nothing older is spoken, and a new key
 is a new authority. Certificates are good for ever, since small computers start in 1970.
 
-`swarm.pem` holds it all for the engine (coeld.engine.distributed.tls). What a connection is for
+Python's `ssl` and the engine (coeld.engine.distributed.tls) load them from a file, which is kept in
+memory so that a device with a read-only disk can start and change its key. What a connection is for
 is agreed on within the handshake (ALPN).
 """
 
+import contextlib
 import datetime
 import os
 import ssl
+import tempfile
+import weakref
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +24,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from coeld import state_files
 from coeld.host.state_dir import Identity, node_of
 from coeld.ids import NodeId
 from coeld.trust.ciphers import prefer_fast_cipher
@@ -28,6 +31,7 @@ from coeld.trust.sealing import Sealer
 from coeld.trust.swarm_key import SwarmKey
 
 FILE: Final = "swarm.pem"
+"""Earlier releases kept the credentials in this file of the state directory."""
 MQTT, HTTP, PATH = "coeld-mqtt", "coeld-http", "coeld-path"
 """These ALPN names say what a connection is for."""
 _ALWAYS: Final = (
@@ -41,13 +45,17 @@ class Credentials:
 
     def __init__(self, state_dir: Path, identity: Identity, key: SwarmKey) -> None:
         """Raises OSError when they cannot be written."""
-        self.path, self._identity = state_dir / FILE, identity
+        with contextlib.suppress(OSError):
+            (state_dir / FILE).unlink()
+        file = _anonymous_file()
+        weakref.finalize(self, os.close, file)
+        self.path, self._identity = Path("/proc/self/fd").resolve() / str(file), identity
         self.use(key)
 
     def use(self, key: SwarmKey) -> None:
         """Derive the certificates and contexts from `key`. Raises OSError."""
         authority, pem = _issue(self._identity, key.derive("authority"))
-        state_files.write(self.path, pem)
+        self.path.write_bytes(pem)
         self.key, self.sealer = key, Sealer(key)
         self.server = _context(ssl.PROTOCOL_TLS_SERVER, authority, pem, MQTT, HTTP, PATH)
         self.mqtt = _context(ssl.PROTOCOL_TLS_CLIENT, authority, pem, MQTT)
@@ -79,7 +87,7 @@ def _context(protocol: int, authority: str, pem: bytes, *purposes: str) -> ssl.S
     context.check_hostname = False  # a device is known by its certificate, whatever its address
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=authority)
-    with os.fdopen(os.memfd_create(FILE), "wb", buffering=0) as file:  # `ssl` needs a path
+    with os.fdopen(_anonymous_file(), "wb", buffering=0) as file:  # `ssl` needs a path
         file.write(pem)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     prefer_fast_cipher(context)
@@ -88,6 +96,13 @@ def _context(protocol: int, authority: str, pem: bytes, *purposes: str) -> ssl.S
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # nobody resumes: each connection proves itself
     return context
+
+
+def _anonymous_file() -> int:
+    if hasattr(os, "memfd_create"):  # Pythons that were built for an old glibc lack it
+        return os.memfd_create(FILE)
+    with tempfile.TemporaryFile(dir="/dev/shm") as file:
+        return os.dup(file.fileno())
 
 
 def device_of(certificate: bytes) -> NodeId:

@@ -67,6 +67,7 @@ ADDRESSES_MAX: Final = 16
 """A device advertises at most so many addresses."""
 TABLE_PARTS_MAX: Final = 4096
 """An n-gram table has at most so many parts."""
+PATH_CHARS_MAX: Final = 256
 RTT_US_MAX: Final = 60_000_000
 MB_PER_S_MAX: Final = 1_000_000
 CUT_US_MAX: Final = 10**7
@@ -314,6 +315,11 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     coeld_version: Name = ""
     name_claim: NameClaim = NO_CLAIM
 
+    # What is wrong with its disk.
+    read_only: bool = False
+    damaged_file: Annotated[str, Meta(max_length=PATH_CHARS_MAX)] = ""
+    """This is the path of a file that it cannot repair."""
+
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
         speeds = self.kernel_mb_per_s, self.row_mb_per_s, self.cut_us, self.gpu, self.cores
@@ -457,6 +463,7 @@ def _check(message: Message) -> None:
 
 def _check_record(record: DeviceRecord) -> None:
     _require(record.name.isprintable(), "a name is not printable")
+    _require(record.damaged_file.isprintable(), "a path is not printable")
     _require(all(a.node < b.node for a, b in pairwise(record.links)), "links are not ascending")
     _require(0 <= record.cores.percent <= 100, "a share of cores above all")
     _require(all(link.rtt_us <= link.rtt_p99_us for link in record.links), "a percentile too low")

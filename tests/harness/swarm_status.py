@@ -15,6 +15,7 @@ def member(number: int, **fields: Any) -> dict[str, Any]:
         "node": f"{number:016x}", "name": f"raspberry-pi-in-the-attic-{number}", "status": "alive",
         "serving": 120, "narrow": 0, "memory_budget_bytes": 200, "cpu_load_percent": 100,
         "celsius": 61, "engine": True, "sparing": False, "failing": False, "opening": False,
+        "read_only": False, "damaged_file": "",
     }  # fmt: skip
     return usual | fields
 
@@ -51,6 +52,7 @@ def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[
             },
             "battery": None, "disk": {"free_bytes": 10**10, "read_mb_per_s": 0}, "gpus": [],
         },
+        "storage": {"read_only": "", "damaged": []},
         "weights": {
             "fetching": "", "download": None, "error": "", "fetched_bytes": 0, "sent_bytes": 0,
         },

@@ -12,7 +12,7 @@ from coeld.agent.weights.disk_budget import DiskBudget
 from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.ids import ModelHash
-from coeld.store.manifest import Manifest
+from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 from coeld.wire.records import Release
@@ -90,7 +90,7 @@ class Downloader:
 
     async def manifest(self, model: ModelHash) -> Manifest:
         """Fetch the manifest of that version. Raises FetchFailed."""
-        return await fetch_manifest(model, self._peers_with(model), self._name)
+        return await fetch_manifest(model, self._peers_with(model), self._name, parse_manifest)
 
     async def fetch(
         self,

@@ -20,7 +20,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -32,10 +32,12 @@ from coeld.agent.http_client import HttpConnection, HttpPeer, request
 from coeld.agent.weights.rate import Rate
 from coeld.errors import BadModelFile, DiskFull, FetchFailed, ModelError, UnknownModel
 from coeld.ids import ModelHash
+from coeld.state_files import FILE_BYTES_MAX
 from coeld.store.checksums import ChecksumWriter
-from coeld.store.manifest import Manifest, parse_manifest
+from coeld.store.damage import AnyManifest
+from coeld.store.encoders import Encoders
 from coeld.store.shape import BlobRef
-from coeld.store.store import MANIFEST_BYTES_MAX, Store, disk_errors
+from coeld.store.store import Store, disk_errors
 
 PIECE_BYTES: Final = 64 << 10
 """This much is sent at once under a rate limit: 0.5 ms of a gigabit, 2 ms of fast Wi-Fi."""
@@ -53,6 +55,7 @@ PAUSE_S: Final = 0.1
 """The pause between rounds doubles with every failure."""
 NAME: Final = re.compile(r"[0-9a-f]{64}")
 RANGE: Final = re.compile(r"bytes=(\d{1,15})-")
+M = TypeVar("M", bound=AnyManifest)
 
 
 class BlobServer:
@@ -74,6 +77,9 @@ class BlobServer:
 
     def _read_manifest(self, wanted: ModelHash, preferred: str) -> Response:
         """Prefer the name that was asked for, since one model may be installed under several."""
+        with contextlib.suppress(ModelError):
+            if (encoder := Encoders(self._store).manifest(preferred)).hash == wanted:
+                return Response(encoder.to_json(), media_type="application/json")
         for name in sorted(self._store.names(), key=lambda name: name != preferred):
             with contextlib.suppress(BadModelFile, UnknownModel):
                 manifest = self._store.version(name, wanted)
@@ -86,6 +92,8 @@ class BlobServer:
             return PlainTextResponse("not the name of a blob", 404)
         path = self._store.blob_path(BlobRef(name, 0, {}))
         try:
+            if not path.exists():
+                path = Encoders(self._store).find_file(name) or path
             size = path.stat().st_size
         except OSError:
             return PlainTextResponse("no such blob here", 404)
@@ -123,13 +131,15 @@ class _BlobResponse(StreamingResponse):
         await self.stream_response(send)
 
 
-async def fetch_manifest(model: str, holders: Sequence[HttpPeer], name: str = "") -> Manifest:
+async def fetch_manifest(
+    model: str, holders: Sequence[HttpPeer], name: str, parse: Callable[[bytes], M]
+) -> M:
     """Return the manifest with that hash from the first holder that has it. Raises FetchFailed."""
     reasons = []
     for holder in holders:
         try:
-            text = await request(holder, f"/manifests/{model}?name={name}", MANIFEST_BYTES_MAX)
-            manifest = await asyncio.to_thread(parse_manifest, text)
+            text = await request(holder, f"/manifests/{model}?name={name}", FILE_BYTES_MAX)
+            manifest = await asyncio.to_thread(parse, text)
             if manifest.hash == model:
                 return manifest
             reasons.append(f"{holder}: it sent another model")

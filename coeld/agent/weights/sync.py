@@ -122,6 +122,10 @@ class ModelSync:
         """Return why the blobs that open the model could not be fetched, or an empty text."""
         return self._error_of(_SyncJob.FIND_MODEL)
 
+    @property
+    def is_upgrading(self) -> bool:
+        return self._upgrader.target is not None
+
     def status(self) -> dict[str, Any]:
         manifest = self._index.manifest
         target = self._upgrader.target
@@ -153,6 +157,16 @@ class ModelSync:
     def forget(self) -> None:
         """Drop the load orders, because the engine has gone."""
         self._orders.clear()
+
+    def discard_if_removed(self) -> None:
+        """Delete what was fetched for a model after its removal from this store. Call this in a
+        thread, once the model is closed."""
+        store, manifest = Store(self._store.root), self._index.manifest
+        with contextlib.suppress(ModelError, OSError):  # a later scrub deletes them
+            blobs = {ref.sha256 for ref in manifest.blobs()} if manifest else set()
+            if blobs and not store.changed(self._name) and blobs & store.unused_blobs():
+                with store.lock():
+                    store.delete(blobs & store.unused_blobs())
 
     async def run(
         self, model: Callable[[], ModelDemand | None], fetched: Callable[[], object] = lambda: None
@@ -265,6 +279,8 @@ class ModelSync:
     async def _copy(self, model: ModelDemand) -> bool:
         """Fetch more of the open model: first this device's share, so that fetching overlaps with
         loading, then its standby, the n-gram table, and what only one other device serves."""
+        if not self._store.changed(model.name):  # it was removed here, and is open elsewhere
+            return False
         manifest = self._index.use(model)
         lots_of = self._index.lots
         blobs = manifest.blobs()

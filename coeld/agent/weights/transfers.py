@@ -14,6 +14,7 @@ from coeld.agent.weights.sync import ModelSync
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.swarm.node import Node
+from coeld.swarm.update.conflicts import is_accepted
 from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord, Release
 
@@ -51,8 +52,12 @@ class Transfers:
 
     def holders(self, model: Installed) -> list[HttpPeer]:
         """Return the other devices that have this version, in the same order everywhere."""
-        found = self._peers(sorted(self._node.holders(model.name)))
+        found = self._peers(model.name, sorted(self._node.holders(model.name)))
         return [peer for release, peer in found if release == model.release]
+
+    def room_bytes(self) -> int:
+        """Return the disk space that is available for optional copies. Raises OSError."""
+        return self.syncs[0].budget.room_bytes()
 
     def status(self, slot: int) -> dict[str, Any]:
         return self.syncs[slot].status() | {
@@ -71,13 +76,23 @@ class Transfers:
         while True:
             replaced.clear()
             if client.name:
-                work = self.syncs[client.index].run(lambda: client.model, client.open_if_there)
+                sync = self.syncs[client.index]
+                work = sync.run(lambda: client.model, client.open_if_there)
                 await run_until(replaced.wait(), work)
+                await asyncio.to_thread(sync.discard_if_removed)
             await replaced.wait()
 
-    def _peers(self, found: list[tuple[Release, NodeId]]) -> list[tuple[Release, HttpPeer]]:
+    def _peers(
+        self, name: str, found: list[tuple[Release, NodeId]]
+    ) -> list[tuple[Release, HttpPeer]]:
+        """Leave out the versions of a model that the swarm has not accepted."""
         records = {record.origin: record for record in self._node.perception.present()}
-        return [(release, self._peer(records[node])) for release, node in found]
+        served = self._node.residency.models.get(name)
+        return [
+            (release, self._peer(records[node]))
+            for release, node in found
+            if served and is_accepted(release, served, records[node].installed)
+        ]
 
     def _new_sync(self, client: ModelClient) -> ModelSync:
         return ModelSync(
@@ -86,8 +101,8 @@ class Transfers:
             self.incoming,
             self._device.disk_mb * 1_000_000,
             self._device.disk_free_mb * 1_000_000,
-            lambda name: self._peers(self._node.holders(name)),
-            lambda name: self._peers(self._node.releases(name)),
+            lambda name: self._peers(name, self._node.holders(name)),
+            lambda name: self._peers(name, self._node.releases(name)),
             lambda: self._node.slots[client.index].wanted_on_disk(),
             client.load,
             client.emit,

@@ -55,7 +55,7 @@ def _wire() -> Any:
 
 
 class TlsTrust:
-    """Holds the credentials of `swarm.pem`. It is thread-safe."""
+    """Holds the credentials that the agent has issued. It is thread-safe."""
 
     def __init__(self, path: str) -> None:
         """Raises StartError."""

@@ -157,6 +157,11 @@ class Holdings:
             self._failing_until = now + min(FAILING_S_MAX, FAILING_S * self._failures)
         return self._retry_at - now
 
+    def forget_failures(self) -> None:
+        """Retry at once, because the cause of the failures is gone."""
+        self._failures = 0
+        self._retry_at = self._failing_until = -NEVER
+
     def plan(self, wish: Wish, now: float, may_load: bool = True) -> list[Effect]:
         """Return the next drops and loads. The engine performs them in order."""
         if now >= self._retry_at:

@@ -30,6 +30,7 @@ from coeld.swarm.events import (
     StoreListed,
     UnloadRequested,
 )
+from coeld.swarm.update.conflicts import served_models
 from coeld.swarm.update.deletions import is_deleted
 from coeld.wire.copying import updated
 from coeld.wire.demand import (
@@ -264,7 +265,7 @@ class Residency:
         closing = {name for device, name, _ in pending if device == me}
         self._reinstalled = closing.intersection(model.name for model in theirs)
         listed = [*self._listed(), *(model for model in theirs if model.name not in closing)]
-        return {model.name: model for model in sorted(listed, key=lambda model: model.release)}
+        return served_models(listed)
 
     def _listed(self) -> list[Installed]:
         assert self.store is not None

@@ -11,24 +11,28 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 import coeld
 from coeld.agent.checks import WAIT, Check, checks, is_alone, machine
-from coeld.agent.verdict import FIRST_MODEL
+from coeld.agent.verdict import FIRST_MODEL, READ_ONLY
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.child import without_secrets
 from coeld.host.daemon_client import get_json, post_json
-from coeld.host.places import places
+from coeld.host.places import SERVICE_SOCKET, places
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
 from coeld.settings.config import Config, load
 from coeld.settings.network import is_loopback
+from coeld.store.encoders import Encoders
+from coeld.store.folders import is_read_only
+from coeld.store.integrity.scrub import FileCheck, readable_models, remove_leftovers, scrub_weights
 from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import Store, size_text
+from coeld.store.store import SERVICE_STATE, Store, size_text
 from coeld.trust import ciphers, swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.host_tuning import suggestions
@@ -44,6 +48,8 @@ ALLOW_LOCKING: Final = (
     'run `echo "$USER - memlock unlimited" | sudo tee /etc/security/limits.d/coeld.conf` and log '
     "in again. A container needs --ulimit memlock=-1."
 )
+IN_TRANSFER_S: Final = 600.0
+"""An unused file that is younger than this may belong to a running transfer."""
 PYTHONS: Final = ((3, 11), (3, 14))
 
 
@@ -98,11 +104,14 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
             yield _accept_links(socket)
         status = get_json(socket, "/status", STATUS_S)
     except CoeldError as exc:
+        of_service = socket == SERVICE_SOCKET and not config.device.state_dir
+        yield from _state(SERVICE_STATE if of_service else places(config).state_dir, arguments.fix)
         yield from _model(store, arguments.fix, _first_model(config, store))
         yield from conflict_checks(store, None)
         yield from _machine(config, store)
         yield Check("daemon", "does not answer", str(exc))
         return
+    yield from _state(Path(status["agent"]["state_dir"]), fix=False)  # the daemon repairs these
     if status["engine"]["model"] or not status["weights"]["fetching"]:
         yield from _model(Store(Path(status["agent"]["store_dir"])), arguments.fix)
     yield from conflict_checks(Store(Path(status["agent"]["store_dir"])), status)
@@ -167,34 +176,56 @@ def _first_model(config: Config, store: Store) -> str:
     return f"Join a swarm that has one (`coeld join CODE`), or install one: {command}"
 
 
+def _state(folder: Path, fix: bool) -> Iterator[Check]:
+    check = FileCheck(fix)
+    check.state(folder)
+    yield from _small_files(check)
+
+
+def _small_files(check: FileCheck) -> Iterator[Check]:
+    for repaired in check.repaired:
+        yield Check("file", f"{repaired} was damaged, and is repaired")
+    for path, advice, model in check.damaged:
+        name, found = ("model", "damaged") if model else ("file", f"{path} is damaged")
+        yield Check(name, found, advice)
+
+
 def _model(store: Store, fix: bool, if_empty: str = "") -> Iterator[Check]:
     """`if_empty` is the advice for an empty store; a running daemon's verdict has its own."""
     try:
-        read_only = store.root.exists() and os.statvfs(store.root).f_flag & os.ST_RDONLY
+        read_only = store.root.exists() and is_read_only(store.root)
     except PermissionError:
         advice = "Nothing was mended: sudo coeld doctor --fix" if fix else ""
         yield Check("model", f"`sudo coeld doctor` looks into {store.root}, too", advice)
         return
     if read_only:
-        advice = "Linux does that to a card or disk that fails: copy what you need, and replace it."
-        yield Check("disk", f"{store.root} is read-only", advice)
+        yield Check("disk", f"{store.root} is read-only", READ_ONLY)
+    check = FileCheck(fix)
     try:
-        models = store.models()
-        refs = {ref.sha256: ref for model in models for ref in model.blobs() if store.has(ref)}
-        damaged = [ref for ref in refs.values() if not store.read(ref)] if fix else []
-        store.remove_damaged(damaged)
-    except CoeldError as exc:
+        check.store(store)
+        yield from _small_files(check)
+        if not any(damage.model for damage in check.damaged):
+            store.models()  # a manifest may be intact, and still come from a newer version
+        names = sorted({model.name for model in readable_models(store)})
+        count, damaged = scrub_weights(store) if fix else (0, {})
+    except (CoeldError, OSError) as exc:
         yield Check("model", "damaged", str(exc))
         return
     yield from _unfinished(store, fix)
-    if not models:
-        if if_empty:
-            yield Check("model", f"none in {store.root}", if_empty)
-        return
-    yield Check("model", ", ".join(sorted({model.name for model in models})))
     if fix:
-        advice = f"{store.damage_message(damaged)}" if damaged else ""
-        yield Check("files", f"{len(refs)} were read, {len(damaged)} were damaged", advice)
+        with suppress(CoeldError, OSError):  # a busy or damaged store is reported above
+            if freed_bytes := remove_leftovers(store, IN_TRANSFER_S):
+                yield Check("unused files", f"{size_text(freed_bytes)} removed")
+    if names:
+        yield Check("model", ", ".join(names))
+    elif if_empty and not check.damaged:
+        yield Check("model", f"none in {store.root}", if_empty)
+    if names and fix:
+        refs = [*{ref.sha256: ref for each in damaged.values() for ref in each}.values()]
+        first = next(iter(damaged), "")
+        files = Encoders(store).files(first) if first in Encoders(store).names() else store
+        advice = files.damage_message(refs) if refs else ""
+        yield Check("files", f"{count} were read, {len(refs)} were damaged", advice)
 
 
 def _unfinished(store: Store, fix: bool) -> Iterator[Check]:

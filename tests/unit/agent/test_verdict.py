@@ -148,6 +148,21 @@ SITUATIONS = {
         "degraded: Some weights cannot be loaded on kitchen.",
         "",
     ),
+    "read-only card": (
+        {"node.members": [KITCHEN | {"read_only": True}, ATTIC, GARAGE]},
+        "degraded: The card or disk of kitchen is read-only.",
+        "",
+    ),
+    "file lost here": (
+        {"storage.damaged": [{"path": "/state/keys.json", "advice": "Delete it.", "model": ""}]},
+        "degraded: /state/keys.json on this device is damaged.",
+        "",
+    ),
+    "file lost elsewhere": (
+        {"node.members": [KITCHEN | {"damaged_file": "/state/keys.json"}, ATTIC, GARAGE]},
+        "degraded: /state/keys.json on kitchen is damaged.",
+        "",
+    ),
     "one copy of the table": ({"node.table_at_risk": "64 MB"}, "degraded: The disks are too", ""),
     "no copy of the table": ({"node.lost_weights": "No device"}, "unavailable: Some weights", ""),
     "too little memory": (SHORT, "unavailable: The devices have too little", "coeld invite"),

@@ -302,5 +302,5 @@ def test_a_manifest_is_parsed_again_only_when_its_content_changes(tmp_path, tiny
     store, path = Store(tmp_path), tmp_path / "models/tiny.json"
     store.save(tiny)
     assert store.manifest("tiny") is store.manifest("tiny")
-    path.write_text(path.read_text().replace('"licence": "', '"licence": "new '))
+    path.write_text(tiny.to_json().replace('"licence": "', '"licence": "new '))
     assert store.manifest("tiny").licence == f"new {tiny.licence}"

@@ -73,6 +73,7 @@ def test_removing_a_model_removes_all_of_its_versions(two_versions) -> None:
 
 
 def test_an_older_manifest_that_is_damaged_is_as_good_as_gone(two_versions) -> None:
-    (damaged,) = (two_versions.root / "models").glob("tiny@*")
+    damaged, spare = sorted((two_versions.root / "models").glob("tiny@*"))
+    spare.unlink()
     damaged.write_text("{}")
     assert [manifest.version for manifest in two_versions.versions("tiny")] == [2]

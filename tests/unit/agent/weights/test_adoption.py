@@ -102,3 +102,14 @@ def test_conflicts_are_known_from_the_model_lists_before_and_after_the_renaming(
     assert conflicts([served, replace(mine, name="m-11111111")]) == {"m-11111111": "m"}
     assert conflicts([mine, Installed("m", Release(2, high), replaces=(low,))]) == {}
     assert NAME_PATTERN.fullmatch(kept_name("m" * 64, low))
+
+
+@pytest.mark.parametrize("version", [1, 3])
+def test_an_unconfirmed_model_with_weights_of_its_own_yields_and_is_kept(
+    store, theirs, version
+) -> None:
+    mine = replace(install(store.root), version=version)
+    store.manifest_path("tiny").write_text(mine.to_json() + "\n\n")
+    adopt(store, theirs)
+    assert [manifest.hash for manifest in store.models()] == [theirs.hash, mine.hash]
+    store.verify(mine.blobs())

@@ -18,7 +18,7 @@ from coeld.agent.weights.exchange import BlobServer, fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.errors import FetchFailed
 from coeld.store.checksums import file_sha256
-from coeld.store.manifest import Manifest
+from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 from tests.fakes.bus import eventually
@@ -87,7 +87,7 @@ def complete(store: Store, model: Manifest) -> bool:
 def test_a_whole_model_comes_from_two_holders(tiny_store, tiny, empty) -> None:
     async def main() -> list[int]:
         async with holding(tiny_store) as (a, first), holding(tiny_store) as (b, second):
-            manifest = await fetch_manifest(tiny.hash, [a, b])
+            manifest = await fetch_manifest(tiny.hash, [a, b], "", parse_manifest)
             await fetch(empty, manifest.blobs(), [a, b], NO_LIMIT)
             empty.save(manifest)
             return [first.rate.taken_bytes, second.rate.taken_bytes]
@@ -222,7 +222,9 @@ def test_a_bad_holder_beside_a_good_one_does_no_harm(how, tiny_store, tiny, empt
 
     async def main() -> None:
         async with misbehaving(how) as bad, holding(tiny_store) as (good, _server):
-            assert (await fetch_manifest(tiny.hash, [bad, good])).hash == tiny.hash
+            assert (
+                await fetch_manifest(tiny.hash, [bad, good], "", parse_manifest)
+            ).hash == tiny.hash
             await fetch(empty, tiny.blobs(), [bad, good], NO_LIMIT)
 
     asyncio.run(main())
@@ -238,7 +240,7 @@ def test_a_bad_holder_alone_gives_a_typed_error_and_nothing_wrong(how, tiny, emp
     async def main() -> None:
         async with misbehaving(how) as bad:
             with pytest.raises(FetchFailed, match="no device sent"):
-                await fetch_manifest(tiny.hash, [bad])
+                await fetch_manifest(tiny.hash, [bad], "", parse_manifest)
             with pytest.raises(FetchFailed, match=r"could not be fetched \("):
                 await fetch(empty, wanted, [bad], NO_LIMIT)
 
@@ -250,7 +252,7 @@ def test_a_bad_holder_alone_gives_a_typed_error_and_nothing_wrong(how, tiny, emp
 def test_a_host_that_no_name_service_would_take_is_passed_over(host, tiny_store, tiny) -> None:
     async def main() -> None:
         async with holding(tiny_store) as (holder, _server):
-            found = await fetch_manifest(tiny.hash, [HttpPeer(host, 9), holder])
+            found = await fetch_manifest(tiny.hash, [HttpPeer(host, 9), holder], "", parse_manifest)
             assert found.hash == tiny.hash
 
     asyncio.run(main())
@@ -265,11 +267,11 @@ def test_strangers_who_say_nothing_do_not_keep_others_out(tiny_store, tiny, monk
             opened = [await asyncio.open_connection(holder.host, holder.port) for _ in range(3)]
             opened[0][1].write(b"GET / HT")
             with pytest.raises(FetchFailed, match="503"):
-                await fetch_manifest(tiny.hash, [holder])
+                await fetch_manifest(tiny.hash, [holder], "", parse_manifest)
             for reader, writer in opened:
                 assert await asyncio.wait_for(reader.read(), 5) == b""
                 writer.close()
-            assert (await fetch_manifest(tiny.hash, [holder])).hash == tiny.hash
+            assert (await fetch_manifest(tiny.hash, [holder], "", parse_manifest)).hash == tiny.hash
 
     asyncio.run(main())
 
@@ -353,7 +355,7 @@ def test_a_rate_is_kept_by_all_transfers_together() -> None:
 def test_json_of_the_manifest_is_what_the_store_has(tiny_store, tiny) -> None:
     async def main() -> Manifest:
         async with holding(tiny_store) as (holder, _server):
-            return await fetch_manifest(tiny.hash, [holder])
+            return await fetch_manifest(tiny.hash, [holder], "", parse_manifest)
 
     assert json.loads(asyncio.run(main()).to_json()) == json.loads(tiny.to_json())
 

@@ -109,12 +109,13 @@ def test_the_handover_socket_ignores_other_processes() -> None:
 
 def test_peers_are_refused_until_a_new_key_can_be_loaded(served, tmp_path: Path) -> None:
     who, _, door = served
-    (pem,) = tmp_path.glob("*/swarm.pem")
-    away = pem.rename(tmp_path / "away")
+    pem = Path(who.trust._path)
+    content = pem.read_bytes()
+    pem.write_bytes(b"")
     door.renewed()
     with pytest.raises(PeerError):
         answers(tmp_path, who, door)
-    away.rename(pem)
+    pem.write_bytes(content)
     assert answers(tmp_path, who, door)
 
 

@@ -1,0 +1,1 @@
+"""Keeps this device's state files and models intact while the daemon runs."""

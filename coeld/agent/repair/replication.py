@@ -1,0 +1,184 @@
+"""Fetches from other devices what no open chat model asks for (coeld.agent.weights.sync).
+
+That is a copy of every embedding model and reranker, so that they survive any device; manifests
+that are damaged or overruled here; and the damaged weights of models that are closed.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from coeld.agent.library import Library
+from coeld.agent.model_client import ModelClient
+from coeld.agent.tasks import aligned_delay_s
+from coeld.agent.weights.adoption import adopt, confirm
+from coeld.agent.weights.exchange import fetch, fetch_manifest
+from coeld.agent.weights.transfers import Transfers
+from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError, Starting
+from coeld.store.damage import AnyManifest, files_of
+from coeld.store.encoders import Encoders, parse_encoder_manifest
+from coeld.store.folders import is_read_only
+from coeld.store.integrity.scrub import Damage
+from coeld.store.manifest import parse_manifest
+from coeld.store.shape import BlobRef
+from coeld.store.store import Store, size_text
+from coeld.swarm.events import VersionReplaced, WeightsChecked
+from coeld.swarm.node import Node
+from coeld.swarm.update.conflicts import ManifestStanding, loses_name, standing
+from coeld.wire.demand import Installed, Release
+
+POLL_S: Final = 1.0
+RETRY_S: Final = 10.0
+
+log = logging.getLogger(__name__)
+
+
+class Replication:
+    """Works while `run` runs."""
+
+    def __init__(
+        self, library: Library, node: Node, transfers: Transfers, slots: Sequence[ModelClient]
+    ) -> None:
+        self._library, self._node, self._transfers, self._slots = library, node, transfers, slots
+        self._started_s = time.monotonic()
+        self.damaged_manifests: set[str] = set()
+        self._missing: dict[str, tuple[Release, list[BlobRef]]] = {}
+        """Lists, by model, the files that were deleted as damaged and have not come back."""
+        self._retry_at_s: dict[str, float] = {}
+        """Has an entry for each model whose last step failed."""
+
+    def require_trusted(self, name: str) -> None:
+        """Raises Starting if this device's manifest of a model may be a damaged one."""
+        if self._standing(name) in (ManifestStanding.DISPUTED, ManifestStanding.OVERRULED):
+            raise Starting(
+                f"this device's manifest of {name} differs from another device's, and may be "
+                "damaged. Ask again in a few seconds, or ask another device."
+            )
+
+    def _standing(self, name: str) -> ManifestStanding:
+        """Returns how the swarm judges this device's manifest of a model."""
+        own, served = self._own(name), self._node.residency.models.get(name)
+        if not (own and served and own.unconfirmed):
+            return ManifestStanding.UNCHALLENGED
+        records = self._node.perception.present()[1:]
+        others = [model for record in records for model in record.installed if model.name == name]
+        return standing(own, served, others, time.monotonic() - self._started_s)
+
+    def can_fetch(self, name: str) -> bool:
+        """Returns whether another device has the model, and the last attempt has not failed."""
+        served = self._node.residency.models.get(name)
+        return bool(served and self._transfers.holders(served)) and name not in self._retry_at_s
+
+    def lost_files(self) -> list[Damage]:
+        """Returns one file of each model that lacks some which cannot be fetched."""
+        found = []
+        for name, (_release, refs) in self._missing.items():
+            if (own := self._own(name)) and not self.can_fetch(name):
+                advice = f"Switch on a device that has {name}, or repeat its `coeld model add`."
+                found.append(Damage(str(self._files(own).blob_path(refs[0])), advice, name))
+        return found
+
+    def has_unlisted_files(self) -> bool:
+        """Returns whether a slot uses or fetches a version that has no manifest here."""
+        unlisted = any(slot.name and not self._own(slot.name) for slot in self._slots)
+        return unlisted or any(sync.is_upgrading for sync in self._transfers.syncs)
+
+    def scrubbed(self, damaged: Mapping[str, list[BlobRef]]) -> None:
+        """Takes the result of a scrub. Loads that failed before it may now succeed."""
+        self._note_missing(damaged)
+        for slot in self._slots:
+            if self.can_fetch(slot.name) and not is_read_only(self._library.root):
+                slot.emit(WeightsChecked())
+
+    async def find_incomplete_encoders(self) -> None:
+        """Notes the files of embedding models that are gone: the engine deletes damaged ones."""
+        await self._library.scan()
+        encoders = Encoders(self._store())
+        for name in encoders.names():
+            with contextlib.suppress(ModelError):
+                self._note_missing({name: [*encoders.manifest(name).files()]})
+
+    async def run(self) -> None:
+        """Works until cancelled."""
+        while True:
+            self._note_missing({})
+            for name, served in self._node.residency.models.items():
+                if time.monotonic() < self._retry_at_s.get(name, 0):
+                    continue
+                try:
+                    await self._step(served)
+                    self._retry_at_s.pop(name, None)
+                except (CoeldError, OSError) as exc:
+                    self._retry_at_s[name] = time.monotonic() + RETRY_S
+                    self._library.warn_once(f"this device's copy of {name} is not up to date", exc)
+            await asyncio.sleep(aligned_delay_s(POLL_S))
+
+    async def _step(self, served: Installed) -> None:
+        name, own, judged = served.name, self._own(served.name), self._standing(served.name)
+        is_outdated = not own or (own.release < served.release and not loses_name(own, served))
+        is_damaged = name in self.damaged_manifests or judged is ManifestStanding.OVERRULED
+        if own and judged is ManifestStanding.CONFIRMED:
+            await asyncio.to_thread(confirm, self._store(), name, own.release)
+            await self._library.scan()
+        elif is_damaged or (served.dimensions and is_outdated and self._library.has_scanned):
+            await self._install(served)
+        elif own and name in self._missing and name not in self._node.residency.residents:
+            await self._fetch(own, self._missing[name][1])
+            log.info("the damaged files of %s were fetched again", name)
+
+    async def _install(self, served: Installed) -> None:
+        """Installs the swarm's version of a model. A chat model's weights follow when it opens."""
+        name, holders = served.name, self._transfers.holders(served)
+        if not holders:
+            return
+        parse: Callable[[bytes], AnyManifest]
+        parse = parse_encoder_manifest if served.dimensions else parse_manifest
+        manifest = await fetch_manifest(served.release.model, holders, name, parse)
+        if (manifest.name, manifest.release) != (name, served.release):
+            raise FetchFailed(f"what other devices list as {name} is another model")
+        if served.dimensions:
+            await self._fetch(served, files_of(self._store(), manifest)[1])
+        current = self._node.residency.models.get(name)
+        if current is None or current.release != served.release:  # removed or updated meanwhile
+            return
+        await asyncio.to_thread(adopt, self._store(), manifest)
+        self.damaged_manifests.discard(name)
+        log.info("%s was fetched from the swarm", name)
+        for slot in self._slots:
+            if slot.name == name and not served.dimensions:
+                slot.emit(VersionReplaced(served.release.model))
+        await self._library.scan()
+
+    async def _fetch(self, model: Installed, refs: Sequence[BlobRef]) -> None:
+        files = self._files(model)
+        size = sum(ref.bytes for ref in refs if not files.has(ref))
+        if size and not self._own(model.name) and size > self._transfers.room_bytes():
+            raise DiskFull(
+                f"{size_text(size)} do not fit within device.disk_mb and device.disk_free_mb."
+            )
+        await fetch(files, refs, self._transfers.holders(model), self._transfers.incoming)
+        self._note_missing({})
+
+    def _note_missing(self, more: Mapping[str, list[BlobRef]]) -> None:
+        """Adds files to `_missing`, and drops those that are here or are no longer needed."""
+        for name in {*self._missing, *more}:
+            release, refs = self._missing.pop(name, (None, []))
+            if own := self._own(name):
+                known = refs if release == own.release else []
+                distinct = {ref.sha256: ref for ref in (*known, *more.get(name, ()))}
+                with contextlib.suppress(OSError):  # the library reports an unreadable store
+                    if left := [ref for ref in distinct.values() if not self._files(own).has(ref)]:
+                        self._missing[name] = own.release, left
+
+    def _own(self, name: str) -> Installed | None:
+        return next((model for model in self._library.listed.models if model.name == name), None)
+
+    def _files(self, model: Installed) -> Store:
+        return Encoders(self._store()).files(model.name) if model.dimensions else self._store()
+
+    def _store(self) -> Store:
+        """Returns a new object each time, because a store caches the manifests that it parses."""
+        return Store(self._library.root)

@@ -1,0 +1,155 @@
+"""Repairs this device's files while the daemon runs, and reports what it cannot repair.
+
+State files and manifests are checked at the start and whenever they change. A *scrub* reads all
+weights: slowly, once a week, and at full speed after any damage was seen, since a failing card
+rarely damages one file alone. What has no spare copy comes from other devices (`replication.py`).
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from coeld.agent.repair.replication import Replication
+from coeld.agent.tasks import aligned_delay_s, wait_at_most
+from coeld.agent.verdict import DAMAGED
+from coeld.errors import ModelError
+from coeld.host.places import Places
+from coeld.store.folders import is_read_only
+from coeld.store.integrity.scrub import Damage, FileCheck, remove_leftovers, scrub_weights
+from coeld.store.store import Store, size_text
+from coeld.swarm.events import Event, StorageChecked
+from coeld.wire.records import PATH_CHARS_MAX
+
+POLL_S: Final = 2.0
+RETRY_S: Final = 60.0
+"""A repair that a busy store or an I/O error has put off is tried again after this long."""
+SCRUB_GAP_S: Final = 600.0
+"""The first routine scrub begins this long after the start. No two scrubs are closer than this."""
+SCRUB_S: Final = 7 * 24 * 3600.0
+SCRUB_BYTES_PER_S: Final = 10e6
+"""A routine scrub leaves most of a memory card's bandwidth to requests."""
+LEFTOVER_S: Final = 24 * 3600.0
+"""Unused files stay this long, because a transfer or a copy of a store may still need them."""
+
+log = logging.getLogger(__name__)
+
+
+class SelfRepair:
+    """Works while `run` runs."""
+
+    def __init__(
+        self, where: Places, replication: Replication, emit: Callable[[Event], None]
+    ) -> None:
+        self._state_dir, self._store_dir = where.state_dir, where.store_dir
+        self._replication, self._emit = replication, emit
+        self._damaged: list[Damage] = []
+        self._read_only = ""
+        """This folder is on a read-only disk."""
+        self._reported = StorageChecked()
+        self._damage_seen = asyncio.Event()
+        self._last_load_error = ""
+
+    def status(self) -> dict[str, Any]:
+        damaged = [each._asdict() for each in self._unrepaired()]
+        return {"read_only": self._read_only, "damaged": damaged}
+
+    def load_failed(self, error: str) -> None:
+        """Starts a scrub if the engine has met damage that it had not met before."""
+        if DAMAGED in error and error != self._last_load_error:
+            self._last_load_error = error
+            self._damage_seen.set()
+
+    async def run(self) -> None:
+        """Works until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._replication.run(), name="replication")
+            group.create_task(self._scrub_regularly(), name="scrub")
+            await self._watch()
+
+    async def _watch(self) -> None:
+        checked, retry_at_s = None, float("inf")
+        while True:
+            folders = self._state_dir, self._store_dir
+            self._read_only = str(next(filter(is_read_only, folders), ""))
+            if (stamps := self._stamps()) != checked or time.monotonic() >= retry_at_s:
+                checked, is_complete = stamps, await self._check_small_files()
+                retry_at_s = float("inf") if is_complete else time.monotonic() + RETRY_S
+            self._report()
+            await asyncio.sleep(aligned_delay_s(POLL_S))
+
+    def _stamps(self) -> dict[str, int]:
+        """Returns the times of change of state files, manifests and embedding models' folders."""
+        store, found = self._store_dir, {}
+        for folder in self._state_dir, store, f"{store}/models", f"{store}/encoders":
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                for entry in entries:
+                    if entry.is_file() or str(folder).endswith("/encoders"):
+                        found[entry.path] = entry.stat().st_mtime_ns
+        return found
+
+    async def _check_small_files(self) -> bool:
+        """Returns whether all possible repairs were made."""
+        check = FileCheck(fix=True)
+        check.state(self._state_dir)  # not in a thread, because the event loop writes these files
+        with contextlib.suppress(ModelError, OSError):  # the library reports an unreadable store
+            await asyncio.to_thread(check.store, Store(self._store_dir))
+            await self._replication.find_incomplete_encoders()
+        if check.repaired or {*check.damaged} - {*self._damaged}:
+            self._damage_seen.set()
+        self._damaged = check.damaged
+        self._replication.damaged_manifests = {each.model for each in check.damaged if each.model}
+        return check.is_complete
+
+    def _unrepaired(self) -> list[Damage]:
+        manifests = self._replication.damaged_manifests
+        small = [
+            each
+            for each in self._damaged
+            if not each.model
+            or (each.model in manifests and not self._replication.can_fetch(each.model))
+        ]
+        return small + self._replication.lost_files()
+
+    def _report(self) -> None:
+        path = next((each.path for each in self._unrepaired()), "")
+        printable = "".join(filter(str.isprintable, path))[-PATH_CHARS_MAX:]
+        if (report := StorageChecked(bool(self._read_only), printable)) != self._reported:
+            self._reported = report
+            self._emit(report)
+
+    async def _scrub_regularly(self) -> None:
+        wait_s = SCRUB_GAP_S
+        while True:
+            await wait_at_most(self._damage_seen, wait_s)
+            try:
+                await self._scrub()
+            except (ModelError, OSError) as exc:
+                log.warning("the store's files could not all be checked: %s", exc)
+            self._damage_seen.clear()
+            await asyncio.sleep(SCRUB_GAP_S)
+            wait_s = SCRUB_S
+
+    async def _scrub(self) -> None:
+        store, cancelled = Store(self._store_dir), threading.Event()
+
+        def pace(size_bytes: int) -> None:
+            if cancelled.wait(0 if self._damage_seen.is_set() else size_bytes / SCRUB_BYTES_PER_S):
+                raise InterruptedError
+
+        try:
+            count, damaged = await asyncio.to_thread(scrub_weights, store, pace)
+        finally:
+            cancelled.set()
+        if count:
+            log.info("checked %d weight files: %d damaged", count, sum(map(len, damaged.values())))
+        self._replication.scrubbed(damaged)
+        await self._check_small_files()  # a card's own damage changes no file time
+        if not (self._read_only or self._damaged or self._replication.has_unlisted_files()):
+            freed_bytes = await asyncio.to_thread(remove_leftovers, store, LEFTOVER_S)
+            if freed_bytes:
+                log.info("deleted %s that no model uses", size_text(freed_bytes))
