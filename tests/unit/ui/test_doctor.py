@@ -26,7 +26,8 @@ WELL = {
     "bus": {"links": [], "older": []},
     "node": {
         "routes": {"covered": 24, "total": 24, "missing_bytes": 0},
-        "members": [{"status": "alive"}],
+        "me": "a1",
+        "members": [{"node": "a1", "name": "attic", "status": "alive"}],
     },
 }
 
