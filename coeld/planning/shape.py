@@ -227,7 +227,6 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             context_max=self.context_max,
             slices=slices if self.experts > 1 else 1,
             stripes=stripes,
-            saved_input_bytes=activation_bytes(h, block),
             state_bytes=sum(map(state_bytes, mixers)),
             expert_sizes=by_layer if self.dense_layers else (),
         )

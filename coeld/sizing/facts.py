@@ -207,8 +207,6 @@ class ModelDemand:
     """This many lots form one routed expert, and are chosen together (coeld.store.shape)."""
     stripes: int = 1
     """A lot consists of parts of this many different experts (coeld.store.slices)."""
-    saved_input_bytes: int = 0
-    """Every rank of a tensor-parallel group keeps this much for each token and layer."""
     state_bytes: int = 0
     """One sequence keeps this much in all recurrent layers."""
     streams: int = 1

@@ -230,7 +230,7 @@ class Manifest(Record, frozen=True, dict=True):
 
     @cached_property
     def saved_input_bytes(self) -> int:
-        """Returns the size of one token's input to one layer's attention."""
+        """Returns the size of one token's input to one layer's mixer."""
         forms = (
             activation_form(ref, *trunk_matrices(self.shape, ref.tiled, layer)[0])
             for layer, ref in enumerate(self.trunk)
@@ -325,7 +325,6 @@ class Manifest(Record, frozen=True, dict=True):
             shards=self.shards,
             slices=self.shape.slices,
             stripes=self.shape.stripes,
-            saved_input_bytes=self.saved_input_bytes,
             state_bytes=self.state_bytes,
             caches=self.caches,
             vocab=self.shape.vocab,

@@ -169,7 +169,6 @@ def test_a_plan_of_the_file_type_has_the_sizes_of_the_import(sources, tmp_path, 
         "attention_bytes",
         "shards",
         "stripes",
-        "saved_input_bytes",
     ]:
         assert getattr(planned, name) == getattr(stored, name), name
     assert installed_bytes(open_local(sources[kind]), Precision()) > manifest.weights_bytes

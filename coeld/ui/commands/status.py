@@ -50,7 +50,18 @@ def _print_details(status: dict[str, Any]) -> None:
 
     print("\n".join(verdict_lines(status)))
     console = Console(highlight=False, markup=False)
-    about_swarm = headline, token, devices, models, takeover, request_rates, links, older, newer
+    about_swarm = (
+        headline,
+        token,
+        devices,
+        models,
+        protection,
+        takeover,
+        request_rates,
+        links,
+        older,
+        newer,
+    )
     for part in (*about_swarm, remarks):
         if shown := part(status):
             console.print(shown)
@@ -147,6 +158,17 @@ def models(status: dict[str, Any]) -> "Table | None":
         counts = str(model["running"]), str(model["waiting"])
         table.add_row(name, model["kind"], model["state"], *counts)
     return table
+
+
+def protection(status: dict[str, Any]) -> str:
+    """Describes how much of the last conversation the loss of a device would compute again."""
+    if not (found := (status["engine"].get("stats") or {}).get("protection")):
+        return ""
+    tokens, protected, took_s = found["tokens"], found["protected_tokens"], found["recompute_s"]
+    return (
+        f"last conversation: {protected:,} of {tokens:,} tokens are protected; if a device fails, "
+        f"{tokens - protected:,} are computed again{f' in about {took_s:.1f} s' if took_s else ''}"
+    )
 
 
 def takeover(status: dict[str, Any]) -> str:

@@ -21,6 +21,16 @@ class PeerCalls(Struct, frozen=True):
     rtt_us_p50: float | int | None
 
 
+class Protection(Struct, frozen=True):
+    """Describes the copies of the last conversation that this device was asked."""
+
+    tokens: int
+    protected_tokens: int
+    """This many would not be computed again, whichever single device were lost."""
+    recompute_s: float | None
+    """The others take this long at the pace of the last prompt; None if that is not known."""
+
+
 class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     # Totals over all slots
     rss_bytes: int
@@ -37,9 +47,14 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     """The data port has refused this many connections."""
     idle_s: float | None
     """The last forward pass ended this long ago; None if there was none."""
+    kv_copy_bytes: int = 0
+    """This part of `kv_bytes` holds copies of other devices' pages."""
+    copying: bool = False
+    """Some of this device's pages have yet to be copied to others."""
 
     # The model in the slot that GetStats names, if one is open
     kv_limit_bytes: int = 0
+    protection: Protection | None = None
     lots: int = 0
     peers: dict[NodeId, PeerCalls] = {}
     avoided: dict[NodeId, str] = {}

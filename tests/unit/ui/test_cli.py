@@ -20,6 +20,7 @@ from coeld.ui.commands.status import (
     links,
     newer,
     older,
+    protection,
     request_rates,
     takeover,
     this_device,
@@ -193,6 +194,15 @@ def test_shares_of_many_layers_are_said_in_short_and_how_long_a_lost_one_is_read
     assert takeover(status) == ""
     status["node"]["members"][1]["takeover_s"] = 7.66
     assert takeover(status) == "if a device fails, loading its standby takes: raspberry-1 7.7 s"
+
+
+def test_status_says_how_many_tokens_are_protected() -> None:
+    assert protection({"engine": {"stats": None}}) == ""
+    found = {"tokens": 16_040, "protected_tokens": 16_000, "recompute_s": 1.24}
+    assert protection({"engine": {"stats": {"protection": found}}}) == (
+        "last conversation: 16,000 of 16,040 tokens are protected; if a device fails, "
+        "40 are computed again in about 1.2 s"
+    )
 
 
 def test_the_headline_says_how_many_experts_are_narrow() -> None:

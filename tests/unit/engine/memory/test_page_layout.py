@@ -47,7 +47,7 @@ def manifest_of(name: str) -> SimpleNamespace:
         caches=demand.caches,
         shards=demand.shards,
         layer_shards=[cache.shards for cache in demand.caches],
-        saved_input_bytes=demand.saved_input_bytes,
+        saved_input_bytes=demand.hidden * 5 // 4,
         ngram_token_bytes=0,
         state_bytes=demand.state_bytes,
         kv_bits=16,
