@@ -406,7 +406,8 @@ class Agent:
                 while True:
                     await asyncio.sleep(GOODBYE_S)
                     stats = await self._engine.stats()
-                    needed = self._node.still_needed() or (stats and stats.guest_kv_bytes)
+                    serving = stats and (stats.guest_kv_bytes or stats.copying)
+                    needed = self._node.still_needed() or serving
                     if not needed and (self._stop.is_set() or not (stats and stats.requests)):
                         return
 

@@ -50,19 +50,8 @@ def _print_details(status: dict[str, Any]) -> None:
 
     print("\n".join(verdict_lines(status)))
     console = Console(highlight=False, markup=False)
-    about_swarm = (
-        headline,
-        token,
-        devices,
-        models,
-        protection,
-        takeover,
-        request_rates,
-        links,
-        older,
-        newer,
-    )
-    for part in (*about_swarm, remarks):
+    about_swarm = headline, token, devices, models, protection, takeover, request_rates, links
+    for part in (*about_swarm, older, newer, remarks):
         if shown := part(status):
             console.print(shown)
     console.print(f"coeld {status['versions']['coeld']}")
