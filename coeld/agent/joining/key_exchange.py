@@ -119,7 +119,7 @@ class KeyExchange:
     def _send(self, transport: asyncio.WriteTransport, node: NodeId) -> None:
         if transport.is_closing():  # uvloop would raise RuntimeError
             raise ConnectionError("it closed the connection")
-        self._key()
+        self._check_session()
         replica = self._state.replica
         message = structs.replace(message_for(replica.table, node), saved=replica.is_saved)
         transport.write(msgspec.json.encode(message) + b"\n")
@@ -133,10 +133,13 @@ class KeyExchange:
         state.accept(after_message(state.replica.table, self._key(), new_key(), node, message))
         return message
 
-    def _key(self) -> str:
+    def _check_session(self) -> None:
         """Raises ConnectionError once this device has left the session's swarm."""
         if self._state.session is not self._session:
             raise ConnectionError("this device has left the swarm")
+
+    def _key(self) -> str:
+        self._check_session()
         return self._session.credentials.key.key
 
     def _tls(self, protocol: int) -> ssl.SSLContext:

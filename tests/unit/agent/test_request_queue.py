@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from coeld.agent import request_queue
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.models import Models
+from coeld.agent.replica import Replica
 from coeld.agent.request_queue import RequestQueue
 from coeld.errors import Updating
 from coeld.settings.config import Config
@@ -39,7 +40,7 @@ class Device:
         self.client = self.engine.slots[0]
         transfers = SimpleNamespace(syncs=[SimpleNamespace(fetching=False, open_error="")])
         parts = self.engine, self.node, transfers
-        self.models = Models(*parts, Config(), emit)
+        self.models = Models(*parts, Config(), Replica(store.root), emit)
         self.queue = RequestQueue(self.models, *parts, 60, emit, lambda: False)
         emit(events.ResourcesSampled(dataclasses.replace(BIG, memory_budget_bytes=10**9)))
 
