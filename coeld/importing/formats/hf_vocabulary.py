@@ -82,13 +82,14 @@ def unused_settings(folder: Folder) -> Iterator[str]:
         yield "the template in chat_template.json"
     if own.get("add_eos_token"):
         yield "add_eos_token in tokenizer_config.json"
-    special = folder.json_if_any("special_tokens_map.json")
-    for key in special.keys() & {"bos_token", "eos_token"}:
-        if _text(special[key]) != _text(own.get(key)):
-            yield f"{key} in special_tokens_map.json"
-    added = {*folder.json_if_any("added_tokens.json")}
     if isinstance(decoder := own.get("added_tokens_decoder"), dict):
-        added |= {str(_text(token)) for token in decoder.values()}
+        added = {str(_text(token)) for token in decoder.values()}
+    else:  # only then does transformers read the two older files
+        added = {*folder.json_if_any("added_tokens.json")}
+        special = folder.json_if_any("special_tokens_map.json")
+        for key in special.keys() & {"bos_token", "eos_token"}:
+            if _text(special[key]) != _text(own.get(key)):
+                yield f"{key} in special_tokens_map.json"
     if added:
         known = _holder(folder, "tokenizer.json").json_if_any("tokenizer.json").get("added_tokens")
         for token in added - {_text(token) for token in known or ()}:
