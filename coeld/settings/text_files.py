@@ -45,7 +45,8 @@ def encoding_of(data: bytes) -> str:
     even, odd = head[::2].count(0), head[1::2].count(0)
     if abs(odd - even) > len(head) / 3:
         return "utf-16-le" if odd > even else "utf-16-be"
-    if even or odd:
+    controls = sum(byte < 0x20 for byte in head)
+    if 0 in head and controls > len(head) / 4:  # a log may have a stray NUL
         raise ValueError(
             "it has NUL bytes, so it is binary, or UTF-16 without a byte-order mark; "
             "save it as UTF-8 text"

@@ -58,3 +58,8 @@ def test_empty_input_gets_a_warning(pipe, capsys):
     pipe(b"")
     assert read_question(["Summarize"]) == "Summarize"
     assert "standard input is empty" in capsys.readouterr().err
+
+
+def test_a_stray_nul_does_not_make_a_text_binary(pipe):
+    pipe(f"{TEXT}\0".encode())
+    assert read_question([]).startswith(TEXT)
