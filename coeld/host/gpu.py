@@ -1,19 +1,26 @@
 """Finds the GPUs of this machine, and reads their load and their dedicated memory.
 
-NVIDIA's are read through NVML (`pip install coeld[nvidia]`). A Jetson has no NVML before JetPack 7,
-so its driver's files are read: `load` in thousandths and, below devfreq, clocks in hertz. Its GPU
-shares the machine's memory. Others are found by their render nodes. Sources: docs.nvidia.com, NVML
-API reference, and the Jetson Linux developer guide, clock frequency and power management.
+NVIDIA's are read through NVML. A Jetson's NVML reports little but a name, so its driver's files are
+read too: `load` in thousandths and, below devfreq, clocks in hertz. Its GPU shares the machine's
+memory. Others are found by their render nodes. Sources: docs.nvidia.com, NVML API reference, and
+the Jetson Linux developer guide, clock frequency and power management.
 """
 
 import contextlib
 import importlib
-from dataclasses import dataclass
+import importlib.util
+import os
+import shlex
+import shutil
+import sys
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from coeld.host.small_files import ROOT, exists, matching, number, text
 
+PACKAGES: Final = "onnxruntime-ep-webgpu>=0.4,<1", "onnxruntime>=1.32"
+"""These make up the extra `gpu`."""
 GPUS_MAX: Final = 16
 """At most this many GPUs are listed, which is more than any home machine has."""
 JETSON_LOADS: Final = (
@@ -57,7 +64,9 @@ class GpuSensor:
 
     def read(self) -> list[Gpu]:
         found = [self._nvidia(handle) for handle in self._handles]
-        return found or _jetson(self._root) or _render_nodes(self._root)
+        if jetson := _jetson(self._root):
+            return [_completed(jetson, found[0]), *found[1:]] if found else [jetson]
+        return found or _render_nodes(self._root)
 
     def _nvidia(self, handle: Any) -> Gpu:
         nvml = self._nvml
@@ -81,8 +90,26 @@ class GpuSensor:
         )
 
 
+def install_command() -> str:
+    """Return a shell command that installs the WebGPU provider for this installation."""
+    has_pip = importlib.util.find_spec("pip") is not None
+    is_own = sys.prefix != sys.base_prefix and os.access(sys.prefix, os.W_OK)
+    if "STATE_DIRECTORY" in os.environ or not is_own or not (has_pip or shutil.which("uv")):
+        return "sudo coeld service install --gpu auto"
+    if has_pip:
+        return shlex.join([sys.executable, "-m", "pip", "install", *PACKAGES])
+    return shlex.join(["uv", "pip", "install", "--python", sys.executable, *PACKAGES])
+
+
+def _completed(jetson: Gpu, nvml: Gpu) -> Gpu:
+    """Fill in what a Jetson's files lack, except for memory: it has none of its own."""
+    return replace(
+        jetson, celsius=jetson.celsius or nvml.celsius, clock_mhz=jetson.clock_mhz or nvml.clock_mhz
+    )
+
+
 def _import_nvml(root: Path) -> Any:
-    """Imports pynvml if it is installed and a driver is loaded. Elsewhere it would waste memory."""
+    """Imports pynvml if a driver is loaded. Elsewhere it would waste memory."""
     if (root / "proc/driver/nvidia/version").exists():
         with contextlib.suppress(ImportError):
             return importlib.import_module("pynvml")
@@ -100,15 +127,15 @@ def _render_nodes(root: Path) -> list[Gpu]:
     return found
 
 
-def _jetson(root: Path) -> list[Gpu]:
+def _jetson(root: Path) -> Gpu | None:
     model = text(f"{root}/proc/device-tree/model")
     load = next((path for name in JETSON_LOADS if exists(path := f"{root}/{name}")), None)
     if load is None or not model:
-        return []
+        return None
     clocks = [clock for name in JETSON_CLOCKS for clock in matching(root, f"{DEVFREQ}/{name}")]
     hertz = number(f"{clocks[0]}/cur_freq") if clocks else 0
     zones = matching(root, "sys/class/thermal/thermal_zone*")
     heat = [number(f"{zone}/temp", -1) for zone in zones if "gpu" in text(f"{zone}/type").lower()]
     celsius = round(heat[0] / 1000) if heat and heat[0] > 0 else None
     percent = min(100, number(load) // 10)
-    return [Gpu(model, percent, celsius=celsius, clock_mhz=hertz // 1_000_000 or None)]
+    return Gpu(model, percent, celsius=celsius, clock_mhz=hertz // 1_000_000 or None)

@@ -23,6 +23,7 @@ from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.child import without_secrets
 from coeld.host.daemon_client import get_json, post_json
+from coeld.host.gpu import install_command
 from coeld.host.places import SERVICE_SOCKET, places
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
@@ -254,8 +255,8 @@ def _suggest_gpu(config: Config, sensors: dict[str, Any]) -> Iterator[Check]:
     if sensors["gpus"] and config.engine.gpu == "off":
         yield Check(
             "suggestion",
-            "the GPU may read prompts faster, though answers then differ slightly: pip install "
-            "'coeld[gpu]', and set engine.gpu = \"auto\"",
+            "the GPU may read prompts faster, though answers then differ slightly: "
+            f'set engine.gpu = "auto", and run: {install_command()}',
         )
 
 

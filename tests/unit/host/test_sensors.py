@@ -6,7 +6,9 @@ shows); docs.nvidia.com (Jetson Linux developer guide, NVML API reference).
 """
 
 import os
+import subprocess
 import time
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,7 +22,7 @@ from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
 from coeld.host.clock import HeatSensor, allowed_mhz, strained
 from coeld.host.disk import read_mb_per_s
-from coeld.host.gpu import Gpu, GpuSensor
+from coeld.host.gpu import PACKAGES, Gpu, GpuSensor, install_command
 from coeld.host.heap import resident_bytes
 from coeld.host.memory import anonymous_bytes, read_memory
 from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
@@ -355,6 +357,17 @@ def test_a_jetson_is_read_from_its_drivers_files(tmp_path: Path) -> None:
     )
     (gpu,) = GpuSensor(tmp_path).read()
     assert gpu == Gpu("NVIDIA Jetson Orin Nano Developer Kit", 62, None, None, 47, 624)
+    assert GpuSensor(tmp_path, FakeNvml()).read()[0] == gpu  # NVML must not blank these
+
+
+def test_the_printed_pip_line_works_when_pasted(monkeypatch) -> None:
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    assert [*PACKAGES] == project["optional-dependencies"]["gpu"]
+    subprocess.run(
+        ["/bin/sh", "-c", f"{install_command()} --no-index --dry-run"], env={}, check=True
+    )
+    monkeypatch.setenv("STATE_DIRECTORY", "/var/lib/coeld")
+    assert install_command() == "sudo coeld service install --gpu auto"
 
 
 # ---- disk ----------------------------------------------------------------------------------
