@@ -5,6 +5,7 @@ import sys
 
 BENCHMARKS = {
     "single.device": "this machine's speed; with --gguf, beside llama.cpp",
+    "single.backends": "ONNX Runtime's CPU provider beside the native kernels",
     "single.threads": "what threads gain in decode, beside what they gain in reading memory",
     "single.arm_cycles": "estimated speed of the kernels on a Cortex-A76 or A72",
     "single.image_quality": "SmolVLM's answers against those of transformers",

@@ -15,10 +15,12 @@ import time
 from pathlib import Path
 
 from coeld.store.store import Store
+from coeld.wire.ipc.backend import BackendStatus
 from lab.daemons.driver import (
     COELD,
     GRANITE,
     ROOT,
+    Answer,
     Device,
     Failed,
     ask,
@@ -42,10 +44,13 @@ def prepare(arguments: argparse.Namespace) -> list[Device]:
     for earlier in folder.glob("device-*"):
         stop_kept(Device(0, earlier))
         shutil.rmtree(earlier)
-    devices = granite_swarm(folder, count, max(1, (os.cpu_count() or 1) // count))
+    devices = granite_swarm(
+        folder, count, max(1, (os.cpu_count() or 1) // count), arguments.backend
+    )
+    budget = budget_mb(count, GRANITE, arguments.backend)
     manifest = Store(Path(os.environ["COELD_STORE"])).manifest(GRANITE)
     print_now(
-        f"\n{count} devices, each with a budget of {budget_mb(count, GRANITE)} MB; {GRANITE} has "
+        f"\n{count} devices, each with a budget of {budget} MB; {GRANITE} has "
         f"{manifest.weights_bytes / 1e6:.0f} MB of weights."
     )
     return devices
@@ -53,6 +58,21 @@ def prepare(arguments: argparse.Namespace) -> list[Device]:
 
 def show(device: Device) -> None:
     subprocess.run([COELD, "status", "--socket", device.socket], check=True)
+
+
+def check_onnxruntime(devices: list[Device], answers: list[Answer]) -> None:
+    """Raises Failed unless ONNX Runtime has computed every expert row of every new token."""
+    for device in devices:
+        backend = device.status()["engine"]["backend"]
+        print_now(f"{device.name} computes with {BackendStatus(**backend).describe()}.")
+    shape = Store(Path(os.environ["COELD_STORE"])).manifest(GRANITE).shape
+    for usage in (answer.usage for answer in answers):
+        prompt = usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
+        layers = (prompt - 1) * (shape.layers - 1) + usage["completion_tokens"] * shape.layers
+        rows, needed = usage["x_coeld"]["onnxruntime_rows"], layers * shape.top_k
+        if rows < needed:
+            raise Failed(f"ONNX Runtime computed only {rows:,} of {needed:,} expert rows")
+        print_now(f"ONNX Runtime computed {rows:,} expert rows for {usage['total_tokens']} tokens.")
 
 
 def play(devices: list[Device], arguments: argparse.Namespace) -> None:
@@ -77,9 +97,14 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
 
     middle = min(KILL_AT_PIECE, max(1, undisturbed.pieces // 2))
     answer = ask(others[0], arguments.prompt, middle, pull_the_plug)
-    if answer.text != undisturbed.text:
+    if arguments.backend == "onnxruntime":
+        check_onnxruntime(others, [undisturbed, answer])
+    if answer.text == undisturbed.text:
+        print_now("The text is the same as that of the undisturbed answer.")
+    elif arguments.backend == "native":
         raise Failed("the text differs from that of the undisturbed answer")
-    print_now("The text is the same as that of the undisturbed answer.")
+    else:
+        print_now("The texts differ: ONNX Runtime does not promise the same bits in every batch.")
     alive = devices if len(devices) == 2 else others
     wait_settled(alive, len(alive), time.monotonic())
     print_now(f"\n{victim.name} was killed in mid-answer; every expert has an owner again.")
@@ -119,6 +144,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/demo", description=__doc__)
     parser.add_argument("--devices", type=int, default=3, choices=range(2, 9), metavar="2-8")
     parser.add_argument("--prompt", default="Explain in two sentences why the sky is blue.")
+    parser.add_argument("--backend", choices=("native", "onnxruntime"), default="native")
     parser.add_argument("--keep", action="store_true", help="leave it running")
     arguments = parser.parse_args()
     os.environ.setdefault("COELD_STORE", str(ROOT / ".demo" / "store"))

@@ -19,6 +19,7 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.swarm.events import (
     Admit,
+    BackendChosen,
     Drained,
     DropLots,
     EndRequests,
@@ -35,6 +36,7 @@ from coeld.swarm.events import (
     Used,
 )
 from coeld.wire.ipc import commands, events
+from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.requests import (
     Admitted,
@@ -88,6 +90,7 @@ class ModelClient:
         """Requests are for the model with this name and context length: the open one, or the one
         whose next version is being opened."""
         self.gpu = GpuStatus()
+        self.backend = BackendStatus()
 
     @property
     def open_error(self) -> str:
@@ -246,6 +249,7 @@ class ModelClient:
     def engine_gone(self, error: EngineGone) -> None:
         self.model = self.serves = self._address = None
         self.gpu = GpuStatus()
+        self.backend = BackendStatus()
         self.requests.fail_all(error)
         self._why = Starting("the engine died and is being restarted")
 
@@ -260,6 +264,8 @@ class ModelClient:
             case events.ContextChanged(tokens=tokens):
                 if self.serves:
                     self.serves = self.serves[0], tokens
+            case events.BackendChanged(status=backend):
+                self._backend_changed(backend)
             case events.GpuChanged(status=status):
                 self._gpu_changed(status)
             case events.ExpertsLoaded(lots=lots):
@@ -287,6 +293,12 @@ class ModelClient:
             log.error("cannot open the model, and will retry: %s", self.open_error)
         self._logged_error = self.open_error
         self.emit(LoadFailed((), self.open_error))
+
+    def _backend_changed(self, backend: BackendStatus) -> None:
+        if backend != self.backend:
+            log.info("the back end of %s is %s", self.name, backend.describe())
+        self.backend = backend
+        self.emit(BackendChosen(backend.memory_factor))
 
     def _gpu_changed(self, status: GpuStatus) -> None:
         if status.state not in (self.gpu.state, "off"):

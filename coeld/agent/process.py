@@ -443,6 +443,7 @@ class Agent:
                 "restarts": self._engine.restarts,
                 "context_tokens": (shown.serves or ("", 0))[1],
                 "kernels": self._engine.kernels.table() if self._engine.kernels else {},
+                "backend": msgspec.to_builtins(shown.backend),
                 "gpu": msgspec.to_builtins(shown.gpu),
                 "links": [link._asdict() for link in self._engine.links],
                 "token": token_time(self._node.slots[shown.index], stats.token_us if stats else 0),

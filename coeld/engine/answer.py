@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec import convert
 from msgspec.structs import replace
 
-from coeld.engine.batch import Usage
+from coeld.engine.batch import RowCount, Usage
 from coeld.engine.request import EchoRequest, FinishReason, Request
 from coeld.engine.sampler import Sampler, Sampling
 from coeld.engine.text.calls import Parsed
@@ -333,6 +333,7 @@ class OutputProcessor:
             wire=_wire(request, shape),
             pruning=_pruning(request) if request.kl_budget else None,
             gpu=request.stats.prefill_usage.gpu_passes + request.stats.decode_usage.gpu_passes > 0,
+            onnxruntime_rows=request.stats.rows[RowCount.ONNXRUNTIME],
             narrow={
                 "experts": max(self._requantized_max, self._host.requantized_experts),
                 "of": shape.layers * shape.experts,

@@ -17,7 +17,6 @@ from coeld.engine.distributed.frames import NUMERICS
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.drafter import Drafter
-from coeld.engine.gpu.accelerator import Accelerator
 from coeld.engine.memory.budget import context_of, share_memory
 from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.disk_cache import DiskCache
@@ -28,17 +27,21 @@ from coeld.engine.model.runner import Runner
 from coeld.engine.ngrams.lookup import RowLookup
 from coeld.engine.ngrams.prefetch import RowPrefetcher
 from coeld.engine.offload.offloader import UNLIMITED, Offloader
+from coeld.engine.ort.accelerator import Accelerator
+from coeld.engine.ort.cpu import CpuProvider
 from coeld.engine.scheduler import Scheduler
 from coeld.engine.text.tokenizer import Context, ModelText
 from coeld.errors import NoModel, Overloaded, PeerError
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.ids import Lot, NodeId
+from coeld.settings.engine import Backend
 from coeld.sizing.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest, narrow_experts
 from coeld.store.shape import attention_bytes, tensor_bytes
 from coeld.store.store import Store
+from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.layout import ranks
@@ -92,6 +95,7 @@ class OpenModel:
             check_type(table)
             self.scheduler.ngrams = RowPrefetcher(table, store, self.peers)
         self.gpu = Accelerator(manifest, self.runner.gpu)
+        self._cpu_provider: CpuProvider | None = None
 
     def configure(self, options: EngineOptions, kernels: Callable[[], Kernels]) -> None:
         """Apply a daemon's settings. `kernels` returns the latest measurement."""
@@ -103,10 +107,13 @@ class OpenModel:
         self.measure_memory()
         if options.gpu != "off":
             self.use_gpu("on" if options.gpu == "on" else "auto", options.gpu_memory_mb * 10**6)
+        self.use_backend(kernels().backend)
         self._open_disk_cache(options, kernels().name)
 
     def _open_disk_cache(self, options: EngineOptions, kernels_name: str) -> None:
         identity = f"{self.manifest.hash} {NUMERICS} {kernels_name}"
+        if self._cpu_provider:
+            identity += " onnxruntime"
         if self.gpu.status.state == "active":
             identity += " gpu"
             if options.prefix_cache_disk_mb:
@@ -137,6 +144,28 @@ class OpenModel:
             self.kv.trim(pinned_kv_bytes)
         if (disk := self._disk) is not None:
             disk.write()
+
+    def use_backend(self, backend: Backend) -> None:
+        """With "onnxruntime", use its CPU provider from now on, unless a GPU has been chosen.
+        Raises as `load` does, if experts are loaded."""
+        if backend == "onnxruntime" and self.gpu.status.state in ("off", "unavailable", "declined"):
+            self._cpu_provider = CpuProvider(self.manifest)
+            self.experts.use_backend(self._cpu_provider.open)
+
+    @property
+    def backend(self) -> BackendStatus:
+        if (gpu := self.gpu.status).state == "active":
+            return BackendStatus("onnxruntime", gpu.provider, 1.0, ("what the GPU does not take",))
+        if (cpu := self._cpu_provider) is None:
+            return BackendStatus()
+        held = self.experts.held
+        others = {
+            "experts that are read from disk": held.on_disk,
+            "requantized experts": held.requantized,
+            "the draft head": self.scheduler.drafter,
+        }
+        native_for = *cpu.native_for, *(what for what, some in others.items() if some)
+        return BackendStatus("onnxruntime", "CPU", cpu.memory_factor, native_for)
 
     def use_gpu(self, mode: Literal["auto", "on"], memory_bytes: int = 0) -> None:
         """See Accelerator.start. A GPU gets the largest chunks, which spread its uploads."""

@@ -74,7 +74,10 @@ class Engine:
         options, send = self._options, self._link.send
         use_threads(options.threads)
         calibration = KernelCalibration(
-            Path(options.calibration), options.threads, lambda new: send(KernelsMeasured(new))
+            Path(options.calibration),
+            options.threads,
+            lambda new: send(KernelsMeasured(new)),
+            options.backend,
         )
         monitor = LinkMonitor(self._peers, lambda links: send(LinksChanged(links)), self._maintain)
         self._services = SlotServices(

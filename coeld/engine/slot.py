@@ -24,6 +24,7 @@ from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
 from coeld.engine.jobs import JobRunner, pausing
 from coeld.engine.memory.budget import tokenizer_can_wait
+from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.loader import FAILURES, Loader
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner
@@ -31,6 +32,7 @@ from coeld.host.heap import give_memory_back
 from coeld.ids import ModelHash
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
+from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.commands import (
     CloseSlot,
     DropExperts,
@@ -42,6 +44,7 @@ from coeld.wire.ipc.commands import (
     SlotRequest,
 )
 from coeld.wire.ipc.events import (
+    BackendChanged,
     ContextChanged,
     GpuChanged,
     OpenFailed,
@@ -88,10 +91,13 @@ class EngineSlot:
             self._send, self._calls.put, self._request_draft_head, self._options.kl_budget
         )
         self._loader = Loader(index, self._send, self._set_loading)
-        self._loader.verify = services.calibration.verify
+        self._loader.verify = self._verify
+        self._kernels_name = ""
+        """The model's back end was chosen while these kernels were in use."""
         self.loading = False
         self._reported_counts = RequestCounts()
         self._reported_gpu = GpuStatus()
+        self._reported_backend: BackendStatus | None = None
         self.loops = {"scheduler": self._run_scheduler, "loader": self._loader.run}
 
     @property
@@ -194,8 +200,10 @@ class EngineSlot:
         except FAILURES as exc:
             self._send(OpenFailed(self._index, name, Failure.of(exc)))
             return
+        self._kernels_name = services.calibration.kernels.name
+        self._reported_backend = None
         model.configure(self._options, lambda: services.calibration.kernels)
-        self._report_gpu(model)
+        self._report_backend(model)
         self.jobs.model = self._loader.model = model
         gc.collect()
         gc.freeze()  # else a full collection takes 35 ms, between two tokens
@@ -224,7 +232,7 @@ class EngineSlot:
         """Free all memory of the open model, because the next one may need it."""
         assert self.model is not None  # no local name: it would keep the model from being freed
         self.model.close()
-        self._report_gpu(self.model)
+        self._report_backend(self.model)
         closed = self.model.manifest.hash
         self.jobs.model = self._loader.model = self.jobs.pruner = None
         self._services.server.rest(closed)
@@ -251,6 +259,15 @@ class EngineSlot:
 
     # The loader's and the monitor's threads
 
+    def _verify(self, experts: ExpertSet) -> None:
+        """Check the kernels, and change the back end if they have failed in any slot."""
+        calibration = self._services.calibration
+        calibration.verify(experts)
+        kernels = calibration.kernels
+        if kernels.name != self._kernels_name and (model := self.model) is not None:
+            model.use_backend(kernels.backend)
+            self._kernels_name = kernels.name
+
     def _set_loading(self, loading: bool) -> None:
         self.loading = loading
         self._services.on_loading_changed()
@@ -260,7 +277,9 @@ class EngineSlot:
         self._report_counts()
         if (model := self.model) is not None:
             model.maintain(pinned_kv_bytes)
-            self._report_gpu(model)
+            self._report_backend(model)
+            if self._kernels_name != self._services.calibration.kernels.name and not self.loading:
+                self._loader.jobs.put(self._loader.check)
 
     def _report_counts(self) -> None:
         before, now = self._reported_counts, copy(self.jobs.counts)
@@ -273,8 +292,11 @@ class EngineSlot:
             )
             self._send(RequestsCounted(self._index, added))
 
-    def _report_gpu(self, model: OpenModel) -> None:
+    def _report_backend(self, model: OpenModel) -> None:
         status = model.gpu.status
         if status != self._reported_gpu:
             self._reported_gpu = status
             self._send(GpuChanged(self._index, status))
+        if (backend := model.backend) != self._reported_backend:
+            self._reported_backend = backend
+            self._send(BackendChanged(self._index, backend))

@@ -17,7 +17,7 @@ import psutil
 from coeld.host.battery import read_battery, spares
 from coeld.host.clock import Heat, HeatSensor, strained
 from coeld.host.disk import blocked_for_service
-from coeld.host.gpu import GpuSensor
+from coeld.host.gpu import Gpu, GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory
 from coeld.host.small_files import ROOT
 from coeld.sizing.context import CACHE_SHARE
@@ -70,6 +70,8 @@ class Sensors:
         """Is published as `Resources.offload_bytes`."""
         self._cache_bytes = kv_cache_mb * 1_000_000
         self._heat, self._gpus = HeatSensor(root), GpuSensor(root)
+        self._first_gpu = next(iter(self._gpus.read()), Gpu(""))
+        """This is read only once, since reading may wake a sleeping GPU."""
         self._load_percent = psutil.cpu_percent()
         self._room_bytes = float(read_memory(root).available_bytes)
         self._sparing = False
@@ -103,6 +105,8 @@ class Sensors:
             kernel_mb_per_s=round(kernel * pace),
             row_mb_per_s=round(row * pace),
             cut_us=round(cut_us / pace),
+            gpu_name=self._first_gpu.name,
+            gpu_memory_bytes=self._first_gpu.memory_total_bytes or 0,
             gpu=gpu and gpu.slowed(pace),
             memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),

@@ -8,6 +8,8 @@ from coeld.settings.kinds import Megabytes, Text
 
 CONTEXT_TOKENS_MAX: Final = 1_048_576
 
+Backend = Literal["native", "onnxruntime"]
+
 
 class EngineSettings(Struct, frozen=True):
     """How the engine process computes."""
@@ -39,8 +41,11 @@ class EngineSettings(Struct, frozen=True):
     """Verify several drafted tokens in one pass, while that is faster. The text is the same.
     "ngram" drafts where an answer repeats its prompt or itself; "auto" also with the model's draft
     head, if it has one and memory.budget_mb has room for it."""
+    backend: Backend = "native"
+    """What computes the experts: coeld's own kernels, or ONNX Runtime, which is slower, takes more
+    memory, and gives slightly different answers."""
     gpu: Literal["off", "auto", "on"] = "off"
-    """Compute experts and other large matrices on a GPU (pip install 'coeld[gpu]'): with "auto"
+    """Compute experts and other large matrices on a GPU (experimental; docs/gpu.md): with "auto"
     where that was measured to be faster, with "on" always. Answers then differ slightly from the
     CPU's."""
     gpu_memory_mb: Megabytes = 0

@@ -90,6 +90,8 @@ class Resources:
     """For this part of the last minute, everything that could run waited for memory."""
     sparing: bool = False
     """It runs on a battery that is low."""
+    gpu_name: str = field(default="", kw_only=True)
+    gpu_memory_bytes: int = field(default=0, kw_only=True)
     gpu: GpuOffer | None = field(default=None, kw_only=True)
     spare_bytes: int = field(default=0, kw_only=True)
     """The engine could have this much memory beside its budget."""

@@ -121,6 +121,11 @@ class Used(SlotEvent, frozen=True):
     """This counts generated tokens."""
 
 
+class BackendChosen(SlotEvent, frozen=True):
+    memory_factor: float
+    """The model's experts take this many times their stored size on this device."""
+
+
 class MissesMeasured(SlotEvent, frozen=True):
     exponent: float
     """See `Fleet.miss_exponent`."""

@@ -15,6 +15,7 @@ from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     Admission,
     AssignSlot,
+    BackendChosen,
     BrokersReached,
     CallFailed,
     Effect,
@@ -208,7 +209,8 @@ class Node:
         budget = record.memory_budget_bytes
         shares = self.residency.shares(budget)
         for index, slot in enumerate(self.slots):
-            slot.advertise(updated(slot.record, reserved_bytes=budget - shares.get(index, budget)))
+            usable = min(budget, int(shares.get(index, budget) / slot.memory_factor))
+            slot.advertise(updated(slot.record, reserved_bytes=budget - usable))
 
     # ---- events ----------------------------------------------------------------------------
 
@@ -218,6 +220,9 @@ class Node:
         self._decided = None
         if isinstance(event, ModelEvent):
             self.residency.take(event, now)
+            self._resided_for = None
+        elif isinstance(event, BackendChosen):
+            self.slots[event.slot].memory_factor = event.memory_factor
             self._resided_for = None
         elif isinstance(event, SlotEvent):
             self.slots[event.slot].reconsider()

@@ -118,6 +118,8 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
     return {name: getattr(device, name) for name in SHOWN_FIELDS} | {
         "node": device.origin,
         "coeld_version": device.coeld_version,
+        "gpu_name": device.gpu_name,
+        "gpu_memory_bytes": device.gpu_memory_bytes,
         "gpu": device.gpu and device.gpu._asdict(),
         "status": status.name.lower(),
         "suspicions": suspicions,

@@ -80,6 +80,8 @@ class Slot:
         self.perception = perception
         self.index = index
         self.name = name
+        self.memory_factor = 1.0
+        """See BackendChosen."""
         self.cramped = False
         """Another model still holds some of this one's memory, so nothing may be loaded."""
         self.idle = False

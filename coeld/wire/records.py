@@ -77,7 +77,8 @@ Node = Annotated[NodeId, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%\-]{0,253}\Z")]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Addresses = Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=ADDRESSES_MAX)]
-Name = Annotated[str, Meta(max_length=64)]
+NAME_CHARS_MAX: Final = 64
+Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Fingerprint = Annotated[str, Meta(pattern=r"^(?:[0-9a-f]{16})?\Z")]
 Percent = Annotated[int, Meta(ge=0, le=100)]
 Sum = Annotated[int, Meta(ge=0, lt=2**32)]
@@ -190,7 +191,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     opening: bool = False
     """The slot has been assigned a model that is not open yet."""
     reserved_bytes: Counter = 0
-    """The device's other open models have this part of its memory budget."""
+    """Other open models, and this one's back end, take this part of the device's memory budget."""
     bids: Annotated[tuple[Bid, ...], Meta(max_length=3)] = ()
     """It carries its own bid, and the layouts in use whose bidder is gone."""
     generation: Counter = 0
@@ -319,6 +320,10 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     read_only: bool = False
     damaged_file: Annotated[str, Meta(max_length=PATH_CHARS_MAX)] = ""
     """This is the path of a file that it cannot repair."""
+    gpu_name: Name = ""
+    """It has this GPU, whether or not it uses it."""
+    gpu_memory_bytes: Counter = 0
+    """This is 0 for a GPU that shares the CPU's memory."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

@@ -230,6 +230,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     prefill_split: dict[str, Any] = {}
     gpu: bool = False
     """A GPU of any device has computed a part of it."""
+    onnxruntime_rows: int = 0
+    """ONNX Runtime has computed this many expert rows, on all devices."""
     pruning: dict[str, Any] | None = None
     """With a KL budget, this says how the prompt was pruned, or why it was not."""
 

@@ -18,6 +18,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from coeld.engine.ort.cpu import memory_factor
 from coeld.store.store import Store
 from coeld.trust import swarm_key
 
@@ -35,8 +36,9 @@ from coeld.engine.model.threads import use_threads
 from coeld.host.small_files import write_cached
 threads = int(sys.argv[2])
 use_threads(threads)
-depends_on = conditions(threads)
-write_cached(Path(sys.argv[1]), depends_on, measure(depends_on["clock_mhz"]).to_json())
+depends_on = conditions(threads, backend=sys.argv[3])
+kernels = measure(depends_on["clock_mhz"], backend=sys.argv[3])
+write_cached(Path(sys.argv[1]), depends_on, kernels.to_json())
 """
 ORGANISE_S_MAX = 120.0
 QUIET_S, QUIET_S_MAX = 5.0, 240.0
@@ -48,12 +50,12 @@ class Failed(Exception):
 
 
 @cache
-def calibration(threads: int) -> bytes:
+def calibration(threads: int, backend: str = "native") -> bytes:
     """How fast this machine is, as an engine remembers it: measured once and alone. Several devices
     that measure themselves on the same cores at the same time would all be wrong."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "calibration.json"
-        subprocess.run([sys.executable, "-c", MEASURE, path, str(threads)], check=True)
+        subprocess.run([sys.executable, "-c", MEASURE, path, str(threads), backend], check=True)
         return path.read_bytes()
 
 
@@ -70,6 +72,7 @@ class Device:
     offload: bool = True
     key: swarm_key.SwarmKey | None = None
     """Encrypts the swarm, as `coeld invite` and `coeld join` do."""
+    backend: str = "native"
 
     @property
     def name(self) -> str:
@@ -89,7 +92,7 @@ class Device:
     def configure(self, mqtt_port: int, seed_port: int, budget_mb: int, threads: int) -> None:
         state = self.folder / "state"
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (state / "calibration.json").write_bytes(calibration(threads))
+        (state / "calibration.json").write_bytes(calibration(threads, self.backend))
         if self.key:
             swarm_key.write(state, self.key)
         host = 'host = "localhost"' if self.key else ""  # else it would listen on all addresses
@@ -106,6 +109,7 @@ narrow = {json.dumps(self.narrow)}
 offload = {json.dumps(self.offload)}
 [engine]
 threads = {threads}
+backend = "{self.backend}"
 [model]
 name = "{self.model}"
 [api]
@@ -324,13 +328,14 @@ def free_ports(count: int) -> list[int]:
     raise OSError("no port is free")
 
 
-def budget_mb(count: int, model: str = MODEL) -> int:
+def budget_mb(count: int, model: str = MODEL, backend: str = "native") -> int:
     """Whole megabytes with which all devices but one hold the model, and one alone does not."""
     manifest = Store(Path(os.environ["COELD_STORE"])).manifest(model)
     layers = manifest.shape.layers
     share = layers * 3 // 5 if count == 2 else math.ceil(layers / (count - 1))
     layer_bytes = manifest.shape.experts * manifest.demand().lot_bytes
-    return math.ceil((manifest.demand().trunk_bytes + share * layer_bytes) / 1e6)
+    factor = 1 if backend == "native" else memory_factor(manifest)
+    return math.ceil(factor * (manifest.demand().trunk_bytes + share * layer_bytes) / 1e6)
 
 
 def install(model: str) -> None:
@@ -342,11 +347,13 @@ def new_key() -> swarm_key.SwarmKey:
     return swarm_key.SwarmKey("demo", swarm_key.new_key())
 
 
-def granite_swarm(folder: Path, count: int, threads: int) -> list[Device]:
+def granite_swarm(folder: Path, count: int, threads: int, backend: str = "native") -> list[Device]:
     """Configured, encrypted devices, none of which can hold Granite alone."""
-    key, ports, size = new_key(), free_ports(count), budget_mb(count, GRANITE)
+    key, ports, size = new_key(), free_ports(count), budget_mb(count, GRANITE, backend)
     numbers = range(1, count + 1)
-    devices = [Device(n, folder / f"device-{n}", model=GRANITE, key=key) for n in numbers]
+    devices = [
+        Device(n, folder / f"device-{n}", model=GRANITE, key=key, backend=backend) for n in numbers
+    ]
     for device, port in zip(devices, ports, strict=True):
         device.configure(port, ports[0], size, threads)
     return devices

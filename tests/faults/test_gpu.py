@@ -36,7 +36,7 @@ def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
     device = daemon(tmp_path, tiny_store, "on")
     began_s = time.monotonic()
     with (
-        patch.dict("os.environ", swiftshader.environment(tmp_path)),
+        patch.dict("os.environ", swiftshader.environment()),
         running(device, command=DAEMON),
     ):
         status = device.wait(lambda status: serving(status) and offer(status))

@@ -15,11 +15,13 @@ import psutil
 import pytest
 
 from coeld.engine import native
+from coeld.engine.batch import RowCount
 from coeld.engine.bench.gpu import force_gpu
 from coeld.engine.bench.measure import compare, logits_of
-from coeld.engine.gpu import accelerator, executor, units
-from coeld.engine.gpu.client import Client
 from coeld.engine.open_model import OpenModel
+from coeld.engine.ort import accelerator, executor, units
+from coeld.engine.ort.client import Client
+from coeld.engine.ort.providers import WEBGPU
 from coeld.host.memory import read_memory
 from coeld.importing.importer import Precision
 from coeld.store import slices
@@ -38,8 +40,8 @@ ROUNDING = 0.04
 
 
 @pytest.fixture(scope="module", autouse=True)
-def provider(tmp_path_factory):
-    with patch.dict("os.environ", swiftshader.environment(tmp_path_factory.mktemp("runtime"))):
+def provider():
+    with patch.dict("os.environ", swiftshader.environment()):
         yield
 
 
@@ -90,6 +92,9 @@ def test_a_moe_answers_with_all_large_matrices_on_the_gpu(moe, gpu, cpu) -> None
     assert gpu.model.runner.gpu.calls - calls == 3 * moe[0].shape.layers + 1
     request, plain = gpu.ask(4), cpu.ask(4)
     assert (request.tokens, passes(request), passes(plain)) == (plain.tokens, (1, 3), (0, 0))
+    shape = moe[0].shape
+    rows = (shape.top_k + moe[0].shared_slices) * ((len(PROMPT) + 3) * (shape.layers - 1) + 4)
+    assert request.stats.rows[RowCount.ONNXRUNTIME] == rows
     uploaded_bytes = traffic.weight_bytes
     gpu.ask(4)
     assert traffic.weight_bytes == uploaded_bytes < 1.1 * moe[0].weights_bytes
@@ -209,7 +214,7 @@ def test_weights_leave_shared_memory_when_it_is_short_and_are_then_streamed(moe,
 
 
 def test_a_worker_ends_with_its_engine() -> None:
-    with closing(Client()) as client:
+    with closing(Client(WEBGPU)) as client:
         client.receive()
         client._socket.close()
         assert client.process.wait(10) == 0

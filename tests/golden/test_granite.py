@@ -1,17 +1,21 @@
 """Granite as installed (8 bits) against transformers in float32. Stored by `scripts/goldens`."""
 
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from coeld.engine.bench.gpu import force_gpu
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.open_model import OpenModel
+from coeld.engine.ort.providers import CPU, CUDA
 from coeld.store.store import Store
 from tests.conftest import GRANITE
 
 pytestmark = pytest.mark.model
 HERE = Path(__file__).parent
+WORKERS = {"as WebGPU": CPU, "as CUDA": CUDA._replace(name=CPU.name)}
 
 
 def with_remainder(probabilities: np.ndarray) -> np.ndarray:
@@ -19,14 +23,12 @@ def with_remainder(probabilities: np.ndarray) -> np.ndarray:
     return np.column_stack([probabilities, np.maximum(1 - probabilities.sum(-1), 1e-6)])
 
 
-def test_tokens_and_logits_agree_with_transformers(granite_store: Store) -> None:
+def compare(model: OpenModel, count: int | None = None) -> tuple[float, np.ndarray]:
+    """Return the top-1 agreement and each token's KL divergence, for the first `count` tokens."""
     with np.load(HERE / "granite.npz") as golden:
-        tokens, top = golden["tokens"].tolist(), golden["top_tokens"]
-        expected = with_remainder(np.exp(golden["top_logprobs"].astype(np.float64)))
-    model = OpenModel(granite_store.manifest(GRANITE), granite_store)
+        tokens, top = golden["tokens"][:count].tolist(), golden["top_tokens"][:count]
+        expected = with_remainder(np.exp(golden["top_logprobs"][:count].astype(np.float64)))
     assert model.text.encode((HERE / "text.txt").read_text())[: len(tokens)] == tokens
-
-    model.hold_everything()
     logits = logits_of(model, tokens, range(len(tokens)))
     weights = np.exp(logits - logits.max(-1, keepdims=True))
     total = weights.sum(-1, np.float64, keepdims=True)
@@ -34,6 +36,42 @@ def test_tokens_and_logits_agree_with_transformers(granite_store: Store) -> None
     kl = (expected * np.log(expected / found)).sum(-1)
     top1 = (logits.argmax(-1) == top[:, 0]).mean()
     print(f"top-1 agreement {top1:.3f}, mean KL {kl.mean():.4f}, largest KL {kl.max():.3f}")
+    return top1, kl
+
+
+def opened(store: Store, way: str) -> OpenModel:
+    """`way` is a back end, or the GPU's worker and graphs on the CPU provider."""
+    model = OpenModel(store.manifest(GRANITE), store)
+    if way in WORKERS:
+        model.gpu.providers = [WORKERS[way]]
+        force_gpu(model)
+    else:
+        model.use_backend(way)
+    model.hold_everything()
+    return model
+
+
+@pytest.mark.parametrize("way", ["onnxruntime", "as CUDA"])
+def test_the_first_logits_agree_in_onnx_runtime(granite_store: Store, way: str) -> None:
+    model = opened(granite_store, way)
+    with closing(model.gpu):
+        _top1, kl = compare(model, 16)
+        assert (model.backend.name, model.backend.provider) == ("onnxruntime", "CPU")
+    assert kl.mean() <= 0.005
+    if way in WORKERS:
+        assert model.runner.gpu.calls == 3 * model.manifest.shape.layers + 1
+    else:
+        assert all(expert.sessions for expert in model.experts.held.resident.values())
+
+
+@pytest.mark.parametrize(
+    "way", ["native", *(pytest.param(w, marks=pytest.mark.slow) for w in ("onnxruntime", *WORKERS))]
+)
+def test_tokens_and_logits_agree_with_transformers(granite_store: Store, way: str) -> None:
+    model = opened(granite_store, way)
+    with closing(model.gpu):
+        top1, kl = compare(model)
+        assert model.backend.provider == ("" if way == "native" else "CPU")
     assert top1 >= 0.94
     assert kl.mean() <= 0.005  # 4-bit experts give more than ten times as much
     assert kl.max() <= 0.15

@@ -6,18 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from coeld.host.gpu import install_command
+
 FOLDERS = ("/usr/lib/chromium", "/usr/lib/chromium-browser", "/opt/google/chrome")
 
 
-def environment(runtime_dir: Path) -> dict[str, str]:
+def environment() -> dict[str, str]:
     """For processes that are to find it. Skips the test if it cannot run here."""
     if importlib.util.find_spec("onnxruntime_ep_webgpu") is None:
-        pytest.skip("the WebGPU provider is not installed: pip install 'coeld[gpu]'")
+        pytest.skip(f"the WebGPU provider is not installed: {install_command()}")
     drivers = [path for folder in FOLDERS for path in Path(folder).glob("vk_swiftshader_icd.json")]
     if not drivers or not ctypes.util.find_library("vulkan"):
         pytest.skip("SwiftShader is not installed: apt install chromium libvulkan1")
-    return {
-        "VK_DRIVER_FILES": str(drivers[0]),
-        "ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER": "1",
-        "XDG_RUNTIME_DIR": str(runtime_dir),
-    }
+    return {"VK_DRIVER_FILES": str(drivers[0])}

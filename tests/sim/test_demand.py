@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from coeld.swarm.events import SharedTableChanged, UnloadRequested
+from coeld.swarm.events import BackendChosen, SharedTableChanged, UnloadRequested
 from coeld.swarm.update.residency import WARM_S
 from tests.harness.simulated_demand import DemandWorld, model
 
@@ -55,6 +55,16 @@ def test_a_device_that_is_cut_off_keeps_its_share_unless_it_is_asked(asked: bool
     world.split([])
     world.run(15)
     assert {each.node.slots[0].placement.switchover.layout for each in world.all} == {layout}
+
+
+def test_a_back_end_that_takes_more_memory_holds_fewer_experts() -> None:
+    world = DemandWorld(1, [700, 700], A)
+    device = world.all[0]
+    world.feed(device, BackendChosen(3.5))
+    world.run(120)
+    layout = device.node.slots[0].placement.switchover.layout
+    lots = sum(block.size for block in layout.primary if block.device == device.id)
+    assert 0 < lots * A.lot_bytes <= 200e6
 
 
 def test_the_default_gives_way_and_returns() -> None:

@@ -2,7 +2,8 @@
 
 A stored expert is an ONNX model by itself, and so the contract: on its first use each weight layout
 is run by ONNX Runtime's own operators and by our kernels. Where ONNX Runtime fails or differs,
-numpy decides. Wrong kernels are replaced by plain C, which is checked in the same way.
+numpy decides. Wrong kernels are replaced by plain C, which is checked in the same way, and the
+experts then go to ONNX Runtime.
 
 Bids are made of how fast the kernels run (coeld.engine.bench.timing). Checks and speeds are
 remembered on disk under everything they depend on, so only the first engine on a machine takes that
@@ -38,6 +39,7 @@ from coeld.host.clock import allowed_mhz
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.host.small_files import read_cached, write_cached
+from coeld.settings.engine import Backend
 from coeld.wire.ipc.kernels import Kernels
 
 log = logging.getLogger(__name__)
@@ -59,9 +61,16 @@ UNABLE: Final = state.Fail, state.InvalidGraph, state.NotImplemented, state.Runt
 class KernelCalibration:
     """Keeps the kernels' measured speeds up to date. `kernels` may be read by any thread."""
 
-    def __init__(self, file: Path, threads: int, notify: Callable[[Kernels], None]) -> None:
+    def __init__(
+        self,
+        file: Path,
+        threads: int,
+        notify: Callable[[Kernels], None],
+        backend: Backend = "native",
+    ) -> None:
         """This takes two seconds if nothing is remembered. `notify` gets later measurements."""
         self._file, self._threads, self._notify = file, threads, notify
+        self._backend = backend
         self._proof = file.with_stem(f"{file.stem}-kernels")
         """This file holds the warning, if any, and then the layouts that were computed right."""
         known = read_cached(self._proof, _checked_under())
@@ -74,7 +83,9 @@ class KernelCalibration:
     def _begin(self) -> None:
         """Select the kernels, and recall or measure their speeds under the present conditions."""
         self._name = use("plain" if self._warning else None) or ""
-        self._conditions = conditions(self._threads, self._name)
+        if self._warning:
+            self._backend = "onnxruntime"
+        self._conditions = conditions(self._threads, self._name, self._backend)
         self._pause_s = AGAIN_S[0]
         self._due_s = time.monotonic() + self._pause_s
         self._used_s = time.process_time()
@@ -105,9 +116,9 @@ class KernelCalibration:
                 "serve this model. Test its memory, undo any overclocking, and reinstall coeld."
             )
         self._warning = (
-            f"The kernels for this processor ({self._name}) are {wrong}: plain ones compute "
-            "instead, several times slower. Please report it, with the processor's name: "
-            f"{processor()['cpu']}"
+            f"The kernels for this processor ({self._name}) are {wrong}: ONNX Runtime computes the "
+            "experts instead, and plain kernels the rest, several times slower. Please report it, "
+            f"with the processor's name: {processor()['cpu']}"
         )
         self._checked.clear()
         self._begin()
@@ -123,8 +134,8 @@ class KernelCalibration:
             return
         if self._used_s - used_s > IDLE_S or busy() or read_memory().available_bytes < SPARE_BYTES:
             return
-        here = conditions(self._threads, self._name)
-        found = measure(here["clock_mhz"], stop=busy)
+        here = conditions(self._threads, self._name, self._backend)
+        found = measure(here["clock_mhz"], stop=busy, backend=self._backend)
         give_memory_back()
         self._used_s = time.process_time()
         if found is None:
@@ -164,7 +175,7 @@ def _known(file: Path, depends_on: dict[str, Any]) -> Kernels:
     try:
         return replace(Kernels.from_json(read_cached(file, depends_on)), remembered=True)
     except FrameError:
-        kernels = measure(depends_on["clock_mhz"])
+        kernels = measure(depends_on["clock_mhz"], backend=depends_on["backend"])
     assert kernels is not None, "nothing stops it"
     _remember(file, depends_on, kernels)
     return kernels
@@ -179,11 +190,14 @@ def machine_is_quiet() -> bool:
     return os.getloadavg()[0] < BUSY * len(os.sched_getaffinity(0))
 
 
-def conditions(threads: int, kernels: str | None = None) -> dict[str, Any]:
+def conditions(
+    threads: int, kernels: str | None = None, backend: Backend = "native"
+) -> dict[str, Any]:
     """Return everything that a measurement depends on. `kernels` defaults to the best ones."""
     return {
         **processor(),
         "kernels": kernels or use(None),
+        "backend": backend,
         **_limits(),
         "threads": threads,
         "clock_mhz": allowed_mhz(),

@@ -8,8 +8,8 @@ import numpy as np
 from msgspec.structs import asdict
 
 from coeld.engine.bench.measure import TokenCollector
-from coeld.engine.gpu.speeds import Curve, Kind
 from coeld.engine.open_model import OpenModel
+from coeld.engine.ort.speeds import Curve, Kind
 from coeld.engine.request import Request
 from coeld.errors import GpuError
 

@@ -32,6 +32,7 @@ from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.host.memory import default_budget_bytes
 from coeld.host.memory import read_memory as host_memory
 from coeld.ids import NodeId
+from coeld.settings.engine import Backend
 from coeld.sizing.facts import CHUNK_TOKENS
 from coeld.sizing.lot_sets import to_bytes
 from coeld.sizing.shares import borders
@@ -72,10 +73,12 @@ def finish(model: OpenModel, *requests: Request) -> int:
     return cache_bytes
 
 
-def open_local(store: Store, manifest: Manifest, threads: int, kv_bits: int = 16) -> OpenModel:
+def open_local(
+    store: Store, manifest: Manifest, threads: int, kv_bits: int = 16, backend: Backend = "native"
+) -> OpenModel:
     """Open the model on this device alone. Call once per process."""
     use_threads(threads)
-    return _open(store, manifest, kv_bits)
+    return _open(store, manifest, kv_bits, backend=backend)
 
 
 def open_two(
@@ -85,9 +88,10 @@ def open_two(
     context_tokens: int,
     narrow_percent: int = 0,
     kv_bits: int = 16,
+    backend: Backend = "native",
 ) -> tuple[OpenModel, OpenModel]:
     """Open two models to compare, the first with some layers in fewer bits and a KV cache of
-    `kv_bits`. Call once per process.
+    `kv_bits`, on that `backend`. Call once per process.
 
     Raises UnknownModel, BadRequest when they do not have the same tokens or no tokenizer.
     """
@@ -107,7 +111,7 @@ def open_two(
         one.weights_bytes + two.weights_bytes,
     )
     budget = UNLIMITED if both <= room else room * one.weights_bytes // both
-    return _open(store, one, kv_bits, narrow, budget), _open(store, two, 16)
+    return _open(store, one, kv_bits, narrow, budget, backend), _open(store, two, 16)
 
 
 def _open(
@@ -116,8 +120,10 @@ def _open(
     kv_bits: int,
     narrow: Collection[int] = (),
     budget_bytes: int = UNLIMITED,
+    backend: Backend = "native",
 ) -> OpenModel:
     model = OpenModel(manifest, store, kv_bits=kv_bits)
+    model.use_backend(backend)
     model.hold_everything(narrow, budget_bytes)
     return model
 
@@ -153,6 +159,8 @@ class Speed:
     """So many requests ran at once; the speeds are those of all together."""
     offload: dict[str, Any] | None = None
     """Holds the figures that `/status` has, if the experts exceed the memory."""
+    backend: str = "native"
+    """Describes what has computed the experts."""
 
 
 def bench(
@@ -165,6 +173,7 @@ def bench(
     devices: int = 1,
     streams: int = 1,
     kv_bits: int = 16,
+    backend: Backend = "native",
 ) -> Speed:
     """Time a prefill of random tokens, then a greedy decode that ignores end-of-turn, `repeats`
     times. With several `devices`, time one rank's part. With experts on disk, use another real text
@@ -175,7 +184,7 @@ def bench(
     manifest = store.manifest(name)
     check_context(manifest, prompt_tokens, gen_tokens)
     started = time.perf_counter()
-    model = open_local(store, manifest, threads, kv_bits)
+    model = open_local(store, manifest, threads, kv_bits, backend)
     load_s = time.perf_counter() - started
     random = np.random.default_rng(0).integers(0, manifest.shape.vocab, (streams, prompt_tokens))
     each = [random.tolist()] * (repeats + 1)
@@ -189,6 +198,7 @@ def bench(
     give_memory_back()  # as after each answer
     resident = resident_bytes()
     offload = model.offloader.status() if model.offloader.offloading else None
+    described = model.backend.describe()
     lots = model.experts.lots
     model.experts.drop(lots)  # the sweep needs memory, too
     model.offloader.pool.discard(lots)
@@ -211,6 +221,7 @@ def bench(
         exchanges=2 * manifest.shape.layers + 1 if devices > 1 else 0,
         streams=streams,
         offload=offload,
+        backend=described,
     )
 
 

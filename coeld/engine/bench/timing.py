@@ -12,6 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
@@ -21,7 +22,10 @@ from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.model.graphs import STEP, Graph, attention, linear_graph, part_row, some_experts
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import read_memory, structs
+from coeld.engine.native.sessions import CpuSession, OnnxRuntimeError
 from coeld.host.cgroups import cpu_cores
+from coeld.settings.engine import Backend
+from coeld.store.onnx_blobs import expert_blob
 from coeld.store.shape import (
     MatrixFormat,
     Rope,
@@ -68,13 +72,19 @@ REST_S: Final = 0.01
 
 
 def measure(
-    clock_mhz: int = 0, limit_s: float = LIMIT_S, stop: Callable[[], bool] = lambda: False
+    clock_mhz: int = 0,
+    limit_s: float = LIMIT_S,
+    stop: Callable[[], bool] = lambda: False,
+    backend: Backend = "native",
 ) -> Kernels | None:
     """Time experts and dense matrices with one row, then with many, and the rest while there is
     time. Returns None if `stop`, which is called before each kernel, returns true."""
-    until = time.monotonic() + limit_s
     made: dict[Kind, Callable[[int], Timing]] = {}
+    if backend == "onnxruntime":
+        with suppress(OnnxRuntimeError):  # then a model's experts stay native, too
+            made["experts"] = _experts([*map(_as_session, _layer())])
     found: dict[Kind, list[Timing]] = {kind: [] for kind in KINDS}
+    until = time.monotonic() + limit_s
     one, *_, many = ROWS
     basic: tuple[Kind, ...] = ("experts", "dense")
     order: list[tuple[Kind, int]] = [(kind, rows) for rows in (one, many) for kind in basic]
@@ -89,7 +99,7 @@ def measure(
             made[kind] = MAKERS[kind]()
         found[kind].append(made[kind](rows))
     timings = {kind: tuple(sorted(ran, key=lambda t: t.rows)) for kind, ran in found.items()}
-    return Kernels(timings, clock_mhz, cut_us())
+    return Kernels(timings, clock_mhz, cut_us(), backend=backend)
 
 
 # ---- the kernels ----------------------------------------------------------------------------
@@ -115,6 +125,12 @@ def _layer() -> list[Weights]:
     ]
 
 
+def _as_session(expert: Weights) -> Weights:
+    session = CpuSession(b"".join(expert_blob(expert.tensors, SHAPE).pieces), gated=True)
+    session.run(np.ones((1, WIDTH), np.float32), WIDTH)
+    return Weights(expert.ref, {}, [session])
+
+
 def _boxed(*matrices: tuple[str, int, int]) -> dict[str, NDArray[Any]]:
     """Make the tensors of matrices that are not experts'."""
     return {
@@ -136,11 +152,10 @@ def _dense() -> Callable[[int], Timing]:
     return run
 
 
-def _experts() -> Callable[[int], Timing]:
+def _experts(made: list[Weights]) -> Callable[[int], Timing]:
     """Time a layer of experts as coeld.engine.model.experts runs it. Rows choose in turn, so that
     one row does not find the experts of the run before in a cache."""
-    made = _layer()
-    size = sum(value.nbytes for value in made[0].tensors.values())
+    size = tensor_bytes(made[0].ref)
     compute = some_experts(SHAPE, made)
 
     def run(rows: int) -> Timing:
@@ -191,7 +206,7 @@ def _attention() -> Callable[[int], Timing]:
 
 MAKERS: Final[dict[Kind, Callable[[], Callable[[int], Timing]]]] = {
     "dense": _dense,
-    "experts": _experts,
+    "experts": lambda: _experts(_layer()),
     "attention": _attention,
 }
 

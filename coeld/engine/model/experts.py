@@ -11,21 +11,26 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from functools import cached_property, partial
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from coeld.engine.model.graphs import Table, expert_rows, part_row
 from coeld.engine.model.narrowing import narrowed
-from coeld.engine.model.shards import carried_by
+from coeld.engine.model.shards import Carried, carried_by
 from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
-from coeld.engine.model.weights import Cut, WeightMemory, Weights, never
+from coeld.engine.model.weights import Cut, WeightMemory, Weights, never, side_by_side
 from coeld.engine.native.structs import PART_FIELDS
 from coeld.errors import BadChecksum
+from coeld.host.heap import give_memory_back
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotSet, lot_set
 from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef, tensor_bytes
+from coeld.store.shape import BlobRef, Matrices, expert_matrices, tensor_bytes
 from coeld.store.store import Store
+
+STEP_LOTS: Final = 32
+"""A back end opens this many lots before the memory that it has freed goes back to the system."""
 
 
 class LotsDamaged(BadChecksum):
@@ -34,6 +39,20 @@ class LotsDamaged(BadChecksum):
     def __init__(self, message: str, lots: frozenset[Lot]) -> None:
         super().__init__(message)
         self.lots = lots
+
+
+class ExpertSource(NamedTuple):
+    """Gives a back end an expert, or a slice of the shared one. Reading raises LotsDamaged."""
+
+    ref: BlobRef
+    matrices: Matrices
+    width: int
+    """Each stripe has this many neurons."""
+    rows: Callable[[Weights], list[list[int]]]
+    """Makes the table row of each stripe."""
+    weights: Callable[[], Weights]
+    model: Callable[[], bytearray] | None = None
+    """Reads its blob, if it has one of its own."""
 
 
 class Held:
@@ -107,6 +126,7 @@ class ExpertSet:
         self._cold: frozenset[Lot] = frozenset()
         self._empty = {Lot(*at) for at in np.ndindex(shape.dense_layers, shape.experts)}
         """These lots of dense layers are always resident."""
+        self._open: Callable[[ExpertSource], Weights] | None = None
         self._change = threading.Lock()
         """This lock is held while the set changes; running takes no lock."""
 
@@ -183,6 +203,17 @@ class ExpertSet:
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
             self._hold(left, held.experts, held.shards, held.cold.union(held.offloaded) - gone)
 
+    def use_backend(self, open_expert: Callable[[ExpertSource], Weights]) -> None:
+        """Hold resident experts as `open_expert` returns them, also those that are here already.
+        Requantized ones are left as they are. Raises as `load` does."""
+        with self._change:
+            self._open = open_expert
+            lots = sorted(self.held.resident.keys() - self._narrow)
+            for some in (lots[at : at + STEP_LOTS] for at in range(0, len(lots), STEP_LOTS)):
+                found = self._read(some, False, ())
+                self._put(found, ())
+                self._require(some, found)
+
     def probes(self) -> dict[str, Probe]:
         """Return a probe for each layout in the trunk and in the experts that are served."""
         found = dict(trunk_probes(self._manifest, self._store))
@@ -199,6 +230,15 @@ class ExpertSet:
         if weights is None:
             raise LotsDamaged(self._store.damage_message([ref]), frozenset([lot]))
         return weights
+
+    def _model(self, lot: Lot) -> bytearray:
+        """Return an expert's blob. Raises LotsDamaged."""
+        ref = self._expert(lot)
+        model = bytearray(ref.bytes)
+        if not self._store.read(ref, [memoryview(model)]):
+            self._store.remove_damaged([ref])
+            raise LotsDamaged(self._store.damage_message([ref]), frozenset([lot]))
+        return model
 
     def _require(self, wanted: Sequence[Lot], found: Collection[Lot]) -> None:
         if bad := [lot for lot in wanted if lot not in found]:
@@ -221,14 +261,44 @@ class ExpertSet:
         """Read lots, and return those that are sound. Experts become narrow one by one, so that few
         are here twice."""
         lots = [lot for lot in lots if lot not in offloaded or self._store.has(self._expert(lot))]
-        # The expert is a lot's first part. It is skipped if it stays on disk or is narrowed below.
-        wanted = {lot: self._parts(lot)[1 if narrow or lot in offloaded else 0 :] for lot in lots}
-        read = iter(self._memory.load([p for some in wanted.values() for p in some], self._gently))
-        found = {lot: [next(read) for _ in parts] for lot, parts in wanted.items()}
+        # The expert is a lot's first part. It is skipped if it stays on disk or is converted below.
+        later = narrow or self._open is not None
+        wanted = {lot: self._parts(lot)[1 if later or lot in offloaded else 0 :] for lot in lots}
+        read = self._memory.load([p for some in wanted.values() for p in some], self._gently)[::-1]
+        found = {lot: [read.pop() for _ in parts] for lot, parts in wanted.items()}
         for lot in lots if narrow else ():
             (stored,) = self._memory.load([self._expert(lot)])
             found[lot].insert(0, stored and narrowed(self._manifest.shape, stored))
+        if later and not narrow:
+            resident = [lot for lot in lots if lot not in offloaded]
+            opened = side_by_side(lambda lot: self._opened(lot, found[lot]), resident, self._gently)
+            for count, (lot, parts) in enumerate(zip(resident, opened, strict=True), 1):
+                found[lot] = parts
+                if count % STEP_LOTS == 0 or count == len(resident):
+                    give_memory_back()
         return {lot: [*filter(None, parts)] for lot, parts in found.items() if all(parts)}
+
+    def _opened(self, lot: Lot, carried: Sequence[Weights | None]) -> list[Weights | None]:
+        """Return a lot's parts, with its experts in the back end. None is a damaged part."""
+        assert self._open is not None
+        shape, ref = self._manifest.shape, self._expert(lot)
+        source = ExpertSource(
+            ref,
+            expert_matrices(shape, ref.tiled),
+            shape.expert_width // shape.stripes,
+            lambda weights: expert_rows(shape, weights, lot.expert),
+            partial(self._stored, lot),
+            partial(self._model, lot),
+        )
+        try:
+            parts: list[Weights | None] = [source.weights() if ref.empty else self._open(source)]
+        except LotsDamaged:
+            return [None]
+        for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
+            parts.append(
+                weights if each.attends or not weights else self._open(_shared(each, weights))
+            )
+        return parts
 
     def _put(self, new: Mapping[Lot, Sequence[Weights]], offloaded: Collection[Lot]) -> None:
         shape, held = self._manifest.shape, self.held
@@ -273,6 +343,14 @@ class ExpertSet:
     def _count(self, size: int) -> None:
         with self._counting:
             self.resident_bytes += size
+
+
+def _shared(carried: Carried, weights: Weights) -> ExpertSource:
+    matrices = carried.matrices
+    _name, _hidden, width = matrices[-1]
+    return ExpertSource(
+        weights.ref, matrices, width, lambda w: [part_row(w, matrices)], lambda: weights
+    )
 
 
 def _uncount(owner: "weakref.ref[ExpertSet]", size: int) -> None:

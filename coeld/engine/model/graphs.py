@@ -170,11 +170,25 @@ def some_experts(
     return run
 
 
+def part_graph(shape: Shape, row: Sequence[int], width: int) -> Callable[[Rows], Rows]:
+    """Return the function of one slice or stripe, by its table row and its number of neurons."""
+    graph, table = Graph(shape.hidden), np.array(row, np.int64)
+    graph.add("Experts", count=1, **_expert_attributes(shape) | {"width": width})
+
+    def run(x: Rows) -> Rows:
+        gates = np.ones(len(x), np.float32)
+        return graph.run(x, structs.Pass(table.ctypes.data, gates=gates.ctypes.data, step=STEP))
+
+    return run
+
+
 def part_row(
     weights: Weights, matrices: Sequence[tuple[str, int, int]], stripe: int = 0, stripes: int = 1
 ) -> list[int]:
     """Return the table row of an expert, a stripe or a shard. It is valid as long as the weights
     live."""
+    if weights.sessions:
+        return [0] * 4 * structs.MATRIX_FIELDS + [weights.sessions[stripe].address, 0]
     *first, last = (weights.matrix(*matrix, stripe, stripes) for matrix in matrices)
     unused = [0] * (4 - len(matrices)) * structs.MATRIX_FIELDS
     return [*(field for matrix in first for field in matrix), *unused, *last, 0, 0]

@@ -23,7 +23,7 @@ class Loader:
     def __init__(self, slot: int, send: SendEvent, on_busy: Callable[[bool], None]) -> None:
         """`send` passes an event to the agent. `on_busy` is called when work begins and ends,
         because times that are measured meanwhile are not typical."""
-        self.jobs: queue.Queue[Callable[[], None] | None] = queue.Queue()
+        self.jobs: queue.Queue[Callable[[], object] | None] = queue.Queue()
         self.model: OpenModel | None = None
         """Whoever opens a model sets this, and may clear it at any time."""
         self.verify: Callable[[ExpertSet], None] = lambda _experts: None

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
+from coeld.engine.native.sessions import CpuSession
 from coeld.engine.native.structs import layout_address
 from coeld.host.heap import keep_out_of_swap
 from coeld.store.onnx_blobs import by_stripe, describe
@@ -61,10 +62,14 @@ def never() -> bool:
 class Weights:
     """Keeps the tensors of a blob in memory, for as long as this object lives."""
 
-    def __init__(self, ref: BlobRef, tensors: dict[str, Array]) -> None:
+    def __init__(
+        self, ref: BlobRef, tensors: dict[str, Array], sessions: Sequence[CpuSession] = ()
+    ) -> None:
         self.ref = ref
         self.tensors = tensors
         """They must not be changed."""
+        self.sessions = sessions
+        """An expert that ONNX Runtime computes has one for each stripe, and no tensors."""
 
     @staticmethod
     def made(weights: Mapping[str, Tiled | Array]) -> "Weights":

@@ -78,7 +78,7 @@ class Pass(Structure):
 
 
 class GpuHooks(Structure):
-    """Mirrors a struct of gpu.h. It is all zero until coeld.engine.gpu fills it in."""
+    """Mirrors a struct of gpu.h. It is all zero until coeld.engine.ort fills it in."""
 
     _fields_ = int64_fields("linear experts linear_rows_min experts_rows_min calls")
 

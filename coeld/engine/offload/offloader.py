@@ -226,6 +226,8 @@ class Offloader:
         step = min(self._room() // HANDOVER_STEPS, self._bytes_to_offload())
         lots = self._first(resident, max(held.resident_bytes - self._room(), step))
         for lot in held.resident.keys() & lots:  # the loader may have dropped some
+            if held.resident[lot].sessions:  # their weights have to be read again
+                continue
             if buffers := self.pool.reserve(lot, range(self._manifest.shape.stripes), force=False):
                 for stripe, buffer in buffers.items():
                     self._layouts.of(lot)[stripe].fill(buffer, held.resident[lot])

@@ -19,6 +19,7 @@ from coeld.wire.copying import updated
 from coeld.wire.records import (
     LINKS_MAX,
     MB_PER_S_MAX,
+    NAME_CHARS_MAX,
     RATE_MAX,
     RTT_US_MAX,
     DeviceRecord,
@@ -113,6 +114,8 @@ def with_resources(me: DeviceRecord, fresh: Resources, budget_bytes: int) -> Dev
         kernel_mb_per_s=speed(me.kernel_mb_per_s, fresh.kernel_mb_per_s),
         row_mb_per_s=speed(me.row_mb_per_s, fresh.row_mb_per_s),
         cut_us=speed(me.cut_us, fresh.cut_us),
+        gpu_name=fresh.gpu_name[:NAME_CHARS_MAX],
+        gpu_memory_bytes=fresh.gpu_memory_bytes,
         gpu=GpuOffer(*map(stepped, me.gpu or (0, 0, 0, 0), fresh.gpu)) if fresh.gpu else None,
         cpu_load_percent=fresh.cpu_load_percent if load_moved else me.cpu_load_percent,
         celsius=min(max(0, fresh.celsius), 200) if heat_moved else me.celsius,

@@ -4,8 +4,9 @@ import argparse
 import json
 from collections.abc import Iterator
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
+from coeld.settings.engine import Backend
 from coeld.sizing.shares import GROUP_MAX
 from coeld.ui import bench_gpu
 from coeld.ui.arguments import add_measuring_options, integer_in_range, store_of, threads_of
@@ -37,7 +38,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--streams", type=integer_in_range(1, 64), default=1, metavar="N", help="requests at once"
     )
-    parser.add_argument("--gpu", action="store_true", help="the CPU and the GPU, side by side")
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--backend", choices=get_args(Backend), default="native", help="what computes the experts"
+    )
+    choice.add_argument("--gpu", action="store_true", help="the CPU and the GPU, side by side")
     add_measuring_options(parser)
 
 
@@ -55,6 +60,8 @@ def run(arguments: argparse.Namespace) -> None:
             arguments.wrong(
                 "--swarm cannot be combined with --gpu, --share, --streams or --kv-bits"
             )
+        if arguments.backend != "native":
+            arguments.wrong("--swarm uses each device's engine.backend: leave out --backend")
         from coeld.ui import bench_swarm
 
         bench_swarm.run(arguments)
@@ -81,6 +88,7 @@ def _run_alone(arguments: argparse.Namespace) -> None:
         arguments.share,
         arguments.streams,
         arguments.kv_bits,
+        arguments.backend,
     )
     if arguments.json:
         print(json.dumps({"model": arguments.model, **asdict(speed)}))
@@ -90,6 +98,8 @@ def _run_alone(arguments: argparse.Namespace) -> None:
 
 
 def _lines(speed: "Speed") -> Iterator[str]:
+    if speed.backend != "native":
+        yield f"  back end {speed.backend}"
     if speed.devices > 1:
         yield (
             f"  one of {speed.devices} devices, without their {speed.exchanges} exchanges a token: "

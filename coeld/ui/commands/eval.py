@@ -8,9 +8,10 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
-from typing import Final
+from typing import Final, get_args
 
 from coeld.errors import BadRequest
+from coeld.settings.engine import Backend
 from coeld.settings.text_files import read_text
 from coeld.ui.arguments import add_measuring_options, integer_in_range, store_of, threads_of
 from coeld.ui.models.names import stored_name
@@ -34,7 +35,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="PERCENT",
         help="of its layers held in fewer bits, as by devices that lack memory (0)",
     )
-    kl.add_argument(
+    choice = kl.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--backend",
+        choices=get_args(Backend),
+        default="native",
+        help="what computes the model's experts; not the reference's",
+    )
+    choice.add_argument(
         "--gpu",
         type=integer_in_range(),
         nargs="?",
@@ -84,7 +92,13 @@ def run_kl(arguments: argparse.Namespace) -> None:
     store = store_of(arguments)
     names = stored_name(store, arguments.model), stored_name(store, arguments.reference)
     model, reference = measure.open_two(
-        store, names, threads_of(arguments), arguments.context, arguments.narrow, arguments.kv_bits
+        store,
+        names,
+        threads_of(arguments),
+        arguments.context,
+        arguments.narrow,
+        arguments.kv_bits,
+        arguments.backend,
     )
     tokens = model.text.encode(text)
     with closing(model.gpu):

@@ -14,6 +14,7 @@ from coeld.settings.network import joined_address
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.render.overview import overview, short_name, verdict_lines
 from coeld.ui.render.swarm_summary import headline
+from coeld.wire.ipc.backend import BackendStatus
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -85,6 +86,8 @@ def this_device(status: dict[str, Any]) -> str:
     """Returns a line with this machine's sensor readings and kernel speeds."""
     found = machine(status["sensors"], status["engine"].get("gpu"))
     parts = [f"{check.name} {check.found}" for check in found]
+    if backend := status["engine"].get("backend"):  # an older daemon has none
+        parts.append(f"back end {BackendStatus(**backend).describe()}")
     kernels = status["engine"]["kernels"]
     parts += [
         f"{kind} kernels {kernels[kind]['1']['gb_per_s']:.1f} GB/s"

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from msgspec import Struct
 
 from coeld.ids import Lot, ModelHash, NodeId
+from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.ipc.kernels import Kernels
@@ -107,6 +108,11 @@ class PruningChanged(_Event, frozen=True, tag="pruning"):
     state: PruningState
 
 
+class BackendChanged(_Event, frozen=True, tag="backend"):
+    slot: int
+    status: BackendStatus
+
+
 class GpuChanged(_Event, frozen=True, tag="gpu"):
     slot: int
     status: GpuStatus
@@ -161,6 +167,7 @@ SlotReport = (
     | ExpertsFailed
     | MissRateMeasured
     | PruningChanged
+    | BackendChanged
     | GpuChanged
     | RequestsCounted
 )

@@ -11,6 +11,7 @@ from msgspec import Meta, Struct, ValidationError, convert, to_builtins
 from msgspec.structs import replace
 
 from coeld.errors import FrameError
+from coeld.settings.engine import Backend
 
 Kind = Literal["dense", "experts", "attention"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -55,11 +56,13 @@ class Kernels(Struct, frozen=True):
     """This names the kernels: "avx2", "dotprod", …"""
     warning: str = ""
     """This explains to people why faster kernels are not used."""
+    backend: Backend = "native"
+    """The experts were measured with this back end, which the device uses."""
 
     def speeds(self, routed: bool) -> tuple[int, int]:
         """Return MB/s in decode, and weight bytes × rows per microsecond with many rows, of a model
-        that is `routed` or dense."""
-        timings = self.timings["experts" if routed else "dense"]
+        that is `routed` or dense. In ONNX Runtime, a dense model's slices run as experts do."""
+        timings = self.timings["experts" if routed or self.backend != "native" else "dense"]
         return timings[0].mb_per_s, max(timing.row_mb_per_s for timing in timings)
 
     def moved(self, before: "Kernels", share: float) -> bool:

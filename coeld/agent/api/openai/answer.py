@@ -203,6 +203,7 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "narrow": last.narrow,
             "repeats": any(done.repeats for done in answers),
             "gpu": any(done.gpu for done in answers),
+            "onnxruntime_rows": sum(done.onnxruntime_rows for done in answers),
             **omissions(*answers),
         },
     }

@@ -192,5 +192,10 @@ static void copy_some(void *data, size_t task)
 
 void coeld_gpu_copy(const Team *team, const GpuCopy *copies, int64_t count)
 {
-    team->share(team, copy_some, (size_t)count * TASKS_PER_COPY, (void *)copies);
+    const size_t tasks = (size_t)count * TASKS_PER_COPY;
+    if (team != NULL)
+        team->share(team, copy_some, tasks, (void *)copies);
+    else
+        for (size_t task = 0; task < tasks; task++)
+            copy_some((void *)copies, task);
 }

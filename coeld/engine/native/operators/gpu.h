@@ -1,6 +1,6 @@
-/* Callbacks through which the operators hand large matrix products to a GPU (coeld/engine/gpu). Whatever a callback
+/* Callbacks through which the operators hand large matrix products to a GPU (coeld/engine/ort). Whatever a callback
  * does not take, because the CPU is faster or the GPU has failed, the caller computes as usual.
- * coeld/engine/gpu/hooks.py has the same structs. */
+ * coeld/engine/ort/hooks.py has the same structs. */
 #ifndef COELD_GPU_H
 #define COELD_GPU_H
 
@@ -82,7 +82,7 @@ typedef struct {
     int64_t scales_stride;
 } GpuCopy;
 
-/* Tiled matrices get one scale per run of 32. That is exact unless they have minimums or groups of 16. */
+/* Tiled matrices get one scale per run of 32. That is exact unless they have minimums or groups of 16. `team` may be NULL. */
 void coeld_gpu_copy(const Team *team, const GpuCopy *copies, int64_t count);
 
 #endif

@@ -69,7 +69,7 @@ def test_a_measurement_is_remembered_for_the_same_machine_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = iter([1000, 2000, 3000])
-    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz: kernels(next(runs)))
+    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz, **_: kernels(next(runs)))
     monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
     cache = tmp_path / "calibration.json"
     first = known(cache)
@@ -77,15 +77,15 @@ def test_a_measurement_is_remembered_for_the_same_machine_only(
     assert (first.remembered, again.remembered) == (False, True)
     assert again.timings == first.timings
     assert known(cache, 3).timings == kernels(2000).timings
-    cache.write_text(cache.read_text().replace('"threads": 3', '"threads": 3, "more": 1'))
+    cache.write_text(cache.read_text().strip().replace('"threads": 3', '"threads": 3, "more": 1'))
     assert known(cache, 3).timings == kernels(3000).timings
-    assert list(tmp_path.iterdir()) == [cache]
+    assert {path.name.removesuffix(".spare") for path in tmp_path.iterdir()} == {cache.name}
 
 
 def test_a_busy_machine_and_a_disk_that_cannot_be_written_are_not_remembered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz: kernels())
+    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz, **_: kernels())
     monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (999.0, 0.0, 0.0))
     assert not known(tmp_path / "c.json").remembered
     assert list(tmp_path.iterdir()) == []
@@ -118,7 +118,7 @@ def test_damaged_measurements_are_refused_and_measured_anew(
 ) -> None:
     with pytest.raises(FrameError):
         Kernels.from_json(damaged)
-    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz: kernels())
+    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz, **_: kernels())
     monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
     cache = tmp_path / "c.json"
     known(cache)
@@ -170,7 +170,9 @@ def break_kernels(monkeypatch):
     """Return a function that doubles all results of the kernels that it names."""
     run, broken = Graph.run, set()
     monkeypatch.setattr(Graph, "run", lambda *a: run(*a) * (1 + (native.in_use() in broken)))
-    monkeypatch.setattr(calibrate, "measure", lambda *_, **__: kernels())
+    monkeypatch.setattr(
+        calibrate, "measure", lambda _mhz, backend: replace(kernels(), backend=backend)
+    )
     return lambda *names: broken.update(names)
 
 
@@ -199,6 +201,7 @@ def test_wrong_kernels_are_replaced_by_plain_ones_which_are_checked_too(
     (found,) = reported
     assert found == calibration.kernels
     assert found.name == found.table()["name"] == "plain"
+    assert found.backend == "onnxruntime"
     assert f"({best}) are wrong by 100 %" in found.table()["warning"]
     native.use(None)
     restarted = KernelCalibration(tmp_path / "c.json", 1, reported.append)
@@ -329,7 +332,7 @@ def test_the_environment_can_choose_the_kernels(monkeypatch, tmp_path, caplog, p
     best = native.use(None)
     with monkeypatch.context() as patch:
         patch.setenv("COELD_KERNELS", preferred)
-        patch.setattr(calibrate, "measure", lambda *_: kernels())
+        patch.setattr(calibrate, "measure", lambda *_, **__: kernels())
         native.use(None)
         used = KernelCalibration(tmp_path / "calibration.json", 1, print).kernels.name
     assert native.use(None) == best

@@ -100,3 +100,11 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
     assert not [*_suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
     *_, check = machine(sensors, {"state": "failed", "reason": "it has not answered for 30 s"})
     assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
+
+
+def test_a_gpu_that_is_not_in_use_is_gossiped_without_an_offer(tmp_path) -> None:
+    (device := tmp_path / "sys/class/drm/renderD128/device").mkdir(parents=True)
+    (device / "vendor").write_text("0x1002")
+    (device / "mem_info_vram_total").write_text(str(8 * GB))
+    record = with_resources(PLAIN, Sensors(0, 0, tmp_path, tmp_path).sample(), GB)
+    assert (record.gpu_name, record.gpu_memory_bytes, record.gpu) == ("AMD GPU", 8 * GB, None)

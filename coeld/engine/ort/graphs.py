@@ -1,5 +1,7 @@
-"""Builds ONNX graphs for the GPU. Weights are run-time inputs, so one session serves all layers.
-Pure.
+"""Builds ONNX graphs of quantized matrices and experts. Pure.
+
+In the worker, weights are run-time inputs, so one session serves all layers. In float16, only the
+matrix products are: the activation and the sums stay in float32.
 
 An expert takes two operators, its two matrix products. Gathering the rows, the activation and the
 gated sum are done once for all experts of a run.
@@ -11,10 +13,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.engine.gpu.messages import MatMul, Program
+from coeld.engine.ort.messages import MatMul, Program
 from coeld.store import onnx_messages
 from coeld.store.onnx_blobs import ACCURACY, MICROSOFT, OPSETS
-from coeld.store.onnx_messages import DTYPES, FLOAT, INT32, INT64, OnnxNode, Value
+from coeld.store.onnx_messages import FLOAT, FLOAT16, INT32, INT64, UINT8, OnnxNode, Value
 from coeld.store.shape import Activation
 
 SPLIT_MAX: Final = 7
@@ -30,17 +32,29 @@ class GpuGraph(NamedTuple):
     """Counts the operators that compute or copy; a Reshape does neither."""
 
 
-def build(program: Program) -> GpuGraph:
-    graph = _Builder(program)
+def build(program: Program, half: bool = False) -> GpuGraph:
+    graph = _Builder(program, half)
     x = graph.input("x", FLOAT, "rows", program.matrices[0].k)
     if program.activation is None:
-        y = graph.matmul(x, 0, program.matrices[0])
+        y = graph.grouped_matmul(x, program.matrices[0])
     else:
         y = _experts(graph, x, program.activation)
     output = Value(y, FLOAT, ["rows", program.matrices[-1].n])
     data = onnx_messages.model("gpu", graph.nodes, graph.inputs, [output], OPSETS, graph.constants)
     names = [name for operand in graph.weights for name in operand]
     return GpuGraph(data, names, sum(node.op != "Reshape" for node in graph.nodes))
+
+
+def constant_expert(
+    matrices: tuple[MatMul, ...], activation: Activation, weights: Sequence[NDArray[Any]]
+) -> bytes:
+    """Build one expert from x to y. Its weights are constants, which ONNX Runtime can repack."""
+    graph, (first, last) = _Builder(Program(matrices, int8=True), half=False), matrices
+    graph.matmul(_swiglu(graph, graph.matmul("x", 0, first), last.k, activation), 0, last)
+    graph.nodes[-1].outputs = ["y"]
+    constants = graph.constants | dict(zip(graph.weights[0], weights, strict=True))
+    x, y = (Value(name, FLOAT, ["rows", first.k]) for name in "xy")
+    return onnx_messages.model("expert", graph.nodes, [x], [y], OPSETS, constants)
 
 
 def split_sizes(rows: Sequence[int]) -> dict[str, NDArray[np.int64]]:
@@ -52,8 +66,9 @@ def split_sizes(rows: Sequence[int]) -> dict[str, NDArray[np.int64]]:
 
 
 class _Builder:
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: Program, half: bool) -> None:
         self.program = program
+        self._floats = FLOAT16 if half else FLOAT
         self.nodes: list[OnnxNode] = []
         self.inputs: list[Value] = []
         self.constants: dict[str, NDArray[Any]] = {}
@@ -83,7 +98,9 @@ class _Builder:
 
     def matmul(self, x: str, operand: int, matrix: MatMul) -> str:
         names = [
-            self.input(f"w{len(self.inputs)}", DTYPES[np.dtype(dtype)], *shape)
+            self.input(
+                f"w{len(self.inputs)}", self._floats if dtype == "float32" else UINT8, *shape
+            )
             for dtype, shape in matrix.tensors()
         ]
         self.weights[operand] += names
@@ -94,10 +111,14 @@ class _Builder:
 
     def grouped_matmul(self, x: str, matrix: MatMul) -> str:
         """Multiply each expert's consecutive rows by its own matrix."""
-        groups = enumerate(self._split(x, "sizes"))
+        groups = enumerate(self._split(self._cast(x, self._floats), "sizes"))
         pieces = [piece for i, group in groups for piece in self._split(group, f"sizes{i}")]
         products = [self.matmul(piece, operand, matrix) for operand, piece in enumerate(pieces)]
-        return self.add("Concat", *products, axis=0) if len(products) > 1 else products[0]
+        y = self.add("Concat", *products, axis=0) if len(products) > 1 else products[0]
+        return self._cast(y, FLOAT)
+
+    def _cast(self, x: str, to: int) -> str:
+        return x if self._floats == FLOAT else self.add("Cast", x, to=to)
 
     def _split(self, x: str, sizes: str) -> list[str]:
         count = self._sizes.get(sizes)

@@ -5,6 +5,7 @@ worker is started again later, with half of the weights that it kept: the GPU ma
 """
 
 import ctypes
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -12,12 +13,13 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
-from coeld.engine.gpu.calibration import GpuCalibration, workloads
-from coeld.engine.gpu.client import DEADLINE_S, Client
-from coeld.engine.gpu.executor import Executor
-from coeld.engine.gpu.hooks import CALLBACK, GpuExperts, GpuLinear
-from coeld.engine.gpu.speeds import Curve, Kind
 from coeld.engine.native import structs
+from coeld.engine.ort.calibration import GpuCalibration, workloads
+from coeld.engine.ort.client import DEADLINE_S, Client
+from coeld.engine.ort.executor import Executor
+from coeld.engine.ort.hooks import CALLBACK, GpuExperts, GpuLinear
+from coeld.engine.ort.providers import WEBGPU, gpu_providers
+from coeld.engine.ort.speeds import Curve, Kind
 from coeld.errors import GpuError
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import read_memory
@@ -26,9 +28,11 @@ from coeld.sizing.facts import BATCH_TOKENS_MAX, buffer_bytes
 from coeld.store.manifest import Manifest
 from coeld.wire.ipc.gpu import GpuStatus, GpuTraffic, State
 
+log = logging.getLogger(__name__)
+
 START_S: Final = 15.0
 CALIBRATION_S: Final = 40.0
-"""Opening a model waits for both."""
+"""Opening a model waits for both, for each provider."""
 RETRY_S: Final = (30.0, 3600.0)
 """These are the first and the longest pause after a failure; it doubles each time."""
 DEDICATED_RESERVE_BYTES: Final = 750_000_000
@@ -43,6 +47,9 @@ class Accelerator:
         self._manifest, self._hooks = manifest, hooks
         self.layers: int | None = None
         """A measurement may restrict the GPU to so many first layers, without the head."""
+        self.providers = gpu_providers()
+        """The first of these that computes right results is used."""
+        self._provider = WEBGPU
         self.curves: dict[Kind, Curve] = {}
         self.traffic = GpuTraffic()
         self.executor: Executor | None = None
@@ -76,10 +83,7 @@ class Accelerator:
         self._hooks.linear, self._hooks.experts = (
             ctypes.cast(each, ctypes.c_void_p).value for each in self._callbacks
         )
-        try:
-            self._calibrate()
-        except GpuError as exc:
-            self._stop("unavailable", str(exc))
+        if not self._choose_provider():
             return
         if self._forced or any(self.tokens_min(kind, streamed=False) for kind in self.curves):
             self._activate()
@@ -108,8 +112,26 @@ class Accelerator:
         with self._lock:
             self._stop("off", "")
 
+    def _choose_provider(self) -> bool:
+        """Each gets a process of its own: one may open sessions, and crash in its first run."""
+        reasons = []
+        for provider in self.providers:
+            self._provider = provider
+            try:
+                self._calibrate()
+            except GpuError as exc:
+                reasons.append(f"{provider.name}: {exc}")
+                self._stop("unavailable", "; ".join(reasons))
+                self._status = replace(self._status, failures=0)
+                self._pause_s = RETRY_S[0]
+            else:
+                if reasons:
+                    log.warning("%s is used in place of %s", provider.name, "; ".join(reasons))
+                return True
+        return False
+
     def _calibrate(self) -> None:
-        self._starting = Client()
+        self._starting = Client(self._provider)
         self._starting.deadline_s = START_S
         executor = self._connect(self._starting, GpuTraffic())
         hooks = structs.GpuHooks(self._hooks.linear, self._hooks.experts, 1, 1)
@@ -127,7 +149,8 @@ class Accelerator:
         )
 
     def _connect(self, client: Client, traffic: GpuTraffic) -> Executor:
-        self._status = replace(self._status, provider=client.receive().provider)
+        client.receive()
+        self._status = replace(self._status, provider=client.provider.name)
         self.executor = Executor(client, self._manifest.shape.activation, traffic)
         self._starting = None
         return self.executor
@@ -175,7 +198,7 @@ class Accelerator:
             self._idle_runs = self.traffic.runs
             self._free_if_short()
         elif self._status.state in ("failed", "restarting") and time.monotonic() >= self._retry_s:
-            self._starting = self._starting or Client()
+            self._starting = self._starting or Client(self._provider)
             if self._starting.readable():
                 self._connect(self._starting, self.traffic)
                 self._activate()

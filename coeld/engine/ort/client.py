@@ -15,7 +15,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.engine.gpu.messages import MESSAGE_BYTES_MAX, SHARED_BYTES, Array, Drop, GpuReply, Run
+from coeld.engine.ort.messages import MESSAGE_BYTES_MAX, SHARED_BYTES, Array, Drop, GpuReply, Run
+from coeld.engine.ort.providers import Provider
 from coeld.errors import GpuError
 from coeld.host.child import environment
 from coeld.store.shape import ALIGN
@@ -29,8 +30,9 @@ EXIT_S: Final = 0.3
 class Client:
     """Calls the worker, for one thread at a time. After a GpuError it can only be closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, provider: Provider) -> None:
         """Starts the worker, whose first reply must be received before any call."""
+        self.provider = provider
         self.deadline_s, self._used_bytes = DEADLINE_S, 0
         try:
             self._start()
@@ -46,8 +48,9 @@ class Client:
             ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
             self._socket = on_failure.enter_context(ours)
             fds = always.enter_context(theirs).fileno(), memory_fd
+            provider = msgspec.json.encode(self.provider)
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "coeld.engine.gpu.worker", *map(str, fds)],
+                [sys.executable, "-m", "coeld.engine.ort.worker", *map(str, fds), provider],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=fds,

@@ -6,15 +6,16 @@ a GPU prefers few large products to many small ones.
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
-from coeld.engine.gpu.client import Client
-from coeld.engine.gpu.hooks import ROWS_FIELDS, GpuExperts, GpuLinear, copy_weights, view
-from coeld.engine.gpu.messages import Array, MatMul
 from coeld.engine.native import structs
 from coeld.engine.native.structs import MATRIX_FIELDS, PART_FIELDS
+from coeld.engine.ort.client import Client
+from coeld.engine.ort.hooks import ROWS_FIELDS, GpuExperts, GpuLinear, copy_weights, view
+from coeld.engine.ort.messages import Array, MatMul
 from coeld.store.layouts import RUN
 from coeld.store.shape import MatrixFormat
 
@@ -81,13 +82,31 @@ def expert_units(job: GpuExperts) -> list[Unit]:
     rows = view(job.parts, np.int64, count, PART_FIELDS)[asked].tolist()
     groups: dict[Hashable, dict[int, list[Matrix]]] = {}
     for part, row in zip(asked.tolist(), rows, strict=True):
-        matrices = [row[at * MATRIX_FIELDS : (at + 1) * MATRIX_FIELDS] for at in range(4)]
+        matrices = _matrices(row)
         if matrices[0][LEVELS]:
             expert = part % job.routed if part < job.count else -1
             form = _form(matrices[0]), _form(matrices[-1])
             groups.setdefault((expert, form), {})[part] = matrices
     units = (unit for parts in groups.values() for unit in _merged_experts(job, parts))
     return [unit for unit in units if unit is not None]
+
+
+def part_unit(row: Sequence[int], width: int, hidden: int) -> Unit | None:
+    """Return the unit of one slice or stripe, by its table row; None if its layout has no graph."""
+    matrices = _matrices(row)
+    pieces = _gate_and_up(matrices, 0, width, hidden), [Piece(matrices[-1], 0, hidden, width)]
+    up, down = map(_matmul, pieces)
+    return Unit(None, (up, down), pieces) if up and down else None
+
+
+def converted(unit: Unit) -> list[NDArray[Any]]:
+    """Return a unit's weights in new arrays."""
+    arrays = []
+    for matrix, pieces in zip(unit.matrices, unit.pieces, strict=True):
+        own = [np.empty(shape, dtype) for dtype, shape in matrix.tensors()]
+        copy_weights(0, [*_prepare(matrix, pieces, own)])
+        arrays += own
+    return arrays
 
 
 def stage(client: Client, team: int, units: Iterable[Unit]) -> list[tuple[Array, ...]]:
@@ -98,7 +117,7 @@ def stage(client: Client, team: int, units: Iterable[Unit]) -> list[tuple[Array,
         arrays: list[Array] = []
         for matrix, pieces in zip(unit.matrices, unit.pieces, strict=True):
             own = [client.allocate(*tensor) for tensor in matrix.tensors()]
-            copies += _prepare(client, matrix, pieces, own)
+            copies += _prepare(matrix, pieces, [array.view(client.memory) for array in own])
             arrays += own
         staged.append(tuple(arrays))
     if copies:
@@ -106,11 +125,15 @@ def stage(client: Client, team: int, units: Iterable[Unit]) -> list[tuple[Array,
     return staged
 
 
+def _matrices(row: Sequence[int]) -> list[Matrix]:
+    return [row[at * MATRIX_FIELDS : (at + 1) * MATRIX_FIELDS] for at in range(4)]
+
+
 def _prepare(
-    client: Client, matrix: MatMul, pieces: Sequence[Piece], arrays: Sequence[Array]
+    matrix: MatMul, pieces: Sequence[Piece], arrays: Sequence[NDArray[Any]]
 ) -> Iterator[list[int]]:
     """Write the bias, and yield a GpuCopy for each piece's levels and scales."""
-    levels, scales, *biases = (array.view(client.memory) for array in arrays)
+    levels, scales, *biases = arrays
     for bias in biases:
         bias[:] = 0
     for stored, first, n, k, row, column, step in pieces:
@@ -171,11 +194,11 @@ def _matmul(pieces: Sequence[Piece]) -> MatMul | None:
 def _form(matrix: Matrix) -> MatrixFormat | None:
     """Return the matrix's form on the GPU, or None if it stays on the CPU."""
     if matrix[LAYOUT]:
-        return _tiled_form(matrix[LAYOUT])
+        return tiled_form(matrix[LAYOUT])
     return MatrixFormat(matrix[BITS], matrix[BLOCK]) if matrix[BITS] in ROW_MAJOR_BITS else None
 
 
 @cache
-def _tiled_form(layout_address: int) -> MatrixFormat:
+def tiled_form(layout_address: int) -> MatrixFormat:
     geometry = [*structs.KvLayout.from_address(layout_address).geometry]
     return MatrixFormat(4 if geometry == Q4_0_GEOMETRY else 8, RUN)

@@ -99,7 +99,5 @@ class Drop(GpuMessage, frozen=True):
 
 class GpuReply(GpuMessage, frozen=True):
     error: str = ""
-    provider: str = ""
-    """The first reply names "WebGPU" or "CUDA"."""
     operators: int = 0
     """Counts the operators that a run has executed on the GPU."""

@@ -13,12 +13,12 @@ import numpy as np
 from msgspec.structs import replace
 
 from coeld.compression.rows import Rows
-from coeld.engine.gpu.executor import INT8_ROWS_MIN, Executor
-from coeld.engine.gpu.speeds import Curve, GpuTiming, GpuWorkload, Kind
-from coeld.engine.gpu.units import ROW_MAJOR_BITS
 from coeld.engine.model.graphs import Graph, linear_graph, some_experts
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
+from coeld.engine.ort.executor import INT8_ROWS_MIN, Executor
+from coeld.engine.ort.speeds import Curve, GpuTiming, GpuWorkload, Kind
+from coeld.engine.ort.units import ROW_MAJOR_BITS
 from coeld.errors import GpuError
 from coeld.store.layouts import LAYOUTS, SUPER_BLOCK, Scales
 from coeld.store.manifest import Manifest
@@ -70,6 +70,7 @@ class GpuCalibration:
     ) -> None:
         self._executor, self._check = executor, check
         self._gpu, self._rng = ctypes.addressof(gpu), np.random.default_rng(0)
+        self._hooks = gpu
         self._until_s = self._late_s = 0.0
 
     def measure(self, manifest: Manifest, limit_s: float) -> dict[Kind, Curve]:
@@ -124,10 +125,13 @@ class GpuCalibration:
 
     def _compute(self, probe: Probe, x: Rows, on_gpu: bool) -> Rows:
         self._executor.client.deadline_s = max(0.1, self._until_s - time.monotonic())
+        calls = self._hooks.calls
         y = probe.compute(x, on_gpu)
         if time.monotonic() > self._until_s:
             raise GpuError("it is too slow to be checked against the CPU, or does not answer")
         self._check()
+        if on_gpu and self._hooks.calls == calls:  # the CPU has computed it instead
+            raise GpuError("it has returned values that are not finite")
         return y
 
     def _activations(self, probe: Probe, rows: int) -> Rows:

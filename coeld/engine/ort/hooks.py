@@ -36,7 +36,8 @@ def view(address: int, dtype: type, *shape: int) -> NDArray[Any]:
 
 
 def copy_weights(team: int, copies: Sequence[Sequence[int]]) -> None:
-    """Copy on all threads of the operator that has called back. Each copy has GpuCopy's fields."""
+    """Copy on all threads of the operator that has called back, or with 0 on this one. Each copy
+    has GpuCopy's fields."""
     table = np.array(copies, np.int64)
     _copy()(team, table.ctypes.data, len(table))
 

@@ -7,16 +7,17 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from coeld.engine.gpu import residency
-from coeld.engine.gpu.calibration import random_tiled
-from coeld.engine.gpu.client import Client
-from coeld.engine.gpu.executor import Executor, routing
-from coeld.engine.gpu.hooks import GpuLinear
-from coeld.engine.gpu.messages import MatMul
-from coeld.engine.gpu.residency import GpuResidency
-from coeld.engine.gpu.speeds import Curve, GpuTiming, GpuWorkload
-from coeld.engine.gpu.units import Unit, linear_units, stage
 from coeld.engine.model.weights import Weights
+from coeld.engine.ort import residency
+from coeld.engine.ort.calibration import random_tiled
+from coeld.engine.ort.client import Client
+from coeld.engine.ort.executor import Executor, routing
+from coeld.engine.ort.hooks import GpuLinear
+from coeld.engine.ort.messages import MatMul
+from coeld.engine.ort.providers import WEBGPU
+from coeld.engine.ort.residency import GpuResidency
+from coeld.engine.ort.speeds import Curve, GpuTiming, GpuWorkload
+from coeld.engine.ort.units import Unit, linear_units, stage
 from coeld.store.layouts import LAYOUTS
 from coeld.store.shape import Activation
 from coeld.store.tiles import dequantize
@@ -47,7 +48,7 @@ class Buffers(Client):
 @pytest.mark.parametrize("name", sorted(LAYOUTS))
 def test_every_tiled_layout_keeps_its_values_on_the_way_to_the_gpu(name: str) -> None:
     layout, tiled = LAYOUTS[name], random_tiled(np.random.default_rng(1), 48, 512, name)
-    weights, client = Weights.made({"m.w": tiled}), Buffers()
+    weights, client = Weights.made({"m.w": tiled}), Buffers(WEBGPU)
     rows = np.array([*weights.matrix("m", 48, 512), 5, 40, 512])
     (unit,) = linear_units(GpuLinear(matrices=rows.ctypes.data, count=1))
     team = np.array([0, ctypes.cast(one_thread, ctypes.c_void_p).value, 0, 0])

@@ -7,12 +7,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
-from coeld.engine.gpu.client import Client
-from coeld.engine.gpu.hooks import GpuExperts, GpuLinear, view
-from coeld.engine.gpu.messages import EXPERTS_PER_RUN_MAX, Drop, MatMul, Operand, Program, Run
-from coeld.engine.gpu.residency import GpuResidency
-from coeld.engine.gpu.speeds import Curve, Kind
-from coeld.engine.gpu.units import Unit, expert_units, linear_units, stage
+from coeld.engine.ort.client import Client
+from coeld.engine.ort.hooks import GpuExperts, GpuLinear, view
+from coeld.engine.ort.messages import EXPERTS_PER_RUN_MAX, Drop, MatMul, Operand, Program, Run
+from coeld.engine.ort.residency import GpuResidency
+from coeld.engine.ort.speeds import Curve, Kind
+from coeld.engine.ort.units import Unit, expert_units, linear_units, stage
 from coeld.errors import GpuError
 from coeld.store.shape import Activation
 from coeld.wire.ipc.gpu import GpuTraffic
@@ -56,7 +56,7 @@ class Executor:
         if len(taken) == len(units):
             y = np.hstack(outputs).reshape(job.rows, job.shards // shards, -1).swapaxes(0, 1)
             view(job.y, np.float32, *y.shape)[...] = y
-            job.done = 1
+            job.done = self._usable(x, y)
 
     def experts(self, job: GpuExperts) -> None:
         asking, units = view(job.asking, np.int32, job.count + job.shared), expert_units(job)
@@ -70,13 +70,23 @@ class Executor:
             inputs, rows = routing(_gates(job, [each.unit.parts[0] for each in some]))
             int8 = rows_each >= INT8_ROWS_MIN
             program = Program(some[0].unit.matrices, int8, len(some), self._activation)
-            y += self._run(job.team, program, some, inputs | {"x": x}, rows)
-        asking[[part for each in taken for part in each.unit.parts]] = 0
-        job.done = 1
+            with np.errstate(invalid="ignore"):
+                y += self._run(job.team, program, some, inputs | {"x": x}, rows)
+        if self._usable(x, y):
+            asking[[part for each in taken for part in each.unit.parts]] = 0
+            job.done = 1
 
     def drop_evicted(self) -> None:
         if ids := self.residency.take_dropped():
             self.client.call(Drop(ids))
+
+    def _usable(self, x: Rows, y: Rows) -> bool:
+        """Some models' activations overflow float16. The CPU then computes that job."""
+        if np.isfinite(y).all() or not np.isfinite(x).all():
+            return True
+        if self.client.provider.half:
+            return False
+        raise GpuError("it has returned values that are not finite")
 
     def _choose(self, kind: Kind, units: Sequence[Unit], rows: float) -> list[Taken]:
         """Weights that stay are uploaded once, so only uploads for a single run must pay off."""
@@ -121,8 +131,6 @@ class Executor:
         self.traffic.operators += reply.operators
         self.traffic.weight_bytes += sum(unit.bytes for unit in uploads)
         self.traffic.activation_bytes += y.nbytes + sum(each.nbytes for each in inputs.values())
-        if not np.isfinite(y).all() and np.isfinite(inputs["x"]).all():
-            raise GpuError("it has returned values that are not finite")
         return y
 
 

@@ -1,0 +1,221 @@
+"""Experts on ONNX Runtime's CPU provider, against the native kernels."""
+
+import os
+import re
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from coeld.engine.batch import Pruning, RowCount
+from coeld.engine.bench.measure import logits_of
+from coeld.engine.model.experts import LotsDamaged
+from coeld.engine.model.graphs import some_experts
+from coeld.engine.model.weights import Weights
+from coeld.engine.native.sessions import CpuSession, OnnxRuntimeError
+from coeld.engine.open_model import OpenModel
+from coeld.engine.ort import cpu
+from coeld.ids import Lot
+from coeld.importing.importer import Precision
+from coeld.store import slices
+from coeld.store.store import Store
+from lab.engines.layouts import Span
+from lab.engines.span_devices import PROMPT, A, B, C, Device, gathered, routed
+from lab.models.importing import import_file
+from lab.models.quantized import write_granite
+from lab.models.tiny_checkpoints import FAMILIES, write_folder
+from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
+from tests.conftest import GRANITE
+
+ROUNDING = 0.04
+"""The back ends may round activations to int8 differently."""
+
+
+def imported(root: Path, family: str = "olmoe", **precision):
+    source = (write_hybrid if family in HYBRIDS else write_folder)(root / family, family)
+    store = Store(root / "store")
+    return import_file(store, source, "m", precision=Precision(**precision)), store
+
+
+@pytest.fixture(scope="module")
+def moe(tmp_path_factory):
+    return imported(tmp_path_factory.mktemp("moe"))
+
+
+@pytest.fixture
+def device(moe):
+    def make(node, backend="onnxruntime", model=moe) -> Device:
+        made = stack.enter_context(closing(Device(*model, node, model[0].demand().lots())))
+        made.model.use_backend(backend)
+        made.scheduler.speculate = False
+        return made
+
+    with ExitStack() as stack:
+        yield make
+
+
+def opened(manifest, store, backend="onnxruntime", **holding) -> OpenModel:
+    model = OpenModel(manifest, store)
+    model.use_backend(backend)
+    model.hold_everything(**holding)
+    return model
+
+
+def assert_like_native(model: OpenModel, store: Store, **holding) -> None:
+    """Compare the median token: a rare one is routed to another expert."""
+    both = model, opened(model.manifest, store, "native", **holding)
+    found, expected = (logits_of(each, range(5, 45), range(40)) for each in both)
+    errors = np.linalg.norm(found - expected, axis=1) / np.linalg.norm(expected, axis=1)
+    assert np.median(errors) < ROUNDING
+
+
+def rows(request) -> int:
+    return request.stats.rows[RowCount.ONNXRUNTIME]
+
+
+def all_rows(shape, request) -> int:
+    """In the last layer, only tokens with outputs reach the experts."""
+    tokens = len(request.prompt) + request.generated - 1
+    return shape.top_k * (tokens * (shape.layers - 1) + request.generated)
+
+
+def test_int8_experts_run_as_they_are_stored_and_are_in_memory_once(moe) -> None:
+    manifest, store = moe
+    with patch.object(cpu, "CpuSession", wraps=CpuSession) as opening:
+        model = opened(*moe)
+    stored = {store.blob_path(ref).read_bytes() for layer in manifest.experts for ref in layer}
+    assert {bytes(call.args[0]) for call in opening.call_args_list} == stored
+    assert not any(expert.tensors for expert in model.experts.held.resident.values())
+    assert model.backend.describe() == "onnxruntime (CPU provider)"
+    assert_like_native(model, store)
+    model.drop(model.experts.lots)
+    assert model.experts.resident_bytes == 0
+
+
+@pytest.mark.parametrize("way", ["alone", "group", "pipeline"])
+def test_each_request_of_a_batch_counts_its_own_rows_on_all_devices(moe, device, way) -> None:
+    shape, devices = moe[0].shape, [device(A), device(B)]
+    if way == "group":
+        gathered(devices)
+    elif way == "pipeline":
+        routed(devices, [Span(A, 0, 1), Span(B, 1, shape.layers)])
+    pruning = Pruning(2, 12, bytes([0] + [1] * (shape.layers - 2)))
+    pruned, exact = devices[0].submit(2, range(20, 40), pruning=pruning), devices[0].submit(5)
+    devices[0].finish()
+    skipped = 10 * sum(shape.top_k - limit * shape.slices for limit in pruning.experts)
+    assert rows(pruned) == all_rows(shape, pruned) - skipped
+    assert rows(exact) == all_rows(shape, exact)
+    native = device(C, "native").ask(5)
+    assert (native.tokens, rows(native)) == (exact.tokens, 0)
+
+
+@pytest.mark.parametrize("asked", [0, 1])
+def test_a_group_of_both_back_ends_agrees_and_outlives_either(moe, device, asked) -> None:
+    devices = [device(A), device(B, "native")]
+    leader, expected = devices[asked], devices[1].answer(6)
+    gathered(devices)
+    whole = leader.ask(6)
+    assert (whole.listener.tokens, whole.stalls.durations_s) == (expected, [])
+    assert 0 < rows(whole) < all_rows(moe[0].shape, whole)
+    interrupted = leader.until(leader.submit(6), 2)
+    devices[1 - asked].server.close()
+    leader.finish()
+    assert (interrupted.listener.tokens, len(interrupted.stalls.durations_s)) == (expected, 1)
+
+
+@pytest.mark.parametrize(
+    "family",
+    [
+        name if name == "qwen2_moe" else pytest.param(name, marks=pytest.mark.slow)
+        for name in sorted({*FAMILIES, *HYBRIDS})
+    ],
+)
+def test_every_family_computes_all_its_experts_there(tmp_path, device, family) -> None:
+    made = imported(tmp_path, family)
+    one = device(A, model=made)
+    assert one.model.backend.native_for == ()
+    assert not one.model.experts.held.experts[..., :-2].any()  # no matrices, only sessions
+    assert_like_native(one.model, made[1])
+    prompts = PROMPT, PROMPT[:3]
+    together = [one.submit(2, prompt) for prompt in prompts]
+    one.finish()
+    assert [*map(rows, together)] == [rows(one.ask(2, prompt)) for prompt in prompts]
+
+
+@pytest.mark.parametrize(
+    "kinds", ["Q4_0", *(pytest.param(k, marks=pytest.mark.slow) for k in ("Q4_K Q6_K Q8_0", "F16"))]
+)
+def test_stripes_run_in_generated_graphs(tmp_path, kinds) -> None:
+    source, store = write_granite(tmp_path / "m.gguf", kinds.split()), Store(tmp_path)
+    with patch.object(slices, "LOTS_MAX", 1):
+        model = opened(import_file(store, source, "m"), store)
+    assert (model.manifest.shape.stripes, model.backend.native_for) == (2, ())
+    assert_like_native(model, store)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [2, 3, 4, 32])
+def test_other_bit_widths_run_as_they_are_stored(tmp_path, bits) -> None:
+    manifest, store = imported(tmp_path, "gpt_oss", bits=bits)
+    model = opened(manifest, store)
+    assert model.backend.native_for == ()
+    assert_like_native(model, store)
+
+
+def test_what_stays_native_for_lack_of_memory_is_named(moe) -> None:
+    model = opened(*moe, narrow=[1])
+    assert model.backend.native_for == ("requantized experts",)
+    with closing(model.offloader):
+        model.offloader.budget_bytes = moe[0].weights_bytes * 3 // 4
+        model.measure_memory()
+        model.offloader.settle()
+        assert "native for experts that are read from disk" in model.backend.describe()
+        assert_like_native(model, moe[1], narrow=[1])
+
+
+def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(moe) -> None:
+    with patch.object(CpuSession, "run", lambda _self, x, _columns: 0 * x):
+        model = opened(*moe)
+    assert model.backend.native_for == (
+        "experts in 8 bits: ONNX Runtime's results differ by 100 %",
+    )
+    assert not any(expert.sessions for expert in model.experts.held.resident.values())
+
+
+def test_a_damaged_blob_is_reported_and_the_others_are_loaded(tmp_path) -> None:
+    manifest, store = imported(tmp_path)
+    path = store.blob_path(manifest.experts[1][2])
+    path.chmod(0o644)
+    path.write_bytes(path.read_bytes()[:-4] + b"flip")
+    model = OpenModel(manifest, store)
+    model.use_backend("onnxruntime")
+    with pytest.raises(LotsDamaged) as damaged:
+        model.hold_everything()
+    assert damaged.value.lots == {*manifest.demand().lots()} - model.experts.lots == {Lot(1, 2)}
+
+
+def test_a_session_reports_a_bad_model_or_input(moe) -> None:
+    with pytest.raises(OnnxRuntimeError, match="protobuf"):
+        CpuSession(b"no model")
+    session = CpuSession(moe[1].blob_path(moe[0].experts[0][0]).read_bytes(), gated=True)
+    with pytest.raises(OnnxRuntimeError, match="invalid dimensions"):
+        session.run(np.ones((1, 3)), 3)
+
+
+@pytest.mark.model
+def test_the_manuals_example_computes_a_stored_expert(granite_store, tmp_path) -> None:
+    page = (Path(__file__).parents[2] / "docs/gpu.md").read_text()
+    (code,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    (tmp_path / ".local/share/coeld").mkdir(parents=True)
+    (tmp_path / ".local/share/coeld/store").symlink_to(granite_store.root)
+    command = sys.executable, "-c", code + "np.save('found.npy', [x, y])"
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {"HOME": str(tmp_path)}, check=True)
+    (x, y), manifest = np.load(tmp_path / "found.npy"), granite_store.manifest(GRANITE)
+    ref = manifest.experts[3][7]
+    native = some_experts(manifest.shape, [Weights(ref, granite_store.tensors(ref))])
+    expected = native(x, np.ones((len(x), 1)))
+    assert np.linalg.norm(y - expected) < ROUNDING * np.linalg.norm(expected)
