@@ -134,11 +134,22 @@ class Node:
         others = [record for record in self.perception.present()[1:] if record.blob_port]
         listed = [(model, record) for record in others for model in record.installed]
         found = [(model.release, r.origin) for model, r in listed if model.name == name]
-        return [*dict.fromkeys(self.releases(name) + found)]
+        return [*dict.fromkeys(self.releases(name) + self._undeleted(name, found))]
 
     def releases(self, name: str) -> list[tuple[Release, NodeId]]:
         """Return the versions of a model that other devices have open or are ready to switch to."""
-        return releases(self.perception.present()[1:], name)
+        return self._undeleted(name, releases(self.perception.present()[1:], name))
+
+    def _undeleted(
+        self, name: str, copies: list[tuple[Release, NodeId]]
+    ) -> list[tuple[Release, NodeId]]:
+        """Leave out the copies that are yet to be deleted: fetching one would revive the model."""
+        pending = self.residency.table.pending_deletions
+        return [
+            (release, node)
+            for release, node in copies
+            if (node, name, release.model) not in pending
+        ]
 
     def status(self, slot: int = 0) -> dict[str, Any]:
         """Describe the devices, and the model, routes and owners of one slot, as plain JSON."""

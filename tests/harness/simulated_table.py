@@ -12,6 +12,7 @@ import msgspec
 
 from coeld.agent.replica import Replica
 from coeld.swarm import events
+from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import World
 from coeld.swarm.update.deletions import pending_deletions, with_done
@@ -30,7 +31,9 @@ class TableWorld(World):
     """`read` and `write` have to replace those of coeld.state_files."""
 
     def __init__(self, seed: int, devices: int) -> None:
-        super().__init__(seed, [Spec(1 << 30, engine=False)] * devices)
+        super().__init__(
+            seed, [Spec(1 << 30, engine=False)] * devices, config=NodeConfig(blob_port=1884)
+        )
         self.introductions = devices - 1
         self.all = [*self.devices.values()]
         key = msgspec.json.encode(SwarmKey("home", self.secret()))
@@ -109,15 +112,19 @@ class TableWorld(World):
             elif peer.id not in digests and self.table(device).member(peer.id):
                 self._send_key(device, peer)
         store = self.stores[device.id]
-        for peer in self.up():
-            if self._reaches(peer.id, device.id) and self.key(peer) == self.key(device):
-                listed = device.node.residency.models
-                store |= {name: m for name, m in self.stores[peer.id].items() if name in listed}
+        for name in device.node.residency.models:
+            for _, holder in device.node.holders(name):
+                if self._is_linked(self.devices[holder], device) and name in self.stores[holder]:
+                    store[name] = self.stores[holder][name]
         self.feed(device, events.StoreListed(tuple(store.values())))
         if (table := with_done(self.table(device), device.id, store.values())) != self.table(
             device
         ):
             self.commit(device, table)
+
+    def _is_linked(self, peer: SimDevice, device: SimDevice) -> bool:
+        has_key = peer.node is not None and self.key(peer) == self.key(device)
+        return has_key and self._reaches(peer.id, device.id)
 
     def _send_table(self, sender: SimDevice, to: SimDevice, is_reply: bool = False) -> None:
         key, table = self.key(sender), self.table(sender)
@@ -137,6 +144,8 @@ class TableWorld(World):
 
         def receive() -> None:
             table = after_message(self.table(to), self.key(to), self.secret(), sender.id, message)
+            if is_reply and message.table is not None and table.member(sender.id):
+                self._listen(to.id, sender.id)
             if self.commit(to, table) and not is_reply:
                 self._send_key(to, sender, is_reply=True)
 

@@ -94,8 +94,10 @@ class KeyExchange:
         return known + [(host, port) for host in self._session.foreign_hosts()]
 
     async def _visit(self, address: Address) -> None:
-        """Return nothing, because a survey would end at the first result."""
-        await self._call(address)
+        """Call a device, and resume gossip if it is a member: its link may have been given up."""
+        node, reply = await self._call(address)
+        if reply.table is not None and self._state.replica.table.member(node):
+            self._session.introduce(address)
 
     async def _call(self, address: Address) -> tuple[NodeId, KeyMessage]:
         """Raises OSError."""
