@@ -72,12 +72,6 @@ def post_json(path: Path, url: str, body: Any = None) -> dict[str, Any]:
         return dict(json.load(response))
 
 
-def delete_model(path: Path, name: str) -> None:
-    """Deletes a model from the whole swarm. Raises CoeldError."""
-    with _request(path, "DELETE", "/api/delete", {"model": name}) as response:
-        response.read()
-
-
 def daemon_status(path: Path) -> dict[str, Any] | None:
     """Returns /status, or None if no daemon listens there. Raises CoeldError if one does but
     fails."""

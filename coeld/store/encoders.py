@@ -2,6 +2,7 @@
 
     encoders/<name>/manifest.json   the model exists if, and only if, this is here; written last
     encoders/<name>/<sha256>        the ONNX graph, its external weights, the tokenizer
+    declined                        the hashes of those that `coeld model rm` has removed here
 
 An encoder runs whole on one device, so nothing that places, transfers or evicts the parts of a chat
 model has to know of it, and older releases leave it alone.
@@ -18,9 +19,9 @@ from typing import Final, Literal
 
 import msgspec
 
+from coeld import state_files
 from coeld.errors import BadChecksum, BadModelFile, BadRequest, ModelError, UnknownModel
 from coeld.ids import ModelHash
-from coeld.state_files import flush_directory
 from coeld.store.checksums import is_sound, keep_crc32
 from coeld.store.integrity import manifest_files
 from coeld.store.shape import BlobRef, Count, Record
@@ -28,6 +29,7 @@ from coeld.store.store import NAME_PATTERN, Store, check_name
 from coeld.wire.demand import Release, Replaced
 
 MANIFEST: Final = "manifest.json"
+DECLINED: Final = "declined"
 COPY_BYTES: Final = 1 << 20
 
 Pooling = Literal["mean", "cls", "max", "mean_sqrt_len_tokens", "lasttoken"]
@@ -194,7 +196,7 @@ class Encoders:
         caller holds the store's lock. Raises OSError."""
         folder = self._folder(manifest.name)
         folder.mkdir(parents=True, exist_ok=True)
-        flush_directory(folder)
+        state_files.flush_directory(folder)
         manifest_files.write(folder / MANIFEST, manifest.to_json().encode())
         current = {self.path(manifest, ref) for ref in manifest.files()}
         for path in set(folder.iterdir()) - current - set(folder.glob(f"{MANIFEST}*")):
@@ -219,6 +221,16 @@ class Encoders:
         with self._store.lock():
             # The next change of the store clears what a crash leaves under this name.
             shutil.rmtree(self._folder(name).rename(self._store.partial / f"{name}.tmp"))
+
+    def decline(self, name: str) -> None:
+        """Notes that the daemon is not to copy this model back once it is removed. A damaged model,
+        or one on a full disk, is removed without that."""
+        with suppress(ModelError, OSError), self._store.lock():
+            hashes = sorted({*self.declined(), self.manifest(name).hash})
+            state_files.write(self._store.root / DECLINED, "\n".join(hashes).encode(), 0o644)
+
+    def declined(self) -> list[str]:
+        return state_files.read_words(self._store.root / DECLINED)
 
     def _folder(self, name: str) -> Path:
         return self._root / check_name(name)

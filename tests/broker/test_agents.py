@@ -179,9 +179,11 @@ def test_a_damaged_model_is_explained_and_the_daemon_stays(tmp_path: Path) -> No
     manifest = tmp_path / "store" / "models" / "tiny.json"
     whole = manifest.read_text()
     manifest.write_text(whole[: len(whole) // 2])
+    manifest.with_suffix(".json.spare").unlink()
     device = Device(tmp_path / "d", tmp_path / "store")
     with running(device):
         device.wait(lambda status: "damaged" in status["engine"]["trouble"])
+        device.wait(lambda status: str(manifest) in status["verdict"]["summary"])
         code, answer = device.request("POST", "/v1/completions", {"prompt": "hello"})
         assert (code, "damaged" in answer["error"]["message"]) == (503, True)
         manifest.write_text(whole)

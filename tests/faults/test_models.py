@@ -49,7 +49,9 @@ def pair(tmp_path_factory, tiny_store: Store, tiny_next_gguf: Path) -> Iterator[
         devices[1].wait(serving)
         import_file(second, tiny_next_gguf, "other")
         coeld("model", "add", write_encoder(folder / "mpnet", "mpnet"), "--store", second.root)
-        devices[0].wait(lambda status: len(status["models"]) == 3)
+        devices[0].wait(lambda status: [len(m["devices"]) for m in status["models"]] == [2, 1, 2])
+        coeld("model", "rm", "mpnet", "--store", first.root)  # so that its requests are forwarded
+        devices[0].wait(lambda status: len(status["models"][2]["devices"]) == 1)
         yield devices
 
 
@@ -133,7 +135,7 @@ def test_embeddings_without_model_empty_inputs_and_dimensions(pair: list[Device]
     assert embed("/v1/embeddings")["error"]["param"] == "input"
 
 
-def test_a_reranker_serves_both_formats_from_another_device(pair: list[Device], tmp_path) -> None:
+def test_a_reranker_serves_both_formats(pair: list[Device], tmp_path) -> None:
     def rerank(path: str = "/v1/rerank", **body: object) -> Any:
         return pair[0].request("POST", path, {"query": TEXTS[1]} | body)[1]
 
@@ -161,7 +163,8 @@ def test_a_reranker_serves_both_formats_from_another_device(pair: list[Device], 
     assert "Name one of: ranks" in rerank(documents=["a"], model="mpnet")["error"]["message"]
     refusal = pair[0].request("POST", "/api/embed", {"model": "ranks", "input": "a"})[1]
     assert "ranks is not an embedding model. Name one of: mpnet" in refusal["error"]
-    coeld("model", "rm", "ranks", "--store", store)
+    with streaming(pair[1], "/api/delete", {"model": "ranks"}, "DELETE") as removal:
+        assert removal.status == 200
     pair[0].wait(lambda status: "ranks" not in states(status))
 
 

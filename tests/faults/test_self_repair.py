@@ -14,7 +14,7 @@ from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.agents import DAEMON
-from lab.daemons.several_models import coeld, swarm_of
+from lab.daemons.several_models import coeld, streaming, swarm_of
 from lab.models.tiny_encoders import write_encoder
 from tests.conftest import GRANITE
 from tests.harness.damage import KINDS, damage, files_in, flip_a_number, without_checksum
@@ -56,6 +56,11 @@ def post(device, path, body):
     status, answer = device.request("POST", path, body)
     assert status == 200, answer
     return answer
+
+
+def delete(device, name):
+    with streaming(device, "/api/delete", {"model": name}, "DELETE") as response:
+        assert response.status == 200
 
 
 def answers(device, name="tiny"):
@@ -116,11 +121,12 @@ def test_a_flipped_bit_in_a_manifest_changes_no_answer(
 def test_of_two_manifests_without_a_checksum_the_running_devices_wins(tmp_path, tiny_store):
     with swarm(tmp_path, tiny_store) as (devices, stores):
         before = answers(devices[0])
-        for device, store in zip(devices, stores, strict=True):
-            device.kill()
+        devices[1].kill()
+        verdict(devices[0], "d1 has been away")
+        for store in stores:
             without_checksum(store.manifest_path("tiny"))
         flip_a_number(stores[1].manifest_path("tiny"))
-        verdict(devices[0].start(), "d1 has been away")
+        devices[0].wait(lambda _: [*stores[0].root.glob("models/*.unconfirmed")])
         devices[1].start().wait(lambda s: len(s["node"]["members"]) == 2 and s["models"])
         asked = {"messages": QUESTION, "temperature": 0, "max_tokens": 16}
 
@@ -164,6 +170,7 @@ def test_every_file_of_state_and_store_comes_back_or_is_named(tmp_path, tiny_sto
         small = [
             p for p in files_in(state, store.root) if p not in weights and p.suffix != ".spare"
         ]
+        small.remove(state / "calibration.json")  # a busy machine does not save a new measurement
         spares = [*map(state_files.spare_of, small)]
         # Only this device knows these. All others come back even if both copies are damaged.
         local = "identity.json", "swarm.json", "keys.json", "paused-until"
@@ -204,8 +211,10 @@ def test_an_embedding_model_survives_its_device_and_follows_updates(tmp_path, ti
         assert not needs_repair(stores[1], "bert")
         all_ready([devices[0].start(), devices[1]])
         coeld("model", "rm", "bert", "--config", devices[0].config)
-        for device in devices:
-            device.wait(lambda s: [model["name"] for model in s["models"]] == ["tiny"])
+        devices[0].wait(lambda s: len(s["models"][1]["devices"]) == 1)
+        assert vector(devices[0]) == before
+        assert Encoders(stores[0]).names() == []
+        delete(devices[0], "bert")
         devices[1].wait(lambda _: not files_in(*(store.root / "encoders" for store in stores)))
 
 
@@ -216,7 +225,7 @@ def test_a_removed_model_frees_its_space(tmp_path, tiny_store, tiny):
         assert not stores[0].blob_names()
         fetched_for_a_load = tiny.experts[0][0]
         stores[0].put(tiny_store.blob_path(fetched_for_a_load).read_bytes())
-        assert devices[0].request("DELETE", "/api/delete", {"model": "tiny"})[0] == 200
+        delete(devices[0], "tiny")
         devices[0].wait(lambda _: not any(store.used_bytes() for store in stores))
 
 

@@ -37,8 +37,9 @@ def files_in(*folders: Path) -> list[Path]:
 def without_checksum(path: Path) -> None:
     """Makes the file what an earlier release wrote, copied without its extended attributes."""
     content = state_files.read(path)
-    state_files.remove(path)
-    path.write_bytes(content)
+    state_files.spare_of(path).unlink()
+    with state_files.replacing(path, path.parent.parent) as file:
+        file.write(content)
 
 
 def flip_a_number(path: Path, higher: bool = True) -> None:

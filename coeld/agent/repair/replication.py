@@ -106,6 +106,8 @@ class Replication:
         while True:
             self._note_missing({})
             for name, served in self._node.residency.models.items():
+                if not self._library.has_scanned or "" in self._library.errors:  # disk unmounted
+                    break
                 if time.monotonic() < self._retry_at_s.get(name, 0):
                     continue
                 try:
@@ -118,16 +120,20 @@ class Replication:
 
     async def _step(self, served: Installed) -> None:
         name, own, judged = served.name, self._own(served.name), self._standing(served.name)
-        is_outdated = not own or (own.release < served.release and not loses_name(own, served))
         is_damaged = name in self.damaged_manifests or judged is ManifestStanding.OVERRULED
         if own and judged is ManifestStanding.CONFIRMED:
             await asyncio.to_thread(confirm, self._store(), name, own.release)
             await self._library.scan()
-        elif is_damaged or (served.dimensions and is_outdated and self._library.has_scanned):
+        elif is_damaged or (served.dimensions and self._wants_copy(served)):
             await self._install(served)
         elif own and name in self._missing and name not in self._node.residency.residents:
             await self._fetch(own, self._missing[name][1])
             log.info("the damaged files of %s were fetched again", name)
+
+    def _wants_copy(self, served: Installed) -> bool:
+        if own := self._own(served.name):  # the library first renames one that is in conflict
+            return own.release < served.release and not loses_name(own, served)
+        return served.release.model not in Encoders(self._store()).declined()
 
     async def _install(self, served: Installed) -> None:
         """Installs the swarm's version of a model. A chat model's weights follow when it opens."""

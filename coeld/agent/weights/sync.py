@@ -176,6 +176,7 @@ class ModelSync:
         while True:
             opened = model()
             if opened is not None:
+                self._jobs.pop(_SyncJob.FIND_MODEL, None)
                 self._report_table(opened)
             if opened is None:
                 await self._attempt(_SyncJob.FIND_MODEL, None)

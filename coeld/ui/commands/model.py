@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coeld.agent.alias_file import add_aliases, read_aliases, set_own_defaults
 from coeld.errors import CoeldError, UnknownModel
-from coeld.host.daemon_client import STATUS_S, daemon_status, delete_model, get_json
+from coeld.host.daemon_client import STATUS_S, daemon_status, get_json
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
 from coeld.importing.sources.names import alias_name, find_name, model_name, parse_alias
@@ -247,22 +247,15 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str
         print(f"waiting for the answers of {args.name} to end", file=sys.stderr, flush=True)
         while _is_answering(args, store):
             time.sleep(POLL_S)
-    row = _daemons_rows(args, store).get(args.name, {})
-    holders = row.get("devices", ())
-    if isinstance(kept, Encoders) and len(holders) > 1 and not row.get("aliases"):
-        delete_model(socket_of(args), args.name)  # otherwise it would be copied back at once
-        print(f"removed {args.name} from {store.root} and from the other devices")
-        return
+    holders = _daemons_rows(args, store).get(args.name, {}).get("devices", ())
+    if isinstance(kept, Encoders):
+        kept.decline(args.name)
     kept.remove(args.name)
     if len(holders) < 2:
         set_own_defaults(store, args.name, NO_DEFAULTS)
     print(f"removed {args.name} from {store.root}")
     if len(holders) > 1:
-        print(
-            "Other devices have it, so this one fetches it again when the swarm uses it. To remove "
-            "it everywhere, use the page or /api/delete.",
-            file=sys.stderr,
-        )
+        print("Other devices still have it: /api/delete removes it everywhere.", file=sys.stderr)
 
 
 def _is_answering(args: argparse.Namespace, store: Store) -> bool:

@@ -142,7 +142,7 @@ def test_an_update_replaces_the_files(store, folder, tmp_path) -> None:
     coeld(store, "model", "add", write_encoder(tmp_path / "2" / "notes", seed=1), "--update")
     manifest = Encoders(store).manifest("notes")
     Encoders(store).verify(manifest)
-    assert (manifest.version, len([*(store.root / "encoders" / "notes").iterdir()])) == (2, 4)
+    assert (manifest.version, len([*(store.root / "encoders" / "notes").iterdir()])) == (2, 5)
 
 
 def test_the_two_kinds_share_no_name_and_no_command(store, folder, tiny_gguf) -> None:
@@ -173,7 +173,8 @@ def test_a_damaged_model_is_reported_and_can_be_removed(store, folder, capsys) -
     coeld(store, "model", "add", folder)
     assert Encoders(store).manifest("notes") == manifest
     Encoders(store).verify(manifest)
-    (weights.parent / "manifest.json").write_text("{")
+    for copy in weights.parent.glob("manifest.json*"):
+        copy.write_text("{")
     coeld(store, "model", "list")
     assert "notes  DAMAGED" in capsys.readouterr().out
     coeld(store, "model", "rm", "notes")

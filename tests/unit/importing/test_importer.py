@@ -132,7 +132,8 @@ def test_progress_rises_from_nothing_to_everything(tiny_gguf: Path, tmp_path: Pa
 def test_nothing_but_model_order_and_lock_is_left(imported: Imported) -> None:
     store, manifest = imported
     blobs = {f"blobs/{ref.sha256}" for ref in manifest.blobs()}
-    assert files_in(store) == blobs | {"lock", "order", "models/tiny.json"}
+    small = {"lock", "order", "order.spare", "models/tiny.json", "models/tiny.json.spare"}
+    assert files_in(store) == blobs | small
 
 
 def test_a_name_that_is_taken_is_refused(imported: Imported, tiny_gguf: Path) -> None:

@@ -85,3 +85,11 @@ def test_doctor_removes_damaged_files_so_that_they_are_fetched_again(
     assert main(words) == 1
     assert "1 were damaged" in capsys.readouterr().out
     assert not store.has(ref)
+
+
+def test_doctor_names_the_file_that_keeps_the_daemon_from_starting(tmp_path, capsys) -> None:
+    (tmp_path / "swarm.json").touch()
+    config = tmp_path / "a.toml"
+    config.write_text(f'[device]\nstate_dir = "{tmp_path}"\nstore_dir = "{tmp_path}/store"')
+    assert main(["doctor", "--config", str(config), "--socket", str(tmp_path / "none")]) == 1
+    assert f"!! file: {tmp_path}/swarm.json is damaged" in capsys.readouterr().out
