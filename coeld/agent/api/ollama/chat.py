@@ -15,7 +15,7 @@ from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.answer import logprob_json, omissions
-from coeld.agent.api.openai.ignored import others, undeclared
+from coeld.agent.api.openai.ignored import others, report, undeclared
 from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.request import (
     MESSAGES_MAX,
@@ -97,7 +97,8 @@ class Ollama(Exchange):
         """Decode a body, and note the fields that are ignored. Raises BadRequest."""
         fields = json_object(body)
         params = typed(fields, kind)
-        self._ignored = [*undeclared(fields, params), *others(params.options, OPTIONS, "options.")]
+        options = others(params.options, OPTIONS, "options.")
+        self._ignored = [*report(undeclared(fields, params)), *report(options)]
         return params
 
     def _parse(

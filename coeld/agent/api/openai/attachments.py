@@ -47,8 +47,6 @@ class Attachments:
     def settled(self, messages: Sequence[Message]) -> tuple[tuple[Message, ...], dict[str, bytes]]:
         """Return the messages, with notes for what cannot be shown, and the images. Raises
         BadRequest."""
-        if not (self._images or self._refusals):
-            return tuple(messages), {}
         if refused := new_marks(messages, self._refusals):
             raise BadRequest(f"messages: {self._refusals[refused[0]]}", "messages")
         if (count := len(new_marks(messages, self._images))) > IMAGES_MAX:

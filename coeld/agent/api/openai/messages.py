@@ -115,13 +115,17 @@ def conversation(
 ) -> tuple[tuple[Message, ...], dict[str, bytes]]:
     """Return the messages and their images. `loads` parses the arguments of calls. Raises
     BadRequest, naming the field."""
+    if not any(isinstance(turn.content, list) for turn in turns):
+        return _messages(turns, [str(turn.content or "") for turn in turns], loads), {}
     attachments = Attachments()
-    messages = tuple(
-        _message(turn, _text(turn, attachments), index, loads) for index, turn in enumerate(turns)
-    )
-    if any(message.role == "tool" for message in messages):
-        messages = in_call_order(messages)
-    return attachments.settled(messages)
+    texts = [_text(turn, attachments) for turn in turns]
+    return attachments.settled(_messages(turns, texts, loads))
+
+
+def _messages(turns: list[ChatMessage], texts: list[str], loads: Loads) -> tuple[Message, ...]:
+    messages = [_message(turn, texts[index], index, loads) for index, turn in enumerate(turns)]
+    has_results = any(message.role == "tool" for message in messages)
+    return in_call_order(messages) if has_results else tuple(messages)
 
 
 def _message(turn: ChatMessage, text: str, index: int, loads: Loads) -> Message:
