@@ -59,13 +59,20 @@ class Coverage(NamedTuple):
     """This many would not be computed again, whichever single device were lost."""
 
 
-def assignments(layout: PageLayout, table: RouteTable) -> dict[NodeId, ShardSet]:
+def assignments(layout: PageLayout, table: RouteTable, me: NodeId) -> dict[NodeId, ShardSet]:
+    """Return the shards that each device should have. Those that another device computes just as
+    this one does are left out: every rank of a group has the rows of an n-gram table."""
     if table.layout is None:
         return {}
     blocks = [*table.layout.primary, *table.upcoming]
     blocks += (block for standby in table.layout.standby for block in standby)
     lots = shares(blocks, table.layout.experts)
-    return {node: layout.carried_by(lots[node]) for node in lots if node in table.addresses}
+    found = {node: layout.carried_by(lots[node]) for node in lots if node in table.addresses}
+    owned = shares(table.layout.primary, table.layout.experts)
+    mine = layout.carried_by(owned.pop(me, 0))
+    for node in found.keys() & owned.keys():
+        found[node] &= ~(mine & layout.carried_by(owned[node]))
+    return found
 
 
 class Copier:
@@ -103,7 +110,7 @@ class Copier:
         if placement == self._placement:
             return
         layout, me = self._kv.layouts[16], self._local.me
-        targets = assignments(layout, table)
+        targets = assignments(layout, table, me)
         assigned = targets.pop(me, 0)
         is_replica = table.layout is None or me in table.layout.replicas
         with self._changed:
@@ -207,7 +214,7 @@ class Copier:
         path, targets, assigned = backlog.last.path(), self._targets, self._assigned
         offered = backlog.computed or reduce(or_, (prefix.held for prefix in path))
         nodes = [node for node, shards in targets.items() if shards & offered]
-        remotes = self._list(nodes, path, time.monotonic() - backlog.last.used_s)
+        remotes = self._list(nodes, path, max(0.0, time.monotonic() - backlog.last.used_s))
         receivers = [each for each in remotes if self._drop_obsolete(each, path, backlog)]
         until_s = time.monotonic() + TURN_S
         for index, prefix in enumerate(path):

@@ -37,6 +37,7 @@ class DiskCache:
         self._reused = weakref.WeakKeyDictionary[Page, None]()
         self._digests = weakref.WeakKeyDictionary[Page, bytes]()
         self._lock = threading.Lock()
+        self._writing = threading.Lock()
 
     def reused(self, page: Page) -> None:
         """Mark a page for the next `write`. Any thread may call this."""
@@ -66,6 +67,27 @@ class DiskCache:
 
     def write(self) -> None:
         """Store the pages that were reused since the last call. A full disk only costs hits."""
+        with self._writing:
+            self._write()
+
+    def clear(self) -> None:
+        """Delete all files, because some may hold wrong results. Any thread may call this."""
+        with self._writing, self._lock, contextlib.suppress(OSError):
+            self._reused.clear()
+            for path in self._folder.iterdir():
+                path.unlink(missing_ok=True)
+
+    def trim(self) -> None:
+        """Delete what is beyond the limit."""
+        with contextlib.suppress(OSError):
+            files = sorted((path.stat().st_mtime_ns, path) for path in self._folder.iterdir())
+            total = 0
+            for _used, path in reversed(files):
+                total += path.stat().st_size
+                if total > self._bytes_max:
+                    path.unlink()
+
+    def _write(self) -> None:
         with self._lock:
             pages, self._reused = list(self._reused), weakref.WeakKeyDictionary()
         if not pages:
@@ -80,16 +102,6 @@ class DiskCache:
             for path in filter(None, reversed(paths)):  # a prefix outlives what follows it
                 os.utime(path, ns=(time.time_ns(),) * 2)
         self.trim()
-
-    def trim(self) -> None:
-        """Delete what is beyond the limit."""
-        with contextlib.suppress(OSError):
-            files = sorted((path.stat().st_mtime_ns, path) for path in self._folder.iterdir())
-            total = 0
-            for _used, path in reversed(files):
-                total += path.stat().st_size
-                if total > self._bytes_max:
-                    path.unlink()
 
     def _store(self, page: Page) -> Path | None:
         digest, mask, others = self._digest(page), page.resident, page.order.others

@@ -62,6 +62,7 @@ class Disk(Protocol):
 
     def reused(self, page: Page) -> None: ...
     def read(self, parent: Page, keys: list[int]) -> StoredPage | None: ...
+    def clear(self) -> None: ...
 
 
 class KVCache:
@@ -235,6 +236,8 @@ class KVCache:
             if epoch > self.epoch:
                 self._roots.clear()
                 self.copies.clear()
+                if self.disk is not None:
+                    self.disk.clear()
                 self.epoch = epoch
                 self.trim(self.limit_bytes)
 

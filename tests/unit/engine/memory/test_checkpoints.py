@@ -175,6 +175,8 @@ def test_a_checkpoint_that_is_used_again_survives_a_restart(device, exact, tmp_p
     request = turn(restarted(), SYSTEM)
     assert request.stats.reused == 3 * PAGE_TOKENS
     assert exact(request)
+    first.model.kv.flush()
+    assert turn(restarted(), SYSTEM).stats.reused == 0, "but not a wrong result"
 
 
 def test_a_segment_before_the_state_is_refused(device, tiny) -> None:
