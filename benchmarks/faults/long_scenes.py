@@ -65,7 +65,7 @@ def answer(device: LabDevice, then: Callable[[int], None]) -> Transcript:
             for choice in json.loads(line[6:])["choices"] if line.startswith(b"data: {") else ():
                 transcript.reason = choice["finish_reason"] or transcript.reason
                 if choice["text"]:
-                    transcript.text += f"{choice['text']} {choice['logprobs']['token_logprobs']}"
+                    transcript.text += f"{choice['text']} {choice['logprobs']}"
                     transcript.at_s.append(device.now())
                     then(len(transcript.at_s))
     transcript.ended_s = device.now()

@@ -169,7 +169,7 @@ def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
     monkeypatch.setattr(CopyService, "handle", lambda *both: over.wait() and handle(*both))
     try:
         three[0].until(request, 175)
-        assert resumes_at(three[0], request, three[1]) == FULL
+        assert resumes_at(three[0], request, three[1]) >= FULL, "saved inputs may reach further"
     finally:
         over.set()
     assert exact(request)

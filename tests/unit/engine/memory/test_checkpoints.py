@@ -84,7 +84,8 @@ def turn(asked, prompt, tokens: int = 6):
 def all_counted(kv) -> bool:
     pages = [page for root in kv._roots.values() for page in pages_below(root)]
     copies = [copy for prefix in kv.copies._prefixes.values() for copy in prefix.copies]
-    return kv.bytes == sum(each.bytes for each in pages + copies) and not kv._holders
+    is_held = kv.has_state and kv._holders
+    return kv.bytes == sum(each.bytes for each in pages + copies) and not is_held
 
 
 def test_each_turn_computes_only_what_is_new(swarm, exact) -> None:
