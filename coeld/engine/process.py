@@ -44,7 +44,7 @@ from coeld.wire.ipc.commands import (
 )
 from coeld.wire.ipc.events import EngineReady, KernelsMeasured, LinksChanged, PeerSilent, Pong
 from coeld.wire.ipc.options import EngineOptions
-from coeld.wire.ipc.stats import EngineStats, PeerCalls, RequestCounts
+from coeld.wire.ipc.stats import EngineStats, PeerCalls, Protection, RequestCounts
 from coeld.wire.routes import ChosenPath
 
 EXIT_BUG: Final = 70
@@ -190,6 +190,8 @@ class Engine:
             mapped_bytes=sum(each.mapped_bytes for each in models),
             kv_bytes=sum(each.kv.bytes for each in models) - guest_bytes,
             guest_kv_bytes=guest_bytes,
+            kv_copy_bytes=sum(each.kv.copies.bytes for each in models),
+            copying=any(each.copier.busy for each in models),
             preemptions=sum(each.scheduler.preemptions for each in models),
             requests=sum(len(each.scheduler.active) for each in models),
             waiting=sum(len(each.scheduler.waiting) for each in models),
@@ -204,6 +206,7 @@ class Engine:
         model = None if index is None else self._slots[index].model
         if model is not None:
             stats.kv_limit_bytes = model.kv.limit_bytes
+            stats.protection = _protection(model)
             stats.lots = len(model.experts.lots)
             stats.peers = _peer_calls(model.peers)
             stats.avoided = model.scheduler.router.avoided
@@ -211,6 +214,14 @@ class Engine:
             stats.token_us = round(model.scheduler.token_s * 1e6)
             stats.offload = model.offloader.status()
         return stats
+
+
+def _protection(model: OpenModel) -> Protection | None:
+    if (coverage := model.copier.coverage) is None:
+        return None
+    tokens, protected = coverage
+    token_s = model.scheduler.times.prefill_token_s
+    return Protection(tokens, protected, (tokens - protected) * token_s if token_s else None)
 
 
 def _peer_calls(peers: Peers) -> dict[NodeId, PeerCalls]:

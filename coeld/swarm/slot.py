@@ -394,6 +394,7 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         state.holdings.draft_head,
         ngram_parts,
         swarm.schedules,
+        upcoming=state.switchover.next.primary if state.switchover.next else (),
     )
 
 

@@ -90,7 +90,7 @@ def test_devices_that_join_one_by_one_end_even_and_answer_meanwhile(seed, count,
         world.run(ENGINE_S + PROBE_S)
         assert world.run_until(lambda: decided(world), 5) <= 1, f"{seed=}"
         settle(world)
-        assert most_tables_since(world, before) <= 3, f"{seed=}"
+        assert most_tables_since(world, before) <= 4, f"{seed=}"  # one announces the layout
         assert len(world.placements(first)) == lines + 1, f"{seed=}"
     assert max(world.owned()) - min(world.owned()) <= 1, f"{seed=}: {world.owned()}"
 
