@@ -365,8 +365,8 @@ def _pruning(request: Request) -> dict[str, Any]:
 
 
 def _wire(request: Request, shape: Shape) -> dict[str, float]:
-    """Sum up the size of the transfers and the precision that they lost. `fused_rows` remains for
-    clients that read it."""
+    """Sum up the size of the transfers, the precision that they lost, and the rows saved."""
+    patches = request.images.fused_patches if request.images else 0
     limits = request.pruning.experts if request.pruning else b""
     skipped = sum(max(0, shape.top_k // shape.slices - limit) for limit in limits)
     both = request.stats.prefill_usage, request.stats.decode_usage
@@ -378,5 +378,6 @@ def _wire(request: Request, shape: Shape) -> dict[str, float]:
         "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
         "float32_bytes": round(sum(4 * u.values for u in both)),
         "pruned_pairs": request.stats.pruned_tokens * skipped,
-        "fused_rows": 0,
+        "fused_rows": patches,
+        "fused_patches": patches,
     }

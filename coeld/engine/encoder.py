@@ -1,14 +1,16 @@
 """Runs an embedding model or reranker on this device: its tokenizer and its ONNX graph."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 import onnxruntime as ort
+from onnxruntime.capi import onnxruntime_pybind11_state as state
 from tokenizers import Encoding, Tokenizer
 
 from coeld.engine.integer_products import signed_weights_saturate, with_unsigned_weights
+from coeld.engine.model.threads import pooled_options
 from coeld.errors import BadRequest, ContextTooLong
 from coeld.host.heap import give_memory_back
 from coeld.store.encoders import EncoderManifest, Encoders
@@ -19,22 +21,25 @@ DIGITS: Final = 7
 CHARS_PER_TOKEN_MAX: Final = 64
 """The tokenizer sees no more of a text than this for each token that the model reads."""
 WEIGHTS_FOLDER: Final = "session.model_external_initializers_file_folder_path"
+UNABLE: Final = state.Fail, state.InvalidGraph, state.NotImplemented, state.RuntimeException
+"""ONNX Runtime's Python API raises these where it cannot run a graph."""
 
 
-def open_graph(path: Path, prepack: bool = True, arena: bool = False) -> ort.InferenceSession:
+def open_graph(
+    path: Path, prepack: bool = True, arena: bool = False, rewrite: Callable[[bytes], bytes] = bytes
+) -> ort.InferenceSession:
     """Open a graph, after `use_threads`. Without `prepack`, weights are used where they are
-    mapped."""
-    options = ort.SessionOptions()
-    options.use_per_session_threads = False
+    mapped. `rewrite` may change the serialized graph."""
+    options = pooled_options()
     options.log_severity_level = 3
     options.enable_cpu_mem_arena = arena  # it keeps the longest input's activations
     options.enable_mem_pattern = False  # one would be cached for each length
     options.enable_mem_reuse = False  # buffers would be held from the first layer to the last
     options.add_session_config_entry("session.disable_prepacking", str(int(not prepack)))
-    model: str | bytes = str(path)
+    options.add_session_config_entry(WEIGHTS_FOLDER, str(path.parent))
+    model = rewrite(path.read_bytes())
     if signed_weights_saturate():
-        model = with_unsigned_weights(path.read_bytes())
-        options.add_session_config_entry(WEIGHTS_FOLDER, str(path.parent))
+        model = with_unsigned_weights(model)
     return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])
 
 

@@ -25,8 +25,16 @@ class PlacedImage(NamedTuple):
     """It covers everything that the embeddings depend on."""
 
 
-Encode = Callable[[list[int]], list[Future[Rows]]]
-"""Starts to encode the images with these indices. A future may raise CoeldError."""
+class EncodedImage(NamedTuple):
+    """Holds the embeddings of an image or tile."""
+
+    rows: Rows
+    fused_patches: int = 0
+    """This many patches were not computed, but taken from earlier frames."""
+
+
+Encode = Callable[[list[int], bool], list[Future[EncodedImage]]]
+"""Starts to encode the images with these indices, fused or not. A future may raise CoeldError."""
 
 
 class PromptImages:
@@ -36,9 +44,17 @@ class PromptImages:
     def __init__(self, images: Sequence[PlacedImage], encode: Encode) -> None:
         self._spans, self._encode = [image.span for image in images], encode
         self._salts = {at: salt for image in images for at, salt in _salts(image)}
-        self._embeddings: dict[int, Future[Rows]] = {}
+        self._embeddings: dict[int, Future[EncodedImage]] = {}
         self.spans = tuple(span for span in self._spans if not span.plain)
         """Attention has to know of these images."""
+        self.fuse = False
+        """If this is true, patches that repeat in later images are computed once."""
+
+    @property
+    def fused_patches(self) -> int:
+        """Count the patches that were not computed. No image may have failed."""
+        done = (each for each in self._embeddings.values() if each.done() and not each.cancelled())
+        return sum(each.result().fused_patches for each in done)
 
     def salted(self, keys: list[int], first: int) -> list[int]:
         """Mix the images' hashes into keys that begin at position `first`."""
@@ -49,7 +65,7 @@ class PromptImages:
         images that they need. Raises CoeldError."""
         needed = self._overlapping(first, stop)
         if new := [index for index in needed if index not in self._embeddings]:
-            self._embeddings.update(zip(new, self._encode(new), strict=True))
+            self._embeddings.update(zip(new, self._encode(new, self.fuse), strict=True))
         for index in needed:
             if not self._embeddings[index].done():
                 return max(first, self._spans[index].start)
@@ -72,7 +88,7 @@ class PromptImages:
     def insert(self, hidden: Rows, first: int) -> None:
         """Replace the placeholders' rows among the embedded tokens from `first` on."""
         for index in self._overlapping(first, first + len(hidden)):
-            span, rows = self._spans[index], self._embeddings[index].result()
+            span, rows = self._spans[index], self._embeddings[index].result().rows
             begin, end = max(first, span.start), min(first + len(hidden), span.stop)
             hidden[begin - first : end - first] = rows[begin - span.start : end - span.start]
 

@@ -26,6 +26,8 @@ LONG_PROMPT_TOKENS: Final = 2048
 LONG_PROMPT_LOSS: Final = 3
 """Longer prompts use their KL budget divided by this. Losses are estimated on short prompts, and
 looking up facts in 4,000 tokens can lose so many times as much."""
+FRAMES_KL: Final = 0.02
+"""Fusing a camera's frames takes this much of a KL budget; with a smaller one they stay exact."""
 FinishReason = Literal["stop", "length"]
 
 
@@ -111,9 +113,14 @@ class Request:
     @property
     def usable_budget(self) -> float:
         """Return the KL divergence that pruning and quantized transfers may aim at together."""
-        if len(self.prompt) <= LONG_PROMPT_TOKENS:
-            return self.kl_budget
-        return round(self.kl_budget / LONG_PROMPT_LOSS, 9)  # else 0.15 / 3 is below 0.05
+        budget = self.kl_budget - (FRAMES_KL if self.fuses_frames else 0)
+        if len(self.prompt) > LONG_PROMPT_TOKENS:
+            budget /= LONG_PROMPT_LOSS
+        return round(budget, 9)  # else 0.15 / 3 is below 0.05
+
+    @property
+    def fuses_frames(self) -> bool:
+        return self.images is not None and self.kl_budget >= FRAMES_KL
 
     @property
     def transfer_budget(self) -> float:
@@ -144,8 +151,10 @@ class Request:
         self.tag = shared_tag
         if self.kl_budget or self.pruning:
             schedule = self.pruning.experts if self.pruning and not self.unpruned_reason else b""
-            losses = repr((self.usable_budget, schedule)).encode()
+            losses = repr((self.usable_budget, schedule, self.fuses_frames)).encode()
             self.salt = (zlib.crc32(losses) >> 2 | 1) << TOKEN_BITS
+        if self.images:
+            self.images.fuse = self.fuses_frames
         if not self.cache_prompt:
             self.make_private()
         self.keys = self._keys(self.tokens, 0)

@@ -12,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-FLOAT, UINT8, INT8, INT32, INT64, FLOAT16, BFLOAT16 = 1, 2, 3, 6, 7, 10, 16
+FLOAT, UINT8, INT8, INT32, INT64, BOOL, FLOAT16, BFLOAT16 = 1, 2, 3, 6, 7, 9, 10, 16
 """These are values of TensorProto.DataType."""
 DTYPES: Final = {
     np.dtype(np.float32): FLOAT,
@@ -34,7 +34,7 @@ class OnnxNode:
     outputs: list[str]
     domain: str = ""
     attributes: Mapping[str, Any] = field(default_factory=dict)
-    """Each value is an int, a float, a str or a sequence of int."""
+    """Each value is an int, a float, a str, a sequence of int, or the bytes of a `graph`."""
 
 
 @dataclass(slots=True)
@@ -85,15 +85,26 @@ def model(
     constants: Mapping[str, NDArray[Any]] | None = None,
 ) -> bytes:
     """Encodes a ModelProto."""
+    body = graph(name, nodes, inputs, outputs, constants)
+    versions = [member(1, domain) + member(2, version) for domain, version in opsets.items()]
+    return member(1, IR_VERSION) + member(2, "coeld") + member(7, body) + members(8, versions)
+
+
+def graph(
+    name: str,
+    nodes: Sequence[OnnxNode],
+    inputs: Sequence[Value] = (),
+    outputs: Sequence[Value] = (),
+    constants: Mapping[str, NDArray[Any]] | None = None,
+) -> bytes:
+    """Encodes a GraphProto."""
     initializers = [
         tensor(key, value.dtype, value.shape) + member(9, value.tobytes())
         for key, value in (constants or {}).items()
     ]
-    graph = members(1, [_node(node) for node in nodes]) + member(2, name) + members(5, initializers)
-    graph += members(11, [_value(each) for each in inputs])
-    graph += members(12, [_value(each) for each in outputs])
-    versions = [member(1, domain) + member(2, version) for domain, version in opsets.items()]
-    return member(1, IR_VERSION) + member(2, "coeld") + member(7, graph) + members(8, versions)
+    body = members(1, [_node(node) for node in nodes]) + member(2, name) + members(5, initializers)
+    body += members(11, [_value(each) for each in inputs])
+    return body + members(12, [_value(each) for each in outputs])
 
 
 def _node(node: OnnxNode) -> bytes:
@@ -102,13 +113,15 @@ def _node(node: OnnxNode) -> bytes:
     return head + members(5, attributes) + (member(7, node.domain) if node.domain else b"")
 
 
-def _attribute(name: str, value: int | float | str | Sequence[int]) -> bytes:
+def _attribute(name: str, value: int | float | str | bytes | Sequence[int]) -> bytes:
     if isinstance(value, int):
         data, kind = member(3, value), 2
     elif isinstance(value, float):
         data, kind = member(2, value), 1
     elif isinstance(value, str):
         data, kind = member(4, value), 3
+    elif isinstance(value, bytes):
+        data, kind = member(6, value), 5
     else:
         data, kind = members(8, value), 7
     return member(1, name) + data + member(20, kind)

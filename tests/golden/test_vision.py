@@ -7,11 +7,14 @@ import numpy as np
 import pytest
 
 from coeld.engine.bench.measure import TokenCollector, finish
+from coeld.engine.encoder import open_graph
 from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request, Scoring
 from coeld.engine.sampler import Sampler
 from coeld.engine.text.prompts import prompt_for
 from coeld.engine.text.tokenizer import Context
+from coeld.engine.vision.clip_graph import clip_inputs
+from coeld.engine.vision.clips import Clip
 from coeld.engine.vision.encoder import VisionEncoder
 from coeld.engine.vision.images import ImageFile
 from coeld.importing.encoders.vision_import import VisionImport
@@ -107,14 +110,38 @@ def test_an_mmproj_file_is_added_to_an_open_model_which_keeps_its_hash(tmp_path,
     assert difference(logits_of(model), golden["logits"]) < 1e-4
 
 
+def test_a_clip_gives_the_embeddings_of_the_stored_graph(folders, tmp_path, family) -> None:
+    """Its third frame computes some blocks of the first again, and attends to the others."""
+    source, store, reserved = HfFolder(folders(family)), Store(tmp_path), []
+    with store.lock():
+        shape, tokenizer = blueprint(source).shape, source.text("tokenizer.json")
+        vision = VisionImport(source, shape, tokenizer, False).run(store, quiet)
+    encoder, stored = VisionEncoder(store), open_graph(store.blob_path(vision.graph), prepack=False)
+    encoder.make_room = lambda: reserved.append(encoder.bytes)
+    pixels = ImageFile(IMAGES[0], vision, 10**6).tile(0)
+    one, two = (Clip.of(each, vision.tower.step) for each in (pixels, ~pixels))
+    first, second = (
+        stored.run(None, {name: inputs[name] for name in ("patches", "positions")})[0]
+        for inputs in (clip_inputs(vision.tower, one), clip_inputs(vision.tower, two))
+    )
+    assert np.array_equal(encoder.encode(vision, one), first)
+    count, third = len(one.blocks), one.frames.copy()
+    third.flat[[1, 3]] = 2 * count, 2 * count + 1
+    blocks = np.concatenate([one.blocks, two.blocks, one.blocks[[1, 3]]])
+    clip = Clip(blocks, np.concatenate([one.frames, two.frames + count, third, one.frames]))
+    assert (
+        difference(encoder.encode(vision, clip), np.vstack([first, second, first[[1, 3]]])) < 1e-5
+    )
+    assert reserved[1] > reserved[0] == encoder.bytes == vision.bytes
+
+
 def test_int8_embeddings_are_close_to_those_in_float32(folders, tmp_path, family) -> None:
     source, store, found = HfFolder(folders(family)), Store(tmp_path), []
     shape, tokenizer = blueprint(source).shape, source.text("tokenizer.json")
     for quantized in (False, True):
         with store.lock():
             vision = VisionImport(source, shape, tokenizer, quantized).run(store, quiet)
-        found.append(
-            VisionEncoder(store).encode(vision, ImageFile(IMAGES[0], vision, 10**6).tile(0))
-        )
+        clip = Clip.of(ImageFile(IMAGES[0], vision, 10**6).tile(0), vision.tower.step)
+        found.append(VisionEncoder(store).encode(vision, clip))
     print(error := np.linalg.norm(found[1] - found[0]) / np.linalg.norm(found[0]))
     assert error < 0.04

@@ -224,14 +224,14 @@ class DropCopies(PeerMessage):
 
 
 class Encode(PeerMessage):
-    """Run the vision encoder on a tile of so many patches; without pixels, only give a quote."""
+    """Run the vision encoder on a clip of so many patches; without pixels, only give a quote."""
 
     graph: str
     """This is the encoder's SHA-256."""
     patches: Natural
-    width: Natural = 0
     pixels: bytes = b""
-    """They are RGB, row by row."""
+    frames: tuple[list[list[Natural]], ...] = ()
+    """These two are the blocks and the frames of a coeld.engine.vision.clips.Clip."""
 
 
 class Lookup(PeerMessage):

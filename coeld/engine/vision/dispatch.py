@@ -1,13 +1,14 @@
 """Spreads the tiles of a request over the devices, each to the one that will finish it first.
 
 Devices are asked for a quote, then work through their tiles in the order of the prompt. Those of a
-device that fails are dealt again among the others.
+device that fails are dealt again among the others. If frames may be fused, each device gets its
+tiles as clips (coeld.engine.vision.clips).
 """
 
 import contextlib
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from typing import Final, NamedTuple
 
@@ -16,9 +17,11 @@ import numpy as np
 from coeld.compression.rows import Rows
 from coeld.engine.distributed.client import WAIT_S_MAX, Peer, Peers, poll
 from coeld.engine.distributed.frames import Encode, PeerReply, pack_rows, unpack_rows
+from coeld.engine.prompt_images import EncodedImage
+from coeld.engine.vision.clips import Clip, leading_clip
 from coeld.engine.vision.encoder import VisionEncoder, work
 from coeld.engine.vision.layouts import Pixels
-from coeld.errors import CoeldError, FrameError, PeerError, PeerRefused
+from coeld.errors import CoeldError, FrameError, Overloaded, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.store.vision import Tower, Vision
 
@@ -34,7 +37,9 @@ class Tile(NamedTuple):
     patches: int
     pixels: Callable[[], Pixels]
     """Raises CoeldError."""
-    embeddings: Future[Rows]
+    embeddings: Future[EncodedImage]
+    series: Hashable = None
+    """Tiles of one series have the same size, and may be fused. None stands for no series."""
 
 
 class EncodingOffer(NamedTuple):
@@ -108,24 +113,48 @@ class Dispatch:
 
     def _work(self, node: NodeId, quote: EncodingOffer, tiles: Sequence[Tile]) -> None:
         try:
-            for tile in (tile for tile in tiles if not tile.embeddings.done()):
-                rows = self._encode(node, tile, quote.per_work * self._job(tile)[0])
-                with contextlib.suppress(InvalidStateError):  # it was cancelled meanwhile
-                    tile.embeddings.set_result(rows)
-                self._peers.board.nudge()
+            while tiles := [tile for tile in tiles if not tile.embeddings.done()]:
+                first, *rest = tiles
+                later = [t for t in rest if t.series is not None and t.series == first.series]
+                try:
+                    self._encode_leading(node, quote, first, later)
+                except (Overloaded, PeerRefused):  # its memory may suffice for a single tile
+                    if not later:
+                        raise
+                    self._encode_leading(node, quote, first, [])
         except CoeldError as exc:
             self._errors[node] = exc
 
-    def _encode(self, node: NodeId, tile: Tile, expected_s: float) -> Rows:
-        pixels = tile.pixels()
+    def _encode_leading(
+        self, node: NodeId, quote: EncodingOffer, first: Tile, later: Sequence[Tile]
+    ) -> None:
+        """Encode a tile, and as many later ones as form a clip with it."""
+        tower = self._vision.tower
+        clip = leading_clip(first.pixels(), (tile.pixels() for tile in later), tower.step)
+        amount = work(tower, first.patches) * len(clip.blocks) / clip.frames[0].size
+        rows = self._encode(node, clip, quote.per_work * amount)
+        for tile, frame, new in zip(
+            [first, *later], clip.frames, np.diff(clip.borders), strict=False
+        ):
+            fused_patches = tile.patches - int(new) * tower.merge**2
+            with contextlib.suppress(InvalidStateError):  # it was cancelled meanwhile
+                tile.embeddings.set_result(EncodedImage(rows[frame.ravel()], fused_patches))
+        self._peers.board.nudge()
+
+    def _encode(self, node: NodeId, clip: Clip, expected_s: float) -> Rows:
         if node == self._me:
-            return self._local.encode(self._vision, pixels)
-        sent = Encode(self._vision.graph.sha256, tile.patches, pixels.shape[1], pixels.tobytes())
+            return self._local.encode(self._vision, clip)
+        patches, values = (
+            len(clip.blocks) * n for n in (self._vision.tower.merge**2, self._hidden)
+        )
+        sent = Encode(
+            self._vision.graph.sha256, patches, clip.blocks.tobytes(), (*clip.frames.tolist(),)
+        )
         with self._peers.connect([node])[0] as peer:
-            reply = self._call(peer, sent, 4 * self._values(tile), expected_s)
+            reply = self._call(peer, sent, 4 * values, expected_s)
             if peer.via is None and (link := peer.link()):
                 self._peers.links[node] = link
-        return unpack_rows(reply.output, 1, self._values(tile)).reshape(-1, self._hidden)
+        return unpack_rows(reply.output, 1, values).reshape(-1, self._hidden)
 
     def _call(
         self, peer: Peer, request: Encode, output_bytes: int = 0, expected_s: float = 0.0
@@ -160,8 +189,9 @@ def serve(local: VisionEncoder, vision: Vision | None, request: Encode) -> PeerR
     return PeerReply(output=pack_rows(rows.reshape(1, -1)))
 
 
-def _unpacked(tower: Tower, request: Encode) -> Pixels:
-    width, size = request.width, len(request.pixels)
-    if not width or width % tower.step or size % (3 * width * tower.step):
-        raise FrameError(f"a tile that cannot be: {size} bytes, {width} pixels wide")
-    return np.frombuffer(request.pixels, np.uint8).reshape(-1, width, 3)
+def _unpacked(tower: Tower, request: Encode) -> Clip:
+    with contextlib.suppress(ValueError):
+        blocks = np.frombuffer(request.pixels, np.uint8).reshape(-1, tower.step, tower.step, 3)
+        if (clip := Clip(blocks, np.array(request.frames, np.int64))).is_valid:
+            return clip
+    raise FrameError(f"a tile whose {len(request.pixels)} bytes do not match its frames")

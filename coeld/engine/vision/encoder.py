@@ -11,12 +11,11 @@ from typing import Final
 
 import numpy as np
 import onnxruntime as ort
-from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
-from coeld.engine.bench.calibrate import UNABLE
-from coeld.engine.encoder import open_graph
-from coeld.engine.vision.layouts import Pixels
+from coeld.engine.encoder import UNABLE, open_graph
+from coeld.engine.vision.clip_graph import clip_inputs, for_clips
+from coeld.engine.vision.clips import Clip
 from coeld.errors import BadChecksum, ModelError, Overloaded
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
@@ -29,7 +28,7 @@ OPEN_BYTES_PER_S: Final = 500e6
 
 
 class VisionEncoder:
-    """Encodes tiles for any thread. One tile is encoded at a time, which bounds the memory."""
+    """Encodes clips for any thread. One is encoded at a time, which bounds the memory."""
 
     def __init__(self, store: Store) -> None:
         self._store, self._lock = store, threading.Lock()
@@ -38,7 +37,7 @@ class VisionEncoder:
         """This encoder's checksums were right, so reopening it need not read all weights again."""
         self._used = False
         self.bytes = 0
-        """Its weights take this much while it is open."""
+        """Counts its weights while it is open, and what a clip needs beyond a single tile."""
         self.make_room: Callable[[], None] = lambda: None
         """This is called when `bytes` has grown, before the weights are read."""
         self._run = ort.RunOptions()
@@ -56,19 +55,22 @@ class VisionEncoder:
         opening_s = 0.0 if self._open else vision.bytes / OPEN_BYTES_PER_S
         return max(0.0, self._free_at_s - time.monotonic()) + opening_s, 1e-6 / self.speed()
 
-    def encode(self, vision: Vision, pixels: Pixels) -> Rows:
-        """Return the embeddings of a tile. Raises CoeldError."""
-        inputs = _inputs(vision.tower, pixels)
+    def encode(self, vision: Vision, clip: Clip) -> Rows:
+        """Return the embedding of each block. Raises CoeldError."""
+        tower, inputs = vision.tower, clip_inputs(vision.tower, clip)
+        all_patches, patches = len(inputs["patches"]), clip.frames[0].size * tower.merge**2
         with self._lock:
-            patches = len(inputs["patches"])
-            self.require(vision, patches)
-            self._free_at_s = time.monotonic() + work(vision.tower, patches) / self.speed() / 1e6
+            self.require(vision, all_patches)
+            amount = work(tower, patches) * all_patches / patches
+            self._free_at_s = time.monotonic() + amount / self.speed() / 1e6
             try:
+                extra = activation_bytes(tower, all_patches) - activation_bytes(tower, patches)
+                self._reserve(vision.bytes + extra)
                 rows: Rows = self._session(vision).run(None, inputs, self._run)[0]
             except (*UNABLE, OSError, MemoryError) as exc:
                 raise ModelError(f"The vision encoder has failed: {exc}") from exc
             finally:
-                self._free_at_s, self._used = 0.0, True
+                self._free_at_s, self._used, self.bytes = 0.0, True, vision.bytes
         give_memory_back()
         if not np.isfinite(rows).all():
             raise ModelError("The vision encoder has given infinities: add the model again.")
@@ -93,15 +95,19 @@ class VisionEncoder:
                 "engine.image_pixels_max, or memory.budget_mb."
             )
 
+    def _reserve(self, size: int) -> None:
+        if size > self.bytes:
+            self.bytes = size
+            self.make_room()
+
     def _session(self, vision: Vision) -> ort.InferenceSession:
         if (opened := self._open) is None or opened[0] != vision:
-            self.bytes = vision.bytes
-            self.make_room()
             if vision != self._verified:
                 self._store.verify(vision.blobs())
                 self._verified = vision
             path = self._store.blob_path(vision.graph)
-            opened = self._open = vision, open_graph(path, prepack=False, arena=True)
+            session = open_graph(path, prepack=False, arena=True, rewrite=for_clips)
+            opened = self._open = vision, session
         return opened[1]
 
 
@@ -123,14 +129,3 @@ def _tiles_attention() -> bool:
         return os.sysconf(191) > 0  # _SC_LEVEL2_CACHE_SIZE
     except (OSError, ValueError):
         return False
-
-
-def _inputs(tower: Tower, pixels: Pixels) -> dict[str, NDArray[np.generic]]:
-    rows, columns = (side // tower.step for side in pixels.shape[:2])
-    merge, patch = tower.merge, tower.patch
-    patches = pixels.reshape(rows, merge, patch, columns, merge, 3 * patch)
-    positions = np.indices((rows * merge, columns * merge)).reshape(2, rows, merge, columns, merge)
-    return {
-        "patches": patches.transpose(0, 3, 1, 4, 2, 5).reshape(-1, 3 * patch**2),
-        "positions": positions.transpose(1, 3, 2, 4, 0).reshape(-1, 2).astype(np.int64),
-    }

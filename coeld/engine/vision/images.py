@@ -10,12 +10,11 @@ from itertools import accumulate
 from math import prod
 from typing import Any, Final
 
-from coeld.compression.rows import Rows
 from coeld.engine.batch import ImageSpan
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
-from coeld.engine.prompt_images import PlacedImage, PromptImages
+from coeld.engine.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.vision.decoding import decode, measure
 from coeld.engine.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.vision.encoder import VisionEncoder
@@ -134,7 +133,7 @@ class Images:
         for (file, index), (columns, rows), first in zip(tiles, grids, starts, strict=False):
             span = ImageSpan(found[first], rows, columns, tower.bidirectional, *tower.rope_sections)
             placed.append(PlacedImage(span, file.digest + bytes([index])))
-        return PromptImages(placed, lambda indices: self._encode([tiles[i] for i in indices]))
+        return PromptImages(placed, partial(self._encode, tiles))
 
     def serve(self, request: frames.Encode) -> frames.PeerReply:
         """Answer another device's request, in any thread. Raises PeerError."""
@@ -151,12 +150,14 @@ class Images:
                 del self._decodable[next(iter(self._decodable))]
         return file
 
-    def _encode(self, wanted: Sequence[tuple[ImageFile, int]]) -> list[Future[Rows]]:
-        vision, hidden = wanted[0][0].vision, self._manifest.shape.hidden
-        tiles = [
-            Tile(prod(file.layout.tile) // vision.tower.patch**2, partial(file.tile, at), Future())
-            for file, at in wanted
-        ]
+    def _encode(
+        self, shown: Sequence[tuple[ImageFile, int]], indices: list[int], fuse: bool
+    ) -> list[Future[EncodedImage]]:
+        vision, hidden, tiles = shown[0][0].vision, self._manifest.shape.hidden, []
+        for file, at in (shown[index] for index in indices):
+            patches = prod(file.layout.tile) // vision.tower.patch**2
+            series = (file.layout, at) if fuse else None
+            tiles.append(Tile(patches, partial(file.tile, at), Future(), series))
         run = Dispatch(vision, hidden, self.encoder, self.peers).run
         self._workers.submit(run, tiles).add_done_callback(partial(_pass_on_error, tiles))
         return [tile.embeddings for tile in tiles]

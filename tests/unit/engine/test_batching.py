@@ -29,7 +29,7 @@ def random_request(rng: Random, stages: int) -> Request:
         request.kl_budget = rng.choice([0.0, 0.0, 0.0, 0.01])
         if length > 300 and rng.random() < 0.4:
             span = ImageSpan(rng.randint(1, length - 290), 16, 16, bidirectional=True)
-            request.images = PromptImages([PlacedImage(span, b"")], lambda _indices: [Future()])
+            request.images = PromptImages([PlacedImage(span, b"")], lambda *_: [Future()])
     request.begin(0)
     cached_max = request.first_output if not request.images and rng.random() < 0.3 else 0
     request.open(0, [rng.randint(0, cached_max) for _stage in range(stages)], None)

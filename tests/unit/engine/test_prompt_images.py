@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from coeld.engine.batch import ImageSpan
-from coeld.engine.prompt_images import PlacedImage, PromptImages
+from coeld.engine.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.sampler import Sampler
 from coeld.errors import ModelError
 from coeld.store.store import Store
@@ -52,9 +52,9 @@ class Images:
 
     def finish(self) -> None:
         for future, rows in zip(self.futures, self.rows, strict=True):
-            future.set_result(rows)
+            future.set_result(EncodedImage(rows))
 
-    def _encode(self, indices):
+    def _encode(self, indices, _fuse):
         self.encoded += indices
         return [self.futures[index] for index in indices]
 

@@ -79,14 +79,55 @@ def test_eight_frames_spread_evenly_and_survive_failures(devices, monkeypatch) -
         logits(asked)
 
 
+def still(device: Device, **fields):
+    frames = dict.fromkeys(FRAMES, image_file(40, 30))
+    ask = GenerationRequest(
+        messages=(Message(role="user", content="".join(frames)),), images=frames
+    )
+    prompt = prompt_for(device.model.text, ask, Context(4096, "", ""))
+    return device.ask(1, prompt.tokens, images=prompt.images, **fields)
+
+
+def test_each_device_fuses_its_frames_and_no_exact_request_reuses_them(devices) -> None:
+    fused = still(devices[0], kl_budget=0.02, cache_prompt=True)
+    assert [each.tiles for each in devices] == [1, 1, 1, 1]
+    image_tokens = sum(span.rows * span.columns for span in fused.images.spans)
+    assert fused.images.fused_patches == 9 * image_tokens // 2
+    for budget in 0.0, 0.01:
+        request = still(devices[0], kl_budget=budget, cache_prompt=True)
+        assert (request.stats.reused, request.images.fused_patches) == (0, 0)
+
+
+def test_a_device_without_memory_for_a_clip_encodes_single_tiles(devices) -> None:
+    for each in devices:
+        encoder = each.model.text.images.encoder
+
+        def limited(vision, clip, encode=encoder.encode):
+            if len(clip.frames) > 1:
+                raise Overloaded("no memory")
+            return encode(vision, clip)
+
+        encoder.encode = limited
+    assert still(devices[0], kl_budget=0.02).images.fused_patches == 0
+    assert [each.tiles for each in devices] == [2, 2, 2, 2]
+
+
 @pytest.mark.parametrize(
-    ("width", "size", "why"),
-    [(12, 432, "another vision"), (13, 468, "a tile"), (12, 431, "a tile")],
+    ("frames", "size", "why"),
+    [
+        ([[[0]]], 432, "another vision"),
+        ([[[0]]], 431, "a tile"),
+        ([], 432, "a tile"),
+        ([[[1]]], 432, "a tile"),
+        ([[[0, 0]]], 432, "a tile"),
+        ([[[1, 0]]], 864, "a tile"),
+        ([[[0, 1], [2]]], 1296, "a tile"),
+    ],
 )
-def test_a_bad_tile_is_refused(devices, width: int, size: int, why: str) -> None:
+def test_a_bad_tile_is_refused(devices, frames: list, size: int, why: str) -> None:
     peers, vision = devices[0].peers, devices[0].model.manifest.vision
     graph = "0" * 64 if "vision" in why else vision.graph.sha256
     with peers.connect([B])[0] as peer:
-        peer.ask(Encode(graph, 9, width, bytes(size)))
+        peer.ask(Encode(graph, 9, bytes(size), frames))
         with pytest.raises(PeerError, match=why):
             peers.replies([peer])

@@ -9,6 +9,7 @@ import pytest
 
 from coeld.engine.jobs import tokenize_prompt
 from coeld.engine.vision import images
+from coeld.engine.vision.clips import Clip
 from coeld.engine.vision.encoder import VisionEncoder
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
@@ -60,7 +61,7 @@ def test_the_encoder_is_verified_only_when_it_is_first_opened(store, monkeypatch
     monkeypatch.setattr(store, "verify", verified.append)
     encoder = VisionEncoder(store)
     for _ in range(2):
-        encoder.encode(vision, np.zeros((side, side, 3), np.uint8))
+        encoder.encode(vision, Clip.of(np.zeros((side, side, 3), np.uint8), vision.tower.step))
         encoder.close_if_idle()
         encoder.close_if_idle()
         assert not encoder.bytes
