@@ -12,7 +12,7 @@ from coeld.engine.batch import PRIVATE, TOKEN_BITS, Pruning, Segment
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.request_stats import RequestStats, Stalls
 from coeld.engine.sampler import Sampler
-from coeld.engine.speculation import DRAFT_GAIN_MIN, prompt_lookup
+from coeld.engine.speculation import DRAFT_GAIN_MIN, grammar_draft, prompt_lookup
 from coeld.errors import CoeldError
 from coeld.sizing.facts import ModelDemand
 from coeld.wire.requests import PromptProgress
@@ -202,7 +202,9 @@ class Request:
         return Segment(self.sequence, first, keys, outputs, len(draft), spans, pruning)
 
     def draft(self, token_cost: float, gain_min: float = DRAFT_GAIN_MIN) -> list[int]:
-        """Return a draft by prompt lookup, which is empty unless it pays."""
+        """Return a draft by grammar and prompt lookup, which is empty unless it pays."""
+        if rules := self.sampler.rules:
+            return grammar_draft(self.tokens, rules, token_cost, gain_min)[: self.draft_room]
         return prompt_lookup(self.tokens, token_cost, gain_min)[: self.draft_room]
 
     def consume(self, rows: Rows, draft: list[int]) -> FinishReason | None:

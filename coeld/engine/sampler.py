@@ -166,6 +166,14 @@ class GrammarMask(Protocol):
         """Take the chosen token, and return whether the answer is complete."""
         ...
 
+    def forced(self) -> list[int]:
+        """Return the next tokens, as far as the form leaves no choice."""
+        ...
+
+    def allowed(self, tokens: list[int]) -> int:
+        """Return how many of these tokens may come next."""
+        ...
+
     def bounds(self, passage: list[int]) -> bool:
         """Return whether the form sets a minimum or a maximum on further repetitions of these
         tokens."""
@@ -230,7 +238,7 @@ class Sampler:
         if self.sampling.penalty_window:
             for token in prompt[-self.sampling.penalty_window :]:
                 self._count(token)
-        self._rules, self._top_logprobs = rules, top_logprobs
+        self.rules, self._top_logprobs = rules, top_logprobs
         self._repeats = None if endless else RepetitionGuard()
         self._unchecked_tokens, self._was_bounded = 0, False
         self.complete = False
@@ -247,7 +255,7 @@ class Sampler:
         it."""
         sampling = self.sampling
         raises = min(sampling.penalties) < 0 or max(sampling.logit_bias.values(), default=0) > 0
-        if self._rules is not None or self._top_logprobs is not None or raises:
+        if self.rules is not None or self._top_logprobs is not None or raises:
             return 0
         kept = 1 if sampling.temperature < GREEDY_BELOW else sampling.top_k
         if not kept:
@@ -267,8 +275,8 @@ class Sampler:
         if self._penalizes and token not in self._counts and not (self._seen == token).any():
             self._seen = np.append(self._seen, token)
         self._count(token)
-        if self._rules is not None:
-            self.complete = self._rules.add(token)
+        if self.rules is not None:
+            self.complete = self.rules.add(token)
         self.repeats = not self.complete and self._loops(token)
         return token
 
@@ -290,14 +298,14 @@ class Sampler:
         self._unchecked_tokens -= 1
         if self._repeats is None or not self._repeats.add(token) or self._unchecked_tokens > 0:
             return False
-        bounded = self._rules is not None and self._rules.bounds(self._repeats.passage())
+        bounded = self.rules is not None and self.rules.bounds(self._repeats.passage())
         loops = not (bounded or self._was_bounded)
         self._unchecked_tokens, self._was_bounded = REPEATED_TOKENS, bounded
         return loops
 
     def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
         sampling = self.sampling
-        if self._rules is None and not sampling.adjusts:
+        if self.rules is None and not sampling.adjusts:
             return logits
         logits = logits.copy()
         if sampling.repetition_penalty != 1:
@@ -312,8 +320,8 @@ class Sampler:
             logits[np.fromiter(self._counts, np.int64)] -= penalty.astype(np.float32)
         for token, bias in sampling.logit_bias.items():
             logits[token] += np.float32(bias)
-        if self._rules is not None:
-            self._rules.forbid(logits)
+        if self.rules is not None:
+            self.rules.forbid(logits)
         return logits
 
 

@@ -1,4 +1,4 @@
-"""Speculative decoding: how long a draft should be, and drafts by prompt lookup. Pure.
+"""Speculative decoding: how long a draft should be, and drafts by grammar and prompt lookup.
 
 While only one request runs, a pass also verifies a draft of up to 7 tokens. A drafted token is
 accepted only if the sampler chooses it, so the text is the same. The draft's length follows from
@@ -6,12 +6,14 @@ the chance of acceptance and the measured cost of a further token, and is 0 wher
 
 There are two sources, and the one with the greater expected speedup drafts. Prompt lookup estimates
 its chance from the length of its match. A model's MTP head (coeld.engine.drafter) measures its own.
+In tool calls and structured output, the tokens that the grammar forces come before a lookup.
 """
 
 from array import array
 from typing import Final
 
 from coeld.engine.batch import DRAFT_TOKENS_MAX
+from coeld.engine.sampler import GrammarMask
 
 NGRAMS: Final = (24, 12, 6, 3)
 """Suffixes of these lengths are looked up, longest first."""
@@ -30,6 +32,18 @@ def prompt_lookup(tokens: list[int], token_cost: float, gain_min: float) -> list
             start = at // TOKEN_BYTES + length
             return tokens[start : start + count]
     return []
+
+
+def grammar_draft(
+    tokens: list[int], rules: GrammarMask, token_cost: float, gain_min: float
+) -> list[int]:
+    """Return the tokens that the grammar forces, and then what followed them before, as in an
+    earlier call of the same tool. The draft ends where the grammar forbids it."""
+    forced = rules.forced()[:DRAFT_TOKENS_MAX]
+    if (1 + len(forced)) / (1 + token_cost * len(forced)) < gain_min:
+        forced = []
+    draft = (forced + prompt_lookup(tokens + forced, token_cost, gain_min))[:DRAFT_TOKENS_MAX]
+    return draft[: rules.allowed(draft)]
 
 
 def best_draft(chance: float, token_cost: float, gain_min: float) -> tuple[float, int]:

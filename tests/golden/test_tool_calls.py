@@ -7,6 +7,7 @@ import pytest
 
 from coeld.engine.answer import request_for
 from coeld.engine.open_model import OpenModel
+from coeld.engine.pass_times import PassTimes
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
 from tests.conftest import GRANITE
 from tests.harness.chat_models import CONTEXT, CollectedAnswer
@@ -16,10 +17,14 @@ TOOLS = (Tool(name="get_time", description="Get the local time in a city", param
 
 
 @pytest.fixture(scope="module")
-def ask(granite_store) -> Callable[..., CollectedAnswer]:
+def model(granite_store) -> OpenModel:
     model = OpenModel(granite_store.manifest(GRANITE), granite_store)
     model.hold_everything()
+    return model
 
+
+@pytest.fixture(scope="module")
+def ask(model) -> Callable[..., CollectedAnswer]:
     def answer(
         question: str, *earlier: Message, max_tokens: int = 60, **fields: Any
     ) -> CollectedAnswer:
@@ -70,3 +75,16 @@ def test_the_model_knows_what_it_called(ask) -> None:
 def test_the_model_answers_from_documents(ask) -> None:
     documents = ({"text": "The spare key is in locker 731."},)
     assert "731" in ask("Where is the spare key?", documents=documents, max_tokens=20).text
+
+
+@pytest.mark.slow
+def test_drafts_from_the_grammar_are_accepted_and_change_nothing(ask, model, monkeypatch) -> None:
+    fields = {"tools": TOOLS, "tool_choice": "required"}
+    plain = ask("What time is it in Lima?", **fields)
+    monkeypatch.setattr(model.scheduler, "speculate", True)
+    monkeypatch.setattr(PassTimes, "record", lambda *_: None)
+    monkeypatch.setattr("coeld.engine.speculation.prompt_lookup", lambda *_: [])
+    drafted = ask("What time is it in Lima?", **fields)
+    assert drafted.calls == plain.calls == [("get_time", {"city": "Lima"})]
+    split = drafted.done["decode_split"]
+    assert split["accepted_tokens"] == split["drafted_tokens"] >= 5

@@ -94,6 +94,12 @@ class Mask:
         self._check()
         return bool(self._matcher.is_stopped())
 
+    def forced(self) -> list[int]:
+        return self._matcher.compute_ff_tokens()
+
+    def allowed(self, tokens: list[int]) -> int:
+        return self._matcher.validate_tokens(tokens)
+
     def bounds(self, passage: list[int]) -> bool:
         """Return whether the grammar limits further repetitions of `passage`, or needs more of them
         before it allows something else."""
