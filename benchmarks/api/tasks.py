@@ -178,7 +178,7 @@ def parse(folder: Path) -> argparse.Namespace:
     add = parser.add_argument
     add("--tasks", nargs="*", choices=TASKS, default=[*TASKS])
     add("--peer", type=peer, action="append", default=[], metavar="NAME=URL", help="repeatable")
-    add("--budgets", type=float, nargs="*", default=[0, 0.03], help="coeld's; 0 is exact")
+    add("--budgets", type=float, nargs="*", default=[0, 0.03, 0.1], help="coeld's; 0 is exact")
     add("--devices", type=int, default=1)
     add("--threads", type=int, default=1, help="of a single device")
     add("--repeats", type=int, default=3)

@@ -4,7 +4,7 @@ Each request runs exact, and then with --budget. Times are CPU time to the first
 divergence is the mean over the exact answer. The scenes are drawn (lab/models/camera.py):
 
     car      eight frames in which a car passes
-    object   three frames, one of which has a small sign with a word; is that word named?
+    object   three frames, one of which has a small ball; is its colour named?
     cuts     three frames of different scenes
     pan      three frames of a camera that turns
 
@@ -20,12 +20,12 @@ from statistics import mean, median
 from typing import NamedTuple
 
 import numpy as np
-from PIL import ImageChops, ImageDraw, ImageFont
+from PIL import ImageChops, ImageDraw
 
 from coeld.engine.bench.measure import TokenCollector, finish, open_local
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.request import Request
+from coeld.engine.request import FRAMES_KL, Request
 from coeld.engine.text.prompts import prompt_for
 from coeld.engine.text.tokenizer import Context
 from coeld.store.store import Store, default_store
@@ -36,7 +36,7 @@ from lab.models.camera import captured, passing_car, street
 from lab.models.drawn_images import MODEL
 
 PIXELS_MAX, ANSWER_TOKENS = 400_000, 24
-WORDS = "STOP", "TAXI", "EXIT", "SALE", "BUS", "OPEN", "HELP", "MAIL"
+COLOURS = "red", "blue", "yellow", "purple", "orange", "pink"
 
 
 class Case(NamedTuple):
@@ -52,14 +52,13 @@ def car(seed: int) -> Case:
 
 
 def small_object(seed: int) -> Case:
-    """The sign covers less than 1 % of the second or third frame."""
-    rng, word = np.random.default_rng(seed), WORDS[seed % len(WORDS)]
+    """The ball covers less than 1 % of the second or third frame."""
+    rng, word = np.random.default_rng(seed), COLOURS[seed % len(COLOURS)]
     scene, (x, y) = street(rng), rng.integers((40, 220), (470, 360)).tolist()
     frames = [scene.copy() for _ in range(3)]
     draw = ImageDraw.Draw(frames[rng.integers(1, 3)])
-    draw.rectangle((x - 30, y - 14, x + 30, y + 14), "white")
-    draw.text((x, y), word, "black", ImageFont.load_default(20), "mm")
-    return Case([captured(each, rng) for each in frames], "What is written on the sign?", word)
+    draw.ellipse((x - 20, y - 20, x + 20, y + 20), word, "black")
+    return Case([captured(each, rng) for each in frames], "What color is the ball?", word)
 
 
 def cuts(seed: int) -> Case:
@@ -72,7 +71,7 @@ def pan(seed: int) -> Case:
     return Case([captured(ImageChops.offset(scene, 20 * at, 6 * at), rng) for at in range(3)])
 
 
-SCENES = {"car": (car, 4), "object": (small_object, 16), "cuts": (cuts, 2), "pan": (pan, 2)}
+SCENES = {"car": (car, 4), "object": (small_object, 12), "cuts": (cuts, 2), "pan": (pan, 2)}
 """Maps each name to what draws its cases, and to their number."""
 
 
@@ -128,7 +127,7 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--scenes", nargs="+", choices=SCENES, default=[*SCENES])
-    parser.add_argument("--budget", type=float, default=0.03)
+    parser.add_argument("--budget", type=float, default=FRAMES_KL)
     parser.add_argument("--seed", type=int, default=100, help="of each scene's first case")
     options, store, kls = parser.parse_args(), Store(default_store()), []
     driver.install(MODEL)

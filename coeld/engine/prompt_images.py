@@ -47,6 +47,7 @@ class PromptImages:
         self._embeddings: dict[int, Future[EncodedImage]] = {}
         self.spans = tuple(span for span in self._spans if not span.plain)
         """Attention has to know of these images."""
+        self.several = len(images) > 1
         self.fuse = False
         """If this is true, patches that repeat in later images are computed once."""
 

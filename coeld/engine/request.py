@@ -26,7 +26,7 @@ LONG_PROMPT_TOKENS: Final = 2048
 LONG_PROMPT_LOSS: Final = 3
 """Longer prompts use their KL budget divided by this. Losses are estimated on short prompts, and
 looking up facts in 4,000 tokens can lose so many times as much."""
-FRAMES_KL: Final = 0.02
+FRAMES_KL: Final = 0.1
 """Fusing a camera's frames takes this much of a KL budget; with a smaller one they stay exact."""
 FinishReason = Literal["stop", "length"]
 
@@ -120,7 +120,7 @@ class Request:
 
     @property
     def fuses_frames(self) -> bool:
-        return self.images is not None and self.kl_budget >= FRAMES_KL
+        return self.images is not None and self.images.several and self.kl_budget >= FRAMES_KL
 
     @property
     def transfer_budget(self) -> float:

@@ -219,9 +219,12 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
     if wire.get("rows_bytes", 0) < wire.get("float32_bytes", 0):
         share = wire["rows_bytes"] / wire["float32_bytes"]
         words.append(f"activations at {share:.0%} of their size for {wire['kl_estimate']:.3f} nats")
+        words.append(f"{(wire['float32_bytes'] - wire['rows_bytes']) / 1e6:.1f} MB saved")
     if pruning := ours.get("pruning"):
         why = pruning["reason"]
         words.append(f"not pruned ({why})" if why else f"{pruning['tokens']} prompt tokens pruned")
+    if saved := wire.get("pruned_pairs", 0) + wire.get("fused_patches", 0):
+        words.append(f"{saved:,} rows saved ({wire['fused_rows']:,} fused)")
     if ours.get("gpu"):
         words.append("with a GPU")
     narrow = ours.get("narrow", {})

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from coeld.engine.distributed.frames import Encode
+from coeld.engine.request import FRAMES_KL
 from coeld.engine.text.prompts import prompt_for
 from coeld.engine.text.tokenizer import Context
 from coeld.engine.vision import dispatch
@@ -89,7 +90,7 @@ def still(device: Device, **fields):
 
 
 def test_each_device_fuses_its_frames_and_no_exact_request_reuses_them(devices) -> None:
-    fused = still(devices[0], kl_budget=0.02, cache_prompt=True)
+    fused = still(devices[0], kl_budget=FRAMES_KL, cache_prompt=True)
     assert [each.tiles for each in devices] == [1, 1, 1, 1]
     image_tokens = sum(span.rows * span.columns for span in fused.images.spans)
     assert fused.images.fused_patches == 9 * image_tokens // 2
@@ -108,7 +109,7 @@ def test_a_device_without_memory_for_a_clip_encodes_single_tiles(devices) -> Non
             return encode(vision, clip)
 
         encoder.encode = limited
-    assert still(devices[0], kl_budget=0.02).images.fused_patches == 0
+    assert still(devices[0], kl_budget=FRAMES_KL).images.fused_patches == 0
     assert [each.tiles for each in devices] == [2, 2, 2, 2]
 
 
