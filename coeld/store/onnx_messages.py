@@ -107,6 +107,11 @@ def graph(
     return body + members(12, [_value(each) for each in outputs])
 
 
+def value_info(value: Value) -> bytes:
+    """Encodes a GraphProto that only states the type and shape of an inner tensor."""
+    return member(13, _value(value))
+
+
 def _node(node: OnnxNode) -> bytes:
     attributes = [_attribute(name, value) for name, value in sorted(node.attributes.items())]
     head = members(1, node.inputs) + members(2, node.outputs) + member(4, node.op)

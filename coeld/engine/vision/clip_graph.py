@@ -6,6 +6,8 @@ all of that frame's patches, whichever frame has brought them. No keys or values
 layer, and a clip of one frame gives the same bits as the stored graph.
 """
 
+from functools import partial
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -16,7 +18,7 @@ from coeld.store.onnx_messages import BOOL, FLOAT, INT64, OnnxNode, Value
 from coeld.store.vision import Tower
 
 
-def for_clips(model: bytes) -> bytes:
+def for_clips(tower: Tower, model: bytes) -> bytes:
     """Return a serialized encoder that takes `clip_inputs`, and gives each block's embedding."""
     inputs = [
         Value("frame_count", INT64, []),
@@ -24,7 +26,8 @@ def for_clips(model: bytes) -> bytes:
         Value("frame_stops", INT64, ["frames", 1]),
         Value("frame_patches", INT64, ["frames", "patches"]),
     ]
-    return with_inputs(with_nodes_replaced(model, "MultiHeadAttention", _by_frame), inputs)
+    loop = partial(_by_frame, tower.hidden)
+    return with_inputs(with_nodes_replaced(model, "MultiHeadAttention", loop), inputs)
 
 
 def clip_inputs(tower: Tower, clip: Clip) -> dict[str, NDArray[np.generic]]:
@@ -46,7 +49,7 @@ def clip_inputs(tower: Tower, clip: Clip) -> dict[str, NDArray[np.generic]]:
     }
 
 
-def _by_frame(attention: EncodedNode) -> bytes:
+def _by_frame(hidden: int, attention: EncodedNode) -> bytes:
     """Return the loop that replaces an attention node. Its tensors are (1, patches, hidden)."""
     (q, k, v), (y,) = attention.inputs, attention.outputs
     zero, one, empty = (f"{y}.{name}" for name in ("zero", "one", "empty"))
@@ -62,7 +65,7 @@ def _by_frame(attention: EncodedNode) -> bytes:
         OnnxNode("Concat", ["before", "y"], ["after"], attributes={"axis": 1}),
         OnnxNode("Identity", ["running"], ["continues"]),
     ]
-    before, after = (Value(name, FLOAT, [1, name, "hidden"]) for name in ("before", "after"))
+    before, after = (Value(name, FLOAT, [1, name, hidden]) for name in ("before", "after"))
     inputs = [Value("frame", INT64, []), Value("running", BOOL, []), before]
     body = onnx_messages.graph("frame", select, inputs, [Value("continues", BOOL, []), after])
     body += attention.rewired(["q", "k", "v"], ["y"]) + onnx_messages.graph("frame", collect)
@@ -70,6 +73,7 @@ def _by_frame(attention: EncodedNode) -> bytes:
         OnnxNode("Slice", [q, zero, zero, one], [empty]),
         OnnxNode("Loop", ["frame_count", "", empty], [y], attributes={"body": body}),
     ]
-    return onnx_messages.graph(
-        "encoder", nodes, constants={zero: np.array([0]), one: np.array([1])}
-    )
+    constants = {zero: np.array([0]), one: np.array([1])}
+    # ONNX Runtime infers no shape for a loop, and would fuse fewer of the operators after it.
+    shape = onnx_messages.value_info(Value(y, FLOAT, [1, "n", hidden]))
+    return onnx_messages.graph("encoder", nodes, constants=constants) + shape

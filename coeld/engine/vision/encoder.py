@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -106,7 +107,9 @@ class VisionEncoder:
                 self._store.verify(vision.blobs())
                 self._verified = vision
             path = self._store.blob_path(vision.graph)
-            session = open_graph(path, prepack=False, arena=True, rewrite=for_clips)
+            session = open_graph(
+                path, prepack=False, arena=True, rewrite=partial(for_clips, vision.tower)
+            )
             opened = self._open = vision, session
         return opened[1]
 
