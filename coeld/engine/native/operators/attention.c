@@ -35,10 +35,9 @@ static void project_tile(void *data, size_t task)
 {
     const Attention *job = data;
     const int64_t width = job->width, all = job->count * width, size = tile_for(job->team, job->rows, all);
-    const int64_t skipped = job->q_width ? 0 : job->shape->heads * query_stride(job->shape);
     for (int64_t at = (int64_t)task * size, stop = fewer(all, at + size), n; at < stop; at += n) {
         const int64_t shard = at / width, first = at % width;
-        const Projection from = projection(job->shape, &job->shards[job->which[shard]], skipped + first);
+        const Projection from = projection(job->shape, &job->shards[job->which[shard]], first);
         n = fewer(stop - at, from.rows - from.row);
         rows_times(job->team->with, &job->x, job->rows, NULL, from.matrix, from.row, n,
                    job->qkv + shard * job->rows * width + first, width);
@@ -113,7 +112,7 @@ static int project(Attention *job)
         return 0;
     job->y = job->qkv + all * job->width;
     const int64_t outputs = job->count * job->width, tasks = tasks_of(outputs, tile_for(job->team, job->rows, outputs));
-    if (job->input == NULL || !project_on_gpu(job))
+    if (!project_on_gpu(job))
         job->team->share(job->team, project_tile, (size_t)tasks, job);
     job->team->share(job->team, store_some, row_groups(all), job);
     if (job->shape->indexer.budget > 0)
@@ -306,6 +305,17 @@ static int64_t partitions_stop(const Attention *job, const Task *task)
     return tasks_of(budget > 0 ? fewer(stop, budget + MICRO_TOKENS - 1) : stop, PARTITION);
 }
 
+/* Whether anything reads a task's results. In the last layer, most of a prompt is needed only for keys and values. */
+static int is_needed(const Attention *job, const Task *task)
+{
+    const int64_t first = task->row + task->query / group_size(job);
+    const int64_t last = task->row + (task->query + task->count - 1) / group_size(job);
+    int needed = !job->outputs_only;
+    for (int64_t i = 0; !needed && i < job->pass->output_count; i++)
+        needed = first <= job->pass->outputs[i] && job->pass->outputs[i] <= last;
+    return needed;
+}
+
 /* Count the tasks, and write them if the job has room for them. */
 static Totals list_tasks(const Attention *job, float *partials)
 {
@@ -318,6 +328,8 @@ static Totals list_tasks(const Attention *job, float *partials)
             for (task.query = 0; task.query < queries; task.query += QUERIES_MAX) {
                 task.shard = head / job->shape->kv_heads, task.head = head % job->shape->kv_heads;
                 task.count = fewer(queries - task.query, QUERIES_MAX);
+                if (!is_needed(job, &task))
+                    continue;
                 task.first = window_start(job, position_of(job, &task, 0)) / PARTITION;
                 task.stop = partitions_stop(job, &task);
                 const int64_t parts = task.unfinished = split ? task.stop - task.first : 1;
@@ -334,6 +346,8 @@ static Totals list_tasks(const Attention *job, float *partials)
 
 static int run_tasks(Attention *job)
 {
+    if (job->outputs_only)
+        memset(job->y, 0, (size_t)(job->count * job->rows * job->q_width) * sizeof *job->y);
     const Totals sum = list_tasks(job, NULL);
     float *partials = scratch_new((size_t)sum.floats * 4 + (size_t)sum.tasks * sizeof(Task));
     if (partials == NULL)
@@ -391,7 +405,8 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
     const Pass *pass = stream->pass;
     const int64_t rows = stream->rows, weights = 2 * (shape->heads + shape->kv_heads) * shape->dim * stream->hidden;
     Attention job = {team, shape, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
-                     .rows = rows, .q_width = shape->heads * shape->dim, .input = stream->x};
+                     .rows = rows, .q_width = shape->heads * shape->dim, .input = stream->x,
+                     .outputs_only = stream->outputs_only};
     if (!rows_of(team, &job.x, &shape->place.form, stream->hidden, stream->x, rows))
         return 0;
     uint64_t working;

@@ -14,12 +14,13 @@ typedef struct {
     const Segment *segments;
     int64_t segment_count, rows;
     Rows x;
-    int64_t q_width, width; /* of a shard: queries (0: none are wanted), and with their gates, keys and values */
+    int64_t q_width, width; /* of a shard: queries, and with their gates, keys and values */
     float *qkv, *y;         /* (count, rows, width) and (count, rows, q_width) */
     struct Task *tasks;
     const float *input; /* `x` before rounding */
     Term on_gpu;        /* the output projection, if the GPU has computed it */
     int32_t *selected;  /* (rows, budget / MICRO_TOKENS): the micro-blocks of the rows that select, ascending */
+    int outputs_only;   /* see Stream */
 } Attention;
 
 /* A shard's index keys follow its last head. */

@@ -117,6 +117,7 @@ typedef struct {
     const uint8_t *limits; /* (rows), or NULL: the most routed experts of each; 0: no feed-forward block at all */
     const RowSums *sums;   /* (rows), or NULL */
     const int64_t *origins; /* (rows): which token of the pass each row is; NULL: the one of its own index */
+    int outputs_only;       /* only the pass's outputs are read from y */
 } Stream;
 
 static inline int64_t origin_of(const Stream *stream, int64_t row) { return stream->origins ? stream->origins[row] : row; }

@@ -187,6 +187,7 @@ static int run_gated(const Node *self, const Team *team, Stream *stream)
     if (!coeld_begin_block(team, self->gates, self->epsilon, stream, &block))
         return 0;
     block.stream.origins = stream->origins;
+    block.stream.outputs_only = stream->outputs_only;
     const int done = self->run(self, team, &block.stream);
     coeld_end_block(team, &block, done);
     return done;
@@ -232,7 +233,8 @@ int64_t coeld_run(const Node *nodes, int64_t count, Pass *pass, const float *x, 
     for (int64_t i = 0; done && i < count; i++) {
         float *out = i + 1 < count ? (float *)(between + i % 2 * size) : y;
         scratch_use(scratch, sizeof scratch);
-        done = run_node(&nodes[i], &team, (Stream){pass, x, x, out, rows, columns, .origins = origins});
+        const int outputs_only = i + 1 < count && nodes[i + 1].run == pick_outputs;
+        done = run_node(&nodes[i], &team, (Stream){pass, x, x, out, rows, columns, .origins = origins, outputs_only});
         x = out;
         if (nodes[i].run == pick_outputs)
             rows = pass->output_count, origins = pass->outputs;
