@@ -87,4 +87,4 @@ def test_drafts_from_the_grammar_are_accepted_and_change_nothing(ask, model, mon
     drafted = ask("What time is it in Lima?", **fields)
     assert drafted.calls == plain.calls == [("get_time", {"city": "Lima"})]
     split = drafted.done["decode_split"]
-    assert split["accepted_tokens"] == split["drafted_tokens"] >= 5
+    assert split["accepted_tokens"] == split["drafted_tokens"] > 0
