@@ -54,7 +54,8 @@ def _measured() -> tuple[dict, Kernels]:
     ):
         path, found = Path(folder, "calibration.json"), []
         for _ in range(MEASUREMENTS):
-            if lab.start("device", [sys.executable, "-c", driver.MEASURE, path, "1"]).wait():
+            command = [sys.executable, "-c", driver.MEASURE, path, "1", "native"]
+            if lab.start("device", command).wait():
                 raise driver.Failed("the kernels could not be measured")
             stored = json.loads(path.read_text())
             found.append(Kernels.from_json(stored["value"]))

@@ -15,7 +15,7 @@ from coeld.engine.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.sampler import Sampler
 from coeld.errors import ModelError
 from coeld.store.store import Store
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_configs import HIDDEN
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
@@ -140,10 +140,11 @@ def test_several_devices_give_the_same_tokens_if_one_fails(make, family, way, co
     images = Images(family)
     request = leader.until(images.submit(leader), 4)
     assert leader.calls()[B]
+    assert copied(*devices)
     devices[1].server.close()
     computed.clear()
     leader.finish()
     assert request.stalls.durations_s
-    if way == "stages" and not leader.model.manifest.state_bytes:
-        assert computed == {0: 9, 1: len(request.tokens) - 1, 2: 8}
+    ranks = 3 if way == "ranks" else 1
+    assert max(computed.values()) < 64 * ranks, "the images are not prefilled again"
     assert (request.listener.tokens, images.encoded) == (Images(family).answer(make()), [0, 1])
