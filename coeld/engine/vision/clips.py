@@ -99,7 +99,6 @@ def _continued(clip: Clip, blocks: NDArray[np.uint8]) -> Clip | None:
 def _cells(blocks: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Return the mean colours of each block's squares, as (blocks, squares, 3)."""
     side = gcd(blocks.shape[1], CELL_PIXELS)
-    lines = np.sum([blocks[:, at::side] for at in range(side)], axis=0, dtype=np.uint16)
-    sums = np.sum([lines[:, :, at::side] for at in range(side)], axis=0, dtype=np.float32)
-    means: NDArray[np.float32] = sums.reshape(len(blocks), -1, 3) / side**2
-    return means
+    lines = np.stack([blocks[:, at::side] for at in range(side)]).mean(0, np.float32)
+    means: NDArray[np.float32] = np.stack([lines[:, :, at::side] for at in range(side)]).mean(0)
+    return means.reshape(len(blocks), -1, 3)
