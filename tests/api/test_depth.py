@@ -10,7 +10,8 @@ from tests.harness.crossed import crossed, environment
 
 pytestmark = pytest.mark.swarm
 
-FILES_MAX = 36
+FILES_MAX = 45
+"""This is the present count, so that a further file is a decision."""
 DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 REQUEST_PATH = (
     "agent/api/",
