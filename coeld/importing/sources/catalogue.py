@@ -27,6 +27,8 @@ class CatalogueEntry:
     source: str
     """Is a hub reference, as `coeld model add` takes it."""
     download_bytes: int
+    tested: bool = False
+    """True if coeld has run this model with its trained weights, not only with generated ones."""
     sha256: str = ""
     """Identifies its GGUF file, if the hash is known, should the pinned commit disappear."""
     fallback_tag: str = ""

@@ -138,7 +138,7 @@ def _installed(store: Store, shelf: Store | Encoders, name: str, predict: Predic
 
 def _available(entry: CatalogueEntry, predict: Predict) -> Row:
     keys = "name", "description", "licence", "source", "download_bytes", "installed_bytes"
-    row = {key: getattr(entry, key) for key in keys}
+    row = {key: getattr(entry, key) for key in keys} | {"tested": entry.tested}
     row["installed_bytes"] += entry.vision_bytes
     if entry.kind != "chat":
         return row | {"kind": entry.kind} | predict(entry.memory_bytes)
@@ -200,11 +200,13 @@ def _print_available(models: list[Row]) -> None:
         sizes = size_text(model["download_bytes"]), size_text(model["installed_bytes"])
         about = model["licence"], model["description"]
         needed = str(model["devices_needed"] or f">{DEVICES_MAX}")
-        rows.append([model["name"], *sizes, needed, *_fits(model).values(), *about])
+        name = model["name"] + ("" if model["tested"] else " *")
+        rows.append([name, *sizes, needed, *_fits(model).values(), *about])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
     print("devices: how many like this one hold it in memory; fewer read experts from disk.")
+    print("* untested with its trained weights; only generated weights have been run.")
 
 
 def _fits(model: Row) -> dict[str, str]:

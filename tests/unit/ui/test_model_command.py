@@ -47,12 +47,17 @@ def test_a_file_is_added_listed_and_removed(place: Path, tiny_gguf: Path, capsys
     assert "importing 100 %" in said.err
 
     assert run("list") == 0
-    assert "mine  " in capsys.readouterr().out
+    shown = capsys.readouterr().out
+    assert "mine  " in shown
+    assert "qwen3-30b-a3b * " in shown
+    assert "granite-3.1-1b-a400m  " in shown
+    assert "* untested with its trained weights" in shown
     assert run("list", "--json") == 0
     listed = json.loads(capsys.readouterr().out)
     assert [model["name"] for model in listed["installed"]] == ["mine"]
     assert listed["installed"][0]["experts"] == 8
     assert "smollm2-135m-instruct" in [model["name"] for model in listed["available"]]
+    assert {model["tested"] for model in listed["available"]} == {True, False}
 
     assert run("rm", "mine") == 0
     assert Store(place).names() == []
