@@ -4,6 +4,7 @@
 summary contains no running figures, so that it changes only when the situation does.
 """
 
+import re
 import shlex
 import time
 from collections.abc import Iterator, Sequence
@@ -293,7 +294,7 @@ def _own_failure(status: Status) -> Verdict | None:
         summary = f"{_model(status)} cannot be opened."
         error = status["engine"]["trouble"]
         if DAMAGED in error:
-            return Verdict("unavailable", summary, *_repair(status))
+            return Verdict("unavailable", summary, *_repair(status, error))
         return Verdict("unavailable", summary, _sentence(error))
     return None
 
@@ -364,16 +365,16 @@ def _opening_elsewhere(status: Status) -> list[Status]:
 def _load_failure(status: Status, state: State, error: str) -> Verdict:
     summary = "Some weights cannot be loaded on this device."
     if DAMAGED in error:
-        return Verdict(state, summary, *_repair(status))
+        return Verdict(state, summary, *_repair(status, error))
     return Verdict(state, summary, f"{_sentence(error)} Check all files:", "coeld doctor --fix")
 
 
-def _repair(status: Status) -> tuple[str, str]:
+def _repair(status: Status, error: str) -> tuple[str, str]:
     """Return the advice and the command for damaged weights."""
     name, me = _model(status), status["node"]["me"]
     cause = "Some of the model's files are missing or damaged"
-    if paths := [one["path"] for one in status["storage"]["damaged"] if one["model"] == name]:
-        cause += f", such as {paths[0]}"
+    if path := re.search(r"blob (.+?[0-9a-f]{64})", error):
+        cause += f", such as {path[1]}"
     if any(one["name"] == name and one["devices"] == [me] for one in status["models"]):
         advice = f"{cause}, and no running device has a copy. Repeat its installation:"
         return advice, _add_command(status, name)

@@ -114,6 +114,8 @@ class Replication:
                     await self._step(served)
                     self._retry_at_s.pop(name, None)
                 except (CoeldError, OSError) as exc:
+                    if isinstance(exc.__context__, BlockingIOError):  # the store is locked
+                        continue
                     self._retry_at_s[name] = time.monotonic() + RETRY_S
                     self._library.warn_once(f"this device's copy of {name} is not up to date", exc)
             await asyncio.sleep(aligned_delay_s(POLL_S))
@@ -140,6 +142,7 @@ class Replication:
         name, holders = served.name, self._transfers.holders(served)
         if not holders:
             return
+        self._require_room(served)
         parse: Callable[[bytes], AnyManifest]
         parse = parse_encoder_manifest if served.dimensions else parse_manifest
         manifest = await fetch_manifest(served.release.model, holders, name, parse)
@@ -158,13 +161,17 @@ class Replication:
                 slot.emit(VersionReplaced(served.release.model))
         await self._library.scan()
 
+    def _require_room(self, model: Installed) -> None:
+        """Raises ModelError before a download that could not be saved."""
+        if is_read_only(self._library.root):
+            raise ModelError("the store is read-only.")
+        is_new = not self._own(model.name) and model.name not in self.damaged_manifests
+        if is_new and model.disk_bytes > self._transfers.room_bytes():
+            size = size_text(model.disk_bytes)
+            raise DiskFull(f"{size} do not fit within device.disk_mb and device.disk_free_mb.")
+
     async def _fetch(self, model: Installed, refs: Sequence[BlobRef]) -> None:
         files = self._files(model)
-        size = sum(ref.bytes for ref in refs if not files.has(ref))
-        if size and not self._own(model.name) and size > self._transfers.room_bytes():
-            raise DiskFull(
-                f"{size_text(size)} do not fit within device.disk_mb and device.disk_free_mb."
-            )
         await fetch(files, refs, self._transfers.holders(model), self._transfers.incoming)
         self._note_missing({})
 

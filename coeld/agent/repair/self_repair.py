@@ -19,6 +19,7 @@ from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.verdict import DAMAGED
 from coeld.errors import ModelError
 from coeld.host.places import Places
+from coeld.state_files import SPARE_SUFFIX
 from coeld.store.folders import is_read_only
 from coeld.store.integrity.scrub import Damage, FileCheck, remove_leftovers, scrub_weights
 from coeld.store.store import Store, size_text
@@ -85,10 +86,12 @@ class SelfRepair:
     def _stamps(self) -> dict[str, int]:
         """Returns the times of change of state files, manifests and embedding models' folders."""
         store, found = self._store_dir, {}
-        for folder in self._state_dir, store, f"{store}/models", f"{store}/encoders":
+        encoders = f"{store}/encoders"
+        for folder in self._state_dir, store, f"{store}/models", encoders:
             with contextlib.suppress(OSError), os.scandir(folder) as entries:
                 for entry in entries:
-                    if entry.is_file() or str(folder).endswith("/encoders"):
+                    is_state = "." not in entry.name or entry.name.endswith((".json", SPARE_SUFFIX))
+                    if (is_state and entry.is_file()) or folder == encoders:
                         found[entry.path] = entry.stat().st_mtime_ns
         return found
 

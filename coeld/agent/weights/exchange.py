@@ -172,9 +172,10 @@ async def fetch(
     if missing and not preempted():
         reasons = "; ".join(work.reasons.values()) or "no device is known that has them"
         raise FetchFailed(
-            f"{len(missing)} of {len(wanted)} blobs could not be fetched ({reasons}). What has "
-            "arrived is kept; it is tried again when a device that has them is there. If there is "
-            "none any more, repair the model: run its `coeld model add` again."
+            f"{len(missing)} of {len(wanted)} blobs could not be fetched ({reasons}), such as "
+            f"{store.blob_path(missing[0])}. What has arrived is kept; it is tried again when a "
+            "device that has them is there. If there is none any more, repair the model: run its "
+            "`coeld model add` again."
         )
 
 

@@ -9,6 +9,7 @@ import fcntl
 import hashlib
 import logging
 import os
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -189,6 +190,6 @@ def remove_leftovers(store: Store, age_s: float) -> int:
 
 def _leftovers(store: Store, age_s: float) -> list[Path]:
     blobs = () if not store.blob_names() or UNNAMED in unfinished(store) else store.unused_blobs()
-    paths = [store.root / "blobs" / name for name in blobs]
+    paths = [store.root / "blobs" / name for name in blobs if re.fullmatch("[0-9a-f]{64}", name)]
     paths += [*store.partial.glob("*.part"), *Encoders(store).abandoned_folders()]
     return [path for path in paths if path.stat().st_ctime <= time.time() - age_s]

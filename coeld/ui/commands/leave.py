@@ -6,7 +6,7 @@ from coeld.agent.joining import unattended
 from coeld.agent.joining.roster import Roster
 from coeld.errors import BadRequest
 from coeld.host.daemon_client import daemon_status, post_json
-from coeld.host.places import places
+from coeld.host.places import SERVICE_SOCKET, places
 from coeld.host.state_dir import locked
 from coeld.settings.config import load
 from coeld.trust import swarm_key
@@ -28,6 +28,11 @@ def leave_alone(arguments: argparse.Namespace) -> str:
     folder = places(load(arguments.config)).state_dir
     with locked(folder):
         key = swarm_key.read(folder)
+        if key is None and socket_of(arguments) == SERVICE_SOCKET:
+            raise BadRequest(
+                "the service is not running, so it cannot leave its swarm. Start it, or see why it "
+                "does not start: sudo coeld doctor"
+            )
         if key is None:
             raise BadRequest("this device is in no swarm that it could leave.")
         unattended.leave(folder, key, Roster(folder))
