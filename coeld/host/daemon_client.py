@@ -120,6 +120,11 @@ def _connection_error_text(path: Path, exc: Exception) -> str:
             f"{path} belongs to a daemon that this user may not ask. Join the group of that "
             f"socket (ls -l {path}), or ask as another user."
         )
+    if isinstance(exc, TimeoutError) and path == SERVICE_SOCKET:  # systemd keeps this one open
+        return (
+            "the service does not answer: it cannot start, it hangs, or this machine is "
+            "overloaded. See the log: journalctl -u coeld"
+        )
     if isinstance(exc, TimeoutError):
         return (
             f"the daemon on {path} does not answer: it hangs, or this machine is overloaded. Its "

@@ -1,11 +1,12 @@
 """Adapts the service's systemd sandbox to this machine: a store on another disk, a GPU, and a
-Python that needs executable stacks."""
+Python that is in a home folder or needs executable stacks."""
 
 import grp
 import os
 import pwd
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +36,24 @@ def needs_executable_stack() -> bool:
     command += [sys.executable, "-c", THREAD_PROBE]
     done = subprocess.run(command, capture_output=True, env=without_secrets(), check=False)
     return done.returncode == NO_THREADS
+
+
+def home_binds(python: Path, folders: Iterable[Path]) -> str:
+    """Returns the value of BindReadOnlyPaths= that makes these folders and this Python visible, as
+    far as they are in home folders.
+
+    Each link on the way to Python counts: uv's environments reach it through a linked folder, and
+    its own commands through ~/.local/bin. A path that is gone later does not fail the start, so
+    that the launcher can say what is wrong.
+    """
+    needed = set(folders)
+    while python.is_symlink():
+        python = Path(os.path.normpath(python.parent / python.readlink()))
+        needed |= {python.parent, *filter(Path.is_symlink, python.parents)}
+    needed |= {path.resolve() for path in needed}
+    hidden = {path for path in needed if str(path).startswith(HOMES)}
+    outermost = (path for path in hidden if hidden.isdisjoint(path.parents))
+    return " ".join(f'"-{path}"'.replace("%", "%%") for path in sorted(outermost))
 
 
 def external_store(store_dir: str) -> Path | None:

@@ -35,12 +35,6 @@ def machine(
     machine.stop()
 
 
-@pytest.fixture(autouse=True)
-def starts_forgotten(machine: Machine) -> None:
-    """Those of earlier tests: systemd allows five in two minutes."""
-    machine.run("systemctl", "reset-failed", "coeld.service")
-
-
 def ask(machine: Machine) -> str:
     words = ("--raw", "--temperature", "0", "--max-tokens", "8", "--wait", str(SERVED_S))
     command = " ".join(("coeld", "ask", *words, "hello", "2>/tmp/said"))
@@ -137,18 +131,16 @@ def test_it_starts_with_the_machine(machine: Machine, answer: str) -> None:
     assert ask(machine) == answer
 
 
-def test_a_port_that_is_taken_is_named_five_times(machine: Machine, answer: str) -> None:
+def test_a_port_that_is_taken_is_tried_until_it_is_free(machine: Machine, answer: str) -> None:
     machine.run("systemctl", "stop", "coeld.service")
     machine.run("systemd-run", "--unit=other", "--socket-property=ListenStream=1884", "true")
     machine.run("systemctl", "start", "coeld.service")
-    until(lambda: shown(machine, "ActiveState") == "failed", SERVED_S)
+    until(lambda: int(shown(machine, "NRestarts")) > 6, 3 * SERVED_S)
     log = machine.run("journalctl", "-b", "-u", "coeld.service")
-    assert log.count("Another program may use that port") == 5, log
-    for _ in range(2):  # with the first question the socket goes, too
-        assert "journalctl -u coeld" in machine.run("coeld", "doctor")
+    assert log.count("Another program may use that port") > 5, log
+    assert "journalctl -u coeld" in machine.run("coeld", "doctor")
     machine.run("systemctl", "stop", "other.socket")
-    machine.run("systemctl", "reset-failed", "coeld.service")
-    machine.run("systemctl", "start", "coeld.service")
+    until(lambda: shown(machine, "ActiveState") == "active", SERVED_S)
     assert ask(machine) == answer
 
 
@@ -168,6 +160,16 @@ def test_after_an_upgrade_the_same_device_answers_within_seconds(
     print(f"answered {time.monotonic() - stopped_s:.1f} s after the old one was stopped")
     assert me() == device
     assert shown(machine, "MainPID") != process
+
+
+def test_one_command_turns_the_gpu_on_or_off_without_a_network(
+    machine: Machine, answer: str
+) -> None:
+    for setting, hides_devices in ("auto", "no"), ("off", "yes"):
+        assert "coeld runs" in machine.run("coeld", "service", "install", "--gpu", setting)
+        assert machine.run("cat", "/etc/coeld/agent.env") == f"COELD_ENGINE_GPU={setting}"
+        assert shown(machine, "PrivateDevices") == hides_devices
+        assert ask(machine) == answer
 
 
 def test_installed_models_move_to_another_disk_and_back(machine: Machine, answer: str) -> None:

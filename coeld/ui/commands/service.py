@@ -7,6 +7,7 @@ and `engine.gpu`.
 import argparse
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -19,14 +20,14 @@ from coeld.errors import StartError
 from coeld.host import sandbox
 from coeld.host.child import without_secrets
 from coeld.host.places import SERVICE_SOCKET
-from coeld.settings.config import Config, load_system
+from coeld.settings.config import SYSTEM_VARIABLES, Config, load_system
 from coeld.store.store import SERVICE_STATE, free_bytes
+from coeld.ui.service import gpu_packages, launcher
 
 UNITS: Final = Path("/etc/systemd/system")
 PACKAGED: Final = Path("/usr/lib/systemd/system/coeld.service")
 NAMES: Final = ("coeld.socket", "coeld.service")
 GROUP: Final = UNITS / "coeld.socket.d/group.conf"
-PROGRAM: Final = Path("/usr/local/bin/coeld")
 COMPLETION: Final = Path("/usr/local/share/bash-completion/completions/coeld")
 STORE: Final = UNITS / "coeld.service.d/coeld-store.conf"
 GPU: Final = STORE.with_name("coeld-gpu.conf")
@@ -37,6 +38,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     install = commands.add_parser(
         "install", help="set it up and start it; again after an upgrade, a new store_dir or gpu"
     )
+    install.add_argument(
+        "--gpu",
+        choices=("auto", "on", "off"),
+        help="set engine.gpu for the service, and install the packages that it needs",
+    )
     install.set_defaults(run=_install)
     remove = commands.add_parser("remove", help="stop it and take it away")
     remove.add_argument(
@@ -45,8 +51,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove.set_defaults(run=_remove)
 
 
-def _install(_: argparse.Namespace) -> None:
+def _install(arguments: argparse.Namespace) -> None:
     _check("install")
+    os.umask(0o022)  # the service's user must be able to read what is installed
+    if arguments.gpu:
+        if arguments.gpu != "off":
+            gpu_packages.install()
+        _set_variable("COELD_ENGINE_GPU", arguments.gpu)
     config = load_system({})  # the service does not get the variables of this command
     _run("systemd-sysusers", str(resources.files("coeld") / "systemd/coeld.conf"))
     _install_gpu(config)
@@ -61,9 +72,22 @@ def _install(_: argparse.Namespace) -> None:
     print("sudo coeld model add granite-3.1-1b-a400m")
 
 
+def _set_variable(name: str, value: str) -> None:
+    """Set a variable in the service's environment file, and keep its other lines."""
+    SYSTEM_VARIABLES.parent.mkdir(exist_ok=True)
+    SYSTEM_VARIABLES.touch(0o600)
+    lines = SYSTEM_VARIABLES.read_text("utf-8").splitlines()
+    others = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
+    SYSTEM_VARIABLES.write_text("\n".join([*others, f"{name}={value}\n"]), "utf-8")
+
+
 def _install_gpu(config: Config) -> None:
     GPU.unlink(missing_ok=True)
     if config.engine.gpu != "off":
+        try:
+            gpu_packages.install()
+        except StartError as exc:  # the service still works, on the CPU
+            print(f"coeld: {exc}", file=sys.stderr)
         GPU.parent.mkdir(exist_ok=True)
         GPU.write_text(sandbox.gpu_drop_in(), "utf-8")
         print("The service may use the GPU.")
@@ -90,13 +114,11 @@ def _remove_store_drop_in() -> None:
 def _install_files() -> None:
     files = resources.files("coeld")
     for name in NAMES:
-        (UNITS / name).write_text(_fitted((files / "systemd" / name).read_text()))
+        (UNITS / name).write_text(_adapt_unit((files / "systemd" / name).read_text()))
     for source, target in (("systemd/group.conf", GROUP), ("ui/completion.bash", COMPLETION)):
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text((files / source).read_text())
-    script = Path(sys.prefix, "bin/coeld")
-    if script.exists() and not os.path.lexists(PROGRAM):
-        PROGRAM.symlink_to(script)
+    launcher.install()
     if user := os.environ.get("SUDO_USER"):
         _run("usermod", "-aG", "coeld", user)
         print(f"{user} may ask it from the next login on, until then: sudo coeld ask …")
@@ -112,8 +134,7 @@ def _remove(arguments: argparse.Namespace) -> None:
     _remove_store_drop_in()
     for folder in (GROUP.parent, SERVICE_SOCKET.parent):
         shutil.rmtree(folder, ignore_errors=True)
-    if PROGRAM.is_symlink() and PROGRAM.readlink() == Path(sys.prefix, "bin/coeld"):
-        PROGRAM.unlink()
+    launcher.remove()
     _run("systemctl", "daemon-reload")
     if arguments.purge:
         _purge()
@@ -126,7 +147,7 @@ def _remove(arguments: argparse.Namespace) -> None:
 def _purge() -> None:
     if SERVICE_STATE.is_symlink():
         SERVICE_STATE.unlink()
-    for folder in (SERVICE_STATE, "/var/lib/private/coeld", "/etc/coeld"):
+    for folder in (SERVICE_STATE, "/var/lib/private/coeld", "/etc/coeld", launcher.LAUNCHER.parent):
         shutil.rmtree(folder, ignore_errors=True)
     for command in ("userdel", "groupdel"):  # a group with members outlasts its user
         _try(command, "coeld")
@@ -148,17 +169,16 @@ def _check(verb: str) -> None:
         raise StartError(f"services belong to root: sudo {program} service {verb}")
 
 
-def _fitted(unit: str) -> str:
+def _adapt_unit(unit: str) -> str:
     """Adapts a unit to where coeld is installed. Of the home folders, the service sees only
     that."""
-    needed = {sys.prefix, sys.base_prefix, str(Path(coeld.__file__).parents[1])}
-    seen = " ".join(sorted(path for path in needed if path.startswith(sandbox.HOMES)))
-    if seen:
-        unit = unit.replace("ProtectHome=yes", f"ProtectHome=tmpfs\nBindReadOnlyPaths={seen}")
+    folders = Path(sys.prefix), Path(sys.base_prefix), Path(coeld.__file__).parents[1]
+    if binds := sandbox.home_binds(Path(sys.executable), folders):
+        unit = unit.replace("ProtectHome=yes", f"ProtectHome=tmpfs\nBindReadOnlyPaths={binds}")
     if "MemoryDenyWriteExecute=yes" in unit and sandbox.needs_executable_stack():
         unit = unit.replace("MemoryDenyWriteExecute=yes", "MemoryDenyWriteExecute=no")
         print("MemoryDenyWriteExecute is off: this Python build cannot start threads with it.")
-    return unit.replace("/usr/bin/env coeld up", f"{sys.executable} -P -m coeld up")
+    return unit.replace("/usr/bin/env coeld up", f"{launcher.LAUNCHER} up")
 
 
 def _try(*command: str) -> None:
@@ -169,4 +189,4 @@ def _try(*command: str) -> None:
 def _run(*command: str) -> None:
     """Runs a command, which prints its own errors. Raises StartError if it fails."""
     if subprocess.run(command, env=without_secrets(), check=False).returncode:
-        raise StartError(f"`{' '.join(command)}` failed. Why may stand in: journalctl -u coeld")
+        raise StartError(f"`{' '.join(command)}` failed. See the log: journalctl -u coeld")

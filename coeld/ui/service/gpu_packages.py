@@ -1,0 +1,46 @@
+"""Installs the packages of the extra `gpu` into the running environment."""
+
+import pwd
+import re
+import subprocess
+import sys
+from importlib import metadata, util
+from pathlib import Path
+from typing import Final
+
+from coeld.errors import StartError
+from coeld.host.child import without_secrets
+
+PROVIDERS: Final = ("onnxruntime-ep-webgpu", "onnxruntime-gpu")
+
+
+def install() -> None:
+    """Do nothing if a GPU provider is installed: the extra would overwrite a CUDA build. pip runs
+    as the environment's owner, who could not upgrade files of root. Raises StartError."""
+    if any(True for name in PROVIDERS for _ in metadata.distributions(name=name)):
+        return
+    lines = "\n".join(metadata.requires("coeld") or ())
+    packages = re.findall(r"""(?m)^(.+?) *; extra == ["']gpu["']$""", lines)
+    print(f"Installing {' '.join(packages)} ...", flush=True)
+    try:
+        if util.find_spec("pip") is None:  # uv and pipx leave it out
+            _run_as_owner("ensurepip")
+        _run_as_owner("pip", "install", "--quiet", *packages)
+    except (OSError, subprocess.CalledProcessError) as exc:
+        raise StartError(
+            f"pip could not install the GPU's packages in {sys.prefix}. Check the network and its "
+            "message above, and repeat this command."
+        ) from exc
+
+
+def _run_as_owner(*module: str) -> None:
+    owner = pwd.getpwuid(Path(sys.prefix).stat().st_uid)
+    subprocess.run(
+        [sys.executable, "-P", "-m", *module],
+        user=owner.pw_uid,
+        group=owner.pw_gid,
+        extra_groups=[],
+        cwd="/",
+        env=without_secrets() | {"HOME": owner.pw_dir},
+        check=True,
+    )
