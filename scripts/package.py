@@ -2,6 +2,7 @@
 package around it that brings all libraries, those for a GPU too, for each Python that it may
 find."""
 
+import argparse
 import os
 import re
 import shutil
@@ -117,13 +118,18 @@ def build_package(machine: str, wheel: Path, root: Path) -> Path:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/package", description=__doc__)
+    parser.add_argument("machines", nargs="*", metavar="|".join(DEBIAN), help="default: both")
+    parser.add_argument("--wheel-only", action="store_true", help="build no Debian package")
+    arguments = parser.parse_args()
     os.umask(0o022)
-    for machine in sys.argv[1:] or DEBIAN:
-        wheel = build_wheel(machine)
-        with tempfile.TemporaryDirectory(dir=ROOT / "build") as folder:
-            Path(folder).chmod(0o755)
-            package = build_package(machine, wheel, Path(folder))
-        for path in (wheel, package):
+    for machine in arguments.machines or DEBIAN:
+        built = [build_wheel(machine)]
+        if not arguments.wheel_only:
+            with tempfile.TemporaryDirectory(dir=ROOT / "build") as folder:
+                Path(folder).chmod(0o755)
+                built.append(build_package(machine, built[0], Path(folder)))
+        for path in built:
             print(f"{path.relative_to(ROOT)}: {path.stat().st_size / 1e6:.1f} MB")
 
 

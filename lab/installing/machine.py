@@ -3,26 +3,31 @@
 import os
 import platform
 import shutil
+import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
+from zipfile import ZipFile
 
 import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
 NEEDED = ("mmdebstrap", "systemd-nspawn", "nsenter", "dpkg-deb", "hardlink")
 PACKAGES = "systemd-sysv,dbus,ca-certificates,procps"
+BOARD = "python3,sudo,curl,iproute2,openssh-server,avahi-daemon,libnss-mdns"
 TOOLS = {
     "venv": "python3-venv",
     "gcc": "gcc,libc6-dev",
-    "board": "python3,sudo,curl,iproute2,network-manager",
+    "sshd": f"{BOARD},keepalived",
+    "desktop": f"{BOARD},git,network-manager",
 }
 HIERARCHIES = [Path("/sys/fs/cgroup", name) for name in ("", "systemd", "unified")]
 """Where systemd keeps its control groups, with version 2 alone or beside version 1."""
 BOOT_S = 120.0
-COMMAND_S = 600.0
+COMMAND_S = 1800.0
 
 
 def impossible() -> str:
@@ -51,7 +56,10 @@ def debian(suite: str, folder: Path, tools: str = "venv") -> Path:
 def package(machine: str = platform.machine()) -> Path:
     """Returns the checkout's Debian package for a processor, rebuilt if a file is newer."""
     architecture = {"x86_64": "amd64", "aarch64": "arm64"}[machine]
-    pattern = f"dist/coeld_*_{architecture}.deb"
+    return _built(f"dist/coeld_*_{architecture}.deb", machine)
+
+
+def _built(pattern: str, *arguments: str) -> Path:
     folders = (ROOT / name for name in ("coeld", "systemd", "scripts"))
     sources = [
         path
@@ -61,24 +69,37 @@ def package(machine: str = platform.machine()) -> Path:
     ]
     newest = max(path.stat().st_mtime for path in (ROOT / "pyproject.toml", *sources))
     if all(made.stat().st_mtime < newest for made in ROOT.glob(pattern)):
-        subprocess.run([ROOT / "scripts/package", machine], check=True, capture_output=True)
+        subprocess.run([ROOT / "scripts/package", *arguments], check=True, capture_output=True)
     return max(ROOT.glob(pattern), key=lambda path: path.stat().st_mtime)
 
 
 def wheel(machine: str = platform.machine()) -> Path:
     """Returns the checkout's wheel for a processor, rebuilt if a file is newer."""
-    made = package(machine).parent.glob(f"coeld-*_{machine}.whl")
-    return max(made, key=lambda path: path.stat().st_mtime)
+    return _built(f"dist/coeld-*_{machine}.whl", "--wheel-only", machine)
 
 
-def download_wheels(folder: Path, machine: str = platform.machine()) -> None:
-    """coeld's and all that it needs on Debian 12, for a machine without a network."""
+def next_wheel(source: Path, folder: Path, version: str, appended: dict[str, str]) -> Path:
+    """Returns a copy of a wheel with another version, and with text appended to some files."""
+    old = source.name.split("-")[1]
+    target = folder / source.name.replace(old, version)
+    with ZipFile(source) as before, ZipFile(target, "w") as after:
+        assert set(appended) <= set(before.namelist())
+        for name in before.namelist():
+            data = before.read(name).replace(old.encode(), version.encode())
+            after.writestr(name.replace(old, version), data + appended.get(name, "").encode())
+    return target
+
+
+def download_wheels(folder: Path, machine: str = platform.machine(), python: str = "3.11") -> None:
+    """Downloads coeld's wheel and all that builds or runs it, for a machine without a network."""
     tags = [
         f"--platform=manylinux{glibc}_{machine}"
         for glibc in ("2014", *(f"_2_{n}" for n in range(17, 37)))
     ]
     pip = sys.executable, "-m", "pip", "download", "-qq", "--only-binary=:all:", *tags
-    subprocess.run([*pip, "--python-version=3.11", "--dest", folder, wheel(machine)], check=True)
+    tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
+    wanted = f"{wheel(machine)}[gpu]", *tools
+    subprocess.run([*pip, f"--python-version={python}", "--dest", folder, *wanted], check=True)
 
 
 class Machine:
@@ -108,18 +129,23 @@ class Machine:
         self._pid = next((child.pid for child in inside if child.name() == "systemd"), 0)
         return self._pid > 0
 
-    def stop(self) -> None:
+    def stop(self, abruptly: bool = False) -> None:
+        """With `abruptly`, all its processes are killed at once."""
         if self._process is not None:
-            self.run("systemctl", "poweroff")
+            if abruptly:
+                os.kill(self._pid, signal.SIGKILL)
+            else:
+                self.run("systemctl", "poweroff")
             self._process.wait(BOOT_S)
             self._process = None
             for group in self._groups:
                 for folder, _, _ in os.walk(group, topdown=False):
                     Path(folder).rmdir()
 
-    def connect(self, other: "Machine", adapter: str) -> None:
-        """Gives both machines an adapter of this name, with a cable between the two."""
-        ours, theirs = ([adapter, "netns", str(each._pid)] for each in (self, other))
+    def connect(self, other: "Machine", adapter: str, other_adapter: str = "") -> None:
+        """Gives both machines an adapter, by default of the same name, with a cable between."""
+        ours = adapter, "netns", str(self._pid)
+        theirs = other_adapter or adapter, "netns", str(other._pid)
         subprocess.run(["ip", "link", "add", *ours, "type", "veth", "peer", *theirs], check=True)
 
     def run(self, *command: str, user: str = "", online: bool = False) -> str:

@@ -1,0 +1,265 @@
+"""Installs coeld's service on several machines over SSH, and joins them into one swarm.
+
+Run again, it upgrades: it stages the new version beside the old one on all machines, switches them
+together, checks that the swarm answers, and goes back if it does not.
+"""
+
+# This runs on the owner's computer, which may have only Python 3.9 and no packages.
+from __future__ import annotations
+
+import argparse
+import base64
+import getpass
+import json
+import shlex
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[1]
+STEPS = Path(__file__).with_name("deploy_host.py").read_text("utf-8")
+RUN_STEP = "import json, sys; REQUEST = json.load(sys.stdin); exec(REQUEST['code'])"
+SSH_FAILED = 255
+POLL_S = 1.0
+HEADER = "# Written by scripts/deploy. Settings for this machine alone belong in agent.env.\n"
+
+
+class DeployError(Exception):
+    """Says what failed, with one line or paragraph for each host."""
+
+
+class Host:
+    """Runs the steps of deploy_host.py on one machine, as root."""
+
+    def __init__(self, name: str, python: str, sockets: str) -> None:
+        self.name, self._python = name, python
+        options = (
+            *("ConnectTimeout=10", "ServerAliveInterval=10"),
+            *("ControlMaster=auto", f"ControlPath={sockets}/%C", "ControlPersist=30m"),
+        )
+        self._ssh = ["ssh", "-T", *(f"-o{option}" for option in options)]
+        self._sudo, self._password = "", ""
+        self.before: dict[str, Any] = {}
+        """Holds the result of `inspect` before any change."""
+
+    def connect(self) -> None:
+        """Log in, which may ask for passwords."""
+        if self._shell("id -u") != "0":
+            self._sudo = "sudo -n"
+            if self._shell("sudo -k -n true && echo yes || echo no") == "no":
+                if not sys.stdin.isatty():
+                    raise DeployError(f"{self.name}: sudo needs a password, and so a terminal.")
+                self._sudo = "sudo -k -S -p ''"
+                self._password = getpass.getpass(f"sudo password on {self.name}: ") + "\n"
+        self.before = self.step("inspect")
+
+    def close(self) -> None:
+        subprocess.run([*self._ssh, "-Oexit", "--", self.name], capture_output=True, check=False)
+
+    def step(self, step: str, **arguments: Any) -> Any:
+        """Files and tokens travel on standard input, where no other user can read them."""
+        request = json.dumps({"code": STEPS, "step": step, "arguments": arguments})
+        command = f"{self._sudo} {shlex.join([self._python, '-I', '-c', RUN_STEP])}"
+        return json.loads(self._shell(command, self._password + request))
+
+    def _shell(self, command: str, given: str = "") -> str:
+        """Return the last line of the output: a login script may print others."""
+        words = [*self._ssh, "--", self.name, command]
+        done = subprocess.run(words, input=given, capture_output=True, text=True, errors="replace")
+        if done.returncode:
+            what = " cannot be reached" if done.returncode == SSH_FAILED else ""
+            raise DeployError(
+                f"{self.name}{what}: {done.stderr.strip() or 'the connection ended.'}"
+            )
+        return done.stdout.strip().rpartition("\n")[2]
+
+
+def on_all(hosts: Sequence[Host], act: Callable[[Host], Any], at_once: int = 64) -> list[Any]:
+    """Return the result for each host, or raise the errors of all."""
+    errors = []
+
+    def attempt(host: Host) -> Any:
+        try:
+            return act(host)
+        except DeployError as exc:
+            return errors.append(str(exc))
+
+    with ThreadPoolExecutor(at_once) as pool:
+        results = list((pool.map if at_once > 1 else map)(attempt, hosts))
+    if errors:
+        raise DeployError("\n".join(sorted(errors)))
+    return results
+
+
+def wait_for(hosts: Sequence[Host], lacks: Callable[[Host], str], timeout_s: float) -> None:
+    """Ask each host what it still lacks, until that is nothing."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        found = on_all(hosts, lambda host: (host, lacks(host)))
+        hosts = [host for host, reason in found if reason]
+        if not hosts:
+            return
+        if time.monotonic() > deadline:
+            reasons = (f"{host.name}: {reason}" for host, reason in found if reason)
+            raise DeployError("\n".join([f"After {timeout_s:.0f} s (--timeout):", *reasons]))
+        time.sleep(POLL_S)
+
+
+def names(hosts: Sequence[Host]) -> str:
+    return ", ".join(host.name for host in hosts)
+
+
+def source_archive() -> bytes:
+    git = ["git", "-C", str(ROOT)]
+    try:
+        if subprocess.check_output([*git, "status", "--porcelain", "coeld", "models", "systemd"]):
+            print("Uncommitted changes are not deployed.")
+        return subprocess.check_output([*git, "archive", "--format=tar.gz", "HEAD"])
+    except (OSError, subprocess.CalledProcessError):
+        raise DeployError(f"{ROOT} is not a git checkout. Name a wheel with --wheel.") from None
+
+
+def wheel_for(host: Host, given: Sequence[Path]) -> dict[str, str]:
+    """Return the name and content of a wheel for this host's processor."""
+    machine = host.before["machine"]
+    if not given:
+        print(f"Building for {machine} on {host.name} ...")
+        return host.step("build", source=base64.b64encode(source_archive()).decode())
+    for path in given:
+        if path.match(f"coeld-*_{machine}.whl"):
+            return {"name": path.name, "data": base64.b64encode(path.read_bytes()).decode()}
+    raise DeployError(f"{host.name}: no --wheel is named coeld-*_{machine}.whl.")
+
+
+def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
+    """Install the release beside the running one. Return the hosts that have to switch."""
+    settings = HEADER + options.config.read_text("utf-8") if options.config else None
+    deployed = (host.before["settings"] for host in hosts)
+    shared = settings or next((text for text in deployed if text.startswith(HEADER)), "")
+    builders = {host.before["machine"]: host for host in reversed(hosts)}
+    wheels = {machine: wheel_for(host, options.wheel) for machine, host in builders.items()}
+    versions = {wheel["name"].split("-")[1] for wheel in wheels.values()}
+    if len(versions) > 1:
+        raise DeployError(f"The wheels have different versions: {', '.join(sorted(versions))}.")
+    print(f"Staging coeld {versions.pop()} on {names(hosts)} ...")
+
+    def stage_on(host: Host) -> Host | None:
+        own, wheel = host.before["settings"], wheels[host.before["machine"]]
+        keep = bool(settings and own) and not own.startswith(HEADER)
+        if keep:
+            print(f"{host.name}: its own settings are saved as /etc/coeld/agent.toml.old.")
+        differs = host.step("stage", **wheel, settings=settings or own or shared, keep_old=keep)
+        return host if differs else None
+
+    return list(filter(None, on_all(hosts, stage_on)))
+
+
+def upgrade(hosts: Sequence[Host], timeout_s: float) -> None:
+    """Switch all hosts together. Unless each then does what it did before, switch all back."""
+    on_all(hosts, lambda host: host.step("save"))
+    try:
+        print(f"Switching {names(hosts)} ...")
+        on_all(hosts, lambda host: host.step("switch"))
+        wait_for(hosts, lambda host: host.step("check"), timeout_s)
+    except (DeployError, KeyboardInterrupt) as exc:
+        print(f"{exc}\nGoing back ...")
+        try:
+            on_all(hosts, lambda host: host.step("restore"))
+            wait_for(hosts, lambda host: host.step("check"), timeout_s)
+        except DeployError as second:
+            raise DeployError(f"{second}\nGoing back failed too. Repeat this command.") from None
+        on_all(hosts, lambda host: host.step("clean"))
+        raise DeployError("The upgrade failed. All run their previous version again.") from None
+    on_all(hosts, lambda host: host.step("clean"))
+
+
+def install_and_join(hosts: Sequence[Host], timeout_s: float) -> None:
+    """Bring all hosts into the largest swarm among them. A new host joins as soon as it runs, so
+    that it fetches the swarm's models and downloads none."""
+
+    def seniority(host: Host) -> tuple[int, bool, bool]:
+        return len(host.before["members"]), host.before["encrypted"], host.before["installed"]
+
+    def install(host: Host) -> None:
+        if not host.before["installed"]:
+            host.step("switch")
+
+    def join(host: Host) -> None:
+        install(host)
+        host.step("join", token=token["token"], members=members)
+
+    first = max(hosts, key=seniority)
+    install(first)
+    members = first.step("inspect")["members"]
+    outside = [host for host in hosts if host is not first and host.before["node"] not in members]
+    if outside:
+        print(f"Joining {names(outside)} to {first.name} ...")
+    elif first.before["installed"]:
+        return
+    # A single new host founds a swarm too, so that later members share its API keys.
+    token = first.step("invite")
+    on_all(outside, join)
+
+    def missing(host: Host) -> str:
+        present = first.step("inspect")["present"]
+        return "" if host.step("inspect")["node"] in present else f"{first.name} does not see it."
+
+    wait_for(outside, missing, timeout_s)
+    first.step("revoke", token_id=token["id"])
+
+
+def deploy(hosts: Sequence[Host], options: argparse.Namespace) -> None:
+    try:
+        on_all(hosts, Host.connect, at_once=1)
+        changed = stage(hosts, options)
+    except (DeployError, OSError, UnicodeError) as exc:
+        raise DeployError(f"{exc}\nNo service was changed.") from None
+    if installed := [host for host in changed if host.before["installed"]]:
+        upgrade(installed, options.timeout)
+    install_and_join(hosts, options.timeout)
+    print(*on_all(hosts, lambda host: f"{host.name}: {host.step('inspect')['verdict']}"), sep="\n")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/deploy", description=__doc__)
+    add = parser.add_argument
+    add("hosts", nargs="+", metavar="HOST", help="as for ssh, with root or a user who may sudo")
+    add("--config", type=Path, metavar="FILE", help="the agent.toml for all; default: unchanged")
+    add(
+        "--wheel",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="one for each kind of processor; default: build this checkout's HEAD on a host",
+    )
+    add("--python", default="python3", metavar="PATH", help="on the hosts, 3.11 or newer")
+    add(
+        "--timeout",
+        type=float,
+        default=600.0,
+        metavar="SECONDS",
+        help="how long the swarm may take to answer again (default: 600)",
+    )
+    options = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
+    with tempfile.TemporaryDirectory(dir="/tmp") as sockets:  # a socket's path must be short
+        hosts = [Host(name, options.python, sockets) for name in dict.fromkeys(options.hosts)]
+        try:
+            deploy(hosts, options)
+        except DeployError as exc:
+            raise SystemExit(str(exc)) from None
+        except KeyboardInterrupt:
+            raise SystemExit("Interrupted. The command can be repeated.") from None
+        finally:
+            for host in hosts:
+                host.close()
+
+
+if __name__ == "__main__":
+    main()

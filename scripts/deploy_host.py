@@ -1,0 +1,297 @@
+"""The steps of scripts/deploy that run on a host, as root and with the standard library alone.
+
+deploy.py sends this file with REQUEST, which names a step. The step prints its result as JSON, or
+exits with a message. Each can be repeated.
+"""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import hashlib
+import http.client
+import importlib.util
+import json
+import os
+import platform
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+HOME = Path("/usr/local/lib/coeld")
+LAUNCHER = HOME / "coeld"
+RELEASES = HOME / "releases"
+WHEELS = HOME / "wheels"
+STAGED = HOME / "staged"
+"""Holds the next agent.toml, and a link to the next release."""
+ROLLBACK = HOME / "rollback"
+"""Holds the files that a switch replaces, and what the device could do before it."""
+EXPECTED = ROLLBACK / "expected.json"
+ROLLBACK_S_MAX = 3600
+"""The files saved by an interrupted upgrade count so long. Older ones may hold revoked keys."""
+UNITS = Path("/etc/systemd/system")
+SETTINGS = Path("/etc/coeld/agent.toml")
+PROGRAM = Path("/usr/local/bin/coeld")
+SOCKET = "/run/coeld/coeld.sock"
+STATUS_S, ANSWER_S = 10, 60
+CHECK_SETTINGS = """
+import sys
+from pathlib import Path
+from coeld.errors import ConfigError
+from coeld.settings import config
+config.SYSTEM_FILE = Path(sys.argv[1])
+try:
+    print(config.load_system({}).engine.gpu)
+except ConfigError as exc:
+    sys.exit(str(exc))
+"""
+
+
+def run(*command: str | Path, given: str = "") -> str:
+    done = subprocess.run(command, input=given, capture_output=True, text=True, errors="replace")
+    if done.returncode:
+        lines = (done.stderr or done.stdout).strip().splitlines()
+        sys.exit("\n  ".join(lines[-15:]) or f"{command[0]} exited with {done.returncode}.")
+    return done.stdout.strip()
+
+
+def request(path: str, body: dict[str, Any] | None = None) -> tuple[int, Any]:
+    """Return the HTTP status and the reply of the daemon; 503 if it gives none."""
+    connection = http.client.HTTPConnection("localhost")
+    with socket.socket(socket.AF_UNIX) as connection.sock:
+        try:
+            connection.sock.settimeout(ANSWER_S if body else STATUS_S)
+            connection.sock.connect(SOCKET)
+            connection.request("POST" if body else "GET", path, body and json.dumps(body))
+            response = connection.getresponse()
+            return response.status, json.load(response)
+        except (OSError, ValueError, http.client.HTTPException) as exc:
+            return 503, {"error": {"message": f"the service does not answer ({exc})."}}
+
+
+def device() -> dict[str, Any]:
+    """Summarize /status. `model` is the open chat model, if it can answer."""
+    code, status = request("/status")
+    if code != 200:
+        unknown = dict.fromkeys(("node", "version", "model", "engine_restarts"))
+        alone = {"members": [], "present": {}, "encrypted": False, "state_dir": "/var/lib/coeld"}
+        return unknown | alone | {"verdict": status["error"]["message"]}
+    node, network = status["node"], status.get("network", {})
+    verdict = status.get("verdict", {"state": "ready", "summary": ""})  # early releases have none
+    present = {one["node"]: one["name"] for one in node["members"] if one["status"] == "alive"}
+    return {
+        "node": node["me"],
+        "version": status["versions"]["coeld"],
+        "model": verdict["state"] in ("ready", "degraded") and status["engine"]["model"],
+        "engine_restarts": status["engine"]["restarts"],
+        "members": sorted({*present, *(one["node"] for one in network.get("members", ()))}),
+        "present": present,
+        "encrypted": network.get("encrypted", False),
+        "state_dir": status["agent"].get("state_dir", "/var/lib/coeld"),
+        "verdict": f"{verdict['state']}: {verdict['summary']}",
+    }
+
+
+def text_of(path: Path) -> str:
+    return path.read_text("utf-8") if path.exists() else ""
+
+
+def empty(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(0o700, parents=True)
+
+
+def apt_install(*packages: str) -> None:
+    if not shutil.which("apt-get"):
+        sys.exit(f"install what Debian calls {' and '.join(packages)}.")
+    apt = "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qy", "-oDPkg::Lock::Timeout=300"
+    subprocess.run([*apt, "update"], capture_output=True, check=False)  # old lists may do
+    run(*apt, "install", "--no-install-recommends", *packages)
+
+
+def new_environment(folder: Path) -> None:
+    if importlib.util.find_spec("ensurepip") is None:
+        apt_install("python3-venv")
+    run(sys.executable, "-m", "venv", "--clear", folder)
+
+
+def in_use(release: Path) -> bool:
+    return f"{release}/" in text_of(LAUNCHER)
+
+
+def replaced_files(state_dir: str) -> list[Path]:
+    """List what a new release may change. The identity is left out: it counts the device's starts,
+    and other devices ignore a device whose count has gone back."""
+    state = Path(state_dir).resolve().glob("*")
+    found = [*UNITS.glob("coeld.*"), *UNITS.glob("coeld.*.d/*"), LAUNCHER, PROGRAM, SETTINGS]
+    found += [path for path in state if not path.name.startswith("identity.")]
+    return [path for path in found if path.is_file() or path.is_symlink()]
+
+
+def recent_log() -> str:
+    lines = run("journalctl", "--unit=coeld", "--lines=12", "--output=cat").splitlines()
+    return "\n  ".join(["", *lines])
+
+
+# The steps
+
+
+def inspect() -> dict[str, Any]:
+    if sys.version_info < (3, 11):  # noqa: UP036 - this is the check for it
+        sys.exit(f"Python {platform.python_version()} is too old. Name another with --python.")
+    if sys.maxsize < 2**32 or not Path("/run/systemd/system").is_dir():
+        sys.exit("coeld's service needs a 64-bit Linux with systemd.")
+    if Path("/usr/lib/systemd/system/coeld.service").exists():
+        sys.exit("apt manages coeld here. To hand it over with its data: sudo apt remove coeld")
+    return device() | {
+        "machine": platform.machine(),
+        "installed": (UNITS / "coeld.service").exists(),
+        "settings": text_of(SETTINGS),
+    }
+
+
+def build(source: str) -> dict[str, str]:
+    """Return the wheel of a source archive. The last one is kept."""
+    built = WHEELS / hashlib.sha256(source.encode()).hexdigest()
+    if not built.exists():
+        if not shutil.which("gcc") or not Path("/usr/include/math.h").exists():
+            apt_install("gcc", "libc6-dev")
+        empty(WHEELS)
+        with tempfile.TemporaryDirectory(dir=WHEELS) as folder:
+            archive, tools, out = (Path(folder, name) for name in ("coeld.tar.gz", "tools", "out"))
+            archive.write_bytes(base64.b64decode(source))
+            tree = Path(folder, "source")
+            tree.mkdir()
+            run("tar", "--extract", "--file", archive, "--directory", tree)
+            new_environment(tools)
+            run(tools / "bin/pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", out, tree)
+            os.sync()
+            out.rename(built)
+    (wheel,) = built.iterdir()
+    return {"name": wheel.name, "data": base64.b64encode(wheel.read_bytes()).decode()}
+
+
+def stage(name: str, data: str, settings: str, keep_old: bool) -> bool:
+    """Install a wheel in an environment of its own, and check the settings with it. Return whether
+    a switch would change anything."""
+    version = name.split("-")[1]
+    release = RELEASES / f"{version}-python3.{sys.version_info.minor}"
+    empty(STAGED)
+    (STAGED / name).write_bytes(base64.b64decode(data))
+    (STAGED / "agent.toml").write_text(settings, "utf-8")
+    pip = release / "bin/pip", "install", "--quiet", "--prefer-binary"
+    if not (release / "complete").exists():
+        new_environment(release)
+        run(*pip, STAGED / name)
+        os.sync()
+        (release / "complete").touch()
+    gpu = run(release / "bin/python", "-I", "-c", CHECK_SETTINGS, STAGED / "agent.toml")
+    if gpu != "off" and not in_use(release):
+        run(*pip, f"{STAGED / name}[gpu]")
+    (STAGED / "release").symlink_to(release)
+    if keep_old:
+        shutil.copy(SETTINGS, f"{SETTINGS}.old")
+    is_current = in_use(release) and device()["version"] == version
+    return not is_current or settings != text_of(SETTINGS) or EXPECTED.exists()
+
+
+def save() -> None:
+    """Keep what `restore` and `check` need."""
+    if EXPECTED.exists() and 0 <= time.time() - EXPECTED.stat().st_mtime < ROLLBACK_S_MAX:
+        return
+    before = device()
+    empty(ROLLBACK)
+    files = replaced_files(before["state_dir"])
+    run("tar", "--create", "--ignore-failed-read", "--file", ROLLBACK / "files.tar", *files)
+    (ROLLBACK / "new").write_text(json.dumps(before))
+    os.sync()
+    (ROLLBACK / "new").rename(EXPECTED)
+
+
+def switch() -> None:
+    if (settings := text_of(STAGED / "agent.toml")) != text_of(SETTINGS):
+        SETTINGS.parent.mkdir(exist_ok=True)
+        SETTINGS.write_text(settings, "utf-8")
+    try:
+        run((STAGED / "release").readlink() / "bin/python", "-Im", "coeld", "service", "install")
+    except SystemExit as exc:
+        sys.exit(f"{exc}{recent_log()}")
+    os.sync()
+
+
+def check() -> str:
+    """Return what the device could do before the switch and cannot do yet. Exit if waiting will not
+    help."""
+    before, now = json.loads(EXPECTED.read_text()), device()
+    restarts = run("systemctl", "show", "--value", "--property=NRestarts", "coeld.service")
+    if int(restarts) or now["engine_restarts"]:
+        sys.exit(f"coeld has crashed.{recent_log()}")
+    if not now["node"]:
+        return now["verdict"]
+    if lost := [name for node, name in before["present"].items() if node not in now["present"]]:
+        return f"it no longer works with {', '.join(lost)}. Deploy to all devices together."
+    if not before["model"]:
+        return ""
+    question = {"model": before["model"], "prompt": "One, two, three,", "max_tokens": 4}
+    code, reply = request("/v1/completions", question)
+    if code == 500:
+        sys.exit(f"{reply['error']['message']}{recent_log()}")
+    return "" if code == 200 else reply["error"]["message"]
+
+
+def restore() -> None:
+    """Go back to the saved release, settings and state."""
+    run("systemctl", "stop", "coeld.socket", "coeld.service")
+    tar = "tar", "--file", ROLLBACK / "files.tar", "--directory=/"
+    saved = {Path("/", name) for name in run(*tar, "--quoting-style=literal", "--list").split("\n")}
+    run(*tar, "--extract")
+    for path in set(replaced_files(json.loads(EXPECTED.read_text())["state_dir"])) - saved:
+        path.unlink()
+    run("systemctl", "daemon-reload")
+    run("systemctl", "reset-failed", "coeld.service")
+    run("systemctl", "start", "coeld.socket", "coeld.service")
+    os.sync()
+
+
+def clean() -> None:
+    EXPECTED.unlink(missing_ok=True)
+    for release in RELEASES.iterdir():
+        if not in_use(release):
+            (release / "complete").unlink(missing_ok=True)
+            shutil.rmtree(release)
+    for folder in (ROLLBACK, STAGED):
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def invite() -> dict[str, Any]:
+    options = "--token", "--valid-for=15m", "--json"
+    return json.loads(run(LAUNCHER, "invite", *options, "--socket", SOCKET))
+
+
+def join(token: str, members: list[str]) -> None:
+    if device()["node"] not in members:
+        run(LAUNCHER, "join", "--token-file=-", "--socket", SOCKET, given=token)
+
+
+def revoke(token_id: str) -> None:
+    run(LAUNCHER, "invite", "--revoke", token_id, "--socket", SOCKET)
+
+
+def main(step: str, arguments: dict[str, Any]) -> None:
+    os.umask(0o022)
+    os.chdir("/")
+    try:
+        with Path("/run/coeld-deploy.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # a step goes on after its connection has ended
+            print(json.dumps(globals()[step](**arguments)))
+    except OSError as exc:
+        sys.exit(f"{step} failed: {exc}")
+
+
+if __name__ == "__main__":
+    main(REQUEST["step"], REQUEST["arguments"])  # noqa: F821 - deploy.py defines it

@@ -1,0 +1,236 @@
+"""One command sets up three clean machines, and a client with one address and one key keeps getting
+the right answer through upgrades and power cuts. With -s, the gaps are printed.
+
+The tests follow each other. No board has the memory for the whole model.
+"""
+
+import itertools
+import json
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from coeld.store.store import Store
+from lab.daemons.driver import GRANITE
+from lab.installing.lan import SETTLE_S, Computer, Lan, commands, lan
+from lab.installing.machine import ROOT, impossible, next_wheel, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
+NAME, FLOATING = "coeld.local", "192.168.1.250"
+QUESTION = json.dumps({"prompt": "The capital of France is", "temperature": 0, "max_tokens": 6})
+TIMEOUTS = "--connect-timeout", "2", "--max-time", "10"
+SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "[engine]\nthreads = 1\n"
+BROKEN_ENGINE = {"coeld/engine/request.py": "\ndel Request.consume\n"}
+"""This release starts, joins and loads its model, but fails at its first token."""
+
+
+def ask(network: Lan, key: str, host: str = NAME) -> str | None:
+    url = f"http://{host}:8000/v1/completions"
+    curl = "curl", "-sf", *TIMEOUTS, "-H", f"Authorization: Bearer {key}", "-d", QUESTION, url
+    reply = network.laptop.run(*curl)
+    return json.loads(reply)["choices"][0]["text"] if reply else None
+
+
+def release(network: Lan, version: str, appended: dict[str, str] | None = None) -> str:
+    """Returns the option that deploys the checkout's wheel as this version."""
+    (built,) = network.laptop.root.glob("wheels/coeld-*")
+    return f"--wheel=/{next_wheel(built, network.laptop.root, version, appended or {}).name}"
+
+
+def configured(network: Lan, settings: str) -> str:
+    (network.laptop.root / "agent.toml").write_text(settings)
+    return "--config=/agent.toml"
+
+
+def install_model(network: Lan, source: Store, name: str) -> None:
+    """Copies a model to the first board, and waits until the others have fetched it."""
+    stores = [Store(board.root / "var/lib/private/coeld/store") for board in network.boards]
+    blobs = source.manifest(name).blobs()
+    network.boards[0].type("sudo systemctl stop coeld.socket coeld")
+    stores[0].create()
+    for blob in blobs:
+        shutil.copy(source.blob_path(blob), stores[0].blob_path(blob))
+    shutil.copy(source.root / f"models/{name}.json", stores[0].root / "models")
+    network.boards[0].type("sudo chown -R coeld: /var/lib/coeld/ && sudo systemctl start coeld")
+    until(lambda: all(store.has(blob) for store in stores for blob in blobs), 2 * SETTLE_S)
+    network.wait_until_ready()
+
+
+def versions(network: Lan) -> set[str]:
+    return {board.status()["versions"]["coeld"] for board in network.boards}
+
+
+def processes(network: Lan) -> list[int]:
+    return [board.status()["agent"]["pid"] for board in network.boards]
+
+
+class Client(threading.Thread):
+    """Asks in a loop."""
+
+    def __init__(self, network: Lan, key: str, host: str = NAME) -> None:
+        super().__init__()
+        self.network, self.key, self.host, self.stop = network, key, host, threading.Event()
+        self.times_s: list[float] = []
+        self.texts: set[str] = set()
+
+    def run(self) -> None:
+        while not self.stop.wait(0.5):
+            if (text := ask(self.network, self.key, self.host)) is not None:
+                self.texts.add(text)
+                self.times_s.append(time.monotonic())
+
+    def wait_for_answers(self) -> None:
+        count = len(self.times_s)
+        until(lambda: len(self.times_s) >= count + 3, SETTLE_S)
+
+    @contextmanager
+    def survives(self, event: str) -> Iterator[None]:
+        self.wait_for_answers()
+        first = len(self.times_s) - 1
+        yield
+        self.wait_for_answers()
+        gaps_s = [later - one for one, later in itertools.pairwise(self.times_s[first:])]
+        print(f"{event}: longest gap {max(gaps_s):.1f} s in {len(gaps_s)} answers")
+        (text,) = self.texts
+        assert "Paris" in text
+
+
+@contextmanager
+def asking(network: Lan, key: str, host: str = NAME) -> Iterator[Client]:
+    client = Client(network, key, host)
+    client.start()
+    try:
+        yield client
+    finally:
+        client.stop.set()
+        client.join()
+
+
+@pytest.fixture(scope="module")
+def network(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Iterator[Lan]:
+    with lan(tmp_path_factory.mktemp("lan"), 3) as network:
+        settings = configured(network, f"{SETTINGS}[memory]\nbudget_mb = 1000\n")
+        network.deploy(release(network, "1"), settings)
+        install_model(network, granite_store, GRANITE)
+        yield network
+
+
+@pytest.fixture(scope="module")
+def client(network: Lan) -> Iterator[Client]:
+    key = network.laptop.type("ssh pi1.local sudo coeld key add laptop 2>/dev/null")
+    with asking(network, key) as client:
+        yield client
+
+
+def test_the_boards_form_one_encrypted_swarm_and_no_token_stays_valid(network: Lan) -> None:
+    for board in network.boards:
+        status = board.status()
+        assert status["network"]["encrypted"]
+        assert [one["coeld_version"] for one in status["node"]["members"]] == ["1"] * 3
+    tokens = json.loads(network.boards[2].type("coeld invite --list --json"))["tokens"]
+    assert [token["state"] for token in tokens] == ["revoked"]
+
+
+def test_a_repetition_a_missing_host_and_wrong_settings_restart_nothing(network: Lan) -> None:
+    before, same = processes(network), release(network, "1")
+    assert "Switching" not in network.deploy(same)
+    said = network.deploy(release(network, "2"), "pi9.local", fails=True)
+    assert "pi9.local cannot be reached" in said
+    assert "tcp_prot" in network.deploy(same, configured(network, "api.tcp_prot = 1"), fails=True)
+    assert processes(network) == before
+
+
+def test_an_upgrade(network: Lan, client: Client) -> None:
+    with client.survives("upgrade"):
+        network.deploy(release(network, "2"))
+    assert versions(network) == {"2"}
+
+
+def test_a_broken_upgrade_is_rolled_back_with_its_settings(network: Lan, client: Client) -> None:
+    settings = configured(network, f"{SETTINGS}[memory]\nbudget_mb = 990\n")
+    with client.survives("broken upgrade"):
+        said = network.deploy(release(network, "3", BROKEN_ENGINE), settings, fails=True)
+    assert "coeld has crashed" in said
+    assert "All run their previous version again" in said
+    assert versions(network) == {"2"}
+    for board in network.boards:
+        assert board.type("coeld --version") == "coeld 2"
+        assert board.type("ls /usr/local/lib/coeld/releases") == "2-python3.11"
+        assert "budget_mb = 1000" in board.type("cat /etc/coeld/agent.toml")
+
+
+def test_settings_that_prevent_the_start_are_rolled_back(network: Lan, client: Client) -> None:
+    settings = configured(network, SETTINGS.replace("8000", "22"))
+    with client.survives("no start"):
+        said = network.deploy(release(network, "2"), settings, fails=True)
+    assert "the API cannot listen" in said
+    assert "All run their previous version again" in said
+
+
+def test_sudo_may_ask_for_a_password(network: Lan) -> None:
+    board = network.boards[0]
+    board.type("sudo useradd -mG sudo ben && echo ben:secret | sudo chpasswd")
+    board.type("sudo cp -r .ssh ~ben && sudo chown -R ben: ~ben")
+    deploy = f"/checkout/scripts/deploy {release(network, '2')} ben@pi1.local"
+    assert "sudo needs a password" in network.laptop.type(f"! {deploy}")
+    typing = "(trap '' PIPE; while echo secret; do sleep 1; done)"
+    assert "Staging" in network.laptop.type(f"{typing} | script -qec '{deploy}' /dev/null")
+
+
+def holder(network: Lan) -> Computer | None:
+    address = network.resolve(NAME)
+    return next((board for board in network.boards if board.address == address), None)
+
+
+def test_each_board_in_turn_loses_power(network: Lan, client: Client) -> None:
+    waiting = list(network.boards)
+    while waiting:
+        held = holder(network)
+        board = held if held in waiting else waiting[0]
+        waiting.remove(board)
+        with client.survives(f"{board.name} lost"):
+            began_s = time.monotonic()
+            network.cut_power(board)
+            if board is held:
+                until(lambda lost=board: holder(network) not in (None, lost), SETTLE_S)
+                print(f"the name moved after {time.monotonic() - began_s:.1f} s")
+        with client.survives(f"{board.name} back"):
+            network.power_on(board)
+            network.wait_until_ready()
+
+
+def test_the_floating_address_follows_the_daemons(network: Lan, client: Client) -> None:
+    def holders() -> list[Computer]:
+        return [board for board in network.boards if FLOATING in board.run("ip", "address")]
+
+    for board in network.boards:
+        board.type(*commands("networking.md", "A floating address"))
+    with asking(network, client.key, FLOATING) as container:
+        with container.survives("floating address, daemon stopped"):
+            (board,) = holders()
+            assert f"record for {FLOATING}" not in board.run("journalctl", "-u", "avahi-daemon")
+            board.type("sudo systemctl stop coeld.socket coeld")
+        board.type("sudo systemctl start coeld")
+        network.wait_until_ready()
+        with container.survives("floating address, board lost"):
+            (board,) = holders()
+            network.cut_power(board)
+    network.power_on(board)
+    network.wait_until_ready()
+
+
+def test_a_second_swarm_leaves_the_name_to_the_first(network: Lan, client: Client) -> None:
+    held = holder(network)
+    other = next(board for board in reversed(network.boards) if board is not held)
+    with client.survives("second swarm"):
+        other.type("coeld leave")
+        until(lambda: "coeld.local is taken by" in other.run("coeld", "status"), SETTLE_S)
+        assert holder(network) not in (None, other)
+        other.type("echo COELD_API_MDNS_NAME=attic | sudo tee -a /etc/coeld/agent.env")
+        other.type("sudo systemctl restart coeld")
+        until(lambda: network.resolve("attic.local") == other.address, SETTLE_S)
+    assert f"Joining {other.name}.local" in network.deploy(release(network, "2"))

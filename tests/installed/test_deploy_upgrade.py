@@ -1,0 +1,94 @@
+"""scripts/deploy takes over a swarm that was installed by hand, from the last release without it.
+
+The tests follow each other.
+"""
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coeld.store.store import Store
+from lab.daemons.driver import MODEL
+from lab.installing.lan import Lan, lan
+from lab.installing.machine import ROOT, impossible
+from tests.installed.test_deploy import (
+    BROKEN_ENGINE,
+    SETTINGS,
+    Client,
+    ask,
+    asking,
+    install_model,
+    release,
+    versions,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
+OLD_COMMIT = "16011ae2"
+OLD_INSTALL = f"""
+python3 -m venv ~/.coeld && ~/.coeld/bin/pip install /coeld-0.1.0-*.whl
+echo '{SETTINGS}' | sudo install -D -m 644 /dev/stdin /etc/coeld/agent.toml
+sudo ~/.coeld/bin/coeld service install
+"""
+
+
+def old_wheel(folder: Path) -> Path:
+    kept = ROOT / ".demo" / OLD_COMMIT
+    if not any(kept.glob("*.whl")):
+        if subprocess.call(["git", "archive", "-o", folder / "old.tar", OLD_COMMIT], cwd=ROOT):
+            pytest.skip(f"this clone lacks the commit {OLD_COMMIT}")
+        subprocess.run(["tar", "-xf", "old.tar"], cwd=folder, check=True)
+        pip = sys.executable, "-m", "pip", "wheel", "-q", "--no-deps"
+        subprocess.run([*pip, "--wheel-dir", kept, folder], check=True)
+    return next(kept.glob("*.whl"))
+
+
+@pytest.fixture(scope="module")
+def network(tmp_path_factory: pytest.TempPathFactory, real_store: Store) -> Iterator[Lan]:
+    wheel = old_wheel(tmp_path_factory.mktemp("old"))
+    with lan(tmp_path_factory.mktemp("lan"), 2) as network:
+        first, second = network.boards
+        for board in network.boards:
+            shutil.copy(wheel, board.root)
+            board.type(f"sudo apt-get install -y --no-install-recommends python3-venv{OLD_INSTALL}")
+        second.type(f"echo {first.type('coeld invite --token 2>&-')} | coeld join --token-file -")
+        install_model(network, real_store, MODEL)
+        yield network
+
+
+@pytest.fixture(scope="module")
+def client(network: Lan) -> Iterator[Client]:
+    with asking(network, network.boards[0].type("coeld key add old 2>&-"), "pi1.local") as client:
+        yield client
+
+
+def test_a_broken_upgrade_goes_back_to_the_old_installation(network: Lan, client: Client) -> None:
+    with client.survives("broken upgrade"):
+        said = network.deploy(release(network, "1", BROKEN_ENGINE), fails=True)
+    assert "coeld has crashed" in said
+    assert "All run their previous version again" in said
+    assert versions(network) == {"0.1.0"}
+    assert network.boards[0].type("coeld --version") == "coeld 0.1.0"
+
+
+def test_an_upgrade_keeps_devices_settings_and_keys(network: Lan, client: Client) -> None:
+    nodes = [board.status()["node"]["me"] for board in network.boards]
+    with client.survives("upgrade"):
+        assert "Joining" not in network.deploy(release(network, "2"))
+    assert versions(network) == {"2"}
+    assert [board.status()["node"]["me"] for board in network.boards] == nodes
+    assert ask(network, client.key, "pi2.local") is None
+
+
+def test_an_upgrade_keeps_the_gpu_setting_with_its_packages(network: Lan) -> None:
+    board = network.boards[1]
+    board.type("sudo coeld service install --gpu auto")
+    network.wait_until_ready()
+    Lan(network.laptop, [board], "eth0").deploy(release(network, "3"))
+    board.type("/usr/local/lib/coeld/releases/3-*/bin/python -c 'import onnxruntime_ep_webgpu'")
+    assert board.type("systemctl show --value -p PrivateDevices coeld") == "no"
+    assert board.status()["engine"]["gpu"]["state"] != "off"
+    assert "this device has 3, pi1 has 2" in board.type("coeld status")
