@@ -59,7 +59,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory, tiny_gguf: Path) -> Iterat
 def answer(machine: Machine) -> str:
     assert machine.run("python3", "--version").startswith("Python 3.10.")
     for step in STEPS:
-        assert step in (ROOT / "docs/operations.md").read_text()
+        assert step in (ROOT / "docs/installing.md").read_text()
         script = f"export {OFFLINE}; cd /checkout && {step} && echo finished"
         said = machine.run("sh", "-c", script, user="anna")
         assert said.endswith("finished"), said

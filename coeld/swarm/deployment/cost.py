@@ -60,7 +60,7 @@ encrypting, adding and the next norm."""
 HIDING_PERCENT: Final = 33
 """In prefill, a group already sends its sums during this part of its computing."""
 MISS_EXPONENTS: Final = 2, 5
-"""Trained routers lie in this range (docs/offloading.md). The first is assumed until measured."""
+"""Trained routers span this range (benchmarks/README.md). The first is assumed until measured."""
 PERMILLE: Final = 1000
 
 
