@@ -2,15 +2,22 @@
 
 import ctypes
 import mmap
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from coeld.host.small_files import text
 
 M_TRIM_THRESHOLD: Final = -1
 M_MMAP_THRESHOLD: Final = -3
+M_MMAP_MAX: Final = -4
 M_ARENA_MAX: Final = -8
 REUSED_BYTES: Final = 32 << 20
 """Buffers up to this size come from the heap. It is the most that glibc allows."""
+MAPPED_BYTES: Final = 128 << 10
+"""This is glibc's own first threshold."""
+MAPPINGS_MAX: Final = 32768
+"""Buffers may take half of the mappings that Linux allows a process by default."""
 MLOCK_ONFAULT: Final = 1
 _mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
 _mlock2 = getattr(ctypes.CDLL(None), "mlock2", None)
@@ -51,3 +58,18 @@ def keep_freed_buffers() -> None:
     if _mallopt is not None:
         _mallopt(M_MMAP_THRESHOLD, REUSED_BYTES)
         _mallopt(M_TRIM_THRESHOLD, 2 * REUSED_BYTES)
+
+
+@contextmanager
+def mapping_large_buffers() -> Iterator[None]:
+    """Suspend `keep_freed_buffers`, while large temporary buffers alternate with lasting ones.
+
+    Otherwise each leaves a hole in the heap, and later buffers make all those holes resident.
+    """
+    if _mallopt is not None:
+        _mallopt(M_MMAP_THRESHOLD, MAPPED_BYTES)
+        _mallopt(M_MMAP_MAX, MAPPINGS_MAX)
+    try:
+        yield
+    finally:
+        keep_freed_buffers()

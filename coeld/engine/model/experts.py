@@ -22,7 +22,7 @@ from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
 from coeld.engine.model.weights import Cut, WeightMemory, Weights, never, side_by_side
 from coeld.engine.native.structs import PART_FIELDS
 from coeld.errors import BadChecksum
-from coeld.host.heap import give_memory_back
+from coeld.host.heap import mapping_large_buffers
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotSet, lot_set
 from coeld.store.manifest import Manifest
@@ -30,7 +30,7 @@ from coeld.store.shape import BlobRef, Matrices, expert_matrices, tensor_bytes
 from coeld.store.store import Store
 
 STEP_LOTS: Final = 32
-"""A back end opens this many lots before the memory that it has freed goes back to the system."""
+"""While the back end changes, this many lots at a time are in memory twice."""
 
 
 class LotsDamaged(BadChecksum):
@@ -272,10 +272,8 @@ class ExpertSet:
         if later and not narrow:
             resident = [lot for lot in lots if lot not in offloaded]
             opened = side_by_side(lambda lot: self._opened(lot, found[lot]), resident, self._gently)
-            for count, (lot, parts) in enumerate(zip(resident, opened, strict=True), 1):
-                found[lot] = parts
-                if count % STEP_LOTS == 0 or count == len(resident):
-                    give_memory_back()
+            with mapping_large_buffers():
+                found.update(zip(resident, opened, strict=True))
         return {lot: [*filter(None, parts)] for lot, parts in found.items() if all(parts)}
 
     def _opened(self, lot: Lot, carried: Sequence[Weights | None]) -> list[Weights | None]:

@@ -1,21 +1,12 @@
 /* Calls ONNX Runtime's C API. Its wheels have the library but not the header, so the functions are declared here.
  *
- * All are in version 9 of `OrtApi` (onnxruntime_c_api.h), a table to which later versions only append. */
+ * All are in version 1 of `OrtApi` (onnxruntime_c_api.h), a table to which later versions only append. */
 #include "onnxruntime.h"
 
 #include <stddef.h>
 #include <stdio.h>
-#include <stdlib.h>
 
 typedef struct OrtStatus OrtStatus; /* NULL is success */
-
-typedef struct OrtAllocator {
-    uint32_t version;
-    void *(*Alloc)(struct OrtAllocator *, size_t bytes);
-    void (*Free)(struct OrtAllocator *, void *memory);
-    const void *(*Info)(const struct OrtAllocator *);
-    void *of_later_versions[8];
-} OrtAllocator;
 
 typedef struct {
     void *unused_0[2];
@@ -43,10 +34,6 @@ typedef struct {
     void *unused_94;
     void (*ReleaseSession)(void *session);
     void (*ReleaseValue)(void *value);
-    void *unused_97[33];
-    OrtStatus *(*AddSessionConfigEntry)(void *options, const char *key, const char *value);
-    void *unused_131[45];
-    OrtStatus *(*RegisterAllocator)(void *env, OrtAllocator *);
 } OrtApi;
 
 typedef struct {
@@ -54,15 +41,13 @@ typedef struct {
 } OrtApiBase;
 
 enum {
-    ORT_API_VERSION = 9,
+    ORT_API_VERSION = 1,
     ORT_LOGGING_LEVEL_ERROR = 3,
     ORT_DISABLE_ALL = 0,
     ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT = 1,
     OrtDeviceAllocator = 0,
     OrtMemTypeDefault = 0
 };
-
-enum { ALIGNMENT = 64, OVERREAD_BYTES = 64 }; /* its kernels may read a little beyond a buffer */
 
 static const OrtApi *api;
 static void *env, *options, *memory_info;
@@ -80,30 +65,6 @@ static int ok(OrtStatus *status)
     return 0;
 }
 
-/* ONNX Runtime's own allocator calls posix_memalign, for which glibc cannot reuse a freed block of the same size. The
- * buffers of successive runs would touch ever more of the heap. */
-static void *allocate(OrtAllocator *self, size_t bytes)
-{
-    (void)self;
-    void *block = malloc(bytes + ALIGNMENT + OVERREAD_BYTES);
-    if (block == NULL)
-        return NULL;
-    void **aligned = (void **)(((uintptr_t)block / ALIGNMENT + 1) * ALIGNMENT);
-    aligned[-1] = block;
-    return aligned;
-}
-
-static void release(OrtAllocator *self, void *memory)
-{
-    (void)self;
-    if (memory != NULL)
-        free(((void **)memory)[-1]);
-}
-
-static const void *describe(const OrtAllocator *self) { return (void)self, memory_info; }
-
-static OrtAllocator allocator = {ORT_API_VERSION, allocate, release, describe};
-
 /* Call this once, before the first session. A model has thousands, so they get no threads, arenas or optimizers. */
 int64_t coeld_sessions_start(const OrtApiBase *base)
 {
@@ -112,9 +73,7 @@ int64_t coeld_sessions_start(const OrtApiBase *base)
            ok(api->CreateCpuMemoryInfo(OrtDeviceAllocator, OrtMemTypeDefault, &memory_info)) &&
            ok(api->CreateSessionOptions(&options)) && ok(api->SetIntraOpNumThreads(options, 1)) &&
            ok(api->DisableCpuMemArena(options)) && ok(api->DisableMemPattern(options)) &&
-           ok(api->SetSessionGraphOptimizationLevel(options, ORT_DISABLE_ALL)) &&
-           ok(api->RegisterAllocator(env, &allocator)) &&
-           ok(api->AddSessionConfigEntry(options, "session.use_env_allocators", "1"));
+           ok(api->SetSessionGraphOptimizationLevel(options, ORT_DISABLE_ALL));
 }
 
 int64_t coeld_session_open(Session *session, const void *model, int64_t bytes)
