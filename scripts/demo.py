@@ -60,19 +60,22 @@ def show(device: Device) -> None:
     subprocess.run([COELD, "status", "--socket", device.socket], check=True)
 
 
-def check_onnxruntime(devices: list[Device], answers: list[Answer]) -> None:
-    """Raises Failed unless ONNX Runtime has computed every expert row of every new token."""
+def check_onnxruntime(devices: list[Device], undisturbed: Answer, interrupted: Answer) -> None:
+    """Raises Failed unless ONNX Runtime has computed every expert row of the undisturbed answer.
+    After the kill, a standby that is still on disk may run on the native kernels."""
     for device in devices:
         backend = device.status()["engine"]["backend"]
         print_now(f"{device.name} computes with {BackendStatus(**backend).describe()}.")
     shape = Store(Path(os.environ["COELD_STORE"])).manifest(GRANITE).shape
-    for usage in (answer.usage for answer in answers):
-        prompt = usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
-        layers = (prompt - 1) * (shape.layers - 1) + usage["completion_tokens"] * shape.layers
-        rows, needed = usage["x_coeld"]["onnxruntime_rows"], layers * shape.top_k
-        if rows < needed:
-            raise Failed(f"ONNX Runtime computed only {rows:,} of {needed:,} expert rows")
-        print_now(f"ONNX Runtime computed {rows:,} expert rows for {usage['total_tokens']} tokens.")
+    usage = undisturbed.usage
+    prompt = usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
+    needed = shape.top_k * (
+        (prompt - 1) * (shape.layers - 1) + usage["completion_tokens"] * shape.layers
+    )
+    first, second = (a.usage["x_coeld"]["onnxruntime_rows"] for a in (undisturbed, interrupted))
+    print_now(f"ONNX Runtime computed {first:,} and {second:,} expert rows of the two answers.")
+    if first < needed or not second:
+        raise Failed(f"the native kernels computed experts: the first answer has {needed:,} rows")
 
 
 def play(devices: list[Device], arguments: argparse.Namespace) -> None:
@@ -98,13 +101,13 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     middle = min(KILL_AT_PIECE, max(1, undisturbed.pieces // 2))
     answer = ask(others[0], arguments.prompt, middle, pull_the_plug)
     if arguments.backend == "onnxruntime":
-        check_onnxruntime(others, [undisturbed, answer])
+        check_onnxruntime(others, undisturbed, answer)
     if answer.text == undisturbed.text:
         print_now("The text is the same as that of the undisturbed answer.")
     elif arguments.backend == "native":
         raise Failed("the text differs from that of the undisturbed answer")
     else:
-        print_now("The texts differ: ONNX Runtime does not promise the same bits in every batch.")
+        print_now("The texts differ: only the native back end promises the same bits.")
     alive = devices if len(devices) == 2 else others
     wait_settled(alive, len(alive), time.monotonic())
     print_now(f"\n{victim.name} was killed in mid-answer; every expert has an owner again.")

@@ -334,7 +334,10 @@ def budget_mb(count: int, model: str = MODEL, backend: str = "native") -> int:
     layers = manifest.shape.layers
     share = layers * 3 // 5 if count == 2 else math.ceil(layers / (count - 1))
     layer_bytes = manifest.shape.experts * manifest.demand().lot_bytes
-    factor = 1 if backend == "native" else memory_factor(manifest)
+    factor = 1.0
+    if backend == "onnxruntime":  # a standby on disk would run on the native kernels
+        factor = memory_factor(manifest)
+        share = share if count == 2 else math.ceil(2 * layers / count) + 2
     return math.ceil(factor * (manifest.demand().trunk_bytes + share * layer_bytes) / 1e6)
 
 
