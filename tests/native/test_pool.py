@@ -21,6 +21,17 @@ while any(worker.status() != psutil.STATUS_SLEEPING for worker in workers):
     time.sleep(0.01)
 print(len(workers))
 """
+NEW_THREADS = """
+import psutil
+from coeld.engine.bench.timing import _as_session, _layer
+from coeld.engine.model.threads import pooled_options, use_threads
+before = psutil.Process().num_threads()
+use_threads(3)
+_as_session(_layer()[0])
+print(psutil.Process().num_threads() - before)
+pooled_options()
+print(psutil.Process().num_threads() - before)
+"""
 
 
 def build(folder: Path, *flags: str) -> Path:
@@ -42,6 +53,10 @@ def program(tmp_path_factory) -> Path:
 @pytest.mark.parametrize(("threads", "callers"), [(1, 2), (2, 1), (4, 1), (3, 4), (12, 2)])
 def test_every_task_runs_once_and_every_thread_takes_part(program, threads, callers) -> None:
     assert numbers(program, threads, callers) == [0, threads]
+
+
+def test_onnx_runtime_starts_threads_only_for_an_encoder() -> None:
+    assert numbers(sys.executable, "-c", NEW_THREADS) == [2, 4]
 
 
 def test_idle_workers_sleep_and_let_the_process_end() -> None:

@@ -26,7 +26,6 @@ from typing import Any, Final
 
 import onnxruntime as ort
 from msgspec.structs import replace
-from onnxruntime.capi import onnxruntime_pybind11_state as state
 
 from coeld.engine.bench.timing import measure
 from coeld.engine.model.experts import ExpertSet
@@ -54,8 +53,6 @@ SPARE_BYTES: Final = 160 << 20
 """This much memory must be available, since a measurement needs some 80 MB for two seconds."""
 MOVED: Final = 0.1
 """A speed that changes by this fraction is published."""
-UNABLE: Final = state.Fail, state.InvalidGraph, state.NotImplemented, state.RuntimeException
-"""ONNX Runtime's Python API raises these where it cannot run a graph."""
 
 
 class KernelCalibration:

@@ -17,7 +17,6 @@ def use_threads(count: int) -> None:
     global _count
     _count = count
     set_threads(count)
-    pooled_options()
 
 
 def pooled_options() -> ort.SessionOptions:
