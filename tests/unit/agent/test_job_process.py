@@ -14,6 +14,7 @@ def test_progress_never_goes_back_when_a_model_has_a_vision_encoder(tmp_path: Pa
     places = {"store": str(tmp_path / "store"), "socket": str(tmp_path / "none.sock")}
     events: list[dict[str, Any]] = []
     asyncio.run(run_job(order | places, events.append))
+    events = [one for one in events if one["ev"] != "notice"]
     assert len({(one["stage"], one["total"]) for one in events}) == 1
     shares = [one["completed"] / one["total"] for one in events]
     assert (shares, shares[-1]) == (sorted(shares), 1)
