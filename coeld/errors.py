@@ -63,7 +63,7 @@ class BudgetTooSmall(ModelError):
         super().__init__(
             f"a budget of {budget_bytes / 1e6:.2f} MB is too small: with every expert at its "
             f"fewest bits the model has {smallest_bytes / 1e6:.2f} MB of weights. Give at least "
-            f"{-(-smallest_bytes // 1000)}kB, or narrow the rest with --trunk-bits 4."
+            f"{-(-smallest_bytes // 1000)}kB, or shrink the rest with --trunk-bits 4."
         )
         self.smallest_bytes = smallest_bytes
 

@@ -15,7 +15,7 @@ PRESSED_PERCENT: Final = 10
 """From here on the budget shrinks as well (coeld.swarm.perception.thresholds)."""
 DISK_FREE_MIN: Final = 200_000_000
 """Less is reported, since logs and state files need some, and a full disk stops updates."""
-WAIT: Final = "Nothing is wrong: look again soon."
+WAIT: Final = "Nothing is wrong: check again soon."
 OLDER_DAEMON: Final = Verdict(
     "degraded", "The daemon runs an older version of coeld than this command.", "Restart it."
 )
@@ -48,7 +48,7 @@ def checks(status: dict[str, Any]) -> Iterator[Check]:
             "versions", f"{name} at {one['host']} speaks a newer one", "Update this device."
         )
     for problem in status["node"].get("troubles", ()):
-        yield Check("placement", "is not as it should be", problem)
+        yield Check("placement", "has a problem", problem)
     yield Check("swarm", verdict.headline, WAIT if verdict.state == "starting" else verdict.remedy)
 
 
@@ -88,7 +88,7 @@ def machine(sensors: dict[str, Any], gpu: dict[str, Any] | None = None) -> Itera
     advice = ""
     if memory["pressure_percent"] >= PRESSED_PERCENT:
         found += f", programs wait for it {memory['pressure_percent']} % of the time"
-        advice = "More memory is wanted than there is: end something, or lower memory.budget_mb."
+        advice = "Memory is short: stop other programs, or lower memory.budget_mb."
     if not memory.get("pressure_known", True):
         found += ", pressure unknown (needs a kernel with PSI, booted with psi=1)"
     yield Check("memory", found, advice)
@@ -140,7 +140,7 @@ def _heat(heat: dict[str, Any]) -> Iterator[Check]:
     if "under-voltage" in heat["complaints"]:
         advice = "The power supply is too weak: use the one made for this device."
     elif heat["complaints"]:
-        advice = f"It is held back ({', '.join(heat['complaints'])}): cool it better."
+        advice = f"The CPU is throttled ({', '.join(heat['complaints'])}): cool it better."
     if parts:
         yield Check("heat", ", ".join(parts), advice)
 

@@ -45,7 +45,9 @@ class Embeddings:
             raise BadRequest(f"{param} has more than {TEXTS_MAX} texts: send it in parts.", param)
         own = {each.name: each.release for each in self._node.perception.me.installed}
         here = [None] if own.get(model.name) == model.release else []
-        failure: CoeldError = NoModel(f"No device that has {model.name} is there: ask again later.")
+        failure: CoeldError = NoModel(
+            f"No device that has {model.name} is reachable: ask again later."
+        )
         for holder in (*here, *self._transfers.holders(model)):
             try:
                 return await (

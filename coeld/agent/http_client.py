@@ -196,7 +196,7 @@ class HttpConnection:
                     opening = loop.create_connection(_Stream, *address, ssl=peer.tls())
                 transport, self._stream = await opening
         except ssl.SSLCertVerificationError as exc:
-            raise OSError("it has not this swarm's key") from exc
+            raise OSError("it does not have this swarm's key") from exc
         except ValueError as exc:  # a label of the name is empty or too long
             raise OSError(f"not a host name: {exc}") from exc
         if peer.owns and not peer.owns(transport.get_extra_info("ssl_object").getpeercert(True)):

@@ -239,7 +239,7 @@ class Agent:
                 self._where.socket,
             )
             if port := self._config.api.tcp_port:
-                log.info("chat and a picture of the swarm: http://127.0.0.1:%s/", port)
+                log.info("chat and status page: http://127.0.0.1:%s/", port)
             notify("READY=1")
             ends = [group.create_task(e.wait(), name="end") for e in (self._stop, self._restart)]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)

@@ -110,7 +110,7 @@ def stream_json(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str
                 elif line.startswith(b"data: [DONE]"):
                     return
         except (OSError, http.client.HTTPException) as exc:
-            raise Unavailable(f"the daemon stopped answering in the middle: {exc}.") from exc
+            raise Unavailable(f"the daemon stopped responding in mid-answer: {exc}.") from exc
     raise Unavailable("the daemon ended the answer in the middle. Its log may say why.")
 
 

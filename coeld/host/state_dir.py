@@ -87,8 +87,8 @@ def next_identity(
     last = _read(path)
     if last and (taken or not _at_home(last.home, home)):
         log.warning(
-            "the state directory is a copy, or has moved to another machine: this device is now "
-            "one of its own, and no longer %s",
+            "the state directory is a copy, or has moved to another machine: this device has a "
+            "new id, and is no longer %s",
             last.node,
         )
         last = None
@@ -101,8 +101,8 @@ def next_identity(
         if is_read_only(state_dir):  # gossip raises an incarnation that others have seen before
             return identity
         raise StartError(
-            f"cannot write {path}: {exc.strerror}. Without it this device could not tell its new "
-            "life from its last one. Make room or choose another device.state_dir."
+            f"cannot write {path}: {exc.strerror}. This device must record each "
+            "restart there. Make room or choose another device.state_dir."
         ) from exc
     return identity
 
@@ -146,7 +146,7 @@ def _read(path: Path) -> Identity | None:
     except FileNotFoundError:
         pass
     except (msgspec.DecodeError, state_files.DamagedFile):
-        log.warning("the identity was damaged: this device is a new one for the swarm")
+        log.warning("the identity was damaged: this device has a new id")
     except OSError as exc:
         raise StartError(
             f"cannot read {path}: {exc.strerror}. Fix its permissions, or choose another "

@@ -101,7 +101,7 @@ def import_checkpoint(
         if before and (repair or _is_same(manifest, before)):
             journal.remove()
             raise NothingToInstall(
-                f"this is what version {before.version} of {name} consists of: there is nothing "
+                f"the source is identical to version {before.version} of {name}: there is nothing "
                 "to update."
             )
         parse_manifest(manifest.to_json())  # what could not be opened must not be installed

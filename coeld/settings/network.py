@@ -186,7 +186,7 @@ def check(network: NetworkSettings, swarm: SwarmSettings, api_port: int) -> None
         )
     named = network.allow_unencrypted and not re.fullmatch(r"[\d./]+", network.host)
     if not (named or network.host in ("", "localhost") or _address(network.host)):
-        raise ConfigError(f"network.host = {network.host!r}: is no address of a device.")
+        raise ConfigError(f"network.host = {network.host!r}: is not a device's address.")
     if network.host in ("", "0.0.0.0", "::"):
         raise ConfigError(
             f"network.host = {network.host!r}: name one address of this device, because the others "

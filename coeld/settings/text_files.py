@@ -30,7 +30,7 @@ def size_bytes(text: str) -> int:
     """Parses a size such as "900MB", "1.5 GiB" or "800000000". Raises ValueError."""
     found = re.fullmatch(r"([0-9]{1,30}(?:\.[0-9]+)?)\s*([a-z]*)", text.strip().lower())
     if found is None or found[2] not in UNITS:
-        raise ValueError(f"{text!r} is no size; write 900MB, 1.5GiB or 800000000")
+        raise ValueError(f"{text!r} is not a size; write 900MB, 1.5GiB or 800000000")
     return int(float(found[1]) * UNITS[found[2]])
 
 

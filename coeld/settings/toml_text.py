@@ -29,14 +29,14 @@ BYTES_MAX: Final = 1 << 20
 PLAIN: Final = {bool: "true or false", int: "a whole number", float: "a number"}
 TOO_LONG: Final = "the number is too long"
 MISTAKES: Final = {
-    "[\u201c\u201d\u201e\u2018\u2019]": 'a text stands between straight quotes, "like this"',
-    "(?i)(yes|on|true|no|off|false)\\b": "write true or false, in small letters",
+    "[\u201c\u201d\u201e\u2018\u2019]": 'put text between straight quotes, "like this"',
+    "(?i)(yes|on|true|no|off|false)\\b": "write true or false, in lower case",
     r"[\d_]+,\d": "write a point instead of the comma, and no thousands separator",
     r"\d+[ ']\d{3}": "write the number without thousands separators",
     r"\d+\.\d+\.": "write an address between quotes, a number without thousands separators",
     r"[\d_.]+ ?[a-zA-Z]": 'write the number alone, in the key\'s unit, or "2 GB" for a size',
     r'".*\\': r"write \\ instead of \, or put the text between single quotes",
-    r"[^\W\d]": "a text stands between quotes",
+    r"[^\W\d]": "put text between quotes",
 }
 """Maps the beginnings of values that are not valid TOML to advice."""
 

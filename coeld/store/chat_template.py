@@ -41,8 +41,8 @@ def checked(written: str, tokens: Mapping[str, str], source: str) -> str:
         compile_template(template)
     except ValueError as exc:
         raise UnsupportedModel(
-            f"the chat template of {source} cannot be read ({str(exc)[:200]}), so that nobody "
-            "could talk to the model. Correct or remove it: chat_template.jinja or the key "
+            f"the chat template of {source} cannot be read ({str(exc)[:200]}), so the model "
+            "cannot chat. Correct or remove it: chat_template.jinja or the key "
             "chat_template of tokenizer_config.json in a folder, tokenizer.chat_template in a GGUF "
             "file (gguf-new-metadata writes a copy with another)."
         ) from exc

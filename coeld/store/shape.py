@@ -334,14 +334,14 @@ def matrix_form(blob: BlobRef, name: str, n: int, k: int) -> MatrixFormat:
         levels = (1, n, k * bits // 8) if lead else (n, k // (block or 1), block * bits // 8)
         if bits in BITS and s.shape == scales and w.shape == levels:
             return MatrixFormat(bits, block)
-    raise ValueError(f"weight {name} has not the shape the model says")
+    raise ValueError(f"weight {name} does not match the model's shape")
 
 
 def _tiled_form(w: TensorRef, name: str, n: int, k: int) -> MatrixFormat:
     if (layout := LAYOUTS.get(w.layout)) is None:
         raise ValueError(f"weight {name} has the unknown layout {w.layout[:40]!r}")
     if k % layout.block or k > COLUMNS_MAX or (w.dtype, w.shape) != ("uint8", layout.shape(n, k)):
-        raise ValueError(f"weight {name} has not the shape the model says")
+        raise ValueError(f"weight {name} does not match the model's shape")
     return MatrixFormat(layout.bits, layout.block)
 
 

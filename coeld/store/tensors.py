@@ -169,7 +169,7 @@ def _check_blob(
         tensor = blob.tensors.get(name)
         dtypes = ("float32", "bfloat16") if name in halved else ("float32",)
         if tensor is None or tensor.shape != want or tensor.dtype not in dtypes:
-            raise ValueError(f"{name} has not the shape the model says")
+            raise ValueError(f"{name} does not match the model's shape")
 
 
 def check_places(blob: BlobRef) -> None:

@@ -42,7 +42,7 @@ def read_code(text: str) -> str:
     if unknown_words or not well_formed:
         unknown = f" ({', '.join(unknown_words)}?)" if unknown_words else ""
         raise BadRequest(
-            f"{text!r} is no code of an invitation{unknown}: it has three words and a number, like "
+            f"{text!r} is not an invitation code{unknown}: it has three words and a number, like "
             '"maple-otter-river-42". `coeld invite` shows one on a device of the swarm.'
         )
     return "-".join(parts)

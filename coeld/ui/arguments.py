@@ -34,8 +34,10 @@ def add_measuring_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--threads", type=integer_in_range(), metavar="N", help="default: automatic"
     )
-    parser.add_argument("--kv-bits", type=int, choices=(8, 16), default=16, help="of the KV cache")
-    parser.add_argument("--store", type=Path, metavar="DIR")
+    parser.add_argument(
+        "--kv-bits", type=int, choices=(8, 16), default=16, help="KV cache precision"
+    )
+    parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
 
 

@@ -17,8 +17,8 @@ POLL_S: Final = 0.3
 
 def add_socket_options(parser: argparse.ArgumentParser) -> None:
     """Adds --socket and --config, which select the daemon."""
-    parser.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")
-    parser.add_argument("--config", type=Path, metavar="FILE", help="that the daemon runs with")
+    parser.add_argument("--socket", type=Path, metavar="PATH", help="the daemon's unix socket")
+    parser.add_argument("--config", type=Path, metavar="FILE", help="the daemon's agent.toml")
 
 
 def socket_of(arguments: argparse.Namespace) -> Path:

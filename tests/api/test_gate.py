@@ -164,7 +164,7 @@ def test_a_damaged_file_of_keys_stops_nobody_on_this_machine(tmp_path: Path) -> 
     (tmp_path / "one/state/keys.json").write_text('{"half": ')
     with running(one):
         one.wait(lambda _: True)
-        assert "no key opens the API" in one.log
+        assert "only the swarm's API keys" in one.log
         assert coeld(one, "key", "add", "new").returncode == 0
 
 

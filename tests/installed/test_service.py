@@ -262,5 +262,5 @@ def test_a_wheel_in_a_private_home_becomes_a_service_and_goes_again(
     assert ask(machine) == answer
     machine.run(*service, "remove")
     assert "tiny.json" in machine.run("ls", f"{STATE}/store/models")
-    assert machine.run(*service, "remove", "--purge") == "The service is gone, with all it had."
+    assert machine.run(*service, "remove", "--purge") == "The service is gone, with all its data."
     assert traces(machine) == ""

@@ -9,7 +9,7 @@ from coeld.agent.paths.advice import REJOIN
 def forbidden(base: str) -> str:
     """Explain a broker that accepts this device, but passes no message below that topic."""
     return (
-        "It lets no message pass. Allow this device's user the swarm's topics in the broker's "
+        "It forwards no messages. Let this device's user access the swarm's topics in the broker's "
         f"access list; for mosquitto: topic readwrite {base}#"
     )
 

@@ -287,7 +287,7 @@ class ControlBus:
         if address in self._links or self._group is None:
             return
         if len(self._links) >= LINKS_MAX:
-            log.debug("not listening at %s:%s: %d links are enough", *address, LINKS_MAX)
+            log.debug("not connecting to %s:%s: the limit is %d links", *address, LINKS_MAX)
             return
         if address == self._own:
             return
@@ -360,7 +360,7 @@ class ControlBus:
                 return
             if kind == "will":
                 if self._read_card(topic, payload).node != sender:
-                    raise FrameError("the last will of somebody else")
+                    raise FrameError("the MQTT will of another device")
                 self._deliver(NeighbourLost(NodeId(sender)))
                 return
             plaintext = self._open(topic, payload)

@@ -70,6 +70,6 @@ class Rejections:
             self._loop_logged_at = now
             log.warning(
                 "a message came back %d times within a moment: do bridges between your brokers form"
-                " a loop? Of two brokers only one may bridge to the other, of several no circle",
+                " a loop? Connect any two brokers by exactly one path of bridges",
                 copies,
             )

@@ -164,7 +164,7 @@ class Admission:
     def _report_apart(self, refusal: BadRequest) -> None:
         if self._state.session and not self._state.present():
             self._state.report(
-                f"this device is apart from the swarm of its join token, because {refusal}. Run "
+                f"this device cannot join the swarm of its join token, because {refusal}. Run "
                 "`coeld leave`, and join with a code or a new token."
             )
 

@@ -327,5 +327,5 @@ class ModelSync:
 
     async def _fetch_trunk(self, manifest: Manifest) -> None:
         missing = self._downloader.missing(manifest.trunk_blobs() + manifest.text_blobs())
-        what = f"{manifest.name}: what every device needs"
+        what = f"{manifest.name}: the shared weights"
         await self._downloader.fetch(missing, manifest.hash, what)

@@ -128,11 +128,13 @@ class Upgrader:
         manifest = await self._downloader.manifest(newest.model)
         if (manifest.name, manifest.version) != (name, newest.version):
             self._invalid.add(newest)
-            raise FetchFailed(f"what is told to be version {newest.version} of {name} is not")
+            raise FetchFailed(f"the fetched manifest is not version {newest.version} of {name}")
         return manifest
 
     def _remove_older(self, name: str, current: Release) -> None:
         """Remove older versions once no device has one open."""
         in_use = any(release < current for release, _ in self._releases(name))
         if not in_use and self._store.retire(name):
-            log.info("version %d of %s is open everywhere: older ones go", current.version, name)
+            log.info(
+                "version %d of %s is open everywhere: deleting older ones", current.version, name
+            )

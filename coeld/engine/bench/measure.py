@@ -98,7 +98,7 @@ def open_two(
     one, two = (store.manifest(name) for name in names)
     if one.tokenizer is None or one.tokenizer != two.tokenizer:
         raise BadRequest(
-            f"{names[0]} and {names[1]} cannot be compared: they need the same tokenizer, and one. "
+            f"{names[0]} and {names[1]} cannot be compared: both must have the same tokenizer. "
             "Import both from the same source, with different --bits."
         )
     for manifest in (one, two):

@@ -132,7 +132,7 @@ class Connection:
         until_s = time.monotonic() + within_s * _megabytes(sum(map(len, self._out)))
         while self._out:
             if not arrives(self.sock, until_s - time.monotonic(), select.POLLOUT):
-                raise PeerSlow("what was sent is not taken")
+                raise PeerSlow("the peer does not read what is sent")
             self.flush()
 
     def frame(self) -> Frame | None:

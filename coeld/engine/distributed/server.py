@@ -227,7 +227,7 @@ class PeerServer:
         """Log a refusal, once for each host."""
         if host not in self._logged_hosts and len(self._logged_hosts) < NAMED_MAX:
             self._logged_hosts.add(host)
-            log.warning("%s was turned away: %s", host, why)
+            log.warning("%s was refused: %s", host, why)
 
     def _drop(self, connection: IncomingConnection) -> None:
         connection.close()

@@ -171,7 +171,7 @@ class Worker:
             or distinct < len(batch.segments)
             or (batch.error and distinct > 1)
         ):
-            raise FrameError(f"a batch that cannot be: {tokens} tokens of {distinct} sequences")
+            raise FrameError(f"an invalid batch: {tokens} tokens of {distinct} sequences")
         table = runner.manifest.ngram_table
         if len(batch.ngrams) != (tokens * table.token_bytes if table else 0):
             raise FrameError(f"{len(batch.ngrams)} bytes of n-gram rows for {tokens} tokens")
@@ -181,7 +181,7 @@ class Worker:
             fits &= pruning is None or len(pruning.experts) == runner.shape.layers - 1
             known = max(key & TOKEN_MASK for key in keys) < runner.shape.vocab
             if not fits or not known or position + len(keys) > runner.positions:
-                raise FrameError(f"a segment that cannot be, at position {position}")
+                raise FrameError(f"an invalid segment at position {position}")
             self._lengths[number] = position + len(keys)
         if packed is None and self._layers.start == 0:
             return None

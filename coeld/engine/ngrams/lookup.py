@@ -68,7 +68,7 @@ class RowLookup:
         ids = np.frombuffer(request.ids, ID, count)
         too_many = count > BATCH_TOKENS_MAX * self._table.heads
         if rest or too_many or ((ids < 0) | (ids >= self._table.rows)).any():
-            raise FrameError(f"a lookup that cannot be, of {count} rows")
+            raise FrameError(f"an invalid lookup of {count} rows")
         rows, found = self._reader.read(ids)
         return frames.PeerReply(ngrams=found.tobytes() + rows[found].tobytes())
 

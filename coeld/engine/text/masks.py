@@ -117,4 +117,4 @@ class Mask:
     def _check(self) -> None:
         if self._matcher.is_error():
             why = cause_of(self._matcher.get_error())
-            raise BadRequest(f"{self._param}: no answer can be kept to it: {why}.", self._param)
+            raise BadRequest(f"{self._param}: it cannot be enforced: {why}.", self._param)

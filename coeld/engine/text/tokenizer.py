@@ -196,7 +196,7 @@ class ModelText:
         """Raises BadRequest, naming `param`, if this model has no such tokens."""
         vocab = self.manifest.shape.vocab
         if any(not 0 <= token < vocab for token in tokens):
-            raise BadRequest(f"{param}: tokens of this model are below {vocab}.", param)
+            raise BadRequest(f"{param}: this model's token ids must be below {vocab}.", param)
 
     def stream(
         self,

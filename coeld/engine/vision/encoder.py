@@ -74,7 +74,7 @@ class VisionEncoder:
                 self._free_at_s, self._used, self.bytes = 0.0, True, vision.bytes
         give_memory_back()
         if not np.isfinite(rows).all():
-            raise ModelError("The vision encoder has given infinities: add the model again.")
+            raise ModelError("The vision encoder computed infinite values: add the model again.")
         return rows
 
     def close_if_idle(self) -> None:

@@ -125,7 +125,7 @@ class EncoderImport:
             if before.files() == manifest.files():
                 encoders.save(before)
             raise NothingToInstall(
-                f"this is what version {before.version} of {name} consists of: there is nothing "
+                f"the source is identical to version {before.version} of {name}: there is nothing "
                 "to update."
             )
         encoders.save(manifest)

@@ -424,5 +424,5 @@ def _check(blueprint: Blueprint, skipped: tuple[str, ...]) -> None:
         if not name.startswith(skipped):
             raise UnsupportedModel(
                 f"{checkpoint.source} has a tensor {name!r} that models of the family "
-                f"{blueprint.shape.family!r} do not have here: coeld would compute something else."
+                f"{blueprint.shape.family!r} do not have: ignoring it could give wrong answers."
             )

@@ -148,7 +148,7 @@ class _Header:
 
     def _start(self) -> tuple[int, int]:
         if self._bytes < 24 or self._take(4) != b"GGUF":
-            self.bad("it does not begin like one")
+            self.bad("it lacks the GGUF magic bytes")
         version, tensors, keys = self._unpack("<IQQ")
         if version not in VERSIONS:
             raise UnsupportedModel(

@@ -139,7 +139,7 @@ def _chat_template(folder: Folder, config: Mapping[str, Any]) -> str:
         found = named.get("default")
     if found is not None and not isinstance(found, str):
         raise BadModelFile(
-            f"the chat_template in tokenizer_config.json of {folder.source} is no text."
+            f"the chat_template in tokenizer_config.json of {folder.source} is not a string."
         )
     return found or _processor_template(folder)
 

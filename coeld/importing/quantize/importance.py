@@ -63,7 +63,7 @@ def sample(tokenizer: bytes, text: str) -> list[int]:
     ids: list[int] = Tokenizer.from_buffer(tokenizer).encode(text, add_special_tokens=False).ids
     if len(ids) < TOKENS_MIN:
         raise BadRequest(
-            f"the calibration text has {len(ids)} tokens; what it shows would be chance. Give one "
+            f"the calibration text has {len(ids)} tokens; that is too few to measure. Give one "
             f"of at least {TOKENS_MIN}, better {TOKENS_MAX}."
         )
     size = min(len(ids), TOKENS_MAX) // PIECES
@@ -140,7 +140,7 @@ class _Run:
                 part = neurons(smoothed, own, plan.slices)
                 self._compare(part, exact.carried(own), gates[expert], squared[expert], probe)
         if not np.isfinite(squared).all():
-            raise UnsupportedModel(f"layer {index} gives values that are no numbers on this text.")
+            raise UnsupportedModel(f"layer {index} computes NaN or infinity on this text.")
         self.popularity.append(_rounded((gates > 0).reshape(shape.experts, -1).mean(axis=1)))
         for shares, rows in shared_out(squared, gates):
             followed = rows[: len(probe), None]

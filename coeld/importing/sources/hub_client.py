@@ -204,7 +204,7 @@ def new_session() -> requests.Session:
     session.headers["User-Agent"] = f"coeld/{__version__}"
     if not constants.HF_HUB_DISABLE_IMPLICIT_TOKEN and (token := get_token()):
         if not (token.isascii() and token.isprintable()):
-            raise FetchFailed("HF_TOKEN has characters that no token has: copy it again.")
+            raise FetchFailed("HF_TOKEN contains invalid characters: copy it again.")
         session.headers["Authorization"] = f"Bearer {token}"
     return session
 

@@ -65,7 +65,7 @@ def _from_ollama(manifest: Path) -> ModelSource:
         return ModelSource(model.weights, name, title=ollama.PREFIX + name, from_ollama=model)
     except OSError as exc:
         raise ModelError(
-            f"cannot read {exc.filename} ({exc.strerror}): run the command as a user who may."
+            f"cannot read {exc.filename} ({exc.strerror}): run this as a user who can read it."
         ) from exc
 
 

@@ -53,7 +53,7 @@ class Faults:
             if name not in names or not 0 <= values[name] <= _MOST.get(name, 1.0):
                 allowed = ", ".join(f"{one} (0 to {_MOST.get(one, 1.0):g})" for one in names)
                 raise ConfigError(
-                    f"--faults {item!r} is no fault with a number that it may have. Known are"
+                    f"--faults {item!r} names an unknown fault or an invalid value. Known faults:"
                     f" {allowed}; example: loss=0.05,crash=2"
                 )
         return Faults(**values)

@@ -28,7 +28,7 @@ SILENCE_S: Final = 2.0
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "text", nargs="*", help="what to ask; a text that is piped in follows it (or where - is)"
+        "text", nargs="*", help="the question; piped text is appended, or replaces a lone -"
     )
     add_asking_options(parser)
     parser.add_argument(
@@ -36,33 +36,33 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="show the model a JPEG, PNG, WebP or GIF file; may be repeated",
     )  # fmt: skip
     parser.add_argument("--raw", action="store_true", help="continue the text, without a template")
-    parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")
+    parser.add_argument("--stats", action="store_true", help="print timings on stderr")
 
 
 def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> None:
     """Adds the options that `ask`, `chat` and `run` share."""
     add_socket_options(parser)
-    parser.add_argument("--system", help="who the model shall be")
+    parser.add_argument("--system", help="the system prompt")
     if model:
-        parser.add_argument("--model", help="any installed one; default: the device's")
-    parser.add_argument("--max-tokens", type=int, metavar="N", help="default: until it has ended")
+        parser.add_argument("--model", help="an installed model other than the default")
+    parser.add_argument("--max-tokens", type=int, metavar="N", help="the most tokens to generate")
     parser.add_argument(
         "--temperature",
         type=float,
         metavar="T",
-        help="how freely words are chosen, 0 to 2; 0: always the likeliest; default: the model's",
+        help="sampling temperature, from 0 (greedy) to 2; default: the model's",
     )
     parser.add_argument(
         "--think",
         action=argparse.BooleanOptionalAction,
-        help="whether a model that can reasons before it answers; default: the model's",
+        help="turn reasoning on or off; default: the model's",
     )
-    parser.add_argument("--seed", type=int, metavar="N", help="the same draws again")
+    parser.add_argument("--seed", type=int, metavar="N", help="random seed, for repeatable answers")
     parser.add_argument(
         "--kl-budget",
         type=float,
         metavar="NATS",
-        help="what the answer may lose per token for a faster prefill, such as 0.03; "
+        help="KL divergence per token to allow for a faster prefill, such as 0.03; "
         "default: as configured",
     )
     parser.add_argument(
@@ -93,7 +93,7 @@ def run(arguments: argparse.Namespace) -> None:
     text = read_question(arguments.text, arguments.raw)
     if not text.strip():
         if not arguments.text:
-            arguments.wrong("what is the question?")
+            arguments.wrong("a question is required")
         raise BadRequest("There is no question.")
     with leased(socket_of(arguments)):
         ask(text, arguments, images)
@@ -154,7 +154,7 @@ def _is_piped_in() -> bool:
 def _standard_input() -> str:
     """Raises BadRequest when it is no text."""
     if not select.select([sys.stdin], [], [], SILENCE_S)[0]:
-        print("coeld: reading standard input to its end (none: < /dev/null)", file=sys.stderr)
+        print("coeld: reading standard input to its end (to skip it: < /dev/null)", file=sys.stderr)
     try:
         return decoded(sys.stdin.buffer.read())
     except ValueError as exc:

@@ -20,20 +20,36 @@ if TYPE_CHECKING:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Measure this device alone, or the running swarm."
-    parser.add_argument("model", nargs="?", help="of `coeld model list`; --swarm has a default")
-    parser.add_argument("--swarm", action="store_true", help="the running swarm, as a report")
+    parser.add_argument("model", nargs="?", help="an installed model; optional with --swarm")
+    parser.add_argument("--swarm", action="store_true", help="measure the running swarm")
     add_socket_options(parser)
-    parser.add_argument("--prompt-tokens", type=integer_in_range(), default=128, metavar="N")
-    parser.add_argument("--gen-tokens", type=integer_in_range(), default=64, metavar="N")
     parser.add_argument(
-        "--repeats", type=integer_in_range(), default=5, metavar="N", help="medians of these"
+        "--prompt-tokens",
+        type=integer_in_range(),
+        default=128,
+        metavar="N",
+        help="default: %(default)s",
+    )
+    parser.add_argument(
+        "--gen-tokens",
+        type=integer_in_range(),
+        default=64,
+        metavar="N",
+        help="default: %(default)s",
+    )
+    parser.add_argument(
+        "--repeats",
+        type=integer_in_range(),
+        default=5,
+        metavar="N",
+        help="runs to take the median of",
     )
     parser.add_argument(
         "--share",
         type=_share,
         default=1,
         metavar="1/N",
-        help="only what one of N devices computes that run every layer together",
+        help="measure the share of one of N tensor-parallel devices",
     )
     parser.add_argument(
         "--streams", type=integer_in_range(1, 64), default=1, metavar="N", help="requests at once"
@@ -42,7 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     choice.add_argument(
         "--backend", choices=get_args(Backend), default="native", help="what computes the experts"
     )
-    choice.add_argument("--gpu", action="store_true", help="the CPU and the GPU, side by side")
+    choice.add_argument("--gpu", action="store_true", help="compare the CPU and the GPU")
     add_measuring_options(parser)
 
 

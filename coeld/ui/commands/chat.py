@@ -46,7 +46,7 @@ def chat(arguments: argparse.Namespace) -> None:
     system = [{"role": "system", "content": arguments.system}] if arguments.system else []
     messages: Messages = [*system]
     prompt = LineReader()
-    print("Ctrl-C stops an answer, Ctrl-D ends, /help tells more.", file=sys.stderr)
+    print("Ctrl-C stops an answer, Ctrl-D ends, /help lists the commands.", file=sys.stderr)
     while (text := _read_message(prompt)) is not None:
         word = text.strip()
         if word == "/clear":
@@ -58,7 +58,7 @@ def chat(arguments: argparse.Namespace) -> None:
         elif word == "/help":
             print(HELP, file=sys.stderr)
         elif COMMAND.fullmatch(word):
-            print(f"coeld: there is no {word}; /help tells what there is.", file=sys.stderr)
+            print(f"coeld: there is no {word}; /help lists the commands.", file=sys.stderr)
         elif word:
             _send_message(messages, text, arguments, socket)
 

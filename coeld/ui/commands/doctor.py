@@ -196,7 +196,7 @@ def _model(store: Store, fix: bool, if_empty: str = "") -> Iterator[Check]:
     try:
         read_only = store.root.exists() and is_read_only(store.root)
     except PermissionError:
-        advice = "Nothing was mended: sudo coeld doctor --fix" if fix else ""
+        advice = "Nothing was repaired: sudo coeld doctor --fix" if fix else ""
         yield Check("model", f"`sudo coeld doctor` looks into {store.root}, too", advice)
         return
     if read_only:
@@ -268,7 +268,7 @@ def _swap(engine: Path) -> Iterator[Check]:
         advice = "Each token waits for the disk: end other programs, or lower memory.budget_mb."
         if not re.search(r"^Max locked memory\s+unlimited", text(engine / "limits"), re.M):
             advice += f" {ALLOW_LOCKING}"
-        yield Check("swap", f"{swapped_bytes / 1e6:,.0f} MB of the engine lie there", advice)
+        yield Check("swap", f"{swapped_bytes / 1e6:,.0f} MB of the engine are swapped out", advice)
 
 
 def _firewall(host: str) -> Iterator[Check]:
@@ -280,12 +280,12 @@ def _firewall(host: str) -> Iterator[Check]:
     except ValueError:
         return
     if "ENABLED=yes" in text(Path("/etc/ufw/ufw.conf")):
-        advice = f"If it keeps them away: sudo ufw allow from {around}"
-        yield Check("firewall", "ufw is on, and no other device is heard", advice)
+        advice = f"If it blocks them: sudo ufw allow from {around}"
+        yield Check("firewall", "ufw is on, and no other device was found", advice)
     elif _runs("firewalld"):
         command = f"sudo firewall-cmd --permanent --zone=trusted --add-source={around}"
-        advice = f"If it keeps them away: {command} && sudo firewall-cmd --reload"
-        yield Check("firewall", "firewalld is on, and no other device is heard", advice)
+        advice = f"If it blocks them: {command} && sudo firewall-cmd --reload"
+        yield Check("firewall", "firewalld is on, and no other device was found", advice)
 
 
 def _runs(service: str) -> bool:

@@ -22,18 +22,18 @@ TOKEN_BYTES: Final = 64
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     kinds = parser.add_subparsers(required=True, metavar="WHAT")
-    perplexity = kinds.add_parser("perplexity", help="as llama.cpp's llama-perplexity computes it")
+    perplexity = kinds.add_parser("perplexity", help="measure perplexity, as llama-perplexity does")
     perplexity.set_defaults(run=run_perplexity)
-    kl = kinds.add_parser("kl", help="how far predictions are from those of another model")
+    kl = kinds.add_parser("kl", help="measure the KL divergence from a reference model")
     for kind in perplexity, kl:
-        kind.add_argument("model", help="a model of `coeld model list`")
-    kl.add_argument("reference", help="the same one with more bits, best 32")
+        kind.add_argument("model", help="an installed model")
+    kl.add_argument("reference", help="the same model with more bits, ideally 32")
     kl.add_argument(
         "--narrow",
         type=integer_in_range(1, 100),
         default=0,
         metavar="PERCENT",
-        help="of its layers held in fewer bits, as by devices that lack memory (0)",
+        help="share of layers to requantize, as devices short of memory do (default: 0)",
     )
     choice = kl.add_mutually_exclusive_group()
     choice.add_argument(
@@ -53,8 +53,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     kl.set_defaults(run=run_kl)
     for kind in perplexity, kl:
         kind.add_argument("file", type=Path, help="a text, UTF-8")
-        kind.add_argument("--context", type=integer_in_range(), default=512, metavar="TOKENS")
-        kind.add_argument("--chunks", type=integer_in_range(), default=24, metavar="N")
+        kind.add_argument(
+            "--context",
+            type=integer_in_range(),
+            default=512,
+            metavar="TOKENS",
+            help="length of a chunk (default: %(default)s)",
+        )
+        kind.add_argument(
+            "--chunks",
+            type=integer_in_range(),
+            default=24,
+            metavar="N",
+            help="chunks of the text to score (default: %(default)s)",
+        )
         add_measuring_options(kind)
 
 

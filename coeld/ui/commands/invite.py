@@ -27,12 +27,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--token", action="store_true", help="print a join token for any number of devices"
     )
     action.add_argument("--list", action="store_true", help="list the swarm's join tokens")
-    action.add_argument("--revoke", metavar="ID", help="end the join token with this id")
+    action.add_argument("--revoke", metavar="ID", help="revoke the join token with this id")
     parser.add_argument(
         "--valid-for",
         type=_duration_s,
         metavar="TIME",
-        help="of the token, such as 30m, 12h or 7d (default: 24h)",
+        help="the token's lifetime, such as 30m, 12h or 7d (default: 24h)",
     )
     parser.add_argument(
         "--new-swarm",

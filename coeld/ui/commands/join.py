@@ -18,16 +18,14 @@ from coeld.ui.models.conflicts import report_after_joining
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "code", nargs="*", help="that `coeld invite` shows on a device of the swarm"
-    )
+    parser.add_argument("code", nargs="*", help="the code that `coeld invite` prints on a member")
     parser.add_argument(
         "--token-file",
         metavar="FILE",
         help="join with the token from `coeld invite --token` in this file; - is standard input",
     )
     parser.add_argument(
-        "--at", default="", metavar="ADDRESS", help="of that device, where mDNS does not find it"
+        "--at", default="", metavar="ADDRESS", help="that member's address, if mDNS cannot find it"
     )
     add_socket_options(parser)
 
@@ -40,7 +38,7 @@ def run(arguments: argparse.Namespace) -> None:
     if daemon_status(path):
         body = {"token": secret.text} if isinstance(secret, Token) else {"code": secret}
         swarm = post_json(path, "/join", body | {"at": arguments.at})["swarm"]
-        advice = "`coeld status` shows it coming."
+        advice = "`coeld status` shows its progress."
     else:
         swarm = join_alone(load(arguments.config), secret, arguments.at)
         advice = "Start it: coeld up"

@@ -11,7 +11,7 @@ from coeld.ui.client import add_socket_options, socket_of
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(required=True, metavar="ACTION")
     add = actions.add_parser("add", help="make a key and print it, once")
-    add.add_argument("name", help="what it is for")
+    add.add_argument("name", help="a name for the key, such as its client's")
     add.add_argument(
         "--manage-models", action="store_true", help="it may also install and remove models"
     )
@@ -21,10 +21,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="it may manage models, and also add devices and phones from the page",
     )
     add.set_defaults(run=run_add)
-    remove = actions.add_parser("remove", help="a key opens nothing any more")
+    remove = actions.add_parser("remove", help="revoke a key")
     remove.add_argument("name")
     remove.set_defaults(run=run_remove)
-    listing = actions.add_parser("list", help="the names of all keys")
+    listing = actions.add_parser("list", help="list the names of all keys")
     listing.set_defaults(run=run_list)
     for action in (add, remove, listing):
         add_socket_options(action)

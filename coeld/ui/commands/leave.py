@@ -20,7 +20,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     path = socket_of(arguments)
     swarm = post_json(path, "/leave")["swarm"] if daemon_status(path) else leave_alone(arguments)
-    print(f"This device has left the swarm {swarm!r}, and has its key no more.")
+    print(f"This device has left the swarm {swarm!r}, and deleted its key.")
 
 
 def leave_alone(arguments: argparse.Namespace) -> str:

@@ -54,10 +54,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     store.add_argument("--config", type=Path, metavar="FILE", help="that the daemon runs with")
     add = commands.add_parser("add", parents=[store], help="install a model")
     add.add_argument("model", metavar="NAME|SOURCE", help=SOURCES)
-    add.add_argument("--name", help="what to call it (default: after the file, or as it is known)")
+    add.add_argument(
+        "--name", help="the name to install it under (default: derived from the source)"
+    )
     add.add_argument(
         "--update", action="store_true",
-        help="make it the next version of the model of that name; running devices go over to it",
+        help="make it the next version of the model of that name; running devices switch to it",
     )  # fmt: skip
     only = add.add_mutually_exclusive_group()
     for part, what in PARTS.items():
@@ -73,7 +75,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "cp", parents=[store], help="give a model a second name, with optional defaults"
     )
     copy.add_argument("name", metavar="NAME")
-    copy.add_argument("alias", metavar="ALIAS", help="no file is copied; the whole swarm knows it")
+    copy.add_argument("alias", metavar="ALIAS", help="the alias, which works on every device")
     copy.add_argument("--system", metavar="TEXT", help="the system prompt of requests without one")
     copy.add_argument(
         "--set", type=_parameter, action="append", default=[], metavar="KEY=VALUE",
@@ -151,7 +153,7 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     cut += f" in {shape.stripes} stripes each" if shape.stripes > 1 else ""
     cut += "".join(f", with a {what}" for part, what in PARTS.items() if getattr(manifest, part))
     if manifest.version > 1:
-        print(f"version {manifest.version}: running devices go over to it, see coeld status")
+        print(f"version {manifest.version}: running devices switch to it, see coeld status")
     print(
         f"{manifest.name}: {size_text(size)} in {store.root}, "
         f"{shape.layers} layers of {shape.routed} experts{cut}, {seconds:.1f} s"

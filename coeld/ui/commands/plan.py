@@ -39,14 +39,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     where.add_argument("--swarm", action="store_true", help="the devices of the running swarm")
     add_socket_options(parser)
     parser.add_argument(
-        "--bits", type=int, choices=(8, 4, 3, 2), help="per weight of experts; default: what fits"
+        "--bits", type=int, choices=(8, 4, 3, 2), help="bits per expert weight; default: what fits"
     )
     parser.add_argument(
         "--trunk-bits",
         type=int,
         choices=(8, 6, 5, 4),
         default=8,
-        help="per weight of attention (8)",
+        help="bits per attention weight (default: 8)",
     )
     parser.add_argument(
         "--quant",
@@ -55,23 +55,32 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="plan a GGUF file of this type instead of --bits: Q4_K_M, UD-Q4_K_XL, Q8_0, ...",
     )
     parser.add_argument(
-        "--slices", type=integer_in_range(), metavar="N", help="of each expert (by size)"
+        "--slices",
+        type=integer_in_range(),
+        metavar="N",
+        help="slices per expert (default: by size)",
     )
     parser.add_argument(
         "--budget-mb", type=integer_in_range(), metavar="N", help="memory.budget_mb of every device"
     )
-    parser.add_argument("--split", action="store_true", help="spread layers where that is faster")
-    parser.add_argument("--prompt-tokens", type=integer_in_range(), default=128, metavar="N")
+    parser.add_argument("--split", action="store_true", help="allow pipeline parallelism")
+    parser.add_argument(
+        "--prompt-tokens",
+        type=integer_in_range(),
+        default=128,
+        metavar="N",
+        help="default: %(default)s",
+    )
     parser.add_argument(
         "--context-tokens",
         type=integer_in_range(),
         default=2048,
         metavar="N",
-        help="that the KV cache must hold",
+        help="tokens that the KV cache must hold",
     )
     parser.add_argument("--list", action="store_true", help="show known shapes and profiles")
-    parser.add_argument("--store", type=Path, metavar="DIR")
-    parser.add_argument("--json", action="store_true", help="one JSON object")
+    parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
 
 
 def _quant(text: str) -> str:

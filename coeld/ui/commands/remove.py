@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="the device is gone, and this one has no record of it: replace the key anyway",
     )
     parser.add_argument(
-        "--yes", action="store_true", help="also lock out other members that are away, unasked"
+        "--yes", action="store_true", help="lock out members that are away without asking"
     )
     parser.add_argument("--json", action="store_true", help="for programs")
     add_socket_options(parser)
@@ -42,7 +42,7 @@ def run(arguments: argparse.Namespace) -> None:
     if done.get("repeated"):
         print(f"{done['removed']} has been removed already. Nothing was changed.")
         return
-    print(f"{done['removed']} is out: its key opens nothing any more.")
+    print(f"{done['removed']} is out: its key is no longer accepted.")
     print(f"The new key has gone to {', '.join(done['renewed']) or 'nobody else'}.")
     if missed := done["missed"]:
         print(

@@ -43,7 +43,7 @@ why."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("source", metavar="MODEL", help=f"an installed model, {SOURCES}")
-    parser.add_argument("text", nargs="*", metavar="QUESTION", help="without one, a chat opens")
+    parser.add_argument("text", nargs="*", metavar="QUESTION", help="the question; omit it to chat")
     parser.add_argument("--name", help="what to call the model when it is installed")
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
     parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")

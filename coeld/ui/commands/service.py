@@ -36,7 +36,7 @@ GPU: Final = STORE.with_name("coeld-gpu.conf")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     install = commands.add_parser(
-        "install", help="set it up and start it; again after an upgrade, a new store_dir or gpu"
+        "install", help="install and start it; repeat after an upgrade or a new store_dir"
     )
     install.add_argument(
         "--gpu",
@@ -44,9 +44,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="set engine.gpu for the service, and install the packages that it needs",
     )
     install.set_defaults(run=_install)
-    remove = commands.add_parser("remove", help="stop it and take it away")
+    remove = commands.add_parser("remove", help="stop and uninstall it")
     remove.add_argument(
-        "--purge", action="store_true", help="with its models, identity, settings and user"
+        "--purge", action="store_true", help="also delete its models, identity, settings and user"
     )
     remove.set_defaults(run=_remove)
 
@@ -121,7 +121,7 @@ def _install_files() -> None:
     launcher.install()
     if user := os.environ.get("SUDO_USER"):
         _run("usermod", "-aG", "coeld", user)
-        print(f"{user} may ask it from the next login on, until then: sudo coeld ask …")
+        print(f"{user} can use it after the next login; until then: sudo coeld ask …")
 
 
 def _remove(arguments: argparse.Namespace) -> None:
@@ -139,7 +139,7 @@ def _remove(arguments: argparse.Namespace) -> None:
     if arguments.purge:
         _purge()
         kept = " but the models in device.store_dir" if external else ""
-        print(f"The service is gone, with all it had{kept}.")
+        print(f"The service is gone, with all its data{kept}.")
     else:
         print("The service is gone. Its models, identity and settings stay; --purge deletes them.")
 
@@ -166,7 +166,7 @@ def _check(verb: str) -> None:
         )
     if os.geteuid():
         program = shutil.which(sys.argv[0]) or "coeld"
-        raise StartError(f"services belong to root: sudo {program} service {verb}")
+        raise StartError(f"this needs root: sudo {program} service {verb}")
 
 
 def _adapt_unit(unit: str) -> str:

@@ -20,7 +20,7 @@ NODES_MAX = 2000
 COLD_NODES_MAX = 200
 """Larger swarms start with all members known, since forming takes quadratic time."""
 ROWS = (
-    ("form_s", "to form: everybody knows everybody", "{} s"),
+    ("form_s", "until all devices knew each other", "{} s"),
     ("settle_s", "until no expert moved, and views were equal", "{} s"),
     ("bytes_per_node_s", "sent at rest, per device", "{:,} bytes/s"),
     ("bytes_per_node_s_max", "the same, the busiest device", "{:,} bytes/s"),
@@ -30,17 +30,17 @@ ROWS = (
     ("detect_s_p50", "a silent crash was known everywhere, p50", "{} s"),
     ("detect_s_p99", "the same, p99", "{} s"),
     ("detect_reset_s_p50", "a crash that reset its links, p50", "{} s"),
-    ("false_suspects", "accusations of devices that lived", "{}"),
-    ("false_dead", "devices that lived, declared dead", "{}"),
-    ("moves", "experts loaded during the trouble", "{}"),
-    ("heal_s", "to heal: same view, everything served", "{} s"),
+    ("false_suspects", "live devices suspected", "{}"),
+    ("false_dead", "live devices declared dead", "{}"),
+    ("moves", "experts loaded during the faults", "{}"),
+    ("heal_s", "until recovery: equal views, all experts served", "{} s"),
 )
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Simulate a swarm in virtual time with the code of the daemon: it forms, rests, hears news,"
-        " suffers, heals. The same seed gives the same run. Exit status 1 if a promise was broken."
+        "Simulate a swarm in virtual time with the code of the daemon: start-up, idling, gossip,"
+        " faults and recovery. The same seed gives the same run. It exits with 1 if a check fails."
     )
     parser.add_argument(
         "--nodes",
@@ -58,10 +58,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "minute), partition, asym, slow (shares of devices), stall (s), skew (share)",
     )
     parser.add_argument(
-        "--minutes", type=float, default=1.0, metavar="M", help="how long the trouble lasts (1)"
+        "--minutes",
+        type=float,
+        default=1.0,
+        metavar="M",
+        help="duration of the faults (default: 1)",
     )
     parser.add_argument(
-        "--engines", type=int, default=None, metavar="E", help="devices that run a model (16)"
+        "--engines",
+        type=int,
+        default=None,
+        metavar="E",
+        help="devices that run a model (default: 16)",
     )
     parser.add_argument(
         "--cold",
@@ -128,5 +136,5 @@ def report(outcome: Outcome, wall_s: float) -> None:
     for violation in outcome.violations:
         console.print(f"[bold red]broken promise[/]: {violation}", markup=True)
     if not outcome.violations:
-        console.print("Every promise was kept: budgets, routes, coverage, equal views, no storm.")
+        console.print("All checks passed: budgets, routes, coverage, equal views, message rates.")
     console.print(f"trace {figures['trace_sha256']}", soft_wrap=True)

@@ -26,9 +26,9 @@ PARTS_SHOWN: Final = 3
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_socket_options(parser)
     form = parser.add_mutually_exclusive_group()
-    form.add_argument("--verbose", action="store_true", help="also layers, sensors and links")
-    form.add_argument("--json", action="store_true", help="everything, for programs")
-    form.add_argument("--watch", action="store_true", help="live, until Ctrl-C")
+    form.add_argument("--verbose", action="store_true", help="also show layers, sensors and links")
+    form.add_argument("--json", action="store_true", help="print everything as JSON")
+    form.add_argument("--watch", action="store_true", help="keep updating until Ctrl-C")
 
 
 def run(arguments: argparse.Namespace) -> None:

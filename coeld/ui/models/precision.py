@@ -24,29 +24,29 @@ def add_precision_arguments(add: argparse.ArgumentParser) -> None:
         "--bits",
         type=int,
         choices=(8, 4, 3, 2, 32),
-        help="per weight of experts; 32 for float32 (default: as the source is quantized, else 8)",
+        help="bits per expert weight; 32 for float32 (default: as the source is quantized, else 8)",
     )
     add.add_argument(
         "--trunk-bits",
         type=int,
         choices=(8, 6, 5, 4, 32),
-        help="per weight of attention (default: 8; without --bits, as the source is quantized)",
+        help="bits per attention weight (default: 8; without --bits, as the source is quantized)",
     )
     add.add_argument(
         "--slices",
         type=integer_in_range(),
         metavar="N",
-        help="of each expert, for devices to share (by size)",
+        help="slices per expert (default: by size)",
     )
     group = add.add_argument_group("mixed precision")
     group.add_argument(
         "--budget",
         type=size,
         metavar="SIZE",
-        help="bytes of all weights together, as 900MB or 1.5GiB: more bits for what matters more",
+        help="total size of the weights, such as 900MB; important experts get more bits",
     )
     group.add_argument(
-        "--calibrate", type=Path, metavar="FILE", help="the text that says what matters"
+        "--calibrate", type=Path, metavar="FILE", help="calibration text for --budget"
     )
     group.add_argument(
         "--report",
@@ -75,7 +75,7 @@ def has_precision_arguments(args: argparse.Namespace) -> bool:
 def check_precision_arguments(args: argparse.Namespace) -> None:
     """Refuses or warns about the options before anything is fetched. Raises BadRequest."""
     if args.budget is None and (args.calibrate or args.report):
-        raise BadRequest("--calibrate and --report go with --budget: how large may it be?")
+        raise BadRequest("--calibrate and --report go with --budget: add it, with a size.")
     if args.budget is not None and args.calibrate is None:
         raise BadRequest("--budget needs --calibrate FILE: a text like those the model is for.")
     if args.budget is not None and args.bits is not None:

@@ -4,7 +4,11 @@ from typing import Any, Final
 
 from coeld.agent.api.monitoring.members import name_of
 
-PROGRESS: Final = {"fetching": "is being fetched", "ready": "is on disk", "failed": "cannot be had"}
+PROGRESS: Final = {
+    "fetching": "is being fetched",
+    "ready": "is on disk",
+    "failed": "cannot be fetched",
+}
 
 
 def served(status: dict[str, Any]) -> str:
@@ -65,7 +69,9 @@ def rollout(status: dict[str, Any]) -> str:
 def _version(versions: dict[str, Any]) -> str:
     text = f"version {versions['open']}"
     if versions["requests"] != "serving":
-        text += ", ends its answers" if versions["requests"] == "draining" else ", answers ended"
+        text += (
+            ", finishing its answers" if versions["requests"] == "draining" else ", answers ended"
+        )
     if versions["next"]:
         text += f"; version {versions['next']} {PROGRESS[versions['progress']]}"
     return text

@@ -44,7 +44,7 @@ def rebuild() -> Path:
 
 def main() -> None:
     if os.geteuid():
-        raise SystemExit("coeld: services belong to root: sudo coeld service install")
+        raise SystemExit("coeld: this needs root: sudo coeld service install")
     os.umask(0o022)
     try:
         python = rebuild()

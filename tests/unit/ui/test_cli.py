@@ -277,7 +277,7 @@ def test_who_has_which_version_is_shown_while_they_differ() -> None:
     assert rollout(status).splitlines()[1:] == [
         "a new version is being rolled out:",
         "  one: version 2",
-        "  two: version 1, ends its answers; version 2 is on disk",
+        "  two: version 1, finishing its answers; version 2 is on disk",
         "the disk is full",
     ]
     members[1]["versions"] = versions(2)

@@ -150,7 +150,7 @@ def _forms(params: FormatFields, loads: Callable[[str], Any]) -> Iterator[Output
             try:
                 yield _json(loads(schema) if isinstance(schema, str) else schema)
             except ValueError as exc:
-                raise BadRequest(f"guided_json is no JSON: {exc}.", "guided_json") from exc
+                raise BadRequest(f"guided_json is not valid JSON: {exc}.", "guided_json") from exc
     for choice in filter(None, (params.guided_choice, own.choice)):
         yield OutputFormat(kind="grammar", value=f"start: {' | '.join(map(json.dumps, choice))}")
     for regex in filter(None, (params.regex, params.guided_regex, own.regex)):

@@ -142,7 +142,7 @@ class Gate:
         if _host(origin) in names or any(one.fullmatch(origin) for one in self._origins):
             return ""
         return (
-            f"pages of {origin!r} may not ask. Admit them in agent.toml, with [api] origins = "
+            f"pages of {origin!r} are not allowed. Allow them in agent.toml, with [api] origins = "
             f'["{origin}"], or give them a key. {GET_KEY}'
         )
 

@@ -58,7 +58,7 @@ class Keys:
         except FileNotFoundError:
             pass
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as exc:
-            log.error("no key opens the API but the swarm's: %s cannot be read (%s).", path, exc)
+            log.error("only the swarm's API keys are accepted: %s cannot be read (%s).", path, exc)
 
     @property
     def names(self) -> list[str]:

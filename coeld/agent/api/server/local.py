@@ -31,7 +31,7 @@ def local_route(path: str, act: Act) -> Route:
         try:
             return JSONResponse(await act(json_object(await body_of(request) or b"{}")))
         except (ValueError, KeyError, TypeError, AttributeError) as exc:
-            return failure(BadRequest(f"not what is asked for here: {exc!r}."))
+            return failure(BadRequest(f"the request body is invalid: {exc!r}."))
         except CoeldError as exc:
             return failure(exc)
         except OSError as exc:

@@ -13,7 +13,7 @@ def routes(pause: Pause) -> list[Route]:
     async def begin(body: Any) -> dict[str, Any]:
         minutes = body.get("minutes")
         if minutes is not None and not (type(minutes) is int and 1 <= minutes <= MINUTES_MAX):
-            raise BadRequest(f"minutes is a whole number from 1 to {MINUTES_MAX}.", "minutes")
+            raise BadRequest(f"minutes must be a whole number from 1 to {MINUTES_MAX}.", "minutes")
         pause.begin(minutes)
         return pause.status()
 

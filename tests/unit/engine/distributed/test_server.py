@@ -139,7 +139,7 @@ def test_a_peer_of_another_version_can_read_why_and_is_named_once_in_the_log(
             said = frames.unpack_text(memoryview(sock.recv(header[3], socket.MSG_WAITALL)))
             assert f"version {frames.VERSION} of the data path, its caller {old}" in said["message"]
     (named,) = caplog.messages
-    assert named.startswith("127.0.0.1 was turned away")
+    assert named.startswith("127.0.0.1 was refused")
 
 
 def test_a_peer_that_sends_half_a_frame_is_told_and_cut_off(server, monkeypatch) -> None:

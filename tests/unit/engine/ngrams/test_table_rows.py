@@ -143,7 +143,7 @@ def test_a_lookup_beyond_the_table_is_refused(swarm, ids: bytes) -> None:
     asked, _other = swarm((), ALL)
     with asked.peers.connect([B])[0] as peer:
         peer.ask(frames.Lookup(ids))
-        with pytest.raises(PeerError, match="a lookup that cannot be"):
+        with pytest.raises(PeerError, match="an invalid lookup"):
             asked.peers.replies([peer])
 
 

@@ -111,7 +111,7 @@ def test_random_bytes_after_the_magic_are_refused(tmp_path: Path) -> None:
 )
 def test_a_foreign_file_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "m.gguf").write_bytes(data)
-    with pytest.raises(BadModelFile, match="does not begin like one"):
+    with pytest.raises(BadModelFile, match="lacks the GGUF magic"):
         GgufFile(tmp_path / "m.gguf")
 
 
