@@ -144,6 +144,7 @@ def test_the_head_reads_the_end_of_the_prompt_and_the_accepted_tokens(device, mo
         calls.append((*given, chained)) or forward(*given, chained)
     )
     asked.ask(60, PROMPT, sampler=sampler())
+    assert not asked.failed
     starts, length = [], 0
     for position, tokens, hidden, _ in (call for call in calls if not call[-1]):
         if position == 0:

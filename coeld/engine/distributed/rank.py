@@ -231,9 +231,11 @@ class Rank:
         """Return the stage's outputs. Logits cover only this rank's part of the vocabulary."""
         if not self._last:
             return hidden
-        hidden = hidden[batch.unscored : sum(segment.outputs for segment in batch.segments)]
+        hidden = hidden[: sum(segment.outputs for segment in batch.segments)]
+        if not batch.logits:
+            return hidden
         vocabulary = self._mesh.vocabulary[self._mesh.rank] if self._mesh else None
-        return self._local.runner.logits(hidden, vocabulary) if batch.logits else hidden
+        return self._local.runner.logits(hidden[batch.unscored :], vocabulary)
 
     def free(self, sequences: Sequence[int]) -> None:
         self.seal()

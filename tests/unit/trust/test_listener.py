@@ -58,7 +58,8 @@ def stranger(tmp_path: Path, kind: str) -> ssl.SSLContext:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols([HTTP, MQTT])
     if kind == "an older TLS":
-        context.load_cert_chain(member(tmp_path, KEY)[1].path)
+        credentials = member(tmp_path, KEY)[1]  # their file lasts as long as they do
+        context.load_cert_chain(credentials.path)
         context.maximum_version = ssl.TLSVersion.TLSv1_2
     return context
 
