@@ -65,7 +65,7 @@ def test_a_board_joins_again_with_a_code_or_a_token(network: Lan) -> None:
 def test_the_model_answers_at_one_address_with_a_key(network: Lan) -> None:
     first, second = network.boards
     (install,) = commands("Install the model")
-    first.type(install.replace("qwen3-30b-a3b-instruct-2507", MODEL), online=True)
+    first.type(install.replace("granite-3.1-1b-a400m", MODEL), online=True)
     add_key, ask = commands("Connect a client")
     key = max(first.type(add_key).split(), key=len)
     assert "invalid_api_key" in network.laptop.type(ask)
