@@ -46,6 +46,7 @@ VOCABULARY = (
     "shares",
     "demand",
     "shared_table",
+    "status_node",
     "defaults",
     "pruning",
     "context",

@@ -29,6 +29,7 @@ from coeld.planning.forecast import Workload, forecast
 from coeld.sizing.facts import ModelDemand
 from coeld.store.store import Store, default_store
 from coeld.ui.bench_swarm import split_s
+from coeld.wire.status import DaemonStatus
 from lab.daemons import driver
 from lab.daemons.lab_swarm import LabDevice
 from lab.network import Machine, missing
@@ -85,7 +86,8 @@ def measure(alone: LabDevice, asked: LabDevice, requests: dict[str, dict], repea
 def predicted(device: LabDevice, demand: ModelDemand, prompt: int, tokens: int) -> list[float]:
     """Tokens per second of that device alone with enough memory, and of its swarm."""
     status = device.status()
-    machines = [replace(m, asks=m.node == status["node"]["me"]) for m in swarm_machines(status)]
+    running = swarm_machines(DaemonStatus.from_json(status))
+    machines = [replace(m, asks=m.node == status["node"]["me"]) for m in running]
     alone = [
         replace(m, budget_bytes=2 * demand.bytes_of(demand.all_lots)) for m in machines if m.asks
     ]

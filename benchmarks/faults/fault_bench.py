@@ -14,8 +14,8 @@ from functools import partial
 from itertools import pairwise, takewhile
 from statistics import median
 
-from coeld.agent.verdict import Verdict
 from coeld.store.store import Store, default_store
+from coeld.wire.status import Verdict
 from lab.daemons import driver
 from lab.daemons.disasters import Disaster, Havoc
 from lab.daemons.lab_swarm import LabDevice, Stalls, Transcript, transcribe

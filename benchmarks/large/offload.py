@@ -31,6 +31,7 @@ from coeld.host.disk import open_uncached
 from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Workload, forecast
 from coeld.store.store import Store, default_store
+from coeld.wire.status import DaemonStatus
 from lab.daemons import driver
 from lab.daemons.driver import COELD, GRANITE
 from lab.daemons.lab_swarm import swarm_in_lab, wait_quiet
@@ -194,7 +195,7 @@ def sweep(arguments: argparse.Namespace) -> None:
         size = len(demand.lots()) * (demand.carried_bytes + share * demand.expert_bytes)
         with daemon(GRANITE, budget_mb=round((demand.trunk_bytes + size) / 1e6)) as device:
             essay(device, "rain", 64)
-            (machine,) = swarm_machines(device.status())
+            (machine,) = swarm_machines(DaemonStatus.from_json(device.status()))
             for disk, topic in zip(DISKS_MB_PER_S, TOPICS[ROUNDS:], strict=False):
                 device.limits.throttle(disk, default_store())
                 answer, _read_mb, hits = decode(device, topic, 48)

@@ -34,6 +34,7 @@ from coeld.planning.fleet import swarm_machines
 from coeld.store.damage import needs_repair
 from coeld.store.store import Store
 from coeld.wire.ipc.failure import Failure
+from coeld.wire.status import DaemonStatus
 
 REPORT_S: Final = 0.2
 """Progress within a stage is reported at most this often."""
@@ -77,9 +78,9 @@ def _install(link: LineSocket, store: Store, order: dict[str, Any]) -> dict[str,
     return {}
 
 
-def _predict(store: Store, status: dict[str, Any]) -> dict[str, Any]:
-    machines = swarm_machines(status, needs="kernel_mb_per_s")
-    narrow = not any(member["stays_wide"] for member in status["node"]["members"])
+def _predict(store: Store, status: DaemonStatus) -> dict[str, Any]:
+    machines = swarm_machines(status, needs_engine=False)
+    narrow = not any(member.stays_wide for member in status.node.members)
     demands = {e.name: catalogue_demand(e) for e in catalogue() if e.kind == "chat"}
     for name in store.names():
         with suppress(ModelError):
@@ -105,7 +106,7 @@ def _main(fd: int) -> None:
         if order["op"] == "install":
             result = _install(link, store, order)
         else:
-            result = _predict(store, order["status"])
+            result = _predict(store, DaemonStatus.from_json(order["status"]))
         outcome = "done"
     except CoeldError as exc:
         outcome, result = "error", msgspec.to_builtins(Failure.of(exc))

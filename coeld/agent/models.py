@@ -7,7 +7,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from msgspec import structs
 
@@ -47,6 +47,7 @@ from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import Aliases, Installed
 from coeld.wire.records import DeviceRecord
 from coeld.wire.shared_table import SharedTable
+from coeld.wire.status import ModelStatus
 
 REMOVE_S: Final = 5.0
 """A removal is awaited this long. It continues afterwards if answers still use the model."""
@@ -319,7 +320,7 @@ class Models:
         left_s = use.warm_until - asyncio.get_running_loop().time()
         return use.keep_alive_s if use.running or use.waiting else max(0.0, left_s)
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[ModelStatus]:
         records = self._node.perception.present()
         kept = conflicts(model for record in records for model in record.installed)
         aliases, rows = self.aliases(), []
@@ -327,18 +328,18 @@ class Models:
             use = self._residency.uses.get(model.name)
             holders = [r for r in records if any(m.name == model.name for m in r.installed)]
             rows.append(
-                {
-                    "name": model.name,
-                    "kind": model.kind,
-                    "default": model.name == self.default,
-                    "state": self.state(model.name),
-                    "disk_bytes": model.disk_bytes,
-                    "devices": sorted(record.origin for record in holders),
-                    "running": len(use.running) if use else 0,
-                    "waiting": len(use.waiting) if use else 0,
-                    "conflicts": sorted(name for name in kept if kept[name] == model.name),
-                    "aliases": [name for name in aliases if aliases[name] == model.name],
-                }
+                ModelStatus(
+                    name=model.name,
+                    kind=model.kind,
+                    default=model.name == self.default,
+                    state=self.state(model.name),
+                    disk_bytes=model.disk_bytes,
+                    devices=sorted(record.origin for record in holders),
+                    running=len(use.running) if use else 0,
+                    waiting=len(use.waiting) if use else 0,
+                    conflicts=sorted(name for name in kept if kept[name] == model.name),
+                    aliases=[name for name in aliases if aliases[name] == model.name],
+                )
             )
         return rows
 

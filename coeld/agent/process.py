@@ -19,11 +19,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 import psutil
 import uvloop
+from msgspec import structs
 
 from coeld import __version__
 from coeld.agent.api.monitoring.home_assistant import PUBLISH_S as HOME_S
@@ -86,8 +86,10 @@ from coeld.swarm.events import (
 from coeld.swarm.node import Node
 from coeld.swarm.node_status import token_time
 from coeld.trust.swarm_key import SwarmKey
+from coeld.wire.ipc.kernels import KernelTable
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.records import DeviceRecord
+from coeld.wire.status import AgentStatus, DaemonStatus, EngineStatus, LinkStatus, SoftwareVersions
 
 INBOX_MAX: Final = 4096
 """So many messages may wait for the node. More are dropped, and gossip repeats them."""
@@ -420,62 +422,63 @@ class Agent:
 
     # What the API asks
 
-    async def status(self, model: str = "") -> dict[str, Any]:
+    async def status(self, model: str = "") -> DaemonStatus:
         """`node`, `engine` and `weights` describe one model: this one, if it is open."""
         shown = self._models.client(model) or self._models.shown
         stats = await self._engine.stats(shown.index)
-        status: dict[str, Any] = {
-            "versions": {"coeld": __version__, "python": platform.python_version()},
-            "node": self._node.status(shown.index),
-            "models": self._models.status(),
-            "installs": installs(
+        status = DaemonStatus(
+            versions=SoftwareVersions(coeld=__version__, python=platform.python_version()),
+            node=self._node.status(shown.index),
+            models=self._models.status(),
+            installs=installs(
                 self._node.perception.present(),
                 self._installer.latest,
                 self._models.library.importing,
             ),
-            "requests": self._queue.status(),
-            "engine": {
-                "pid": self._engine.pid,
-                "model": shown.model.name if shown.model else None,
-                "trouble": shown.open_error if shown.name else self._models.unavailable_reason,
-                "failed": bool(shown.name) and shown.failed,
-                "load_trouble": self._node.slots[shown.index].load_error(self._clock()),
-                "restarts": self._engine.restarts,
-                "context_tokens": (shown.serves or ("", 0))[1],
-                "kernels": self._engine.kernels.table() if self._engine.kernels else {},
-                "backend": msgspec.to_builtins(shown.backend),
-                "gpu": msgspec.to_builtins(shown.gpu),
-                "links": [link._asdict() for link in self._engine.links],
-                "token": token_time(self._node.slots[shown.index], stats.token_us if stats else 0),
-                "stats": msgspec.to_builtins(stats) if stats else {},
-            },
-            "sensors": self._sensors.status(),
-            "storage": self._repair.status(),
-            "pause": self._pause.status(),
-            "weights": self._weights.status(shown.index),
-            "network": self._reach.status() | self._members.status(),
-            "shared_name": self._mdns and self._mdns.status(),
-            "bus": self._bus.status() | {"inbox_dropped": self._dropped},
-            "agent": {
-                "pid": os.getpid(),
-                "rss_bytes": psutil.Process().memory_info().rss,
-                "uptime_s": round(self._clock() - self._started_at, 1),
-                "default_model": self._models.default,
-                "model_source": self._models.library.source_of(shown.name or self._models.default),
-                "budget_is_measured": self._config.memory.budget_mb == 0,
-                "spans": self._config.swarm.spans,
-                "state_dir": str(self._where.state_dir),
-                "store_dir": str(self._where.store_dir),
-                "store_listed": self._models.is_listed,
-                "store_trouble": self._models.library.errors.get("", ""),
-                "socket": str(self._where.socket),
-            },
-        }
+            requests=self._queue.status(),
+            engine=EngineStatus(
+                pid=self._engine.pid,
+                model=shown.model.name if shown.model else None,
+                trouble=shown.open_error if shown.name else self._models.unavailable_reason,
+                failed=bool(shown.name) and shown.failed,
+                load_trouble=self._node.slots[shown.index].load_error(self._clock()),
+                restarts=self._engine.restarts,
+                context_tokens=(shown.serves or ("", 0))[1],
+                kernels=self._engine.kernels.table() if self._engine.kernels else KernelTable(),
+                backend=shown.backend,
+                gpu=shown.gpu,
+                links=[LinkStatus(*link) for link in self._engine.links],
+                token=token_time(self._node.slots[shown.index], stats.token_us if stats else 0),
+                stats=stats,
+            ),
+            sensors=self._sensors.status(),
+            storage=self._repair.status(),
+            pause=self._pause.status(),
+            weights=self._weights.status(shown.index),
+            network=self._members.add_to(self._reach.status()),
+            shared_name=self._mdns.status() if self._mdns else None,
+            bus=structs.replace(self._bus.status(), inbox_dropped=self._dropped),
+            agent=AgentStatus(
+                pid=os.getpid(),
+                rss_bytes=psutil.Process().memory_info().rss,
+                uptime_s=round(self._clock() - self._started_at, 1),
+                default_model=self._models.default,
+                model_source=self._models.library.source_of(shown.name or self._models.default),
+                budget_is_measured=self._config.memory.budget_mb == 0,
+                spans=self._config.swarm.spans,
+                state_dir=str(self._where.state_dir),
+                store_dir=str(self._where.store_dir),
+                store_listed=self._models.is_listed,
+                store_trouble=self._models.library.errors.get("", ""),
+                socket=str(self._where.socket),
+            ),
+        )
         self._members.hide_former_members(status)
         verdict = self._time_left[shown.index].add_to(decide(status, time.time()), self._clock())
         if self._mdns:  # the verdict log asks for the status whenever it may have changed
-            self._mdns.observe(verdict.state, status["network"])
-        return status | {"verdict": verdict._asdict()}
+            self._mdns.observe(verdict.state, status.network)
+        status.verdict = verdict
+        return status
 
 
 def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None:

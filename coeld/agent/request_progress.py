@@ -2,8 +2,9 @@
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
+from msgspec import structs
 from prometheus_client import CollectorRegistry, Histogram
 
 from coeld.errors import CoeldError, RequestError
@@ -16,6 +17,7 @@ from coeld.wire.requests import (
     Embedded,
     PromptProgress,
 )
+from coeld.wire.status import RequestStatus
 
 LOG_FIRST_S: Final = 10.0
 """A prefill that takes longer than this reports its progress in the log."""
@@ -84,20 +86,20 @@ class RequestProgress:
             return "decode"
         return "waiting" if self._prefill.cached_tokens is None else "prefill"
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> RequestStatus:
         """Return its entry in `requests` of /status."""
         remaining_s = self._prefill.remaining_s if self.state == "prefill" else None
         if remaining_s is not None:
             remaining_s = round(max(0.0, remaining_s - (self._clock() - self._prefill_at_s)), 1)
-        return {
-            "model": self._model,
-            "state": self.state,
-            "prompt_tokens": self._prompt_tokens,
-            "cached_tokens": self._prefill.cached_tokens or 0,
-            "processed_tokens": self._prefill.processed_tokens,
-            "generated_tokens": self._generated_tokens,
-            "remaining_s": remaining_s,
-        }
+        return RequestStatus(
+            model=self._model,
+            state=self.state,
+            prompt_tokens=self._prompt_tokens,
+            cached_tokens=self._prefill.cached_tokens or 0,
+            processed_tokens=self._prefill.processed_tokens,
+            generated_tokens=self._generated_tokens,
+            remaining_s=remaining_s,
+        )
 
     def log_unfinished(self, error: CoeldError | None) -> None:
         """Log an answer that has failed with this error, or without one, that was cancelled."""
@@ -149,8 +151,8 @@ class EmbeddingProgress(RequestProgress):
     def state(self) -> str:
         return "embedding"
 
-    def status(self) -> dict[str, Any]:
-        return super().status() | {"texts": self._texts}
+    def status(self) -> RequestStatus:
+        return structs.replace(super().status(), texts=self._texts)
 
     def finish(self, found: Embedded) -> None:
         self._answers_left = 0

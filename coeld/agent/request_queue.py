@@ -12,7 +12,7 @@ import itertools
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from coeld.agent.embedding_client import EncoderRequest
 from coeld.agent.engine_client import EngineClient
@@ -42,6 +42,7 @@ from coeld.swarm.events import (
 from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
 from coeld.wire.requests import AnswerEvent, Embedded, GenerationRequest
+from coeld.wire.status import RequestStatus
 
 WAITING_MAX: Final = 64
 """This many requests may wait for models to be loaded: as many as the engine then queues."""
@@ -143,7 +144,7 @@ class RequestQueue:
             progress.finish(found)
         return found
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[RequestStatus]:
         """Describe the unfinished requests, oldest first."""
         return [progress.status() for progress in self._requests if not progress.complete]
 

@@ -1,6 +1,8 @@
 """Estimates how long a start will still take, from how fast its progress has grown."""
 
-from coeld.agent.verdict import Verdict
+from msgspec import structs
+
+from coeld.wire.status import Verdict
 
 
 class TimeLeft:
@@ -26,4 +28,4 @@ class TimeLeft:
             self._ends_s = now_s + pace_s * (1 - progress)
         self._progress = progress
         left_s = self._ends_s - now_s
-        return verdict._replace(remaining_s=round(left_s, 1)) if left_s > 0 else verdict
+        return structs.replace(verdict, remaining_s=round(left_s, 1)) if left_s > 0 else verdict

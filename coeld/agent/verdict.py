@@ -8,12 +8,18 @@ import re
 import shlex
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final
+
+from msgspec import structs
 
 from coeld.agent.paths.advice import ONE_WAY, REJOIN, has_other_key
+from coeld.wire.status import DaemonStatus, State, Verdict
+from coeld.wire.status_host import DamageStatus
+from coeld.wire.status_network import IncompatibleDevice, KnownMember, PathStatus
+from coeld.wire.status_node import MemberStatus
 
-Status = dict[str, Any]
-State = Literal["ready", "starting", "degraded", "unavailable"]
+Named = MemberStatus | KnownMember | PathStatus | IncompatibleDevice
+"""Each of these has the `node` and the `name` of a device."""
 
 UNLOADED: Final = "the default model was unloaded: the next request opens it"
 SEARCHING: Final = "this device is looking for the swarm of its join token"
@@ -32,34 +38,12 @@ OPENERS: Final = "a", "cannot", "installing", "no", "the", "this"
 FIRST_MODEL: Final = "granite-3.1-1b-a400m"
 
 
-class Verdict(NamedTuple):
-    """Forms `verdict` in /status."""
-
-    state: State
-    summary: str
-    advice: str = ""
-    command: str = ""
-    """The last sentence of the advice says what this does, and ends with a colon."""
-    progress: float | None = None
-    """This runs from 0 to 1 for the step that the summary names."""
-    remaining_s: float | None = None
-
-    @property
-    def headline(self) -> str:
-        return f"{self.state}: {self.summary}"
-
-    @property
-    def remedy(self) -> str:
-        """Return the advice and its command as one line."""
-        return f"{self.advice} {self.command}".strip()
-
-
-def decide(status: Status, now: float) -> Verdict:
+def decide(status: DaemonStatus, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
     if _can_answer(status):
         verdict = next(_impairments(status, now), None) or _ready(status)
         if verdict.state == "degraded":
-            return verdict._replace(advice=f"{STILL_ANSWERS} {verdict.advice}")
+            return structs.replace(verdict, advice=f"{STILL_ANSWERS} {verdict.advice}")
         return verdict
     if failure := _own_failure(status):
         return failure
@@ -70,26 +54,26 @@ def decide(status: Status, now: float) -> Verdict:
     return _missing_members(status, now, "unavailable") or obstacle
 
 
-def present(status: Status) -> list[Status]:
+def present(status: DaemonStatus) -> list[MemberStatus]:
     """Return the devices that are running, this one included."""
-    return [one for one in status["node"]["members"] if one["status"] in ("alive", "suspect")]
+    return [one for one in status.node.members if one.is_present]
 
 
-def other_versions(status: Status) -> list[Status]:
+def other_versions(status: DaemonStatus) -> list[MemberStatus]:
     """Return the running devices that have another build of coeld than this one."""
-    versions = {one["node"]: one.get("coeld_version") for one in present(status)}
-    own = versions.get(status["node"]["me"])
-    return [one for one in present(status) if one["name"] and versions[one["node"]] != own]
+    versions = {one.node: one.coeld_version for one in present(status)}
+    own = versions.get(status.node.me)
+    return [one for one in present(status) if one.name and versions[one.node] != own]
 
 
-def away(status: Status) -> list[Status]:
-    """Return the members that are not running, each with `node`, `name` and `last_seen`. Only an
-    encrypted swarm remembers its members; in another, they are those that gossip calls dead."""
-    if not status["network"]["encrypted"]:
-        dead = (one for one in status["node"]["members"] if one["status"] == "dead")
-        return [{"node": one["node"], "name": one["name"], "last_seen": None} for one in dead]
-    running = {one["node"] for one in present(status)}
-    return [one for one in status["network"]["members"] if one["node"] not in running]
+def away(status: DaemonStatus) -> list[KnownMember]:
+    """Return the members that are not running. Only an encrypted swarm remembers its members;
+    in another, they are those that gossip calls dead."""
+    if not status.network.encrypted:
+        dead = (one for one in status.node.members if one.status == "dead")
+        return [KnownMember(node=one.node, name=one.name, last_seen=None) for one in dead]
+    running = {one.node for one in present(status)}
+    return [one for one in status.network.members if one.node not in running]
 
 
 def since(last_seen: float | None, now: float) -> str:
@@ -101,179 +85,179 @@ def since(last_seen: float | None, now: float) -> str:
     return time.strftime(" since %H:%M" if is_today else " since %Y-%m-%d %H:%M", then)
 
 
-def _can_answer(status: Status) -> bool:
-    engine, routes = status["engine"], status["node"]["routes"]
-    if engine["trouble"] == UNLOADED or _has_only_encoders(status):
+def _can_answer(status: DaemonStatus) -> bool:
+    engine, routes = status.engine, status.node.routes
+    if engine.trouble == UNLOADED or _has_only_encoders(status):
         return True
-    if status["node"]["lost_weights"]:
+    if status.node.lost_weights:
         return False
-    return not engine["trouble"] and 0 < routes["total"] == routes["covered"]
+    return not engine.trouble and 0 < routes.total == routes.covered
 
 
-def _has_only_encoders(status: Status) -> bool:
-    kinds = {model["kind"] for model in status["models"]}
-    is_expected = status["agent"]["default_model"] or status["installs"]
+def _has_only_encoders(status: DaemonStatus) -> bool:
+    kinds = {model.kind for model in status.models}
+    is_expected = status.agent.default_model or status.installs
     return bool(kinds) and kinds <= {"embedding", "reranker"} and not is_expected
 
 
-def _ready(status: Status) -> Verdict:
+def _ready(status: DaemonStatus) -> Verdict:
     if _has_only_encoders(status):
         return Verdict("ready", "Embedding models can answer; no chat model is installed.")
-    if status["engine"]["trouble"] == UNLOADED:
+    if status.engine.trouble == UNLOADED:
         return Verdict("ready", f"{_model(status)} is unloaded, and the next request loads it.")
     count = len(present(status))
     where = "this device" if count == 1 else f"a swarm of {count} devices"
     return Verdict("ready", f"{_model(status)} can answer on {where}.")
 
 
-def _impairments(status: Status, now: float) -> Iterator[Verdict]:
+def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
     """Yield the reasons why a swarm that answers works with less than it had."""
-    if error := status["agent"]["store_trouble"]:
+    if error := status.agent.store_trouble:
         yield Verdict("degraded", "The model store cannot be read.", _sentence(error))
     yield from _storage_faults(status)
     if missing := _missing_members(status, now, "degraded"):
         yield missing
     yield from _bad_paths(status)
-    for link in status["bus"]["links"]:
-        if link["external"] and not link["up"] and link["trouble"]:
-            summary = f"The MQTT broker {link['host']}:{link['port']} cannot be used."
-            yield Verdict("degraded", summary, _sentence(link["trouble"]))
-    if error := status["engine"]["load_trouble"]:
+    for link in status.bus.links:
+        if link.external and not link.up and link.trouble:
+            summary = f"The MQTT broker {link.host}:{link.port} cannot be used."
+            yield Verdict("degraded", summary, _sentence(link.trouble))
+    if error := status.engine.load_trouble:
         yield _load_failure(status, "degraded", error)
-    if failing := [one for one in present(status) if one["failing"]]:
+    if failing := [one for one in present(status) if one.failing]:
         summary = f"Some weights cannot be loaded on {_names(failing)}."
         yield Verdict("degraded", summary, "If this lasts, run `coeld doctor` there.")
-    if at_risk := status["node"]["table_at_risk"]:
+    if at_risk := status.node.table_at_risk:
         summary = f"The disks are too small for a second copy of {_model(status)}'s n-gram table."
         yield Verdict("degraded", summary, _sentence(at_risk))
-    if status["node"]["routes"]["narrow"]:
+    if status.node.routes.narrow:
         summary = f"Memory is short, so parts of {_model(status)} run in 4 bits: answers are worse."
         yield Verdict("degraded", summary, _more_memory(status), "coeld invite")
-    avoided = status["engine"]["stats"].get("avoided", {})
-    if slow := [one for one in present(status) if one["node"] in avoided]:
+    avoided = status.engine.avoided
+    if slow := [one for one in present(status) if one.node in avoided]:
         summary = f"Requests avoid {_names(slow)} for now, after slow or failed replies."
         yield Verdict("degraded", summary, "If this lasts, check the load and the network there.")
 
 
-def _storage_faults(status: Status) -> Iterator[Verdict]:
+def _storage_faults(status: DaemonStatus) -> Iterator[Verdict]:
     """Yield the read-only disks of all devices, and the files that they cannot repair."""
-    if read_only := [one for one in present(status) if one["read_only"]]:
+    if read_only := [one for one in present(status) if one.read_only]:
         summary = f"The card or disk of {_names(read_only)} is read-only."
-        if status["sensors"]["disk"].get("blocked") and read_only == [_me(status)]:
+        if status.sensors.disk.blocked and read_only == [status.node.this_device]:
             advice = f"{READ_ONLY} If the store was moved, let the service write there:"
             yield Verdict("degraded", summary, advice, "sudo coeld service install")
         yield Verdict("degraded", summary, READ_ONLY)
-    for damage in status["storage"]["damaged"]:
+    for damage in status.storage.damaged:
         yield _damaged_file("degraded", damage)
     for one in present(status):
-        if one["damaged_file"] and one["node"] != status["node"]["me"]:
-            summary = f"{one['damaged_file']} on {_name(one)} is damaged."
+        if one.damaged_file and one.node != status.node.me:
+            summary = f"{one.damaged_file} on {_name(one)} is damaged."
             yield Verdict("degraded", summary, "Run `coeld doctor` there.")
 
 
-def _damaged_file(state: State, damage: Status) -> Verdict:
-    return Verdict(state, f"{damage['path']} on this device is damaged.", damage["advice"])
+def _damaged_file(state: State, damage: DamageStatus) -> Verdict:
+    return Verdict(state, f"{damage.path} on this device is damaged.", damage.advice)
 
 
-def _me(status: Status) -> Status:
-    return next(one for one in present(status) if one["node"] == status["node"]["me"])
-
-
-def _missing_members(status: Status, now: float, state: State) -> Verdict | None:
+def _missing_members(status: DaemonStatus, now: float, state: State) -> Verdict | None:
     """Explain why this device is not together with all of its swarm, if it is not."""
-    network, missing = status["network"], away(status)
-    if member := network["excluded_by"]:
+    network, missing = status.network, away(status)
+    if member := network.excluded_by:
         return Verdict(
             state,
             "This device was removed from its swarm, or was away when another one was.",
             f"To join again, get a CODE with `coeld invite` on {member}, then run:",
             "coeld leave && coeld join CODE",
         )
-    if network["token_trouble"] == SEARCHING:
+    if network.token_trouble == SEARCHING:
         return Verdict("starting", _sentence(SEARCHING))
-    if error := network["token_trouble"]:
+    if error := network.token_trouble:
         return Verdict(state, "This device has not joined with its token.", _sentence(error))
     if split := _version_split(status, state):
         return split
     if not missing:
         return _never_met(status, state)
-    other_key = {path["node"] for path in network["paths"] if has_other_key(path)}
-    if rekeyed := [one for one in missing if one["node"] in other_key]:
+    other_key = {path.node for path in network.paths if has_other_key(path)}
+    if rekeyed := [one for one in missing if one.node in other_key]:
         summary = f"The swarm's key on {_names(rekeyed)} differs from this device's."
         advice = f"Members settle that within a minute, unless one is locked out. {REJOIN}"
         return Verdict(state, summary, advice)
-    heard_of = {one["node"] for one in status["node"]["members"]}
-    is_unheard = any(one["node"] not in heard_of for one in missing)
-    if is_unheard and status["agent"]["uptime_s"] < SEARCH_S:
+    heard_of = {one.node for one in status.node.members}
+    is_unheard = any(one.node not in heard_of for one in missing)
+    if is_unheard and status.agent.uptime_s < SEARCH_S:
         return Verdict("starting", f"This device is looking for {_names(missing)}.")
     consequence = ", and the rest cannot answer" if state == "unavailable" else ""
     summary = f"{_absence(missing, now)}{consequence}."
     them, they, verb = ("it", "it", "is") if len(missing) == 1 else ("them", "they", "are")
     advice = f"Check that {_names(missing)} {verb} on, and that coeld runs there"
-    if state == "unavailable" or not network["encrypted"]:  # a removal would mend nothing
+    if state == "unavailable" or not network.encrypted:  # a removal would mend nothing
         return Verdict(state, summary, f"{advice}.")
     advice += f". Only if {they} {verb} gone for good, remove {them} from the swarm:"
     return Verdict(state, summary, advice, _removal(missing, present(status)))
 
 
-def _version_split(status: Status, state: State) -> Verdict | None:
+def _version_split(status: DaemonStatus, state: State) -> Verdict | None:
     """Name the devices that this one cannot work with because of their version of coeld."""
-    known = {one["node"]: one for one in status["network"]["members"]}
-    for key, advice in (("older", "Update coeld there."), ("newer", "Update coeld here.")):
-        if others := [known.get(one["node"], one) for one in status["bus"][key]]:
-            summary = f"The version of coeld on {_names(others)} is {key}, and incompatible."
+    known = {one.node: one for one in status.network.members}
+    for age, devices, advice in (
+        ("older", status.bus.older, "Update coeld there."),
+        ("newer", status.bus.newer, "Update coeld here."),
+    ):
+        if named := [known.get(one.node, one) for one in devices]:
+            summary = f"The version of coeld on {_names(named)} is {age}, and incompatible."
             return Verdict(state, summary, advice)
     # Devices that still gossip may differ in their engines' protocol or numerics.
-    avoided = status["engine"]["stats"].get("avoided", {})
-    if others := [one for one in other_versions(status) if one["node"] in avoided]:
+    avoided = status.engine.avoided
+    if others := [one for one in other_versions(status) if one.node in avoided]:
         summary = f"Requests fail on {_names(others)}, where the version of coeld differs."
         return Verdict(state, summary, "Install the same version on all devices.")
     return None
 
 
-def _never_met(status: Status, state: State) -> Verdict | None:
+def _never_met(status: DaemonStatus, state: State) -> Verdict | None:
     """Notice a device that has joined a swarm, but has not reached any of its members yet."""
-    network = status["network"]
-    if not network["encrypted"] or len(present(status)) > 1:
+    network = status.network
+    if not network.encrypted or len(present(status)) > 1:
         return None
-    is_cut_off = any(path["address"] is None for path in network["paths"])
+    is_cut_off = any(path.address is None for path in network.paths)
     if state == "unavailable":  # a stored address may be outdated, so it counts only in need
-        is_new = status["agent"]["uptime_s"] < SEARCH_S  # the first records may be on their way
-        is_cut_off |= any(is_new or not link["up"] for link in status["bus"]["links"])
+        is_new = status.agent.uptime_s < SEARCH_S  # the first records may be on their way
+        is_cut_off |= any(is_new or not link.up for link in status.bus.links)
     if not is_cut_off:
         return None
-    if status["agent"]["uptime_s"] < SEARCH_S:
+    if status.agent.uptime_s < SEARCH_S:
         return Verdict("starting", "This device is looking for the rest of its swarm.")
     advice = "Switch the others on, and see which addresses were tried:"
     return Verdict(state, "This device cannot reach the rest of its swarm.", advice, "coeld doctor")
 
 
-def _absence(missing: Sequence[Status], now: float) -> str:
-    latest = max((one["last_seen"] for one in missing if one["last_seen"]), default=None)
+def _absence(missing: Sequence[KnownMember], now: float) -> str:
+    latest = max((one.last_seen for one in missing if one.last_seen), default=None)
     verb = "has" if len(missing) == 1 else "have"
     return f"{_names(missing)} {verb} been away{since(latest, now) or ' for a while'}"
 
 
-def _removal(missing: Sequence[Status], running: Sequence[Status]) -> str:
+def _removal(missing: Sequence[KnownMember], running: Sequence[MemberStatus]) -> str:
     """A removal also drops the other members that are away, which `--yes` confirms."""
     first = missing[0]
-    is_ambiguous = any(one["name"] == first["name"] for one in (*missing[1:], *running))
-    device = first["node"] if is_ambiguous or first["name"].startswith("-") else _name(first)
+    others: list[Named] = [*missing[1:], *running]
+    is_ambiguous = any(one.name == first.name for one in others)
+    device = first.node if is_ambiguous or first.name.startswith("-") else _name(first)
     return f"coeld remove {shlex.quote(device)} --gone{' --yes' if missing[1:] else ''}"
 
 
-def _bad_paths(status: Status) -> Iterator[Verdict]:
+def _bad_paths(status: DaemonStatus) -> Iterator[Verdict]:
     """A device that has just fallen silent is more likely off than cut off, and soon counts as
     away."""
-    running = {one["node"] for one in present(status) if one["status"] == "alive"}
-    paths = [path for path in status["network"]["paths"] if path["node"] in running]
-    if cut := [path for path in paths if path["address"] is None]:
+    running = {one.node for one in present(status) if one.status == "alive"}
+    paths = [path for path in status.network.paths if path.node in running]
+    if cut := [path for path in paths if path.address is None]:
         summary = f"This device cannot reach {_names(cut)} directly."
         yield Verdict("degraded", summary, "See which addresses were tried:", "coeld doctor")
-    if one_way := [path for path in paths if path["reaches_us"] is False]:
+    if one_way := [path for path in paths if path.reaches_us is False]:
         yield Verdict("degraded", f"{_names(one_way)} cannot reach this device.", ONE_WAY)
-    if slower := [path for path in paths if path["lost_cable"]]:
-        way = "Wi-Fi" if slower[0]["kind"] == "wifi" else "a virtual network"
+    if slower := [path for path in paths if path.lost_cable]:
+        way = "Wi-Fi" if slower[0].kind == "wifi" else "a virtual network"
         yield Verdict(
             "degraded",
             f"The link to {_names(slower)} fell back from a cable to {way}, which is slower.",
@@ -283,30 +267,30 @@ def _bad_paths(status: Status) -> Iterator[Verdict]:
         )
 
 
-def _own_failure(status: Status) -> Verdict | None:
+def _own_failure(status: DaemonStatus) -> Verdict | None:
     """Return a cause on this device that no other device can mend."""
-    if error := status["agent"]["store_trouble"]:
+    if error := status.agent.store_trouble:
         return Verdict("unavailable", "The model store cannot be read.", _sentence(error))
-    for damage in status["storage"]["damaged"]:
-        if damage["model"] == _model(status) and damage["path"].endswith(".json"):
+    for damage in status.storage.damaged:
+        if damage.model == _model(status) and damage.path.endswith(".json"):
             return _damaged_file("unavailable", damage)
-    if status["engine"]["failed"] and not status["weights"]["download"]:
+    if status.engine.failed and not status.weights.download:
         summary = f"{_model(status)} cannot be opened."
-        error = status["engine"]["trouble"]
+        error = status.engine.trouble
         if DAMAGED in error:
             return Verdict("unavailable", summary, *_repair(status, error))
         return Verdict("unavailable", summary, _sentence(error))
     return None
 
 
-def _obstacle(status: Status) -> Verdict | None:
+def _obstacle(status: DaemonStatus) -> Verdict | None:
     """Return what prevents answers until somebody acts; None if waiting is enough."""
     model = _model(status)
-    if status["weights"]["download"] or any(one["device"] for one in status["installs"]):
+    if status.weights.download or any(one.device for one in status.installs):
         return None
-    if not status["agent"]["store_listed"] or _opening_elsewhere(status):
+    if not status.agent.store_listed or _opening_elsewhere(status):
         return None
-    if missing_bytes := status["node"]["routes"]["missing_bytes"]:
+    if missing_bytes := status.node.routes.missing_bytes:
         who = "The devices have" if present(status)[1:] else "This device has"
         return Verdict(
             "unavailable",
@@ -314,106 +298,108 @@ def _obstacle(status: Status) -> Verdict | None:
             f"{max(1, round(missing_bytes / 1e6)):,} MB are missing. {_more_memory(status)}",
             "coeld invite",
         )
-    if lost := status["node"]["lost_weights"]:
+    if lost := status.node.lost_weights:
         return Verdict("unavailable", f"Some weights of {model} are lost.", _sentence(lost))
-    if error := status["engine"]["load_trouble"] or status["weights"]["error"]:
+    if error := status.engine.load_trouble or status.weights.error:
         return _load_failure(status, "unavailable", error)
-    if status["installs"]:
-        summary = f"Installing {status['installs'][0]['name']} has failed."
-        return Verdict("unavailable", summary, _sentence(status["engine"]["trouble"]))
-    if status["node"]["model"] or any(
-        one["default"] and one["devices"] for one in status["models"]
-    ):
+    if status.installs:
+        summary = f"Installing {status.installs[0].name} has failed."
+        return Verdict("unavailable", summary, _sentence(status.engine.trouble))
+    if status.node.model or any(one.default and one.devices for one in status.models):
         return None
-    name = status["agent"]["default_model"]
+    name = status.agent.default_model
     join = "Join a swarm that has one (`coeld invite` there, `coeld join CODE` here), or install"
     return Verdict(
         "unavailable",
         f"{name} is not installed." if name else "No model is installed.",
-        f"{'Install' if status['network']['encrypted'] else join} {'it' if name else 'a model'}:",
+        f"{'Install' if status.network.encrypted else join} {'it' if name else 'a model'}:",
         _add_command(status, name),
     )
 
 
-def _more_memory(status: Status) -> str:
+def _more_memory(status: DaemonStatus) -> str:
     """Advise on a lack of memory. The command that follows is `coeld invite`."""
     add = "add a device: run `coeld join CODE` there, with a CODE from:"
-    if status["agent"]["budget_is_measured"]:
+    if status.agent.budget_is_measured:
         return f"End other programs, choose a smaller model, or {add}"
-    me = _me(status)
+    me = status.node.this_device
     return (
-        f"coeld may use {me['memory_budget_bytes'] / 1e6:,.0f} MB here: raise memory.budget_mb in "
+        f"coeld may use {me.memory_budget_bytes / 1e6:,.0f} MB here: raise memory.budget_mb in "
         f"agent.toml, choose a smaller model, or {add}"
     )
 
 
-def _add_command(status: Status, name: str) -> str:
+def _add_command(status: DaemonStatus, name: str) -> str:
     """SOURCE stands for a file or repository that the daemon does not know."""
-    source = status["agent"]["model_source"] if name else FIRST_MODEL
+    source = status.agent.model_source if name else FIRST_MODEL
     words = [source] if source else ["SOURCE", "--name", name]
-    return shlex.join(["coeld", "model", "add", *words, "--store", status["agent"]["store_dir"]])
+    return shlex.join(["coeld", "model", "add", *words, "--store", status.agent.store_dir])
 
 
-def _opening_elsewhere(status: Status) -> list[Status]:
+def _opening_elsewhere(status: DaemonStatus) -> list[MemberStatus]:
     """Return the other devices that will offer their memory once they have opened the model."""
-    others = (one for one in present(status) if one["node"] != status["node"]["me"])
-    if not status["node"]["routes"]["missing_bytes"]:
+    others = (one for one in present(status) if one.node != status.node.me)
+    if not status.node.routes.missing_bytes:
         return []
-    return [one for one in others if one["opening"] and one["versions"]["model"] == _model(status)]
+    return [
+        one
+        for one in others
+        if one.opening and one.versions and one.versions.model == _model(status)
+    ]
 
 
-def _load_failure(status: Status, state: State, error: str) -> Verdict:
+def _load_failure(status: DaemonStatus, state: State, error: str) -> Verdict:
     summary = "Some weights cannot be loaded on this device."
     if DAMAGED in error:
         return Verdict(state, summary, *_repair(status, error))
     return Verdict(state, summary, f"{_sentence(error)} Check all files:", "coeld doctor --fix")
 
 
-def _repair(status: Status, error: str) -> tuple[str, str]:
+def _repair(status: DaemonStatus, error: str) -> tuple[str, str]:
     """Return the advice and the command for damaged weights."""
-    name, me = _model(status), status["node"]["me"]
+    name, me = _model(status), status.node.me
     cause = "Some of the model's files are missing or damaged"
     if path := re.search(r"blob (.+?[0-9a-f]{64})", error):
         cause += f", such as {path[1]}"
-    if any(one["name"] == name and one["devices"] == [me] for one in status["models"]):
+    if any(one.name == name and one.devices == [me] for one in status.models):
         advice = f"{cause}, and no running device has a copy. Repeat its installation:"
         return advice, _add_command(status, name)
     return f"{cause}, and are being fetched again. If this lasts, run:", "coeld doctor --fix"
 
 
-def _starting(status: Status, now: float) -> Verdict:
-    model, routes = _model(status), status["node"]["routes"]
-    if download := status["weights"]["download"]:
+def _starting(status: DaemonStatus, now: float) -> Verdict:
+    model, routes = _model(status), status.node.routes
+    if download := status.weights.download:
         summary = f"This device is fetching its part of {model}."
-        progress = download["done_bytes"] / max(1, download["total_bytes"])
-        return Verdict("starting", summary, progress=progress, remaining_s=download["remaining_s"])
-    install = next((one for one in status["installs"] if one["device"]), None)
-    if install and not status["node"]["model"]:
-        summary = f"{install['name']} is being installed on {install['device']}."
-        return Verdict("starting", summary, progress=install["progress"])
+        done = download.done_bytes / max(1, download.total_bytes)
+        return Verdict("starting", summary, progress=done, remaining_s=download.remaining_s)
+    install = next((one for one in status.installs if one.device), None)
+    if install and not status.node.model:
+        summary = f"{install.name} is being installed on {install.device}."
+        return Verdict("starting", summary, progress=install.progress)
     if opening := _opening_elsewhere(status):
         return Verdict("starting", f"{model} is being fetched or opened on {_names(opening)}.")
-    if not status["agent"]["store_listed"] and not status["node"]["model"]:
+    if not status.agent.store_listed and not status.node.model:
         return Verdict("starting", "This device is reading its model store.")
-    if status["engine"]["restarts"] and status["engine"]["trouble"]:
-        return Verdict("starting", _sentence(status["engine"]["trouble"]))
-    progress = routes["covered"] / routes["total"] if routes["epoch"] else None
-    if (missing := away(status)) and status["agent"]["uptime_s"] >= SEARCH_S:
+    if status.engine.restarts and status.engine.trouble:
+        return Verdict("starting", _sentence(status.engine.trouble))
+    progress = routes.covered / routes.total if routes.epoch else None
+    if (missing := away(status)) and status.agent.uptime_s >= SEARCH_S:
         summary = f"{_absence(missing, now)}, and the rest of the swarm is taking over."
         return Verdict("starting", summary, progress=progress)
     return Verdict("starting", f"{model} is being loaded.", progress=progress)
 
 
-def _model(status: Status) -> str:
-    opened = status["node"]["model"]
-    return str(opened["name"] if opened else status["agent"]["default_model"] or "The model")
+def _model(status: DaemonStatus) -> str:
+    opened = status.node.model
+    return opened.name if opened else status.agent.default_model or "The model"
 
 
-def _name(device: Status) -> str:
-    return str(device["name"] or device["node"])
+def _name(device: Named) -> str:
+    return device.name or device.node
 
 
-def _names(devices: Sequence[Status]) -> str:
+def _names(devices: Sequence[Named]) -> str:
     names = sorted(map(_name, devices))
     if len(names) > NAMED_MAX:
         names[NAMED_MAX - 1 :] = [f"{len(names) - NAMED_MAX + 1} more"]

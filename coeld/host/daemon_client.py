@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 from coeld.errors import (
     BadRequest,
@@ -19,6 +20,7 @@ from coeld.errors import (
     Unavailable,
 )
 from coeld.host.places import SERVICE_SOCKET
+from coeld.wire.status import DaemonStatus
 
 CONNECT_S: Final = 5.0
 ANSWER_S: Final = 600.0
@@ -72,11 +74,17 @@ def post_json(path: Path, url: str, body: Any = None) -> dict[str, Any]:
         return dict(json.load(response))
 
 
-def daemon_status(path: Path) -> dict[str, Any] | None:
+def get_status(path: Path, answer_s: float = ANSWER_S, model: str = "") -> DaemonStatus:
+    """Returns /status, about `model` if that is open. Raises CoeldError."""
+    query = f"?model={quote(model)}" if model else ""
+    return DaemonStatus.from_json(get_json(path, f"/status{query}", answer_s))
+
+
+def daemon_status(path: Path) -> DaemonStatus | None:
     """Returns /status, or None if no daemon listens there. Raises CoeldError if one does but
     fails."""
     try:
-        return get_json(path, "/status", STATUS_S)
+        return get_status(path, STATUS_S)
     except Unavailable as exc:
         if isinstance(exc.__cause__, FileNotFoundError | ConnectionError):
             return None
@@ -86,11 +94,11 @@ def daemon_status(path: Path) -> dict[str, Any] | None:
 def room_elsewhere(path: Path, size: int) -> str:
     """Returns a sentence that names the other devices with `size` bytes of free disk, or ""."""
     try:
-        node = get_json(path, "/status", CONNECT_S)["node"]
+        node = get_status(path, CONNECT_S).node
     except CoeldError:
         return ""
-    others = (m for m in node["members"] if m["status"] == "alive" and m["node"] != node["me"])
-    names = " or ".join(m["name"] for m in others if m.get("disk_free_bytes", 0) > size)
+    others = (m for m in node.members if m.status == "alive" and m.node != node.me)
+    names = " or ".join(m.name for m in others if m.disk_free_bytes > size)
     if not names:
         return ""
     return f" Or install it on {names}, which has room; the others fetch their shares."

@@ -13,11 +13,13 @@ import os
 import shlex
 import shutil
 import sys
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import structs
+
 from coeld.host.small_files import ROOT, exists, matching, number, text
+from coeld.wire.status_host import Gpu
 
 PACKAGES: Final = "onnxruntime-ep-webgpu>=0.4,<1", "onnxruntime>=1.32"
 """These make up the extra `gpu`."""
@@ -35,18 +37,6 @@ VENDORS: Final = {"0x1002": "AMD", "0x10de": "NVIDIA", "0x8086": "Intel"}
 """Maps PCI vendor ids to names."""
 DEDICATED_BYTES_MIN: Final = 2 << 30
 """Less is what the firmware sets aside for an integrated GPU, which also uses system memory."""
-
-
-@dataclass(frozen=True, slots=True)
-class Gpu:
-    """Describes one GPU. None means unknown."""
-
-    name: str
-    load_percent: int | None = None
-    memory_total_bytes: int | None = None
-    memory_free_bytes: int | None = None
-    celsius: int | None = None
-    clock_mhz: int | None = None
 
 
 class GpuSensor:
@@ -103,7 +93,7 @@ def install_command() -> str:
 
 def _completed(jetson: Gpu, nvml: Gpu) -> Gpu:
     """Fill in what a Jetson's files lack, except for memory: it has none of its own."""
-    return replace(
+    return structs.replace(
         jetson, celsius=jetson.celsius or nvml.celsius, clock_mhz=jetson.clock_mhz or nvml.clock_mhz
     )
 

@@ -6,10 +6,11 @@ It is remembered in the state directory: a restart or an upgrade ends no pause.
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from coeld import state_files
 from coeld.errors import CoeldError
+from coeld.wire.status_host import PauseStatus
 
 MINUTES_MAX: Final = 365 * 24 * 60
 ENDLESS: Final = -1
@@ -38,9 +39,9 @@ class Pause:
         if self._until_s:
             self._keep(0)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> PauseStatus:
         left_s = round(self._until_s - time.time())
-        return {"paused": self.is_active, "left_s": left_s if left_s > 0 else None}
+        return PauseStatus(paused=self.is_active, left_s=left_s if left_s > 0 else None)
 
     def _keep(self, until_s: int) -> None:
         try:

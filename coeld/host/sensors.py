@@ -10,19 +10,27 @@ which changes are published.
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import psutil
 
 from coeld.host.battery import read_battery, spares
 from coeld.host.clock import Heat, HeatSensor, strained
 from coeld.host.disk import blocked_for_service
-from coeld.host.gpu import Gpu, GpuSensor
+from coeld.host.gpu import GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory
 from coeld.host.small_files import ROOT
 from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import GpuOffer, Resources
 from coeld.store.store import free_bytes
+from coeld.wire.status_host import (
+    BatteryStatus,
+    DiskStatus,
+    Gpu,
+    HeatStatus,
+    MemoryStatus,
+    SensorsStatus,
+)
 
 SMOOTHING: Final = 0.3
 """The newest sample has this weight in the exponential means of load and memory."""
@@ -76,7 +84,7 @@ class Sensors:
         self._room_bytes = float(read_memory(root).available_bytes)
         self._sparing = False
         self._eased_samples = 0
-        self._shown: dict[str, Any] = {}
+        self._shown: tuple[MemoryStatus, HeatStatus, BatteryStatus | None] | None = None
 
     def sample(
         self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None, gpu_bytes: int = 0
@@ -115,20 +123,21 @@ class Sensors:
             disk_free_bytes=free_bytes(self._store_dir),
             celsius=min(200, max(0, heat.celsius or 0)),
         )
-        self._shown = {
-            "memory": asdict(memory) | {"budget_bytes": fresh.memory_budget_bytes},
-            "heat": asdict(heat) | {"eased": eased},
-            "battery": asdict(battery) | {"spared": self._sparing} if battery else None,
-        }
+        self._shown = (
+            MemoryStatus(**asdict(memory), budget_bytes=fresh.memory_budget_bytes),
+            HeatStatus(**asdict(heat), eased=eased),
+            BatteryStatus(battery.percent, battery.discharging, self._sparing) if battery else None,
+        )
         return fresh
 
-    def status(self) -> dict[str, Any]:
-        """Returns the last sample, the disk and the graphics processors, as plain JSON."""
+    def status(self) -> SensorsStatus:
+        """Returns the last sample, the disk and the graphics processors."""
         if not self._shown:
             self.sample()
-        disk = {"free_bytes": free_bytes(self._store_dir), "read_mb_per_s": self.disk_mb_per_s}
-        disk["blocked"] = blocked_for_service(self._store_dir)
-        return self._shown | {"disk": disk, "gpus": [asdict(gpu) for gpu in self._gpus.read()]}
+        assert self._shown
+        store = self._store_dir
+        disk = DiskStatus(free_bytes(store), self.disk_mb_per_s, blocked_for_service(store))
+        return SensorsStatus(*self._shown, disk, list(self._gpus.read()))
 
     def _eases(self, heat: Heat) -> bool:
         again = strained(heat, before=self._eased_samples > 0)

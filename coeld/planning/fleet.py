@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
@@ -24,6 +24,8 @@ from coeld.sizing.shares import GROUP_MAX
 from coeld.swarm.deployment.cost import LAYER_PERCENT
 from coeld.swarm.deployment.fleet import CUT_US, FleetLink, both_ways
 from coeld.wire.records import CUT_US_MAX, MeasuredLink
+from coeld.wire.status import DaemonStatus
+from coeld.wire.status_node import MemberStatus
 
 DEVICES_MAX: Final = 64
 LINKS: Final = {
@@ -252,9 +254,11 @@ def _machine(some: Devices, profile: Profile) -> Machine:
     )
 
 
-def swarm_machines(status: Mapping[str, Any], needs: str = "engine") -> tuple[Machine, ...]:
-    """Return the devices of a running swarm that have `needs` in `/status`. Raises ConfigError."""
-    members = [m for m in status["node"]["members"] if m["status"] == "alive" and m[needs]]
+def swarm_machines(status: DaemonStatus, needs_engine: bool = True) -> tuple[Machine, ...]:
+    """Return the devices of a running swarm whose engine serves or, without `needs_engine`, has
+    measured its speed. Raises ConfigError."""
+    alive = (m for m in status.node.members if m.status == "alive")
+    members = [m for m in alive if (m.engine if needs_engine else m.kernel_mb_per_s)]
     if not 1 <= len(members) <= DEVICES_MAX:
         raise ConfigError(
             f"the running swarm has {len(members)} devices with an engine, expected 1 to "
@@ -263,25 +267,25 @@ def swarm_machines(status: Mapping[str, Any], needs: str = "engine") -> tuple[Ma
     return tuple(map(_running_machine, members))
 
 
-def _running_machine(member: Mapping[str, Any]) -> Machine:
-    disk_mb_per_s = member.get("disk_mb_per_s", 0)
+def _running_machine(member: MemberStatus) -> Machine:
+    disk_mb_per_s = member.disk_mb_per_s
     return Machine(
-        name=member["name"] or member["node"],
+        name=member.name or member.node,
         profile="this kind",
-        budget_bytes=member["memory_budget_bytes"],
-        kernel_mb_per_s=max(1, member["kernel_mb_per_s"]),
-        row_mb_per_s=member.get("row_mb_per_s") or 8 * max(1, member["kernel_mb_per_s"]),
-        cut_us=member.get("cut_us") or CUT_US,
+        budget_bytes=member.memory_budget_bytes,
+        kernel_mb_per_s=max(1, member.kernel_mb_per_s),
+        row_mb_per_s=member.row_mb_per_s or 8 * max(1, member.kernel_mb_per_s),
+        cut_us=member.cut_us or CUT_US,
         link="ethernet",
         asks=True,
         measured=True,
-        node=NodeId(member["node"]),
-        links=tuple(MeasuredLink(*link) for link in member.get("links", ())),
-        spare_bytes=member.get("spare_bytes", 0),
-        cache_bytes=member.get("cache_bytes", 0),
-        cores=CoreShare(*member.get("cores", UNSHARED)),
+        node=member.node,
+        links=member.links,
+        spare_bytes=member.spare_bytes,
+        cache_bytes=member.cache_bytes,
+        cores=member.cores,
         disk_mb_per_s=disk_mb_per_s,
-        offload_bytes=member.get("offload_bytes" if disk_mb_per_s else "disk_free_bytes", 0),
+        offload_bytes=member.offload_bytes if disk_mb_per_s else member.disk_free_bytes,
     )
 
 

@@ -7,7 +7,6 @@ give the same effects.
 """
 
 from random import Random
-from typing import Any
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
@@ -42,6 +41,7 @@ from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
 from coeld.wire.records import Release
+from coeld.wire.status_node import NodeStatus
 
 __all__ = ["Node", "NodeConfig"]
 
@@ -151,7 +151,7 @@ class Node:
             if (node, name, release.model) not in pending
         ]
 
-    def status(self, slot: int = 0) -> dict[str, Any]:
+    def status(self, slot: int = 0) -> NodeStatus:
         """Describe the devices, and the model, routes and owners of one slot, as plain JSON."""
         return describe(self.slots[slot])
 

@@ -9,10 +9,10 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
-from urllib.parse import quote
 
 from coeld.engine.bench import calibrate, measure, prompts
-from coeld.host.daemon_client import get_json, post_json
+from coeld.errors import NoModel
+from coeld.host.daemon_client import get_status, post_json
 from coeld.host.memory import default_budget_bytes, read_memory
 from coeld.planning.fleet import Machine, swarm_machines
 from coeld.planning.forecast import Workload, forecast
@@ -31,24 +31,26 @@ PARTS: Final = {"compute": "trunk_s", "waiting": "wait_s", "network": "wire_s"}
 
 def run(args: Namespace) -> None:
     swarm_speeds = _measure_swarm(args)
-    status = get_json(socket_of(args), f"/status?model={quote(args.model or '')}")
-    node = status["node"]
-    store = Store(args.store or Path(status["agent"]["store_dir"]))
-    manifest = store.version(node["model"]["name"], node["model"]["hash"])
-    machines = [replace(each, asks=each.node == node["me"]) for each in swarm_machines(status)]
-    usage = Workload(args.prompt_tokens, spans=status["agent"]["spans"])
+    status = get_status(socket_of(args), model=args.model or "")
+    node = status.node
+    if node.model is None:
+        raise NoModel("The model was closed during the benchmark: run it again.")
+    store = Store(args.store or Path(status.agent.store_dir))
+    manifest = store.version(node.model.name, node.model.hash)
+    machines = [replace(each, asks=each.node == node.me) for each in swarm_machines(status)]
+    usage = Workload(args.prompt_tokens, spans=status.agent.spans)
     # The prediction for this device alone assumes that the whole model fits.
     alone = [replace(m, budget_bytes=2 * manifest.weights_bytes) for m in machines if m.asks]
     report = {
         "prompt_tokens": args.prompt_tokens,
         "gen_tokens": args.gen_tokens,
         "repeats": args.repeats,
-        "coeld": status["versions"]["coeld"],
+        "coeld": status.versions.coeld,
         "processor": " ".join(calibrate.processor()["cpu"].split()),
         "model": manifest.name,
         "devices": [{key: getattr(each, key) for key in DEVICE} for each in machines],
-        "links": [{key: each[key] for key in LINK} for each in status["engine"]["links"]],
-        "ranks_by_stage": [len(stage["devices"]) for stage in node["routes"]["stages"]],
+        "links": [{key: getattr(each, key) for key in LINK} for each in status.engine.links],
+        "ranks_by_stage": [len(stage.devices) for stage in node.routes.stages],
         "alone": _alone(args, store, manifest) | _predicted(manifest, alone, usage),
         "swarm": swarm_speeds | _predicted(manifest, machines, usage),
     }

@@ -9,12 +9,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from coeld.agent.checks import Check
 from coeld.host.adapters import RX_USECS_UNITS, Adapter
 from coeld.host.child import without_secrets
 from coeld.host.clock import CPU
 from coeld.host.small_files import ROOT, text
 from coeld.host.topology import offline_cpus
+from coeld.wire.status import Check
 
 BANKLOW: Final = {"brcm,bcm2712": "1", "brcm,bcm2711": "3"}
 """Gives the best SDRAM_BANKLOW of the Pi 5 and Pi 4 families."""

@@ -282,7 +282,7 @@ def test_experts_on_disk_stay_on_the_cpu_beside_those_on_the_gpu(moe) -> None:
     with closing(model.offloader):
         model.hold_everything(budget_bytes=moe[0].weights_bytes * 3 // 4)
         assert_like_the_cpu(model)
-        assert model.offloader.status()["misses"]
+        assert model.offloader.status().misses
 
 
 @pytest.mark.slow

@@ -247,5 +247,5 @@ def test_a_dense_model_keeps_what_fits_instead_of_cycling_through_the_pool(tmp_p
     device = offloading(store, 0.75)
     device.ask(40)
     device.close()
-    assert device.model.offloader.status()["hit_rate"] > 0.35
+    assert device.model.offloader.status().hit_rate > 0.35
     assert Lot(0, 0) in device.model.experts.held.offloaded

@@ -25,6 +25,7 @@ from coeld.trust.credentials import Credentials
 from coeld.trust.join_token import Token, parse
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
+from coeld.wire.status_network import NetworkStatus
 from lab.daemons.driver import free_ports
 from tests.fakes.bus import eventually
 
@@ -68,7 +69,10 @@ class Device:
 
     @property
     def advice(self) -> str:
-        return self.members.status().get("advice", "")
+        return self.network().advice
+
+    def network(self) -> NetworkStatus:
+        return self.members.add_to(NetworkStatus())
 
     @property
     def api_keys(self) -> Keys:

@@ -1,13 +1,44 @@
 """What /status tells of a swarm, made up: as much of it as people are shown."""
 
+from functools import cache
 from typing import Any
 
+from msgspec import convert, inspect, to_builtins
+
 from coeld.agent.verdict import decide
+from coeld.wire.status import DaemonStatus
+
+_type_info = cache(inspect.type_info)
 
 MODEL = {
     "name": "tiny", "layers": 30, "experts": 8, "slices": 1,
     "trunk_bytes": 50, "lot_bytes": 1, "narrow_lot_bytes": 1,
 }  # fmt: skip
+
+
+def typed(partial: dict[str, Any], kind: type = DaemonStatus) -> Any:
+    """Convert JSON that has only the keys which matter to a test. The others are zero or empty."""
+    return convert(_completed(partial, _type_info(kind)), kind)
+
+
+def _completed(value: Any, kind: inspect.Type) -> Any:
+    match kind:
+        case inspect.StructType(fields=fields):
+            given = value or {}
+            needed = (each for each in fields if each.required or each.name in given)
+            return {each.name: _completed(given.get(each.name), each.type) for each in needed}
+        case inspect.NamedTupleType(fields=fields):
+            return value or [0] * len(fields)
+        case inspect.UnionType(types=(first, *_)):
+            return None if value is None else _completed(value, first)
+        case inspect.CollectionType(item_type=item):
+            return [_completed(each, item) for each in value or ()]
+        case inspect.DictType(value_type=item):
+            return {key: _completed(each, item) for key, each in (value or {}).items()}
+        case inspect.LiteralType(values=(first, *_)):
+            return value or first
+    zeros = {inspect.StrType: "", inspect.BoolType: False}
+    return zeros.get(type(kind), 0) if value is None else value
 
 
 def member(number: int, **fields: Any) -> dict[str, Any]:
@@ -20,7 +51,7 @@ def member(number: int, **fields: Any) -> dict[str, Any]:
     return usual | fields
 
 
-def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[str, Any]:
+def swarm(*members: dict[str, Any], tokens: int = 0) -> dict[str, Any]:
     """As /status describes it."""
     nodes = [one["node"] for one in members]
     routes = {"covered": 240, "total": 240, "epoch": 3, "missing_bytes": 0, "narrow": 0}
@@ -28,7 +59,6 @@ def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[
     routes["primary"] = dict.fromkeys(nodes[-2:], runs)
     versions = {"model": "tiny", "open": 1, "next": None, "requests": "serving"}
     status = {
-        "at_s": at_s,
         "node": {
             "me": nodes[-1], "members": [one | {"versions": versions} for one in members],
             "model": MODEL, "routes": routes, "lost_weights": "", "table_at_risk": "",
@@ -83,7 +113,7 @@ def swarm(*members: dict[str, Any], tokens: int = 0, at_s: float = 0.0) -> dict[
 
 def judged(status: dict[str, Any], now: float = 0.0) -> dict[str, Any]:
     """Add the verdict, as the daemon does."""
-    return status | {"verdict": decide(status, now)._asdict()}
+    return status | {"verdict": to_builtins(decide(typed(status), now))}
 
 
 def path_to(device: dict[str, Any], error: str | None = None, **fields: Any) -> dict[str, Any]:

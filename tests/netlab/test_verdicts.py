@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from coeld.agent.verdict import Verdict
 from coeld.store.store import Store
+from coeld.wire.status import Verdict
 from lab.daemons.disasters import KINDS, Disaster, Havoc
 from lab.daemons.household import HomeDevice, household, settle, unite
 from lab.daemons.lab_swarm import transcribe

@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from coeld.swarm.deployment.auction import Auction, BidderState
@@ -314,7 +315,7 @@ def test_devices_that_hold_a_small_model_answer_alone_over_slow_links() -> None:
     world = started(0, granite(), [spec(granite(), 1.2, speed=40_000)] * 3, WIFI)
     assert world.layout.holders | {*world.layout.replicas} == world.devices.keys()
     for device in world.up():
-        assert device.node.status()["routes"]["stages"] == [
+        assert to_builtins(device.node.status().routes.stages) == [
             {"first": 0, "stop": 24, "devices": [device.id]}
         ]
 
@@ -357,7 +358,7 @@ def test_bad_bids_are_ignored_and_counted() -> None:
     record = replace(honest, seq=honest.seq + 1, models=(model,))
     world.feed(device, MessageReceived(liar.id, Delta("coeld", liar.id, 1, (record,))))
     world.run(5)
-    assert device.node.status()["counters"]["ignored_bids"] == 3
+    assert device.node.status().counters["ignored_bids"] == 3
     assert world.layout == good
 
 

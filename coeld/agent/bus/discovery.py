@@ -24,6 +24,7 @@ from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address, split_address
 from coeld.wire.records import ADDRESSES_MAX
+from coeld.wire.status_network import OtherSwarm
 
 SERVICE: Final = "_coeld._tcp.local."
 RESOLVE_MS: Final = 2000
@@ -42,7 +43,7 @@ async def discover(
     swarm: str,
     addresses: Sequence[Address],
     found: Callable[[NodeId, str, int], None],
-    apart: dict[str, dict[str, str]] | None = None,
+    apart: dict[str, OtherSwarm] | None = None,
 ) -> None:
     """Announce this device and browse for others until cancelled.
 
@@ -74,7 +75,7 @@ class _PeerResolver:
         swarm: str,
         addresses: Sequence[Address],
         found: Callable[[NodeId, str, int], None],
-        apart: dict[str, dict[str, str]],
+        apart: dict[str, OtherSwarm],
     ) -> None:
         self._swarm = swarm
         self._own = {(_ip(host), port) for host, port in addresses}
@@ -110,7 +111,7 @@ class _PeerResolver:
             for host, port in addresses:
                 self._found(NodeId(node), host, port)
         elif len(self._apart) < APART_MAX:
-            self._apart[info.name] = {"host": addresses[0][0], "swarm": swarm}
+            self._apart[info.name] = OtherSwarm(addresses[0][0], swarm)
 
 
 def announcement(

@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -50,6 +50,7 @@ from coeld.swarm.perception.members import REKEY_S
 from coeld.trust import SEALED
 from coeld.wire.foreign import foreign_sender
 from coeld.wire.records import Message, decode, encode
+from coeld.wire.status_network import BusLinkStatus, BusStatus, OtherSwarm
 
 if TYPE_CHECKING:
     from coeld.agent.paths.finder import PathFinder
@@ -111,7 +112,7 @@ class ControlBus:
         """A value retained by an older version has been deleted from these brokers and topics."""
         self._clock = asyncio.get_running_loop().time
         self._rejections = Rejections()
-        self.apart: dict[str, dict[str, str]] = {}
+        self.apart: dict[str, OtherSwarm] = {}
         """It lists the host and swarm of devices of other swarms on the local network."""
 
     @property
@@ -241,30 +242,32 @@ class ControlBus:
         for link in self._links.values():
             link.renew()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> BusStatus:
         topologies = {"embedded": self._swarm.embedded, "external": self._brokers}
-        return {
-            "topology": " and ".join(name for name, used in topologies.items() if used),
-            "broker_port": self.port,
-            "broker_clients": self._broker.clients if self._broker else 0,
-            "broker_refused": self._broker.refused if self._broker else 0,
-            **self._rejections.status(),
-            "apart": list(self.apart.values()),
-            "repeated": self._repeats.dropped,
-            "links": [
-                {
-                    "host": link.address[0],
-                    "port": link.address[1],
-                    "node": link.node,
-                    "up": link.up,
-                    "messages": link.messages,
-                    "dropped": link.dropped,
-                    "external": link.external is not None,
-                    "trouble": link.error,
-                }
+        return BusStatus(
+            topology=" and ".join(name for name, used in topologies.items() if used),
+            broker_port=self.port,
+            broker_clients=self._broker.clients if self._broker else 0,
+            broker_refused=self._broker.refused if self._broker else 0,
+            malformed=dict(self._rejections.malformed),
+            older=list(self._rejections.older.values()),
+            newer=list(self._rejections.newer.values()),
+            apart=list(self.apart.values()),
+            repeated=self._repeats.dropped,
+            links=[
+                BusLinkStatus(
+                    host=link.address[0],
+                    port=link.address[1],
+                    node=None if link.node is None else NodeId(link.node),
+                    up=link.up,
+                    messages=link.messages,
+                    dropped=link.dropped,
+                    external=link.external is not None,
+                    trouble=link.error,
+                )
                 for link in self._links.values()
             ],
-        }
+        )
 
     # Inside
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zeroconf import (  # type: ignore[attr-defined]  # its __all__ lacks the first two
     AddressResolver,
@@ -34,6 +34,7 @@ from coeld.swarm.events import Event, NameClaimed
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.name_election import NameElection
 from coeld.wire.records import NO_CLAIM, NameClaim
+from coeld.wire.status_network import NetworkStatus, SharedNameStatus
 
 SERVICE: Final = "_http._tcp.local."
 TTL_S: Final = 10
@@ -66,21 +67,21 @@ class SharedName(RecordUpdateListener):
             self._saved_rival = rival if name == self._name else ""
         self._election = NameElection(self._name, self._saved_rival, time.monotonic())
 
-    def observe(self, state: str, network: dict[str, Any]) -> None:
+    def observe(self, state: str, network: NetworkStatus) -> None:
         """Take this device's health from its verdict and the `network` section of /status."""
         self._can_answer = state in ("ready", "degraded")
         is_alone = len(self._perception.present()) == 1
-        has_old_key = is_alone and any(map(has_other_key, network["paths"]))
-        self._is_locked_out = has_old_key or bool(network["excluded_by"])
+        has_old_key = is_alone and any(map(has_other_key, network.paths))
+        self._is_locked_out = has_old_key or bool(network.excluded_by)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> SharedNameStatus:
         holder = self._election.holder
-        return {
-            "name": self._name,
-            "port": self._api.tcp_port,
-            "holder": holder and holder.name,
-            "taken_by": None if holder else self._saved_rival or self._namesake(),
-        }
+        return SharedNameStatus(
+            name=self._name,
+            port=self._api.tcp_port,
+            holder=holder.name if holder else None,
+            taken_by=None if holder else self._saved_rival or self._namesake(),
+        )
 
     async def run(self) -> None:
         """Run until cancelled, and begin again whenever this device's address changes."""

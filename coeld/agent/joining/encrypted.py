@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from msgspec import structs
 
@@ -37,6 +37,7 @@ from coeld.trust.credentials import Credentials, device_of
 from coeld.trust.listener import SwarmListener
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import ADDRESSES_MAX, DeviceRecord
+from coeld.wire.status_network import NetworkStatus
 
 SILENT_HEARTBEATS: Final = 2.4
 """After this silence the path to a neighbour is tested, well before the neighbour is suspected."""
@@ -92,7 +93,7 @@ class EncryptedEndpoint(Endpoint):
             peer=self.peer,
             rekeying=lambda: self._bus.rekeying(),
             accept_links=self._paths.accept_links,
-            foreign_hosts=lambda: [each["host"] for each in self._bus.apart.values()],
+            foreign_hosts=lambda: [each.host for each in self._bus.apart.values()],
         )
         members.begin(session)
 
@@ -136,12 +137,12 @@ class EncryptedEndpoint(Endpoint):
         assert self.credentials is not None
         return self.credentials.http
 
-    def status(self) -> dict[str, Any]:
-        return super().status() | {
-            "addresses": [joined_address(*each) for each in self._addresses],
-            "paths": self._paths.status(),
-            "refused_connections": self._listener.refused_connections,
-        }
+    def status(self) -> NetworkStatus:
+        status = super().status()
+        status.addresses = [joined_address(*each) for each in self._addresses]
+        status.paths = self._paths.status()
+        status.refused_connections = self._listener.refused_connections
+        return status
 
     async def run(self, weights: BlobServer, bus: ControlBus, engine: EngineClient) -> None:
         self._bus, self._engine = bus, engine

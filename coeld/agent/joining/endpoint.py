@@ -7,7 +7,7 @@ loopback unless `network.allow_unencrypted` says that the network is trusted.
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -23,6 +23,7 @@ from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
 from coeld.swarm.events import EngineStarted
 from coeld.wire.records import DeviceRecord
+from coeld.wire.status_network import NetworkStatus
 
 if TYPE_CHECKING:  # cryptography takes memory
     from coeld.trust.credentials import Credentials
@@ -67,18 +68,15 @@ class Endpoint:
     def close(self) -> None:
         raise NotImplementedError
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NetworkStatus:
         """Return the `network` section of /status."""
-        return {
-            "swarm": self.config.swarm.name,
-            "host": self.config.network.host,
-            "encrypted": self.credentials is not None,
-            "advice": self.advice,
-            "addresses": [],
-            "paths": [],
-            "absent": absent_addresses(self.config),
-            "refused_connections": 0,
-        }
+        return NetworkStatus(
+            swarm=self.config.swarm.name,
+            host=self.config.network.host,
+            encrypted=self.credentials is not None,
+            advice=self.advice,
+            absent=absent_addresses(self.config),
+        )
 
 
 class PlainEndpoint(Endpoint):

@@ -39,6 +39,8 @@ from coeld.swarm.update.replication import without_member
 from coeld.trust import join_token, swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord
+from coeld.wire.status import DaemonStatus
+from coeld.wire.status_network import BusLinkStatus, KnownMember, NetworkStatus
 
 if TYPE_CHECKING:  # cryptography takes memory
     from coeld.agent.joining.admission import Admission
@@ -97,36 +99,29 @@ class Membership:
     def key(self) -> SwarmKey | None:
         return self._state.key
 
-    def status(self) -> dict[str, Any]:
-        """Return, for `network` in /status, the other members and why joining by token has failed.
-        That replaces the usual advice."""
+    def add_to(self, network: NetworkStatus) -> NetworkStatus:
+        """Add the other members, and why joining by token has failed, which replaces the usual
+        advice."""
         self._state.present()
-        members = [
-            {"node": member.id, "name": member.name, "last_seen": member.last_seen}
-            for member in self.roster.members
-        ]
-        join_error = self._state.join_error
-        advice = {"advice": join_error} if join_error else {}
-        excluded = excluded_by(self.replica.table)
-        return {"members": members, "token_trouble": join_error, "excluded_by": excluded} | advice
+        network.members = [KnownMember(m.id, m.name, m.last_seen) for m in self.roster.members]
+        network.token_trouble = self._state.join_error
+        network.advice = network.token_trouble or network.advice
+        network.excluded_by = excluded_by(self.replica.table)
+        return network
 
-    def hide_former_members(self, status: dict[str, Any]) -> None:
+    def hide_former_members(self, status: DaemonStatus) -> None:
         """Drop devices that were removed or have left from the lists of /status. Gossip and the
         bus go on remembering them for a while."""
-        roster, node, bus = self.roster, status["node"], status["bus"]
+        roster, node, bus = self.roster, status.node, status.bus
         former = {each.id for each in roster.former} - {each.id for each in roster.members}
         addresses = roster.former_addresses()
 
-        def is_former(link: dict[str, Any]) -> bool:
-            address = joined_address(link["host"].partition("%")[0], link["port"])
-            return link["node"] in former or address in addresses
+        def is_former(link: BusLinkStatus) -> bool:
+            address = joined_address(link.host.partition("%")[0], link.port)
+            return link.node in former or address in addresses
 
-        node["members"] = [
-            each
-            for each in node["members"]
-            if each["node"] not in former or each["status"] in ("alive", "suspect")
-        ]
-        bus["links"] = [link for link in bus["links"] if link["up"] or not is_former(link)]
+        node.members = [each for each in node.members if each.node not in former or each.is_present]
+        bus.links = [link for link in bus.links if link.up or not is_former(link)]
 
     def begin(self, session: Session) -> None:
         """Start a session, in which this device runs with its key."""

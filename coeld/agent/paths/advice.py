@@ -1,6 +1,8 @@
 """Says what to do about an unreachable device, from its entry in `network.paths`. No I/O."""
 
-from typing import Any, Final
+from typing import Final
+
+from coeld.wire.status_network import PathStatus
 
 OTHER_KEY: Final = "it has another swarm key"
 REFUSED: Final = "connection refused"
@@ -15,29 +17,29 @@ ONE_WAY: Final = (
 )
 
 
-def tried(path: dict[str, Any]) -> str:
+def tried(path: PathStatus) -> str:
     """List the addresses that were tried, each with its adapter and what happened. Link-local IPv6
     addresses, which every adapter has, are left out if there are others."""
-    failed = [each for each in path["tried"] if each["error"]]
-    shown = [each for each in failed if not each["address"].startswith("[fe80:")] or failed
+    failed = [each for each in path.tried if each.error]
+    shown = [each for each in failed if not each.address.startswith("[fe80:")] or failed
     return "; ".join(
-        f"{each['address']}{' by ' + each['adapter'] if each['adapter'] else ''}: {each['error']}"
+        f"{each.address}{' by ' + each.adapter if each.adapter else ''}: {each.error}"
         for each in shown
     )
 
 
-def has_other_key(path: dict[str, Any]) -> bool:
-    return path["address"] is None and any(each["error"] == OTHER_KEY for each in path["tried"])
+def has_other_key(path: PathStatus) -> bool:
+    return path.address is None and any(each.error == OTHER_KEY for each in path.tried)
 
 
-def remedy(path: dict[str, Any]) -> str:
-    errors = {each["error"] for each in path["tried"]}
-    name = path["name"] or path["node"]
+def remedy(path: PathStatus) -> str:
+    errors = {each.error for each in path.tried}
+    name = path.name or path.node
     if has_other_key(path):
         return f"It has another key. {REJOIN}"
-    ports = sorted({each["address"].rpartition(":")[2] for each in path["tried"]})
+    ports = sorted({each.address.rpartition(":")[2] for each in path.tried})
     firewall = f"firewall pass TCP port {' or '.join(ports)}"
-    if path["reaches_us"]:
+    if path.reaches_us:
         return (
             f"Let its {firewall}. If it is in a container or behind a router, publish that port "
             "and name the outside address in its network.announce."

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import psutil
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from coeld.settings.network import split_address
 from coeld.trust.credentials import Credentials
 from coeld.wire.records import DeviceRecord
 from coeld.wire.routes import ChosenPath
+from coeld.wire.status_network import PathStatus
 
 PEERS_MAX: Final = 256
 """Further devices are reached at the first address that they announce."""
@@ -157,7 +158,7 @@ class PathFinder:
         """Return the protocol for a connection on which another device greets this one."""
         return probes.greeting_protocol(self._reply)
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[PathStatus]:
         """Describe the paths to all devices but those that have left the swarm."""
         left = {p.node for p in self._non_members() if p.node in self._gossiped and not p.reachable}
         shown = (peer for node, peer in sorted(self._peers.items()) if node not in left)

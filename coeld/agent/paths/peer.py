@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from coeld.host.tcp import Address, connect, tcp_info
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.wire.records import ADDRESSES_MAX
+from coeld.wire.status_network import PathStatus, TriedAddress
 
 PATHS_MAX: Final = 48
 FIRST_SAMPLES: Final = 3
@@ -200,23 +201,22 @@ class PeerPaths:
             if task:
                 task.cancel()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> PathStatus:
         path = self.current if self.reachable else None
-        return {
-            "node": self.node,
-            "name": self.name,
-            "adapter": path.candidate.adapter if path else None,
-            "kind": path.kind.name.lower() if path else None,
-            "address": _shown(path.candidate) if path else None,
-            "rtt_us": round(path.rtt_s * 1e6) if path else None,
-            "changes": self.switches,
-            "lost_cable": path is not None and self._has_used_cable and not self._has_cable(),
-            "reaches_us": self._reaches_us(),
-            "tried": [
-                {"address": _shown(p.candidate), "adapter": p.candidate.adapter, "error": p.error}
-                for p in self._paths
+        return PathStatus(
+            node=self.node,
+            name=self.name,
+            adapter=path.candidate.adapter if path else None,
+            kind=path.kind.name.lower() if path else None,
+            address=_shown(path.candidate) if path else None,
+            rtt_us=round(path.rtt_s * 1e6) if path else None,
+            changes=self.switches,
+            lost_cable=path is not None and self._has_used_cable and not self._has_cable(),
+            reaches_us=self._reaches_us(),
+            tried=[
+                TriedAddress(_shown(p.candidate), p.candidate.adapter, p.error) for p in self._paths
             ],
-        }
+        )
 
     def _has_cable(self) -> bool:
         return any(path.works and path.kind is AdapterKind.CABLE for path in self._paths)

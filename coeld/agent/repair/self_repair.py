@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from coeld.agent.repair.replication import Replication
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
@@ -25,6 +25,7 @@ from coeld.store.integrity.scrub import Damage, FileCheck, remove_leftovers, scr
 from coeld.store.store import Store, size_text
 from coeld.swarm.events import Event, StorageChecked
 from coeld.wire.records import PATH_CHARS_MAX
+from coeld.wire.status_host import DamageStatus, StorageStatus
 
 POLL_S: Final = 2.0
 RETRY_S: Final = 60.0
@@ -55,9 +56,9 @@ class SelfRepair:
         self._damage_seen = asyncio.Event()
         self._last_load_error = ""
 
-    def status(self) -> dict[str, Any]:
-        damaged = [each._asdict() for each in self._unrepaired()]
-        return {"read_only": self._read_only, "damaged": damaged}
+    def status(self) -> StorageStatus:
+        damaged = [DamageStatus(*each) for each in self._unrepaired()]
+        return StorageStatus(read_only=self._read_only, damaged=damaged)
 
     def load_failed(self, error: str) -> None:
         """Starts a scrub if the engine has met damage that it had not met before."""

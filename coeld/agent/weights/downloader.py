@@ -16,6 +16,7 @@ from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 from coeld.wire.records import Release
+from coeld.wire.status import DownloadStatus
 
 BATCH_BYTES: Final = 512 << 20
 """Background downloads go in batches of this size. Choosing a batch scans the whole store, which
@@ -70,14 +71,14 @@ class Downloader:
         done, size = self._done_bytes(current), current.size_bytes
         return f"{current.what}: {done / 1e6:.0f} of {size / 1e6:.0f} MB from {current.sources}"
 
-    def status(self) -> dict[str, float | None] | None:
+    def status(self) -> DownloadStatus | None:
         """Return the figures of the current download, or None if nothing waits for one."""
         if (current := self._current) is None or current.is_background:
             return None
         done, size = self._done_bytes(current), current.size_bytes
         elapsed_s = time.monotonic() - current.began_at
         remaining_s = round(elapsed_s * (size - done) / done, 1) if done else None
-        return {"done_bytes": done, "total_bytes": size, "remaining_s": remaining_s}
+        return DownloadStatus(done_bytes=done, total_bytes=size, remaining_s=remaining_s)
 
     def _done_bytes(self, download: _Download) -> int:
         return min(download.size_bytes, self.rate.taken_bytes - download.taken_before_bytes)

@@ -20,7 +20,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Final
 
 from coeld.agent.tasks import aligned_delay_s, run_until, wait_at_most
 from coeld.agent.weights.adoption import adopt
@@ -38,6 +38,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.swarm.events import LoadFailed, SlotEvent, TableChecked
 from coeld.swarm.update.disk import Wanted
+from coeld.wire.status import NextVersionStatus, WeightsStatus
 
 POLL_S: Final = 1.0
 """An idle device checks this often whether there is something to fetch."""
@@ -126,21 +127,20 @@ class ModelSync:
     def is_upgrading(self) -> bool:
         return self._upgrader.target is not None
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> WeightsStatus:
         manifest = self._index.manifest
         target = self._upgrader.target
         blobs = {ref.sha256 for ref in manifest.blobs()} if manifest else set()
-        return {
-            "fetching": self.fetching,
-            "download": self._downloader.status(),
-            "error": self.open_error,
-            "next": {
-                "version": target.version if target else None,
-                "trouble": self._error_of(_SyncJob.UPGRADE),
-            },
-            "missing_blobs": len(blobs - self._store.blob_names()),
-            "fetched_bytes": self._downloader.rate.taken_bytes,
-        }
+        return WeightsStatus(
+            fetching=self.fetching,
+            download=self._downloader.status(),
+            error=self.open_error,
+            next=NextVersionStatus(
+                version=target.version if target else None, trouble=self._error_of(_SyncJob.UPGRADE)
+            ),
+            missing_blobs=len(blobs - self._store.blob_names()),
+            fetched_bytes=self._downloader.rate.taken_bytes,
+        )
 
     def load(
         self, model: ModelDemand, lots: tuple[Lot, ...], form: LotForm = LotForm.RESIDENT

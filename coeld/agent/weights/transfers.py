@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.http_client import HttpPeer
@@ -17,6 +16,7 @@ from coeld.swarm.node import Node
 from coeld.swarm.update.conflicts import is_accepted
 from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord, Release
+from coeld.wire.status import WeightsStatus
 
 
 class Transfers:
@@ -59,11 +59,11 @@ class Transfers:
         """Return the disk space that is available for optional copies. Raises OSError."""
         return self.syncs[0].budget.room_bytes()
 
-    def status(self, slot: int) -> dict[str, Any]:
-        return self.syncs[slot].status() | {
-            "deleted_bytes": sum(sync.budget.deleted_bytes for sync in self.syncs),
-            "sent_bytes": self.server.rate.taken_bytes,
-        }
+    def status(self, slot: int) -> WeightsStatus:
+        status = self.syncs[slot].status()
+        status.deleted_bytes = sum(sync.budget.deleted_bytes for sync in self.syncs)
+        status.sent_bytes = self.server.rate.taken_bytes
+        return status
 
     async def run(self) -> None:
         """Keep every slot's weights up to date, until cancelled."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,6 +39,7 @@ from coeld.sizing.shares import borders
 from coeld.store.footprint import BlobTotals, footprint, token_bytes
 from coeld.store.manifest import Manifest, narrow_first
 from coeld.store.store import Store
+from coeld.wire.ipc.stats import OffloadStats
 from coeld.wire.layout import Block
 
 SWEEPS: Final = 5
@@ -157,7 +158,7 @@ class Speed:
     """The devices would exchange data this often for each token, which is left out."""
     streams: int = 1
     """So many requests ran at once; the speeds are those of all together."""
-    offload: dict[str, Any] | None = None
+    offload: OffloadStats | None = None
     """Holds the figures that `/status` has, if the experts exceed the memory."""
     backend: str = "native"
     """Describes what has computed the experts."""

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
@@ -24,6 +24,7 @@ from coeld.errors import DiskFailed
 from coeld.ids import Lot
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
+from coeld.wire.ipc.stats import OffloadStats
 
 STEP_BYTES: Final = 32 << 20
 """The background thread reads this much at a time."""
@@ -137,18 +138,18 @@ class Offloader:
                 pager.close()
                 self._count(pager.traffic, decoded)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> OffloadStats:
         token, held = self.meter.per_token, self._experts.held
         looked_up = token.hits + token.misses if held.offloaded else 0
-        return {
-            "lots": len(held.offloaded),
-            "expert_bytes": held.expert_bytes,
-            "in_memory_bytes": self.bytes,
+        return OffloadStats(
+            lots=len(held.offloaded),
+            expert_bytes=held.expert_bytes,
+            in_memory_bytes=self.bytes,
             **asdict(self.meter.total),
-            "hit_rate": round(token.hits / looked_up, 4) if looked_up else None,
-            "token_read_bytes": round(token.read_bytes) if looked_up else None,
-            "token_wait_us": round(token.wait_s * 1e6) if looked_up else None,
-        }
+            hit_rate=round(token.hits / looked_up, 4) if looked_up else None,
+            token_read_bytes=round(token.read_bytes) if looked_up else None,
+            token_wait_us=round(token.wait_s * 1e6) if looked_up else None,
+        )
 
     @property
     def _pages_cold_lots(self) -> bool:

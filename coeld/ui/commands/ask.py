@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.errors import BadRequest, CoeldError
-from coeld.host.daemon_client import get_json
+from coeld.host.daemon_client import get_status
 from coeld.settings.text_files import decoded
 from coeld.ui.client import add_socket_options, socket_of, stream_with_retries
 from coeld.ui.daemon_lease import leased
@@ -231,9 +231,9 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
     if narrow.get("experts"):
         words.append(f"{narrow['experts']} of {narrow['of']} experts in {narrow['bits']} bits")
     try:
-        owners = get_json(socket, "/status")["node"]["owners"]
+        owners = get_status(socket).node.owners
         count = sum(1 for lots in owners.values() if lots)
         words.append(f"answered by {count} device{'s' if count != 1 else ''}")
-    except (CoeldError, KeyError):
+    except CoeldError:
         pass  # the answer is there; who gave it is decoration
     return ", ".join(words)

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, get_args
 
+from msgspec import to_builtins
+
 from coeld.settings.engine import Backend
 from coeld.sizing.shares import GROUP_MAX
 from coeld.ui import bench_gpu
@@ -107,7 +109,7 @@ def _run_alone(arguments: argparse.Namespace) -> None:
         arguments.backend,
     )
     if arguments.json:
-        print(json.dumps({"model": arguments.model, **asdict(speed)}))
+        print(json.dumps({"model": arguments.model, **asdict(speed)}, default=to_builtins))
     else:
         print(f"{arguments.model}, {speed.threads} threads, median of {arguments.repeats}")
         print(*_lines(speed), sep="\n")
@@ -131,7 +133,7 @@ def _lines(speed: "Speed") -> Iterator[str]:
     )
     weights_bytes = speed.weights_bytes
     if speed.offload:
-        weights_bytes -= speed.offload["expert_bytes"] - speed.offload["in_memory_bytes"]
+        weights_bytes -= speed.offload.expert_bytes - speed.offload.in_memory_bytes
         yield f"  disk    {offloading(speed.offload)}"
     yield f"  load    {speed.load_s:.2f} s"
     yield (

@@ -14,15 +14,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+from msgspec import to_builtins
 
 import coeld
-from coeld.agent.checks import WAIT, Check, checks, is_alone, machine
+from coeld.agent.checks import WAIT, checks, is_alone, machine
 from coeld.agent.verdict import FIRST_MODEL, READ_ONLY
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.child import without_secrets
-from coeld.host.daemon_client import get_json, post_json
+from coeld.host.daemon_client import get_status, post_json
 from coeld.host.gpu import install_command
 from coeld.host.places import SERVICE_SOCKET, places
 from coeld.host.sensors import Sensors
@@ -39,6 +41,8 @@ from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.host_tuning import suggestions
 from coeld.ui.models.conflicts import conflict_checks
 from coeld.ui.render.overview import request_text
+from coeld.wire.status import Check
+from coeld.wire.status_host import SensorsStatus
 
 STATUS_S: Final = 10.0
 """A daemon that takes longer to report its status counts as hung."""
@@ -77,7 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
             if check.advice:
                 print(f"   {check.advice}")
     if arguments.json:
-        print(json.dumps([check._asdict() for check in found], indent=1))
+        print(json.dumps(to_builtins(found), indent=1))
     return int(any(check.advice for check in found))
 
 
@@ -103,7 +107,7 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     try:
         if arguments.accept_links:
             yield _accept_links(socket)
-        status = get_json(socket, "/status", STATUS_S)
+        status = get_status(socket, STATUS_S)
     except CoeldError as exc:
         of_service = socket == SERVICE_SOCKET and not config.device.state_dir
         yield from _state(SERVICE_STATE if of_service else places(config).state_dir, arguments.fix)
@@ -112,20 +116,20 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         yield from _machine(config, store)
         yield Check("daemon", "does not answer", str(exc))
         return
-    yield from _state(Path(status["agent"]["state_dir"]), fix=False)  # the daemon repairs these
-    if status["engine"]["model"] or not status["weights"]["fetching"]:
-        yield from _model(Store(Path(status["agent"]["store_dir"])), arguments.fix)
-    yield from conflict_checks(Store(Path(status["agent"]["store_dir"])), status)
+    yield from _state(Path(status.agent.state_dir), fix=False)  # the daemon repairs these
+    if status.engine.model or not status.weights.fetching:
+        yield from _model(Store(Path(status.agent.store_dir)), arguments.fix)
+    yield from conflict_checks(Store(Path(status.agent.store_dir)), status)
     yield Check("daemon", f"answers on {socket}")
-    yield from _swap(Path(f"/proc/{status['engine']['pid']}"))
-    if fetching := status["weights"]["fetching"]:
+    yield from _swap(Path(f"/proc/{status.engine.pid}"))
+    if fetching := status.weights.fetching:
         yield Check("fetching", fetching)
     yield from checks(status)
-    yield from (Check("request", request_text(one)) for one in status.get("requests", ()))
-    if status["engine"].get("gpu", {}).get("state") == "off":
-        yield from _suggest_gpu(config, status["sensors"])
+    yield from (Check("request", request_text(one)) for one in status.requests)
+    if status.engine.gpu and status.engine.gpu.state == "off":
+        yield from _suggest_gpu(config, status.sensors)
     if is_alone(status):
-        yield from _firewall(status.get("network", {}).get("host", config.network.host))
+        yield from _firewall(status.network.host or config.network.host)
 
 
 def _accept_links(socket: Path) -> Check:
@@ -250,9 +254,9 @@ def _machine(config: Config, store: Store) -> Iterator[Check]:
     yield from _suggest_gpu(config, status)
 
 
-def _suggest_gpu(config: Config, sensors: dict[str, Any]) -> Iterator[Check]:
+def _suggest_gpu(config: Config, sensors: SensorsStatus) -> Iterator[Check]:
     """Nothing is wrong without it, so this is no advice that fails the check."""
-    if sensors["gpus"] and config.engine.gpu == "off":
+    if sensors.gpus and config.engine.gpu == "off":
         yield Check(
             "suggestion",
             "the GPU may read prompts faster, though answers then differ slightly: "

@@ -36,6 +36,7 @@ from coeld.ui.models.precision import (
     has_precision_arguments,
 )
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
+from coeld.wire.status import ModelStatus
 
 SOURCES: Final = (
     "a name from `coeld model list`, [hf:]ORG/NAME[@REVISION][:QUANT], a Hugging Face URL, a GGUF "
@@ -136,7 +137,8 @@ def _swarm_repairs(
 ) -> bool:
     """Returns whether other devices have this chat model. A device often holds only a part of
     one."""
-    devices = _daemons_rows(args, store).get(manifest.name, {}).get("devices", ())
+    row = _daemons_rows(args, store).get(manifest.name)
+    devices = row.devices if row else []
     if isinstance(manifest, EncoderManifest) or len(devices) < 2:
         return False
     print(
@@ -209,7 +211,7 @@ def _copy(args: argparse.Namespace) -> None:
     aliases, changes = read_aliases(store), _changed_defaults(args)
     defaults = defaults_of(aliases, alias_name(args.name), name).updated(changes)
     check_defaults(
-        defaults, name, name in store.names() or rows.get(name, {}).get("kind") == "chat"
+        defaults, name, name in store.names() or (name in rows and rows[name].kind == "chat")
     )
     if not (changes and alias == name):
         check_free(alias, names)
@@ -249,7 +251,8 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str
         print(f"waiting for the answers of {args.name} to end", file=sys.stderr, flush=True)
         while _is_answering(args, store):
             time.sleep(POLL_S)
-    holders = _daemons_rows(args, store).get(args.name, {}).get("devices", ())
+    row = _daemons_rows(args, store).get(args.name)
+    holders = row.devices if row else []
     if isinstance(kept, Encoders):
         kept.decline(args.name)
     kept.remove(args.name)
@@ -263,13 +266,14 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str
 def _is_answering(args: argparse.Namespace, store: Store) -> bool:
     """Returns whether this store's daemon runs requests for the model, which may read it from
     disk."""
-    return bool(_daemons_rows(args, store).get(args.name, {}).get("running"))
+    row = _daemons_rows(args, store).get(args.name)
+    return bool(row and row.running)
 
 
-def _daemons_rows(args: argparse.Namespace, store: Store) -> dict[str, dict[str, Any]]:
+def _daemons_rows(args: argparse.Namespace, store: Store) -> dict[str, ModelStatus]:
     """Return what this store's daemon says about each model; nothing if none runs."""
     with suppress(CoeldError):
         status = daemon_status(socket_of(args))
-        if status and Path(status["agent"]["store_dir"]).resolve() == store.root.resolve():
-            return {row["name"]: row for row in status.get("models", ())}
+        if status and Path(status.agent.store_dir).resolve() == store.root.resolve():
+            return {row.name: row for row in status.models}
     return {}

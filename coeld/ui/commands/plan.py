@@ -8,10 +8,9 @@ import argparse
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from coeld.errors import ConfigError
-from coeld.host.daemon_client import get_json
+from coeld.host.daemon_client import get_status
 from coeld.importing.sources.catalogue import lookup
 from coeld.importing.sources.hub_reference import is_hub_reference
 from coeld.planning import quants
@@ -24,6 +23,7 @@ from coeld.ui.arguments import integer_in_range, store_of
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.models.names import stored_name
 from coeld.ui.render.plan_tables import as_json, show, show_known
+from coeld.wire.status import DaemonStatus
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -100,7 +100,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise ConfigError(
             "--quant sets the type of all weights: leave --bits and --trunk-bits out."
         )
-    status = get_json(socket_of(arguments), "/status") if arguments.swarm else None
+    status = get_status(socket_of(arguments)) if arguments.swarm else None
     if status is None and not arguments.devices:
         raise ConfigError("Say which devices: --devices FLEET, or --swarm for those that run now.")
     machines = swarm_machines(status) if status else read_fleet(arguments.devices)
@@ -116,12 +116,12 @@ def run(arguments: argparse.Namespace) -> int:
     elif isinstance(found, ShapeFile):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
         found = found.demand(bits, trunk_bits, arguments.slices)
-    if status and any(member.get("stays_wide") for member in status["node"]["members"]):
+    if status and any(member.stays_wide for member in status.node.members):
         found = replace(found, narrow_lot_bytes=0)
-    spans = status is None or status["agent"].get("spans", True)
+    spans = status is None or status.agent.spans
     usage = Workload(arguments.prompt_tokens, context, arguments.split, spans)
-    if status and (status["node"]["model"] or {}).get("hash") == found.model:
-        usage = replace(usage, miss_exponent=status["node"]["routes"].get("miss_exponent", 0))
+    if status and status.node.model and status.node.model.hash == found.model:
+        usage = replace(usage, miss_exponent=status.node.routes.miss_exponent)
     plan = forecast(found, machines, usage)
     largest = max(machines, key=lambda machine: machine.budget_bytes)
     needed = devices_needed(found, largest, context)
@@ -152,8 +152,8 @@ def _find(model: str, arguments: argparse.Namespace) -> ModelDemand | ShapeFile:
     return catalogue_demand(entry)
 
 
-def _running(status: dict[str, Any] | None) -> str:
-    model = status["node"]["model"] if status else None
+def _running(status: DaemonStatus | None) -> str:
+    model = status.node.model if status else None
     if not model:
         raise ConfigError("Say which model: --model NAME. `coeld plan --list` shows known shapes.")
-    return str(model["name"])
+    return model.name

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -33,8 +33,7 @@ from coeld.ui.commands.model import SOURCES
 from coeld.ui.daemon_lease import leased
 from coeld.ui.models.install import install_with_progress
 from coeld.ui.temporary_daemon import starting_lock, temporary_daemon
-
-Status = dict[str, Any]
+from coeld.wire.status import DaemonStatus
 
 STALL_S: Final = 60.0
 """After this long without progress in loading, the request is sent anyway, and its error says
@@ -56,9 +55,7 @@ def run(args: argparse.Namespace) -> None:
     if args.text and not question.strip():
         raise BadRequest("The question is empty: write one, or leave it out to chat.")
     status = daemon_status(socket_of(args))
-    store = (
-        Store(Path(status["agent"]["store_dir"])) if status and not args.store else store_of(args)
-    )
+    store = Store(Path(status.agent.store_dir)) if status and not args.store else store_of(args)
     args.model = _installed(args, store, status)
     with _daemon(args, store) as args.socket:
         if question.strip():
@@ -67,7 +64,7 @@ def run(args: argparse.Namespace) -> None:
             chat(args)
 
 
-def _installed(args: argparse.Namespace, store: Store, status: Status | None) -> str:
+def _installed(args: argparse.Namespace, store: Store, status: DaemonStatus | None) -> str:
     """Installs the model if it is missing, and returns its name."""
     served = _served(status)
     name = alias_name(args.source)
@@ -127,9 +124,9 @@ def _update_command(text: str, name: str) -> str:
     return f"coeld model add {shlex.quote(text)} --name {name} --update"
 
 
-def _warn_if_too_large(source: ModelSource, status: Status | None) -> None:
-    members = status["node"]["members"] if status else []
-    budgets = [member["memory_budget_bytes"] for member in members if member["status"] == "alive"]
+def _warn_if_too_large(source: ModelSource, status: DaemonStatus | None) -> None:
+    members = status.node.members if status else []
+    budgets = [member.memory_budget_bytes for member in members if member.status == "alive"]
     memory = sum(budgets) or default_budget_bytes(read_memory().available_bytes)
     if source.entry and source.entry.installed_bytes > memory:
         _notify(
@@ -153,7 +150,7 @@ def _daemon(args: argparse.Namespace, store: Store) -> Iterator[Path]:
         yield socket
 
 
-def _leased_status(socket: Path, stack: ExitStack) -> Status | None:
+def _leased_status(socket: Path, stack: ExitStack) -> DaemonStatus | None:
     """Return the status of a running daemon, which then keeps running until `stack` closes."""
     with ExitStack() as lease:
         lease.enter_context(leased(socket))
@@ -164,7 +161,7 @@ def _leased_status(socket: Path, stack: ExitStack) -> Status | None:
 
 @contextmanager
 def _started(
-    args: argparse.Namespace, config: Config, store: Store, status: Status | None
+    args: argparse.Namespace, config: Config, store: Store, status: DaemonStatus | None
 ) -> Iterator[Path]:
     """Yields the socket of a new daemon that has loaded `args.model`."""
     beside = " on this device alone, since the running daemon does not serve it" if status else ""
@@ -180,11 +177,11 @@ def _started(
         yield socket
 
 
-def _served(status: Status | None) -> set[str]:
+def _served(status: DaemonStatus | None) -> set[str]:
     """Returns the names and aliases of the chat models of the daemon's swarm."""
-    models = status.get("models", ()) if status else ()
-    chats = [model for model in models if model["kind"] == "chat"]
-    return {name for model in chats for name in (model["name"], *model.get("aliases", ()))}
+    models = status.models if status else ()
+    chats = [model for model in models if model.kind == "chat"]
+    return {name for model in chats for name in (model.name, *model.aliases)}
 
 
 def _aliases(store: Store) -> dict[str, str]:
@@ -192,9 +189,9 @@ def _aliases(store: Store) -> dict[str, str]:
     return targets(read_aliases(store), store.names())
 
 
-def _serves(status: Status, name: str) -> bool:
+def _serves(status: DaemonStatus, name: str) -> bool:
     """The daemon may not have listed yet what was installed a moment ago."""
-    store = Store(Path(status["agent"]["store_dir"]))
+    store = Store(Path(status.agent.store_dir))
     return name in _served(status) or name in store.names() or name in _aliases(store)
 
 
@@ -204,11 +201,11 @@ def _wait_until_loaded(socket: Path, check_alive: Callable[[], None]) -> None:
     while time.monotonic() < deadline:
         check_alive()
         if status := daemon_status(socket):
-            routes, engine = status["node"]["routes"], status["engine"]
-            stuck = routes["missing_bytes"] or engine["load_trouble"]
-            if stuck or 0 < routes["total"] == routes["covered"]:
+            routes, engine = status.node.routes, status.engine
+            stuck = routes.missing_bytes or engine.load_trouble
+            if stuck or 0 < routes.total == routes.covered:
                 return
-            state = routes["covered"], engine["stats"].get("lots"), status["weights"]["fetching"]
+            state = routes.covered, engine.stats and engine.stats.lots, status.weights.fetching
             if state != seen:
                 seen, deadline = state, time.monotonic() + STALL_S
         time.sleep(POLL_S)

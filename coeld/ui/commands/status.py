@@ -5,16 +5,18 @@ import json
 import time
 from collections.abc import Iterable
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from coeld.agent.api.monitoring.members import held_bytes
 from coeld.agent.checks import machine, network, pause, shared_name, versions
-from coeld.host.daemon_client import get_json
+from coeld.host.daemon_client import get_json, get_status
+from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.render.overview import overview, short_name, verdict_lines
 from coeld.ui.render.swarm_summary import headline
-from coeld.wire.ipc.backend import BackendStatus
+from coeld.wire.status import DaemonStatus
+from coeld.wire.status_node import MemberStatus, OpenModelStatus
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -37,16 +39,16 @@ def run(arguments: argparse.Namespace) -> None:
 
         watch(socket_of(arguments))
         return
-    status = get_json(socket_of(arguments), "/status")
-    if arguments.json:
-        print(json.dumps(status, indent=1))
+    socket = socket_of(arguments)
+    if arguments.json:  # as the daemon sends it, whatever its release
+        print(json.dumps(get_json(socket, "/status"), indent=1))
     elif arguments.verbose:
-        _print_details(status)
+        _print_details(get_status(socket))
     else:
-        print(overview(status, time.time()))
+        print(overview(get_status(socket), time.time()))
 
 
-def _print_details(status: dict[str, Any]) -> None:
+def _print_details(status: DaemonStatus) -> None:
     from rich.console import Console
 
     print("\n".join(verdict_lines(status)))
@@ -55,73 +57,72 @@ def _print_details(status: dict[str, Any]) -> None:
     for part in (*about_swarm, older, newer, remarks):
         if shown := part(status):
             console.print(shown)
-    console.print(f"coeld {status['versions']['coeld']}")
+    console.print(f"coeld {status.versions.coeld}")
     console.print(f"this device: {this_device(status)}")
 
 
-def remarks(status: dict[str, Any]) -> str:
+def remarks(status: DaemonStatus) -> str:
     """Describes what keeps this device from working with others, and what helps."""
     found = *pause(status), *network(status), *shared_name(status), *versions(status)
     return "\n".join(f"{check.name} {check.found}. {check.advice}".rstrip() for check in found)
 
 
-def older(status: dict[str, Any]) -> str:
+def older(status: DaemonStatus) -> str:
     """Lists the devices that run an older, incompatible version of coeld."""
     return "\n".join(
-        f"{one['name'] or one['node']} at {one['host']} speaks an older version of coeld: update it"
-        for one in status["bus"]["older"]
+        f"{one.name or one.node} at {one.host} speaks an older version of coeld: update it"
+        for one in status.bus.older
     )
 
 
-def newer(status: dict[str, Any]) -> str:
+def newer(status: DaemonStatus) -> str:
     """Name the devices that this one is too old to work with."""
     return "\n".join(
-        f"{one['name'] or one['node']} at {one['host']} speaks a newer version of coeld:"
-        " update this device"
-        for one in status["bus"].get("newer", ())
+        f"{one.name or one.node} at {one.host} speaks a newer version of coeld: update this device"
+        for one in status.bus.newer
     )
 
 
-def this_device(status: dict[str, Any]) -> str:
+def this_device(status: DaemonStatus) -> str:
     """Returns a line with this machine's sensor readings and kernel speeds."""
-    found = machine(status["sensors"], status["engine"].get("gpu"))
+    found = machine(status.sensors, status.engine.gpu)
     parts = [f"{check.name} {check.found}" for check in found]
-    if backend := status["engine"].get("backend"):  # an older daemon has none
-        parts.append(f"back end {BackendStatus(**backend).describe()}")
-    kernels = status["engine"]["kernels"]
+    if backend := status.engine.backend:  # an older daemon has none
+        parts.append(f"back end {backend.describe()}")
+    kernels = status.engine.kernels
     parts += [
-        f"{kind} kernels {kernels[kind]['1']['gb_per_s']:.1f} GB/s"
-        for kind in ("dense", "experts")
-        if kind in kernels
+        f"{kind} kernels {speeds['1'].gb_per_s:.1f} GB/s"
+        for kind, speeds in (("dense", kernels.dense), ("experts", kernels.experts))
+        if speeds
     ]
     return ", ".join(parts)
 
 
-def token(status: dict[str, Any]) -> str:
+def token(status: DaemonStatus) -> str:
     """Compares the measured time of a token with the cost model's prediction."""
-    found = status["engine"].get("token")
-    if not found or not found["predicted_us"]:
+    found = status.engine.token
+    if not found or not found.predicted_us:
         return ""
-    text = f"time per token: {found['predicted_us'] / 1000:.1f} ms predicted"
-    if found["measured_us"]:
-        text += f", {found['measured_us'] / 1000:.1f} ms measured"
+    text = f"time per token: {found.predicted_us / 1000:.1f} ms predicted"
+    if found.measured_us:
+        text += f", {found.measured_us / 1000:.1f} ms measured"
     return text
 
 
-def devices(status: dict[str, Any]) -> "Table":
+def devices(status: DaemonStatus) -> "Table":
     """Returns a row per device, with the layers that it computes and those it holds as standby."""
-    node, model = status["node"], status["node"]["model"]
+    node, model = status.node, status.node.model
     columns = "device", "state", "memory", "speed", "load", "layers", "standby"
     table = table_of("devices", *columns)
-    for member in node["members"]:
-        held = _lots(node["owners"].get(member["node"], ()))
-        primary = _lots(node["routes"].get("primary", {}).get(member["node"], ()))
+    for member in node.members:
+        held = _lots(node.owners.get(member.node, ()))
+        primary = _lots(node.routes.primary.get(member.node, ()))
         table.add_row(
-            short_name(member, node["members"]) + (" *" if member["node"] == node["me"] else ""),
+            short_name(member, node.members) + (" *" if member.node == node.me else ""),
             _state(member),
             _memory(member, model),
-            f"{member['kernel_mb_per_s'] / 1e3:.1f} GB/s",
-            f"{member['cpu_load_percent']} %",
+            f"{member.kernel_mb_per_s / 1e3:.1f} GB/s",
+            f"{member.cpu_load_percent} %",
             *(_layers(lots, model) for lots in (held & primary, held - primary)),
         )
     for column in table.columns[:-2]:
@@ -134,71 +135,71 @@ def _lots(runs: Iterable[list[int]]) -> set[tuple[int, int]]:
     return {(layer, first + offset) for layer, first, count in runs for offset in range(count)}
 
 
-def _layers(lots: set[tuple[int, int]], model: dict[str, Any] | None) -> str:
+def _layers(lots: set[tuple[int, int]], model: OpenModelStatus | None) -> str:
     """Gives partial layers as a percentage, because a lot may be only a slice of an expert."""
     runs = [[layer, lot, 1] for layer, lot in lots]
-    return layers_owned(runs, model["experts"], parts_shown=0) if model else ""
+    return layers_owned(runs, model.experts, parts_shown=0) if model else ""
 
 
-def models(status: dict[str, Any]) -> "Table | None":
+def models(status: DaemonStatus) -> "Table | None":
     """Lists the models of all devices, if there are several."""
-    if len(status.get("models", ())) < 2:
+    if len(status.models) < 2:
         return None
     table = table_of("models", "model", "kind", "state", "running", "waiting")
-    for model in status["models"]:
-        name = model["name"] + (" (default)" if model["default"] else "")
-        counts = str(model["running"]), str(model["waiting"])
-        table.add_row(name, model["kind"], model["state"], *counts)
+    for model in status.models:
+        name = model.name + (" (default)" if model.default else "")
+        counts = str(model.running), str(model.waiting)
+        table.add_row(name, model.kind, model.state, *counts)
     return table
 
 
-def protection(status: dict[str, Any]) -> str:
+def protection(status: DaemonStatus) -> str:
     """Describes how much of the last conversation the loss of a device would compute again."""
-    if not (found := (status["engine"].get("stats") or {}).get("protection")):
+    if not (status.engine.stats and (found := status.engine.stats.protection)):
         return ""
-    tokens, protected, took_s = found["tokens"], found["protected_tokens"], found["recompute_s"]
+    tokens, protected, took_s = found.tokens, found.protected_tokens, found.recompute_s
     return (
         f"last conversation: {protected:,} of {tokens:,} tokens are protected; if a device fails, "
         f"{tokens - protected:,} are computed again{f' in about {took_s:.1f} s' if took_s else ''}"
     )
 
 
-def takeover(status: dict[str, Any]) -> str:
+def takeover(status: DaemonStatus) -> str:
     """Describes how long each device would read from its disk to take over a lost share."""
-    members = status["node"]["members"]
+    members = status.node.members
     reading = [
-        f"{short_name(member, members)} {member['takeover_s']:.1f} s"
+        f"{short_name(member, members)} {member.takeover_s:.1f} s"
         for member in members
-        if member.get("takeover_s")
+        if member.takeover_s
     ]
     return f"if a device fails, loading its standby takes: {', '.join(reading)}" if reading else ""
 
 
-def request_rates(status: dict[str, Any]) -> str:
+def request_rates(status: DaemonStatus) -> str:
     """Returns a line with the rounded request rates of each device that gets requests."""
     lines = []
-    for member in status["node"]["members"]:
-        rates = member["asked_per_min"]
-        if rates and any(rates.values()):
+    for member in status.node.members:
+        rates = member.asked_per_min
+        if rates and (rates.requests or rates.prompt_tokens or rates.tokens):
             lines.append(
-                f"{member['name'] or member['node']}, long-term average per hour:"
-                f" {60 * rates['requests']:,.0f} requests, {60 * rates['prompt_tokens']:,.0f}"
-                f" prompt tokens, {60 * rates['tokens']:,.0f} generated"
+                f"{member.name or member.node}, long-term average per hour:"
+                f" {60 * rates.requests:,.0f} requests, {60 * rates.prompt_tokens:,.0f}"
+                f" prompt tokens, {60 * rates.tokens:,.0f} generated"
             )
     return "\n".join(lines)
 
 
-def _state(member: dict[str, Any]) -> str:
-    if member["status"] != "alive":
-        return "silent" if member["status"] == "suspect" else "away"
-    if not member["engine"]:
+def _state(member: MemberStatus) -> str:
+    if member.status != "alive":
+        return "silent" if member.status == "suspect" else "away"
+    if not member.engine:
         return "starting"
-    return "paused" if member["sparing"] else "up"
+    return "paused" if member.sparing else "up"
 
 
-def _memory(member: dict[str, Any], model: dict[str, Any] | None) -> str:
+def _memory(member: MemberStatus, model: OpenModelStatus | None) -> str:
     """Formats the weights that a device holds, and its budget."""
-    budget = f"{member['memory_budget_bytes'] / 1e6:,.0f} MB"
+    budget = f"{member.memory_budget_bytes / 1e6:,.0f} MB"
     held = held_bytes(member, model)
     return f"{held / 1e6:,.0f} of {budget}" if held else budget
 
@@ -242,34 +243,33 @@ def _ranges(numbers: list[int]) -> list[str]:
     return [f"{one[0]}-{one[-1]}" if len(one) > 1 else f"{one[0]}" for one in ranges]
 
 
-def links(status: dict[str, Any]) -> "Table | None":
+def links(status: DaemonStatus) -> "Table | None":
     """Lists the control link and the data path to each device, if there are any."""
-    bus, engine = status["bus"], status["engine"]
-    peers = engine["stats"].get("peers", {})
-    measured = {link["node"]: link for link in engine.get("links", ())}
-    names = {member["node"]: member["name"] for member in status["node"]["members"]}
-    paths = {path["node"]: path for path in status.get("network", {}).get("paths", ())}
+    bus, engine = status.bus, status.engine
+    measured = {link.node: link for link in engine.links}
+    names = {member.node: member.name for member in status.node.members}
+    adapters = {path.node: path.adapter for path in status.network.paths}
     table = table_of(
         "links", "to", "adapter", "state", "messages", "calls", "a call", "RTT p50 p99", "MB/s"
     )
     rows = [
-        (link["node"], joined_address(link["host"].partition("%")[0], link["port"]),
-         "up" if link["up"] else "down", f"{link['messages']:,}") for link in bus["links"]
+        (link.node or NodeId(""), joined_address(link.host.partition("%")[0], link.port),
+         "up" if link.up else "down", f"{link.messages:,}") for link in bus.links
     ]  # fmt: skip
     listed = {row[0] for row in rows}
-    rows += [(node, "", "", "") for node in sorted({*measured, *paths}) if node not in listed]
+    rows += [(node, "", "", "") for node in sorted({*measured, *adapters}) if node not in listed]
     table.columns[0].no_wrap = True  # an address is of no use in two pieces
     for node, where, state, messages in rows:
-        peer, link = peers.get(node, {}), measured.get(node)
-        call_us = peer.get("rtt_us_p50")
+        peer, link = engine.peers.get(node), measured.get(node)
+        call_us = peer.rtt_us_p50 if peer else None
         table.add_row(
             names.get(node) or node or where,
-            paths.get(node, {}).get("adapter") or "",
+            adapters.get(node) or "",
             state,
             messages,
-            f"{peer.get('calls', 0):,}",
+            f"{peer.calls if peer else 0:,}",
             f"{call_us / 1000:.2f} ms" if call_us else "",
-            f"{link['rtt_us'] / 1000:.2f} {link['rtt_p99_us'] / 1000:.2f} ms" if link else "-",
-            f"{link['mb_per_s']:,}" if link and link["mb_per_s"] else "-",
+            f"{link.rtt_us / 1000:.2f} {link.rtt_p99_us / 1000:.2f} ms" if link else "-",
+            f"{link.mb_per_s:,}" if link and link.mb_per_s else "-",
         )
     return table if rows else None

@@ -4,9 +4,8 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from coeld.agent.checks import Check
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import daemon_status
 from coeld.host.places import places
@@ -15,17 +14,16 @@ from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from coeld.swarm.update.conflicts import former_name
 from coeld.ui.client import POLL_S
-
-Status = dict[str, Any]
+from coeld.wire.status import Check, DaemonStatus
 
 MEET_S: Final = 15.0
 """`coeld join` waits this long for the model lists of the other devices."""
 
 
-def kept_models(store: Store, status: Status | None) -> dict[str, str]:
+def kept_models(store: Store, status: DaemonStatus | None) -> dict[str, str]:
     """Map the names of kept models, in the store or the swarm, to the names they had."""
-    rows = status.get("models", ()) if status else ()
-    found = {kept: row["name"] for row in rows for kept in row.get("conflicts", ())}
+    rows = status.models if status else ()
+    found = {kept: row.name for row in rows for kept in row.conflicts}
     for shelf in (store, Encoders(store)):
         with suppress(CoeldError, OSError):  # a damaged or unreadable store is reported elsewhere
             for name in shelf.names():
@@ -41,7 +39,7 @@ def describe(kept: str, former: str) -> str:
     )
 
 
-def conflict_checks(store: Store, status: Status | None) -> Iterator[Check]:
+def conflict_checks(store: Store, status: DaemonStatus | None) -> Iterator[Check]:
     """Yield a line of `coeld doctor` for each kept model. Nothing has to be done about them."""
     for kept, former in kept_models(store, status).items():
         yield Check("name conflict", describe(kept, former))
@@ -51,10 +49,10 @@ def report_after_joining(socket: Path, config_path: Path | None) -> None:
     """Print the name conflicts between a device that has just joined and its swarm."""
     with suppress(CoeldError, OSError):  # the device has joined, whatever happens here
         status = daemon_status(socket)
-        root = status["agent"]["store_dir"] if status else places(load(config_path)).store_dir
+        root = status.agent.store_dir if status else places(load(config_path)).store_dir
         store = Store(Path(root))
         if status:
-            if status["models"] or _has_models(store):
+            if status.models or _has_models(store):
                 for kept, former in kept_models(store, _once_met(socket, status)).items():
                     print(f"Note: {describe(kept, former)}.")
         elif _has_models(store):
@@ -68,13 +66,13 @@ def _has_models(store: Store) -> bool:
     return bool(store.names() or Encoders(store).names())
 
 
-def _once_met(socket: Path, status: Status) -> Status:
+def _once_met(socket: Path, status: DaemonStatus) -> DaemonStatus:
     """Return the first status in which this device and another of its new swarm run their engines.
     By then both have announced their models."""
     deadline_s = time.monotonic() + MEET_S
     while time.monotonic() < deadline_s:
-        running = [member for member in status["node"]["members"] if member["engine"]]
-        if status["network"]["encrypted"] and len(running) > 1:
+        running = [member for member in status.node.members if member.engine]
+        if status.network.encrypted and len(running) > 1:
             break
         time.sleep(POLL_S)
         with suppress(CoeldError):  # it is restarting with the swarm's key

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coeld.agent.alias_file import read_aliases
 from coeld.errors import CoeldError, ModelError
-from coeld.host.daemon_client import get_json
+from coeld.host.daemon_client import get_status
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.planning.fit import catalogue_demand, devices_needed, fit
 from coeld.planning.fleet import DEVICES_MAX, Machine, swarm_machines
@@ -25,6 +25,7 @@ from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.device_speed import this_machine
 from coeld.ui.models.conflicts import describe, kept_models
+from coeld.wire.status import DaemonStatus
 
 Row = dict[str, Any]
 Predict = Callable[[ModelDemand | int], Row]
@@ -34,14 +35,15 @@ STATUS_S: Final = 5.0
 
 
 def list_models(store: Store, args: argparse.Namespace) -> None:
-    config, status = Config(), Row()
+    config, status = Config(), None
     with suppress(CoeldError):
         config = load(args.config)
-        status = get_json(socket_of(args), "/status", STATUS_S)
+        status = get_status(socket_of(args), STATUS_S)
     predict, kinds = _predictor(config, status), (store, Encoders(store))
     installed = [_installed(store, kept, name, predict) for kept in kinds for name in kept.names()]
     names = {row["name"] for row in installed}
-    in_swarm = {row["name"] for row in status.get("models", ())}
+    swarm_models = status.models if status else []
+    in_swarm = {model.name for model in swarm_models}
     stored = {alias.name: alias for alias in read_aliases(store)}
     aliases = targets(stored.values(), names | in_swarm)
     defaults = {
@@ -61,7 +63,7 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     if args.json:
         print(json.dumps(listing, indent=1))
         return
-    shared = {row["name"] for row in status.get("models", ()) if len(row["devices"]) > 1}
+    shared = {model.name for model in swarm_models if len(model.devices) > 1}
     _print_installed(store, listing["installed"], shared)
     for name, model in aliases.items():
         print(f"  {stored[name].label or name}  alias of {model}")
@@ -73,16 +75,16 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     _print_available(listing["available"])
 
 
-def _predictor(config: Config, status: Row) -> Predict:
+def _predictor(config: Config, status: DaemonStatus | None) -> Predict:
     """Returns a predictor that uses the daemon's figures, or else a measurement of this device."""
     swarm = tuple[Machine, ...]()
     if status:
         with suppress(CoeldError):
-            swarm = swarm_machines(status, needs="kernel_mb_per_s")  # also without a model
-    own = [replace(m, cores=UNSHARED) for m in swarm if m.node == status["node"]["me"]]
+            swarm = swarm_machines(status, needs_engine=False)  # also without a model
+    own = [replace(m, cores=UNSHARED) for m in swarm if status and m.node == status.node.me]
     device = own or [this_machine(config)]
-    members = status["node"]["members"] if status else []
-    narrow = config.memory.narrow and not any(member["stays_wide"] for member in members)
+    members = status.node.members if status else []
+    narrow = config.memory.narrow and not any(member.stays_wide for member in members)
 
     def predict(demand: ModelDemand | int) -> Row:
         needed: int | None = 1

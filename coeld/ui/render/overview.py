@@ -10,7 +10,9 @@ from typing import Final
 
 from coeld.agent.api.monitoring.members import held_bytes
 from coeld.agent.checks import checks
-from coeld.agent.verdict import Status, Verdict, away, present, since
+from coeld.agent.verdict import Named, away, present, since
+from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
+from coeld.wire.status_node import MemberStatus
 
 COLUMNS: Final = 80
 NAME_COLUMNS: Final = 20
@@ -20,21 +22,21 @@ LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "virtual"}
 NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
 
-def overview(status: Status, now: float) -> str:
+def overview(status: DaemonStatus, now: float) -> str:
     """Return the whole text, as of Unix time `now`."""
-    if "verdict" not in status:
+    if status.verdict is OLDER_DAEMON:
         return NO_VERDICT
     parts = verdict_lines(status), _models(status), _devices(status, now), _requests(status)
     paragraphs = ("\n".join(lines) for lines in (*parts, _notes(status)))
     return "\n\n".join(filter(None, paragraphs))
 
 
-def verdict_lines(status: Status) -> Iterator[str]:
+def verdict_lines(status: DaemonStatus) -> Iterator[str]:
     """Yield the verdict, with its command on an unbroken line, so that it can be copied."""
-    if "verdict" not in status:
+    if status.verdict is OLDER_DAEMON:
         yield NO_VERDICT
         return
-    verdict = Verdict(**status["verdict"])
+    verdict = status.verdict
     yield from _wrapped(verdict.headline)
     if verdict.progress is not None:
         yield f"  {math.floor(100 * verdict.progress)} % done{_time_left(verdict.remaining_s)}"
@@ -43,10 +45,10 @@ def verdict_lines(status: Status) -> Iterator[str]:
         yield f"    {verdict.command}"
 
 
-def short_name(device: Status, devices: Sequence[Status]) -> str:
+def short_name(device: Named, devices: Sequence[Named]) -> str:
     """Return a device's name, with the first digits of its id if the name alone is ambiguous."""
-    name, node = str(device["name"]), device["node"]
-    twins = [one["node"] for one in devices if one["name"] == name and one["node"] != node]
+    name, node = device.name, device.node
+    twins = [one.node for one in devices if one.name == name and one.node != node]
     if name and not twins:
         return name
     digits = ID_DIGITS_MIN
@@ -55,31 +57,31 @@ def short_name(device: Status, devices: Sequence[Status]) -> str:
     return f"{name} {node[:digits]}".lstrip()
 
 
-def _models(status: Status) -> Iterator[str]:
-    engine, model = status["engine"], status["node"]["model"]
+def _models(status: DaemonStatus) -> Iterator[str]:
+    engine, model = status.engine, status.node.model
     if model:
         facts = []
-        token = engine["token"] or {}
-        if token_us := token.get("measured_us") or token.get("predicted_us"):
-            how = "measured" if token["measured_us"] else "predicted"
+        token = engine.token
+        if token and (token_us := token.measured_us or token.predicted_us):
+            how = "measured" if token.measured_us else "predicted"
             facts.append(f"{1e6 / token_us:.1f} tok/s {how}")
-        if engine["context_tokens"]:
-            facts.append(f"context {engine['context_tokens']:,} tokens")
-        yield from _wrapped(": ".join(filter(None, (f"model {model['name']}", ", ".join(facts)))))
-        if (offload := engine["stats"].get("offload")) and offload["lots"]:
+        if engine.context_tokens:
+            facts.append(f"context {engine.context_tokens:,} tokens")
+        yield from _wrapped(": ".join(filter(None, (f"model {model.name}", ", ".join(facts)))))
+        if engine.offload and engine.offload.lots:
             yield "  This device reads some experts from disk."
-    loaded = [one["name"] for one in status["models"] if one["state"] == "open"]
-    if others := [name for name in loaded if not model or name != model["name"]]:
+    loaded = [one.name for one in status.models if one.state == "open"]
+    if others := [name for name in loaded if not model or name != model.name]:
         yield from _wrapped(f"{'also ' if model else ''}loaded: {', '.join(others)}")
 
 
-def _devices(status: Status, now: float) -> Iterator[str]:
-    me, missing = status["node"]["me"], away(status)
-    running = sorted(present(status), key=lambda one: (one["node"] != me, one["name"]))
-    everyone = [*running, *missing]
-    names = {one["node"]: _shortened(short_name(one, everyone)) for one in everyone}
+def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
+    me, missing = status.node.me, away(status)
+    running = sorted(present(status), key=lambda one: (one.node != me, one.name))
+    everyone: list[Named] = [*running, *missing]
+    names = {one.node: _shortened(short_name(one, everyone)) for one in everyone}
     rows = [("device", "state", "share", "memory used", "link")]
-    rows += [(names[one["node"]], *_device(one, status)) for one in running]
+    rows += [(names[one.node], *_device(one, status)) for one in running]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     widths[0] = max(widths[0], *map(len, names.values()))
     for row in rows:
@@ -88,78 +90,79 @@ def _devices(status: Status, now: float) -> Iterator[str]:
         # A long adapter name takes the place of the round-trip time.
         yield line if len(line) <= COLUMNS else line.rsplit(", ", 1)[0][:COLUMNS]
     for one in missing:
-        yield f"{names[one['node']]:{widths[0]}}  away{since(one['last_seen'], now)}"
-    if any(one["serving"] > _primary_lots(one, status) for one in running):
+        yield f"{names[one.node]:{widths[0]}}  away{since(one.last_seen, now)}"
+    if any(one.serving > _primary_lots(one, status) for one in running):
         yield "Spare memory holds standby copies, in case a device fails."
-    if len({one["name"] for one in running}) < len(running):
+    if len({one.name for one in running}) < len(running):
         yield "Some devices have the same name: set device.name in their agent.toml."
 
 
-def _primary_lots(member: Status, status: Status) -> int:
-    runs = status["node"]["routes"]["primary"].get(member["node"], ())
+def _primary_lots(member: MemberStatus, status: DaemonStatus) -> int:
+    runs = status.node.routes.primary.get(member.node, ())
     return sum(count for _layer, _first, count in runs)
 
 
-def _device(member: Status, status: Status) -> tuple[str, str, str, str]:
+def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, str]:
     """Return the state, share, memory and link of a running device."""
-    model, routes = status["node"]["model"], status["node"]["routes"]
+    model, routes = status.node.model, status.node.routes
     lots = _primary_lots(member, status)
-    if member["status"] == "suspect":
+    if member.status == "suspect":
         state = "silent"
-    elif not member["engine"] or member["opening"]:
+    elif not member.engine or member.opening:
         state = "starting"
-    elif member["sparing"]:
+    elif member.sparing:
         state = "paused"
     elif lots:
-        state = "active" if member["serving"] >= lots else "loading"
+        state = "active" if member.serving >= lots else "loading"
     else:
-        state = "standby" if member["serving"] else "idle"
-    share = f"{100 * lots / routes['total']:.0f} %" if lots else "-"
-    held_mb, budget_mb = held_bytes(member, model) / 1e6, member["memory_budget_bytes"] / 1e6
-    return state, share, f"{held_mb:,.0f} of {budget_mb:,.0f} MB", _link(member["node"], status)
+        state = "standby" if member.serving else "idle"
+    share = f"{100 * lots / routes.total:.0f} %" if lots else "-"
+    held_mb, budget_mb = held_bytes(member, model) / 1e6, member.memory_budget_bytes / 1e6
+    return state, share, f"{held_mb:,.0f} of {budget_mb:,.0f} MB", _link(member.node, status)
 
 
-def _link(node: str, status: Status) -> str:
-    if node == status["node"]["me"]:
+def _link(node: str, status: DaemonStatus) -> str:
+    if node == status.node.me:
         return "this device"
-    path = next((one for one in status["network"]["paths"] if one["node"] == node), None)
-    if path and not path["address"]:
+    path = next((one for one in status.network.paths if one.node == node), None)
+    if path and not path.address:
         return "no direct link"
-    measured = next((one for one in status["engine"]["links"] if one["node"] == node), path)
+    measured = (one.rtt_us for one in status.engine.links if one.node == node)
+    rtt_us = next(measured, path.rtt_us if path else None)
     kind = ""
-    if path:
-        kind = "local" if path["adapter"] == "lo" else f"{LINKS[path['kind']]} {path['adapter']}"
-    rtt = f"{measured['rtt_us'] / 1000:.2f} ms" if measured else ""
+    if path and path.kind:
+        kind = "local" if path.adapter == "lo" else f"{LINKS[path.kind]} {path.adapter}"
+    rtt = "" if rtt_us is None else f"{rtt_us / 1000:.2f} ms"
     return ", ".join(filter(None, (kind, rtt))) or "-"
 
 
-def _requests(status: Status) -> Iterator[str]:
-    requests = sorted(status.get("requests", ()), key=lambda one: one["state"] == "waiting")
-    if not status["models"]:
+def _requests(status: DaemonStatus) -> Iterator[str]:
+    requests = sorted(status.requests, key=lambda one: one.state == "waiting")
+    if not status.models:
         return
     yield f"requests to this device: {len(requests) or 'none'}"
-    has_several_models = len({one["model"] for one in requests}) > 1
+    has_several_models = len({one.model for one in requests}) > 1
     for request in requests[:REQUESTS_SHOWN]:
-        model = f" ({request['model']})" if has_several_models else ""
+        model = f" ({request.model})" if has_several_models else ""
         yield from _wrapped(f"{request_text(request)}{model}", "  ")
     if hidden := requests[REQUESTS_SHOWN:]:
         yield f"  and {len(hidden)} more"
 
 
-def request_text(request: Status) -> str:
+def request_text(request: RequestStatus) -> str:
     """Describe an entry of `requests` in /status."""
-    prompt = request["prompt_tokens"]
-    if request["state"] == "waiting":
+    prompt = request.prompt_tokens
+    if request.state == "waiting":
         return "waiting for its turn"
-    if request["state"] == "embedding":
-        return f"reading {request['texts']:,} text{'s' * (request['texts'] != 1)} to embed or rank"
-    if request["state"] == "decode":
-        return f"answering: {request['generated_tokens']:,} tokens so far"
-    done = f"{request['processed_tokens']:,} of {prompt:,} tokens"
-    return f"reading the prompt: {done}{_time_left(request['remaining_s'])}"
+    if request.state == "embedding":
+        return f"reading {request.texts:,} text{'s' * (request.texts != 1)} to embed or rank"
+    if request.state == "decode":
+        return f"answering: {request.generated_tokens:,} tokens so far"
+    done = f"{request.processed_tokens:,} of {prompt:,} tokens"
+    return f"reading the prompt: {done}{_time_left(request.remaining_s)}"
 
 
-def _notes(status: Status) -> Iterator[str]:
+def _notes(status: DaemonStatus) -> Iterator[str]:
     """Yield what needs attention besides the verdict, which covers the swarm and its devices."""
     for note in checks(status):
         is_news = note.advice or note.name in ("paused", "neighbour", "versions", "address")

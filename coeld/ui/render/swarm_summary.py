@@ -1,8 +1,11 @@
 """Summarizes `/status` in words, for `coeld status --verbose`."""
 
-from typing import Any, Final
+from typing import Final
 
 from coeld.agent.api.monitoring.members import name_of
+from coeld.wire.ipc.stats import OffloadStats
+from coeld.wire.status import DaemonStatus
+from coeld.wire.status_node import OpenModelStatus, RolloutStatus, RoutesStatus
 
 PROGRESS: Final = {
     "fetching": "is being fetched",
@@ -11,80 +14,75 @@ PROGRESS: Final = {
 }
 
 
-def served(status: dict[str, Any]) -> str:
+def served(model: OpenModelStatus, routes: RoutesStatus) -> str:
     """Returns a line with the model's size, as `coeld model list` counts it, and what is loaded."""
-    model, routes = status["node"]["model"], status["node"]["routes"]
-    size = f"{model['layers']} layers"
-    if not model.get("dense"):
-        size += f" of {model['experts'] // model['slices']} experts"
-    return f"{model['name']}: {size}, {100 * routes['covered'] // max(1, routes['total'])} % loaded"
+    size = f"{model.layers} layers"
+    if not model.dense:
+        size += f" of {model.experts // model.slices} experts"
+    return f"{model.name}: {size}, {100 * routes.covered // max(1, routes.total)} % loaded"
 
 
-def headline(status: dict[str, Any]) -> str:
+def headline(status: DaemonStatus) -> str:
     """Returns the line of `served`, followed by the layout and a line for each problem."""
-    node, engine = status["node"], status["engine"]
-    if not node["model"]:
-        return f"fetching {fetching}" if (fetching := status["weights"]["fetching"]) else ""
-    text, routes = served(status), node["routes"]
-    if routes.get("summary"):
-        text += f"\n{routes['summary']}"
-    if routes.get("next"):
-        text += f"\npreparing {routes['next']}"
-    for device, why in engine.get("stats", {}).get("avoided", {}).items():
-        name = next(
-            (name_of(m, node["members"]) for m in node["members"] if m["node"] == device), device
-        )
+    node, engine = status.node, status.engine
+    if not node.model:
+        return f"fetching {fetching}" if (fetching := status.weights.fetching) else ""
+    text, routes = served(node.model, node.routes), node.routes
+    if routes.summary:
+        text += f"\n{routes.summary}"
+    if routes.next:
+        text += f"\npreparing {routes.next}"
+    for device, why in engine.avoided.items():
+        name = next((name_of(m, node.members) for m in node.members if m.node == device), device)
         text += f"\nthis device's requests avoid {name} for now: {why}"
-    if fetching := status["weights"]["fetching"]:
+    if fetching := status.weights.fetching:
         text += f"\nfetching {fetching}"
-    if routes["narrow"]:
-        text += f"\n{100 * routes['narrow'] / routes['total']:.0f} % of the model runs in 4 bits"
-    if (percent := node.get("pruning", {}).get("search_percent")) is not None:
+    if routes.narrow:
+        text += f"\n{100 * routes.narrow / routes.total:.0f} % of the model runs in 4 bits"
+    if (percent := node.pruning.search_percent) is not None:
         text += f"\nmeasuring how far prompts can be pruned: {percent} % done"
-    if (offload := engine.get("stats", {}).get("offload")) and offload["lots"]:
+    if (offload := engine.offload) and offload.lots:
         text += f"\nthis device reads experts from disk: {offloading(offload)}"
-    if routes["missing_bytes"]:
-        text += f"\n{routes['missing_bytes']:,} bytes of memory are missing in the swarm"
-    if engine["load_trouble"]:
-        text += f"\nthis device could not load all its experts: {engine['load_trouble']}"
-    return "\n".join([text, *node.get("troubles", ())]) + rollout(status)
+    if routes.missing_bytes:
+        text += f"\n{routes.missing_bytes:,} bytes of memory are missing in the swarm"
+    if engine.load_trouble:
+        text += f"\nthis device could not load all its experts: {engine.load_trouble}"
+    return "\n".join([text, *node.troubles]) + rollout(status)
 
 
-def rollout(status: dict[str, Any]) -> str:
+def rollout(status: DaemonStatus) -> str:
     """Lists each device's version of the model, as long as they differ."""
-    node = status["node"]
-    by_device = {m["name"] or m["node"]: m["versions"] for m in node["members"]}
+    node = status.node
+    by_device = {m.name or m.node: m.versions for m in node.members}
     same = {
         name: versions
         for name, versions in by_device.items()
-        if versions and versions["model"] == node["model"]["name"]
+        if versions and node.model and versions.model == node.model.name
     }
-    if len({n for v in same.values() for n in (v["open"], v["next"]) if n}) < 2:
+    if len({n for v in same.values() for n in (v.open, v.next) if n}) < 2:
         return ""
     text = "".join(f"\n  {name}: {_version(versions)}" for name, versions in same.items())
-    error = status["weights"]["next"]["trouble"]
+    error = status.weights.next.trouble
     return f"\na new version is being rolled out:{text}" + (f"\n{error}" if error else "")
 
 
-def _version(versions: dict[str, Any]) -> str:
-    text = f"version {versions['open']}"
-    if versions["requests"] != "serving":
-        text += (
-            ", finishing its answers" if versions["requests"] == "draining" else ", answers ended"
-        )
-    if versions["next"]:
-        text += f"; version {versions['next']} {PROGRESS[versions['progress']]}"
+def _version(versions: RolloutStatus) -> str:
+    text = f"version {versions.open}"
+    if versions.requests != "serving":
+        text += ", finishing its answers" if versions.requests == "draining" else ", answers ended"
+    if versions.next and versions.progress:
+        text += f"; version {versions.next} {PROGRESS[versions.progress]}"
     return text
 
 
-def offloading(offload: dict[str, Any]) -> str:
-    """Describes `engine.stats.offload` of `/status`."""
-    sizes = offload["in_memory_bytes"] / 1e6, offload["expert_bytes"] / 1e6
+def offloading(offload: OffloadStats) -> str:
+    """Describes `engine.offload` of `/status`."""
+    sizes = offload.in_memory_bytes / 1e6, offload.expert_bytes / 1e6
     in_memory = "{:,.0f} of {:,.0f} MB of experts in memory".format(*sizes)
-    if offload["hit_rate"] is None:
+    if offload.token_read_bytes is None or offload.token_wait_us is None:
         return in_memory
-    read_mb, wait_ms = offload["token_read_bytes"] / 1e6, offload["token_wait_us"] / 1000
+    read_mb, wait_ms = offload.token_read_bytes / 1e6, offload.token_wait_us / 1000
     return (
-        f"{in_memory}, hit rate {offload['hit_rate']:.0%}, {read_mb:,.1f} MB read and "
+        f"{in_memory}, hit rate {offload.hit_rate:.0%}, {read_mb:,.1f} MB read and "
         f"{wait_ms:,.1f} ms of disk wait per token"
     )

@@ -42,6 +42,22 @@ class Timing(Struct, frozen=True, array_like=True):
         return max(1, self.row_bytes // self.us)
 
 
+class KernelSpeed(Struct, frozen=True):
+    gb_per_s: float
+    us_per_row: float
+
+
+class KernelTable(Struct, frozen=True, omit_defaults=True):
+    """Forms `engine.kernels` in /status: the speeds of each kind, by the number of rows. It is
+    empty until they are measured."""
+
+    name: str = ""
+    warning: str = ""
+    dense: dict[str, KernelSpeed] | None = None
+    experts: dict[str, KernelSpeed] | None = None
+    attention: dict[str, KernelSpeed] | None = None
+
+
 class Kernels(Struct, frozen=True):
     """Holds all measurements. Calibration may have run out of time before the last ones."""
 
@@ -101,17 +117,13 @@ class Kernels(Struct, frozen=True):
             raise FrameError("measurements of kernels lack one with a single row: ignored")
         return found
 
-    def table(self) -> dict[str, Any]:
-        """Tabulate GB/s of weights and microseconds per row by kind and rows, and add the kernels'
-        name, with a `warning` if something is wrong."""
-        texts = {"name": self.name, "warning": self.warning}
-        return {key: text for key, text in texts.items() if text} | {
-            kind: {
-                str(t.rows): {
-                    "gb_per_s": round(t.mb_per_s / 1000, 2),
-                    "us_per_row": round(t.us / t.rows, 1),
-                }
-                for t in timings
+    def table(self) -> KernelTable:
+        def speeds(kind: Kind) -> dict[str, KernelSpeed] | None:
+            if kind not in self.timings:
+                return None
+            return {
+                str(t.rows): KernelSpeed(round(t.mb_per_s / 1000, 2), round(t.us / t.rows, 1))
+                for t in self.timings[kind]
             }
-            for kind, timings in self.timings.items()
-        }
+
+        return KernelTable(self.name, self.warning, *map(speeds, KINDS))

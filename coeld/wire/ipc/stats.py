@@ -1,6 +1,6 @@
 """The engine's answer to GetStats. Its fields are published as `engine.stats` in /status."""
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from coeld.ids import NodeId
 
@@ -31,21 +31,37 @@ class Protection(Struct, frozen=True):
     """The others take this long at the pace of the last prompt; None if that is not known."""
 
 
+class OffloadStats(Struct, frozen=True, kw_only=True):
+    """Describes the experts that are read from disk on demand."""
+
+    lots: int
+    expert_bytes: int
+    in_memory_bytes: int
+    hits: int | float
+    misses: int | float
+    read_bytes: int | float
+    wait_s: int | float
+    hit_rate: float | None
+    token_read_bytes: int | None
+    token_wait_us: int | None
+    """The last three describe recent tokens, and are None until an offloaded expert is used."""
+
+
 class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     # Totals over all slots
     rss_bytes: int
     weights_bytes: int
-    mapped_bytes: int
+    mapped_bytes: int = 0
     kv_bytes: int
     guest_kv_bytes: int
     """This part of the KV cache serves the requests of other devices."""
-    preemptions: int
+    preemptions: int = 0
     requests: int
-    waiting: int
-    asked: RequestCounts
+    waiting: int = 0
+    asked: RequestCounts = field(default_factory=RequestCounts)
     refused: int
     """The data port has refused this many connections."""
-    idle_s: float | None
+    idle_s: float | None = None
     """The last forward pass ended this long ago; None if there was none."""
     kv_copy_bytes: int = 0
     """This part of `kv_bytes` holds copies of other devices' pages."""
@@ -61,7 +77,7 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     """Routes leave these devices out for now, for these reasons."""
     steps: str = ""
     token_us: int = 0
-    offload: dict[str, float | int | None] | None = None
+    offload: OffloadStats | None = None
 
-    costs: tuple[()] = ()
-    """This is always empty, and stays because /status promises the key."""
+    costs: tuple[object, ...] = ()
+    """Only older releases fill this. It stays because /status promises the key."""

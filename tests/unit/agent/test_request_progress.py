@@ -3,6 +3,7 @@
 import logging
 
 import pytest
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from coeld.agent.api.monitoring.metrics import histograms
@@ -18,11 +19,11 @@ def test_a_long_request_is_followed_through_its_states(caplog: pytest.LogCapture
     progress = RequestProgress("tiny", 1, lambda: now_s)
     progress.take(Admitted(9900))
     progress.take(PromptProgress(0))
-    assert progress.status()["state"] == "waiting"
+    assert progress.status().state == "waiting"
     progress.take(PromptProgress(1000, 900, 2.0, 230.0))
     for now_s in (12.0, 17.0):  # noqa: B007 - the clock reads it
         progress.take(PromptProgress(1500, 900, 12.0, 200.0))
-    assert progress.status() == {
+    assert to_builtins(progress.status()) == {
         "model": "tiny",
         "state": "prefill",
         "prompt_tokens": 9900,
@@ -35,7 +36,7 @@ def test_a_long_request_is_followed_through_its_states(caplog: pytest.LogCapture
     for event in (PromptProgress(9900, 900, 200.0, 0.0), DecodeProgress(3), TextDelta("secret")):
         progress.take(event)
     status = progress.status()
-    assert (status["state"], status["generated_tokens"], status["remaining_s"]) == (
+    assert (status.state, status.generated_tokens, status.remaining_s) == (
         "decode",
         3,
         None,
@@ -66,7 +67,7 @@ def test_an_unfinished_request_gets_one_line_without_its_text(error, level, line
 def test_an_embedding_request_is_listed_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     progress = EmbeddingProgress("minilm", 3, iter((0.0, 2.0)).__next__)
-    assert (progress.status()["state"], progress.status()["texts"]) == ("embedding", 3)
+    assert (progress.status().state, progress.status().texts) == ("embedding", 3)
     progress.finish(Embedded([], 50))
     assert progress.complete
     assert caplog.messages == ["minilm: answered in 2.0 s: 3 texts, 50 tokens at 25.0 tok/s"]

@@ -1,7 +1,7 @@
 """The time left of a start follows from how fast its progress has grown."""
 
 from coeld.agent.time_left import TimeLeft
-from coeld.agent.verdict import Verdict
+from coeld.wire.status import Verdict
 
 
 def test_it_counts_down_between_jumps_and_times_each_step_anew() -> None:

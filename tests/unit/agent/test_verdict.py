@@ -6,18 +6,20 @@ import time
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from coeld.agent.paths.advice import OTHER_KEY, REFUSED
-from coeld.agent.verdict import SEARCHING, STILL_ANSWERS, UNLOADED, Verdict, decide
+from coeld.agent.verdict import SEARCHING, STILL_ANSWERS, UNLOADED, decide
 from coeld.ui.cli import parser_for
-from tests.harness.swarm_status import member, path_to, swarm
+from coeld.wire.status import Verdict
+from tests.harness.swarm_status import member, path_to, swarm, typed
 
 NOW = time.mktime((2026, 3, 14, 22, 0, 0, 0, 0, -1))
 KITCHEN, ATTIC, GARAGE = (member(n, name=s) for n, s in enumerate(("kitchen", "attic", "garage")))
 
 
 def seen(device: dict[str, Any], ago_s: int = 34 * 60) -> dict[str, Any]:
-    return {"node": device["node"], "name": device["name"], "last_seen": NOW - ago_s}
+    return {"node": device["node"], "name": device["name"], "last_seen": int(NOW) - ago_s}
 
 
 def verdict_of(changes: dict[str, Any]) -> Verdict:
@@ -31,7 +33,7 @@ def verdict_of(changes: dict[str, Any]) -> Verdict:
             section = section[parent]
         assert key in section or key == "avoided"
         section[key] = value
-    return decide(status, NOW)
+    return decide(typed(status), NOW)
 
 
 UNPLUGGED = {"node.members": [KITCHEN | {"status": "dead"}, ATTIC, GARAGE]}
@@ -218,8 +220,8 @@ def test_each_situation(changes: dict[str, Any], headline: str, command: str) ->
 
 
 def test_a_start_has_its_progress_outside_the_summary() -> None:
-    assert verdict_of(UNCOVERED)[-2:] == (0.25, None)
-    assert verdict_of(UNCOVERED | DOWNLOAD)[-2:] == (0.25, 9.0)
+    assert structs.astuple(verdict_of(UNCOVERED))[-2:] == (0.25, None)
+    assert structs.astuple(verdict_of(UNCOVERED | DOWNLOAD))[-2:] == (0.25, 9.0)
     assert verdict_of(UNCOVERED).summary == verdict_of({"node.routes.covered": 200}).summary
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import to_builtins
 
 from coeld.agent.api.monitoring.metrics import exposition
 from coeld.agent.checks import machine
@@ -22,11 +23,12 @@ from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
 from coeld.host.clock import HeatSensor, allowed_mhz, strained
 from coeld.host.disk import read_mb_per_s
-from coeld.host.gpu import PACKAGES, Gpu, GpuSensor, install_command
+from coeld.host.gpu import PACKAGES, GpuSensor, install_command
 from coeld.host.heap import resident_bytes
 from coeld.host.memory import anonymous_bytes, read_memory
 from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
-from tests.harness.swarm_status import member, swarm
+from coeld.wire.status_host import Gpu
+from tests.harness.swarm_status import typed
 
 MEMINFO = "MemTotal:        8000000 kB\nMemFree:  100 kB\nMemAvailable:    5000000 kB\n"
 CPU = "sys/devices/system/cpu"
@@ -252,7 +254,7 @@ def test_a_clock_that_is_held_back_lowers_the_speeds_that_are_told(tmp_path: Pat
     held = one.sample(speeds._replace(clock_mhz=1200))  # it was, when measured
     assert (held.kernel_mb_per_s, held.cut_us) == (8000, 600)
     assert one.sample(speeds._replace(clock_mhz=0)).kernel_mb_per_s == 8000
-    assert one.status()["heat"]["clock_mhz"] == 1200
+    assert one.status().heat.clock_mhz == 1200
 
 
 # ---- battery -------------------------------------------------------------------------------
@@ -281,7 +283,7 @@ def test_a_low_battery_is_told_and_shown(tmp_path: Path) -> None:
     tree(tmp_path, {**LAPTOP, "proc/meminfo": MEMINFO})
     one = sensors(tmp_path)
     assert one.sample().sparing
-    assert one.status()["battery"] == {"percent": 28, "discharging": True, "spared": True}
+    assert to_builtins(one.status().battery) == {"percent": 28, "discharging": True, "spared": True}
     assert not sensors(tmp_path, least=20).sample().sparing
 
 
@@ -399,12 +401,12 @@ def test_a_disk_is_measured_on_its_largest_file(tmp_path: Path) -> None:
 
 def test_this_machine_is_sampled_also_for_whoever_asks_before_the_first_time() -> None:
     one = Sensors(0, 30, Path("/nonexistent"))
-    assert one.status()["memory"]["total_bytes"] > 0
+    assert one.status().memory.total_bytes > 0
     fresh = one.sample(Speeds(1234, 5678))
     assert (fresh.kernel_mb_per_s, fresh.row_mb_per_s) == (1234, 5678)
     assert 0 < fresh.memory_budget_bytes < read_memory().total_bytes
     assert 0 <= fresh.cpu_load_percent <= 100
-    assert one.status().keys() == {"memory", "heat", "battery", "disk", "gpus"}
+    assert to_builtins(one.status()).keys() == {"memory", "heat", "battery", "disk", "gpus"}
 
 
 def test_a_pi_offers_half_before_its_firmware_throttles_and_until_it_has_cooled(
@@ -419,7 +421,7 @@ def test_a_pi_offers_half_before_its_firmware_throttles_and_until_it_has_cooled(
         return found[-1].kernel_mb_per_s
 
     assert [offered(74), offered(75), offered(70, EASED_SAMPLES)] == [8000, 4000, 4000]
-    assert sensors.status()["heat"]["eased"]
+    assert sensors.status().heat.eased
     assert [offered(60), offered(60, EASED_SAMPLES)] == [4000, 8000]
     weak = {"name": "rpi_volt", "in0_lcrit_alarm": "1"}
     tree(tmp_path / "sys/class/hwmon/hwmon1", weak)
@@ -467,8 +469,8 @@ def test_a_hot_orin_with_powered_off_zones_takes_less_work(
         return real_read(file, size)
 
     monkeypatch.setattr(os, "read", fake_read)
-    heat = sensors(tmp_path).status()["heat"]
-    assert (heat["celsius"], heat["limit_celsius"], heat["eased"]) == (95, 99, True)
+    heat = sensors(tmp_path).status().heat
+    assert (heat.celsius, heat.limit_celsius, heat.eased) == (95, 99, True)
 
 
 @pytest.mark.parametrize("psi", [True, False])
@@ -477,7 +479,7 @@ def test_unknown_memory_pressure_is_not_reported_as_zero(tmp_path: Path, psi: bo
     found = sensors(tmp_path).status()
     memory = next(machine(found))
     assert ("psi=1" not in memory.found, memory.advice) == (psi, "")
-    assert ("memory_pressure_ratio 0" in exposition(swarm(member(0)) | {"sensors": found})) == psi
+    assert ("memory_pressure_ratio 0" in exposition(typed({"sensors": to_builtins(found)}))) == psi
 
 
 def test_what_is_polled_interns_no_strings(tmp_path: Path, monkeypatch) -> None:

@@ -9,6 +9,7 @@ from coeld.errors import StartError
 from coeld.host.pause import Pause
 from coeld.host.state_dir import locked, next_identity
 from coeld.trust import swarm_key
+from coeld.wire.status_host import PauseStatus
 
 
 def test_the_node_stays_and_the_incarnation_rises(tmp_path: Path) -> None:
@@ -115,6 +116,6 @@ def test_files_without_a_version_are_read_and_those_of_a_later_one_left_alone(
 def test_a_pause_ends_by_itself_only_if_it_has_an_end(tmp_path: Path) -> None:
     assert not Pause(tmp_path).is_active
     Pause(tmp_path).begin(None)
-    assert Pause(tmp_path).status() == {"paused": True, "left_s": None}
+    assert Pause(tmp_path).status() == PauseStatus(paused=True, left_s=None)
     Pause(tmp_path).begin(minutes=-1)
     assert not Pause(tmp_path).is_active

@@ -21,6 +21,7 @@ from coeld.planning.toml_file import shipped
 from coeld.store.store import Store
 from coeld.swarm.deployment.fleet import FleetLink
 from coeld.ui.cli import main
+from tests.harness.swarm_status import typed
 
 PI5 = "raspberry-pi-5"
 SMALL = """
@@ -248,12 +249,12 @@ def test_the_running_swarm_is_planned_with_what_its_devices_told() -> None:
         "memory_budget_bytes": 10**9, "kernel_mb_per_s": 9000,
     }  # fmt: skip
     dead = member | {"status": "dead"}
-    machines = swarm_machines({"node": {"members": [member, dead]}})
+    machines = swarm_machines(typed({"node": {"members": [member, dead]}}))
     assert [(m.name, m.budget_bytes, m.kernel_mb_per_s) for m in machines] == [
         ("kitchen", 10**9, 9000)
     ]
     with pytest.raises(ConfigError, match="0 devices"):
-        swarm_machines({"node": {"members": [dead]}})
+        swarm_machines(typed({"node": {"members": [dead]}}))
 
 
 def test_a_model_that_fits_a_running_devices_budget_fits_its_plan() -> None:
@@ -262,7 +263,7 @@ def test_a_model_that_fits_a_running_devices_budget_fits_its_plan() -> None:
         "status": "alive", "engine": True, "name": "", "node": "a" * 16, "kernel_mb_per_s": 9000,
         "memory_budget_bytes": demand.trunk_bytes + len(demand.lots()) * demand.lot_bytes,
     }  # fmt: skip
-    assert lacking(demand, swarm_machines({"node": {"members": [member]}}), 2048) == 0
+    assert lacking(demand, swarm_machines(typed({"node": {"members": [member]}})), 2048) == 0
 
 
 def test_a_plan_for_a_running_swarm_uses_the_links_that_devices_measured() -> None:
@@ -272,11 +273,11 @@ def test_a_plan_for_a_running_swarm_uses_the_links_that_devices_measured() -> No
     }  # fmt: skip
     a, b, c = (member | {"name": x, "node": x * 16} for x in "abc")
     a["links"] = [["b" * 16, 5000, 9000, 10], ["c" * 16, 6000, 9000, 10]]
-    one, two, three = swarm_machines({"node": {"members": [a, b, c]}})
+    one, two, three = swarm_machines(typed({"node": {"members": [a, b, c]}}))
     assert link_between(one, two) == link_between(two, one) == FleetLink(5000, 10)
     assert link_between(two, three) == LINKS["ethernet"]
     b["links"] = [["c" * 16, 4000, 9000, 10]]
-    machines = swarm_machines({"node": {"members": [a, b, c]}})
+    machines = swarm_machines(typed({"node": {"members": [a, b, c]}}))
     demand = shape("OLMoE-1B-7B").demand(8)
     plan = forecast(demand, machines, Workload())
     (wired,) = [other for what, other in changes(plan) if "Ethernet" in what]
@@ -284,7 +285,7 @@ def test_a_plan_for_a_running_swarm_uses_the_links_that_devices_measured() -> No
     assert "network" not in limit(plan)
     for member in (a, b):
         member["links"] = [[link[0], 300_000, 400_000, 10] for link in member["links"]]
-    plan = forecast(demand, swarm_machines({"node": {"members": [a, b, c]}}), Workload())
+    plan = forecast(demand, swarm_machines(typed({"node": {"members": [a, b, c]}})), Workload())
     assert "network" in limit(plan)
 
 

@@ -11,6 +11,7 @@ from random import Random
 import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from msgspec import convert, to_builtins
 from msgspec.structs import replace
 
 from coeld.errors import FrameError
@@ -41,6 +42,7 @@ from coeld.wire.records import (
     decode,
     encode,
 )
+from coeld.wire.status_node import NodeStatus
 
 ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 MODEL = ModelHash("5e" * 32)
@@ -170,7 +172,7 @@ class Victim:
         return record.name if record else ""
 
     def check(self) -> None:
-        json.dumps(self.node.status())
+        convert(json.loads(json.dumps(to_builtins(self.node.status()))), NodeStatus)
         perception = self.node.perception
         assert perception.me.origin == ME
         assert perception.me.name == "me"
@@ -249,7 +251,7 @@ def test_twenty_thousand_mutations_are_refused_with_a_typed_error_or_harmless() 
         victim.hear(message)
     victim.check()
     assert 10_000 < refused < 19_800, "most are refused, and some get through to the node"
-    assert victim.node.status()["incarnation"] >= 3
+    assert victim.node.status().incarnation >= 3
 
 
 # ---- well formed, and wrong ----------------------------------------------------------------
@@ -271,10 +273,10 @@ def test_news_of_ourselves_from_the_far_future_are_outranked() -> None:
         entry = MemberEntry(ME, incarnation, 2**50, 2**50, Status.DEAD)
         victim.hear(Beat("coeld", PEER, 1, 1, 1, "0" * 16, (entry,)))
         victim.pass_time(1)
-        assert victim.node.status()["incarnation"] == incarnation + 1
+        assert victim.node.status().incarnation == incarnation + 1
     entry = MemberEntry(ME, COUNTER_MAX, 1, 1, Status.DEAD)
     victim.hear(Beat("coeld", PEER, 1, 1, 2, "0" * 16, (entry,)))
-    assert victim.node.status()["incarnation"] == 2**40 + 1, "nothing is above the last number"
+    assert victim.node.status().incarnation == 2**40 + 1, "nothing is above the last number"
 
 
 def test_a_device_recovers_from_what_a_liar_said_of_its_future() -> None:
@@ -294,7 +296,7 @@ def test_records_of_the_past_and_repeated_ones_change_nothing_and_are_counted() 
     for _ in range(50):
         victim.hear(Delta("coeld", THIRD, 1, (past, now)))
     assert (victim.node.perception.view, victim.node.perception.me) == before
-    assert victim.node.status()["counters"]["stale"] == 100
+    assert victim.node.status().counters["stale"] == 100
 
 
 def test_two_records_of_one_version_end_as_the_same_one_in_any_order() -> None:
@@ -312,7 +314,7 @@ def test_lots_that_do_not_exist_are_not_shown() -> None:
     meet(victim, Lot(0, 0), Lot(0, 4000), Lot(1000, 0))
     victim.pass_time(3)
     victim.check()
-    assert victim.node.status()["owners"][PEER] == [[0, 0, 1]]
+    assert victim.node.status().owners[PEER] == [[0, 0, 1]]
 
 
 def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction() -> None:
@@ -333,7 +335,7 @@ def test_a_neighbour_that_floods_is_cut_short_and_others_are_still_heard() -> No
         victim.hear(Beat("coeld", PEER, 1, 1, number, "0" * 16, (reported,)))
         victim.now += 1e-5
     victim.check()
-    assert victim.node.status()["counters"]["flooded"] == 50_000 - MESSAGES_MAX
+    assert victim.node.status().counters["flooded"] == 50_000 - MESSAGES_MAX
     assert len(victim.node.perception.membership.members) <= MESSAGES_MAX + 1
     assert victim.said - said <= 1.2 * MESSAGES_MAX, "one question for each that was let in"
     victim.hear(Beat("coeld", THIRD, 1, 1, 1, "0" * 16))
@@ -351,7 +353,7 @@ def test_a_table_full_of_inventions_is_bounded_and_told_in_messages_that_are() -
     victim.hear(SyncRequest("coeld", PEER, 1, (0,)))
     victim.pass_time(5)
     victim.check()
-    assert victim.node.status()["counters"]["table_full"] > 0
+    assert victim.node.status().counters["table_full"] > 0
 
 
 def test_a_clock_that_jumps_kills_nobody_and_silences_nobody() -> None:
@@ -369,4 +371,4 @@ def test_a_clock_that_jumps_kills_nobody_and_silences_nobody() -> None:
             victim.hear(Beat("coeld", PEER, 1, 1, beat, victim.node.perception.view))
             victim.pass_time(0.5)
         assert victim.said >= said + 4, f"it fell silent after a jump of {jump} s"
-        assert [m["status"] for m in victim.node.status()["members"]] == ["alive", "alive"]
+        assert [m.status for m in victim.node.status().members] == ["alive", "alive"]

@@ -5,6 +5,7 @@ from dataclasses import replace
 from random import Random
 from typing import TypeVar
 
+from msgspec import to_builtins
 from msgspec.structs import replace as changed
 
 from coeld.ids import Lot, ModelHash, NodeId
@@ -127,7 +128,7 @@ def test_one_device_with_too_little_memory_says_how_many_bytes_are_missing() -> 
     effects = bench.pass_time(0.9)
     assert all(swap.table.missing_bytes == 0 for swap in of(SwapRoutes, effects))
     bench.pass_time(2.0)
-    assert bench.node.status()["routes"]["missing_bytes"] == 5 * 1000
+    assert bench.node.status().routes.missing_bytes == 5 * 1000
 
 
 def test_missing_bytes_vanish_as_soon_as_a_device_with_room_appears() -> None:
@@ -137,7 +138,7 @@ def test_missing_bytes_vanish_as_soon_as_a_device_with_room_appears() -> None:
     bench.pass_time(9.0)
     bench.meet(peer())
     bench.pass_time(0.1)
-    assert bench.node.status()["routes"]["missing_bytes"] == 0
+    assert bench.node.status().routes.missing_bytes == 0
 
 
 def test_a_device_without_a_model_is_a_member_that_holds_nothing() -> None:
@@ -145,7 +146,7 @@ def test_a_device_without_a_model_is_a_member_that_holds_nothing() -> None:
     bench.feed(ResourcesSampled(BIG), EngineStarted(None, "10.0.0.1", 9000))
     effects = bench.pass_time(3.0)
     assert not of(LoadLots, effects) + of(SwapRoutes, effects)  # type: ignore[operator]
-    assert bench.node.status()["model"] is None
+    assert bench.node.status().model is None
 
 
 def test_a_dead_engine_withdraws_its_lots_in_the_same_step_and_reloads_after_restart() -> None:
@@ -172,7 +173,7 @@ def test_what_a_device_served_in_an_earlier_life_is_void() -> None:
     bench.meet(peer(*DEMAND.lots()))
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
     bench.hear(Beat("coeld", PEER, 2, 0, 1, "0" * 16))
-    assert bench.node.status()["owners"] == {ME: []}
+    assert bench.node.status().owners == {ME: []}
 
 
 def test_failed_calls_never_kill_a_device_while_it_beats() -> None:
@@ -197,7 +198,7 @@ def test_a_suspicion_of_oneself_is_refuted_by_an_early_heartbeat_at_a_bounded_ra
         bench.pass_time(0.01)
     beats = [p for p in of(Publish, bench.effects) if isinstance(p.message, Beat)]
     assert 4 <= len(beats) <= 9
-    assert bench.node.status()["incarnation"] == 3
+    assert bench.node.status().incarnation == 3
 
 
 def test_who_was_declared_dead_returns_with_a_heartbeat_and_its_record_stays_valid() -> None:
@@ -232,7 +233,7 @@ def test_news_of_an_earlier_life_raises_the_incarnation_above_it() -> None:
     bench = Bench()
     bench.pass_time(1.0)
     bench.beat(PEER, 1, MemberEntry(ME, 8, 100, 5000, Status.ALIVE))
-    assert bench.node.status()["incarnation"] == 9
+    assert bench.node.status().incarnation == 9
 
 
 def test_two_devices_with_one_identity_are_reported_and_do_not_race() -> None:
@@ -240,14 +241,14 @@ def test_two_devices_with_one_identity_are_reported_and_do_not_race() -> None:
     bench.pass_time(20.0)
     bench.effects.clear()
     for round_number in range(200):
-        incarnation = bench.node.status()["incarnation"] + 1
+        incarnation = bench.node.status().incarnation + 1
         entry = MemberEntry(ME, incarnation, 1, round_number, Status.ALIVE)
         bench.hear(Beat("coeld", ME, incarnation, 1, round_number, "0" * 16))
         bench.beat(PEER, round_number, entry)
         bench.pass_time(0.05)
     assert len([r for r in of(Report, bench.effects) if "identity" in r.text]) == 1
-    assert bench.node.status()["counters"]["twin"] >= 200
-    assert bench.node.status()["incarnation"] <= 3 + 2 * 22, "one jump per heartbeat"
+    assert bench.node.status().counters["twin"] >= 200
+    assert bench.node.status().incarnation <= 3 + 2 * 22, "one jump per heartbeat"
     assert len(of(Publish, bench.effects)) <= 4 * 22
 
 
@@ -255,7 +256,7 @@ def test_messages_of_other_swarms_and_with_forged_senders_are_counted_and_ignore
     bench = Bench()
     bench.hear(Delta("other", PEER, 1, (changed(peer(), origin=PEER),)))
     bench.feed(MessageReceived(THIRD, Delta("coeld", PEER, 1, (peer(),))))
-    status = bench.node.status()
+    status = to_builtins(bench.node.status())
     assert status["counters"]["other_swarm"] == status["counters"]["forged_sender"] == 1
     assert [member["node"] for member in status["members"]] == [ME]
 
@@ -328,7 +329,7 @@ def test_a_lot_that_cannot_be_loaded_is_reported_and_tried_again() -> None:
     effects = bench.feed(LoadFailed(load.lots[:1], "bad block"), LotsLoaded(load.lots[1:]))
     assert any("bad block" in report.text for report in of(Report, effects))
     bench.pass_time(0.1)
-    assert bench.node.status()["members"][0]["serving"] == 7
+    assert bench.node.status().members[0].serving == 7
     assert of(LoadLots, bench.pass_time(2.0))[0].lots == load.lots[:1]
 
 
@@ -336,7 +337,7 @@ def test_reports_of_an_engine_that_is_gone_are_counted_and_ignored() -> None:
     bench = Bench()
     bench.engine()
     bench.feed(LotsLoaded((Lot(0, 0), Lot(0, 1))))
-    assert bench.node.status()["counters"]["stale_engine_reports"] == 2
+    assert bench.node.status().counters["stale_engine_reports"] == 2
 
 
 def test_a_smaller_budget_drops_lots_at_once() -> None:
@@ -389,7 +390,7 @@ def test_status_is_plain_json() -> None:
     bench = Bench()
     bench.loaded()
     bench.meet(peer(Lot(0, 0)))
-    status = json.loads(json.dumps(bench.node.status()))
+    status = json.loads(json.dumps(to_builtins(bench.node.status())))
     assert status["me"] == ME
     assert [member["name"] for member in status["members"]] == ["me", "peer"]
     assert status["owners"][PEER] == [[0, 0, 1]]
@@ -433,7 +434,7 @@ def test_a_device_that_is_gone_owns_nothing_in_the_status() -> None:
     bench.beat(PEER, 2)
 
     def row() -> dict[str, object]:
-        return next(m for m in bench.node.status()["members"] if m["node"] == PEER)
+        return next(to_builtins(m) for m in bench.node.status().members if m.node == PEER)
 
     assert (row()["serving"], row()["claimed"], row()["engine"]) == (1, 1, True)
     bench.feed(NeighbourLost(PEER))

@@ -26,6 +26,8 @@ from coeld.ui.commands.status import (
     this_device,
 )
 from coeld.ui.render.swarm_summary import headline, rollout
+from coeld.wire.status_host import SensorsStatus
+from tests.harness.swarm_status import typed
 
 HEAVY = ("numpy", "onnxruntime", "onnx", "gguf", "tokenizers", "jinja2", "rich", "zeroconf")
 
@@ -191,15 +193,17 @@ def swarm_status(devices: int) -> dict[str, Any]:
 def test_shares_of_many_layers_are_said_in_short_and_how_long_a_lost_one_is_read() -> None:
     assert layers_owned([[layer, 2, 2] for layer in range(30)], 8) == "25 % of 0-29"
     status = swarm_status(3)
-    assert takeover(status) == ""
+    assert takeover(typed(status)) == ""
     status["node"]["members"][1]["takeover_s"] = 7.66
-    assert takeover(status) == "if a device fails, loading its standby takes: raspberry-1 7.7 s"
+    assert (
+        takeover(typed(status)) == "if a device fails, loading its standby takes: raspberry-1 7.7 s"
+    )
 
 
 def test_status_says_how_many_tokens_are_protected() -> None:
-    assert protection({"engine": {"stats": None}}) == ""
+    assert protection(typed({"engine": {"stats": None}})) == ""
     found = {"tokens": 16_040, "protected_tokens": 16_000, "recompute_s": 1.24}
-    assert protection({"engine": {"stats": {"protection": found}}}) == (
+    assert protection(typed({"engine": {"stats": {"protection": found}}})) == (
         "last conversation: 16,000 of 16,040 tokens are protected; if a device fails, "
         "40 are computed again in about 1.2 s"
     )
@@ -210,9 +214,9 @@ def test_the_headline_says_how_many_experts_are_narrow() -> None:
     node = {"model": SLICED, "routes": routes, "members": []}
     status = {"node": node, "engine": {"trouble": "", "load_trouble": ""}}
     status["weights"] = {"fetching": ""}
-    assert headline(status) == "m: 30 layers of 4 experts, 100 % loaded"
+    assert headline(typed(status)) == "m: 30 layers of 4 experts, 100 % loaded"
     routes["narrow"] = 24
-    assert "10 % of the model runs in 4 bits" in headline(status)
+    assert "10 % of the model runs in 4 bits" in headline(typed(status))
 
 
 def test_what_could_not_be_loaded_is_said_beside_what_is_missing() -> None:
@@ -220,7 +224,7 @@ def test_what_could_not_be_loaded_is_said_beside_what_is_missing() -> None:
     node = {"model": SLICED, "routes": routes, "members": []}
     status = {"node": node, "engine": {"trouble": "", "load_trouble": "blob 7 is damaged."}}
     status["weights"] = {"fetching": "8 experts: 1 of 3 MB from pi-1"}
-    assert headline(status).splitlines()[1:] == [
+    assert headline(typed(status)).splitlines()[1:] == [
         "fetching 8 experts: 1 of 3 MB from pi-1",
         "7 bytes of memory are missing in the swarm",
         "this device could not load all its experts: blob 7 is damaged.",
@@ -230,7 +234,7 @@ def test_what_could_not_be_loaded_is_said_beside_what_is_missing() -> None:
 @pytest.mark.parametrize("width", [80, 200])
 def test_the_table_of_devices_fits_the_terminal(width: int) -> None:
     out = io.StringIO()
-    Console(file=out, width=width).print(devices(swarm_status(3)))
+    Console(file=out, width=width).print(devices(typed(swarm_status(3))))
     lines = out.getvalue().splitlines()
     assert max(map(len, lines)) <= width
     (line,) = [line for line in lines if "raspberry-0 *" in line]  # names are not folded
@@ -245,12 +249,12 @@ def test_only_those_are_named_who_are_asked() -> None:
     rates = {"requests": 0.0, "prompt_tokens": 0.0, "tokens": 0.0}
     for member in status["node"]["members"]:
         member["asked_per_min"] = rates
-    assert request_rates(status) == ""
+    assert request_rates(typed(status)) == ""
     status["node"]["members"][1]["asked_per_min"] = {
         "requests": 1.07, "prompt_tokens": 136.53, "tokens": 1092.27
     }  # fmt: skip
     status["node"]["members"][2]["asked_per_min"] = None  # it is gone
-    assert request_rates(status) == (
+    assert request_rates(typed(status)) == (
         "raspberry-1, long-term average per hour: 64 requests, 8,192 prompt tokens, "
         "65,536 generated"
     )
@@ -274,37 +278,37 @@ def test_who_has_which_version_is_shown_while_they_differ() -> None:
         "node": {"model": {"name": "m"}, "members": members},
         "weights": {"next": {"trouble": "the disk is full"}},
     }
-    assert rollout(status).splitlines()[1:] == [
+    assert rollout(typed(status)).splitlines()[1:] == [
         "a new version is being rolled out:",
         "  one: version 2",
         "  two: version 1, finishing its answers; version 2 is on disk",
         "the disk is full",
     ]
     members[1]["versions"] = versions(2)
-    assert rollout(status) == ""
+    assert rollout(typed(status)) == ""
 
 
 def test_status_names_devices_that_speak_an_older_version() -> None:
     reported = [{"node": "1" * 16, "name": "attic", "host": "10.0.0.7"}]
-    assert older({"bus": {"older": reported}}) == (
+    assert older(typed({"bus": {"older": reported}})) == (
         "attic at 10.0.0.7 speaks an older version of coeld: update it"
     )
-    assert older({"bus": {"older": []}}) == ""
+    assert older(typed({"bus": {"older": []}})) == ""
 
 
 def test_status_names_devices_that_speak_a_newer_version() -> None:
     listed = [{"node": "1" * 16, "name": "attic", "host": "10.0.0.7"}]
-    assert newer({"bus": {"newer": listed}}) == (
+    assert newer(typed({"bus": {"newer": listed}})) == (
         "attic at 10.0.0.7 speaks a newer version of coeld: update this device"
     )
-    assert newer({"bus": {}}) == "", "a daemon of an earlier release lacks the key"
+    assert newer(typed({"bus": {}})) == "", "a daemon of an earlier release lacks the key"
 
 
 def test_devices_with_one_name_are_told_apart_by_their_keys() -> None:
     status = swarm_status(2)
     status["node"]["members"][1]["name"] = "raspberry-0"
     out = io.StringIO()
-    Console(file=out, width=200).print(devices(status))
+    Console(file=out, width=200).print(devices(typed(status)))
     assert f"raspberry-0 {1:016x}" in out.getvalue()
 
 
@@ -337,13 +341,13 @@ SENSORS: dict[str, Any] = {
 
 def test_what_ails_a_device_is_shown_with_what_to_do() -> None:
     kernels = {"dense": {"1": {"gb_per_s": 3.25, "us_per_row": 9}}}
-    line = this_device({"sensors": SENSORS, "engine": {"kernels": kernels}})
+    line = this_device(typed({"sensors": SENSORS, "engine": {"kernels": kernels}}))
     for part in ("31 % of the time", "84 °C", "clock 1,500 of 2,400 MHz", "under-voltage"):
         assert part in line
     for part in ("battery 20 %, spared", "0.1 GB free, reads 88 MB/s", "dense kernels 3.2 GB/s"):
         assert part in line
     assert "RTX 4060: not used" in line
-    advice = {check.name: check.advice for check in machine(SENSORS)}
+    advice = {check.name: check.advice for check in machine(typed(SENSORS, SensorsStatus))}
     assert "memory.budget_mb" in advice["memory"]
     assert "power supply" in advice["heat"]
     assert "Plug it in" in advice["battery"]
@@ -360,9 +364,12 @@ def test_a_device_without_sensors_has_nothing_to_complain_of() -> None:
         "disk": {"free_bytes": 10**10, "read_mb_per_s": 0},
         "gpus": [],
     }
-    line = this_device({"sensors": well, "engine": {"kernels": {}}})
+    line = this_device(typed({"sensors": well, "engine": {"kernels": {}}}))
     assert line == "memory 700 of 8,000 MB free, disk 10.0 GB free"
-    assert [(check.name, check.advice) for check in machine(well)] == [("memory", ""), ("disk", "")]
+    assert [(check.name, check.advice) for check in machine(typed(well, SensorsStatus))] == [
+        ("memory", ""),
+        ("disk", ""),
+    ]
 
 
 def test_links_show_what_was_measured_and_what_was_not() -> None:
@@ -377,7 +384,7 @@ def test_links_show_what_was_measured_and_what_was_not() -> None:
     status["bus"] = {"topology": "embedded", "links": bus}
     status["engine"] = {"stats": {"peers": peers}, "links": [measured, far]}
     out = io.StringIO()
-    Console(file=out, width=200).print(links(status))
+    Console(file=out, width=200).print(links(typed(status)))
     near, unknown, other = (
         next(line for line in out.getvalue().splitlines() if name in line)
         for name in ("raspberry-1", "raspberry-2", "f" * 16)

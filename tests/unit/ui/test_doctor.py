@@ -6,14 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from coeld.agent.checks import Check, checks
+from coeld.agent.checks import checks
 from coeld.store.store import Store
 from coeld.ui.cli import main
+from coeld.wire.status import Check
 from lab.models.importing import linked
+from tests.harness.swarm_status import typed
 
 WELL = {
     "verdict": {"state": "ready", "summary": "tiny can answer on this device."},
-    "agent": {"store_trouble": ""},
+    "agent": {"store_trouble": "", "budget_is_measured": True},
     "engine": {"trouble": "", "model": "tiny", "load_trouble": "", "kernels": {}},
     "weights": {"fetching": ""},
     "sensors": {
@@ -33,7 +35,7 @@ WELL = {
 
 
 def advised(**changed: object) -> list[Check]:
-    return [check for check in checks(WELL | changed) if check.advice]
+    return [check for check in checks(typed(WELL | changed)) if check.advice]
 
 
 def test_what_is_well_needs_nothing() -> None:

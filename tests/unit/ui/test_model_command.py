@@ -17,6 +17,7 @@ from coeld.ui.cli import main
 from coeld.ui.commands import model as model_command
 from coeld.ui.models import listing as model_list
 from coeld.ui.render.progress import Lines
+from tests.harness.swarm_status import typed
 
 
 def run(*words: str) -> int:
@@ -279,7 +280,7 @@ def test_the_list_says_what_fits_this_device_and_a_swarm_without_a_model(
     device |= {"memory_budget_bytes": 4 * 10**9, "kernel_mb_per_s": 10_000}
     members = [device | {"node": letter * 16} for letter in "ab"]
     status = {"node": {"me": "a" * 16, "members": members}}
-    monkeypatch.setattr(model_list, "get_json", lambda *_: status)
+    monkeypatch.setattr(model_list, "get_status", lambda *_: typed(status))
     run("list")
     lines = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
     assert "this swarm" in lines["name"]

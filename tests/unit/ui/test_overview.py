@@ -3,7 +3,7 @@
 from typing import Any
 
 from coeld.ui.render.overview import overview
-from tests.harness.swarm_status import judged, member, path_to, swarm
+from tests.harness.swarm_status import judged, member, path_to, swarm, typed
 
 NOW = 1_800_000_000
 
@@ -14,7 +14,7 @@ def request(state: str, **fields: Any) -> dict[str, Any]:
 
 
 def lines_of(status: dict[str, Any]) -> list[str]:
-    return overview(judged(status, NOW), NOW).splitlines()
+    return overview(typed(judged(status, NOW)), NOW).splitlines()
 
 
 def test_four_busy_devices_of_which_one_is_away_fit_24_lines_of_80_columns() -> None:
@@ -65,4 +65,4 @@ def test_devices_with_the_default_host_name_get_short_ids_and_a_hint() -> None:
 
 
 def test_a_daemon_that_was_not_restarted_after_an_upgrade_is_named() -> None:
-    assert "restart it" in overview({"node": {}}, NOW)
+    assert "restart it" in overview(typed({"node": {}}), NOW)

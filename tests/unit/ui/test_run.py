@@ -60,7 +60,7 @@ def test_a_running_daemon_is_used_and_keeps_its_default(socket, tiny_gguf, tiny_
         assert "on this device alone" not in other.stderr
         assert other.stdout not in ("", first.stdout), other.stderr
         status = daemon_status(socket)
-        assert (status["engine"]["model"], status["api"]["completed"]) == ("tiny", 3)
+        assert (status.engine.model, status.api["completed"]) == ("tiny", 3)
 
 
 @pytest.mark.slow
@@ -113,7 +113,7 @@ def test_chats_share_a_daemon_until_the_last_one_ends(tiny_gguf: Path, socket: P
     try:
         for chat in chats:
             chat.until("> ")
-        daemon = psutil.Process(daemon_status(socket)["agent"]["pid"])
+        daemon = psutil.Process(daemon_status(socket).agent.pid)
         first, second = sorted(chats, key=lambda chat: chat.process.pid != daemon.ppid())
         first.type("/exit\r")
         assert first.ends() == 0

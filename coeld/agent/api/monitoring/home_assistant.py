@@ -9,6 +9,8 @@ import re
 from typing import Any, Final
 
 from coeld.agent.api.monitoring.members import celsius, name_of
+from coeld.wire.status import DaemonStatus, EngineStatus
+from coeld.wire.status_node import MemberStatus
 
 PUBLISH_S: Final = 10.0
 """The messages are published this often."""
@@ -40,24 +42,24 @@ class HomeAssistant:
         dead one."""
         self._removed: set[str] = set()
 
-    def messages(self, status: dict[str, Any]) -> dict[str, str]:
+    def messages(self, status: DaemonStatus) -> dict[str, str]:
         """Return the payloads by topic, for the current /status."""
-        node = status["node"]
-        self._remember(node["members"], node["me"])
-        if node["me"] in self._removed:
+        node = status.node
+        self._remember(node.members, node.me)
+        if node.me in self._removed:
             return {}
-        me = next(member for member in node["members"] if member["node"] == node["me"])
-        topic, ident = f"coeld/home/{node['me']}", f"coeld_{node['me']}"
+        me = node.this_device
+        topic, ident = f"coeld/home/{node.me}", f"coeld_{node.me}"
         device = {
             "identifiers": [ident],
-            "name": name_of(me, node["members"]),
+            "name": name_of(me, node.members),
             "manufacturer": "coeld",
-            "sw_version": status["versions"]["coeld"],
+            "sw_version": status.versions.coeld,
         }
         values = self._values(status, me)
         known = [name for name in SENSORS if values[name] is not None]
         sensors = {
-            _config_topic(node["me"], name): _sensor(name, ident, topic) | {"device": device}
+            _config_topic(node.me, name): _sensor(name, ident, topic) | {"device": device}
             for name in known
         }
         return {where: json.dumps(what) for where, what in (sensors | {topic: values}).items()}
@@ -69,28 +71,28 @@ class HomeAssistant:
         self._removed = {device} if re.fullmatch("[0-9a-f]{16}", device) else named
         return {_config_topic(node, name): "" for node in self._removed for name in SENSORS}
 
-    def _remember(self, members: list[dict[str, Any]], me: str) -> None:
-        seen = {member["node"]: member["name"] for member in members if member["node"] != me}
+    def _remember(self, members: list[MemberStatus], me: str) -> None:
+        seen = {member.node: member.name for member in members if member.node != me}
         gone = [entry for entry in self._names.items() if entry[0] not in seen]
         self._names = dict(gone[-GONE_MAX:]) | seen
 
-    def _values(self, status: dict[str, Any], me: dict[str, Any]) -> dict[str, Any]:
-        node, engine = status["node"], status["engine"]
+    def _values(self, status: DaemonStatus, me: MemberStatus) -> dict[str, Any]:
+        node, engine = status.node, status.engine
         return {
-            "state": status["verdict"]["state"],
-            "summary": status["verdict"]["summary"][:TEXT_CHARS_MAX],
+            "state": status.verdict.state,
+            "summary": status.verdict.summary[:TEXT_CHARS_MAX],
             "tokens_per_s": self._speed(engine),
-            "answers": engine["stats"].get("requests", 0),
-            "load": me["cpu_load_percent"],
+            "answers": engine.running_requests,
+            "load": me.cpu_load_percent,
             "celsius": celsius(me, status) or None,
-            "devices": sum(member["status"] == "alive" for member in node["members"]),
+            "devices": sum(member.status == "alive" for member in node.members),
         }
 
-    def _speed(self, engine: dict[str, Any]) -> float:
+    def _speed(self, engine: EngineStatus) -> float:
         """Return the tokens per second since the last call. A new engine starts at 0."""
-        tokens = int(engine["stats"].get("asked", {}).get("tokens", 0))
-        fresh = tokens - self._tokens if self._engine == engine["pid"] else 0
-        self._engine, self._tokens = engine["pid"], tokens
+        tokens = engine.generated_tokens
+        fresh = tokens - self._tokens if self._engine == engine.pid else 0
+        self._engine, self._tokens = engine.pid, tokens
         return round(fresh / PUBLISH_S, 1)
 
 

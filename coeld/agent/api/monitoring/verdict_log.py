@@ -3,10 +3,10 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 from coeld.agent.tasks import wait_at_most
-from coeld.agent.verdict import Verdict
+from coeld.wire.status import DaemonStatus
 
 SETTLE_S: Final = 1.0
 """The verdict is read this long after a change, so that passing states stay out of the log."""
@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 async def log_verdicts(
-    status: Callable[[], Awaitable[dict[str, Any]]], changed: asyncio.Event
+    status: Callable[[], Awaitable[DaemonStatus]], changed: asyncio.Event
 ) -> None:
     """Run until cancelled. `changed` is set when the verdict may have changed.
 
@@ -28,7 +28,7 @@ async def log_verdicts(
     while True:
         await asyncio.sleep(SETTLE_S)
         changed.clear()
-        verdict = Verdict(**(await status())["verdict"])
+        verdict = (await status()).verdict
         if verdict.headline != last and verdict.headline not in steps:
             log.info("%s", f"{verdict.headline} {verdict.remedy}".rstrip())
         last = verdict.headline

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
@@ -29,11 +29,11 @@ from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.importing.sources.names import alias_name, installed_name, parse_alias
 from coeld.swarm.update.aliases import check_defaults, check_free, check_unaliased
 from coeld.wire.defaults import NO_EFFECT
+from coeld.wire.status import DaemonStatus
 
 PROGRESS_S: Final = 0.25
 SUCCESS: Final = b'{"status":"success"}\n'
 """Clients that expect a stream need the newline."""
-PREDICTED_FROM: Final = "node", "status", "memory_budget_bytes", "kernel_mb_per_s", "links"
 
 
 class PullBody(ModelBody):
@@ -55,7 +55,7 @@ class Management:
         models: Models,
         installer: Installer,
         answering: Answering,
-        status: Callable[[], Awaitable[dict[str, Any]]],
+        status: Callable[[], Awaitable[DaemonStatus]],
     ) -> None:
         self._models, self._installer = models, installer
         self._answering, self._status = answering, status
@@ -173,7 +173,10 @@ class Management:
     async def _catalogue(self, request: Request) -> Response:
         await self._models.refresh()
         entries = {entry.name: entry for entry in catalogue()}
-        installed = [_about(entries.pop(row["name"], None)) | row for row in self._models.status()]
+        installed = [
+            _about(entries.pop(row.name, None)) | structs.asdict(row)
+            for row in self._models.status()
+        ]
         available = sorted(entries.values(), key=lambda e: (e.kind, e.installed_bytes))
         latest = self._installer.latest
         return JSONResponse(
@@ -189,10 +192,17 @@ class Management:
         """Predict each chat model's fit on this swarm. That takes seconds, so it is cached."""
         async with self._predicting:
             status = await self._status()
-            members = [[m[key] for key in PREDICTED_FROM] for m in status["node"]["members"]]
+            members = [
+                (m.node, m.status, m.memory_budget_bytes, m.kernel_mb_per_s, m.links)
+                for m in status.node.members
+            ]
             basis = members, self._models.library.listed.models
             if basis != self._fits[0]:
-                order = {"op": "predict", "store": str(self._models.library.root), "status": status}
+                order = {
+                    "op": "predict",
+                    "store": str(self._models.library.root),
+                    "status": status.to_json(),
+                }
                 self._fits = basis, (await run_job(order))["fits"]
         return JSONResponse(self._fits[1])
 

@@ -41,6 +41,7 @@ from coeld.agent.request_queue import RequestQueue
 from coeld.errors import BadRequest, CoeldError, Overloaded
 from coeld.wire.demand import Installed
 from coeld.wire.ipc.failure import NO_MEMORY
+from coeld.wire.status import DaemonStatus
 
 FIRST_SCAN_S: Final = 1.0
 """/status waits this long for the store to be listed after a start."""
@@ -69,7 +70,7 @@ class HttpApi:
         models: Models,
         queue: RequestQueue,
         installer: Installer,
-        status: Callable[..., Awaitable[dict[str, Any]]],
+        status: Callable[..., Awaitable[DaemonStatus]],
         origins: Sequence[str],
         keys: Keys,
         more: Sequence[Route] = (),
@@ -164,11 +165,10 @@ class HttpApi:
         return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
 
     async def _status(self, request: Request) -> Response:
-        return JSONResponse(
-            await self._full_status(model_name(request.query_params.get("model", "")))
-        )
+        status = await self._full_status(model_name(request.query_params.get("model", "")))
+        return JSONResponse(status.to_json())
 
-    async def _full_status(self, model: str = "") -> dict[str, Any]:
+    async def _full_status(self, model: str = "") -> DaemonStatus:
         """Return all of /status, with `advice` on what is wrong and what to do."""
         if not self._has_scanned:  # commands that follow a start expect the installed models
             with contextlib.suppress(TimeoutError):
@@ -176,8 +176,9 @@ class HttpApi:
                     await self._models.refresh()
             self._has_scanned = True
         status = await self._daemon_status(model)
-        advice = [check._asdict() for check in checks(status) if check.advice]
-        return status | {"api": dict(self._answering.counters), "advice": advice}
+        status.advice = [check for check in checks(status) if check.advice]
+        status.api = dict(self._answering.counters)
+        return status
 
     async def _healthz(self, _: Request) -> Response:
         """Answer 200 while the daemon runs. /status shows whether it can generate."""

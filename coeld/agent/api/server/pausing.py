@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from msgspec import structs
 from starlette.routing import Route
 
 from coeld.agent.api.server.local import local_route
@@ -15,10 +16,10 @@ def routes(pause: Pause) -> list[Route]:
         if minutes is not None and not (type(minutes) is int and 1 <= minutes <= MINUTES_MAX):
             raise BadRequest(f"minutes must be a whole number from 1 to {MINUTES_MAX}.", "minutes")
         pause.begin(minutes)
-        return pause.status()
+        return structs.asdict(pause.status())
 
     async def end(_: Any) -> dict[str, Any]:
         pause.end()
-        return pause.status()
+        return structs.asdict(pause.status())
 
     return [local_route("/pause", begin), local_route("/resume", end)]

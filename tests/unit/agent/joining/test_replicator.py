@@ -60,7 +60,7 @@ def test_a_removal_that_only_one_device_has_saved_completes_after_a_restart(run)
         await united(b.start(), c.start())
         late = await c.api_keys.add("made after the removal")
         await united(a.start(), b)
-        await eventually(lambda: c.members.status()["excluded_by"])
+        await eventually(lambda: c.network().excluded_by)
         assert [(d.api_keys.opens(key), d.api_keys.opens(late)) for d in devices] == [
             (True, False), (True, False), (False, False)
         ]  # fmt: skip
@@ -77,14 +77,14 @@ def test_a_member_that_was_locked_out_invites_nobody_and_can_join_again(run) -> 
         await c.stop()
         assert (await a.post("/remove", device="b", gone=True, yes=True))["locked_out"] == ["c"]
         b.start(), c.start()
-        await eventually(lambda: all(d.members.status()["excluded_by"] == "a" for d in (b, c)))
+        await eventually(lambda: all(d.network().excluded_by == "a" for d in (b, c)))
         assert len({a.key, b.key, c.key}) == 3
         for path in ("/invite", "/tokens/create", "/remove"):
             assert "Run this command on a" in (await c.post(path, device="a"))["error"]["message"]
         await c.post("/leave")
         await c.post("/join", token=(await minted(a)).text)
         await united(a, c)
-        assert [member["name"] for member in a.members.status()["members"]] == ["c"]
+        assert [member.name for member in a.network().members] == ["c"]
 
     run(scenario)
 
@@ -120,6 +120,6 @@ def test_a_reinstalled_device_takes_its_old_place(run, monkeypatch) -> None:
         for path in b.folder.iterdir():
             path.unlink()
         await united(a, b.start(token=(await minted(a)).text))
-        assert [member["node"] for member in a.members.status()["members"]] == [b.record.origin]
+        assert [member.node for member in a.network().members] == [b.record.origin]
 
     run(scenario)

@@ -147,7 +147,7 @@ def test_a_removed_device_is_not_readmitted_even_with_a_wiped_state(run) -> None
         await first.stop()
         wiped.start(**settings)
         await eventually(lambda: "revoked" in wiped.advice)
-        assert stolen.members.status()["excluded_by"] == "first"
+        assert stolen.network().excluded_by == "first"
         assert wiped.key is None
         assert stolen.key != second.key
 

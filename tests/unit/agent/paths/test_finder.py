@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import uvloop
+from msgspec import to_builtins
 from starlette.applications import Starlette
 
 from coeld.agent.checks import network
@@ -18,6 +19,7 @@ from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
 from lab.engines.trusted import member, swarm
 from tests.fakes.bus import eventually
+from tests.harness.swarm_status import typed
 
 
 class Member:
@@ -47,11 +49,10 @@ class Member:
         self.listeners[index].close()
 
     def path_to(self, other: "Member") -> dict:
-        return next((each for each in self.finder.status() if each["node"] == other.node), {})
+        return next((to_builtins(p) for p in self.finder.status() if p.node == other.node), {})
 
     def advice(self) -> list[str]:
-        status = {"bus": {"links": []}, "node": {"members": []}}
-        found = network(status | {"network": {"paths": self.finder.status()}})
+        found = network(typed({"network": {"paths": to_builtins(self.finder.status())}}))
         return [f"{check.found}. {check.advice}" for check in found]
 
 

@@ -90,7 +90,7 @@ def test_a_disk_that_is_too_small_is_told_and_the_old_version_stays(
     device = device_with(two_versions, tmp_path / "d", disk_bytes=size + 1000)
     asyncio.run(against(device, two_versions, reaches(device, RolloutProgress.FAILED)))
     assert reported(device) == [(2, RolloutProgress.FETCHING), (2, RolloutProgress.FAILED)]
-    assert "device.disk_mb" in device.weights.status()["next"]["trouble"]
+    assert "device.disk_mb" in device.weights.status().next.trouble
     assert "stays on version 1" in caplog.text
     assert device.store.versions("tiny") == [first]
 
@@ -107,8 +107,8 @@ def test_a_manifest_that_nobody_hands_out_is_told_until_somebody_does(
             pass  # it has gone, and its record is still there
         device.releases = [(second.release, holder)]
         await device.until(reaches(device, RolloutProgress.FAILED))
-        failed = device.weights.status()["next"]
-        assert (failed["version"], second.hash[:8] in failed["trouble"]) == (2, True)
+        failed = device.weights.status().next
+        assert (failed.version, second.hash[:8] in failed.trouble) == (2, True)
         await against(device, two_versions, reaches(device, RolloutProgress.READY))
 
     asyncio.run(main())
@@ -116,14 +116,14 @@ def test_a_manifest_that_nobody_hands_out_is_told_until_somebody_does(
     assert caplog.text.count("stays on version 1 of tiny") == 1
     demands = [event.demand for event in device.events if isinstance(event, ReleaseFound)]
     assert {demand.model for demand in demands} == {second.hash}
-    assert device.weights.status()["next"]["trouble"] == ""
+    assert device.weights.status().next.trouble == ""
 
 
 def test_a_version_that_was_added_here_is_ready_at_once(tmp_path, two_versions) -> None:
     device = Device(two_versions.root)
     device.open = two_versions.versions("tiny")[0].demand()
     asyncio.run(device.until(reaches(device, RolloutProgress.READY)))
-    assert device.weights.status()["fetched_bytes"] == 0
+    assert device.weights.status().fetched_bytes == 0
 
 
 def test_who_tells_of_a_version_that_it_has_not_is_not_believed(tmp_path, two_versions) -> None:
@@ -134,7 +134,7 @@ def test_who_tells_of_a_version_that_it_has_not_is_not_believed(tmp_path, two_ve
         async with holding(two_versions) as (holder, _server):
             device.holders = [(second.release, holder)]
             device.releases = [(Release(9, second.hash), holder)]
-            await device.until(lambda: "is not" in device.weights.status()["next"]["trouble"])
+            await device.until(lambda: "is not" in device.weights.status().next.trouble)
 
     asyncio.run(main())
     assert reported(device) == []
@@ -165,4 +165,4 @@ def test_a_model_that_is_removed_while_it_is_open_is_no_trouble(tmp_path, two_ve
     device.open = replace(two_versions.manifest("tiny").demand(), name="gone")
     rounds = iter(range(10))
     asyncio.run(device.until(lambda: next(rounds, None) is None))
-    assert device.weights.status()["next"]["trouble"] == ""
+    assert device.weights.status().next.trouble == ""

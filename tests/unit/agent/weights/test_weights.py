@@ -225,11 +225,11 @@ def test_with_room_to_spare_everything_follows(tmp_path, tiny_store, tiny) -> No
         async with holding(tiny_store) as (holder, server):
             device.holders = [(tiny.release, holder)]
             await device.until(lambda: all(device.store.has(ref) for ref in tiny.blobs()))
-            assert device.weights.status()["fetched_bytes"] == server.rate.taken_bytes
+            assert device.weights.status().fetched_bytes == server.rate.taken_bytes
 
     asyncio.run(main())
     assert complete(device.store, tiny)
-    assert device.weights.status()["missing_blobs"] == 0
+    assert device.weights.status().missing_blobs == 0
 
 
 def expert_bytes(model) -> int:
@@ -257,7 +257,7 @@ def test_a_store_beyond_its_budget_lets_copies_go_and_keeps_what_is_needed(
     assert device.store.used_bytes() <= sizes - expert_bytes(tiny) // 2
     twice = {lot for lot in served if served[lot] == 2 and lot not in kept}
     assert twice <= gone or gone <= twice
-    assert device.weights.status()["missing_blobs"] == len(gone)
+    assert device.weights.status().missing_blobs == len(gone)
     assert all(device.store.has(ref) for ref in tiny.trunk_blobs() + tiny.text_blobs())
 
 

@@ -200,9 +200,9 @@ def test_wrong_kernels_are_replaced_by_plain_ones_which_are_checked_too(
     calibration.verify(experts)
     (found,) = reported
     assert found == calibration.kernels
-    assert found.name == found.table()["name"] == "plain"
+    assert found.name == found.table().name == "plain"
     assert found.backend == "onnxruntime"
-    assert f"({best}) are wrong by 100 %" in found.table()["warning"]
+    assert f"({best}) are wrong by 100 %" in found.table().warning
     native.use(None)
     restarted = KernelCalibration(tmp_path / "c.json", 1, reported.append)
     again = restarted.kernels

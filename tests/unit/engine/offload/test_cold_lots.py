@@ -37,7 +37,7 @@ def test_they_give_the_same_logits_and_displace_no_resident_expert(standby, devi
     held = model.experts.held
     assert model.offloader.meter.total.misses
     assert (held.cold, {*held.resident}, held.offloaded) == ({*HIGH}, {*LOW}, {})
-    assert (model.offloader.offloading, model.offloader.status()["lots"]) == (False, 0)
+    assert (model.offloader.offloading, model.offloader.status().lots) == (False, 0)
 
 
 def test_a_group_does_not_page_them_while_their_holder_is_there(standby, device, expected) -> None:

@@ -98,7 +98,7 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
     (suggestion,) = _suggest_gpu(parse(""), sensors)
     assert ('engine.gpu = "auto"' in suggestion.found, suggestion.advice) == (True, "")
     assert not [*_suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
-    *_, check = machine(sensors, {"state": "failed", "reason": "it has not answered for 30 s"})
+    *_, check = machine(sensors, GpuStatus("failed", "it has not answered for 30 s"))
     assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
 
 

@@ -4,14 +4,16 @@ import json
 import re
 
 from coeld.agent.api.monitoring.home_assistant import PUBLISH_S, TEXT_CHARS_MAX, HomeAssistant
-from tests.harness.swarm_status import member, swarm
+from tests.harness.swarm_status import member, swarm, typed
 
 DEVICES = [member(0), member(1, status="dead"), member(2, name="kitchen")]
 
 
 def test_every_value_that_is_known_is_announced_and_found() -> None:
     home = HomeAssistant()
-    reported = {topic: json.loads(text) for topic, text in home.messages(swarm(*DEVICES)).items()}
+    reported = {
+        topic: json.loads(text) for topic, text in home.messages(typed(swarm(*DEVICES))).items()
+    }
     announced = [text for topic, text in reported.items() if topic.startswith("homeassistant/")]
     assert all(
         re.fullmatch(r"(homeassistant/sensor/[\w-]+/config|coeld/home/\w+)", t) for t in reported
@@ -27,8 +29,8 @@ def test_every_value_that_is_known_is_announced_and_found() -> None:
 
 def test_speed_is_that_of_the_time_between_two_looks() -> None:
     home = HomeAssistant()
-    home.messages(swarm(*DEVICES, tokens=100))
-    *_, text = home.messages(swarm(*DEVICES, tokens=400)).values()
+    home.messages(typed(swarm(*DEVICES, tokens=100)))
+    *_, text = home.messages(typed(swarm(*DEVICES, tokens=400))).values()
     values = json.loads(text)
     assert (values["tokens_per_s"], values["answers"], values["devices"]) == (30.0, 2, 2)
     assert (values["celsius"], values["load"], values["state"]) == (84, 100, "degraded")
@@ -38,17 +40,17 @@ def test_speed_is_that_of_the_time_between_two_looks() -> None:
 def test_long_troubles_are_cut() -> None:
     status = swarm(*DEVICES)
     status["verdict"]["summary"] = "no model " * 100
-    *_, text = HomeAssistant().messages(status).values()
+    *_, text = HomeAssistant().messages(typed(status)).values()
     assert len(json.loads(text)["summary"]) == TEXT_CHARS_MAX
 
 
 def test_a_device_that_the_swarm_has_forgotten_is_removed_by_name() -> None:
     gone, me, home = member(1, name="attic"), member(2), HomeAssistant()
-    *configs, _ = HomeAssistant().messages(swarm(me, gone))
-    home.messages(swarm(gone, me))
-    home.messages(swarm(me))
+    *configs, _ = HomeAssistant().messages(typed(swarm(me, gone)))
+    home.messages(typed(swarm(gone, me)))
+    home.messages(typed(swarm(me)))
     assert home.removal("attic") == home.removal(gone["node"]) == dict.fromkeys(configs, "")
     assert home.removal("cellar") == home.removal(me["name"]) == {}
-    assert home.messages(swarm(me))
+    assert home.messages(typed(swarm(me)))
     home.removal(me["node"])
-    assert home.messages(swarm(me)) == {}
+    assert home.messages(typed(swarm(me))) == {}

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from coeld.agent.api.monitoring.metrics import exposition
-from tests.harness.swarm_status import member, swarm
+from tests.harness.swarm_status import member, swarm, typed
 
 DASHBOARD = Path(__file__).parents[5] / "docs/grafana.json"
 SAMPLE = re.compile(
@@ -18,7 +18,7 @@ def reported(status: dict[str, Any]) -> dict[tuple[str, str], float]:
     """Every sample by name and labels. Each family has its two lines of comment, and once."""
     found: dict[tuple[str, str], float] = {}
     families = []
-    text = exposition(status)
+    text = exposition(typed(status))
     assert text.endswith("\n")
     for line in text.splitlines():
         if line.startswith("# HELP "):

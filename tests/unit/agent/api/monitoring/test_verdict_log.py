@@ -4,9 +4,11 @@ import asyncio
 import logging
 
 import pytest
+from msgspec import to_builtins
 
 from coeld.agent.api.monitoring import verdict_log
-from coeld.agent.verdict import Verdict
+from coeld.wire.status import Verdict
+from tests.harness.swarm_status import typed
 
 FETCHING = Verdict("starting", "This device is fetching its part of tiny.")
 LOADING = Verdict("starting", "tiny is being loaded.")
@@ -32,7 +34,7 @@ def test_each_change_and_each_step_of_a_start_is_logged_once(verdicts, logged, c
         if not remaining:
             raise EOFError
         changed.set()
-        return {"verdict": remaining.pop(0)._asdict()}
+        return typed({"verdict": to_builtins(remaining.pop(0))})
 
     with pytest.raises(EOFError):
         asyncio.run(verdict_log.log_verdicts(status, changed))

@@ -1,0 +1,227 @@
+"""The document that `/status` serves, as the agent builds it and its readers see it.
+
+Field names are published, so they never change. A new field needs a default: after an upgrade,
+commands read the status of a daemon that still runs the older release. Unknown keys are ignored.
+"""
+
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import Struct, field
+
+from coeld.errors import FrameError
+from coeld.ids import NodeId
+from coeld.wire.ipc.backend import BackendStatus
+from coeld.wire.ipc.gpu import GpuStatus
+from coeld.wire.ipc.kernels import KernelTable
+from coeld.wire.ipc.stats import EngineStats, OffloadStats, PeerCalls
+from coeld.wire.status_host import PauseStatus, SensorsStatus, StorageStatus
+from coeld.wire.status_network import BusStatus, NetworkStatus, SharedNameStatus
+from coeld.wire.status_node import NodeStatus, TokenTimeStatus
+
+State = Literal["ready", "starting", "degraded", "unavailable"]
+
+
+class Verdict(Struct, frozen=True):
+    """Says how the swarm is, why, and what helps."""
+
+    state: State
+    summary: str
+    advice: str = ""
+    command: str = ""
+    """The last sentence of the advice says what this does, and ends with a colon."""
+    progress: float | None = None
+    """This runs from 0 to 1 for the step that the summary names."""
+    remaining_s: float | None = None
+
+    @property
+    def headline(self) -> str:
+        return f"{self.state}: {self.summary}"
+
+    @property
+    def remedy(self) -> str:
+        """Return the advice and its command as one line."""
+        return f"{self.advice} {self.command}".strip()
+
+
+OLDER_DAEMON: Final = Verdict(
+    "degraded", "The daemon runs an older version of coeld than this command.", "Restart it."
+)
+"""This stands in for the verdict of a release that sends none."""
+
+
+class Check(Struct, frozen=True):
+    """Holds the result of one check. `advice` is empty when all is well."""
+
+    name: str
+    found: str
+    advice: str = ""
+
+
+class SoftwareVersions(Struct):
+    coeld: str
+    python: str
+
+
+class ModelStatus(Struct, kw_only=True):
+    """Describes a model that some device has installed."""
+
+    name: str
+    kind: str
+    default: bool
+    state: str
+    disk_bytes: int
+    devices: list[NodeId]
+    running: int
+    waiting: int
+    conflicts: list[str] = []
+    """Other models that were installed under its name are kept under these."""
+    aliases: list[str] = []
+
+
+class InstallStatus(Struct):
+    name: str
+    device: str | None
+    """This device installs it. It is None while all devices have failed."""
+    progress: float | None
+    """Only the installing device knows this."""
+
+
+class RequestStatus(Struct, kw_only=True, omit_defaults=True):
+    model: str
+    state: str
+    prompt_tokens: int
+    cached_tokens: int
+    processed_tokens: int
+    generated_tokens: int
+    remaining_s: float | None
+    texts: int | None = None
+    """Only requests to embed or rank have this key."""
+
+
+class LinkStatus(Struct):
+    """Names the fields of a `MeasuredLink`, which gossip sends as an array."""
+
+    node: NodeId
+    rtt_us: int
+    rtt_p99_us: int
+    mb_per_s: int
+
+
+class EngineStatus(Struct, kw_only=True):
+    pid: int | None
+    model: str | None
+    trouble: str
+    """This explains why no model is open."""
+    failed: bool = False
+    """The last attempt to open the model failed."""
+    load_trouble: str
+    restarts: int
+    context_tokens: int
+    kernels: KernelTable
+    backend: BackendStatus | None = None
+    gpu: GpuStatus | None = None
+    links: list[LinkStatus]
+    token: TokenTimeStatus | None
+    stats: EngineStats | None
+    """This is None, and `{}` in JSON, until the engine has reported."""
+
+    @property
+    def peers(self) -> dict[NodeId, PeerCalls]:
+        return self.stats.peers if self.stats else {}
+
+    @property
+    def avoided(self) -> dict[NodeId, str]:
+        return self.stats.avoided if self.stats else {}
+
+    @property
+    def offload(self) -> OffloadStats | None:
+        return self.stats.offload if self.stats else None
+
+    @property
+    def running_requests(self) -> int:
+        return self.stats.requests if self.stats else 0
+
+    @property
+    def generated_tokens(self) -> int:
+        return self.stats.asked.tokens if self.stats else 0
+
+
+class DownloadStatus(Struct):
+    done_bytes: int
+    total_bytes: int
+    remaining_s: float | None
+
+
+class NextVersionStatus(Struct):
+    version: int | None
+    trouble: str
+
+
+class WeightsStatus(Struct, kw_only=True):
+    fetching: str
+    download: DownloadStatus | None = None
+    error: str = ""
+    next: NextVersionStatus
+    missing_blobs: int
+    fetched_bytes: int
+    deleted_bytes: int = 0
+    sent_bytes: int = 0
+
+
+class AgentStatus(Struct, kw_only=True):
+    pid: int
+    rss_bytes: int
+    uptime_s: float = 0
+    default_model: str = ""
+    model_source: str = ""
+    budget_is_measured: bool
+    spans: bool
+    state_dir: str
+    store_dir: str
+    store_listed: bool = True
+    store_trouble: str = ""
+    socket: str
+
+
+class DaemonStatus(Struct, kw_only=True):
+    """Holds all sections. `node`, `engine` and `weights` describe one model."""
+
+    versions: SoftwareVersions
+    node: NodeStatus
+    models: list[ModelStatus] = []
+    installs: list[InstallStatus] = []
+    requests: list[RequestStatus] = []
+    engine: EngineStatus
+    sensors: SensorsStatus
+    storage: StorageStatus = field(default_factory=StorageStatus)
+    pause: PauseStatus = field(default_factory=PauseStatus)
+    weights: WeightsStatus
+    network: NetworkStatus = field(default_factory=NetworkStatus)
+    shared_name: SharedNameStatus | None = None
+    bus: BusStatus
+    agent: AgentStatus
+    verdict: Verdict = OLDER_DAEMON
+    api: dict[str, int] = {}
+    """Counts the requests, in all and by outcome."""
+    advice: list[Check] = []
+
+    def to_json(self) -> dict[str, Any]:
+        found: dict[str, Any] = msgspec.to_builtins(self)
+        if self.engine.stats is None:
+            found["engine"]["stats"] = {}
+        return found
+
+    @staticmethod
+    def from_json(value: dict[str, Any]) -> "DaemonStatus":
+        """Invert `to_json`, also that of an older release. Raises FrameError."""
+        engine = value.get("engine")
+        if isinstance(engine, dict) and not engine.get("stats"):
+            value = value | {"engine": engine | {"stats": None}}
+        try:
+            return msgspec.convert(value, DaemonStatus)
+        except msgspec.ValidationError as exc:
+            raise FrameError(
+                f"the daemon's status cannot be read ({exc}). It may run another version of coeld "
+                "than this command: restart it. `coeld status --json` shows what it sends."
+            ) from exc

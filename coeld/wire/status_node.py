@@ -1,0 +1,168 @@
+"""The `node` section of /status: the devices, the model and its layout. See coeld.wire.status."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from coeld.ids import ModelHash, NodeId
+from coeld.sizing.facts import CoreShare
+from coeld.wire.records import MeasuredLink
+
+MemberState = Literal["alive", "suspect", "dead", "left"]
+LotRuns = list[list[int]]
+"""Each row is [layer, first expert, count]."""
+
+
+class GpuOfferStatus(Struct):
+    """Names the fields of a `GpuOffer`, which gossip sends as an array."""
+
+    memory_bytes: int
+    mb_per_s: int
+    row_mb_per_s: int
+    streamed_row_mb_per_s: int
+
+
+class RatesPerMinute(Struct):
+    requests: float
+    prompt_tokens: float
+    tokens: float
+
+
+class RolloutStatus(Struct):
+    """Describes a device's progress from one version of the model to the next."""
+
+    model: str
+    open: int
+    requests: str
+    """This is the name of a `RolloutPhase`, in lower case."""
+    next: int | None
+    progress: str | None
+    """This is the name of a `RolloutProgress`, in lower case."""
+
+
+class MemberStatus(Struct, kw_only=True):
+    """Describes one device. `DeviceRecord` and `ModelRecord` explain the fields that they share."""
+
+    name: str
+    data_port: int
+    memory_budget_bytes: int
+    spare_bytes: int = 0
+    cache_bytes: int = 0
+    cpu_load_percent: int
+    celsius: int = 0
+    kernel_mb_per_s: int
+    row_mb_per_s: int
+    cut_us: int
+    sparing: bool
+    stays_wide: bool
+    probed: bool
+    disk_mb_per_s: int = 0
+    disk_free_bytes: int = 0
+    offload_bytes: int = 0
+    read_only: bool = False
+    damaged_file: str = ""
+    node: NodeId
+    coeld_version: str = ""
+    gpu_name: str = ""
+    gpu_memory_bytes: int = 0
+    gpu: GpuOfferStatus | None = None
+    status: MemberState
+    suspicions: int = 0
+    incarnation: int
+    host: str
+    cores: CoreShare
+    links: tuple[MeasuredLink, ...]
+    asked_per_min: RatesPerMinute | None
+    serving: int
+    narrow: int
+    """It serves `serving` lots, of which this many are requantized."""
+    failing: bool = False
+    opening: bool = False
+    claimed: int
+    engine: bool
+    """Its engine is running."""
+    versions: RolloutStatus | None
+    takeover_s: float | None = None
+    """It needs this long to load its standby blocks from disk."""
+
+    @property
+    def is_present(self) -> bool:
+        return self.status in ("alive", "suspect")
+
+
+class OpenModelStatus(Struct, kw_only=True):
+    """Describes the open model. `ModelDemand` explains the sizes."""
+
+    name: str
+    version: int
+    layers: int
+    experts: int
+    slices: int = 1
+    lot_bytes: int
+    narrow_lot_bytes: int
+    trunk_bytes: int
+    hash: ModelHash
+    dense: bool = False
+
+
+class StageStatus(Struct):
+    first: int
+    stop: int
+    devices: list[NodeId]
+
+
+class RoutesStatus(Struct, kw_only=True):
+    """Describes the layout in use. The defaults stand for a device without one."""
+
+    epoch: int = 0
+    """This is the layout's generation."""
+    covered: int = 0
+    total: int = 0
+    narrow: int = 0
+    """Of the model's `total` lots, `covered` are served and `narrow` are requantized."""
+    missing_bytes: int = 0
+    miss_exponent: int | float = 0
+    fingerprint: str = ""
+    summary: str = ""
+    next: str = ""
+    """This summarizes the layout that is being prepared."""
+    group: list[NodeId] = []
+    stages: list[StageStatus] = []
+    primary: dict[NodeId, LotRuns] = {}
+    """This device's requests use these lots. The rest of `owners` are standby copies."""
+
+
+class ScheduleStatus(Struct):
+    kl_budget: float
+    experts: tuple[int, ...]
+
+
+class PruningStatus(Struct, frozen=True):
+    schedules: tuple[ScheduleStatus, ...] = ()
+    search_percent: int | None = None
+
+
+class NodeStatus(Struct, kw_only=True):
+    me: NodeId
+    incarnation: int
+    members: list[MemberStatus]
+    model: OpenModelStatus | None
+    routes: RoutesStatus
+    troubles: list[str] = []
+    lost_weights: str = ""
+    table_at_risk: str = ""
+    owners: dict[NodeId, LotRuns]
+    pruning: PruningStatus = PruningStatus()
+    counters: dict[str, int]
+
+    @property
+    def this_device(self) -> MemberStatus:
+        return next(member for member in self.members if member.node == self.me)
+
+
+class TokenTimeStatus(Struct):
+    """Compares a lone request's time per token with the node's prediction, as `engine.token`."""
+
+    predicted_us: int | None
+    measured_us: int | None
+    error_percent: float | None
