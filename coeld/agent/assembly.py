@@ -1,26 +1,128 @@
-"""Turns a device's configuration into the options of its node and engine, and its mDNS name."""
+"""Builds the parts of an agent from its configuration, and passes events between them."""
 
+import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from random import Random
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
 from coeld import __version__
-from coeld.agent.joining.endpoint import Endpoint
+from coeld.agent.bus.mqtt import ControlBus
+from coeld.agent.device import LocalDevice
+from coeld.agent.engine_client import EngineClient
+from coeld.agent.installer import Installer
+from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
+from coeld.agent.joining.membership import Membership
+from coeld.agent.models import Models
+from coeld.agent.repair.self_repair import SelfRepair
+from coeld.agent.request_queue import RequestQueue
+from coeld.agent.weights.transfers import Transfers
 from coeld.host.cgroups import core_share, usable_cores
 from coeld.host.places import Places
+from coeld.host.state_dir import Identity
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
-from coeld.swarm.events import Event
+from coeld.swarm.events import (
+    CallFailed,
+    EngineStarted,
+    EngineStopped,
+    Event,
+    LoadFailed,
+    MessageReceived,
+    ModelEvent,
+    NeighbourLost,
+    Tick,
+)
 from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.ipc.options import EngineOptions
 
 if TYPE_CHECKING:  # zeroconf takes memory
     from coeld.agent.bus.shared_name import SharedName
 
+INBOX_MAX: Final = 4096
+"""So many messages may wait for the node. More are dropped, and gossip repeats them."""
 
-def node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
+
+class Parts:
+    """Holds the parts that last as long as the swarm and the identity stay the same. Create it,
+    `build` the parts, and `close` it at the end."""
+
+    def __init__(self, device: LocalDevice, members: Membership, identity: Identity) -> None:
+        """Open the ports for other devices. Raises StartError."""
+        self.device, self.members, self.identity = device, members, identity
+        self.inbox: asyncio.Queue[Event] = asyncio.Queue()
+        self.reach = self._open_endpoint()
+
+    @property
+    def config(self) -> Config:
+        """Return the device's configuration, with its present address and swarm."""
+        return self.reach.config
+
+    def _open_endpoint(self) -> Endpoint:
+        device, me = self.device, self.identity
+        if self.members.key is None:
+            return PlainEndpoint(device.config, me.node)
+        from coeld.agent.joining.encrypted import EncryptedEndpoint
+
+        folder = device.where.state_dir
+        return EncryptedEndpoint(device.config, folder, me, device.name, self.members, self.deliver)
+
+    async def build(self, engine_command: tuple[str, ...], on_clone: Callable[[], None]) -> None:
+        """`on_clone` is called if an older device has this identity. Raises StartError."""
+        me, incarnation = self.identity.node, self.identity.incarnation
+        config, device, rng = self.config, self.device, Random()
+        credentials = self.reach.credentials
+        self.bus = ControlBus(config, me, incarnation, self.deliver, rng, credentials, on_clone)
+        await self.bus.start()
+        node = _node_config(self.reach, device.name, self.bus.port)
+        self.node = Node(me, incarnation, node, rng)
+        self.bus.name_of = self.node.perception.name_of
+        self.mdns = _shared_name(config, device.where, self.node, self.deliver)
+        options = _engine_options(self.reach, me, device.where)
+        self.engine = EngineClient(options, self.deliver, engine_command)
+        self.weights = Transfers(self.engine, self.node, config, self.reach.peer)
+        replica = self.members.replica
+        self.table_route = self.members.replicate(me, self.reach.peer)
+        self.models = Models(self.engine, self.node, self.weights, config, replica, self.deliver)
+        self.repair = SelfRepair(device.where, self.models.replication, self.deliver)
+        self.queue = RequestQueue(
+            self.models,
+            self.engine,
+            self.node,
+            self.weights,
+            config.engine.patience_s,
+            self.deliver,
+            device.restart.is_set,
+        )
+        self.installer = Installer(self.models, str(device.where.socket))
+
+    def close(self) -> None:
+        self.reach.close()
+
+    def deliver(self, event: Event) -> None:
+        """Queue an event. Messages of other devices may be dropped, local events never."""
+        if isinstance(event, MessageReceived) and self.inbox.qsize() >= INBOX_MAX:
+            self.device.dropped_messages += 1
+            return
+        if isinstance(event, ModelEvent):  # a request does not wait behind gossip or placement
+            for outcome in self.node.admit(event, asyncio.get_running_loop().time()):
+                self.queue.decided(outcome)
+            event = Tick()
+        if isinstance(event, CallFailed | NeighbourLost):
+            self.reach.doubt(event.node)
+        if isinstance(event, LoadFailed):
+            self.repair.load_failed(event.why)
+        if isinstance(event, EngineStopped):
+            self.weights.forget()
+        if isinstance(event, EngineStarted):  # its speed comes before what it makes possible
+            self.inbox.put_nowait(self.device.resources(self.engine))
+            event = self.reach.with_public_address(event)
+        self.inbox.put_nowait(event)
+
+
+def _node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
     config, swarm = reach.config, reach.config.swarm
     return NodeConfig(
         swarm=swarm.name,
@@ -38,7 +140,7 @@ def node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
     )
 
 
-def shared_name(
+def _shared_name(
     config: Config, where: Places, node: Node, deliver: Callable[[Event], None]
 ) -> "SharedName | None":
     """Return None unless the owner has opened the API's port to other machines."""
@@ -50,7 +152,7 @@ def shared_name(
     return SharedName(api, where.state_dir, node.perception, deliver)
 
 
-def engine_options(reach: Endpoint, me: NodeId, where: Places) -> EngineOptions:
+def _engine_options(reach: Endpoint, me: NodeId, where: Places) -> EngineOptions:
     config, (host, port) = reach.config, reach.engine
     return EngineOptions(
         store_dir=str(where.store_dir),

@@ -1,0 +1,119 @@
+"""Feeds events to the node, and performs its effects.
+
+Everything that happens (messages, engine, sensors, timers) goes through one inbox to `Node.step`,
+and everything the node wants is performed in one place, `_perform`.
+"""
+
+import asyncio
+import logging
+import time
+from typing import Final
+
+from coeld.agent.assembly import Parts
+from coeld.swarm.events import (
+    AssignSlot,
+    BeginRequest,
+    Connect,
+    DeleteModel,
+    Disconnect,
+    Effect,
+    Event,
+    LoadLots,
+    MessageReceived,
+    OpenVersion,
+    Publish,
+    RefuseRequest,
+    Report,
+    Send,
+    SlotEffect,
+    Tick,
+)
+
+TIMER_S: Final = 0.001
+"""The loop rounds to this. A timer that comes before the deadline would be set again and again."""
+READING_SHARE: Final = 0.1
+"""After a decision, the MQTT clients get this share of its duration, because they read only one
+message in each turn of the event loop."""
+
+log = logging.getLogger(__name__)
+
+
+class NodeDriver:
+    """Run `run` in a task, and call `leave` before cancelling it."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._node, self._inbox, self._bus = parts.node, parts.inbox, parts.bus
+        self._clock = asyncio.get_running_loop().time
+        self.changed = asyncio.Event()
+        """This is set when the node does something that may change the verdict."""
+
+    async def run(self) -> None:
+        """Messages that wait are decided on together. A slow device that decided on each would
+        fall behind without bound while a swarm reorganises."""
+        while True:
+            event = await self._next_event()
+            while isinstance(event, MessageReceived) and not self._inbox.empty():
+                self._node.receive(event, self._clock())
+                event = self._inbox.get_nowait()
+            began_s = time.monotonic()
+            effects = self._node.step(event, self._clock())
+            self._parts.reach.observe(self._node.perception.present())
+            for effect in effects:
+                await self._perform(effect)
+            if (reading_s := READING_SHARE * (time.monotonic() - began_s)) >= TIMER_S:
+                await asyncio.sleep(reading_s)
+
+    async def leave(self) -> None:
+        """Tell the swarm that this device leaves."""
+        for effect in self._node.leave():
+            await self._perform(effect)
+
+    async def _next_event(self) -> Event:
+        """Return the next event, or Tick if the node's deadline comes first."""
+        wait_s = self._node.deadline - self._clock()
+        if wait_s <= 0:
+            await asyncio.sleep(0)
+            return Tick() if self._inbox.empty() else self._inbox.get_nowait()
+        try:
+            async with asyncio.timeout(wait_s + TIMER_S):
+                return await self._inbox.get()
+        except TimeoutError:
+            return Tick()
+
+    async def _perform(self, effect: Effect) -> None:
+        if isinstance(effect, Report | Connect | Disconnect | AssignSlot | LoadLots):
+            self.changed.set()
+        match effect:
+            case Publish(message):
+                await self._bus.publish(message)
+            case Send(to, message):
+                await self._bus.send(to, message)
+            case Connect(node, host, port):
+                self._bus.connect(node, host, port)
+            case Disconnect(node):
+                self._bus.disconnect(node)
+            case BeginRequest() | RefuseRequest():
+                self._parts.queue.decided(effect)
+            case DeleteModel(name):
+                self._parts.models.library.delete(name)
+            case Report(text):
+                log.info("%s", text)
+            case _:
+                self._perform_in_slot(effect)
+
+    def _perform_in_slot(self, effect: SlotEffect) -> None:
+        client, sync = self._parts.engine.slots[effect.slot], self._parts.weights.syncs[effect.slot]
+        match effect:
+            case LoadLots(lots, form):
+                if client.model:
+                    sync.load(client.model, lots, form)
+            case OpenVersion(_name, model):
+                sync.forget()
+                client.open(model)
+            case AssignSlot(name):
+                log.info("%s %s", "opening" if name else "closing", name or client.name)
+                client.assign(name)
+                self._parts.weights.assign(client)
+            case _:
+                client.perform(effect)

@@ -1,0 +1,96 @@
+"""Collects `/status` from the agent's parts, and adds the verdict."""
+
+import asyncio
+import os
+import platform
+import time
+from collections import defaultdict
+
+import psutil
+from msgspec import structs
+
+from coeld import __version__
+from coeld.agent.api.monitoring.installs import installs
+from coeld.agent.assembly import Parts
+from coeld.agent.model_client import ModelClient
+from coeld.agent.time_left import TimeLeft
+from coeld.agent.verdict import decide
+from coeld.swarm.node_status import token_time
+from coeld.wire.ipc.kernels import KernelTable
+from coeld.wire.ipc.stats import EngineStats
+from coeld.wire.status import AgentStatus, DaemonStatus, EngineStatus, LinkStatus, SoftwareVersions
+
+
+class StatusReporter:
+    def __init__(self, parts: Parts, started_at: float) -> None:
+        """The uptime counts from `started_at`, on the event loop's clock."""
+        self._parts, self._started_at = parts, started_at
+        self._clock = asyncio.get_running_loop().time
+        self._time_left: defaultdict[int, TimeLeft] = defaultdict(TimeLeft)
+
+    async def status(self, model: str = "") -> DaemonStatus:
+        """`node`, `engine` and `weights` describe one model: this one, if it is open."""
+        parts, device = self._parts, self._parts.device
+        shown = parts.models.client(model) or parts.models.shown
+        stats = await parts.engine.stats(shown.index)
+        status = DaemonStatus(
+            versions=SoftwareVersions(coeld=__version__, python=platform.python_version()),
+            node=parts.node.status(shown.index),
+            models=parts.models.status(),
+            installs=installs(
+                parts.node.perception.present(),
+                parts.installer.latest,
+                parts.models.library.importing,
+            ),
+            requests=parts.queue.status(),
+            engine=self._engine(shown, stats),
+            sensors=device.sensors.status(),
+            storage=parts.repair.status(),
+            pause=device.pause.status(),
+            weights=parts.weights.status(shown.index),
+            network=parts.members.add_to(parts.reach.status()),
+            shared_name=parts.mdns.status() if parts.mdns else None,
+            bus=structs.replace(parts.bus.status(), inbox_dropped=device.dropped_messages),
+            agent=self._agent(shown),
+        )
+        parts.members.hide_former_members(status)
+        verdict = self._time_left[shown.index].add_to(decide(status, time.time()), self._clock())
+        if parts.mdns:  # the verdict log asks for the status whenever it may have changed
+            parts.mdns.observe(verdict.state, status.network)
+        status.verdict = verdict
+        return status
+
+    def _engine(self, shown: ModelClient, stats: EngineStats | None) -> EngineStatus:
+        parts = self._parts
+        return EngineStatus(
+            pid=parts.engine.pid,
+            model=shown.model.name if shown.model else None,
+            trouble=shown.open_error if shown.name else parts.models.unavailable_reason,
+            failed=bool(shown.name) and shown.failed,
+            load_trouble=parts.node.slots[shown.index].load_error(self._clock()),
+            restarts=parts.engine.restarts,
+            context_tokens=(shown.serves or ("", 0))[1],
+            kernels=parts.engine.kernels.table() if parts.engine.kernels else KernelTable(),
+            backend=shown.backend,
+            gpu=shown.gpu,
+            links=[LinkStatus(*link) for link in parts.engine.links],
+            token=token_time(parts.node.slots[shown.index], stats.token_us if stats else 0),
+            stats=stats,
+        )
+
+    def _agent(self, shown: ModelClient) -> AgentStatus:
+        parts, device = self._parts, self._parts.device
+        return AgentStatus(
+            pid=os.getpid(),
+            rss_bytes=psutil.Process().memory_info().rss,
+            uptime_s=round(self._clock() - self._started_at, 1),
+            default_model=parts.models.default,
+            model_source=parts.models.library.source_of(shown.name or parts.models.default),
+            budget_is_measured=parts.config.memory.budget_mb == 0,
+            spans=parts.config.swarm.spans,
+            state_dir=str(device.where.state_dir),
+            store_dir=str(device.where.store_dir),
+            store_listed=parts.models.is_listed,
+            store_trouble=parts.models.library.errors.get("", ""),
+            socket=str(device.where.socket),
+        )
