@@ -1,6 +1,6 @@
 """Shared fixtures: a tiny imported model for every test, the real one where it is installed."""
 
-import fcntl
+import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,17 +20,46 @@ GRANITE = "granite-3.1-1b-a400m"
 # A shell that starts tests in the background has them ignore it, and so all that they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+if "COELD_STORE" not in os.environ:  # as in scripts/test, and never the user's own store
+    os.environ["COELD_STORE"] = str(Path(__file__).parents[1] / ".demo" / "store")
+
 NETWORKED = "tests/broker/", "tests/faults/", "tests/netlab/", "tests/installed/"
-FETCH_LOCK = Path(__file__).parents[1] / ".demo" / "fetch.lock"
-"""scripts/test holds this lock while it installs the models beside the first tests."""
+"""These use mDNS or fixed ports, so they run one after the other."""
+WITH_DAEMONS = *NETWORKED, "tests/api/", "tests/clients/", "tests/promises/test_device.py"
+QUICK = (
+    "tests/unit/",
+    "tests/oracle/",
+    "tests/promises/",
+    "tests/broker/",
+    "tests/faults/test_hybrids.py",
+)
+"""scripts/test runs these, except for the tests that may need Granite."""
+GRANITE_FIXTURES = {"granite_store", "family"}
+WITHOUT_DAEMONS_ENVIRONMENT = {"PYTHONASYNCIODEBUG": "1", "OPENBLAS_NUM_THREADS": "1"}
+"""Daemons get neither: they run as users have them, and debug mode makes them five times slower."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Gives all tests that use mDNS or fixed ports to one of two workers (--dist loadgroup)."""
+    """Mark the extended tests, and group all for parallel workers. Daemons mostly wait, so their
+    tests start first, and the others use the CPU time that they leave."""
     for item in items:
-        group = "network" if item.nodeid.startswith(NETWORKED) else "api"
+        if not item.nodeid.startswith(QUICK) or GRANITE_FIXTURES & {*item.fixturenames}:
+            item.add_marker(pytest.mark.extended)
+        group = item.path.stem
+        if item.nodeid.startswith(WITH_DAEMONS):
+            group = "network" if item.nodeid.startswith(NETWORKED) else "api"
         item.add_marker(pytest.mark.xdist_group(group))
+    items.sort(key=lambda item: not item.nodeid.startswith(WITH_DAEMONS))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for name, value in WITHOUT_DAEMONS_ENVIRONMENT.items():
+        if item.nodeid.startswith(WITH_DAEMONS):
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -72,13 +101,10 @@ def two_versions(tmp_path, tiny_store, tiny_next_gguf) -> Store:
 
 
 def _store_with(model: str) -> Store:
-    """Returns the default store once nothing writes to it; skips the test if it lacks the model."""
-    if FETCH_LOCK.exists():
-        with FETCH_LOCK.open() as lock:
-            fcntl.flock(lock, fcntl.LOCK_SH)
+    """Returns the default store; skips the test if it lacks the model."""
     store = Store(default_store())
     if model not in store.names():
-        pytest.skip(f"{model} is not in {default_store()}: coeld model add {model}")
+        pytest.skip(f"{model} is not in {default_store()}: scripts/test --extended --install")
     return store
 
 
@@ -90,7 +116,7 @@ def real_store() -> Store:
 
 @pytest.fixture(scope="session")
 def granite_store() -> Store:
-    """Returns the store that holds Granite, a trained MoE model, which scripts/test installs."""
+    """Returns the store that holds Granite, a trained MoE model (scripts/test --extended)."""
     return _store_with(GRANITE)
 
 
