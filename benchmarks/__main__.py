@@ -11,6 +11,7 @@ BENCHMARKS = {
     "single.image_quality": "SmolVLM's answers against those of transformers",
     "single.image_speed": "time to the first token for an image, beside llama.cpp",
     "single.frame_fusion": "what fusing a still camera's frames gains and loses",
+    "single.token_fusion": "what token fusion gains, and whether facts survive it",
     "single.sparse_attention": "Qwen4's sparse attention against dense attention",
     "distributed.swarm": "a model over several devices in the lab (root)",
     "distributed.scaling": "what two and four devices gain over one (root)",

@@ -368,7 +368,8 @@ def _wire(request: Request, shape: Shape) -> dict[str, float]:
     """Sum up the size of the transfers, the precision that they lost, and the rows saved."""
     patches = request.images.fused_patches if request.images else 0
     limits = request.pruning.experts if request.pruning else b""
-    skipped = sum(max(0, shape.top_k // shape.slices - limit) for limit in limits)
+    skipped = request.stats.pruned_tokens * limits.count(0) * (shape.top_k // shape.slices)
+    fused, dropped = (request.stats.rows[kind] for kind in (RowCount.FUSED, RowCount.DROPPED))
     both = request.stats.prefill_usage, request.stats.decode_usage
     return {
         "kl_budget": request.kl_budget,
@@ -377,7 +378,7 @@ def _wire(request: Request, shape: Shape) -> dict[str, float]:
         ),
         "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
         "float32_bytes": round(sum(4 * u.values for u in both)),
-        "pruned_pairs": request.stats.pruned_tokens * skipped,
-        "fused_rows": patches,
+        "pruned_pairs": skipped + dropped + fused,
+        "fused_rows": fused + patches,
         "fused_patches": patches,
     }

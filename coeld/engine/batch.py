@@ -32,6 +32,8 @@ SOURCES_MAX: Final = 16
 """A rank asks at most this many devices for the pages that it lacks."""
 UNPRUNED: Final = 255
 """A token with this limit uses all its experts, as in layers.h."""
+FUSION_TOKENS: Final = 128
+"""Pruned tokens are fused within windows of this length, as in pruning.c. No batch divides one."""
 
 
 class ImageSpan(NamedTuple):
@@ -64,8 +66,9 @@ class Pruning(NamedTuple):
     start: Bounded
     stop: Bounded
     experts: bytes
-    """Gives the most routed experts of a token in each layer; 0 skips the shared expert, too. The
-    model's last layer has no entry: only tokens with outputs reach its experts."""
+    """Gives about how many routed experts compute a token that resembles no earlier one, in each
+    layer (see pruning.c); 0 skips the shared expert, too. The model's last layer has no entry: only
+    tokens with outputs reach its experts."""
     exact: frozenset[Bounded] = frozenset()
     """The tokens at these positions keep all their experts."""
 
@@ -151,6 +154,10 @@ class RowCount(IntEnum):
 
     ONNXRUNTIME = 0
     """ONNX Runtime has computed these expert rows."""
+    FUSED = 1
+    """So often a token has borrowed another's output of an expert, whatever its slices."""
+    DROPPED = 2
+    """So often an expert has skipped a token, and had no output to lend."""
 
 
 RowCounts = NDArray[np.uint32]

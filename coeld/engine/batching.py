@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from coeld.engine.batch import PRIVATE
+from coeld.engine.batch import FUSION_TOKENS, PRIVATE
 from coeld.engine.request import Request
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import BATCH_TOKENS_MAX
@@ -105,7 +105,7 @@ def _chunks(
             room = min(room, MIXED_CHUNK_TOKENS)
         if room <= 0:
             break
-        count = min(room, left[request])
+        count = min(_whole_windows(request, room, BATCH_TOKENS_MAX - used), left[request])
         if request.images:
             count = request.images.chunk(request.scheduled, count, BATCH_TOKENS_MAX - used)
         if count:
@@ -113,6 +113,16 @@ def _chunks(
             room -= count
             used += count
     return counts
+
+
+def _whole_windows(request: Request, wanted: int, most: int) -> int:
+    """Return the length of a chunk that divides no window of pruned tokens. It is `wanted`, rounded
+    up if that is at most `most`, and else down."""
+    stop = request.scheduled + wanted
+    if request.pruning is None or stop >= request.pruning.stop:
+        return wanted
+    longer = wanted + -stop % FUSION_TOKENS
+    return longer if longer <= most else max(0, longer - FUSION_TOKENS)
 
 
 def _error(request: Request, error_allowed: Callable[[float], float]) -> float:

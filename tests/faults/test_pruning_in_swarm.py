@@ -1,5 +1,7 @@
 """Two real daemons measure a model's pruning schedules once, share them and keep them."""
 
+import re
+
 import pytest
 
 from coeld.store.store import Store
@@ -44,9 +46,9 @@ def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path
             "tokens": 164,
             "experts": experts,
         }
-        assert found["wire"]["pruned_pairs"] == 164 * (6 - sum(experts)) > 0
+        assert 164 * 6 >= found["wire"]["pruned_pairs"] >= found["wire"]["fused_rows"] > 0
         assert usage(second, PROMPT + [7] * 10, kl_budget=0.2)["cached"] == len(PROMPT)
         assert usage(second)["cached"] == 0
         asked = "ask", "--raw", "x" * 99, "--kl-budget", 0.2, "--max-tokens", 1, "--stats"
         coeld(*asked, "--socket", second.socket)
-        assert "prompt tokens pruned" in capsys.readouterr().err
+        assert re.search(r"prompt tokens pruned, \d+ rows saved", capsys.readouterr().err)

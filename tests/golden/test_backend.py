@@ -106,7 +106,9 @@ def test_each_request_of_a_batch_counts_its_own_rows_on_all_devices(moe, device,
     pruning = Pruning(2, 12, bytes([0] + [1] * (shape.layers - 2)))
     pruned, exact = devices[0].submit(2, range(20, 40), pruning=pruning), devices[0].submit(5)
     devices[0].finish()
-    skipped = 10 * sum(shape.top_k - limit * shape.slices for limit in pruning.experts)
+    fused, dropped = (pruned.stats.rows[kind] for kind in (RowCount.FUSED, RowCount.DROPPED))
+    skipped = 10 * shape.top_k + (fused + dropped) * shape.slices
+    assert fused > 0
     assert rows(pruned) == all_rows(shape, pruned) - skipped
     assert rows(exact) == all_rows(shape, exact)
     native = device(C, "native").ask(5)

@@ -1,15 +1,19 @@
 """Pruned prompts: what they compute and send, in every layout, and whom their KV pages serve."""
 
 from contextlib import ExitStack, closing
-from functools import cache
+from functools import cache, partial
 
 import numpy as np
 import pytest
 
-from coeld.engine.batch import UNPRUNED, Pruning
+from coeld.engine import native
+from coeld.engine.batch import FUSION_TOKENS, UNPRUNED, Pruning, RowCount
 from coeld.engine.bench.measure import TokenCollector, finish
 from coeld.engine.distributed import group
+from coeld.engine.model.graphs import some_experts
+from coeld.engine.native import structs
 from coeld.engine.request import Scoring
+from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.store.store import Store
 from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
@@ -17,6 +21,7 @@ from lab.models import tiny_checkpoints
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, write_hybrid
 from tests.golden.test_offloading import manifest_of, opened
+from tests.unit.engine.native.test_native import KERNELS
 
 TOKENS = golden_tokens().tolist()
 NAMES = "olmoe", "qwen2_moe", "qwen3_next", "lfm2_moe", "gemma4", "qwen4_moe"
@@ -72,6 +77,66 @@ def logits(model, pruning: Pruning | None, length: int = 200, **fields) -> np.nd
     request, rows = scoring(pruning, length, **fields)
     finish(model, request)
     return np.vstack(rows)
+
+
+def slow_fusion(x, gates, limits, windows, outputs) -> tuple[np.ndarray, np.ndarray]:
+    """Return the sums of `outputs` (experts, rows, hidden), and how often each row has borrowed."""
+    unit, computed = x / np.linalg.norm(x, axis=1, keepdims=True), {}
+    sums, borrowed = np.zeros(x.shape), np.zeros(len(x), int)
+    for row, expert in np.argwhere(gates):
+        gate, chosen = gates[row, expert], gates[row][gates[row] > 0]
+        is_pruned = limits[row] < len(chosen)
+        earlier = computed.setdefault((windows[row], expert), []) if is_pruned else []
+        cosine, lender = max([(0, row), *((unit[row] @ unit[at], at) for at in earlier)])
+        if gate * (1 - cosine**4) ** 0.25 >= 2 * (1 - limits[row] / len(chosen)) * chosen.mean():
+            earlier.append(row)
+            cosine, lender = 1, row
+        sums[row] += gate * cosine**2 * outputs[expert, lender]
+        borrowed[row] += lender != row
+    return sums, borrowed
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_skipped_rows_borrow_within_their_window_and_request(stores, monkeypatch, seed) -> None:
+    model, rng = opened(stores("olmoe")), np.random.default_rng(seed)
+    shape, positions = model.manifest.shape, np.r_[100:300, 290:330]
+    run = some_experts(shape, [model.experts.held.weights[Lot(0, e)][0] for e in range(8)])
+    words = rng.integers(-90, 90, (12, shape.hidden))[rng.integers(12, size=240)]
+    levels = words + rng.integers(-30, 30, words.shape)
+    levels[:, ::16] = 127  # so that rounding to 8 bits changes nothing
+    x = (levels / 64).astype(np.float32)
+    gates = rng.permuted(rng.uniform(0.1, 1, (240, 8)) * (np.arange(8) < 4), axis=1)
+    limits = rng.choice([1, 2, 3, 4, UNPRUNED], 240).astype(np.uint8)
+    outputs = np.array([run(x, np.tile(one, (240, 1))) for one in np.eye(8)])
+    windows = positions // FUSION_TOKENS + 10 * (np.arange(240) >= 200)
+    expected, borrowed = slow_fusion(x.astype(float), gates, limits, windows, outputs)
+
+    segments = np.zeros((2, len(structs.KernelSegment._fields)), np.int64)
+    segments[:, 1:3] = (100, 200), (290, 40)
+    counts = np.zeros((2, len(RowCount)), np.uint32)
+    arrays = {"segments": segments, "limits": limits, "row_counts": counts}
+    addresses = {name: array.ctypes.data for name, array in arrays.items()}
+    monkeypatch.setattr(structs, "Pass", partial(structs.Pass, **addresses))
+    found, usual = run(x, gates), native.in_use()
+    assert np.abs(found - expected).max() < 1e-4 * np.abs(expected).max()
+    assert counts[:, RowCount.FUSED].tolist() == [borrowed[:200].sum(), borrowed[200:].sum()]
+    try:
+        for name in KERNELS:
+            native.use(name)
+            assert np.array_equal(run(x, gates), found), name
+    finally:
+        native.use(usual)
+
+
+def test_fusion_and_its_counts_do_not_depend_on_chunks_or_micro_batches(stores, layout) -> None:
+    store, results = stores("olmoe"), []
+    for way, chunk_tokens in ("alone", 64), ("pipeline", 128), ("group", 512):
+        asked, (request, rows) = layout(store, way), scoring(Pruning(4, 290, bytes([2, 1])), 300)
+        asked.scheduler.chunk_tokens_min = chunk_tokens
+        finish(asked.model, request)
+        results.append((request.stats.rows[RowCount.FUSED], np.vstack(rows).tobytes()))
+    assert results[0] == results[1] == results[2]
+    assert results[0][0] > 0
 
 
 def test_a_layer_without_experts_equals_one_whose_experts_output_zeros(

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import Batch, Segment
+from coeld.engine.batch import FUSION_TOKENS, Batch, Segment
 from coeld.engine.distributed.channel import GroupChannel
 from coeld.engine.native import function
 
@@ -30,6 +30,8 @@ def can_split(batch: Batch) -> bool:
 
 def halves(segment: Segment) -> tuple[Segment, Segment]:
     keys, outputs, middle = segment.keys, segment.outputs, len(segment.keys) // 2
+    if segment.pruning:
+        middle -= (segment.position + middle) % FUSION_TOKENS
     later = min(outputs, len(keys) - middle)
     return (
         segment._replace(keys=keys[:middle], outputs=outputs - later),

@@ -9,6 +9,7 @@ that they share their prefix caches.
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from math import ceil
 from pathlib import Path
 from statistics import mean
 from typing import Final
@@ -23,7 +24,7 @@ from coeld.host.small_files import read_cached, write_cached
 from coeld.ids import ModelHash
 from coeld.wire.pruning import PruningState, Schedules
 
-METHOD: Final = 2
+METHOD: Final = 3
 """Stored schedules are measured again when this changes."""
 
 log = logging.getLogger(__name__)
@@ -64,7 +65,7 @@ class Pruner:
         """Give a request with a KL budget its pruning, or the reason why it has none."""
         if not request.kl_budget:
             return
-        request.unpruned_reason = self._obstacle(request)
+        request.unpruned_reason = self._obstacle()
         if request.unpruned_reason:
             return
         top_k = self._shape.top_k // self._shape.slices
@@ -73,8 +74,8 @@ class Pruner:
         if not within or min(experts := within[-1]) >= top_k:
             request.unpruned_reason = "no pruning of this model stays within so small a budget"
             return
-        request.pruning = pruning_of(self._model.text, request.prompt, experts)
-        request.chunk_scale = top_k / mean([count for count in experts if count] or [top_k])
+        request.pruning = pruning_of(self._model.text, request.prompt, experts, request.images)
+        request.chunk_scale = ceil(top_k / mean([count for count in experts if count] or [top_k]))
         if request.pruning.stop <= request.pruning.start:
             request.unpruned_reason = "the prompt is too short"
 
@@ -114,13 +115,11 @@ class Pruner:
         self._report(PruningState(schedules))
         return True
 
-    def _obstacle(self, request: Request) -> str:
+    def _obstacle(self) -> str:
         """Return why no schedule can be chosen, if so. Starts the search if that helps."""
         model = self._model
         if not any(map(self._shape.routes, range(self._shape.layers - 1))):
             return "the model has no routed experts"
-        if request.images:
-            return "the prompt has images, and schedules are measured on text"
         if not self.schedules:
             self._load()  # the file may have been copied from a faster machine meanwhile
         if self.schedules:

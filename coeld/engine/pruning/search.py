@@ -19,6 +19,7 @@ from coeld.compression.depth import SchedulePlanner
 from coeld.compression.rows import Rows
 from coeld.engine.batch import Pruning
 from coeld.engine.open_model import OpenModel
+from coeld.engine.prompt_images import PromptImages
 from coeld.engine.request import TRANSFER_SHARE, FinishReason, Request, Scoring
 from coeld.engine.sampler import Sampler, top_tokens
 from coeld.engine.text.prompts import prompt_of
@@ -41,12 +42,18 @@ TOP_TOKENS: Final = 256
 """An exact prediction keeps so many tokens apart, and all others count as one."""
 
 
-def pruning_of(text: ModelText, prompt: Sequence[int], experts: Sequence[int]) -> Pruning:
+def pruning_of(
+    text: ModelText,
+    prompt: Sequence[int],
+    experts: Sequence[int],
+    images: PromptImages | None = None,
+) -> Pruning:
     """Return the pruning of a prompt by a schedule's counts of experts. Control tokens are never
     pruned: they are attention sinks, so an error in one of them reaches all later tokens."""
     last = max(LAST_TOKENS, int(LAST_SHARE * len(prompt)))
     control = {*text.control.values()}
-    exact = frozenset(at for at, token in enumerate(prompt) if token in control)
+    marks = (at for at, token in enumerate(prompt) if token in control)
+    exact = frozenset(at for at in marks if not (images and images.within(at, 1)))
     return Pruning(FIRST_TOKENS, max(0, len(prompt) - last), bytes(experts), exact)
 
 

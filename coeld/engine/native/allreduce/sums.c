@@ -79,6 +79,8 @@ static void add_tile(void *data, size_t task)
                 const float gate = term->gates ? term->gates[at + i] : 1;
                 const float *product = term->matrix ? part + i * n : inner.x + i * inner.k + first;
                 job->with->add_whole(sums + row * job->tile, product, gate / job->steps[row], n);
+                for (int64_t to = row; term->borrowers != NULL && (to = term->borrowers[to].next) != 0;)
+                    job->with->add_whole(sums + to * job->tile, product, term->borrowers[to].gate / job->steps[to], n);
             }
         }
     const double shrunk = 1 / job->coarser;

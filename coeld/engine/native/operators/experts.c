@@ -170,16 +170,18 @@ typedef struct {
     int64_t count;
     int32_t *which;
     float *gates;
+    const Borrower *borrowers;
 } RowList;
 
 /* A list for each of the gates' experts and one for the shared expert, stored in `which` and `chosen`. */
-static void list_rows(RowList *listed, const Gates *gates, int shared, int64_t rows, int32_t *which, float *chosen)
+static void list_rows(RowList *listed, const Gates *gates, const Borrower *borrowers, int shared, int64_t rows,
+                      int32_t *which, float *chosen)
 {
     for (int64_t e = 0; e <= gates->count; e++) {
-        RowList list = {0, which, chosen};
+        RowList list = {0, which, chosen, borrowers ? borrowers + e * rows : NULL};
         for (int64_t row = 0; row < rows && e < gates->count + shared; row++) {
             const float gate = e < gates->count ? gates->routed[row * gates->count + e] : gates->shared[row];
-            if (gate != 0)
+            if (gate != 0 && (borrowers == NULL || list.borrowers[row].gate == 0))
                 *which++ = (int32_t)row, *chosen++ = gate, list.count++;
         }
         listed[e] = list;
@@ -297,7 +299,7 @@ static void take(Experts *job, const RowList *listed, const Part *parts, int64_t
     job->asked[job->count] = (Asked){parts[e].first, NULL, width, parts[e].session};
     const RowList *list = list_of(job, listed, e);
     const Matrix *last = parts[e].session ? NULL : &parts[e].last;
-    job->terms[job->count++] = (Term){last, .count = list->count, list->which, list->gates};
+    job->terms[job->count++] = (Term){last, .count = list->count, list->which, list->gates, list->borrowers};
 }
 
 static void free_terms(Experts *job)
@@ -357,8 +359,8 @@ static int compute_waves(Experts *job, const RowList *listed, const Part *parts,
     }
 }
 
-int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
-                  const Gates *gates)
+static int add_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
+                       const Gates *gates, const Borrower *borrowers)
 {
     coeld_take_turn(stream->pass->group); /* only now, so that the routers' all-gather is hidden too */
     const int64_t rows = stream->rows, count = shape->count + shape->shared, lists = gates->count + 1;
@@ -373,7 +375,7 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     Experts job = {team, shape, gates->count, widest, .asked = (Asked *)(terms + count), terms};
     float *chosen = (float *)(job.asked + count);
     int32_t *which = (int32_t *)(chosen + all), *asking = which + all;
-    list_rows(listed, gates, shape->shared > 0, rows, which, chosen);
+    list_rows(listed, gates, borrowers, shape->shared > 0, rows, which, chosen);
     count_asking(&job, listed, asking);
     Group *group = stream->pass->group;
     const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
@@ -382,5 +384,16 @@ int coeld_experts(const Team *team, const ExpertShape *shape, const Part *expert
     for (int64_t i = 0; i < job.forms; i++)
         rows_free(&job.rounded[i]);
     scratch_free(listed);
+    return done;
+}
+
+int coeld_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Stream *stream,
+                  const Gates *gates)
+{
+    if (stream->limits == NULL)
+        return add_experts(team, shape, experts, stream, gates, NULL);
+    Borrower *borrowers = coeld_fuse(team, stream, gates);
+    const int done = borrowers != NULL && add_experts(team, shape, experts, stream, gates, borrowers);
+    free(borrowers);
     return done;
 }

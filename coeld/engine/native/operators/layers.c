@@ -249,9 +249,6 @@ int coeld_route(const Team *team, const Router *router, const Stream *stream, co
     }
     Group *group = stream->pass->group;
     const int connected = group != NULL && group->members[(group->me + 1) % group->count].wire >= 0;
-    const int done = connected && rows >= ROUTED_APART_MIN ? route_apart(team, router, stream, group, gates->routed)
-                                                           : route_rows(team, router, stream, 0, rows, gates->routed);
-    if (done && stream->limits != NULL)
-        coeld_prune_gates(gates->routed, stream->limits, rows, router->experts);
-    return done;
+    return connected && rows >= ROUTED_APART_MIN ? route_apart(team, router, stream, group, gates->routed)
+                                                 : route_rows(team, router, stream, 0, rows, gates->routed);
 }

@@ -72,7 +72,7 @@ typedef struct {
 } Pager;
 
 /* What is counted for each segment of a pass: see RowCount in coeld/engine/batch.py. */
-typedef enum { COUNT_ONNXRUNTIME, ROW_COUNTS } RowCount;
+typedef enum { COUNT_ONNXRUNTIME, COUNT_FUSED, COUNT_DROPPED, ROW_COUNTS } RowCount;
 
 /* A batch on its way through layers. coeld/engine/native/structs.py has the same struct. */
 typedef struct {
@@ -114,7 +114,7 @@ typedef struct {
     float *y;
     int64_t rows, hidden;
     float unit; /* without a residual: what stands in for its magnitude */
-    const uint8_t *limits; /* (rows), or NULL: the most routed experts of each; 0: no feed-forward block at all */
+    const uint8_t *limits; /* (rows), or NULL: see Pruning.experts in batch.py; 0: no feed-forward block at all */
     const RowSums *sums;   /* (rows), or NULL */
     const int64_t *origins; /* (rows): which token of the pass each row is; NULL: the one of its own index */
     int outputs_only;       /* only the pass's outputs are read from y */
@@ -220,8 +220,16 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
 
 enum { UNPRUNED = 255 }; /* as a limit; as in coeld/engine/batch.py */
 
-/* Reduce each row of gates (rows, experts) to its limit, which is not 0. */
-void coeld_prune_gates(float *gates, const uint8_t *limits, int64_t rows, int64_t experts);
+/* A row at one expert. The rows that borrow a computed row's output form a list that begins at that row. */
+typedef struct {
+    int32_t next; /* a later row than the computed one; 0 ends the list */
+    float gate;   /* of the borrowed output; 0: the row borrows nothing */
+} Borrower;
+
+/* Choose the rows that experts compute, by the stream's limits, none of which is 0. Returns (gates->count + 1, rows),
+ * to be freed; NULL: no memory. Gates that are too small to be worth computing become 0. The other borrowers keep theirs
+ * for a GPU, which cannot lend outputs and computes these rows. */
+Borrower *coeld_fuse(const Team *team, const Stream *stream, const Gates *gates);
 
 /* Make `active` a stream of the rows whose limit is not 0; there may be none. 0: no memory. */
 int coeld_gather_active(const Stream *all, Stream *active);

@@ -150,6 +150,7 @@ static int experts(const Node *self, const Team *team, Stream *stream)
 {
     const Gates gates = {self->experts.count, stream->pass->gates};
     stream->residual = NULL, stream->unit = MAGNITUDE_MIN;
+    stream->limits = stream->pass->limits;
     return coeld_experts(team, &self->experts, stream->pass->experts, stream, &gates);
 }
 

@@ -62,14 +62,17 @@ int coeld_parallel_experts(const Team *team, const ExpertShape *shape, const Par
     coeld_norm(team, stream->residual, norms->router, norms->epsilon, rows, hidden, x);
     int done = coeld_route(team, router, &both, &gates);
     int64_t origins[2 * rows];
+    uint8_t limits[2 * rows];
     for (int64_t row = 0; row < 2 * rows; row++) {
         shared_gates[row] = row >= rows;
         origins[row] = origin_of(stream, row % rows);
+        limits[row] = stream->limits && row < rows ? stream->limits[row] : UNPRUNED;
     }
     memcpy(x, stream->x, (size_t)half * sizeof *x);
     coeld_norm(team, stream->residual, norms->shared, norms->epsilon, rows, hidden, x + half);
     both.rows = 2 * rows;
     both.origins = origins;
+    both.limits = stream->limits ? limits : NULL;
     done = done && coeld_experts(team, shape, experts, &both, &gates);
     if (done)
         team->share(team, join_some, row_groups(rows), &(Joining){team->with, stream, *norms, y, y + half});

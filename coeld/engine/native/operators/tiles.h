@@ -90,6 +90,7 @@ typedef struct {
     int64_t count;
     int32_t *which; /* NULL: all rows */
     float *gates;   /* NULL: all 1 */
+    const Borrower *borrowers; /* for each row of the stream, or NULL */
 } Term;
 
 /* y = residual + these terms, and those of the other devices that are `working` (a bit for each place). 0: no memory. */

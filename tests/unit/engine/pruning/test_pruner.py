@@ -6,9 +6,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.batch import Pruning
+from coeld.engine.batch import ImageSpan, Pruning
 from coeld.engine.bench.measure import TokenCollector, finish
 from coeld.engine.open_model import OpenModel
+from coeld.engine.prompt_images import PlacedImage, PromptImages
 from coeld.engine.pruning import search
 from coeld.engine.pruning.pruner import Pruner, stored_schedules
 from coeld.engine.request import Request
@@ -101,11 +102,25 @@ def test_a_request_gets_the_schedule_within_its_budget_or_a_reason(model, tmp_pa
     assert applied(pruner, 0.12, 4000).pruning == Pruning(4, 3875, bytes([3, 1]))
     assert applied(pruner, 0.15, 4000).pruning.experts == bytes([2, 0])
     assert applied(pruner, 0.15, 4000).transfer_budget == applied(pruner, 0.05).transfer_budget
-    assert applied(pruner, 0.05).chunk_scale == 1.5
+    assert applied(pruner, 0.05).chunk_scale == 2
     assert "too short" in applied(pruner, 0.05, 36).unpruned_reason
-    for budget, images, why in (0.001, None, "budget"), (0.01, None, "budget"), (1, True, "images"):
-        request = applied(pruner, budget, images=images)
-        assert (request.pruning, why in request.unpruned_reason) == (None, True)
+    for budget in 0.001, 0.01:
+        request = applied(pruner, budget)
+        assert (request.pruning, "budget" in request.unpruned_reason) == (None, True)
+
+
+def test_image_tokens_are_pruned_with_what_fused_frames_leave_of_the_budget(
+    model, tmp_path
+) -> None:
+    pruner, _reports = pruner_of(model, tmp_path)
+    pruner.adopt(SCHEDULES)
+    prompt = [7] * 9 + model.text.ids_of(["<|im_end|>"]) * 9 + [7] * 82
+    placed = [PlacedImage(ImageSpan(start, 2, 2), b"") for start in (9, 14)]
+    images = PromptImages(placed, lambda *_: [])
+    pruner.apply(
+        request := Request("r", prompt, 1, TokenCollector(), kl_budget=0.12, images=images)
+    )
+    assert request.pruning == Pruning(4, 68, bytes([3, 1]), frozenset({13}))
 
 
 @pytest.mark.parametrize("length", [30, 130])
@@ -141,11 +156,12 @@ def test_no_search_begins_where_it_cannot_end(model, tiny, tiny_store, tmp_path)
         assert not pruner.advance()
 
 
-def test_a_stored_file_opens_and_a_damaged_one_counts_as_missing(tmp_path) -> None:
-    sample = Path(__file__).parents[3] / "samples/pruning-2"
+def test_a_stored_file_opens_and_a_damaged_or_outdated_one_counts_as_missing(tmp_path) -> None:
+    sample = Path(__file__).parents[3] / "samples/pruning-3"
     assert stored_schedules(sample, "0123abcd") == ((0.01, (8, 7, 4)), (0.03, (8, 5, 0)))
     text = (sample / "0123abcd.json").read_text()
-    for damaged in text[:50], text.replace("7", "-7"), text.replace('d": 2', 'd": 1'):
+    outdated = (sample.with_name("pruning-2") / "0123abcd.json").read_text()
+    for damaged in text[:50], text.replace("7", "-7"), outdated:
         (tmp_path / "0123abcd.json").write_text(damaged)
         assert stored_schedules(tmp_path, "0123abcd") == ()
 
