@@ -19,6 +19,7 @@ from coeld.errors import StartError
 from coeld.ids import NodeId
 from coeld.swarm.events import MessageReceived
 from coeld.wire.records import MESSAGE_BYTES_MAX, VERSION, Delta, DeviceRecord, encode
+from coeld.wire.status_network import IncompatibleDevice
 from tests.fakes.bus import WAIT_S, Station, eventually, linked
 
 GROWTH_BYTES_MAX = 24 << 20
@@ -64,8 +65,8 @@ async def answers(port: int, *data: bytes) -> bytes:
 
 
 def arrived(station: Station) -> int:
-    (link,) = station.bus.status()["links"]
-    return int(link["messages"]) + int(link["dropped"])
+    (link,) = station.bus.status().links
+    return link.messages + link.dropped
 
 
 def test_two_devices_hear_each_other_although_only_one_knows_the_other() -> None:
@@ -77,7 +78,7 @@ def test_two_devices_hear_each_other_although_only_one_knows_the_other() -> None
                 heard = one.messages(two)
                 await two.bus.send(one.node, two.beat())
                 await one.until(lambda: one.messages(two) > heard)
-                assert two.bus.status()["links"][0]["node"] == one.node
+                assert two.bus.status().links[0].node == one.node
 
     asyncio.run(scenario())
 
@@ -98,13 +99,13 @@ def test_a_device_that_speaks_an_older_version_is_named_and_not_understood(
             async with Station(2, seeds=seeds).on_air() as two:
                 await linked(one, two)
                 node, topic = old.node.encode(), old.bus._topics.everybody(old.node)
-                named = {"node": old.node, "name": "kitchen pi", "host": "127.0.0.1"}
-                while two.bus.status()["older"] != [named]:
+                named = IncompatibleDevice(old.node, "kitchen pi", "127.0.0.1")
+                while two.bus.status().older != [named]:
                     for text in OLDER:
                         await old.bus._post(topic, text % (node, node))
                     await asyncio.sleep(0.02)
                 assert two.messages(old) == 0
-                assert two.bus.status()["malformed"] == {}
+                assert two.bus.status().malformed == {}
 
     asyncio.run(scenario())
     reported = [record.getMessage() for record in caplog.records if "older" in record.getMessage()]
@@ -121,15 +122,15 @@ def test_a_device_that_speaks_a_newer_version_is_listed_until_both_speak_the_sam
         ):
             topic = new.bus._topics.everybody(new.node)
             delta = encode(Delta("test", new.node, 1, (DeviceRecord(new.node, 1, 1, "attic"),)))
-            named = {"node": new.node, "name": "attic", "host": "127.0.0.1"}
+            named = IncompatibleDevice(new.node, "attic", "127.0.0.1")
             async with asyncio.timeout(30):
-                while two.bus.status()["newer"] != [named]:
+                while two.bus.status().newer != [named]:
                     await new.bus._post(topic, bytes((VERSION + 1,)) + delta[1:])
                     await asyncio.sleep(0.02)
             assert two.messages(new) == 0
-            assert (two.bus.status()["older"], two.bus.status()["malformed"]) == ([], {})
+            assert (two.bus.status().older, two.bus.status().malformed) == ([], {})
             await linked(new, two)
-            assert two.bus.status()["newer"] == []
+            assert two.bus.status().newer == []
 
     asyncio.run(scenario())
     lines = [record.getMessage() for record in caplog.records if "newer" in record.getMessage()]
@@ -200,7 +201,7 @@ def test_stopping_is_quick_even_while_a_neighbour_is_out_of_reach(
             async with asyncio.timeout(20), Station(1, seeds=seeds).on_air() as one:
                 await one.bus.publish(one.beat())
                 await asyncio.sleep(0.2)
-                assert [link["up"] for link in one.bus.status()["links"]].count(False) >= 2
+                assert [link.up for link in one.bus.status().links].count(False) >= 2
 
     asyncio.run(scenario())
 
@@ -330,7 +331,7 @@ def test_nobody_misses_a_message_because_others_come_and_go(
                         sent += 1
                         await asyncio.sleep(0.001)
                 await two.until(lambda: two.messages(one) == sent)
-                assert one.bus.status()["broker_refused"] == 0
+                assert one.bus.status().broker_refused == 0
         gc.collect()  # a task that died unseen complains when it is collected
         # A busy machine makes asyncio's debug mode complain of slow callbacks: not what is asked.
         complaints = [r for r in caplog.records if r.name == "asyncio" and "took" not in r.msg]
@@ -371,7 +372,7 @@ def test_a_neighbour_that_publishes_rubbish_is_counted_and_nothing_grows() -> No
                 f"coeld/1/test/will/{sender}",
                 "coeld/1/test/all/nobody",
             ]
-            await eventually(lambda: liar.clients and one.bus.status()["links"][0]["up"])
+            await eventually(lambda: liar.clients and one.bus.status().links[0].up)
             before = rss_bytes()
             sent = 0
             for number in range(3000):
@@ -381,9 +382,9 @@ def test_a_neighbour_that_publishes_rubbish_is_counted_and_nothing_grows() -> No
                 if number % 100 == 0:  # no faster than it is read: who does not read is cut off
                     await eventually(lambda so_far=sent: arrived(one) >= so_far)
             await eventually(lambda: arrived(one) >= sent)
-            link = one.bus.status()["links"][0]
-            assert link["dropped"] >= 10
-            assert sum(one.bus.status()["malformed"].values()) == link["messages"]
+            link = one.bus.status().links[0]
+            assert link.dropped >= 10
+            assert sum(one.bus.status().malformed.values()) == link.messages
             assert one.heard == []
             assert rss_bytes() - before < GROWTH_BYTES_MAX
         await liar.stop()
@@ -427,10 +428,10 @@ def test_a_listener_that_does_not_read_is_cut_off() -> None:
         async with Station(1).on_air() as one:
             _reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port, limit=1000)
             writer.write(connect("lazy") + subscribe("coeld/1/test/all/+"))
-            await eventually(lambda: one.bus.status()["broker_clients"] == 1)
+            await eventually(lambda: one.bus.status().broker_clients == 1)
             broker = one.bus._broker
             async with asyncio.timeout(WAIT_S):
-                while one.bus.status()["broker_clients"]:
+                while one.bus.status().broker_clients:
                     broker.publish("coeld/1/test/all/x", bytes(200_000))
                     await asyncio.sleep(0)
             writer.transport.abort()
@@ -445,12 +446,12 @@ def test_two_names_of_one_neighbour_end_as_one_link() -> None:
             async with Station(2).on_air() as two:
                 two.bus.introduce(("localhost", port))
                 two.bus.connect(one.node, "127.0.0.1", port)  # as it advertises itself
-                assert len(two.bus.status()["links"]) == 2
+                assert len(two.bus.status().links) == 2
                 async with asyncio.timeout(WAIT_S):
-                    while len(two.bus.status()["links"]) > 1:  # heartbeats tell whose a link is
+                    while len(two.bus.status().links) > 1:  # heartbeats tell whose a link is
                         await one.bus.publish(one.beat())
                         await asyncio.sleep(0.02)
-                assert two.bus.status()["links"][0]["host"] == "127.0.0.1"
+                assert two.bus.status().links[0].host == "127.0.0.1"
 
     asyncio.run(scenario())
 

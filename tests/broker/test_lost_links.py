@@ -129,8 +129,8 @@ def test_a_bus_that_is_stopped_just_as_a_link_comes_up_ends(
             two = Station(2, seeds=[("127.0.0.1", one.bus.port)])
             await two.bus.start()
             task = asyncio.create_task(two.bus.run())
-            await eventually(lambda: subscribed.is_set() and one.bus.status()["broker_clients"])
-            await eventually(lambda: two.bus.status()["broker_clients"])
+            await eventually(lambda: subscribed.is_set() and one.bus.status().broker_clients)
+            await eventually(lambda: two.bus.status().broker_clients)
             task.cancel()
             await eventually(task.done)
 

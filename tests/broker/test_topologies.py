@@ -80,12 +80,12 @@ def test_a_device_at_both_bridged_brokers_drops_what_comes_twice(
         )
         async with one.on_air(), two.on_air():
             await linked(one, two)
-            await eventually(lambda: all(link["up"] for link in two.bus.status()["links"]))
+            await eventually(lambda: all(link.up for link in two.bus.status().links))
             before = two.messages(one)
             for number in range(100):
                 await one.bus.publish(one.beat(2 + number))
             await two.until(lambda: two.messages(one) >= before + 100)
-            await eventually(lambda: two.bus.status()["repeated"] >= 100)
+            await eventually(lambda: two.bus.status().repeated >= 100)
             assert two.messages(one) == before + 100
 
     asyncio.run(scenario())
@@ -106,7 +106,7 @@ def test_a_broker_that_freezes_keeps_nobody_from_the_other(
             before = two.messages(one)
             for number in range(200):
                 await one.bus.publish(one.beat(1000 + number))
-            up = [link["up"] for link in one.bus.status()["links"]]
+            up = [link.up for link in one.bus.status().links]
             assert up == [True, True], "publishing waited until the frozen broker timed out"
             await two.until(lambda: two.messages(one) >= before + 200)
             frozen.process.send_signal(signal.SIGCONT)
@@ -156,10 +156,10 @@ def test_embedded_and_external_brokers_at_once_and_either_is_enough(
             )
             async with two.on_air(), far.on_air():
                 await linked(one, two, far)
-                assert two.bus.status()["topology"] == "embedded and external"
-                await eventually(lambda: sum(x["up"] for x in two.bus.status()["links"]) == 2)
+                assert two.bus.status().topology == "embedded and external"
+                await eventually(lambda: sum(x.up for x in two.bus.status().links) == 2)
                 mosquitto.stop()
-                await eventually(lambda: sum(x["up"] for x in two.bus.status()["links"]) == 1)
+                await eventually(lambda: sum(x.up for x in two.bus.status().links) == 1)
                 one.heard.clear()
                 two.heard.clear()
                 await linked(one, two)
@@ -200,7 +200,7 @@ def test_a_guarded_broker_wants_tls_and_a_password(tmp_path: Path, certificates:
             for station in (*strangers, *good):
                 await stack.enter_async_context(station.on_air())
             await linked(*good)
-            ups = [x["up"] for one in strangers for x in one.bus.status()["links"]]
+            ups = [x.up for one in strangers for x in one.bus.status().links]
             assert ups == [False] * 3
         with pytest.raises(StartError, match="brokers_ca"):
             await Station(6, brokers=(right,), brokers_ca=str(tmp_path)).bus.start()
