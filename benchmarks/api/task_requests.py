@@ -42,7 +42,7 @@ AGENT_TOOLS = {
 AGENT_FILES = (
     "coeld/host/cgroups.py",
     "coeld/host/topology.py",
-    "coeld/engine/vision/layouts.py",
+    "coeld/engine/vision/tilings.py",
     "coeld/engine/vision/decoding.py",
 )
 """The agent's context is the first AGENT_CHARACTERS of these files of the repository."""

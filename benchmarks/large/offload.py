@@ -25,7 +25,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.api.serving import NO_END, TOPICS, Answer, chat, essay, prose, row, texts
-from coeld.engine.offload.layouts import whole_blocks
+from coeld.engine.offload.part_maps import whole_blocks
 from coeld.engine.offload.read_queue import new_buffer
 from coeld.host.disk import open_uncached
 from coeld.planning.fleet import swarm_machines
@@ -199,8 +199,8 @@ def sweep(arguments: argparse.Namespace) -> None:
             for disk, topic in zip(DISKS_MB_PER_S, TOPICS[ROUNDS:], strict=False):
                 device.limits.throttle(disk, default_store())
                 answer, _read_mb, hits = decode(device, topic, 48)
-                narrow = replace(demand, narrow_lot_bytes=0)
-                plan = forecast(narrow, [replace(machine, disk_mb_per_s=disk)], Workload())
+                as_stored = replace(demand, requantized_lot_bytes=0)
+                plan = forecast(as_stored, [replace(machine, disk_mb_per_s=disk)], Workload())
                 found[disk, share] = speed, planned = answer.tokens_per_s, plan.tokens_per_s
                 figure = f"{speed:.2f} tok/s, {hits:.0%} hits; plan {planned / speed - 1:+.0%}"
                 row(f"{share:.0%} in memory, {disk} MB/s", figure)

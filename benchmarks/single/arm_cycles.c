@@ -35,7 +35,7 @@ static int product(const Processor *with, Matrix m, int64_t tokens, int64_t n, i
 {
     Rows rows;
     float *out = floats(tokens * n);
-    m.w = pattern(2 * n * k, m.layout ? 31 : 0x3e); /* Q3_K has no scale above 31 */
+    m.w = pattern(2 * n * k, m.format ? 31 : 0x3e); /* Q3_K has no scale above 31 */
     m.scale = floats(n * k / 16);
     if (!rows_new(&rows, &m, k, tokens))
         return 1;
@@ -80,7 +80,7 @@ int main(int argc, char **argv)
         return 2;
     if (strcmp(argv[2], "attention") == 0)
         return attention(*with, n[0], n[1], n[2]);
-    const Layout layout = {{n[3], n[4], n[5], n[6], n[7]}, n[8], 1, {1, 2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31}};
-    const Matrix tiled = {8, RUN, .layout = &layout}, row_major = {n[3], n[4]};
+    const TileFormat format = {{n[3], n[4], n[5], n[6], n[7]}, n[8], 1, {1, 2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31}};
+    const Matrix tiled = {8, RUN, .format = &format}, row_major = {n[3], n[4]};
     return product(*with, strcmp(argv[2], "tiled") == 0 ? tiled : row_major, n[0], n[1], n[2]);
 }

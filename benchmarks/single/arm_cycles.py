@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from coeld.store.layouts import LAYOUTS
+from coeld.store.tile_formats import TILE_FORMATS
 
 ROOT = Path(__file__).resolve().parents[2]
 GCC, OBJDUMP, QEMU = "aarch64-linux-gnu-gcc", "aarch64-linux-gnu-objdump", "qemu-aarch64"
@@ -141,9 +141,9 @@ def sample(trace: Sequence[int]) -> Sequence[int]:
 def product_arguments(name: str, tokens: int) -> tuple[object, ...]:
     if name in ROW_MAJOR:
         return "row-major", tokens, ROWS, COLUMNS, *ROW_MAJOR[name]
-    layout = LAYOUTS[name]
-    geometry = layout.bits, layout.group, layout.scales, layout.minimums, layout.table_bits
-    return "tiled", tokens, ROWS, COLUMNS, *map(int, geometry), layout.zero
+    fmt = TILE_FORMATS[name]
+    geometry = fmt.bits, fmt.group, fmt.scales, fmt.minimums, fmt.table_bits
+    return "tiled", tokens, ROWS, COLUMNS, *map(int, geometry), fmt.zero
 
 
 def print_header(*cells: str) -> None:
@@ -168,7 +168,11 @@ def print_tables(estimator: Estimator, formats: Sequence[str], tokens: Sequence[
 def main() -> None:
     parser = argparse.ArgumentParser(prog="benchmarks/run arm_cycles", description=__doc__)
     parser.add_argument("--core", choices=CORES, default="cortex-a76")
-    formats = {"choices": [*LAYOUTS, *ROW_MAJOR], "default": DEFAULT_FORMATS, "metavar": "FORMAT"}
+    formats = {
+        "choices": [*TILE_FORMATS, *ROW_MAJOR],
+        "default": DEFAULT_FORMATS,
+        "metavar": "FORMAT",
+    }
     parser.add_argument("--formats", nargs="*", **formats)
     parser.add_argument("--tokens", nargs="+", type=int, default=(1, 8, 128))
     sources = {"default": ROOT / "coeld/engine/native", "help": "another version of the kernels"}

@@ -135,7 +135,7 @@ def _node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
         silence_ms=swarm.silence_ms,
         suspicion_ms=swarm.suspicion_ms,
         spans=swarm.spans,
-        narrow=config.memory.narrow,
+        requantize=config.memory.narrow,
         cores=core_share(config.engine.threads or usable_cores()),
     )
 

@@ -80,12 +80,12 @@ def _install(link: LineSocket, store: Store, order: dict[str, Any]) -> dict[str,
 
 def _predict(store: Store, status: DaemonStatus) -> dict[str, Any]:
     machines = swarm_machines(status, needs_engine=False)
-    narrow = not any(member.stays_wide for member in status.node.members)
+    requantize = not any(member.requantize_off for member in status.node.members)
     demands = {e.name: catalogue_demand(e) for e in catalogue() if e.kind == "chat"}
     for name in store.names():
         with suppress(ModelError):
             demands[name] = store.manifest(name).demand()
-    return {"fits": {name: fit(demand, machines, narrow) for name, demand in demands.items()}}
+    return {"fits": {name: fit(demand, machines, requantize) for name, demand in demands.items()}}
 
 
 def _interrupt_when_closed(link: LineSocket) -> None:

@@ -130,7 +130,7 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
     if at_risk := status.node.table_at_risk:
         summary = f"The disks are too small for a second copy of {_model(status)}'s n-gram table."
         yield Verdict("degraded", summary, _sentence(at_risk))
-    if status.node.routes.narrow:
+    if status.node.routes.requantized:
         summary = f"Memory is short, so parts of {_model(status)} run in 4 bits: answers are worse."
         yield Verdict("degraded", summary, _more_memory(status), "coeld invite")
     avoided = status.engine.avoided

@@ -28,7 +28,7 @@ from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
-from coeld.store.shape import NARROW_BITS, Shape
+from coeld.store.shape import REQUANTIZED_BITS, Shape
 from coeld.wire import requests as events
 from coeld.wire.images import OMITTED, without
 from coeld.wire.ipc.events import Payload
@@ -334,10 +334,10 @@ class OutputProcessor:
             pruning=_pruning(request) if request.kl_budget else None,
             gpu=request.stats.prefill_usage.gpu_passes + request.stats.decode_usage.gpu_passes > 0,
             onnxruntime_rows=request.stats.rows[RowCount.ONNXRUNTIME],
-            narrow={
+            requantized={
                 "experts": max(self._requantized_max, self._host.requantized_experts),
                 "of": shape.layers * shape.experts,
-                "bits": NARROW_BITS,
+                "bits": REQUANTIZED_BITS,
             },
         )
         self._send(done)

@@ -38,7 +38,7 @@ from coeld.ids import Lot, NodeId
 from coeld.settings.engine import Backend
 from coeld.sizing.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
 from coeld.sizing.lot_sets import LotForm
-from coeld.store.manifest import Manifest, narrow_experts
+from coeld.store.manifest import Manifest, requantized_experts
 from coeld.store.shape import attention_bytes, tensor_bytes
 from coeld.store.store import Store
 from coeld.wire.ipc.backend import BackendStatus
@@ -181,7 +181,7 @@ class OpenModel:
 
     def follow(self, table: RouteTable) -> None:
         """Adopt a route table. Any thread may call this."""
-        self.requantized_experts = narrow_experts(self.manifest, table.requantized)
+        self.requantized_experts = requantized_experts(self.manifest, table.requantized)
         self.scheduler.router.follow(table)
         self.board.pin(table)
         self.copier.follow(table)
@@ -202,7 +202,7 @@ class OpenModel:
         if on_disk:
             self.offloader.load(lots)
         else:
-            self.experts.load(lots, narrow=form is LotForm.REQUANTIZED)
+            self.experts.load(lots, requantized=form is LotForm.REQUANTIZED)
             self.experts.make_resident(lots)
             self.offloader.pool.discard(lots)
         if form is LotForm.COLD:
@@ -232,13 +232,15 @@ class OpenModel:
             self.scheduler.drafter = Drafter(HeadRunner(self.local, head, self._store))
             self.measure_memory()
 
-    def hold_everything(self, narrow: Collection[int] = (), budget_bytes: int = UNLIMITED) -> None:
-        """Load all experts on this device. Those of `narrow` layers are held in fewer bits.
+    def hold_everything(
+        self, requantized: Collection[int] = (), budget_bytes: int = UNLIMITED
+    ) -> None:
+        """Load all experts on this device. Those of `requantized` layers get fewer bits.
         Raises ModelError."""
         lots, self.offloader.budget_bytes = self.demand.lots(), budget_bytes
-        self.load([lot for lot in lots if lot.layer in narrow], LotForm.REQUANTIZED)
+        self.load([lot for lot in lots if lot.layer in requantized], LotForm.REQUANTIZED)
         self.measure_memory()
-        self.load([lot for lot in lots if lot.layer not in narrow])
+        self.load([lot for lot in lots if lot.layer not in requantized])
         self.measure_memory()
         self.offloader.settle()
 

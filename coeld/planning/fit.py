@@ -24,11 +24,13 @@ def catalogue_demand(entry: CatalogueEntry) -> ModelDemand:
     return replace(scaled(demand, scale), name=entry.name)
 
 
-def fit(demand: ModelDemand, machines: Sequence[Machine], narrow: bool) -> dict[str, Any]:
-    """Summarize a forecast. With `narrow`, devices may requantize layers when memory is short."""
+def fit(demand: ModelDemand, machines: Sequence[Machine], requantize: bool) -> dict[str, Any]:
+    """Summarize a forecast. With `requantize`, layers may lose bits when memory is short."""
     # An empty store has no file on which to measure its disk.
     assumed = [replace(m, disk_mb_per_s=m.disk_mb_per_s or SSD_MB_PER_S) for m in machines]
-    plan = forecast(demand if narrow else replace(demand, narrow_lot_bytes=0), assumed, Workload())
+    plan = forecast(
+        demand if requantize else replace(demand, requantized_lot_bytes=0), assumed, Workload()
+    )
     timed = plan.runs and all(m.measured and (m.disk_mb_per_s or plan.fits) for m in machines)
     return {
         "fits": plan.fits,

@@ -6,7 +6,7 @@ from typing import Final
 
 from coeld.planning.shape import ShapeFile
 from coeld.sizing.facts import ModelDemand
-from coeld.store.layouts import LAYOUTS
+from coeld.store.tile_formats import TILE_FORMATS
 
 TYPES: Final = "Q8_0", "Q6_K", "Q5_K", "Q5_0", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "Q3_K", "Q2_K"
 MIXED: Final = re.compile(r"(?<=_K)_(S|M|L|XL)\Z")
@@ -27,7 +27,7 @@ def tensor_type(quant: str) -> str | None:
 
 
 def bits(quant: str) -> int:
-    return LAYOUTS[str(tensor_type(quant))].bits
+    return TILE_FORMATS[str(tensor_type(quant))].bits
 
 
 def demand(shape: ShapeFile, quant: str, slices: int | None) -> ModelDemand:
@@ -44,7 +44,13 @@ def demand(shape: ShapeFile, quant: str, slices: int | None) -> ModelDemand:
 
 def scaled(demand: ModelDemand, scale: float) -> ModelDemand:
     """Make all matrices larger by that factor."""
-    fields = "lot_bytes", "narrow_lot_bytes", "attention_bytes", "head_bytes", "embedding_bytes"
+    fields = (
+        "lot_bytes",
+        "requantized_lot_bytes",
+        "attention_bytes",
+        "head_bytes",
+        "embedding_bytes",
+    )
     sizes = {field: round(getattr(demand, field) * scale) for field in fields}
     each = tuple(
         tuple(tuple(round(size * scale) for size in layer) for layer in width)

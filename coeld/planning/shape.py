@@ -24,12 +24,11 @@ from coeld.settings.text_files import read_text
 from coeld.settings.toml_text import Line, parse_toml
 from coeld.sizing.facts import ModelDemand, TableDemand
 from coeld.store.fields import Matrices
-from coeld.store.layouts import LAYOUTS, RUN, SUPER_BLOCK
 from coeld.store.ngram_table import stored_bytes
 from coeld.store.qwen4 import Ngrams, Streams
 from coeld.store.shape import (
     BLOCKS,
-    NARROW_BITS,
+    REQUANTIZED_BITS,
     STORED_BITS,
     Attention,
     DeltaNet,
@@ -43,11 +42,12 @@ from coeld.store.shape import (
     mixer_shards,
     mixer_weights,
     state_bytes,
-    trunk_layout,
+    trunk_format,
 )
 from coeld.store.slices import slice_count, stripe_count
 from coeld.store.store import Store
 from coeld.store.tensors import NGRAM_NORMS
+from coeld.store.tile_formats import RUN, SUPER_BLOCK, TILE_FORMATS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -94,7 +94,7 @@ class _Storage(NamedTuple):
     """Describes how an import stores a model. Sizes are bytes per weight."""
 
     experts: float
-    narrow: float
+    requantized: float
     """Experts take this once they are requantized at load; 0 means that they cannot be."""
     trunk: float
     head: float
@@ -144,10 +144,10 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         """Return what the planner needs to know, with experts stored in `bits` per weight."""
         block = self._block
         head = _bytes_per_weight(*head_form(self.hidden, trunk_bits))
-        activation_block = RUN if trunk_layout(trunk_bits) else block
+        activation_block = RUN if trunk_format(trunk_bits) else block
         storage = _Storage(
             experts=_bytes_per_weight(bits, block),
-            narrow=_bytes_per_weight(NARROW_BITS, block) if bits == STORED_BITS else 0,
+            requantized=_bytes_per_weight(REQUANTIZED_BITS, block) if bits == STORED_BITS else 0,
             trunk=_bytes_per_weight(trunk_bits, block),
             head=head,
             embedding=head,
@@ -161,19 +161,19 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     def quantized_demand(self, kind: str, slices: int | None = None) -> ModelDemand:
         """Return the demand of a GGUF file whose matrices have this type, and whose head is Q6_K or
         wider, as llama.cpp writes them. Raises UnsupportedModel."""
-        block = LAYOUTS[kind].block
+        block = TILE_FORMATS[kind].block
         if any(size % block for size in self._widths):
             raise UnsupportedModel(
                 f"--quant {kind}: the widths of {self.name} are not all multiples of {block}, the "
                 "block of that type. Take another type, or --bits."
             )
-        narrow_head = LAYOUTS[kind].bits < 8 and self.hidden % SUPER_BLOCK == 0
+        six_bit_head = TILE_FORMATS[kind].bits < 8 and self.hidden % SUPER_BLOCK == 0
         size = _tiled_bytes(kind)
         storage = _Storage(
             experts=size,
-            narrow=_tiled_bytes("Q4_0") if kind == "Q8_0" else 0,
+            requantized=_tiled_bytes("Q4_0") if kind == "Q8_0" else 0,
             trunk=size,
-            head=_tiled_bytes("Q6_K" if narrow_head else "Q8_0"),
+            head=_tiled_bytes("Q6_K" if six_bit_head else "Q8_0"),
             embedding=size,
             table=_tiled_bytes(TABLE_TYPES.get(kind, kind)),
             block=block,
@@ -193,12 +193,13 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         weights = 3 * h * (self.expert_width // slices)
         block = storage.activation_block
         dense = ceil(3 * h * self.dense_width * storage.trunk / (self.experts * slices))
-        stored, narrow = (
+        stored, requantized = (
             (dense,) * self.dense_layers + (int(weights * size),) * routed
-            for size in (storage.experts, storage.narrow or storage.experts)
+            for size in (storage.experts, storage.requantized or storage.experts)
         )
         by_layer = tuple(
-            tuple((size,) * self.experts * slices for size in each) for each in (stored, narrow)
+            tuple((size,) * self.experts * slices for size in each)
+            for each in (stored, requantized)
         )
         mixing = mixer_weights(mixers, h, self.shared_width, self.dense_layers)
         small = sum(_unsharded_bytes(mixer, h, storage.trunk) for mixer in mixers)
@@ -217,7 +218,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             embedding_bytes=0 if self.tied else int(self.vocab * h * storage.embedding),
             head_bytes=int(self.vocab * h * storage.head),
             kv_bytes_per_token=sum(cache.token_bytes for cache in caches),
-            narrow_lot_bytes=int(weights * storage.narrow),
+            requantized_lot_bytes=int(weights * storage.requantized),
             attention_bytes=int(mixing * storage.trunk),
             attention_weights=mixing,
             expert_weights=weights,
@@ -299,7 +300,7 @@ def _bytes_per_weight(bits: int, block: int) -> float:
 
 
 def _tiled_bytes(kind: str) -> float:
-    return prod(LAYOUTS[kind].shape(256, 256)) / 256**2
+    return prod(TILE_FORMATS[kind].shape(256, 256)) / 256**2
 
 
 def parse_shape(text: str, source: str) -> ShapeFile:

@@ -41,7 +41,7 @@ class CacheShare(NamedTuple):
     """This is the narrowest head's. In 8 bits, each key and each value has a float32 scale."""
 
     def bytes(self, tokens: int, kv_bits: int = 16) -> int:
-        """Count whole pages of the cache, as coeld.engine.memory.page_layout lays them out."""
+        """Count whole pages of the cache, as coeld.engine.memory.page_format lays them out."""
         pages = -(-tokens // PAGE_TOKENS)
         window_pages = min(pages, -(-self.window_tokens // PAGE_TOKENS))
         counts = OS_PAGE_BYTES_MAX if self.per_token or self.per_window_token or self.state else 0

@@ -192,10 +192,10 @@ class ModelDemand:
     it."""
     version: int = 1
     """An import sets this one above the version that it replaces; see coeld.wire.records."""
-    narrow_lot_bytes: int = 0
+    requantized_lot_bytes: int = 0
     """A requantized lot takes this much; 0 means that no lot can be requantized. If lots differ,
     this is the mean in the largest layer."""
-    narrow_first: tuple[int, ...] = ()
+    requantize_order: tuple[int, ...] = ()
     """Layers lose bits in this order, or in their own if it is empty."""
     attention_bytes: int = 0
     """This covers one layer, with its shared expert if it has one: both are shared out alike."""
@@ -227,20 +227,20 @@ class ModelDemand:
     expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
         default=(), hash=False, repr=False
     )
-    """With mixed precision, this has each expert's bytes by [narrow][layer][expert]; else it is
-    empty."""
+    """With mixed precision, this has each expert's bytes by [requantized][layer][expert]; else it
+    is empty."""
 
-    def size(self, lot: Lot, narrow: bool = False) -> int:
+    def size(self, lot: Lot, requantized: bool = False) -> int:
         """Return the bytes of this lot."""
         if not self.expert_sizes:
-            return self.narrow_lot_bytes if narrow else self.lot_bytes
-        return self.expert_sizes[narrow][lot.layer][lot.expert] + self.carried_bytes
+            return self.requantized_lot_bytes if requantized else self.lot_bytes
+        return self.expert_sizes[requantized][lot.layer][lot.expert] + self.carried_bytes
 
     def bytes_of(self, lots: LotSet, requantized: LotSet = 0) -> int:
         """Return the memory for these lots, of which those in `requantized` have fewer bits."""
-        stored, narrow = self._lots_by_size
+        stored, smaller = self._lots_by_size
         total = 0
-        for by_size, wanted in ((stored, lots & ~requantized), (narrow, lots & requantized)):
+        for by_size, wanted in ((stored, lots & ~requantized), (smaller, lots & requantized)):
             for size, of_that_size in by_size:
                 total += size * (of_that_size & wanted).bit_count()
         return total
@@ -295,7 +295,7 @@ class ModelDemand:
 
     def requantizable_bytes(self, room_bytes: int) -> int:
         """Return the stored bytes of the lots that fit in a room once they are requantized."""
-        return room_bytes // (self.narrow_lot_bytes or self.lot_bytes) * self.lot_bytes
+        return room_bytes // (self.requantized_lot_bytes or self.lot_bytes) * self.lot_bytes
 
     def attended(self, context_tokens: int) -> tuple[int, int]:
         """Return the KV cache's bytes that one token reads in all layers, and its multiply-adds."""
@@ -323,8 +323,8 @@ class ModelDemand:
 
     def carrying(self) -> "ModelDemand":
         """Add `carried_bytes` to lots that are bare experts so far."""
-        wide, narrow = (size + self.carried_bytes if size else 0 for size in self.sizes)
-        return replace(self, lot_bytes=wide, narrow_lot_bytes=narrow)
+        stored, requantized = (size + self.carried_bytes if size else 0 for size in self.sizes)
+        return replace(self, lot_bytes=stored, requantized_lot_bytes=requantized)
 
     @cached_property
     def carried_bytes(self) -> int:
@@ -339,7 +339,7 @@ class ModelDemand:
     @property
     def sizes(self) -> tuple[int, int]:
         """Return the bytes of a lot as it is stored, and in fewer bits."""
-        return self.lot_bytes, self.narrow_lot_bytes
+        return self.lot_bytes, self.requantized_lot_bytes
 
     @property
     def routed(self) -> int:
@@ -403,6 +403,6 @@ class NodeConfig:
     cores: CoreShare = UNSHARED
     """The device publishes this share of its machine's cores."""
 
-    narrow: bool = True
+    requantize: bool = True
     """Hold layers in fewer bits than stored where the swarm lacks memory for the model, unless one
     device with the model turns this off."""

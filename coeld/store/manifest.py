@@ -30,7 +30,7 @@ from coeld.store.layer_specs import LayerSpec, layer_spec
 from coeld.store.ngram_table import NgramTable, check_table
 from coeld.store.qwen4 import GATES
 from coeld.store.shape import (
-    NARROW_BITS,
+    REQUANTIZED_BITS,
     SHARED,
     BlobRef,
     Record,
@@ -45,7 +45,7 @@ from coeld.store.shape import (
     mixer_matrices,
     mixer_shards,
     mixer_weights,
-    narrow_ref,
+    requantized_ref,
     shared_matrices,
     state_bytes,
     tensor_bytes,
@@ -291,16 +291,17 @@ class Manifest(Record, frozen=True, dict=True):
         return max(self.layer_shared_slices)
 
     def demand(self) -> ModelDemand:
-        """Returns what the auction needs to know about a model, the narrow form of its experts
+        """Returns what the auction needs to know about a model, the requantized form of its experts
         included. The lots of a dense layer count as equal parts of its feed-forward block."""
         dense = [attention_bytes(ref, SHARED) for ref in self.trunk[: self.shape.dense_layers]]
         leading = tuple((ceil(size / self.shape.experts),) * self.shape.experts for size in dense)
-        narrowed = self._of_each_expert(lambda ref: tensor_bytes(narrow_ref(self.shape, ref)))
+        sizes = self._of_each_expert(lambda ref: tensor_bytes(requantized_ref(self.shape, ref)))
         stored = *leading, *(layer.expert_bytes for layer in self.layers[len(dense) :])
-        narrow = *leading, *narrowed[len(dense) :]
+        requantized = *leading, *sizes[len(dense) :]
         lot_bytes = ceil(sum(map(sum, stored)) / (self.shape.layers * self.shape.experts))
-        narrow_bytes = ceil(max(map(sum, narrow)) / self.shape.experts)
-        narrows = narrow_bytes < lot_bytes
+        requantized_bytes = ceil(max(map(sum, requantized)) / self.shape.experts)
+        shrinks = requantized_bytes < lot_bytes
+        mixed = max(map(max, stored)) > min(map(min, stored))
         attention = [attention_bytes(ref) for ref in self.trunk]
         mean = ceil((sum(attention) - sum(dense)) / self.shape.layers)
         shape, mixers = self.shape, [*map(self.shape.mixer, range(self.shape.layers))]
@@ -317,8 +318,8 @@ class Manifest(Record, frozen=True, dict=True):
             embedding_bytes=0 if self.tied else tensor_bytes(self.embedding),
             head_bytes=tensor_bytes(self.head),
             kv_bytes_per_token=self.cached_token_bytes,
-            narrow_lot_bytes=narrow_bytes if narrows else 0,
-            narrow_first=narrow_first(self) if narrows else (),
+            requantized_lot_bytes=requantized_bytes if shrinks else 0,
+            requantize_order=requantize_order(self) if shrinks else (),
             attention_bytes=mean if self.shape.mixers else max(attention),
             attention_weights=mixer_weights(mixers, shape.hidden, shape.shared_width, len(dense)),
             expert_weights=3 * shape.hidden * shape.expert_width,
@@ -334,7 +335,7 @@ class Manifest(Record, frozen=True, dict=True):
             gate_weights=shape.streams.layer_weights(shape.hidden) if shape.streams else 0,
             table=self._table_demand(),
             draft_head_bytes=self.draft_head.bytes if self.draft_head else 0,
-            expert_sizes=(stored, narrow) if max(map(max, stored)) > min(map(min, stored)) else (),
+            expert_sizes=(stored, requantized) if mixed else (),
         ).carrying()
 
     def _table_demand(self) -> TableDemand | None:
@@ -348,13 +349,13 @@ def _once(refs: Iterable[BlobRef]) -> list[BlobRef]:
     return list({ref.sha256: ref for ref in refs}.values())
 
 
-def narrow_experts(manifest: Manifest, layers: Collection[int]) -> int:
-    """Counts how many experts lose bits when these layers are narrow."""
+def requantized_experts(manifest: Manifest, layers: Collection[int]) -> int:
+    """Counts how many experts lose bits when these layers are requantized."""
     refs = (ref for layer in layers for ref in manifest.experts[layer])
-    return sum(narrow_ref(manifest.shape, ref) is not ref for ref in refs)
+    return sum(requantized_ref(manifest.shape, ref) is not ref for ref in refs)
 
 
-def narrow_first(manifest: Manifest) -> tuple[int, ...]:
+def requantize_order(manifest: Manifest) -> tuple[int, ...]:
     """Returns the layers in the order in which they should be requantized.
 
     If the import measured the expected error of 4 bits, that decides. Otherwise the order runs from
@@ -362,7 +363,7 @@ def narrow_first(manifest: Manifest) -> tuple[int, ...]:
     damped.
     """
     layers = range(manifest.shape.layers)
-    costs = manifest.statistics.errors.get(NARROW_BITS) if manifest.statistics else None
+    costs = manifest.statistics.errors.get(REQUANTIZED_BITS) if manifest.statistics else None
     if costs is not None:
         return tuple(sorted(layers, key=lambda layer: (sum(costs[layer]), layer)))
     middle = manifest.shape.layers - 1

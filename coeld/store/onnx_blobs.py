@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from coeld.store import onnx_messages
-from coeld.store.layouts import LAYOUTS, TILE_ROWS
 from coeld.store.onnx_messages import FLOAT, FLOAT16, OnnxNode, Value, varint
 from coeld.store.onnx_tiled import TiledGraph
 from coeld.store.shape import ALIGN, DOWN, PAGE, Activation, MatrixFormat, Shape, TensorRef
+from coeld.store.tile_formats import TILE_FORMATS, TILE_ROWS
 from coeld.store.tiles import Tiled
 
 Weights = Mapping[str, Any]
@@ -163,7 +163,7 @@ def linear_blob(name: str, weights: Weights, form: MatrixFormat = FLOAT_FORM) ->
         matrix, _, end = key.rpartition(".")
         if isinstance(value, Tiled):
             tiles, blocks, _bytes = value.data.shape
-            inputs.append(_floats(f"{matrix}.in", "n", blocks * LAYOUTS[value.layout].block))
+            inputs.append(_floats(f"{matrix}.in", "n", blocks * TILE_FORMATS[value.format].block))
             outputs.append(_floats(f"{matrix}.out", "n", tiles * TILE_ROWS))
             graph.linear(f"{matrix}.in", matrix, f"{matrix}.out")
         elif end == "w":
@@ -213,8 +213,8 @@ def _floats(name: str, *dims: int | str) -> Value:
 def describe(weight: Tiled | NDArray[Any]) -> tuple[NDArray[Any], TensorRef]:
     """Returns a weight's array, and its entry in a manifest with offset 0."""
     if isinstance(weight, Tiled):
-        data, layout, multiplier = weight
-        return data, TensorRef("uint8", data.shape, 0, layout, multiplier)
+        data, fmt, multiplier = weight
+        return data, TensorRef("uint8", data.shape, 0, fmt, multiplier)
     if weight.dtype == np.uint16:
         return weight, TensorRef("bfloat16", weight.shape, 0)
     return weight, TensorRef("uint8" if weight.dtype == np.uint8 else "float32", weight.shape, 0)
@@ -234,7 +234,7 @@ def append_weights(model: bytes, weights: Weights, striped: Weights = MappingPro
         tensor += TENSOR_RAW_DATA + varint(raw.nbytes)
         initializer = GRAPH_INITIALIZER + varint(len(tensor) + raw.nbytes) + tensor
         head = MODEL_GRAPH + varint(len(initializer) + raw.nbytes) + initializer
-        paged = raw.nbytes >= PAGE and raw.nbytes % PAGE == 0 and not ref.layout
+        paged = raw.nbytes >= PAGE and raw.nbytes % PAGE == 0 and not ref.format
         pad = _padding(at + len(head), PAGE if paged else ALIGN)
         at += len(pad) + len(head)
         refs[name] = replace(ref, offset=at, by_stripe=name in striped)

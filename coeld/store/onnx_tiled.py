@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.store.layouts import LAYOUTS, RUN, TILE_ROWS, TileLayout
 from coeld.store.onnx_messages import FLOAT, INT32, OnnxNode
 from coeld.store.shape import Activation, TensorRef
+from coeld.store.tile_formats import RUN, TILE_FORMATS, TILE_ROWS, TileFormat
 from coeld.store.tiles import QUADS, group_table
 
 
@@ -46,10 +46,10 @@ class TiledGraph:
     def linear(self, x: str, name: str, out: str = "") -> str:
         """Computes x @ W.T + b, including the zero rows that pad the last tile."""
         matrix = self._tensors[f"{name}.w"]
-        layout = LAYOUTS[matrix.layout]
+        fmt = TILE_FORMATS[matrix.format]
         bias = [f"{name}.b"] if f"{name}.b" in self._tensors else []
-        weight = self._dequantize(f"{name}.w", layout)
-        alpha = float(layout.unit * matrix.multiplier)
+        weight = self._dequantize(f"{name}.w", fmt)
+        alpha = float(fmt.unit * matrix.multiplier)
         weight = self._op("Reshape", weight, [matrix.shape[0] * TILE_ROWS, -1])
         return self._op("Gemm", x, weight, *bias, out=out, transB=1, alpha=alpha)
 
@@ -85,21 +85,21 @@ class TiledGraph:
         high = self._op("Mul", high, (256 >> bit).astype(np.uint8))
         return self._op("BitwiseAnd", self._op("BitwiseOr", low, high), np.uint8((1 << bits) - 1))
 
-    def _dequantize(self, data: str, layout: TileLayout) -> str:
+    def _dequantize(self, data: str, fmt: TileFormat) -> str:
         """Computes the weights, shaped (tiles, rows, blocks, groups, quads, 4)."""
-        groups = [0, 0, -1, layout.group // 4, TILE_ROWS, 4]
-        codes = self._op("Reshape", self._codes(data, layout), groups)
-        values = self._gather(np.array(layout.values, np.float32), codes)
-        values = self._op("Mul", values, self._group_factors(data, layout, "d"))
-        if layout.minimums:
-            values = self._op("Add", values, self._group_factors(data, layout, "m"))
+        groups = [0, 0, -1, fmt.group // 4, TILE_ROWS, 4]
+        codes = self._op("Reshape", self._codes(data, fmt), groups)
+        values = self._gather(np.array(fmt.values, np.float32), codes)
+        values = self._op("Mul", values, self._group_factors(data, fmt, "d"))
+        if fmt.minimums:
+            values = self._op("Add", values, self._group_factors(data, fmt, "m"))
         return self._op("Transpose", values, perm=[0, 4, 1, 2, 3, 5])
 
-    def _codes(self, data: str, layout: TileLayout) -> str:
+    def _codes(self, data: str, fmt: TileFormat) -> str:
         """Extracts the codes as uint8 (tiles, blocks, runs, quads, rows × 4)."""
-        lines = self._field(data, layout, "codes", layout.block // RUN, layout.bits, -1)
+        lines = self._field(data, fmt, "codes", fmt.block // RUN, fmt.bits, -1)
         planes = []
-        for first, width in layout.planes:
+        for first, width in fmt.planes:
             line, bit = np.divmod(np.arange(QUADS) * width, 8)
             plane = self._op("Gather", lines, first + line, axis=3)
             plane = self._op("BitShift", plane, bit.astype(np.uint8)[:, None], direction="RIGHT")
@@ -107,15 +107,15 @@ class TiledGraph:
             planes.append(self._op("BitShift", plane, np.uint8(first), direction="LEFT"))
         return self._op("BitwiseOr", *planes) if len(planes) > 1 else planes[0]
 
-    def _group_factors(self, data: str, layout: TileLayout, of: str) -> str:
+    def _group_factors(self, data: str, fmt: TileFormat, of: str) -> str:
         """Computes the scales ("d") or minimums ("m"), shaped (tiles, blocks, groups, 1, rows,
         1)."""
-        name, table = group_table(layout, of)
+        name, table = group_table(fmt, of)
         factors = []
-        if of in layout.fields:
-            factors.append(self._float16(self._field(data, layout, of, 1, 1, TILE_ROWS, 2)))
-        if name in layout.fields:
-            stored = self._field(data, layout, name, -1, 1, TILE_ROWS, 1)
+        if of in fmt.fields:
+            factors.append(self._float16(self._field(data, fmt, of, 1, 1, TILE_ROWS, 2)))
+        if name in fmt.fields:
+            stored = self._field(data, fmt, name, -1, 1, TILE_ROWS, 1)
             factors.append(self._gather(table, stored))
         return self._op("Mul", *factors) if len(factors) > 1 else factors[0]
 
@@ -129,8 +129,8 @@ class TiledGraph:
         rest = self._op("Mul", step, self._op("Cast", low, to=FLOAT))
         return self._op("Add", self._gather(base, high), rest)
 
-    def _field(self, data: str, layout: TileLayout, name: str, *shape: int) -> str:
-        where = layout.fields[name]
+    def _field(self, data: str, fmt: TileFormat, name: str, *shape: int) -> str:
+        where = fmt.fields[name]
         field = self._op("Slice", data, [where.start], [where.stop], [2])
         return self._op("Reshape", field, [0, 0, *shape])
 

@@ -2,7 +2,7 @@
 
 A matrix (N, K) is stored in one of three ways, and its tensors say which:
 
-- tiled: `x.w` uint8, which names its layout (coeld.store.layouts).
+- tiled: `x.w` uint8, which names its format (coeld.store.tile_formats).
 - row-major, quantised in blocks of B along K to 2, 3, 4 or 8 bits: `x.w` uint8, K*bits/8 bytes a
   row, and the scales `x.s` float32, K/B a row; value = (w - 2**(bits-1)) * scale. Blobs of experts
   have the shape com.microsoft::QMoE reads, (1, N, K*bits/8) and (1, N, K/B); all others that of
@@ -11,10 +11,10 @@ A matrix (N, K) is stored in one of three ways, and its tensors say which:
 
 A bias, where there is one, is `x.b` float32. A router may be bfloat16.
 
-Experts also have a *narrow* form: what is stored in 8 bits, as it is held in 4. Devices that cannot
-hold a model as it is stored hold some layers so. Nothing is stored or fetched for that: whoever
-loads such an expert makes its narrow form from the stored blob, alike on every device
-(coeld.engine.model.narrowing). What is stored in 4 bits or fewer stays as it is, and so does
+Experts also have a *requantized* form: what is stored in 8 bits, as it is held in 4. Devices that
+cannot hold a model as it is stored hold some layers so. Nothing is stored or fetched for that:
+whoever loads such an expert requantizes the stored blob, alike on every device
+(coeld.engine.model.requantize). What is stored in 4 bits or fewer stays as it is, and so does
 float32, which is for measuring.
 """
 
@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from math import prod
 from typing import Annotated, Final, Literal, NamedTuple
 
-from msgspec import Meta
+from msgspec import Meta, field
 from msgspec.structs import replace
 
 from coeld.sizing.facts import LayerCache
@@ -32,8 +32,8 @@ from coeld.store.fields import Count as Count
 from coeld.store.fields import Matrices as Matrices
 from coeld.store.fields import Record as Record
 from coeld.store.fields import Size as Size
-from coeld.store.layouts import COLUMNS_MAX, LAYOUTS, RUN
 from coeld.store.qwen4 import Indexer, Ngrams, Streams
+from coeld.store.tile_formats import COLUMNS_MAX, RUN, TILE_FORMATS
 
 ALIGN: Final = 64
 """Every weight begins at a multiple of this many bytes."""
@@ -58,9 +58,9 @@ WIDE: Final = 1024
 time by larger blocks."""
 
 STORED_BITS: Final = 8
-"""Only experts of this width have a narrow form."""
-NARROW_BITS: Final = 4
-"""The narrow form has this width."""
+"""Only experts of this width have a requantized form."""
+REQUANTIZED_BITS: Final = 4
+"""The requantized form has this width."""
 
 SHARED: Final = "shared_gate.", "shared_up.", "shared_down."
 SHARDED: Final = "qkv.", "q.", "k.", "v.", "in.", "z.", "o.", *SHARED
@@ -84,8 +84,8 @@ class TensorRef(Record, frozen=True, omit_defaults=True):
     shape: tuple[Count, ...]
     offset: Annotated[int, Meta(ge=0, lt=NUMBER_MAX, multiple_of=ALIGN)]
     """Counts bytes from the start of the blob."""
-    layout: str = ""
-    """Names the layout of a tiled matrix."""
+    format: str = field(default="", name="layout")
+    """Names the format of a tiled matrix."""
     multiplier: Factor = 1.0
     """All weights of a tiled matrix are multiplied by this."""
     by_stripe: bool = False
@@ -111,7 +111,7 @@ class BlobRef(Record, frozen=True):
     @property
     def tiled(self) -> bool:
         """Returns whether its quantized matrices are tiled: either all are, or none."""
-        return any(tensor.layout for tensor in self.tensors.values())
+        return any(tensor.format for tensor in self.tensors.values())
 
     @property
     def empty(self) -> bool:
@@ -323,7 +323,7 @@ def matrix_form(blob: BlobRef, name: str, n: int, k: int) -> MatrixFormat:
     """Returns the form of matrix `name` (n, k). Raises ValueError when its tensors contradict
     that."""
     w, s = blob.tensors.get(f"{name}.w"), blob.tensors.get(f"{name}.s")
-    if w and w.layout:
+    if w and w.format:
         return _tiled_form(w, name, n, k)
     lead = (1,) if name in ("fc1", "fc2") else ()
     if w and w.dtype == "float32" and s is None and w.shape == (*lead, n, k):
@@ -338,11 +338,11 @@ def matrix_form(blob: BlobRef, name: str, n: int, k: int) -> MatrixFormat:
 
 
 def _tiled_form(w: TensorRef, name: str, n: int, k: int) -> MatrixFormat:
-    if (layout := LAYOUTS.get(w.layout)) is None:
-        raise ValueError(f"weight {name} has the unknown layout {w.layout[:40]!r}")
-    if k % layout.block or k > COLUMNS_MAX or (w.dtype, w.shape) != ("uint8", layout.shape(n, k)):
+    if (fmt := TILE_FORMATS.get(w.format)) is None:
+        raise ValueError(f"weight {name} has the unknown layout {w.format[:40]!r}")
+    if k % fmt.block or k > COLUMNS_MAX or (w.dtype, w.shape) != ("uint8", fmt.shape(n, k)):
         raise ValueError(f"weight {name} does not match the model's shape")
-    return MatrixFormat(layout.bits, layout.block)
+    return MatrixFormat(fmt.bits, fmt.block)
 
 
 def activation_form(blob: BlobRef, name: str, n: int, k: int) -> MatrixFormat:
@@ -350,7 +350,7 @@ def activation_form(blob: BlobRef, name: str, n: int, k: int) -> MatrixFormat:
     if blob.tensors[f"{name}.w"].dtype == "bfloat16":
         return MatrixFormat(32, 16)  # see multiply_floats in floats.inc
     form = matrix_form(blob, name, n, k)
-    return MatrixFormat(8, RUN) if blob.tensors[f"{name}.w"].layout else form
+    return MatrixFormat(8, RUN) if blob.tensors[f"{name}.w"].format else form
 
 
 def activation_bytes(size: int, block: int) -> int:
@@ -361,18 +361,18 @@ def activation_bytes(size: int, block: int) -> int:
 
 def form_name(blob: BlobRef, name: str, n: int, k: int) -> str:
     """Returns a name for people, such as "Q4_K" or "8 bits"."""
-    return blob.tensors[f"{name}.w"].layout or f"{matrix_form(blob, name, n, k).bits} bits"
+    return blob.tensors[f"{name}.w"].format or f"{matrix_form(blob, name, n, k).bits} bits"
 
 
-def trunk_layout(bits: int) -> str:
-    """Returns the tiled layout of trunk widths that have no row-major form; "" for the others."""
+def trunk_format(bits: int) -> str:
+    """Returns the tiled format of trunk widths that have no row-major form; "" for the others."""
     return "" if bits in BITS else f"Q{bits}_0"
 
 
 def matrix_bytes(n: int, k: int, form: MatrixFormat) -> int:
     """Returns the bytes of the levels and scales of a matrix (n, k) that an import quantizes."""
-    if layout := trunk_layout(form.bits):
-        return prod(LAYOUTS[layout].shape(n, k))
+    if fmt := trunk_format(form.bits):
+        return prod(TILE_FORMATS[fmt].shape(n, k))
     return 4 * n * k if form.bits == 32 else n * k * form.bits // 8 + 4 * n * k // form.block
 
 
@@ -473,8 +473,8 @@ def state_bytes(mixer: Mixer) -> int:
     return 4 * ((mixer.taps - 1) * mixer.channels + matrices)
 
 
-def narrow_ref(shape: Shape, ref: BlobRef) -> BlobRef:
-    """Returns an expert's narrow form, which is in no file, or the expert itself if it has none."""
+def requantized_ref(shape: Shape, ref: BlobRef) -> BlobRef:
+    """Returns an expert's requantized form, which is in no file, or the expert if it has none."""
     if ref.empty:
         return ref
     tensors = dict(ref.tensors)
@@ -482,7 +482,7 @@ def narrow_ref(shape: Shape, ref: BlobRef) -> BlobRef:
         if matrix_form(ref, name, n, k).bits != STORED_BITS:
             return ref
         stored = tensors[f"{name}.w"]
-        layout = stored.layout and f"Q{NARROW_BITS}_0"
-        sizes = LAYOUTS[layout].shape(n, k) if layout else (1, n, k * NARROW_BITS // 8)
-        tensors[f"{name}.w"] = replace(stored, shape=sizes, layout=layout)
+        fmt = stored.format and f"Q{REQUANTIZED_BITS}_0"
+        sizes = TILE_FORMATS[fmt].shape(n, k) if fmt else (1, n, k * REQUANTIZED_BITS // 8)
+        tensors[f"{name}.w"] = replace(stored, shape=sizes, format=fmt)
     return BlobRef(ref.sha256, ref.bytes, tensors)

@@ -27,7 +27,7 @@ E routed. (N, K) are matrices in any form, other tensors float32; what is in [ ]
 - experts[l][e]: `fc1` (2*I, H), rows of gate and up alternating (gate 0, up 0, gate 1, ...),
   [`fc1.b` (1, 2*I)]; `fc2` (H, I), [`fc2.b` (1, H)].
 
-Tiled blobs fuse nothing, because each matrix has its own layout: they have `q`, `k`, `v` in place
+Tiled blobs fuse nothing, because each matrix has its own format: they have `q`, `k`, `v` in place
 of `qkv`, and `gate`, `up`, `down` in place of `fc1` and `fc2`; all biases are (N,).
 
 The checks raise ValueError.
@@ -159,7 +159,7 @@ def _check_blob(
     have the right shapes. Those in `halved` may be bfloat16."""
     check_places(blob)
     widths = {f"{name}.w": matrix_form(blob, name, n, k).bits for name, n, k in matrices}
-    tiled = {name for name, tensor in blob.tensors.items() if tensor.layout}
+    tiled = {name for name, tensor in blob.tensors.items() if tensor.format}
     if tiled and tiled != widths.keys():
         raise ValueError("a blob mixes tiled and other matrices")
     if not tiled and len({*widths.values()}) > 1:

@@ -296,7 +296,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     # What its owner allows.
     sparing: bool = False
     """It is paused or low on battery, and takes only what no other device can."""
-    stays_wide: bool = False
+    requantize_off: bool = False
     """It allows no lot to be requantized."""
     spans_off: bool = False
     """It allows no pipeline stages. All devices should agree on this."""
@@ -329,7 +329,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
         """Return the values whose change makes the auction look again."""
         speeds = self.kernel_mb_per_s, self.row_mb_per_s, self.cut_us, self.gpu, self.cores
         room = self.memory_budget_bytes, self.offload_bytes, self.offload_mb_per_s
-        limits = self.sparing, self.stays_wide, self.spans_off
+        limits = self.sparing, self.requantize_off, self.spans_off
         models = [model.market() for model in self.models]
         return self.incarnation, speeds, room, limits, self.links, self.probed, models
 
@@ -341,7 +341,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     def demand(self) -> tuple[object, ...]:
         """Return the values that decide which models are open."""
         models = self.installed, self.wants, self.in_use
-        return models, self.memory_budget_bytes, self.stays_wide
+        return models, self.memory_budget_bytes, self.requantize_off
 
     @cached_property
     def data(self) -> bytes:

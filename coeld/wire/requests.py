@@ -10,7 +10,7 @@ same name, and parse it in coeld.agent.api.openai.request.
 
 from typing import Any, Final, Literal, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 Role = Literal["system", "user", "assistant", "tool"]
 Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
@@ -226,7 +226,7 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     decode_split: dict[str, Any]
     stalls: list[float]
     wire: dict[str, Any]
-    narrow: dict[str, Any]
+    requantized: dict[str, Any] = field(name="narrow")
     prefill_split: dict[str, Any] = {}
     gpu: bool = False
     """A GPU of any device has computed a part of it."""

@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import CoreShare
@@ -54,7 +54,7 @@ class MemberStatus(Struct, kw_only=True):
     row_mb_per_s: int
     cut_us: int
     sparing: bool
-    stays_wide: bool
+    requantize_off: bool = field(name="stays_wide")
     probed: bool
     disk_mb_per_s: int = 0
     disk_free_bytes: int = 0
@@ -74,7 +74,7 @@ class MemberStatus(Struct, kw_only=True):
     links: tuple[MeasuredLink, ...]
     asked_per_min: RatesPerMinute | None
     serving: int
-    narrow: int
+    requantized: int = field(name="narrow")
     """It serves `serving` lots, of which this many are requantized."""
     failing: bool = False
     opening: bool = False
@@ -99,7 +99,7 @@ class OpenModelStatus(Struct, kw_only=True):
     experts: int
     slices: int = 1
     lot_bytes: int
-    narrow_lot_bytes: int
+    requantized_lot_bytes: int = field(name="narrow_lot_bytes")
     trunk_bytes: int
     hash: ModelHash
     dense: bool = False
@@ -118,8 +118,8 @@ class RoutesStatus(Struct, kw_only=True):
     """This is the layout's generation."""
     covered: int = 0
     total: int = 0
-    narrow: int = 0
-    """Of the model's `total` lots, `covered` are served and `narrow` are requantized."""
+    requantized: int = field(default=0, name="narrow")
+    """Of the model's `total` lots, `covered` are served and this many are requantized."""
     missing_bytes: int = 0
     miss_exponent: int | float = 0
     fingerprint: str = ""

@@ -67,7 +67,7 @@ class Device:
     folder: Path
     process: subprocess.Popen[bytes] | None = None
     model: str = MODEL
-    narrow: bool = False
+    requantize: bool = False
     """Hold layers in fewer bits where memory is short: the text then differs."""
     offload: bool = True
     key: swarm_key.SwarmKey | None = None
@@ -105,7 +105,7 @@ state_dir = "{state}"
 store_dir = "{os.environ["COELD_STORE"]}"
 [memory]
 budget_mb = {budget_mb}
-narrow = {json.dumps(self.narrow)}
+narrow = {json.dumps(self.requantize)}
 offload = {json.dumps(self.offload)}
 [engine]
 threads = {threads}

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import ImageSpan
-from coeld.engine.memory.page_layout import kv_bytes
+from coeld.engine.memory.page_format import kv_bytes
 from coeld.engine.model import graphs
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs

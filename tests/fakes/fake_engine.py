@@ -170,7 +170,7 @@ class FakeEngine:
                 decode_split={},
                 stalls=[],
                 wire={},
-                narrow={},
+                requantized={},
             )
             self.send(events.RequestsCounted(job.slot, RequestCounts(1, 7, job.sent)))
             self.reply(ident, done)

@@ -32,11 +32,11 @@ def swarm(
     offload: bool = True,
 ) -> Iterator[list[Device]]:
     """Devices with these budgets, configured and started; stopped in the end. One may seem slow by
-    its number: it was measured while others computed. Then layers may get narrow, too."""
+    its number: it was measured while others computed. Then layers may be requantized, too."""
     devices = [Device(n + 1, folder / f"d{n + 1}") for n in range(len(budgets_mb))]
     ports = driver.free_ports(len(devices))
     for device, port, budget_mb in zip(devices, ports, budgets_mb, strict=True):
-        device.narrow, device.offload = seems_slow > 0, offload
+        device.requantize, device.offload = seems_slow > 0, offload
         device.configure(port, ports[0], budget_mb, threads=1)
         if device.number == seems_slow:
             slow_down(device.folder / "state" / "calibration.json")

@@ -169,14 +169,14 @@ def test_other_bit_widths_run_as_they_are_stored(tmp_path, bits) -> None:
 
 
 def test_what_stays_native_for_lack_of_memory_is_named(moe) -> None:
-    model = opened(*moe, narrow=[1])
+    model = opened(*moe, requantized=[1])
     assert model.backend.native_for == ("requantized experts",)
     with closing(model.offloader):
         model.offloader.budget_bytes = moe[0].weights_bytes * 3 // 4
         model.measure_memory()
         model.offloader.settle()
         assert "native for experts that are read from disk" in model.backend.describe()
-        assert_like_native(model, moe[1], narrow=[1])
+        assert_like_native(model, moe[1], requantized=[1])
 
 
 def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(moe) -> None:

@@ -80,9 +80,9 @@ def passes(request) -> tuple[int, int]:
     return request.stats.prefill_usage.gpu_passes, request.stats.decode_usage.gpu_passes
 
 
-def opened(manifest, store, narrow=()) -> OpenModel:
+def opened(manifest, store, requantized=()) -> OpenModel:
     model = OpenModel(manifest, store)
-    model.hold_everything(narrow)
+    model.hold_everything(requantized)
     return model
 
 
@@ -257,11 +257,11 @@ def test_tiled_experts_in_stripes_give_the_logits_of_the_cpu(tmp_path, kinds) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bits", "narrow"), [(8, [1]), (4, []), (3, [])])
-def test_narrow_weights_give_the_logits_of_the_cpu(tmp_path, bits, narrow) -> None:
+@pytest.mark.parametrize(("bits", "requantized"), [(8, [1]), (4, []), (3, [])])
+def test_low_bit_weights_give_the_logits_of_the_cpu(tmp_path, bits, requantized) -> None:
     source, store = write_folder(tmp_path / "m", "gpt_oss"), Store(tmp_path / "store")
     manifest = import_file(store, source, "m", precision=Precision(bits=bits))
-    assert_like_the_cpu(opened(manifest, store, narrow))
+    assert_like_the_cpu(opened(manifest, store, requantized))
 
 
 @pytest.mark.slow

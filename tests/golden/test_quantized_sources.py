@@ -37,10 +37,10 @@ def store(tmp_path) -> Store:
     return Store(tmp_path / "store")
 
 
-def opened(store, path, precision=None, narrow=()) -> OpenModel:
+def opened(store, path, precision=None, requantized=()) -> OpenModel:
     manifest = import_file(store, path, f"m{len(store.names())}", precision=precision)
     model = OpenModel(store.manifest(manifest.name), store)
-    model.hold_everything(narrow)
+    model.hold_everything(requantized)
     return model
 
 
@@ -75,7 +75,7 @@ def test_every_matrix_may_have_its_own_type(store, mixed, trunk_bits) -> None:
     )
 
 
-def test_every_layout_of_a_model_is_compared_with_onnx_runtime(store, mixed) -> None:
+def test_every_format_of_a_model_is_compared_with_onnx_runtime(store, mixed) -> None:
     probes = opened(store, mixed).experts.probes()
     assert {key.split(",")[0] for key in probes} == {*MIXED} - {"F16"}
     assert max(probe().error() for probe in probes.values()) < 1e-5
@@ -105,10 +105,10 @@ def test_two_devices_give_the_logits_of_one(store, mixed) -> None:
 
 def test_q8_0_experts_can_be_held_in_4_bits(store, tmp_path) -> None:
     path = write_gguf(tmp_path / "m.gguf", gguf_spelling("granitemoe"), Type.Q8_0)
-    stored, narrow = opened(store, path), opened(store, path, narrow=[1])
+    stored, requantized = opened(store, path), opened(store, path, requantized=[1])
     saved = sum(stored.manifest.layers[1].expert_bytes) * 16 // 34
-    assert stored.experts.bytes - narrow.experts.bytes == saved
-    assert 0 < distance(narrow, stored) < 0.1
+    assert stored.experts.bytes - requantized.experts.bytes == saved
+    assert 0 < distance(requantized, stored) < 0.1
 
 
 def test_slices_that_cut_blocks_fall_back_to_8_bits(store, mixed) -> None:

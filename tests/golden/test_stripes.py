@@ -49,10 +49,10 @@ def sources(tmp_path_factory):
         return found | {"biased": write_folder(root / "biased", "wider")}
 
 
-def opened(tmp_path, source, name="tiny", narrow=(), **precision) -> OpenModel:
+def opened(tmp_path, source, name="tiny", requantized=(), **precision) -> OpenModel:
     store = Store(tmp_path)
     model = OpenModel(import_file(store, source, name, precision=Precision(**precision)), store)
-    model.hold_everything(narrow)
+    model.hold_everything(requantized)
     return model
 
 
@@ -79,7 +79,7 @@ def test_stripes_give_the_logits_of_whole_experts(sources, tmp_path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "count", "bits", "narrow"),
+    ("source", "count", "bits", "requantized"),
     [
         ("Q4_K", 3, None, ()),
         ("Q4_0", 2, None, ()),
@@ -89,11 +89,11 @@ def test_stripes_give_the_logits_of_whole_experts(sources, tmp_path) -> None:
     ],
 )
 def test_stripes_and_a_bfloat16_router_give_the_bits_of_as_many_slices(
-    sources, tmp_path, source, count, bits, narrow
+    sources, tmp_path, source, count, bits, requantized
 ) -> None:
     with patch.object(slices, "STRIPE_NEURONS_MIN", 768 // count):
         sliced, striped = (
-            opened(tmp_path, sources[source], f"m{n or 0}", narrow, bits=bits, slices=n)
+            opened(tmp_path, sources[source], f"m{n or 0}", requantized, bits=bits, slices=n)
             for n in (count, None)
         )
     assert (sliced.manifest.shape.slices, striped.manifest.shape.stripes) == (count, count)

@@ -25,8 +25,8 @@ def _completed(value: Any, kind: inspect.Type) -> Any:
     match kind:
         case inspect.StructType(fields=fields):
             given = value or {}
-            needed = (each for each in fields if each.required or each.name in given)
-            return {each.name: _completed(given.get(each.name), each.type) for each in needed}
+            needed = {f.encode_name: f.type for f in fields if f.required or f.encode_name in given}
+            return {key: _completed(given.get(key), item) for key, item in needed.items()}
         case inspect.NamedTupleType(fields=fields):
             return value or [0] * len(fields)
         case inspect.UnionType(types=(first, *_)):

@@ -35,7 +35,7 @@ static void product(const Processor *with, const Matrix *m, const float *x, int6
     for (int64_t i = 0; i < rows; i++)
         with->round(x + i * k, k, m->bits, m->block, q + i * k, scale + i * padded, zero + i * padded);
     const Rows rounded = {k, blocks, padded, q, scale, zero, x};
-    if (m->layout) /* from the middle of a tile to the middle of another */
+    if (m->format) /* from the middle of a tile to the middle of another */
         with->multiply_tiled(m, 8, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS, NULL);
     else
         with->multiply(m, 0, WEIGHT_ROWS, &rounded, rows, NULL, out, WEIGHT_ROWS, NULL);
@@ -50,9 +50,9 @@ static int tiled_differs(const Processor *with, Geometry g, int64_t rows, int ex
     const Record size = record_of(g);
     const int k = size.runs == 1 ? 11 * RUN : K;
     const int bytes = TILES * k / RUN / size.runs * size.bytes, largest = value_bits(g) == 8 ? 128 : 255;
-    Layout layout = {g, g.minimums ? 0 : 4, 0.22f};
+    TileFormat format = {g, g.minimums ? 0 : 4, 0.22f};
     for (int i = 0; i < 16; i++)
-        layout.table[i] = (uint8_t)((extreme ? largest : rand() >> 7) % (1 << value_bits(g)));
+        format.table[i] = (uint8_t)((extreme ? largest : rand() >> 7) % (1 << value_bits(g)));
     for (int i = 0; i < bytes; i++) {
         const int at = i % size.bytes, any = rand() >> 7;
         const int scale = g.scales == SCALE_E8M0 ? 120 + any % 16 : at < size.scales && at % 2 ? any & 0xbf : any;
@@ -62,7 +62,7 @@ static int tiled_differs(const Processor *with, Geometry g, int64_t rows, int ex
     }
     for (int i = 0; i < rows * k; i++)
         x[i] = extreme ? (i / RUN % 2 ? 1 : -2) : (float)(rand() % 2001 - 1000) / 300;
-    const Matrix m = {8, RUN, at_an_end(0, w, bytes), .layout = &layout};
+    const Matrix m = {8, RUN, at_an_end(0, w, bytes), .format = &format};
     product(&coeld_plain, &m, x, k, rows, out[0]);
     product(with, &m, x, k, rows, out[1]);
     return memcmp(out[0], out[1], (size_t)(rows * WEIGHT_ROWS) * sizeof(float)) != 0;

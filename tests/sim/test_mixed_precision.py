@@ -19,19 +19,19 @@ from tests.harness.seeds import seeds
 LAYERS, EXPERTS = 12, 8
 
 
-def mixed(rng: Random, narrows: bool = False):
+def mixed(rng: Random, requantizes: bool = False):
     """Widths differ between layers, as in Q4_K_M, or between experts, as with --budget."""
     pools = [rng.choices([2, 3, 4, 8], k=rng.choice([1, 4])) for _ in range(LAYERS)]
-    pools = [[*pool, 8, 8] if narrows else pool for pool in pools]
+    pools = [[*pool, 8, 8] if requantizes else pool for pool in pools]
     stored = tuple(tuple(10**6 * rng.choice(pool) for _ in range(EXPERTS)) for pool in pools)
-    narrow = tuple(tuple(min(size, 4 * 10**6) for size in layer) for layer in stored)
+    requantized = tuple(tuple(min(size, 4 * 10**6) for size in layer) for layer in stored)
     return replace(
         MODEL,
         layers=LAYERS,
         hidden=1024,
         lot_bytes=ceil(sum(map(sum, stored)) / LAYERS / EXPERTS),
-        narrow_lot_bytes=ceil(max(map(sum, narrow)) / EXPERTS) if narrows else 0,
-        expert_sizes=(stored, narrow),
+        requantized_lot_bytes=ceil(max(map(sum, requantized)) / EXPERTS) if requantizes else 0,
+        expert_sizes=(stored, requantized),
     )
 
 
@@ -63,12 +63,14 @@ def test_pipeline_stages_keep_whole_layers(seed: int) -> None:
     assert all(len(stage) == 1 for stage in stages(layout.primary)), f"{seed=}"
 
 
-@pytest.mark.parametrize("narrows", [False, True])
+@pytest.mark.parametrize("requantizes", [False, True])
 @pytest.mark.parametrize("seed", seeds(range(12)))
-def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, narrows) -> None:
-    demand = mixed(Random(seed), narrows)
+def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, requantizes) -> None:
+    demand = mixed(Random(seed), requantizes)
     room = (
-        4 * EXPERTS * demand.narrow_lot_bytes if narrows else demand.bytes_of(demand.all_lots) // 3
+        4 * EXPERTS * demand.requantized_lot_bytes
+        if requantizes
+        else demand.bytes_of(demand.all_lots) // 3
     )
     world = World(seed, [Spec(demand.trunk_bytes + room + 24 * 10**6)] * 4, demand)
     world.watchers.append(checkers.safety)

@@ -16,7 +16,7 @@ from lab.simulation.simulated import World, unbroken
 from tests.harness.seeds import seeds
 
 DEMAND = replace(
-    MODEL, layers=12, top_k=2, narrow_lot_bytes=200_000, attention_bytes=200_000, hidden=256
+    MODEL, layers=12, top_k=2, requantized_lot_bytes=200_000, attention_bytes=200_000, hidden=256
 ).carrying()
 LAYER = DEMAND.experts * DEMAND.lot_bytes
 SSD, DISK, SD_CARD = 2000, 17, 8
@@ -61,11 +61,13 @@ def test_a_small_disk_bounds_the_share() -> None:
 
 
 @pytest.mark.parametrize(
-    ("disk", "narrow", "offloads"),
+    ("disk", "requantize", "offloads"),
     [(SSD, True, True), (SD_CARD, True, False), (SD_CARD, False, True)],
 )
-def test_experts_are_requantized_only_where_the_disk_is_too_slow(disk, narrow, offloads) -> None:
-    world = settled(0, [spec(4.5, disk)] * 2, NodeConfig(narrow=narrow))
+def test_experts_are_requantized_only_where_the_disk_is_too_slow(
+    disk, requantize, offloads
+) -> None:
+    world = settled(0, [spec(4.5, disk)] * 2, NodeConfig(requantize=requantize))
     assert offloading(world) == offloads
     assert bool(world.layout.requantized) != offloads
 

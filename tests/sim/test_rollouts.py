@@ -102,10 +102,12 @@ def test_answers_end_on_the_old_version_and_the_gap_is_short(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(range(6)))
-def test_a_swarm_whose_layers_are_narrow_goes_over_as_well(seed: int) -> None:
+def test_a_swarm_whose_layers_are_requantized_goes_over_as_well(seed: int) -> None:
     rng = Random(seed)
     first = tuple(range(OLD.layers))
-    old, new = (replace(d, narrow_lot_bytes=200_000, narrow_first=first) for d in (OLD, NEW))
+    old, new = (
+        replace(d, requantized_lot_bytes=200_000, requantize_order=first) for d in (OLD, NEW)
+    )
     specs = [Spec(old.trunk_bytes + rng.randint(24, 30) * old.lot_bytes) for _ in range(3)]
     world = World(seed, specs, old)
     world.watchers.append(checkers.safety)
@@ -177,15 +179,17 @@ def test_who_opens_the_new_version_sooner_waits_for_the_rest_and_misses_no_memor
     assert missed[-1] == 16 * NEW.lot_bytes, "memory that is missing is told all the same"
 
 
-def test_nobody_narrows_layers_while_a_device_still_opens_the_new_version() -> None:
+def test_nobody_requantizes_layers_while_a_device_still_opens_the_new_version() -> None:
     """Who has waited for it is answered with all of its bits."""
     first = tuple(range(OLD.layers))
-    old, new = (replace(d, narrow_lot_bytes=200_000, narrow_first=first) for d in (OLD, NEW))
+    old, new = (
+        replace(d, requantized_lot_bytes=200_000, requantize_order=first) for d in (OLD, NEW)
+    )
     world = World(1, [Spec(old.trunk_bytes + 40 * old.lot_bytes)] * 3, old)
     world.device(2).open_s = 6
-    narrowed = []
+    requantized = []
     world.watchers.append(
-        lambda _world, _device, effect: narrowed.extend(
+        lambda _world, _device, effect: requantized.extend(
             [effect] if isinstance(effect, LoadLots) and effect.form is LotForm.REQUANTIZED else []
         )
     )
@@ -194,10 +198,10 @@ def test_nobody_narrows_layers_while_a_device_still_opens_the_new_version() -> N
     for device in world.up():
         world.release(device, new, RolloutProgress.READY)
     follow(world, Random(1), lambda: all(d.demand is new and answers(world, d) for d in world.up()))
-    assert not narrowed
+    assert not requantized
     world.crash(world.device(2))
     world.run(8)
-    assert narrowed, "now it has to be"
+    assert requantized, "now it has to be"
 
 
 def test_who_cannot_have_the_new_version_stays_and_answers_as_long_as_it_can() -> None:

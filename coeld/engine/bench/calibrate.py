@@ -1,6 +1,6 @@
 """Checks that this processor's kernels compute correctly, and measures how fast they are.
 
-A stored expert is an ONNX model by itself, and so the contract: on its first use each weight layout
+A stored expert is an ONNX model by itself, and so the contract: on its first use each weight format
 is run by ONNX Runtime's own operators and by our kernels. Where ONNX Runtime fails or differs,
 numpy decides. Wrong kernels are replaced by plain C, which is checked in the same way, and the
 experts then go to ONNX Runtime.
@@ -69,7 +69,7 @@ class KernelCalibration:
         self._file, self._threads, self._notify = file, threads, notify
         self._backend = backend
         self._proof = file.with_stem(f"{file.stem}-kernels")
-        """This file holds the warning, if any, and then the layouts that were computed right."""
+        """This file holds the warning, if any, and then the formats that were computed right."""
         known = read_cached(self._proof, _checked_under())
         self._warning, *checked = map(str, known if known and isinstance(known, list) else [""])
         self._checked, self._checking = {*checked}, threading.Lock()
@@ -90,23 +90,23 @@ class KernelCalibration:
         self.kernels = replace(found, name=self._name, warning=self._warning)
 
     def verify(self, experts: ExpertSet) -> None:
-        """Check each layout, once per processor. The loaders' threads call this. Raises ModelError
+        """Check each format, once per processor. The loaders' threads call this. Raises ModelError
         if no kernels are right, and what a probe raises."""
         probes = experts.probes()
         with self._checking:
-            while layout := min(probes.keys() - self._checked, default=""):
-                check = probes[layout]()
-                if not (error := _error(layout, check)) <= ROUNDING:  # nor if it is no number
-                    self._fall_back(layout, check, error)
-                self._checked.add(layout)
+            while fmt := min(probes.keys() - self._checked, default=""):
+                check = probes[fmt]()
+                if not (error := _error(fmt, check)) <= ROUNDING:  # nor if it is no number
+                    self._fall_back(fmt, check, error)
+                self._checked.add(fmt)
                 write_cached(self._proof, _checked_under(), [self._warning, *sorted(self._checked)])
                 give_memory_back()
 
-    def _fall_back(self, layout: str, check: KernelCheck, error: float) -> None:
+    def _fall_back(self, fmt: str, check: KernelCheck, error: float) -> None:
         """Change to the plain kernels, if they pass this check. All others are then due again."""
-        wrong = f"wrong by {100 * error:.0f} % ({layout})"
+        wrong = f"wrong by {100 * error:.0f} % ({fmt})"
         use("plain")
-        if not _error(layout, check) <= ROUNDING:
+        if not _error(fmt, check) <= ROUNDING:
             use(self._name)
             raise ModelError(
                 f"This device's results are {wrong}, even with the plain kernels, so it does not "
@@ -151,7 +151,7 @@ class KernelCalibration:
         self._notify(self.kernels)
 
 
-def _error(layout: str, check: KernelCheck) -> float:
+def _error(fmt: str, check: KernelCheck) -> float:
     """Return the error of the kernels that are in use."""
     try:
         if (error := check.error()) <= ROUNDING:
@@ -159,7 +159,7 @@ def _error(layout: str, check: KernelCheck) -> float:
         why = f"differs from them by {100 * error:.0f} %"
     except OnnxRuntimeError as exc:
         why = f"has failed: {exc}"
-    log.warning("the kernels are checked against numpy (%s), since ONNX Runtime %s", layout, why)
+    log.warning("the kernels are checked against numpy (%s), since ONNX Runtime %s", fmt, why)
     return check.error(in_numpy=True)
 
 

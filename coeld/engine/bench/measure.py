@@ -37,7 +37,7 @@ from coeld.sizing.facts import CHUNK_TOKENS
 from coeld.sizing.lot_sets import to_bytes
 from coeld.sizing.shares import borders
 from coeld.store.footprint import BlobTotals, footprint, token_bytes
-from coeld.store.manifest import Manifest, narrow_first
+from coeld.store.manifest import Manifest, requantize_order
 from coeld.store.store import Store
 from coeld.wire.ipc.stats import OffloadStats
 from coeld.wire.layout import Block
@@ -87,7 +87,7 @@ def open_two(
     names: tuple[str, str],
     threads: int,
     context_tokens: int,
-    narrow_percent: int = 0,
+    requantized_percent: int = 0,
     kv_bits: int = 16,
     backend: Backend = "native",
 ) -> tuple[OpenModel, OpenModel]:
@@ -106,26 +106,26 @@ def open_two(
         if context_tokens > manifest.shape.context_max:
             raise BadRequest(f"--context: {manifest.name} goes to {manifest.shape.context_max}.")
     use_threads(threads)
-    narrow = narrow_first(one)[: one.shape.layers * narrow_percent // 100]
+    requantized = requantize_order(one)[: one.shape.layers * requantized_percent // 100]
     room, both = (
         default_budget_bytes(host_memory().available_bytes),
         one.weights_bytes + two.weights_bytes,
     )
     budget = UNLIMITED if both <= room else room * one.weights_bytes // both
-    return _open(store, one, kv_bits, narrow, budget, backend), _open(store, two, 16)
+    return _open(store, one, kv_bits, requantized, budget, backend), _open(store, two, 16)
 
 
 def _open(
     store: Store,
     manifest: Manifest,
     kv_bits: int,
-    narrow: Collection[int] = (),
+    requantized: Collection[int] = (),
     budget_bytes: int = UNLIMITED,
     backend: Backend = "native",
 ) -> OpenModel:
     model = OpenModel(manifest, store, kv_bits=kv_bits)
     model.use_backend(backend)
-    model.hold_everything(narrow, budget_bytes)
+    model.hold_everything(requantized, budget_bytes)
     return model
 
 

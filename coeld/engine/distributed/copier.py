@@ -25,7 +25,7 @@ from coeld.engine.distributed.rank import Local
 from coeld.engine.memory.copies import resumable_pages
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.page import BlockTable, Prefix
-from coeld.engine.memory.page_layout import PageLayout, ShardSet
+from coeld.engine.memory.page_format import PageFormat, ShardSet
 from coeld.errors import PeerError
 from coeld.ids import NodeId
 from coeld.wire.layout import shares
@@ -59,7 +59,7 @@ class Coverage(NamedTuple):
     """This many would not be computed again, whichever single device were lost."""
 
 
-def assignments(layout: PageLayout, table: RouteTable, me: NodeId) -> dict[NodeId, ShardSet]:
+def assignments(fmt: PageFormat, table: RouteTable, me: NodeId) -> dict[NodeId, ShardSet]:
     """Return the shards that each device should have. Those that another device computes just as
     this one does are left out: every rank of a group has the rows of an n-gram table."""
     if table.layout is None:
@@ -67,11 +67,11 @@ def assignments(layout: PageLayout, table: RouteTable, me: NodeId) -> dict[NodeI
     blocks = [*table.layout.primary, *table.upcoming]
     blocks += (block for standby in table.layout.standby for block in standby)
     lots = shares(blocks, table.layout.experts)
-    found = {node: layout.carried_by(lots[node]) for node in lots if node in table.addresses}
+    found = {node: fmt.carried_by(lots[node]) for node in lots if node in table.addresses}
     owned = shares(table.layout.primary, table.layout.experts)
-    mine = layout.carried_by(owned.pop(me, 0))
+    mine = fmt.carried_by(owned.pop(me, 0))
     for node in found.keys() & owned.keys():
-        found[node] &= ~(mine & layout.carried_by(owned[node]))
+        found[node] &= ~(mine & fmt.carried_by(owned[node]))
     return found
 
 
@@ -109,13 +109,13 @@ class Copier:
         placement = table.layout, table.upcoming, table.addresses, table.absent
         if placement == self._placement:
             return
-        layout, me = self._kv.layouts[16], self._local.me
-        targets = assignments(layout, table, me)
+        fmt, me = self._kv.formats[16], self._local.me
+        targets = assignments(fmt, table, me)
         assigned = targets.pop(me, 0)
         is_replica = table.layout is None or me in table.layout.replicas
         with self._changed:
             self._placement, self._targets = placement, targets
-            self._assigned = layout.all_shards if is_replica else assigned
+            self._assigned = fmt.all_shards if is_replica else assigned
             self._kv.is_copied = bool(targets)
             self.coverage = self.coverage if targets else None
             self._start_over()
@@ -233,7 +233,7 @@ class Copier:
     def _drop_obsolete(self, remote: RemoteCopies, path: list[Prefix], backlog: Backlog) -> bool:
         """Drop the copies of replaced checkpoints, and of private pages whose sequence has ended.
         Return False if the peer has failed."""
-        states = backlog.computed & self._assigned & backlog.last.layout.state_shards
+        states = backlog.computed & self._assigned & backlog.last.format.state_shards
         obsolete = {}
         for prefix, held in zip(path, remote.held, strict=True):
             if shards := held if backlog.ended and prefix.private else held & states & ~prefix.held:
@@ -248,7 +248,7 @@ class Copier:
 
     def _send(self, remote: RemoteCopies, prefix: Prefix, shards: ShardSet) -> bool:
         """Return False if the peer has failed or has no room."""
-        for some in prefix.layout.split(shards, MESSAGE_BYTES):
+        for some in prefix.format.split(shards, MESSAGE_BYTES):
             started_s = time.monotonic()
             copy = self._kv.copies.read(prefix, some)
             try:
@@ -262,12 +262,12 @@ class Copier:
         return True
 
     def _survey(self, keys: list[int], kv_bits: int) -> None:
-        layout = self._kv.layouts[kv_bits]
-        path = self._kv.copies.path_of(layout, keys)
+        fmt = self._kv.formats[kv_bits]
+        path = self._kv.copies.path_of(fmt, keys)
         devices = [remote.held for remote in self._list([*self._targets] if path else [], path)]
         devices.append([prefix.held for prefix in path])
         twice = map(_held_twice, zip(*devices, strict=True))
-        found = Coverage(len(keys), PAGE_TOKENS * resumable_pages(layout, layout.all_shards, twice))
+        found = Coverage(len(keys), PAGE_TOKENS * resumable_pages(fmt, fmt.all_shards, twice))
         with self._changed:
             self._surveys_left = (
                 max(0, self._surveys_left - 1) if found == self.coverage else SURVEYS

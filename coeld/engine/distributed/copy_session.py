@@ -20,7 +20,7 @@ from coeld.engine.distributed.client import Peer, Peers
 from coeld.engine.distributed.frames import PackedCopy, PeerReply
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Copy, Prefix, sparse_array
-from coeld.engine.memory.page_layout import PageLayout, ShardSet
+from coeld.engine.memory.page_format import PageFormat, ShardSet
 from coeld.errors import FrameError, Interrupted
 from coeld.sizing.lot_sets import from_bytes, to_bytes
 
@@ -39,21 +39,21 @@ class RemoteCopies:
     ) -> None:
         """See frames.ListCopies for `idle_s`. An empty path only compares the epochs."""
         self._peers, self._peer, self.node = peers, peer, peer.node
-        self._layout = layout = path[0].layout if path else kv.layouts[16]
+        self._format = fmt = path[0].format if path else kv.formats[16]
         epoch = kv.epoch
-        bits: Literal[8, 16] = 8 if layout is kv.layouts[8] else 16
+        bits: Literal[8, 16] = 8 if fmt is kv.formats[8] else 16
         digests, shared = [each.digest for each in path], sum(not each.private for each in path)
         request = frames.ListCopies(epoch, bits, digests, shared, idle_s)
-        listing = self._call(request, len(path) * (layout.shards.size // 8 + 4)).listing
+        listing = self._call(request, len(path) * (fmt.shards.size // 8 + 4)).listing
         if listing is None or len(listing.held) != len(path):
             raise FrameError("a listing of other pages", peer.node)
         if listing.epoch != epoch:
             kv.advance(listing.epoch)
             raise Interrupted("the caches have been flushed")
-        self.portable = layout.all_shards
+        self.portable = fmt.all_shards
         """These shards have the same format on both devices."""
         if listing.kernels != native.in_use():
-            self.portable &= ~layout.ngram_shard
+            self.portable &= ~fmt.ngram_shard
         self.held = [from_bytes(each) & self.portable for each in listing.held]
         self.assigned = from_bytes(listing.assigned)
 
@@ -67,8 +67,8 @@ class RemoteCopies:
     def fetch(self, index: int, shards: ShardSet) -> Copy | None:
         """Return None if the peer has evicted any of them meanwhile."""
         request = frames.FetchCopy(index, to_bytes(shards))
-        packed = self._call(request, self._layout.packed_bytes(shards)).copy
-        return None if packed is None else _unpack(self._layout, packed)
+        packed = self._call(request, self._format.packed_bytes(shards)).copy
+        return None if packed is None else _unpack(self._format, packed)
 
     def drop(self, shards: Mapping[int, ShardSet]) -> None:
         self._call(frames.DropCopies({index: to_bytes(some) for index, some in shards.items()}))
@@ -96,7 +96,7 @@ class CopyService:
             case frames.ListCopies():
                 return PeerReply(listing=self._list(request))
             case frames.StoreCopy(index, packed):
-                sent = _unpack(self._prefix(index).layout, packed)
+                sent = _unpack(self._prefix(index).format, packed)
                 data = sparse_array(sent.data.shape, np.uint8)  # unlike the heap, it is given back
                 data[:] = sent.data
                 copy = Copy(sent.shards, data, sent.gpu)
@@ -114,8 +114,8 @@ class CopyService:
     def _list(self, request: frames.ListCopies) -> frames.CopyListing:
         kv, self._epoch = self._kv, request.epoch
         kv.advance(request.epoch)
-        layout = kv.layouts[request.kv_bits]
-        self._path = kv.copies.path_named(layout, request.digests, request.shared)
+        fmt = kv.formats[request.kv_bits]
+        self._path = kv.copies.path_named(fmt, request.digests, request.shared)
         if [prefix.digest for prefix in self._path] != request.digests:
             raise FrameError("pages that do not follow each other")
         if request.idle_s is not None:
@@ -133,8 +133,8 @@ def _pack(copy: Copy, gpu: bool) -> PackedCopy:
     return PackedCopy(to_bytes(copy.shards), copy.data.tobytes(), copy.gpu or gpu)
 
 
-def _unpack(layout: PageLayout, packed: PackedCopy) -> Copy:
+def _unpack(fmt: PageFormat, packed: PackedCopy) -> Copy:
     shards = from_bytes(packed.shards)
-    if not shards or shards & ~layout.all_shards or len(packed.data) != layout.packed_bytes(shards):
+    if not shards or shards & ~fmt.all_shards or len(packed.data) != fmt.packed_bytes(shards):
         raise FrameError(f"a copy of {len(packed.data)} bytes does not match its shards")
     return Copy(shards, np.frombuffer(packed.data, np.uint8), packed.gpu)

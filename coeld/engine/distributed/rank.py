@@ -23,7 +23,7 @@ from coeld.engine.distributed.micro_batches import halves, interleaved
 from coeld.engine.distributed.restore import Restorer
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import BlockTable
-from coeld.engine.memory.page_layout import OS_PAGE, Share
+from coeld.engine.memory.page_format import OS_PAGE, Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.ngram_rows import decode_rows
@@ -188,7 +188,7 @@ class Rank:
             args = runner.pass_args(held.experts, held.shards)
         self.row_counts = np.zeros((len(segments), len(RowCount)), np.uint32)
         args.row_counts = self.row_counts.ctypes.data
-        args.page = self.tables[segments[0].sequence].share.layout.for_kernels
+        args.page = self.tables[segments[0].sequence].share.format.for_kernels
         if hidden is None:
             hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
         inputs = PassInputs(segments, described, hidden, self._ngrams(batch))
@@ -261,13 +261,13 @@ class Rank:
         return None
 
     def _share(self, opening: Opening) -> Share:
-        layout, layers = self._local.kv.layouts[opening.kv_bits], self.layers
-        shards = np.zeros((layout.slots[0], layout.slots[1] - 1), np.bool_)
+        fmt, layers = self._local.kv.formats[opening.kv_bits], self.layers
+        shards = np.zeros((fmt.slots[0], fmt.slots[1] - 1), np.bool_)
         own = self._mesh.shards[layers.start : layers.stop] if self._mesh else True
         shards[layers.start : layers.stop] = own
         if (ngrams := self._local.runner.shape.ngrams) and ngrams.layer in layers:
             shards[-1] = True
-        return layout.share(shards)
+        return fmt.share(shards)
 
     def _extend(self, segment: Segment, images: Table | None) -> KernelSegment:
         """Make room for a segment in the KV cache, and describe it to the kernels."""

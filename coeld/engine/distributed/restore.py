@@ -14,7 +14,7 @@ from coeld.engine.distributed.copy_session import RemoteCopies
 from coeld.engine.memory.copies import resumable_pages, state_pages
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import BlockTable, Copy, Prefix
-from coeld.engine.memory.page_layout import ShardSet
+from coeld.engine.memory.page_format import ShardSet
 from coeld.errors import PeerError
 from coeld.ids import NodeId
 
@@ -43,7 +43,7 @@ class Restorer:
             return False
         table = kv.pin_pages(opened.number, opened.share, keys, opened.guest)
         try:
-            path = kv.copies.path_of(table.share.layout, keys)
+            path = kv.copies.path_of(table.share.format, keys)
             kv.copies.touch(path, time.monotonic())
             pages = max(cached, self._fill(table, path, keys, cached, []))
             if len(path) - pages >= FETCH_PAGES_MIN and (remotes := self._list(path)):
@@ -65,16 +65,16 @@ class Restorer:
         remotes: Sequence[RemoteCopies],
     ) -> int:
         """Fill as many pages as possible, if that is more than `cached`; return their number."""
-        layout, shards = table.share.layout, table.share.all_shards
+        fmt, shards = table.share.format, table.share.all_shards
         complete = [page.complete for page in table.pages] + [0] * (len(path) - len(table.pages))
         available = [own | prefix.copied for own, prefix in zip(complete, path, strict=True)]
         for remote in remotes:
             available = [a | b for a, b in zip(available, remote.held, strict=True)]
-        pages = resumable_pages(layout, shards, available)
+        pages = resumable_pages(fmt, shards, available)
         for index, prefix in enumerate(path[:pages] if pages > cached else ()):
             lacking = shards & ~complete[index]
-            if index < pages - state_pages(layout):
-                lacking &= ~layout.state_shards
+            if index < pages - state_pages(fmt):
+                lacking &= ~fmt.state_shards
             if (copies := self._collect(prefix, lacking, remotes)) is None:
                 return index
             start = index * PAGE_TOKENS
@@ -90,7 +90,7 @@ class Restorer:
             lacking &= ~copy.shards
         for remote in remotes if time.monotonic() < self._until_s else ():
             try:
-                for some in prefix.layout.split(lacking & remote.held[prefix.index], FETCH_BYTES):
+                for some in prefix.format.split(lacking & remote.held[prefix.index], FETCH_BYTES):
                     if fetched := remote.fetch(prefix.index, some):
                         copies.append(fetched)
                         lacking &= ~fetched.shards

@@ -138,7 +138,7 @@ class Worker:
         self._kv_bits = self._kv_bits or opening.kv_bits
         if not len(numbers) == len({*numbers}) <= SEQUENCES_MAX:
             raise FrameError("too many sequences, or one twice")
-        if opening.kv_bits != self._kv_bits or opening.kv_bits not in self._local.kv.layouts:
+        if opening.kv_bits != self._kv_bits or opening.kv_bits not in self._local.kv.formats:
             raise FrameError(f"a KV cache of {opening.kv_bits} bits")
         cached = stage.open(opening)
         self._lengths.update(zip(new, cached, strict=True))

@@ -8,7 +8,7 @@ it may take up to half of their pool.
 from typing import Final
 
 from coeld.engine.memory.kv_cache import KVCache
-from coeld.engine.memory.page_layout import PageLayout
+from coeld.engine.memory.page_format import PageFormat
 from coeld.engine.offload.offloader import Offloader
 from coeld.engine.text.tokenizer import Context
 from coeld.host.memory import default_budget_bytes, read_memory
@@ -29,19 +29,19 @@ def share_memory(
     memory = read_memory()
     spare = memory.available_bytes - mapped_bytes - buffer_bytes(manifest.shape)
     shared = kv.bytes + offloader.bytes + spare
-    limit = max(shared - offloader.limit(shared), _least_bytes(kv.layouts[16]))
+    limit = max(shared - offloader.limit(shared), _least_bytes(kv.formats[16]))
     kv.limit_bytes = min(limit, setting_bytes or limit)
     kv.cached_bytes_max = setting_bytes or int(memory.total_bytes * CACHE_SHARE)
     kv.trim()
 
 
-def _least_bytes(layout: PageLayout) -> int:
+def _least_bytes(fmt: PageFormat) -> int:
     """Return the size of PAGES_MIN pages; with recurrent layers, also of one state and saved
     inputs."""
-    state = layout.saved - layout.states
-    if not state or layout.window:
-        return PAGES_MIN * layout.saved
-    return state + PAGES_MIN * (layout.bytes - state)
+    state = fmt.saved - fmt.states
+    if not state or fmt.window:
+        return PAGES_MIN * fmt.saved
+    return state + PAGES_MIN * (fmt.bytes - state)
 
 
 def tokenizer_can_wait(manifest: Manifest, options: EngineOptions) -> bool:

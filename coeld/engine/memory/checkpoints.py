@@ -38,7 +38,7 @@ from numpy.typing import NDArray
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix
-from coeld.engine.memory.page_layout import ShardSet, Share
+from coeld.engine.memory.page_format import ShardSet, Share
 from coeld.errors import CacheFull, FrameError
 from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX
@@ -117,7 +117,7 @@ class CheckpointCache(KVCache):
             for page in table.pages:  # some may have come from disk
                 if page not in self._idle:
                     self._mark_idle(page)
-            resumable = _resumable_window if share.layout.window else _resumable
+            resumable = _resumable_window if share.format.window else _resumable
             table.length, source = resumable(table, min(matched, len(keys[:limit])))
             self._shorten(table, -(-table.length // PAGE_TOKENS))
             tail = max(0, len(keys) + 1 - REWRITTEN_TOKENS) // PAGE_TOKENS
@@ -167,7 +167,7 @@ class CheckpointCache(KVCache):
     ) -> None:
         with self._lock:
             super().restore(table, prefix, keys, copies)
-            if prefix.page and any(copy.shards & prefix.layout.state_shards for copy in copies):
+            if prefix.page and any(copy.shards & prefix.format.state_shards for copy in copies):
                 self._mark_idle(prefix.page)
 
     def release(self, table: BlockTable, ended: bool = False) -> None:
@@ -189,7 +189,7 @@ class CheckpointCache(KVCache):
 
     def _worth_copying(self, table: BlockTable, index: int) -> ShardSet:
         share = table.share
-        skipped = 0 if self._copies_state(table, index) else share.layout.state_shards
+        skipped = 0 if self._copies_state(table, index) else share.format.state_shards
         return share.all_shards & ~skipped
 
     def _copies_state(self, table: BlockTable, index: int) -> bool:
@@ -256,16 +256,16 @@ class CheckpointCache(KVCache):
         self._mark_idle(page)
 
     def _mark_idle(self, page: Page) -> None:
-        kept = page.layout.state_mask | page.layout.saved_mask
+        kept = page.format.state_mask | page.format.saved_mask
         if page not in self._holders and page.resident & kept:
             self._idle[page] = time.monotonic()
 
     def _discard(self, page: Page, what: int) -> None:
-        layout = page.layout
+        fmt = page.format
         if what & KEEP_STATE:
-            page.filled[layout.stateful, :-1] = 0
-            page.sealed &= ~layout.state_shards
-            self._free(page, layout.states, layout.saved)
+            page.filled[fmt.stateful, :-1] = 0
+            page.sealed &= ~fmt.state_shards
+            self._free(page, fmt.states, fmt.saved)
         if what & KEEP_INPUTS:
             self._free_saved(page)
 
@@ -290,7 +290,7 @@ class WindowCache(CheckpointCache):
     def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
         sequence = self._sequences[table]
         sequence.check(position)
-        window = table.share.layout.window
+        window = table.share.format.window
         first, stop = max(0, position - window) // PAGE_TOKENS, position + len(keys)
         held = range(first - BATCH_TOKENS_MAX // PAGE_TOKENS, -(-stop // PAGE_TOKENS))
         with self._lock:
@@ -305,14 +305,14 @@ class WindowCache(CheckpointCache):
             sequence.floor = position
 
     def _in_checkpoint(self, sequence: _Sequence, index: int) -> bool:
-        window_pages = -(-sequence.live.layout.window // PAGE_TOKENS)
+        window_pages = -(-sequence.live.format.window // PAGE_TOKENS)
         ends = range(index, index + window_pages)
         return any(end in sequence.lasting or (end + 1) % self._interval == 0 for end in ends)
 
     def _leave_page(self, sequence: _Sequence, page: Page, temporary: int) -> None:
         self._idle[page] = -math.inf if temporary else time.monotonic()
         if temporary:
-            page.sealed &= ~page.layout.state_shards
+            page.sealed &= ~page.format.state_shards
 
     def _copies_state(self, table: BlockTable, index: int) -> bool:
         return self._idle.get(table.pages[index]) != -math.inf
@@ -323,7 +323,7 @@ class WindowCache(CheckpointCache):
 
 def _resumable_window(table: BlockTable, tokens: int) -> tuple[int, int]:
     """Return the most of so many tokens whose window is present, and the window's first page."""
-    window, best, gap = table.share.layout.window, 0, 0
+    window, best, gap = table.share.format.window, 0, 0
     for start, page in zip(range(0, tokens, PAGE_TOKENS), table.pages, strict=False):
         present = page.present(table.share.stateful, min(PAGE_TOKENS, tokens - start))
         if gap <= max(0, start + present - window):

@@ -20,7 +20,7 @@ import numpy as np
 
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.page import Copy, Page, Prefix
-from coeld.engine.memory.page_layout import PageLayout, ShardSet
+from coeld.engine.memory.page_format import PageFormat, ShardSet
 from coeld.sizing.context import PAGE_TOKENS
 
 COPY_HANDICAP_S: Final = 60.0
@@ -34,33 +34,33 @@ class CopyStore:
     def __init__(self, lock: threading.RLock) -> None:
         self._lock = lock
         self.bytes = 0
-        self._prefixes = weakref.WeakValueDictionary[tuple[PageLayout, bytes], Prefix]()
+        self._prefixes = weakref.WeakValueDictionary[tuple[PageFormat, bytes], Prefix]()
         self._with_copies: set[Prefix] = set()
         self._by_age: list[Prefix] = []
         """Caches the order of eviction, the next one last; it is empty when that has changed."""
 
-    def child(self, layout: PageLayout, parent: Prefix | None, keys: list[int]) -> Prefix:
+    def child(self, fmt: PageFormat, parent: Prefix | None, keys: list[int]) -> Prefix:
         """Return the prefix that continues `parent` with a page of keys."""
         assert len(keys) == PAGE_TOKENS
         digest = sha256((parent.digest if parent else b"") + array("Q", keys).tobytes()).digest()
-        return self._named(layout, parent, digest, bool(keys[-1] & PRIVATE))
+        return self._named(fmt, parent, digest, bool(keys[-1] & PRIVATE))
 
-    def path_of(self, layout: PageLayout, keys: list[int]) -> list[Prefix]:
+    def path_of(self, fmt: PageFormat, keys: list[int]) -> list[Prefix]:
         """Return the prefixes of all full pages of these keys."""
         path: list[Prefix] = []
         for stop in range(PAGE_TOKENS, len(keys) + 1, PAGE_TOKENS):
             parent = path[-1] if path else None
-            path.append(self.child(layout, parent, keys[stop - PAGE_TOKENS : stop]))
+            path.append(self.child(fmt, parent, keys[stop - PAGE_TOKENS : stop]))
         return path
 
-    def path_named(self, layout: PageLayout, digests: Sequence[bytes], shared: int) -> list[Prefix]:
+    def path_named(self, fmt: PageFormat, digests: Sequence[bytes], shared: int) -> list[Prefix]:
         """Return the prefixes that another device names; all after the first `shared` are
         private."""
         known, last = len(digests), None
-        while known and (last := self._prefixes.get((layout, digests[known - 1]))) is None:
+        while known and (last := self._prefixes.get((fmt, digests[known - 1]))) is None:
             known -= 1
         for index in range(known, len(digests)):
-            last = self._named(layout, last, digests[index], index >= shared)
+            last = self._named(fmt, last, digests[index], index >= shared)
         return last.path() if last else []
 
     def conversations(self) -> list[Prefix]:
@@ -96,7 +96,7 @@ class CopyStore:
             if not shards or shards & ~prefix.held:
                 return None
             copies = [copy for copy in prefix.copies if copy.shards & shards]
-            spans = prefix.layout.spans
+            spans = prefix.format.spans
             found = {at: copy.data[span] for copy in copies for at, span in spans(copy.shards)}
             if page := prefix.page:
                 found |= {at: page.shard(at) for at, _span in spans(shards & page.sealed)}
@@ -142,11 +142,11 @@ class CopyStore:
                 prefix.page.unseal()
 
     def _named(
-        self, layout: PageLayout, parent: Prefix | None, digest: bytes, private: bool
+        self, fmt: PageFormat, parent: Prefix | None, digest: bytes, private: bool
     ) -> Prefix:
-        new = Prefix(layout, digest, parent, parent.index + 1 if parent else 0, private)
+        new = Prefix(fmt, digest, parent, parent.index + 1 if parent else 0, private)
         with self._lock:
-            return self._prefixes.setdefault((layout, digest), new)
+            return self._prefixes.setdefault((fmt, digest), new)
 
     def _oldest(self) -> Prefix:
         while self._by_age and not self._by_age[-1].copies:
@@ -168,20 +168,20 @@ class CopyStore:
             self._with_copies.discard(prefix)
 
 
-def state_pages(layout: PageLayout) -> int:
+def state_pages(fmt: PageFormat) -> int:
     """Return how many consecutive pages hold one checkpoint."""
-    return max(1, -(-layout.window // PAGE_TOKENS))
+    return max(1, -(-fmt.window // PAGE_TOKENS))
 
 
-def resumable_pages(layout: PageLayout, shards: ShardSet, available: Iterable[ShardSet]) -> int:
+def resumable_pages(fmt: PageFormat, shards: ShardSet, available: Iterable[ShardSet]) -> int:
     """Return after how many pages `shards` can resume at the latest, given what is `available` of
     each page. That takes all keys and values up to there, and a checkpoint there."""
     best = after_gap = 0
     for count, found in enumerate(available, 1):
-        if shards & ~found & ~layout.state_shards:
+        if shards & ~found & ~fmt.state_shards:
             break
         if shards & ~found:
             after_gap = count
-        elif not after_gap or count - after_gap >= state_pages(layout):
+        elif not after_gap or count - after_gap >= state_pages(fmt):
             best = count
     return best

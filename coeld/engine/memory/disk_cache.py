@@ -20,7 +20,7 @@ import numpy as np
 
 from coeld.engine.memory.kv_cache import StoredPage
 from coeld.engine.memory.page import Page
-from coeld.engine.memory.page_layout import OS_PAGE, PageLayout, os_pages, shard_order
+from coeld.engine.memory.page_format import OS_PAGE, PageFormat, os_pages, shard_order
 
 DAY_S: Final = 86_400
 CRC_BYTES: Final = 4
@@ -47,19 +47,19 @@ class DiskCache:
     def read(self, parent: Page, keys: list[int]) -> StoredPage | None:
         """Return the page with these keys after `parent`, if it is stored. Any thread may call
         this."""
-        digest, layout = self._child_digest(parent, keys), parent.layout
-        path, head = self._folder / digest.hex(), len(digest) + _mask_bytes(layout)
+        digest, fmt = self._child_digest(parent, keys), parent.format
+        path, head = self._folder / digest.hex(), len(digest) + _mask_bytes(fmt)
         try:
             with path.open("rb") as file:
-                data = memoryview(file.read(head + layout.bytes + layout.shards.size + CRC_BYTES))
+                data = memoryview(file.read(head + fmt.bytes + fmt.shards.size + CRC_BYTES))
             mask, rest = int.from_bytes(data[len(digest) : head], "little"), data[head:-CRC_BYTES]
             body, others = rest[: mask.bit_count() * OS_PAGE], rest[mask.bit_count() * OS_PAGE :]
             whole = len(body) == mask.bit_count() * OS_PAGE > 0
-            fits = mask.bit_length() * OS_PAGE <= layout.bytes
+            fits = mask.bit_length() * OS_PAGE <= fmt.bytes
             if whole and fits and data[: len(digest)] == digest and _crc(data[:-4]) == data[-4:]:
                 path.touch()
                 memory = np.frombuffer(body, np.uint8).reshape(-1, OS_PAGE)
-                return StoredPage(shard_order(layout, bytes(others)), mask, memory)
+                return StoredPage(shard_order(fmt, bytes(others)), mask, memory)
             path.unlink()
         except OSError:
             pass
@@ -105,10 +105,10 @@ class DiskCache:
 
     def _store(self, page: Page) -> Path | None:
         digest, mask, others = self._digest(page), page.resident, page.order.others
-        path, head = self._folder / digest.hex(), mask.to_bytes(_mask_bytes(page.layout), "little")
+        path, head = self._folder / digest.hex(), mask.to_bytes(_mask_bytes(page.format), "little")
         size = len(digest) + len(head) + mask.bit_count() * OS_PAGE + len(others) + CRC_BYTES
         stored = path.stat().st_size if path.exists() else 0
-        if stored == size or (stored > size and page.layout.state_mask):  # it has a checkpoint
+        if stored == size or (stored > size and page.format.state_mask):  # it has a checkpoint
             return path
         if size > self._allowance:
             return None
@@ -127,7 +127,7 @@ class DiskCache:
         while page.parent is not None and page not in self._digests:
             unknown.append(page)
             page = page.parent
-        root = f"{self._identity} {page.layout.for_kernels} {OS_PAGE}".encode()
+        root = f"{self._identity} {page.format.for_kernels} {OS_PAGE}".encode()
         digest = self._digests.get(page, root)
         for each in reversed(unknown):
             digest = self._digests[each] = _chained(digest, each.keys)
@@ -141,8 +141,8 @@ def _chained(digest: bytes, keys: list[int]) -> bytes:
     return sha256(digest + array("Q", keys).tobytes()).digest()
 
 
-def _mask_bytes(layout: PageLayout) -> int:
-    return layout.bytes // OS_PAGE // 8 + 1
+def _mask_bytes(fmt: PageFormat) -> int:
+    return fmt.bytes // OS_PAGE // 8 + 1
 
 
 def _crc(data: bytes | memoryview, before: int = 0) -> bytes:

@@ -1,7 +1,7 @@
 """Implements the paged KV cache of a device, which is also its prefix cache.
 
 A page holds 64 tokens of all layers. It is a sparse mapping: only the layers and shards that this
-device computes become memory (coeld.engine.memory.page_layout). Pages form a tree by their keys,
+device computes become memory (coeld.engine.memory.page_format). Pages form a tree by their keys,
 and a sequence pins one path in it. Unpinned pages stay until their memory is needed, and then go
 least recently used first. The copies of other devices' pages (coeld.engine.memory.copies) share
 that memory.
@@ -30,9 +30,9 @@ from numpy.typing import NDArray
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.copies import COPY_HANDICAP_S, CopyStore
 from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix, sparse
-from coeld.engine.memory.page_layout import (
+from coeld.engine.memory.page_format import (
     OS_PAGE,
-    PageLayout,
+    PageFormat,
     ShardOrder,
     ShardSet,
     Share,
@@ -71,8 +71,8 @@ class KVCache:
 
     def __init__(self, manifest: Manifest) -> None:
         exact = manifest.kv_bits == 32
-        self.layouts = {bits: PageLayout(manifest, 32 if exact else bits) for bits in (8, 16)}
-        self.has_state = bool(self.layouts[16].state_mask)
+        self.formats = {bits: PageFormat(manifest, 32 if exact else bits) for bits in (8, 16)}
+        self.has_state = bool(self.formats[16].state_mask)
         """Recurrent and sliding-window layers have a state, and resume only at some positions."""
         self._page_bytes = 0
         self.limit_bytes = self.cached_bytes_max = 1 << 62
@@ -80,7 +80,7 @@ class KVCache:
         self.disk: Disk | None = None
         self._headroom_bytes = buffer_bytes(manifest.shape)
         """New pages leave this much address space to the rest of the process."""
-        self._roots: dict[PageLayout, Page] = {}
+        self._roots: dict[PageFormat, Page] = {}
         self._tables: set[BlockTable] = set()
         self._unpinned: dict[Page, float] = {}
         """Maps pages to the time of their release, oldest first. Children come before their parent,
@@ -139,7 +139,7 @@ class KVCache:
                 return
             for index in range(len(table.sealed), tokens // PAGE_TOKENS):
                 page, parent = table.pages[index], table.sealed[-1] if index else None
-                table.sealed.append(self.copies.child(page.layout, parent, page.keys))
+                table.sealed.append(self.copies.child(page.format, parent, page.keys))
                 shards = page.complete & self._worth_copying(table, index)
                 self.copies.seal(table.sealed[-1], page, shards)
             self.copies.touch(table.sealed, time.monotonic())
@@ -180,11 +180,11 @@ class KVCache:
             if not self._is_current(table):
                 return
             if prefix.index == len(table.pages):
-                self._populate(self._page_for(table, 0, keys), page_mask(0, prefix.layout.blocks))
+                self._populate(self._page_for(table, 0, keys), page_mask(0, prefix.format.blocks))
             page = table.pages[prefix.index]
             for copy in copies:
                 self.copies.drop(prefix, copy.shards)
-                self._populate(page, page.order.mask(page.layout.as_array(copy.shards)))
+                self._populate(page, page.order.mask(page.format.as_array(copy.shards)))
                 page.write(copy)
                 self.copies.seal(prefix, page, copy.shards)
                 self.has_gpu_copies |= copy.gpu
@@ -248,15 +248,15 @@ class KVCache:
 
     def _new_table(self, number: int, share: Share, guest: bool) -> BlockTable:
         with self._lock:
-            if share.layout not in self._roots:
-                self._roots[share.layout] = self._map(share.order, None, [])
-            table = BlockTable(number, share, self._roots[share.layout], guest)
+            if share.format not in self._roots:
+                self._roots[share.format] = self._map(share.order, None, [])
+            table = BlockTable(number, share, self._roots[share.format], guest)
             self._tables.add(table)
         return table
 
     def _is_current(self, table: BlockTable) -> bool:
         """Return whether it was opened in this epoch."""
-        return table.root is self._roots.get(table.share.layout)
+        return table.root is self._roots.get(table.share.format)
 
     def _worth_copying(self, table: BlockTable, index: int) -> ShardSet:
         return table.share.all_shards
@@ -267,16 +267,16 @@ class KVCache:
                 shards &= ~table.share.all_shards
         if not shards:
             return
-        layout, dropped = page.layout, page.layout.as_array(shards)
+        fmt, dropped = page.format, page.format.as_array(shards)
         page.filled[:, :-1][dropped] = 0
         page.sealed &= ~shards
-        kept = page.order.mask(layout.shards & ~dropped) | layout.saved_mask
+        kept = page.order.mask(fmt.shards & ~dropped) | fmt.saved_mask
         for index in os_pages(page.resident & ~kept).tolist():
             self._free(page, index * OS_PAGE, (index + 1) * OS_PAGE)
 
     def _free_saved(self, page: Page) -> None:
         page.filled[:, -1] = 0
-        self._free(page, page.layout.saved, page.layout.bytes)
+        self._free(page, page.format.saved, page.format.bytes)
 
     def _oldest_s(self) -> float:
         return next(iter(self._unpinned.values()), math.inf)
@@ -328,7 +328,7 @@ class KVCache:
             self._pin(table, page)
             self._populate(page, stored.resident)
             page.memory[os_pages(stored.resident)] = stored.memory
-            if page.layout.window or not self.has_state:
+            if page.format.window or not self.has_state:
                 self._free_saved(page)  # older files have the inputs of attention layers
             page.creator = -1
             table.length += page.usable(table.share, keys)
@@ -354,7 +354,7 @@ class KVCache:
         page = old = table.last
         if old.creator != table.number or {*old.users} != {table.number} or old.children:
             assert old.parent is not None
-            copied = old.resident if old.layout.window else old.resident & ~old.layout.state_mask
+            copied = old.resident if old.format.window else old.resident & ~old.format.state_mask
             self._reserve(copied.bit_count() * OS_PAGE)
             page = self._new_page(table, old.order, old.parent, old.keys[:offset])
             self._populate(page, copied)
@@ -383,7 +383,7 @@ class KVCache:
     def _map(self, order: ShardOrder, parent: Page | None, keys: list[int]) -> Page:
         """Create a page, evicting others if addresses run out before memory does: a page maps up to
         88 MB, and a Raspberry Pi 4 has 512 GB of addresses. Raises CacheFull."""
-        while not _can_map(order.layout.bytes + self._headroom_bytes):
+        while not _can_map(order.format.bytes + self._headroom_bytes):
             if not self._unpinned:
                 raise CacheFull(
                     f"the KV cache is out of address space at {self.bytes / 1e6:.0f} MB"
@@ -397,7 +397,7 @@ class KVCache:
         for page in (page for table in self._tables for page in reversed(table.pages)):
             if self.bytes + size <= self.limit_bytes:
                 return
-            self._drop_unused(page, page.layout.all_shards)
+            self._drop_unused(page, page.format.all_shards)
         if self.bytes + size > self.limit_bytes:
             raise CacheFull(f"the KV cache is full at {self.bytes / 1e6:.0f} MB")
 
@@ -439,7 +439,7 @@ def _preference(found: tuple[int, Page]) -> tuple[int, bool, int]:
     """Among pages with equally many usable tokens, prefer a sealed one, and then the one whose
     recurrent layers can replay most."""
     tokens, page = found
-    replayable = int(page.filled[:, -1].max(initial=0, where=page.layout.stateful))
+    replayable = int(page.filled[:, -1].max(initial=0, where=page.format.stateful))
     return tokens, page.prefix is not None, replayable
 
 

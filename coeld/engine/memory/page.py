@@ -10,9 +10,9 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.engine.memory.page_layout import (
+from coeld.engine.memory.page_format import (
     OS_PAGE,
-    PageLayout,
+    PageFormat,
     ShardOrder,
     Shards,
     ShardSet,
@@ -28,7 +28,7 @@ NO_RESERVE: Final = 0x4000
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Copy:
-    """Holds some shards of one full page, packed as `PageLayout.spans` says."""
+    """Holds some shards of one full page, packed as `PageFormat.spans` says."""
 
     shards: ShardSet
     data: NDArray[np.uint8]
@@ -44,7 +44,7 @@ class Copy:
 class Prefix:
     """Names a full page by all keys up to its end, and lists what this device has of it."""
 
-    layout: PageLayout
+    format: PageFormat
     digest: bytes
     parent: "Prefix | None"
     index: int
@@ -73,17 +73,15 @@ class Page:
 
     def __init__(self, order: ShardOrder, parent: "Page | None", keys: list[int]) -> None:
         self.order, self.parent, self.keys = order, parent, keys
-        self.layout = layout = order.layout
+        self.format = fmt = order.format
         self.children: list[Page] = []
         self.users: list[int] = []
         """These sequences pin it."""
         self.creator = -1
         """Only this sequence may shorten it: the one that made it, until another looks it up."""
-        self.mapping = sparse(layout.bytes)
+        self.mapping = sparse(fmt.bytes)
         self.memory = np.frombuffer(self.mapping, np.uint8).reshape(-1, OS_PAGE)
-        self.filled = np.frombuffer(self.mapping, np.int32, math.prod(layout.slots)).reshape(
-            layout.slots
-        )
+        self.filled = np.frombuffer(self.mapping, np.int32, math.prod(fmt.slots)).reshape(fmt.slots)
         """The kernels count here, by layer, the tokens of each shard and then of the saved
         inputs."""
         self.for_kernels = self.memory.ctypes.data, order.offsets.ctypes.data
@@ -110,16 +108,16 @@ class Page:
         return int(self.filled[:, :-1].min(initial=tokens_max, where=shards))
 
     def shard(self, index: int) -> NDArray[np.uint8]:
-        size, start = self.layout.shard_bytes.item(index), self.order.starts.item(index)
+        size, start = self.format.shard_bytes.item(index), self.order.starts.item(index)
         return np.frombuffer(self.mapping, np.uint8, size, start)
 
     def write(self, copy: Copy) -> None:
         """Complete the copy's shards, whose memory must be resident."""
         lacking = copy.shards & ~self.complete
-        for index, span in self.layout.spans(copy.shards):
+        for index, span in self.format.spans(copy.shards):
             if lacking >> index & 1:
                 self.shard(index)[:] = copy.data[span]
-        self.filled[:, :-1][self.layout.as_array(lacking)] = PAGE_TOKENS
+        self.filled[:, :-1][self.format.as_array(lacking)] = PAGE_TOKENS
 
     def unseal(self) -> None:
         if self.prefix is not None:

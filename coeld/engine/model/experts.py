@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from coeld.engine.model.graphs import Table, expert_rows, part_row
-from coeld.engine.model.narrowing import narrowed
+from coeld.engine.model.requantize import requantize
 from coeld.engine.model.shards import Carried, carried_by
 from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
 from coeld.engine.model.weights import Cut, WeightMemory, Weights, never, side_by_side
@@ -121,7 +121,7 @@ class ExpertSet:
         self.resident_bytes = 0
         """Counts the bytes of experts, including those that only a running pass still holds."""
         self._counted, self._counting = weakref.WeakSet[Weights](), threading.RLock()
-        self._narrow: frozenset[Lot] = frozenset()
+        self._requantized: frozenset[Lot] = frozenset()
         """These lots are here in fewer bits than they are stored in."""
         self._cold: frozenset[Lot] = frozenset()
         self._empty = {Lot(*at) for at in np.ndindex(shape.dense_layers, shape.experts)}
@@ -141,7 +141,7 @@ class ExpertSet:
     @property
     def evictable(self) -> list[Lot]:
         """Return resident lots that can be read from disk as they are."""
-        return sorted(self.held.resident.keys() - self._narrow - self._empty)
+        return sorted(self.held.resident.keys() - self._requantized - self._empty)
 
     def stored_bytes(self, lots: Iterable[Lot]) -> int:
         """Return the stored size of these lots' experts."""
@@ -160,18 +160,18 @@ class ExpertSet:
         return sum(tensor_bytes(part.ref if isinstance(part, Cut) else part) for part in parts)
 
     def load(
-        self, lots: Iterable[Lot], narrow: bool = False, offloaded: Collection[Lot] = ()
+        self, lots: Iterable[Lot], requantized: bool = False, offloaded: Collection[Lot] = ()
     ) -> None:
-        """Read these lots from the store, to hold them as they are stored, or `narrow`. The experts
-        of the `offloaded` ones only have to be in the store.
+        """Read these lots from the store, to hold them as they are stored, or `requantized`. The
+        experts of the `offloaded` ones only have to be in the store.
 
         Lots that are here already stay as they are. Raises LotsDamaged once all that are sound are
         here, if others are not; OSError.
         """
         with self._change:
             wanted, offloaded = sorted({*lots} - self.lots), {*offloaded} - self._empty
-            found = self._read(wanted, narrow, offloaded)
-            self._narrow = self._narrow.union(found if narrow else ())
+            found = self._read(wanted, requantized, offloaded)
+            self._requantized = self._requantized.union(found if requantized else ())
             self._put(found, offloaded)
         self._require(wanted, found)
 
@@ -199,7 +199,7 @@ class ExpertSet:
         """Let go of these lots; a pass that has begun finishes."""
         with self._change:
             gone, held = frozenset(lots), self.held
-            self._narrow, self._cold = self._narrow - gone, self._cold - gone
+            self._requantized, self._cold = self._requantized - gone, self._cold - gone
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
             self._hold(left, held.experts, held.shards, held.cold.union(held.offloaded) - gone)
 
@@ -208,18 +208,20 @@ class ExpertSet:
         Requantized ones are left as they are. Raises as `load` does."""
         with self._change:
             self._open = open_expert
-            lots = sorted(self.held.resident.keys() - self._narrow)
+            lots = sorted(self.held.resident.keys() - self._requantized)
             for some in (lots[at : at + STEP_LOTS] for at in range(0, len(lots), STEP_LOTS)):
                 found = self._read(some, False, ())
                 self._put(found, ())
                 self._require(some, found)
 
     def probes(self) -> dict[str, Probe]:
-        """Return a probe for each layout in the trunk and in the experts that are served."""
+        """Return a probe for each format in the trunk and in the experts that are served."""
         found = dict(trunk_probes(self._manifest, self._store))
-        kinds = {(id(self._expert(lot).tensors), lot in self._narrow): lot for lot in self.lots}
-        for (_tensors, narrow), lot in kinds.items():
-            expert = self._expert(lot), partial(self._stored, lot), narrow
+        kinds = {
+            (id(self._expert(lot).tensors), lot in self._requantized): lot for lot in self.lots
+        }
+        for (_tensors, requantized), lot in kinds.items():
+            expert = self._expert(lot), partial(self._stored, lot), requantized
             found = dict(expert_probes(self._manifest.shape, self._store, *expert)) | found
         return found
 
@@ -256,20 +258,20 @@ class ExpertSet:
         return self._manifest.experts[lot.layer][lot.expert]
 
     def _read(
-        self, lots: Sequence[Lot], narrow: bool, offloaded: Collection[Lot]
+        self, lots: Sequence[Lot], requantized: bool, offloaded: Collection[Lot]
     ) -> dict[Lot, list[Weights]]:
-        """Read lots, and return those that are sound. Experts become narrow one by one, so that few
-        are here twice."""
+        """Read lots, and return those that are sound. Experts are requantized one by one, so that
+        few are here twice."""
         lots = [lot for lot in lots if lot not in offloaded or self._store.has(self._expert(lot))]
         # The expert is a lot's first part. It is skipped if it stays on disk or is converted below.
-        later = narrow or self._open is not None
+        later = requantized or self._open is not None
         wanted = {lot: self._parts(lot)[1 if later or lot in offloaded else 0 :] for lot in lots}
         read = self._memory.load([p for some in wanted.values() for p in some], self._gently)[::-1]
         found = {lot: [read.pop() for _ in parts] for lot, parts in wanted.items()}
-        for lot in lots if narrow else ():
+        for lot in lots if requantized else ():
             (stored,) = self._memory.load([self._expert(lot)])
-            found[lot].insert(0, stored and narrowed(self._manifest.shape, stored))
-        if later and not narrow:
+            found[lot].insert(0, stored and requantize(self._manifest.shape, stored))
+        if later and not requantized:
             resident = [lot for lot in lots if lot not in offloaded]
             opened = side_by_side(lambda lot: self._opened(lot, found[lot]), resident, self._gently)
             with mapping_large_buffers():
@@ -327,7 +329,7 @@ class ExpertSet:
         offloaded = {
             lot: layers[lot.layer].expert_bytes[lot.expert] for lot in on_disk - self._cold
         }
-        cold, requantized = self._cold & on_disk, lot_set(self._narrow, count)
+        cold, requantized = self._cold & on_disk, lot_set(self._requantized, count)
         self.held = Held(weights, count, experts, shards, offloaded, frozenset(cold), requantized)
 
     def _counted_in(self, expert: Weights) -> Weights:

@@ -16,7 +16,7 @@ from coeld.compression.weights import STEPS, WIDTHS, Bytes, Floats, pack
 from coeld.engine.native import search_scales
 from coeld.errors import UnsupportedModel
 from coeld.store import tiles
-from coeld.store.layouts import LAYOUTS, RUN
+from coeld.store.tile_formats import RUN, TILE_FORMATS
 from coeld.store.tiles import Tiled
 
 
@@ -41,7 +41,7 @@ def quantize(
 
 
 def quantize_tiled(weight: Floats, bits: int) -> Tiled:
-    """Quantize (N, K) into the layout Q4_0, Q5_0, Q6_0 or Q8_0. Raises UnsupportedModel."""
+    """Quantize (N, K) into the format Q4_0, Q5_0, Q6_0 or Q8_0. Raises UnsupportedModel."""
     if bits == 8:
         codes, scale = _nearest(weight.reshape(len(weight), -1, RUN))
         codes ^= 128
@@ -53,7 +53,7 @@ def quantize_tiled(weight: Floats, bits: int) -> Tiled:
             "and without --trunk-bits."
         )
     name, fields = f"Q{bits}_0", {"d": scale.astype("<f2"), "codes": codes}
-    return Tiled(tiles.pack(LAYOUTS[name], fields, len(weight)), name)
+    return Tiled(tiles.pack(TILE_FORMATS[name], fields, len(weight)), name)
 
 
 def _search(

@@ -30,10 +30,10 @@ from coeld.engine.model.graphs import (
 from coeld.engine.model.streams import by_stream
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import function, structs
-from coeld.store.layouts import TILE_ROWS
 from coeld.store.manifest import Manifest
 from coeld.store.shape import SHARDED, BlobRef
 from coeld.store.store import Store
+from coeld.store.tile_formats import TILE_ROWS
 
 F32: Final = np.float32
 ROPE_STEP: Final = 1024
@@ -77,8 +77,8 @@ class Runner:
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
         name = "head" if manifest.tied else "embedding"
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
-        layout = manifest.embedding.tensors[f"{name}.w"].layout
-        self._tiled = TiledRows(self._embedding[0], layout, self.shape.hidden) if layout else None
+        fmt = manifest.embedding.tensors[f"{name}.w"].format
+        self._tiled = TiledRows(self._embedding[0], fmt, self.shape.hidden) if fmt else None
         self._layers(range(self.shape.layers))  # now, so that the first token does not wait
 
     def pass_args(self, experts: Table, shards: Table) -> structs.Pass:
@@ -179,9 +179,9 @@ class TiledRows:
     """Dequantizes rows of a tiled matrix in C. Every rank embeds each decoded token, and the many
     numpy calls of coeld.store.tiles.dequantize would take about as long as its share of a layer."""
 
-    def __init__(self, data: NDArray[np.uint8], layout: str, width: int) -> None:
+    def __init__(self, data: NDArray[np.uint8], fmt: str, width: int) -> None:
         self._data, self._width = data, width
-        self._matrix = data.ctypes.data, structs.layout_address(layout, 1.0), width
+        self._matrix = data.ctypes.data, structs.format_address(fmt, 1.0), width
         self._dequantize = function("coeld_dequantize", "", "ppipip")
 
     def take(self, rows: Sequence[int]) -> Rows:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from coeld.engine.model.weights import Array, Cut
 from coeld.ids import Lot
 from coeld.sizing.shares import carriers
-from coeld.store.layouts import TILE_ROWS
 from coeld.store.manifest import Manifest
 from coeld.store.shape import (
     Attention,
@@ -21,6 +20,7 @@ from coeld.store.shape import (
     mixer_matrices,
     shared_matrices,
 )
+from coeld.store.tile_formats import TILE_ROWS
 
 Tensors = Mapping[str, Array]
 
@@ -112,7 +112,7 @@ def _cut(
     tensors = {}
     for name, whole in source.tensors.items():
         if height := heights.get(name.partition(".")[0]):
-            sizes = height // TILE_ROWS if whole.layout else height, *whole.shape[1:]
+            sizes = height // TILE_ROWS if whole.format else height, *whole.shape[1:]
         elif name.startswith(f"{last}.") and (index == 0 or not name.endswith(".b")):
             sizes = tuple(n // count if axis == 1 else n for axis, n in enumerate(whole.shape))
         else:

@@ -9,11 +9,10 @@ import numpy as np
 from coeld.compression.rows import Rows
 from coeld.compression.weights import dequantize
 from coeld.engine.model.graphs import linear_graph, some_experts
-from coeld.engine.model.narrowing import narrowed
+from coeld.engine.model.requantize import requantize
 from coeld.engine.model.weights import Weights
 from coeld.engine.native.sessions import CpuSession
 from coeld.store import tiles
-from coeld.store.layouts import TILE_ROWS
 from coeld.store.manifest import Manifest
 from coeld.store.onnx_blobs import linear_blob
 from coeld.store.shape import (
@@ -23,10 +22,11 @@ from coeld.store.shape import (
     expert_matrices,
     form_name,
     matrix_form,
-    narrow_ref,
+    requantized_ref,
     trunk_matrices,
 )
 from coeld.store.store import Store
+from coeld.store.tile_formats import TILE_ROWS
 from coeld.store.tiles import Tiled
 
 TOKENS: Final = 5
@@ -60,7 +60,7 @@ Probe = Callable[[], KernelCheck]
 
 def trunk_probes(manifest: Manifest, store: Store) -> Iterator[tuple[str, Probe]]:
     """Yield probes for the matrices of the head and of all layers' trunks, by the name of their
-    layout."""
+    format."""
     shape, head = manifest.shape, manifest.head
     yield _matrix_probe(head, partial(_mapped, store, head), "head", shape.vocab, shape.hidden)
     for layer, ref in enumerate(manifest.trunk):
@@ -77,7 +77,9 @@ def expert_probes(
         return
     matrices = expert_matrices(shape, ref.tiled)
     if requantized:
-        yield _matrix_probe(narrow_ref(shape, ref), lambda: narrowed(shape, read()), *matrices[0])
+        yield _matrix_probe(
+            requantized_ref(shape, ref), lambda: requantize(shape, read()), *matrices[0]
+        )
     if ref.tiled:
         yield from (_matrix_probe(ref, read, *each) for each in matrices)
     else:
@@ -114,8 +116,8 @@ def _matrix_check(stored: Weights, name: str, n: int, k: int) -> KernelCheck:
     form, w = matrix_form(stored.ref, name, n, k), stored.tensors[f"{name}.w"]
     rows = outputs = min(n, ROWS)
     part: dict[str, Any] = {}
-    if layout := stored.ref.tensors[f"{name}.w"].layout:
-        part["m.w"] = Tiled(w[: ROWS // TILE_ROWS].copy(), layout)
+    if fmt := stored.ref.tensors[f"{name}.w"].format:
+        part["m.w"] = Tiled(w[: ROWS // TILE_ROWS].copy(), fmt)
         outputs = len(part["m.w"].data) * TILE_ROWS
         values = tiles.dequantize(part["m.w"], np.arange(rows))
     elif form.block:

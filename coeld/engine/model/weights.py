@@ -23,7 +23,7 @@ from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
 from coeld.engine.native.sessions import CpuSession
-from coeld.engine.native.structs import layout_address
+from coeld.engine.native.structs import format_address
 from coeld.host.heap import keep_out_of_swap
 from coeld.store.onnx_blobs import by_stripe, describe
 from coeld.store.shape import ALIGN, DOWN, BlobRef, activation_form
@@ -80,11 +80,11 @@ class Weights:
 
     def matrix(self, name: str, n: int, k: int, stripe: int = 0, stripes: int = 1) -> list[int]:
         """Describe matrix `name` (n, k), or one of its stripes, for the kernels: bits, block, and
-        the addresses of levels, scales, bias and tiled layout (0 if there is none)."""
+        the addresses of levels, scales, bias and tiled format (0 if there is none)."""
         form, w = activation_form(self.ref, name, n, k), self.ref.tensors[f"{name}.w"]
         found = (self.tensors.get(f"{name}.{part}") for part in "wsb")
         at = [0 if a is None else a.ctypes.data + a.nbytes // stripes * stripe for a in found]
-        return [*form, *at, layout_address(w.layout, w.multiplier) if w.layout else 0]
+        return [*form, *at, format_address(w.format, w.multiplier) if w.format else 0]
 
 
 class Cut(NamedTuple):

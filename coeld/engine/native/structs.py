@@ -5,7 +5,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from coeld.sizing.shares import GROUP_MAX
-from coeld.store.layouts import LAYOUTS
+from coeld.store.tile_formats import TILE_FORMATS
 
 MATRIX_FIELDS: Final = 6
 """A Matrix has this many int64 fields (Weights.matrix)."""
@@ -22,7 +22,7 @@ def int64_fields(names: str) -> list[tuple[str, Any]]:
     return [(name, c_int64) for name in names.split()]
 
 
-class KvLayout(Structure):
+class TileDescriptor(Structure):
     _fields_ = (
         ("geometry", c_int32 * 5),
         ("zero", c_int32),
@@ -31,21 +31,21 @@ class KvLayout(Structure):
     )
 
 
-_layouts: Final[dict[tuple[str, float], KvLayout]] = {}
+_formats: Final[dict[tuple[str, float], TileDescriptor]] = {}
 """These are never freed, because weight tables hold their addresses."""
 
 
-def layout_address(name: str, multiplier: float) -> int:
-    """Return the address of a tiled layout's descriptor (tiled.h). Any thread may call this."""
+def format_address(name: str, multiplier: float) -> int:
+    """Return the address of a tiled format's descriptor (tiled.h). Any thread may call this."""
     key = name, multiplier
-    return addressof(_layouts.get(key) or _layouts.setdefault(key, _describe(*key)))
+    return addressof(_formats.get(key) or _formats.setdefault(key, _describe(*key)))
 
 
-def _describe(name: str, multiplier: float) -> KvLayout:
-    layout = LAYOUTS[name]
-    geometry = layout.bits, layout.group, layout.scales, layout.minimums, layout.table_bits
-    table = tuple((value + layout.zero) % 256 for value in layout.codebook)
-    return KvLayout(geometry, layout.zero, multiplier * layout.unit, table)
+def _describe(name: str, multiplier: float) -> TileDescriptor:
+    fmt = TILE_FORMATS[name]
+    geometry = fmt.bits, fmt.group, fmt.scales, fmt.minimums, fmt.table_bits
+    table = tuple((value + fmt.zero) % 256 for value in fmt.codebook)
+    return TileDescriptor(geometry, fmt.zero, multiplier * fmt.unit, table)
 
 
 class KernelSegment(NamedTuple):

@@ -15,8 +15,8 @@ from typing import Final
 import numpy as np
 
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
-from coeld.engine.offload.layouts import Layouts
 from coeld.engine.offload.pager import Pager
+from coeld.engine.offload.part_maps import PartMaps
 from coeld.engine.offload.pool import ExpertPool
 from coeld.engine.offload.reader_pool import ReaderPool
 from coeld.engine.offload.traffic import Traffic, TrafficMeter
@@ -55,10 +55,10 @@ class Offloader:
     ) -> None:
         self._manifest = manifest
         self._experts = experts
-        self._layouts = Layouts(manifest)
+        self._maps = PartMaps(manifest)
         self.demand = manifest.demand()
-        self.pool = ExpertPool(manifest, self._layouts, self._pool_room)
-        self.readers = ReaderPool(manifest, store, experts, self._layouts)
+        self.pool = ExpertPool(manifest, self._maps, self._pool_room)
+        self.readers = ReaderPool(manifest, store, experts, self._maps)
         self.meter = TrafficMeter()
         self.on_misses: Callable[[float], None] = lambda _exponent: None
         """It is called with each new estimate of `Fleet.miss_exponent`."""
@@ -231,7 +231,7 @@ class Offloader:
                 continue
             if buffers := self.pool.reserve(lot, range(self._manifest.shape.stripes), force=False):
                 for stripe, buffer in buffers.items():
-                    self._layouts.of(lot)[stripe].fill(buffer, held.resident[lot])
+                    self._maps.of(lot)[stripe].fill(buffer, held.resident[lot])
                 self.pool.put(lot, buffers, used=False)
         experts.offload(lots)
 

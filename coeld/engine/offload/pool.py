@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from coeld.engine.memory.page import sparse_array
 from coeld.engine.native.structs import PART_FIELDS
-from coeld.engine.offload.layouts import Layouts
+from coeld.engine.offload.part_maps import PartMaps
 from coeld.engine.offload.read_queue import new_buffer, release_stock
 from coeld.ids import Lot
 from coeld.store.manifest import Manifest
@@ -30,9 +30,9 @@ PRIOR_PASSES: Final = 4
 class ExpertPool:
     """Parts are named by their layer and their index in it. It is thread-safe."""
 
-    def __init__(self, manifest: Manifest, layouts: Layouts, room: Callable[[], int]) -> None:
+    def __init__(self, manifest: Manifest, maps: PartMaps, room: Callable[[], int]) -> None:
         """`room` returns the bytes that the pool may take at present."""
-        shape, self._layouts, self.room = manifest.shape, layouts, room
+        shape, self._maps, self.room = manifest.shape, maps, room
         self._stripes, size = shape.stripes, (shape.layers, shape.parts)
         self.rows = sparse_array((*size, PART_FIELDS), np.int64)
         """The kernels read this table; a row is valid while its part is in use."""
@@ -67,8 +67,8 @@ class ExpertPool:
     def reserve(self, lot: Lot, stripes: Iterable[int], force: bool) -> dict[int, mmap.mmap] | None:
         """Return a buffer for each stripe, of evicted parts if necessary. Return None if all the
         room is in use, and `force` does not allow to exceed it."""
-        layouts = self._layouts.of(lot)
-        sizes = {stripe: layouts[stripe].bytes for stripe in stripes}
+        maps = self._maps.of(lot)
+        sizes = {stripe: maps[stripe].bytes for stripe in stripes}
         with self._lock:
             size = sum(sizes.values())
             kept_bytes = self.room() - size
@@ -92,7 +92,7 @@ class ExpertPool:
                 if self.present[at]:  # another thread was faster
                     self.bytes -= len(buffer)
                 else:
-                    self.rows[at] = self._layouts.of(lot)[stripe].row(buffer)
+                    self.rows[at] = self._maps.of(lot)[stripe].row(buffer)
                     self._buffers[at], self.present[at] = buffer, True
                 self._users[at] += used
                 self._evictable[at] = np.inf if self._users[at] else self.scores[at]

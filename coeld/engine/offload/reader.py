@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from coeld.engine.model.weights import Array, gather_stripes
-from coeld.engine.offload.layouts import Layouts, whole_blocks
+from coeld.engine.offload.part_maps import PartMaps, whole_blocks
 from coeld.engine.offload.read_queue import REQUESTS_MAX, Extents, ReadQueue, new_buffer, os_error
 from coeld.errors import BadChecksum
 from coeld.host.disk import open_uncached
@@ -51,11 +51,11 @@ class ExpertReader:
     """Reads for one thread at a time. After an error it is of no further use."""
 
     def __init__(
-        self, manifest: Manifest, store: Store, layouts: Layouts, checksums: dict[Lot, list[int]]
+        self, manifest: Manifest, store: Store, maps: PartMaps, checksums: dict[Lot, list[int]]
     ) -> None:
         """All readers of a model share the `checksums`, which are listed by stripe."""
         self._manifest, self._store = manifest, store
-        self._layouts, self._checksums = layouts, checksums
+        self._maps, self._checksums = maps, checksums
         self._folder = str(store.blob_path(manifest.head).parent)
         """Joining paths with pathlib takes as long as submitting a read."""
         self._queue, self._tags = ReadQueue(), count()
@@ -72,10 +72,10 @@ class ExpertReader:
 
     def start(self, lot: Lot, buffers: Mapping[int, mmap.mmap]) -> None:
         """Begin to fill a buffer for each of some stripes. Raises OSError."""
-        ref, layouts = self._ref(lot), self._layouts.of(lot)
+        ref, maps = self._ref(lot), self._maps.of(lot)
         tag = next(self._tags)
         read = self.reads[tag] = Read(lot, buffers)
-        targets = [(buffer, layouts[stripe].extents) for stripe, buffer in buffers.items()]
+        targets = [(buffer, maps[stripe].extents) for stripe, buffer in buffers.items()]
         if lot not in self._checksums:
             read.blob = new_buffer(whole_blocks(ref.bytes + 1))  # a longer file is damaged, too
             targets = [(read.blob, Extents([(0, len(read.blob))]))]
@@ -120,21 +120,21 @@ class ExpertReader:
     def _is_sound(self, read: Read) -> bool:
         if read.blob is not None:
             return self._split_blob(read, memoryview(read.blob)[: read.bytes])
-        layouts, checksums = self._layouts.of(read.lot), self._checksums[read.lot]
+        maps, checksums = self._maps.of(read.lot), self._checksums[read.lot]
         return all(
-            crc32(memoryview(buffer)[: layouts[stripe].file_bytes]) == checksums[stripe]
+            crc32(memoryview(buffer)[: maps[stripe].file_bytes]) == checksums[stripe]
             for stripe, buffer in read.buffers.items()
         )
 
     def _split_blob(self, read: Read, blob: memoryview) -> bool:
-        ref, layouts = self._ref(read.lot), self._layouts.of(read.lot)
+        ref, maps = self._ref(read.lot), self._maps.of(read.lot)
         if not is_sound_copy(self._store.blob_path(ref), blob, ref.sha256):
             return False
-        reordered = gather_stripes(ref, _tensors(ref, blob), len(layouts))
-        checksums = [0] * len(layouts)
-        for stripe, layout in enumerate(layouts):
+        reordered = gather_stripes(ref, _tensors(ref, blob), len(maps))
+        checksums = [0] * len(maps)
+        for stripe, part_map in enumerate(maps):
             at = 0
-            for offset, size in layout.extents.pairs:
+            for offset, size in part_map.extents.pairs:
                 extent = blob[offset : offset + size]
                 if stripe in read.buffers:
                     read.buffers[stripe][at : at + len(extent)] = extent

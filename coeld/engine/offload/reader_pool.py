@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from coeld.engine.model.experts import ExpertSet
-from coeld.engine.offload.layouts import Layouts
+from coeld.engine.offload.part_maps import PartMaps
 from coeld.engine.offload.reader import ExpertReader
 from coeld.errors import BadChecksum, DiskFailed
 from coeld.ids import Lot
@@ -18,12 +18,12 @@ class ReaderPool:
     """Keeps the idle readers of one model. It is thread-safe."""
 
     def __init__(
-        self, manifest: Manifest, store: Store, experts: ExpertSet, layouts: Layouts
+        self, manifest: Manifest, store: Store, experts: ExpertSet, maps: PartMaps
     ) -> None:
         self._manifest = manifest
         self._store = store
         self._experts = experts
-        self._new_reader = partial(ExpertReader, manifest, store, layouts, {})
+        self._new_reader = partial(ExpertReader, manifest, store, maps, {})
         self._idle: list[ExpertReader] = []
         self._lock = threading.Lock()
         self.on_lost: Callable[[Sequence[Lot], str], None] = lambda _lots, _why: None

@@ -1,6 +1,6 @@
 """Checks the GPU's results against the CPU's, and times both by the number of rows.
 
-The probes are random weights in the model's shapes and layouts, and go through the same operators
+The probes are random weights in the model's shapes and formats, and go through the same operators
 and callbacks as a batch does.
 """
 
@@ -20,9 +20,9 @@ from coeld.engine.ort.executor import INT8_ROWS_MIN, Executor
 from coeld.engine.ort.speeds import Curve, GpuTiming, GpuWorkload, Kind
 from coeld.engine.ort.units import ROW_MAJOR_BITS
 from coeld.errors import GpuError
-from coeld.store.layouts import LAYOUTS, SUPER_BLOCK, Scales
 from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef, MatrixFormat, expert_matrices, matrix_form, trunk_matrices
+from coeld.store.tile_formats import SUPER_BLOCK, TILE_FORMATS, Scales
 from coeld.store.tiles import Tiled, dequantize
 
 ROWS: Final = (1, INT8_ROWS_MIN, 16, 64, 256)
@@ -169,7 +169,7 @@ class GpuCalibration:
 
     def _matrix(self, name: str, n: int, k: int, form: MatrixFormat | str) -> dict[str, Any]:
         """Make the tensors of a matrix that keeps the magnitude of its input. `form` may be a
-        layout."""
+        format."""
         if isinstance(form, str):
             return {f"{name}.w": random_tiled(self._rng, n, k, form)}
         lowest = 1 if form.bits == 8 else 0  # the kernels do not take the weight -128: see rows.h
@@ -182,12 +182,12 @@ class GpuCalibration:
 
 
 def random_tiled(rng: np.random.Generator, n: int, k: int, name: str) -> Tiled:
-    layout = LAYOUTS[name]
-    data = rng.integers(0, 256, layout.shape(n, k), np.uint8)
-    for field in layout.fields.keys() & {"d", "m"}:
-        data[..., layout.fields[field]].view(np.float16)[...] = 1 if field == "d" else -1
-    if layout.scales >= Scales.E8M0:
-        data[..., layout.fields["scales"]] = 120
+    fmt = TILE_FORMATS[name]
+    data = rng.integers(0, 256, fmt.shape(n, k), np.uint8)
+    for field in fmt.fields.keys() & {"d", "m"}:
+        data[..., fmt.fields[field]].view(np.float16)[...] = 1 if field == "d" else -1
+    if fmt.scales >= Scales.E8M0:
+        data[..., fmt.fields["scales"]] = 120
     deviation = np.sqrt(np.square(dequantize(Tiled(data, name), np.arange(8))).mean())
     return Tiled(data, name, 2.0 ** -round(np.log2(deviation * k**0.5)))
 
@@ -197,9 +197,9 @@ def _hopeless(timing: GpuTiming) -> bool:
 
 
 def _like(ref: BlobRef, name: str, n: int, k: int) -> MatrixFormat | str:
-    """Return the layout or form of a stored matrix, or the nearest that the GPU reads."""
+    """Return the format of a stored matrix, or the nearest that the GPU reads."""
     bits, block = matrix_form(ref, name, n, k)
-    return ref.tensors[f"{name}.w"].layout or MatrixFormat(
+    return ref.tensors[f"{name}.w"].format or MatrixFormat(
         bits if bits in ROW_MAJOR_BITS else 8, block or 16
     )
 

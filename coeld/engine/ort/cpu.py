@@ -16,7 +16,7 @@ from coeld.engine.model.graphs import part_graph
 from coeld.engine.model.verification import relative_error
 from coeld.engine.model.weights import Weights
 from coeld.engine.native.sessions import CpuSession, OnnxRuntimeError
-from coeld.engine.native.structs import layout_address
+from coeld.engine.native.structs import format_address
 from coeld.engine.ort.calibration import ERROR_MAX
 from coeld.engine.ort.graphs import constant_expert
 from coeld.engine.ort.units import converted, part_unit, tiled_form
@@ -44,7 +44,7 @@ class CpuProvider:
     def open(self, source: ExpertSource) -> Weights:
         """Return an expert as sessions; or as it is, if ONNX Runtime cannot compute its kind. The
         first of each kind is compared with the kernels. Raises what `source` raises."""
-        kind = tuple((name, each.shape, each.layout) for name, each in source.ref.tensors.items())
+        kind = tuple((name, each.shape, each.format) for name, each in source.ref.tensors.items())
         if self._problems.get(kind):
             return source.weights()
         try:
@@ -91,7 +91,7 @@ def memory_factor(manifest: Manifest) -> float:
         held += shape.stripes * SESSION_BYTES
         for name, n, k in expert_matrices(shape, ref.tiled):
             bits, block = matrix_form(ref, name, n, k)
-            if layout := ref.tensors[f"{name}.w"].layout:
-                bits, block = tiled_form(layout_address(layout, 1.0))
+            if fmt := ref.tensors[f"{name}.w"].format:
+                bits, block = tiled_form(format_address(fmt, 1.0))
             held += n * k * bits // 8 + (n * k // block * BLOCK_BYTES if block else 0)
     return round(held / stored, 2)

@@ -16,14 +16,14 @@ from coeld.engine.native.structs import MATRIX_FIELDS, PART_FIELDS
 from coeld.engine.ort.client import Client
 from coeld.engine.ort.hooks import ROWS_FIELDS, GpuExperts, GpuLinear, copy_weights, view
 from coeld.engine.ort.messages import Array, MatMul
-from coeld.store.layouts import RUN
 from coeld.store.shape import MatrixFormat
+from coeld.store.tile_formats import RUN
 
 UNIT_WEIGHTS_MAX: Final = 96 << 20
 """Nothing is merged beyond this: WebGPU guarantees buffers of 128 MiB."""
 ROW_MAJOR_BITS: Final = (4, 8)
 Q4_0_GEOMETRY: Final = [4, RUN, 0, 0, 0]
-BITS, BLOCK, LEVELS, _SCALES, BIAS, LAYOUT = range(6)
+BITS, BLOCK, LEVELS, _SCALES, BIAS, FORMAT = range(6)
 """These index the fields of a Matrix."""
 Matrix = Sequence[int]
 
@@ -57,7 +57,7 @@ class Unit(NamedTuple):
 
 
 def linear_units(job: GpuLinear) -> list[Unit]:
-    """Return the units whose outputs, side by side, are the job's; none if its layout stays on the
+    """Return the units whose outputs, side by side, are the job's; none if its format stays on the
     CPU."""
     rows = view(job.matrices, np.int64, job.count, ROWS_FIELDS).tolist()
     pieces = [Piece(row[:MATRIX_FIELDS], *row[MATRIX_FIELDS:]) for row in rows]
@@ -75,7 +75,7 @@ def linear_units(job: GpuLinear) -> list[Unit]:
 
 
 def expert_units(job: GpuExperts) -> list[Unit]:
-    """Return the units for the parts that are asked for, in memory, and in a layout that the GPU
+    """Return the units for the parts that are asked for, in memory, and in a format that the GPU
     reads."""
     count = job.count + job.shared
     asked = np.flatnonzero(view(job.asking, np.int32, count))
@@ -92,7 +92,7 @@ def expert_units(job: GpuExperts) -> list[Unit]:
 
 
 def part_unit(row: Sequence[int], width: int, hidden: int) -> Unit | None:
-    """Return the unit of one slice or stripe, by its table row; None if its layout has no graph."""
+    """Return the unit of one slice or stripe, by its table row; None if its format has no graph."""
     matrices = _matrices(row)
     pieces = _gate_and_up(matrices, 0, width, hidden), [Piece(matrices[-1], 0, hidden, width)]
     up, down = map(_matmul, pieces)
@@ -162,7 +162,7 @@ def _merged_experts(job: GpuExperts, parts: dict[int, list[Matrix]]) -> Iterator
 
 def _gate_and_up(matrices: Sequence[Matrix], row: int, width: int, hidden: int) -> list[Piece]:
     """Interleave the gate and up rows, as row-major experts store them."""
-    if not matrices[0][LAYOUT]:
+    if not matrices[0][FORMAT]:
         return [Piece(matrices[0], 0, 2 * width, hidden, row)]
     return [Piece(matrices[at], 0, width, hidden, row + at, step=2) for at in (0, 1)]
 
@@ -193,12 +193,12 @@ def _matmul(pieces: Sequence[Piece]) -> MatMul | None:
 
 def _form(matrix: Matrix) -> MatrixFormat | None:
     """Return the matrix's form on the GPU, or None if it stays on the CPU."""
-    if matrix[LAYOUT]:
-        return tiled_form(matrix[LAYOUT])
+    if matrix[FORMAT]:
+        return tiled_form(matrix[FORMAT])
     return MatrixFormat(matrix[BITS], matrix[BLOCK]) if matrix[BITS] in ROW_MAJOR_BITS else None
 
 
 @cache
-def tiled_form(layout_address: int) -> MatrixFormat:
-    geometry = [*structs.KvLayout.from_address(layout_address).geometry]
+def tiled_form(format_address: int) -> MatrixFormat:
+    geometry = [*structs.TileDescriptor.from_address(format_address).geometry]
     return MatrixFormat(4 if geometry == Q4_0_GEOMETRY else 8, RUN)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.engine.vision.layouts import Pixels
+from coeld.engine.vision.tilings import Pixels
 
 CELL_PIXELS: Final = 4
 """Squares with this side are averaged, which reduces noise. The distance of two blocks is the

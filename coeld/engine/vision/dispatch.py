@@ -20,7 +20,7 @@ from coeld.engine.distributed.frames import Encode, PeerReply, pack_rows, unpack
 from coeld.engine.prompt_images import EncodedImage
 from coeld.engine.vision.clips import Clip, leading_clip
 from coeld.engine.vision.encoder import VisionEncoder, work
-from coeld.engine.vision.layouts import Pixels
+from coeld.engine.vision.tilings import Pixels
 from coeld.errors import CoeldError, FrameError, Overloaded, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.store.vision import Tower, Vision

@@ -18,7 +18,7 @@ from coeld.engine.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.vision.decoding import decode, measure
 from coeld.engine.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.vision.encoder import VisionEncoder
-from coeld.engine.vision.layouts import PLACEHOLDER, Pixels, cut, layout_of
+from coeld.engine.vision.tilings import PLACEHOLDER, Pixels, cut, tiling_of
 from coeld.errors import BadRequest, ModelError
 from coeld.ids import NodeId
 from coeld.store.manifest import Manifest
@@ -41,8 +41,8 @@ class ImageFile:
 
     def __init__(self, data: bytes, vision: Vision, pixels_max: int) -> None:
         self._data, self.vision = data, vision
-        self.layout = layout_of(vision.tower, measure(data), pixels_max)
-        scaled = f"{vision.graph.sha256} {self.layout.sizes}".encode()
+        self.tiling = tiling_of(vision.tower, measure(data), pixels_max)
+        scaled = f"{vision.graph.sha256} {self.tiling.sizes}".encode()
         self.digest = hashlib.sha256(data).digest() + scaled
         self._tiles: list[Pixels] = []
 
@@ -50,8 +50,8 @@ class ImageFile:
         """Return the pixels of one tile. Any thread may call this."""
         with _DECODING:
             if not self._tiles:
-                image = decode(self._data, self.layout.sizes[0])
-                self._tiles, self._data = cut(self.vision.tower, self.layout, image), b""
+                image = decode(self._data, self.tiling.sizes[0])
+                self._tiles, self._data = cut(self.vision.tower, self.tiling, image), b""
         return self._tiles[index]
 
 
@@ -62,7 +62,7 @@ Lookup = Callable[[list[str]], list[int]]
 
 def expanded(source: str, files: Files) -> str:
     """Return a rendered prompt with the tokens of each image in place of its mark."""
-    return "".join(files[p].layout.markup if p in files else p for p in split(source, files))
+    return "".join(files[p].tiling.markup if p in files else p for p in split(source, files))
 
 
 class Images:
@@ -122,11 +122,11 @@ class Images:
         shown = [files[mark] for mark in marks_in(source, files)]
         if not shown:
             return None
-        tiles = [(file, index) for file in shown for index in range(file.layout.tiles)]
+        tiles = [(file, index) for file in shown for index in range(file.tiling.tiles)]
         tower, placed = shown[0].vision.tower, []
         tokens = self._ids_of([IMAGE_TOKEN[tower.family]])
         found = [at for at, each in enumerate(prompt) if each in tokens]
-        grids = [[side // tower.step for side in file.layout.tile] for file, _ in tiles]
+        grids = [[side // tower.step for side in file.tiling.tile] for file, _ in tiles]
         if len(found) != sum(map(prod, grids)):
             raise BadRequest("The prompt has image tokens that belong to no image.", "messages")
         starts = accumulate(map(prod, grids), initial=0)
@@ -155,8 +155,8 @@ class Images:
     ) -> list[Future[EncodedImage]]:
         vision, hidden, tiles = shown[0][0].vision, self._manifest.shape.hidden, []
         for file, at in (shown[index] for index in indices):
-            patches = prod(file.layout.tile) // vision.tower.patch**2
-            series = (file.layout, at) if fuse else None
+            patches = prod(file.tiling.tile) // vision.tower.patch**2
+            series = (file.tiling, at) if fuse else None
             tiles.append(Tile(patches, partial(file.tile, at), Future(), series))
         run = Dispatch(vision, hidden, self.encoder, self.peers).run
         self._workers.submit(run, tiles).add_done_callback(partial(_pass_on_error, tiles))

@@ -41,7 +41,7 @@ class TensorSource:
     """Multiplies all values."""
 
     def kind(self, checkpoint: Checkpoint, prefix: str = "") -> str:
-        """Returns the layout that holds its values exactly; "" if it is not quantized."""
+        """Returns the format that holds its values exactly; "" if it is not quantized."""
         if checkpoint.kind != "gguf":
             return "MXFP4" if self.beside else ""
         kind = checkpoint.tensors[prefix + self.name].type

@@ -1,7 +1,7 @@
 """Splits ggml's quantized blocks into codes and scales, without changing a value.
 
-Each parser takes blocks (count, bytes) and returns the fields of the layout of the same name
-(coeld.store.layouts). The block formats are defined in ggml's ggml-common.h.
+Each parser takes blocks (count, bytes) and returns the fields of the format of the same name
+(coeld.store.tile_formats). The block formats are defined in ggml's ggml-common.h.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,7 @@ import gguf
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.store.layouts import LAYOUTS
+from coeld.store.tile_formats import TILE_FORMATS
 from coeld.store.tiles import Bytes, Fields
 
 Type = gguf.GGMLQuantizationType
@@ -107,11 +107,11 @@ def _nvfp4(b: Bytes) -> Fields:
 
 
 def _expand(kind: str, unscaled: Bytes, scales: NDArray[Any]) -> Fields:
-    layout, scales = LAYOUTS[kind], scales.astype(np.int8)
+    fmt, scales = TILE_FORMATS[kind], scales.astype(np.int8)
     values = gguf.quants.dequantize(unscaled, Type[kind]).reshape(*scales.shape, -1)
-    entries = (values / (scales * np.float32(layout.unit))[..., None]).astype(np.int8)
+    entries = (values / (scales * np.float32(fmt.unit))[..., None]).astype(np.int8)
     codes = np.zeros(256, np.uint8)
-    codes[list(layout.codebook)] = range(len(layout.codebook))
+    codes[list(fmt.codebook)] = range(len(fmt.codebook))
     return {"scales": scales, "codes": codes[entries]}
 
 

@@ -11,10 +11,10 @@ from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.quantize.allocation import Table
 from coeld.importing.quantize.requantizer import Requantizer
 from coeld.importing.quantize.transcoder import Transcoder
-from coeld.store.layouts import LAYOUTS, RUN
-from coeld.store.shape import Shape, trunk_layout
+from coeld.store.shape import Shape, trunk_format
 from coeld.store.slices import slice_count
 from coeld.store.statistics import Statistics
+from coeld.store.tile_formats import RUN, TILE_FORMATS
 
 DEFAULT_BITS: Final = 8
 """Weights that the source has not quantized get this width."""
@@ -69,7 +69,7 @@ def source_block(plan: Blueprint) -> int:
 
 
 def _down_block(plan: Blueprint) -> int:
-    return max((LAYOUTS[kind].block for kind in _kinds(plan, "down")), default=RUN)
+    return max((TILE_FORMATS[kind].block for kind in _kinds(plan, "down")), default=RUN)
 
 
 def _kinds(plan: Blueprint, part: str) -> set[str]:
@@ -85,7 +85,7 @@ def _check_widths(plan: Blueprint, bits: Table, trunk_bits: int) -> None:
             f"experts of 3 bits need blocks of {BLOCK_OF_3_BITS} weights at least, and {widths}: "
             "add it with --bits 8, 4 or 2."
         )
-    if plan.block < RUN and trunk_layout(trunk_bits):
+    if plan.block < RUN and trunk_format(trunk_bits):
         raise UnsupportedModel(
             f"--trunk-bits {trunk_bits} needs blocks of {RUN} weights, and {widths}: add it with "
             "--trunk-bits 8 or 4."

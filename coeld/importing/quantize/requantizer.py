@@ -25,7 +25,7 @@ from coeld.store.shape import (
     Shape,
     expert_matrices,
     head_form,
-    trunk_layout,
+    trunk_format,
     trunk_matrices,
 )
 
@@ -127,7 +127,7 @@ def matrix(
     of_expert = name in ("fc1", "fc2")
     if form.bits == FLOAT_BITS:
         return {f"{name}.w": weight[None] if of_expert else weight}
-    if trunk_layout(form.bits):
+    if trunk_format(form.bits):
         return {f"{name}.w": quantize_tiled(weight, form.bits)}
     w, s = quantize(weight, form.bits, form.block, importance)
     if of_expert:
@@ -148,7 +148,7 @@ def trunk_weights(
     layer: dict[str, Floats], shape: Shape, form: MatrixFormat, at: int = 0
 ) -> Weights:
     """Quantizes a layer without its routed experts, under the names of the manifest."""
-    tiled = bool(trunk_layout(form.bits))
+    tiled = bool(trunk_format(form.bits))
     if tiled and isinstance(mixer := shape.mixer(at), Attention):
         layer = _unfused(layer, mixer)
     matrices = {name for name, _, _ in trunk_matrices(shape, tiled, at)}

@@ -1,6 +1,6 @@
 """Builds the blobs of a quantized checkpoint with its values unchanged.
 
-Blocks are only rearranged (coeld.store.layouts): nothing is smoothed, and a family's
+Blocks are only rearranged (coeld.store.tile_formats): nothing is smoothed, and a family's
 multipliers are stored beside the weights. Matrices that the source holds as floats become Q8_0.
 """
 
@@ -21,9 +21,9 @@ from coeld.importing.quantize.allocation import trunk_bytes
 from coeld.importing.quantize.requantizer import Requantizer
 from coeld.importing.quantize.stripes import lot_blobs, with_small_router, with_whole_bias
 from coeld.store import tiles
-from coeld.store.layouts import LAYOUTS, TILE_ROWS
 from coeld.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
 from coeld.store.shape import output_matrices, trunk_matrices
+from coeld.store.tile_formats import TILE_FORMATS, TILE_ROWS
 from coeld.store.tiles import Tiled
 
 CHUNK: Final = 1 << 20
@@ -54,10 +54,10 @@ class Transcoder:
         source = self._plan.head if name == "head" else self._plan.embedding
         kind = source.kind(self._checkpoint)
         read = partial(self._checkpoint.read_bytes if kind else self._checkpoint.read, source.name)
-        layout = self._layout(source, "")
-        data = self._tile(source.name, layout, read, *source.shape)
+        fmt = self._format(source, "")
+        data = self._tile(source.name, fmt, read, *source.shape)
         others = self._read(self._before_head()) if name == "head" else {}
-        return linear_blob(name, {f"{name}.w": Tiled(data, layout), **others})
+        return linear_blob(name, {f"{name}.w": Tiled(data, fmt), **others})
 
     def layer_blobs(self, layer: int) -> Iterator[Blob]:
         """Yields the trunk, then the lots in `built_order`."""
@@ -110,13 +110,13 @@ class Transcoder:
         matrices = {"gate": (width, hidden), "up": (width, hidden), "down": (hidden, width)}
         return _Group(sources, matrices, prefix)
 
-    def _layout(self, source: TensorSource, prefix: str, bits: int | None = None) -> str:
+    def _format(self, source: TensorSource, prefix: str, bits: int | None = None) -> str:
         return f"Q{bits}_0" if bits else source.kind(self._checkpoint, prefix) or "Q8_0"
 
     def _bytes(self, group: _Group) -> int:
         sources, matrices, prefix, bits = group
         return sum(
-            prod(LAYOUTS[self._layout(source, prefix, bits)].shape(*matrices[name]))
+            prod(TILE_FORMATS[self._format(source, prefix, bits)].shape(*matrices[name]))
             if name in matrices
             else 4 * prod(source.shape if source.index is None else source.shape[1:])
             for name, source in sources.items()
@@ -131,28 +131,28 @@ class Transcoder:
         return {**floats, **tiled}
 
     def _matrix(self, source: TensorSource, prefix: str, bits: int | None, n: int, k: int) -> Tiled:
-        layout = self._layout(source, prefix, bits)
-        kept = layout == source.kind(self._checkpoint, prefix)
+        fmt = self._format(source, prefix, bits)
+        kept = fmt == source.kind(self._checkpoint, prefix)
         rows = (source.read_blocks if kept else source.read)(self._checkpoint, prefix)
-        data = self._tile(prefix + source.name, layout, lambda a, b: rows[a:b], n, k)
-        return Tiled(data, layout, source.scale if kept else 1.0)
+        data = self._tile(prefix + source.name, fmt, lambda a, b: rows[a:b], n, k)
+        return Tiled(data, fmt, source.scale if kept else 1.0)
 
     def _tile(
-        self, name: str, layout: str, read: Callable[[int, int], NDArray[Any]], n: int, k: int
+        self, name: str, fmt: str, read: Callable[[int, int], NDArray[Any]], n: int, k: int
     ) -> tiles.Bytes:
         """`read` gives a range of rows, as ggml blocks or as floats."""
-        data = np.empty(LAYOUTS[layout].shape(n, k), np.uint8)
+        data = np.empty(TILE_FORMATS[fmt].shape(n, k), np.uint8)
         step = max(1, CHUNK // (k * TILE_ROWS))
         for tile in range(0, len(data), step):
             rows = read(tile * TILE_ROWS, (tile + step) * TILE_ROWS)
-            data[tile : tile + step] = self._convert(name, layout, rows)
+            data[tile : tile + step] = self._convert(name, fmt, rows)
         return data
 
-    def _convert(self, name: str, layout: str, rows: NDArray[Any]) -> tiles.Bytes:
+    def _convert(self, name: str, fmt: str, rows: NDArray[Any]) -> tiles.Bytes:
         if rows.dtype != np.uint8:
-            return quantize_tiled(rows, LAYOUTS[layout].bits).data
+            return quantize_tiled(rows, TILE_FORMATS[fmt].bits).data
         try:
-            return tiles.pack(LAYOUTS[layout], ggml_blocks.parse(layout, rows), len(rows))
+            return tiles.pack(TILE_FORMATS[fmt], ggml_blocks.parse(fmt, rows), len(rows))
         except OverflowError:
             raise BadModelFile(
                 f"tensor {name} of {self._checkpoint.source} holds infinities or NaN: the file is "

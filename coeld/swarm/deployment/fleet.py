@@ -121,7 +121,7 @@ def fleet_of(demand: ModelDemand, records: Collection[Offer]) -> Fleet:
     pairs = {pair for a, b in measured for pair in ((a, b), (b, a))}
     links = {(a, b): both_ways(measured.get((a, b)), measured.get((b, a))) or LAN for a, b in pairs}
     pipelines = not any(record.device.spans_off for record in records)
-    requantizes = not any(record.device.stays_wide for record in records)
+    requantizes = not any(record.device.requantize_off for record in records)
     return Fleet(demand, leveled(devices), links, pipelines, requantizes, miss_exponent(records))
 
 

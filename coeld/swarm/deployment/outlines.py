@@ -116,7 +116,7 @@ class LayoutBuilder:
         layers: list[int] = []
         lots = 0
         for node, share in shares(blocks, demand.experts).items():
-            for layer in demand.narrow_first or range(demand.layers):
+            for layer in demand.requantize_order or range(demand.layers):
                 own = layer_set([layer], demand.experts) & ~lots
                 if share & own and demand.bytes_of(share, lots) > self._memory[node]:
                     layers.append(layer)

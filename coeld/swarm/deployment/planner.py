@@ -64,7 +64,7 @@ def plan(fleet: Fleet, bidder: NodeId | None, present: Layout | None = None) -> 
     found = Search(fleet, Overflow.NONE).best(bidder, present)
     if found is None:
         kinds = [Overflow.OFFLOAD] if any(d.disk_bytes for d in fleet.devices.values()) else []
-        if fleet.requantizes and fleet.demand.narrow_lot_bytes:
+        if fleet.requantizes and fleet.demand.requantized_lot_bytes:
             kinds.append(Overflow.REQUANTIZE)
         found = _cheapest(Search(fleet, kind).best(bidder, present) for kind in kinds)
     return found and with_context(fleet, _layout(fleet, found, bidder))

@@ -26,7 +26,7 @@ def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> DeviceRe
         host=config.host,
         mqtt_port=config.mqtt_port or 0,
         blob_port=config.blob_port,
-        stays_wide=not config.narrow,
+        requantize_off=not config.requantize,
         cores=config.cores,
         spans_off=not config.spans,
         models=(NO_MODEL,),

@@ -283,8 +283,8 @@ class Holdings:
         exceeds = self._demand.bytes_of(goal.warm, goal.requantized) > self._wish.room_bytes
         if exceeds and (cold := lots & self._held[LotForm.COLD]):
             return cold, LotForm.RESIDENT
-        wide = self._batch(lots & ~goal.requantized, LotForm.RESIDENT)
-        return wide or self._batch(lots, LotForm.REQUANTIZED)
+        stored = self._batch(lots & ~goal.requantized, LotForm.RESIDENT)
+        return stored or self._batch(lots, LotForm.REQUANTIZED)
 
     def _batch(self, lots: LotSet, form: LotForm) -> tuple[LotSet, LotForm] | None:
         batch = _first(lots, BATCH_BYTES, self._demand.bytes_of) or lots & -lots

@@ -47,7 +47,7 @@ def all_may_switch(old: ModelDemand, new: ModelDemand, records: Collection[Offer
 def _limit_bytes(record: Offer, demand: ModelDemand) -> int:
     """Return the size of the lots that a device could serve, also from disk or in fewer bits."""
     room = max(0, record.budget_bytes - demand.trunk_bytes)
-    requantized = 0 if record.device.stays_wide else demand.requantizable_bytes(room)
+    requantized = 0 if record.device.requantize_off else demand.requantizable_bytes(room)
     return max(requantized, demand.servable_bytes(room, record.device.offload_bytes))
 
 

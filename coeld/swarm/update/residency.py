@@ -66,7 +66,7 @@ def sized(demand: ModelDemand) -> Installed:
         Release(demand.version, demand.model),
         trunk_bytes=demand.trunk_bytes,
         lots_bytes=lots * demand.lot_bytes,
-        least_bytes=lots * (demand.narrow_lot_bytes or demand.lot_bytes),
+        least_bytes=lots * (demand.requantized_lot_bytes or demand.lot_bytes),
         offloaded_bytes=lots * demand.carried_bytes + demand.pool_bytes_min,
         slack_bytes=demand.lot_bytes + demand.slack_bytes,
     )
@@ -74,7 +74,7 @@ def sized(demand: ModelDemand) -> Installed:
 
 def missing_bytes(model: Installed, records: Collection[DeviceRecord]) -> int:
     """Return the memory that the swarm lacks for this model, even if no other is open."""
-    needed = model.lots_bytes if any(r.stays_wide for r in records) else model.least_bytes
+    needed = model.lots_bytes if any(r.requantize_off for r in records) else model.least_bytes
     if any(record.offload_bytes for record in records):
         needed = min(needed, model.offloaded_bytes)
     room = sum(max(0, record.memory_budget_bytes - model.trunk_bytes) for record in records)

@@ -227,9 +227,11 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
         words.append(f"{saved:,} rows saved ({wire['fused_rows']:,} fused)")
     if ours.get("gpu"):
         words.append("with a GPU")
-    narrow = ours.get("narrow", {})
-    if narrow.get("experts"):
-        words.append(f"{narrow['experts']} of {narrow['of']} experts in {narrow['bits']} bits")
+    requantized = ours.get("narrow", {})
+    if requantized.get("experts"):
+        words.append(
+            f"{requantized['experts']} of {requantized['of']} experts in {requantized['bits']} bits"
+        )
     try:
         owners = get_status(socket).node.owners
         count = sum(1 for lots in owners.values() if lots)

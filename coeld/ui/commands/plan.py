@@ -116,8 +116,8 @@ def run(arguments: argparse.Namespace) -> int:
     elif isinstance(found, ShapeFile):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
         found = found.demand(bits, trunk_bits, arguments.slices)
-    if status and any(member.stays_wide for member in status.node.members):
-        found = replace(found, narrow_lot_bytes=0)
+    if status and any(member.requantize_off for member in status.node.members):
+        found = replace(found, requantized_lot_bytes=0)
     spans = status is None or status.agent.spans
     usage = Workload(arguments.prompt_tokens, context, arguments.split, spans)
     if status and status.node.model and status.node.model.hash == found.model:

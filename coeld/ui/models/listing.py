@@ -84,24 +84,24 @@ def _predictor(config: Config, status: DaemonStatus | None) -> Predict:
     own = [replace(m, cores=UNSHARED) for m in swarm if status and m.node == status.node.me]
     device = own or [this_machine(config)]
     members = status.node.members if status else []
-    narrow = config.memory.narrow and not any(member.stays_wide for member in members)
+    requantize = config.memory.narrow and not any(member.requantize_off for member in members)
 
     def predict(demand: ModelDemand | int) -> Row:
         needed: int | None = 1
         if isinstance(demand, ModelDemand):
             needed = devices_needed(demand, device[0], Workload().context_tokens)
         return {
-            "device": _fit(demand, device, narrow),
-            "swarm": _fit(demand, swarm, narrow) if len(swarm) > len(own) else None,
+            "device": _fit(demand, device, requantize),
+            "swarm": _fit(demand, swarm, requantize) if len(swarm) > len(own) else None,
             "devices_needed": needed,
         }
 
     return predict
 
 
-def _fit(demand: ModelDemand | int, machines: Sequence[Machine], narrow: bool) -> Row:
+def _fit(demand: ModelDemand | int, machines: Sequence[Machine], requantize: bool) -> Row:
     if isinstance(demand, ModelDemand):
-        return fit(demand, machines, narrow)
+        return fit(demand, machines, requantize)
     missing = max(0, demand - max(machine.budget_bytes for machine in machines))
     return {
         "fits": not missing,

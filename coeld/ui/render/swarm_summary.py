@@ -37,8 +37,8 @@ def headline(status: DaemonStatus) -> str:
         text += f"\nthis device's requests avoid {name} for now: {why}"
     if fetching := status.weights.fetching:
         text += f"\nfetching {fetching}"
-    if routes.narrow:
-        text += f"\n{100 * routes.narrow / routes.total:.0f} % of the model runs in 4 bits"
+    if routes.requantized:
+        text += f"\n{100 * routes.requantized / routes.total:.0f} % of the model runs in 4 bits"
     if (percent := node.pruning.search_percent) is not None:
         text += f"\nmeasuring how far prompts can be pruned: {percent} % done"
     if (offload := engine.offload) and offload.lots:

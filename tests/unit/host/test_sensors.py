@@ -1,6 +1,6 @@
 """Sensors on recorded trees of /sys and /proc. None of these machines was at hand.
 
-Layouts: kernel.org (psi.rst, cgroup-v2.rst, admin-guide/pm/cpufreq.rst, thermal/sysfs-api.rst,
+Formats: kernel.org (psi.rst, cgroup-v2.rst, admin-guide/pm/cpufreq.rst, thermal/sysfs-api.rst,
 ABI/testing/sysfs-class-power); raspberrypi.com (vcgencmd get_throttled, whose value the file
 shows); docs.nvidia.com (Jetson Linux developer guide, NVML API reference).
 """

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from coeld.engine.memory.page_layout import OS_PAGE
+from coeld.engine.memory.page_format import OS_PAGE
 from coeld.host.memory import RESERVE_BYTES
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning import memory, quants
@@ -149,12 +149,14 @@ def planned(name: str, fleet: str, **changes):
 @pytest.mark.parametrize(("name", "least"), [("Gemma-4-26B-A4B", 65_536), (QWEN.name, 32_768)])
 def test_four_pis_pool_their_context_and_standby_lots_leave_room_for_it(name, least, link) -> None:
     plan = planned(name, f"4x{PI5}", link=link)
-    wide, narrow = plan.layout.context_tokens
-    assert least <= wide <= min(narrow, memory.cached_tokens(plan.memories))
+    in_16_bits, in_8_bits = plan.layout.context_tokens
+    assert least <= in_16_bits <= min(in_8_bits, memory.cached_tokens(plan.memories))
     assert all(held != owned for held, owned in zip(plan.held, plan.owned, strict=True))
     for each in plan.memories:
         used = (
-            each.weights + plan.demand.overhead_bytes(each.tokenizer > 0) + each.cache.bytes(wide)
+            each.weights
+            + plan.demand.overhead_bytes(each.tokenizer > 0)
+            + each.cache.bytes(in_16_bits)
         )
         assert each.available - used >= buffer_bytes(plan.demand)  # free during a prefill
 

@@ -203,9 +203,9 @@ def test_what_does_not_fit_says_how_much_is_missing_and_the_width_follows_the_me
     few, many = read_fleet("1xraspberry-pi-5"), read_fleet("4xraspberry-pi-5")
     assert choose_width(known, many, 512, 8) == 8
     assert choose_width(known, few, 512, 8) == 4
-    stays_wide = replace(known.demand(8), narrow_lot_bytes=0)
-    found = forecast(stays_wide, few, Workload(context_tokens=512))
-    assert found.missing_bytes == lacking(stays_wide, few, 512) > 10**8
+    as_stored = replace(known.demand(8), requantized_lot_bytes=0)
+    found = forecast(as_stored, few, Workload(context_tokens=512))
+    assert found.missing_bytes == lacking(as_stored, few, 512) > 10**8
     assert changes(found)[0][1].missing_bytes < found.missing_bytes
 
 
@@ -349,7 +349,7 @@ def test_the_first_five_lines_answer_the_question(devices, more, fit, advice, ca
     assert "cut_us" not in output
 
 
-def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> None:
+def test_what_fits_only_with_requantized_layers_says_how_many(tmp_path, capsys) -> None:
     path = tmp_path / "larger.toml"
     path.write_text(
         SMALL.replace("hidden = 256", "hidden = 1024").replace("width = 128", "width = 512")
@@ -357,7 +357,7 @@ def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> No
     known = parse_shape(path.read_text(), "larger")
     demand = known.demand(8)
     layer = demand.experts * demand.lot_bytes
-    assert demand.narrow_lot_bytes == known.demand(4).lot_bytes
+    assert demand.requantized_lot_bytes == known.demand(4).lot_bytes
     cache = demand.kv_bytes_per_token * 64
     machine = replace(read_fleet(PI5)[0], offload_bytes=0)
     room = demand.trunk_bytes + cache + int(3.7 * layer)
@@ -365,7 +365,7 @@ def test_what_fits_only_with_narrow_layers_says_how_many(tmp_path, capsys) -> No
     plan = forecast(demand, tight, Workload(16, 64))
     assert plan.missing_bytes == 0
     assert len(plan.requantized) == 1
-    assert forecast(replace(demand, narrow_lot_bytes=0), tight, Workload(16, 64)).missing_bytes
+    assert forecast(replace(demand, requantized_lot_bytes=0), tight, Workload(16, 64)).missing_bytes
     whole = (replace(machine, budget_bytes=room + layer),)
     assert not forecast(demand, whole, Workload(16, 64)).requantized
     none = (replace(machine, budget_bytes=room - 2 * layer),)

@@ -11,8 +11,8 @@ from coeld.engine.model.runner import TiledRows
 from coeld.engine.model.weights import Weights
 from coeld.engine.native.sessions import CpuSession
 from coeld.importing.formats.ggml_blocks import parse
-from coeld.store.layouts import LAYOUTS
 from coeld.store.onnx_blobs import linear_blob
+from coeld.store.tile_formats import TILE_FORMATS
 from coeld.store.tiles import Tiled, dequantize, pack
 from lab.models.quantized import TYPES, decoded, random_rows
 
@@ -22,7 +22,7 @@ SAME_SIZE = [kind for kind in TYPES if not kind.startswith(("IQ1", "IQ2", "IQ3",
 
 def sample(kind: str, n: int = N) -> tuple[np.ndarray, Tiled]:
     rows = random_rows(np.random.default_rng(0), kind, n, K)
-    return rows, Tiled(pack(LAYOUTS[kind], parse(kind, rows), n), kind)
+    return rows, Tiled(pack(TILE_FORMATS[kind], parse(kind, rows), n), kind)
 
 
 @pytest.mark.parametrize("kind", TYPES)
@@ -36,10 +36,10 @@ def test_values_equal_those_of_the_gguf_package(kind: str) -> None:
 def test_the_kernels_dequantize_rows_to_the_same_bits(kind: str) -> None:
     matrix = sample(kind)[1]._replace(multiplier=1.0)
     order = np.random.default_rng(0).permutation(N)
-    found = TiledRows(matrix.data, matrix.layout, K).take(order.tolist())
+    found = TiledRows(matrix.data, matrix.format, K).take(order.tolist())
     assert found.tobytes() == dequantize(matrix, order).tobytes()
     with pytest.raises(IndexError):
-        TiledRows(matrix.data, matrix.layout, K).take([16 * len(matrix.data)])
+        TiledRows(matrix.data, matrix.format, K).take([16 * len(matrix.data)])
 
 
 @pytest.mark.parametrize("kind", SAME_SIZE)

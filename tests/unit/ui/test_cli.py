@@ -209,7 +209,7 @@ def test_status_says_how_many_tokens_are_protected() -> None:
     )
 
 
-def test_the_headline_says_how_many_experts_are_narrow() -> None:
+def test_the_headline_says_how_many_experts_are_requantized() -> None:
     routes = {"covered": 240, "total": 240, "epoch": 9, "missing_bytes": 0, "narrow": 0}
     node = {"model": SLICED, "routes": routes, "members": []}
     status = {"node": node, "engine": {"trouble": "", "load_trouble": ""}}

@@ -38,12 +38,12 @@ def test_standby_blocks_replace_a_device_unless_they_are_lost_too() -> None:
 
 
 def test_the_later_round_wins_then_the_wider_view_then_the_lower_price() -> None:
-    narrow_view = replace(LAYOUT, participants=LAYOUT.participants[:2], price_ns=1)
+    partial_view = replace(LAYOUT, participants=LAYOUT.participants[:2], price_ns=1)
     ordered = [
-        narrow_view,
+        partial_view,
         replace(LAYOUT, price_ns=9),
         replace(LAYOUT, price_ns=8),
-        replace(narrow_view, generation=1),
+        replace(partial_view, generation=1),
     ]
     backwards = ordered[::-1]
     assert sorted(backwards, key=lambda layout: layout.bid_order) == ordered

@@ -15,8 +15,8 @@ def held_bytes(member: MemberStatus, model: OpenModelStatus | None) -> int:
     """Return the size of the weights that a device holds in memory."""
     if not model or not member.serving:
         return 0
-    narrow = member.narrow
-    lots = narrow * model.narrow_lot_bytes + (member.serving - narrow) * model.lot_bytes
+    stored = member.serving - member.requantized
+    lots = stored * model.lot_bytes + member.requantized * model.requantized_lot_bytes
     held = model.trunk_bytes + lots
     return min(held, member.memory_budget_bytes) if member.offload_bytes else held
 

@@ -56,7 +56,7 @@ def _local_and_swarm(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]
     yield "info", "Version and open model.", [(version, 1)]
     yield "experts_wanted", "Experts that the model has.", table.total
     yield "experts_served", "Experts that some device serves.", table.covered
-    yield "experts_narrow", "Experts requantized for lack of memory.", table.narrow
+    yield "experts_narrow", "Experts requantized for lack of memory.", table.requantized
     yield "memory_missing_bytes", "Memory the swarm lacks for the model.", table.missing_bytes
     if stats:
         yield "answers_running", "Requests running on this device.", stats.requests

@@ -200,7 +200,7 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "decode_split": last.decode_split,
             "stalls": last.stalls,
             "wire": last.wire,
-            "narrow": last.narrow,
+            "narrow": last.requantized,
             "repeats": any(done.repeats for done in answers),
             "gpu": any(done.gpu for done in answers),
             "onnxruntime_rows": sum(done.onnxruntime_rows for done in answers),

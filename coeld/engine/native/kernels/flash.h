@@ -6,7 +6,7 @@
  * Queries and probabilities are rounded to 13 significant bits, so their products with keys and values of 16 or
  * 8 bits are exact in float32. Processors with and without fused multiply-add then agree too.
  *
- * Sparse attention (operators/indexer.c) sees selected micro-blocks of four tokens. They are gathered into the layout
+ * Sparse attention (operators/indexer.c) sees selected micro-blocks of four tokens. They are gathered into the format
  * of a page, so the same kernels compute it as dense attention over a shorter context. */
 #ifndef COELD_FLASH_H
 #define COELD_FLASH_H

@@ -82,9 +82,10 @@ static void round_row(const float *x, int64_t k, int64_t bits, int64_t block, in
 }
 
 /* out (count, k) = these rows of a tiled matrix, bit for bit as `dequantize` of coeld/store/tiles.py gives them. */
-void coeld_dequantize(const uint8_t *w, const Layout *layout, int64_t k, const int64_t *rows, int64_t count, float *out)
+void coeld_dequantize(const uint8_t *w, const TileFormat *format, int64_t k, const int64_t *rows, int64_t count,
+                      float *out)
 {
-    const Geometry g = layout->geometry;
+    const Geometry g = format->geometry;
     const Record size = record_of(g);
     for (const int64_t *row = rows; row < rows + count; row++)
         for (int64_t run = 0; run < k / RUN; run++) {
@@ -95,7 +96,7 @@ void coeld_dequantize(const uint8_t *w, const Layout *layout, int64_t k, const i
                 const float scale = group_scale(g, record, group, lane);
                 const float minimum = g.minimums ? group_minimum(g, record, group, lane) : -0.0f;
                 for (const int stop = i + g.group; i < stop; i++)
-                    *out++ = ((float)tiled_value(layout, lines, i) * scale + minimum) * layout->multiplier;
+                    *out++ = ((float)tiled_value(format, lines, i) * scale + minimum) * format->multiplier;
             }
         }
 }

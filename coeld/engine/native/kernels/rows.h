@@ -34,7 +34,7 @@ typedef struct {
     const uint8_t *w;
     const float *scale;
     const float *bias;    /* (N), or NULL */
-    const Layout *layout; /* of a tiled matrix, whose `bits` and `block` are those of its activations; else NULL */
+    const TileFormat *format; /* of a tiled matrix, whose `bits` and `block` are those of its activations; else NULL */
 } Matrix;
 
 /* Rounded rows of activations; of a matrix of float32, the rows themselves. */

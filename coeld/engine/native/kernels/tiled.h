@@ -1,4 +1,4 @@
-/* The tiled weight format; coeld/store/layouts.py describes it and lists its layouts.
+/* The tiled weight formats; coeld/store/tile_formats.py describes and lists them.
  *
  * Activations are int8 in natural order, with one scale per run of 32. The product of a token and a weight row
  * is defined to the last bit. For each run in order, with integer sums, and float32 rounding after every product and
@@ -7,7 +7,7 @@
  *   for each group:  total = fma(sum(value * q) * group scale, activation scale, total)
  *   for each group:  total = fma(group minimum, sum(q) * activation scale, total)
  *
- * Layouts without minimums omit the second line. With `has_integer_scales`, the first is done once for the run, with
+ * Formats without minimums omit the second line. With `has_integer_scales`, the first is done once for the run, with
  * sum(value * stored group scale * q) * block scale. The result is total * multiplier. */
 #ifndef COELD_TILED_H
 #define COELD_TILED_H
@@ -35,7 +35,7 @@ typedef struct {
     int32_t zero;
     float multiplier;
     uint8_t table[16];
-} Layout;
+} TileFormat;
 
 #define GEOMETRIES(X)                                                                           \
     X(4, 32, F16, 0, 0) X(5, 32, F16, 0, 0) X(6, 32, F16, 0, 0) X(8, 32, F16, 0, 0)             \

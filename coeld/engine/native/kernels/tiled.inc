@@ -20,7 +20,7 @@ typedef struct {
     _Alignas(16) int8_t q[RUN];
     float scale;
     union {
-        float sum;    /* of q, times the scale, in layouts with minimums */
+        float sum;    /* of q, times the scale, in formats with minimums */
         int32_t bias; /* in all others: cancels the zero point */
     } group[2];
 } Activations;
@@ -150,11 +150,11 @@ ALWAYS void add_vectors(Geometry g, const uint8_t *record, int paired, int64_t a
 }
 
 /* totals[token] += one tile, or two that are `paired`, times x (runs, tokens). */
-ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs, const Layout *layout,
+ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs, const TileFormat *format,
                      const Activations *x, int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
 {
     const Record size = record_of(g);
-    const Bytes table = load_table(layout->table);
+    const Bytes table = load_table(format->table);
     const int64_t apart = runs / size.runs * size.bytes, ahead = paired ? 2 * apart : PREFETCH_BYTES;
     for (const uint8_t *stop = record + apart; record < stop;) { /* twice if prefetching reaches the stream's end */
         const uint8_t *later = upcoming(stream, record + ahead);
@@ -181,15 +181,15 @@ ALWAYS void add_tile(Geometry g, const uint8_t *record, int paired, int64_t runs
 #else
 enum { CENTRED_BATCHES = 0, SPARE_TOTALS = 0 };
 
-ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const Layout *layout, const Activations *x,
-                           int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
+ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const TileFormat *format,
+                           const Activations *x, int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
 {
-    add_tile(g, tile, 0, runs, layout, x, tokens, totals, stream);
+    add_tile(g, tile, 0, runs, format, x, tokens, totals, stream);
 }
 #endif
 
 #define TILE_ARGUMENTS                                                                          \
-    const uint8_t *restrict tile, int paired, int64_t runs, const Layout *layout,               \
+    const uint8_t *restrict tile, int paired, int64_t runs, const TileFormat *format,           \
         const Activations *restrict x, int64_t tokens, Floats(*restrict totals)[TOTALS], Lookahead stream
 typedef void TileKernel(TILE_ARGUMENTS);
 
@@ -198,11 +198,11 @@ typedef void TileKernel(TILE_ARGUMENTS);
     {                                                                                           \
         const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                 \
         if (tokens == 1) /* its totals stay in registers */                                     \
-            add_tile(g, tile, 0, runs, layout, x, 1, totals, stream);                           \
+            add_tile(g, tile, 0, runs, format, x, 1, totals, stream);                           \
         else if (PAIRED && paired)                                                              \
-            add_tile(g, tile, 1, runs, layout, x, tokens, totals, stream);                      \
+            add_tile(g, tile, 1, runs, format, x, tokens, totals, stream);                      \
         else                                                                                    \
-            add_tile_batch(g, tile, runs, layout, x, tokens, totals, stream);                   \
+            add_tile_batch(g, tile, runs, format, x, tokens, totals, stream);                   \
     }
 GEOMETRIES(SPECIALIZE)
 
@@ -212,14 +212,14 @@ static TileKernel *tile_kernel(Geometry g)
     if (g.bits == b && g.group == n && g.scales == SCALE_##s && g.minimums == m && g.table_bits == t) \
         return tile_##b##_##n##_##s##_##m##_##t;
     GEOMETRIES(MATCH)
-    __builtin_trap(); /* manifests can name only known layouts */
+    __builtin_trap(); /* manifests can name only known formats */
 }
 
 /* Copy one token into a batch of `tokens`. */
-ALWAYS void gather_runs(const Layout *layout, int groups, int minimums, const Rows *rows, int64_t row,
+ALWAYS void gather_runs(const TileFormat *format, int groups, int minimums, const Rows *rows, int64_t row,
                         Activations *restrict to, int64_t tokens)
 {
-    const int32_t zero = value_bits(layout->geometry) == 8 ? SIGNED_ZERO : layout->zero;
+    const int32_t zero = value_bits(format->geometry) == 8 ? SIGNED_ZERO : format->zero;
     const int8_t *q = rows->q + row * rows->k;
     const float *scale = rows->scale + row * rows->padded;
     for (int64_t runs = rows->blocks; runs > 0; runs--, to += tokens, q += RUN) {
@@ -237,12 +237,12 @@ ALWAYS void gather_runs(const Layout *layout, int groups, int minimums, const Ro
     }
 }
 
-static void gather_token(const Layout *layout, const Rows *rows, int64_t row, Activations *to, int64_t tokens)
+static void gather_token(const TileFormat *format, const Rows *rows, int64_t row, Activations *to, int64_t tokens)
 {
-    if (layout->geometry.group == RUN)
-        gather_runs(layout, 1, layout->geometry.minimums, rows, row, to, tokens);
+    if (format->geometry.group == RUN)
+        gather_runs(format, 1, format->geometry.minimums, rows, row, to, tokens);
     else
-        gather_runs(layout, 2, layout->geometry.minimums, rows, row, to, tokens);
+        gather_runs(format, 2, format->geometry.minimums, rows, row, to, tokens);
 }
 
 /* Write the outputs at..at+15 of one token, as far as they lie in 0..count-1. */
@@ -262,11 +262,11 @@ ALWAYS void store_tile(Floats *totals, float multiplier, int64_t at, int64_t cou
 static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
                            const int32_t *which, float *out, int64_t stride, const uint8_t *next)
 {
-    const Layout *layout = m->layout;
-    const Record size = record_of(layout->geometry);
+    const TileFormat *format = m->format;
+    const Record size = record_of(format->geometry);
     const int64_t runs = rows->blocks, tile_bytes = runs / size.runs * size.bytes;
     const int64_t batch = runs * BATCH_MAX <= RUNS_MAX ? BATCH_MAX : RUNS_MAX / runs;
-    TileKernel *kernel = tile_kernel(layout->geometry);
+    TileKernel *kernel = tile_kernel(format->geometry);
     const Lookahead stream = lookahead(m->w + (first + count + TILE_ROWS - 1) / TILE_ROWS * tile_bytes, next);
     for (int64_t done = 0; done < n; done += batch) {
         const int64_t tokens = n - done < batch ? n - done : batch;
@@ -274,13 +274,13 @@ static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const 
         Floats totals[tokens + SPARE_TOTALS][TOTALS];
         memset(totals, 0, sizeof totals);
         for (int64_t t = 0; t < tokens; t++)
-            gather_token(layout, rows, which ? which[done + t] : done + t, x + t, tokens);
+            gather_token(format, rows, which ? which[done + t] : done + t, x + t, tokens);
         for (int64_t row = first / TILE_ROWS * TILE_ROWS; row < first + count;) {
             const int paired = PAIRED && tokens > 1 && row + TILE_ROWS < first + count;
-            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, layout, x, tokens, totals, stream);
+            kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, format, x, tokens, totals, stream);
             for (int tile = 0; tile <= paired; tile++, row += TILE_ROWS)
                 for (int64_t t = 0; t < tokens; t++)
-                    store_tile(totals[t] + tile, layout->multiplier, row - first, count, out + (done + t) * stride);
+                    store_tile(totals[t] + tile, format->multiplier, row - first, count, out + (done + t) * stride);
         }
     }
 }

@@ -110,12 +110,12 @@ ALWAYS void add_strip(Geometry g, const Strip *strip, const Decoded *decoded, Fl
     }
 }
 
-ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const Layout *layout, const Activations *x,
-                           int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
+ALWAYS void add_tile_batch(Geometry g, const uint8_t *tile, int64_t runs, const TileFormat *format,
+                           const Activations *x, int64_t tokens, Floats (*totals)[TOTALS], Lookahead stream)
 {
     (void)stream; /* strips prefetch what follows them in memory */
     const int64_t strip_bytes = STRIP / record_of(g).runs * record_of(g).bytes;
-    Strip strip = {tile, .table = load_table(layout->table), .zero = vdupq_n_u8((uint8_t)layout->zero)};
+    Strip strip = {tile, .table = load_table(format->table), .zero = vdupq_n_u8((uint8_t)format->zero)};
     Decoded decoded[STRIP];
     Floats offsets[STRIP][2];
     for (; runs > 0; runs -= STRIP, strip.records += strip_bytes, x += STRIP * tokens)

@@ -6,13 +6,13 @@ static int plane_bits(const uint8_t *lines, int i, int width)
 }
 
 /* Value `i` of a run; `lines` points at the row's first byte. */
-static int tiled_value(const Layout *layout, const uint8_t *lines, int i)
+static int tiled_value(const TileFormat *format, const uint8_t *lines, int i)
 {
-    const Geometry g = layout->geometry;
+    const Geometry g = format->geometry;
     const int low = low_bits(g.bits);
     const int high = g.bits > low ? plane_bits(lines + low * LINE, i, g.bits - low) : 0;
-    const int code = plane_bits(lines, i, low) | high << low, value = g.table_bits ? layout->table[code] : code;
-    return value_bits(g) == 8 ? (int8_t)value : value - layout->zero;
+    const int code = plane_bits(lines, i, low) | high << low, value = g.table_bits ? format->table[code] : code;
+    return value_bits(g) == 8 ? (int8_t)value : value - format->zero;
 }
 
 static float from_bits(uint32_t bits)
@@ -61,16 +61,16 @@ static float fused(float a, float b, float c)
     return (bits & 0x1fffffff) == 0x10000000 || fabs(sum) < 0x1p-126 ? fmaf(a, b, c) : (float)sum;
 }
 
-static float add_run(const Layout *layout, const uint8_t *record, int run, int row, const int8_t *q, float scale,
+static float add_run(const TileFormat *format, const uint8_t *record, int run, int row, const int8_t *q, float scale,
                      float total)
 {
-    const Geometry g = layout->geometry;
+    const Geometry g = format->geometry;
     const uint8_t *lines = record + record_of(g).codes + run * g.bits * LINE + 4 * row;
     const int groups = groups_per_run(g), first = run * groups;
     int32_t products[2] = {0}, sums[2] = {0};
     for (int group = 0; group < groups; group++)
         for (int i = group * g.group; i < (group + 1) * g.group; i++)
-            products[group] += tiled_value(layout, lines, i) * q[i], sums[group] += q[i];
+            products[group] += tiled_value(format, lines, i) * q[i], sums[group] += q[i];
     if (has_integer_scales(g)) {
         const int32_t both = products[0] * stored_scale(g, record, first, row) +
                              products[1] * stored_scale(g, record, first + 1, row);
@@ -86,15 +86,15 @@ static float add_run(const Layout *layout, const uint8_t *record, int run, int r
 
 static float tiled_product(const Matrix *m, int64_t n, const Rows *rows, int64_t token)
 {
-    const Record size = record_of(m->layout->geometry);
+    const Record size = record_of(m->format->geometry);
     const int8_t *q = rows->q + token * rows->k;
     float total = 0;
     for (int64_t run = 0; run < rows->blocks; run++) {
         const uint8_t *record = m->w + (n / TILE_ROWS * rows->blocks + run) / size.runs * size.bytes;
-        total = add_run(m->layout, record, (int)(run % size.runs), (int)(n % TILE_ROWS), q + run * RUN,
+        total = add_run(m->format, record, (int)(run % size.runs), (int)(n % TILE_ROWS), q + run * RUN,
                         rows->scale[token * rows->padded + run], total);
     }
-    return total * m->layout->multiplier;
+    return total * m->format->multiplier;
 }
 
 static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,

@@ -23,7 +23,7 @@ static int64_t kv_outputs(const AttentionShape *shape) { return (2 - shape->keys
 static Projection projection(const AttentionShape *shape, const Part *shard, int64_t output)
 {
     const int64_t q = shape->heads * query_stride(shape), kv = shape->kv_heads * shape->dim;
-    if (shard->first->layout == NULL)
+    if (shard->first->format == NULL)
         return (Projection){shard->first, output, q + kv_outputs(shape)};
     if (output < q)
         return (Projection){shard->first, output, q};

@@ -43,14 +43,14 @@ static WeightRow first_weights(const Experts *job, int64_t task)
     if (task / tasks == job->count || job->asked[task / tasks].session != NULL)
         return (WeightRow){0};
     const Asked *asked = &job->asked[task / tasks];
-    return (WeightRow){asked->first, asked->x->k, asked->first->layout ? first : 2 * first};
+    return (WeightRow){asked->first, asked->x->k, asked->first->format ? first : 2 * first};
 }
 
 /* pairs (count, n, 2): gate and up of `n` neurons. */
 static void gate_and_up(const Processor *with, const Asked *asked, int64_t count, const int32_t *which, int64_t first,
                         int64_t n, float *pairs, WeightRow next)
 {
-    if (asked->first->layout == NULL) {
+    if (asked->first->format == NULL) {
         rows_times_before(with, asked->x, count, which, asked->first, 2 * first, 2 * n, pairs, 2 * n, next);
         return;
     }

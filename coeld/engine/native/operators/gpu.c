@@ -122,12 +122,13 @@ static inline void run_codes(int bits, const uint8_t *lines, uint8_t codes[RUN])
 }
 
 /* A run as 8-bit levels around 128; returns their scale. `group`: the run's first in its record. */
-static inline __attribute__((always_inline)) float run_to_8_bits(Geometry g, const Layout *layout, const uint8_t *record,
-                                                                 int group, int row, uint8_t *codes, uint8_t *levels)
+static inline __attribute__((always_inline)) float run_to_8_bits(Geometry g, const TileFormat *format,
+                                                                 const uint8_t *record, int group, int row,
+                                                                 uint8_t *codes, uint8_t *levels)
 {
     for (int i = 0; g.table_bits && i < RUN; i++)
-        codes[i] = layout->table[codes[i]];
-    const uint8_t zero = value_bits(g) == 8 ? 0 : (uint8_t)layout->zero;
+        codes[i] = format->table[codes[i]];
+    const uint8_t zero = value_bits(g) == 8 ? 0 : (uint8_t)format->zero;
     if (g.group == RUN && !g.minimums) {
         for (int i = 0; i < RUN; i++)
             levels[i] = (uint8_t)(codes[i] - zero + 128);
@@ -165,8 +166,8 @@ static inline __attribute__((always_inline)) void copy_tiled_row(Geometry g, con
         for (int i = 0; copy->bits == 4 && i < RUN / 2; i++)
             levels[run * RUN / 2 + i] = (uint8_t)(codes[2 * i] | codes[2 * i + 1] << 4);
         const float scale = copy->bits == 4 ? group_scale(g, record, group, row)
-                                            : run_to_8_bits(g, m->layout, record, group, row, codes, levels + run * RUN);
-        scales[run] = scale * m->layout->multiplier;
+                                            : run_to_8_bits(g, m->format, record, group, row, codes, levels + run * RUN);
+        scales[run] = scale * m->format->multiplier;
     }
 }
 
@@ -175,7 +176,7 @@ static void copy_tiled(const GpuCopy *copy, int64_t first, int64_t stop)
 #define COPY_ROWS(bits, group, scales, minimums, table_bits)                                     \
     {                                                                                            \
         const Geometry g = {bits, group, SCALE_##scales, minimums, table_bits};                  \
-        if (memcmp(&g, &copy->from.matrix.layout->geometry, sizeof g) == 0)                      \
+        if (memcmp(&g, &copy->from.matrix.format->geometry, sizeof g) == 0)                      \
             for (int64_t row = first; row < stop; row++)                                         \
                 copy_tiled_row(g, copy, row);                                                    \
     }
@@ -186,7 +187,7 @@ static void copy_some(void *data, size_t task)
 {
     const GpuCopy *copy = (const GpuCopy *)data + task / TASKS_PER_COPY;
     const int64_t part = (int64_t)task % TASKS_PER_COPY, n = copy->from.n;
-    (copy->from.matrix.layout ? copy_tiled : copy_row_major)(copy, n * part / TASKS_PER_COPY,
+    (copy->from.matrix.format ? copy_tiled : copy_row_major)(copy, n * part / TASKS_PER_COPY,
                                                              n * (part + 1) / TASKS_PER_COPY);
 }
 

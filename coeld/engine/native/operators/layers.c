@@ -94,7 +94,7 @@ static void add_lost(const Matrix *m, int64_t k, const float *x, int64_t rows, f
 int coeld_head(const Team *team, const Matrix *matrix, int64_t first, int64_t n, int64_t k, const float *x,
                int64_t rows, float *y)
 {
-    Linear job = {team, matrix, first, n, rows, n, y, matrix->bits != 32 && matrix->layout == NULL};
+    Linear job = {team, matrix, first, n, rows, n, y, matrix->bits != 32 && matrix->format == NULL};
     if (!job.fine)
         return run_linear(&job, k, x);
     float *both = scratch_new((size_t)(2 * rows * k) * sizeof *both);

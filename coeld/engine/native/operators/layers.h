@@ -14,7 +14,7 @@ typedef struct Team {
 
 /* An expert, or a shard of attention. Rows of the first matrix are gate and up by turns, or queries, then keys,
  * then values; the last one leads back to the residual stream. Tiled matrices are not fused, because each has
- * its own layout: `first` is then gate and up, or q, k and v. */
+ * its own format: `first` is then gate and up, or q, k and v. */
 typedef struct {
     Matrix first[3], last;
     const struct Session *session; /* ONNX Runtime computes this expert, whose matrices are then empty; or NULL */
@@ -23,14 +23,14 @@ typedef struct {
 
 enum { SHARDS_MAX = 8 }; /* as in coeld/sizing/shares.py */
 
-/* Byte offsets in a page of the KV cache (coeld/engine/memory/page_layout.py). A page begins with int32 (layers,
+/* Byte offsets in a page of the KV cache (coeld/engine/memory/page_format.py). A page begins with int32 (layers,
  * slots + 1): how many tokens it has of each shard, and of the saved inputs. */
 typedef struct {
     int64_t bits;               /* of keys and values */
     int64_t blocks;             /* of full attention: a block for each KV head of each shard, see flash.h */
     int64_t saved, saved_bytes; /* by layer, the quantized inputs of recurrent mixers, and their size */
     int64_t states;             /* of the recurrent layers (recurrent.h), or the blocks of sliding-window layers */
-} PageLayout;
+} PageFormat;
 
 /* A page of the KV cache. Each has its own order of shards. */
 typedef struct {
@@ -84,7 +84,7 @@ typedef struct {
     const Segment *segments;
     int64_t segment_count;
     int64_t first_logit, logits; /* this rank's part of the vocabulary */
-    PageLayout page;
+    PageFormat page;
     const uint8_t *limits; /* (pruned_layers, rows): see Stream */
     int64_t pruned_layers; /* the model's first so many layers have limits */
     const float *ngrams;   /* (rows, width) of the n-gram table, if the pass has its layer */

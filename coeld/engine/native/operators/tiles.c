@@ -133,8 +133,8 @@ static const uint8_t *expect(WeightRow next)
     const Matrix *m = next.matrix;
     if (m == NULL || m->bits == 32)
         return NULL;
-    if (m->layout != NULL) {
-        const Record size = record_of(m->layout->geometry);
+    if (m->format != NULL) {
+        const Record size = record_of(m->format->geometry);
         return m->w + next.row / TILE_ROWS * (next.k / RUN / size.runs * size.bytes);
     }
     for (int i = 0; i < EXPECTED_SCALES; i += ALIGNED / (int)sizeof(float))
@@ -145,7 +145,7 @@ static const uint8_t *expect(WeightRow next)
 void rows_times_before(const Processor *with, const Rows *rows, int64_t count, const int32_t *which, const Matrix *m,
                        int64_t first, int64_t n, float *out, int64_t stride, WeightRow next)
 {
-    (m->layout ? with->multiply_tiled : with->multiply)(m, first, n, rows, count, which, out, stride, expect(next));
+    (m->format ? with->multiply_tiled : with->multiply)(m, first, n, rows, count, which, out, stride, expect(next));
     for (int64_t i = 0; m->bias != NULL && i < count; i++)
         for (int64_t j = 0; j < n; j++)
             out[i * stride + j] += m->bias[first + j];

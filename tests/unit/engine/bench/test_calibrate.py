@@ -182,7 +182,7 @@ def test_4_bits_are_checked_after_8(
 ) -> None:
     KernelCalibration(tmp_path / "c.json", 1, print).verify(experts)
     if requantized:
-        experts.load([Lot(2, 0)], narrow=True)
+        experts.load([Lot(2, 0)], requantized=True)
     else:
         experts = loaded(Store(tmp_path / "store"), tiny_gguf, 4)
     break_kernels(native.use(None))

@@ -13,7 +13,7 @@ from coeld.engine.memory.checkpoints import cache_for
 from coeld.errors import CacheFull
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import buffer_bytes
-from tests.unit.engine.memory.test_page_layout import MODELS, ROOT, manifest_of
+from tests.unit.engine.memory.test_page_format import MODELS, ROOT, manifest_of
 
 PAGES = 30
 
@@ -21,10 +21,10 @@ PAGES = 30
 def exhaust_addresses(name: str) -> None:
     """Runs in a process of its own, which has addresses for so many more pages."""
     kv = cache_for(manifest := manifest_of(name))
-    layout, buffers = kv.layouts[16], buffer_bytes(manifest.shape)
-    share = layout.share(np.broadcast_to(np.arange(manifest.shards) == 0, layout.shards.shape))
+    fmt, buffers = kv.formats[16], buffer_bytes(manifest.shape)
+    share = fmt.share(np.broadcast_to(np.arange(manifest.shards) == 0, fmt.shards.shape))
     used = int(Path("/proc/self/statm").read_text().split()[0]) * mmap.PAGESIZE
-    resource.setrlimit(resource.RLIMIT_AS, (used + buffers + PAGES * layout.bytes,) * 2)
+    resource.setrlimit(resource.RLIMIT_AS, (used + buffers + PAGES * fmt.bytes,) * 2)
     for number in range(PAGES):
         kv.extend(table := kv.open(number, share, [], False), 0, [number] * 2 * PAGE_TOKENS)
         kv.release(table)

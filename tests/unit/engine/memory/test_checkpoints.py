@@ -117,9 +117,9 @@ def test_a_long_answer_leaves_few_checkpoints(device, tiny) -> None:
     kv = (asked := device(A)).model.kv
     turn(asked, SYSTEM, 5 * PAGE_TOKENS)
     pages = pages_below(*kv._roots.values())
-    states = [at for at, page in enumerate(pages) if page.resident & page.layout.state_mask]
+    states = [at for at, page in enumerate(pages) if page.resident & page.format.state_mask]
     assert states == ([*range(8)] if tiny.shape.family == "lfm2_moe" else [1, 7])
-    inputs = [at for at, page in enumerate(pages) if page.resident & page.layout.saved_mask]
+    inputs = [at for at, page in enumerate(pages) if page.resident & page.format.saved_mask]
     assert inputs == [2, 3, 7, 8]
     assert all_counted(kv)
 

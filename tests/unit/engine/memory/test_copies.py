@@ -12,7 +12,7 @@ from coeld.engine.distributed.copy_session import CopyService
 from coeld.engine.memory.copies import COPY_HANDICAP_S, resumable_pages
 from coeld.engine.memory.kv_cache import ORPHAN_S, PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import Copy, sparse_array
-from coeld.engine.memory.page_layout import OS_PAGE
+from coeld.engine.memory.page_format import OS_PAGE
 from coeld.errors import FrameError
 from tests.unit.engine.memory.test_kv_cache import share_of, write
 
@@ -24,11 +24,11 @@ def kv(tiny) -> KVCache:
 
 def send(kv: KVCache, key: int, pages: int, idle_s: float = 0.0, shard: int = 1) -> list:
     """Store one shard of a conversation's pages, as far as there is room."""
-    layout = kv.layouts[16]
-    path = kv.copies.path_of(layout, [key] * pages * PAGE_TOKENS)
+    fmt = kv.formats[16]
+    path = kv.copies.path_of(fmt, [key] * pages * PAGE_TOKENS)
     kv.copies.touch(path, time.monotonic() - idle_s)
     for index in range(pages):
-        data = sparse_array((layout.packed_bytes(shard),), "u1")
+        data = sparse_array((fmt.packed_bytes(shard),), "u1")
         if not kv.store(path, index, Copy(shard, data, False), kv.epoch):
             break
     return path
@@ -55,7 +55,7 @@ def test_copies_give_way_from_the_end_and_leave_all_memory_to_pages(kv, tiny) ->
 def test_the_copies_of_two_owners_end_at_the_same_page(kv) -> None:
     send(kv, 1, 4)
     kv.limit_bytes = kv.bytes
-    other = 1 << kv.layouts[16].shards.shape[1]
+    other = 1 << kv.formats[16].shards.shape[1]
     assert held(send(kv, 1, 4, shard=other)) == [1 | other] * 2 + [0] * 2
 
 
@@ -73,7 +73,7 @@ def test_private_copies_expire(kv) -> None:
 
 @pytest.mark.parametrize("window", [0, 8, 64, 65, 200])
 def test_a_sequence_resumes_at_the_last_page_that_has_all_it_needs(window) -> None:
-    rng, layout = Random(window), SimpleNamespace(window=window, state_shards=2)
+    rng, fmt = Random(window), SimpleNamespace(window=window, state_shards=2)
 
     def resumes(pages: list[int]) -> bool:
         tokens = [each for each in pages for _ in range(PAGE_TOKENS)]
@@ -81,11 +81,11 @@ def test_a_sequence_resumes_at_the_last_page_that_has_all_it_needs(window) -> No
 
     for _ in range(100):
         pages = rng.choices((1, 2, 3), (6, 1, 20), k=10)
-        assert resumable_pages(layout, 3, pages) == max(n for n in range(11) if resumes(pages[:n]))
+        assert resumable_pages(fmt, 3, pages) == max(n for n in range(11) if resumes(pages[:n]))
 
 
 def test_a_copy_is_refused_if_it_is_malformed_or_was_listed_before_a_flush(kv) -> None:
-    service, data = CopyService(kv, int, bool), bytes(kv.layouts[16].packed_bytes(1))
+    service, data = CopyService(kv, int, bool), bytes(kv.formats[16].packed_bytes(1))
     service.handle(frames.ListCopies(0, 16, [bytes(32)], 1, 0.0))
 
     def store(index: int, shards: bytes, sent: bytes) -> bool:

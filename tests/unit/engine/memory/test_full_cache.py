@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from coeld.engine.memory.page_layout import OS_PAGE
+from coeld.engine.memory.page_format import OS_PAGE
 from coeld.engine.request import Request
 from coeld.errors import Overloaded
 from lab.engines.span_devices import A, B, D, gathered, random_tokens, released

@@ -9,7 +9,7 @@ import pytest
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory import kv_cache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
-from coeld.engine.memory.page_layout import OS_PAGE
+from coeld.engine.memory.page_format import OS_PAGE
 from coeld.errors import CacheFull
 from coeld.host.heap import give_memory_back, resident_bytes
 from tests.harness.seeds import seeds
@@ -18,11 +18,11 @@ from tests.harness.seeds import seeds
 def share_of(kv: KVCache, manifest, layers=slice(None)):
     shards = np.zeros((manifest.shape.layers, manifest.shards), np.bool_)
     shards[layers] = True
-    return kv.layouts[16].share(shards)
+    return kv.formats[16].share(shards)
 
 
 def slots(page):
-    return page.memory[page.layout.for_kernels[1] // OS_PAGE].view(np.int64)
+    return page.memory[page.format.for_kernels[1] // OS_PAGE].view(np.int64)
 
 
 def write(kv: KVCache, table, keys: list[int], position: int) -> None:
@@ -78,7 +78,7 @@ def test_counted_bytes_are_what_the_system_sees(tiny) -> None:
     kv, before = KVCache(tiny), resident_bytes()
     table = kv.open(1, share_of(kv, tiny, slice(1)), [], False)
     kv.extend(table, 0, [1] * 2000 * PAGE_TOKENS)
-    assert kv.bytes < 2000 * kv.layouts[16].saved / 2, "only one layer of three"
+    assert kv.bytes < 2000 * kv.formats[16].saved / 2, "only one layer of three"
     assert resident_bytes() - before == pytest.approx(kv.bytes, rel=0.25)
 
 

@@ -128,10 +128,10 @@ def test_what_was_computed_with_requantized_layers_is_never_taken_as_exact(devic
         routed([asked], requantized=layers)
 
     requantize(1)
-    begun_narrow = asked.until(asked.submit(cache_prompt=True), 5)
+    begun_requantized = asked.until(asked.submit(cache_prompt=True), 5)
     requantize()
     asked.finish()
-    assert turn(asked, begun_narrow.tokens).stats.reused == 0
+    assert turn(asked, begun_requantized.tokens).stats.reused == 0
     begun_exact = asked.until(asked.submit(prompt=SYSTEM, cache_prompt=True), 5)
     requantize(1)
     asked.finish()

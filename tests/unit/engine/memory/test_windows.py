@@ -6,7 +6,7 @@ import pytest
 
 from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
-from coeld.engine.memory.page_layout import OS_PAGE
+from coeld.engine.memory.page_format import OS_PAGE
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.store.store import Store
 from lab.engines.span_devices import (
@@ -55,7 +55,7 @@ def limit_to_windows(swarm, tokens: int) -> None:
     none for copies."""
     swarm[0].until(swarm[0].submit(2, LONG[:3]), 1)
     swarm[0].scheduler._chunk_tokens = lambda _stages: 128
-    window = swarm[0].model.kv.layouts[16].window
+    window = swarm[0].model.kv.formats[16].window
     held = (window + BATCH_TOKENS_MAX + 128) // PAGE_TOKENS + 2
     for kv in (each.model.kv for each in swarm):
         share = next(iter(kv._tables)).share

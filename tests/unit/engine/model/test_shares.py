@@ -166,13 +166,13 @@ def test_a_shared_expert_is_shared_out_with_the_lots(tmp_path) -> None:
     assert experts.bytes == shape.experts * demand.expert_bytes + demand.attention_bytes
 
 
-@pytest.mark.parametrize("narrow", [False, True])
-def test_a_shard_is_in_memory_only_with_its_carrier(tiny, tiny_store, narrow: bool) -> None:
+@pytest.mark.parametrize("requantized", [False, True])
+def test_a_shard_is_in_memory_only_with_its_carrier(tiny, tiny_store, requantized: bool) -> None:
     experts, lots = ExpertSet(tiny, tiny_store), carrying(tiny, 1)
-    experts.load({Lot(1, expert) for expert in range(tiny.shape.experts)} - {*lots}, narrow)
+    experts.load({Lot(1, expert) for expert in range(tiny.shape.experts)} - {*lots}, requantized)
     (expert,) = next(iter(experts.held.weights.values()))
     assert experts.bytes == len(experts.lots) * tensor_bytes(expert.ref)
-    experts.load(lots, narrow)
+    experts.load(lots, requantized)
     carried = experts.bytes - len(experts.lots) * tensor_bytes(expert.ref)
     assert carried == attention_bytes(tiny.trunk[1])
     first, *others = (weakref.ref(experts.held.weights[lot][1]) for lot in lots)

@@ -18,8 +18,8 @@ from coeld.engine.ort.providers import WEBGPU
 from coeld.engine.ort.residency import GpuResidency
 from coeld.engine.ort.speeds import Curve, GpuTiming, GpuWorkload
 from coeld.engine.ort.units import Unit, linear_units, stage
-from coeld.store.layouts import LAYOUTS
 from coeld.store.shape import Activation
+from coeld.store.tile_formats import TILE_FORMATS
 from coeld.store.tiles import dequantize
 from coeld.wire.ipc.gpu import GpuTraffic
 
@@ -45,9 +45,9 @@ class Buffers(Client):
         self.memory = mmap.mmap(-1, MB)
 
 
-@pytest.mark.parametrize("name", sorted(LAYOUTS))
-def test_every_tiled_layout_keeps_its_values_on_the_way_to_the_gpu(name: str) -> None:
-    layout, tiled = LAYOUTS[name], random_tiled(np.random.default_rng(1), 48, 512, name)
+@pytest.mark.parametrize("name", sorted(TILE_FORMATS))
+def test_every_tiled_format_keeps_its_values_on_the_way_to_the_gpu(name: str) -> None:
+    fmt, tiled = TILE_FORMATS[name], random_tiled(np.random.default_rng(1), 48, 512, name)
     weights, client = Weights.made({"m.w": tiled}), Buffers(WEBGPU)
     rows = np.array([*weights.matrix("m", 48, 512), 5, 40, 512])
     (unit,) = linear_units(GpuLinear(matrices=rows.ctypes.data, count=1))
@@ -59,7 +59,7 @@ def test_every_tiled_layout_keeps_its_values_on_the_way_to_the_gpu(name: str) ->
         levels = np.stack([levels & 15, levels >> 4], axis=-1).reshape(40, -1, 32)
     found = (levels - np.float32(1 << bits - 1)) * scales[..., None]
     expected = dequantize(tiled, np.arange(5, 45)).reshape(found.shape)
-    exact = layout.group == 32 and not layout.minimums
+    exact = fmt.group == 32 and not fmt.minimums
     allowed = 0 if exact else np.abs(expected).max(axis=2, keepdims=True) / 127 * 0.501
     assert (np.abs(found - expected) <= allowed).all()
 

@@ -30,7 +30,7 @@ DONE = Done(
     decode_split={},
     stalls=[],
     wire={},
-    narrow={},
+    requantized={},
 )
 CHAT = {
     "model": "tiny:latest",

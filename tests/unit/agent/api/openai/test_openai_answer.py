@@ -31,7 +31,7 @@ DONE = Done(
     decode_split={"trunk_s": 0.4},
     stalls=[0.5],
     wire={"rows_bytes": 7},
-    narrow={"experts": 16},
+    requantized={"experts": 16},
 )
 CALLED = Done(**{name: getattr(DONE, name) for name in DONE.__struct_fields__[1:]},
               finish_reason="tool_calls")  # fmt: skip

@@ -28,7 +28,7 @@ COUNTS: dict[str, Any] = {
     "decode_split": {},
     "stalls": [],
     "wire": {},
-    "narrow": {},
+    "requantized": {},
 }
 DONE = Done(finish_reason="stop", **COUNTS)
 HELLO = {"type": "message", "role": "user", "content": [{"type": "input_text", "text": "Hello"}]}

@@ -22,7 +22,7 @@ def store(real_store: Store, monkeypatch) -> Store:
     return real_store
 
 
-def narrow(device: Device) -> int:
+def requantized(device: Device) -> int:
     status = device.status()
     return status["node"]["routes"]["narrow"] if status else -1
 
@@ -35,7 +35,7 @@ def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_ba
     layer_bytes = manifest.shape.experts * manifest.demand().lot_bytes
     # Three devices hold 36 layers of 30, two 24: they lack the room of 6.
     budget_mb = (manifest.demand().trunk_bytes + int(12.2 * layer_bytes)) // 10**6 + 1
-    devices = [Device(n, tmp_path / f"d{n}", narrow=True, offload=False) for n in (1, 2, 3)]
+    devices = [Device(n, tmp_path / f"d{n}", requantize=True, offload=False) for n in (1, 2, 3)]
     ports = driver.free_ports(3)
     for device, port in zip(devices, ports, strict=True):
         device.configure(port, ports[0], budget_mb, threads=1)
@@ -53,7 +53,7 @@ def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_ba
                 reason = choice["finish_reason"] or reason
                 pieces += 1
             if pieces == 15:
-                assert narrow(asker) == 0
+                assert requantized(asker) == 0
                 victim.kill()
                 pieces += 1
         print(f"longest silence {silence_s:.1f} s")
@@ -61,8 +61,8 @@ def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_ba
         told = usage["x_coeld"]["narrow"]
         assert (told["of"], told["bits"]) == (experts, 4)
         assert 0 < told["experts"] <= experts
-        # The answer tells the most that were; what had to be only on the way is wide again.
-        left = poll(lambda: narrow(asker) == narrow(other) and narrow(asker))
+        # The answer tells the most that were; what had to be only on the way is restored.
+        left = poll(lambda: requantized(asker) == requantized(other) and requantized(asker))
         assert 0 < left <= told["experts"]
         assert poll(asker.status)["node"]["routes"]["missing_bytes"] == 0
         for device in (asker, other):  # what the engines hold is what the budget allows
@@ -71,7 +71,7 @@ def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_ba
         print(f"{told['experts']} of {experts} experts in 4 bits")
 
         victim.start()
-        poll(lambda: all(narrow(device) == 0 for device in devices), timeout_s=100)
+        poll(lambda: all(requantized(device) == 0 for device in devices), timeout_s=100)
         driver.wait_settled(devices, 3, time.monotonic())
     finally:
         driver.stop(devices)

@@ -22,7 +22,7 @@ BLOCK: Final = 4096
 """Direct I/O needs file offsets, sizes and buffers to have this alignment."""
 
 
-class PartLayout:
+class PartMap:
     """A part's buffer holds the blocks of the file that its tensors touch."""
 
     def __init__(self, shape: Shape, ref: BlobRef, stripe: int, biased: bool) -> None:
@@ -66,22 +66,20 @@ class PartLayout:
         return {name: memory[at : at + size] for name, (at, size) in self._places.items()}
 
 
-class Layouts:
-    """Caches the part layouts of one model; blobs of one kind share them. It is thread-safe."""
+class PartMaps:
+    """Caches the part maps of one model; blobs of one kind share them. It is thread-safe."""
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
-        self._known: dict[tuple[int, int, int], list[PartLayout]] = {}
+        self._known: dict[tuple[int, int, int], list[PartMap]] = {}
 
-    def of(self, lot: Lot) -> list[PartLayout]:
-        """Return the layout of each stripe of a lot."""
+    def of(self, lot: Lot) -> list[PartMap]:
+        """Return the map of each stripe of a lot."""
         shape, ref = self._manifest.shape, self._manifest.experts[lot.layer][lot.expert]
         biased = biased_stripe(lot.expert, shape.experts, shape.stripes)
         key = id(ref.tensors), ref.bytes, biased
         if key not in self._known:
-            self._known[key] = [
-                PartLayout(shape, ref, s, s == biased) for s in range(shape.stripes)
-            ]
+            self._known[key] = [PartMap(shape, ref, s, s == biased) for s in range(shape.stripes)]
         return self._known[key]
 
 

@@ -34,8 +34,8 @@ ShardSet = int
 """Has a bit for each flat index of `Shards`."""
 
 
-class PageLayout:
-    """Locates the regions of a page, as byte offsets: PageLayout in layers.h."""
+class PageFormat:
+    """Locates the regions of a page, as byte offsets: PageFormat in layers.h."""
 
     def __init__(self, manifest: Manifest, bits: int) -> None:
         shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
@@ -137,17 +137,17 @@ def kv_bytes(mixer: Mixer, bits: int, shards: int) -> int:
 class ShardOrder:
     """Fixes the place of each shard in a page. It never changes once the page exists."""
 
-    def __init__(self, layout: PageLayout, others: bytes) -> None:
-        self.layout, self.others = layout, others
+    def __init__(self, fmt: PageFormat, others: bytes) -> None:
+        self.format, self.others = fmt, others
         """`others` has one bit for each shard that the page's creator does not compute. The disk
         cache stores it. If it is empty, as in older files, all shards lie layer by layer."""
-        sizes, sequence = layout.shard_bytes, _sequence(layout, others)
-        stateful = layout.stateful[sequence // sizes.shape[1]]
+        sizes, sequence = fmt.shard_bytes, _sequence(fmt, others)
+        stateful = fmt.stateful[sequence // sizes.shape[1]]
         self.offsets = np.zeros(sizes.shape, np.int64)
         """They count from the start of each shard's region, as `Page.offsets` in layers.h."""
         for members in sequence[~stateful], sequence[stateful]:
             self.offsets.flat[members] = sizes.flat[members].cumsum() - sizes.flat[members]
-        regions = np.where(layout.stateful, layout.states, layout.blocks)
+        regions = np.where(fmt.stateful, fmt.states, fmt.blocks)
         self.starts = self.offsets + regions[:, None]
         """They count from the start of the page."""
 
@@ -156,37 +156,37 @@ class ShardOrder:
         return _mask(self, shards.tobytes())
 
 
-def _sequence(layout: PageLayout, packed_others: bytes) -> NDArray[np.intp]:
+def _sequence(fmt: PageFormat, packed_others: bytes) -> NDArray[np.intp]:
     """Sort the flat indices of all shards, the creator's first. Files depend on this order.
 
     What the creator gains or loses later should lie together too. A rank of a group gains and loses
     a range of lots in each layer of its stage, so these layers go by carrier. A device with whole
     layers gains layers, but may lose shards to a group, so its own go by shard."""
-    shape = layout.shards.shape
+    shape = fmt.shards.shape
     if not packed_others:
         return np.arange(prod(shape))
     bits = np.unpackbits(np.frombuffer(packed_others, np.uint8), count=prod(shape))
     others = bits.reshape(shape) > 0
     layers, shards = np.broadcast_arrays(np.arange(shape[0])[:, None], np.arange(shape[1]))
-    own = layers[layout.shards & ~others]
+    own = layers[fmt.shards & ~others]
     stage = (layers >= own.min(initial=shape[0])) & (layers <= own.max(initial=0))
-    in_stage = layout.carriers if (others & stage).any() else shards
+    in_stage = fmt.carriers if (others & stage).any() else shards
     keys = others, ~stage, in_stage * stage, layers, shards
     return np.lexsort([key.ravel() for key in reversed(keys)])
 
 
 @lru_cache(CACHED_ORDERS_MAX)
-def shard_order(layout: PageLayout, others: bytes = b"") -> ShardOrder:
+def shard_order(fmt: PageFormat, others: bytes = b"") -> ShardOrder:
     """Return an order that pages can share. The default is layer by layer."""
-    return ShardOrder(layout, others)
+    return ShardOrder(fmt, others)
 
 
 @lru_cache(CACHED_ORDERS_MAX)
 def _mask(order: ShardOrder, shards: bytes) -> int:
-    layout = order.layout
+    fmt = order.format
     chosen = np.frombuffer(shards, np.bool_).reshape(order.offsets.shape)
-    masks = map(page_mask, order.starts[chosen].tolist(), layout.shard_bytes[chosen].tolist())
-    return reduce(or_, masks, page_mask(0, layout.blocks))
+    masks = map(page_mask, order.starts[chosen].tolist(), fmt.shard_bytes[chosen].tolist())
+    return reduce(or_, masks, page_mask(0, fmt.blocks))
 
 
 class Share(NamedTuple):
@@ -205,8 +205,8 @@ class Share(NamedTuple):
     replayed: int
 
     @property
-    def layout(self) -> PageLayout:
-        return self.order.layout
+    def format(self) -> PageFormat:
+        return self.order.format
 
     def within(self, order: ShardOrder) -> "Share":
         """Return the same share of a page that may have been created for another rank."""

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from coeld.engine.memory import disk_cache, kv_cache, page_layout
+from coeld.engine.memory import disk_cache, kv_cache, page_format
 from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Page
-from coeld.engine.memory.page_layout import PageLayout, Share, page_mask
+from coeld.engine.memory.page_format import PageFormat, Share, page_mask
 from coeld.sizing.context import PAGE_TOKENS, cache_share
 from coeld.sizing.shares import borders, carriers
 from tests.unit.planning.test_plan import shape
@@ -26,7 +26,7 @@ KEYS = list(range(PAGE_TOKENS))
 
 
 def use_os_page(monkeypatch, size: int) -> None:
-    for module in (page_layout, kv_cache, disk_cache):
+    for module in (page_format, kv_cache, disk_cache):
         monkeypatch.setattr(module, "OS_PAGE", size)
     monkeypatch.setattr("coeld.engine.memory.page.OS_PAGE", size)
 
@@ -70,12 +70,12 @@ def ranks_of(demand, works: list[int], layers: range):
 def test_the_plan_counts_what_each_rank_takes_with_16_kb_pages(monkeypatch, name, bits) -> None:
     use_os_page(monkeypatch, 16_384)
     manifest = manifest_of(name)
-    demand, layout = manifest.demand, PageLayout(manifest, bits)
+    demand, fmt = manifest.demand, PageFormat(manifest, bits)
     everything, stage = range(demand.layers), range(5, 17)
     for works, layers in ([1] * 4, everything), ([5, 7, 3], everything), ([1, 1], stage):
         for lots, shards in ranks_of(demand, works, layers):
-            share, planned = layout.share(shards), cache_share(demand, lots)
-            taken = 16_384 * (share.kv | share.state * bool(layout.window)).bit_count()
+            share, planned = fmt.share(shards), cache_share(demand, lots)
+            taken = 16_384 * (share.kv | share.state * bool(fmt.window)).bit_count()
             counted = planned.bytes(PAGE_TOKENS, bits) - planned.state
             counted -= PAGE_TOKENS * planned.per_position
             assert taken <= counted <= 1.02 * taken + 16_384, f"{works=}"
@@ -87,25 +87,25 @@ def test_8_bits_halve_the_cache_of_qwen_on_four_pi_5(monkeypatch) -> None:
     _lots, shards = [*ranks_of(manifest.demand, [1] * 4, range(48))][1]
     for bits in (8, 16):
         kv = cache_for(manifest)
-        kv.extend(kv.open(1, kv.layouts[bits].share(shards), [], False), 0, KEYS * 2)
+        kv.extend(kv.open(1, kv.formats[bits].share(shards), [], False), 0, KEYS * 2)
         taken[bits] = kv.bytes
     assert taken == {8: 2 * 51 * 16_384, 16: 2 * 97 * 16_384}
 
 
 @pytest.mark.parametrize("name", MODELS)
 def test_shards_never_overlap_and_masks_cover_them_in_any_order(name) -> None:
-    layout = PageLayout(manifest_of(name), 8)
+    fmt = PageFormat(manifest_of(name), 8)
     for seed in range(3):
-        creator, other = np.random.default_rng(seed).random((2, *layout.shards.shape)) < 0.3
-        order = layout.share(creator).order
-        share = layout.share(other).within(order)
+        creator, other = np.random.default_rng(seed).random((2, *fmt.shards.shape)) < 0.3
+        order = fmt.share(creator).order
+        share = fmt.share(other).within(order)
         regions = (
-            (~layout.stateful, layout.blocks, layout.states, share.kv),
-            (layout.stateful, layout.states, layout.saved, share.state),
+            (~fmt.stateful, fmt.blocks, fmt.states, share.kv),
+            (fmt.stateful, fmt.states, fmt.saved, share.state),
         )
         for layers, at, stop, mask in regions:
-            covered, members = page_mask(0, layout.blocks), layout.shards & layers[:, None]
-            places = order.offsets[members] + at, layout.shard_bytes[members], other[members]
+            covered, members = page_mask(0, fmt.blocks), fmt.shards & layers[:, None]
+            places = order.offsets[members] + at, fmt.shard_bytes[members], other[members]
             for start, size, computed in sorted(zip(*(p.tolist() for p in places), strict=True)):
                 assert start == at, f"{seed=}"
                 covered, at = covered | page_mask(start, size) * computed, at + size
@@ -113,18 +113,18 @@ def test_shards_never_overlap_and_masks_cover_them_in_any_order(name) -> None:
 
 
 def shard_of(page: Page, layer: int, shard: int) -> np.ndarray:
-    start = page.layout.blocks + page.order.offsets[layer, shard]
-    return page.memory.reshape(-1)[start : start + page.layout.shard_bytes[layer, shard]]
+    start = page.format.blocks + page.order.offsets[layer, shard]
+    return page.memory.reshape(-1)[start : start + page.format.shard_bytes[layer, shard]]
 
 
 @pytest.mark.parametrize("name", MODELS[:3])
 def test_older_pages_stay_compact_when_the_layout_changes(monkeypatch, name) -> None:
     use_os_page(monkeypatch, 16_384)
     manifest = manifest_of(name)
-    layout, layers = PageLayout(manifest, 8), range(manifest.demand.layers)
+    fmt, layers = PageFormat(manifest, 8), range(manifest.demand.layers)
 
     def shares(works: list[int], stage: range) -> list[Share]:
-        return [layout.share(own) for _, own in ranks_of(manifest.demand, works, stage)]
+        return [fmt.share(own) for _, own in ranks_of(manifest.demand, works, stage)]
 
     fewer_ranks = zip(shares([1] * 4, layers)[1:], shares([1] * 3, layers), strict=True)
     longer_stage = *shares([1], range(5, 11)), *shares([1], range(3, 20))
@@ -139,7 +139,7 @@ def test_a_rank_with_new_shards_keeps_them_in_an_older_page_and_in_its_copy(monk
     use_os_page(monkeypatch, 16_384)
     kv = cache_for(manifest := manifest_of("Qwen3-30B-A3B"))
     before, after = (
-        kv.layouts[8].share([*ranks_of(manifest.demand, works, range(48))][1][1])
+        kv.formats[8].share([*ranks_of(manifest.demand, works, range(48))][1][1])
         for works in ([1] * 4, [1] * 3)
     )
     kv.extend(table := kv.open(1, before, [], False), 0, KEYS)
@@ -148,7 +148,7 @@ def test_a_rank_with_new_shards_keeps_them_in_an_older_page_and_in_its_copy(monk
     old, own = table.last, np.argwhere(after.shards).tolist()
     for layer, shard in own:
         shard_of(old, layer, shard)[:] = 4 * layer + shard
-    kv._drop_unused(old, old.layout.all_shards)
+    kv._drop_unused(old, old.format.all_shards)
     kv.extend(table, 9, [1000])
     assert table.last is not old
     assert table.last.order.others == before.order.others
@@ -164,7 +164,7 @@ def test_a_saved_page_of_a_rank_opens(monkeypatch, tmp_path, tiny, sample) -> No
     kv.disk = DiskCache(
         shutil.copytree(ROOT / "tests/samples" / sample, tmp_path / "c"), 10**6, "m"
     )
-    table = kv.open(1, kv.layouts[8].share(shards), KEYS, False)
+    table = kv.open(1, kv.formats[8].share(shards), KEYS, False)
     assert table.length == PAGE_TOKENS
     assert [{*shard_of(table.last, layer, 1)} for layer in range(3)] == [{1}, {2}, {3}]
 

@@ -18,7 +18,10 @@ from lab.simulation.simulated import World
 from tests.harness.seeds import seeds
 
 DEMAND = replace(
-    MODEL, layers=12, narrow_lot_bytes=200_000, narrow_first=(6, 5, 7, 4, 8, 3, 9, 2, 10, 1, 11, 0)
+    MODEL,
+    layers=12,
+    requantized_lot_bytes=200_000,
+    requantize_order=(6, 5, 7, 4, 8, 3, 9, 2, 10, 1, 11, 0),
 )
 LAYER = DEMAND.experts * DEMAND.lot_bytes
 
@@ -72,7 +75,7 @@ def test_no_layer_is_requantized_that_need_not_be(seed: int) -> None:
 
 
 def test_a_swarm_that_forbids_it_is_told_what_is_missing() -> None:
-    world = settled(0, [4.5, 4.5], NodeConfig(narrow=False))
+    world = settled(0, [4.5, 4.5], NodeConfig(requantize=False))
     assert world.device(0).table.missing_bytes == 3 * LAYER
 
 

@@ -30,7 +30,7 @@ IDEFICS_TILES_MAX: Final = 6
 FAKE: Final = "<fake_token_around_image>"
 
 
-class ImageLayout(NamedTuple):
+class ImageTiling(NamedTuple):
     """Describes how one image is scaled, tiled and written in the prompt."""
 
     sizes: tuple[Size, ...]
@@ -47,22 +47,22 @@ class ImageLayout(NamedTuple):
         return count + 1 if count > 1 else count
 
 
-def layout_of(tower: Tower, size: Size, pixels_max: int) -> ImageLayout:
+def tiling_of(tower: Tower, size: Size, pixels_max: int) -> ImageTiling:
     return FAMILIES[tower.family](tower, *size, min(pixels_max, tower.pixels_max))
 
 
-def cut(tower: Tower, layout: ImageLayout, image: Image.Image) -> list[Pixels]:
+def cut(tower: Tower, tiling: ImageTiling, image: Image.Image) -> list[Pixels]:
     """Return the tiles, in the order of the prompt."""
     resample = Image.Resampling.LANCZOS if tower.family == "idefics3" else Image.Resampling.BICUBIC
-    for size in layout.sizes:
+    for size in tiling.sizes:
         image = image.resize(size, resample)
-    pixels, (width, height) = np.asarray(image), layout.tile
+    pixels, (width, height) = np.asarray(image), tiling.tile
     corners = product(range(0, image.height, height), range(0, image.width, width))
     tiles = [pixels[top : top + height, left : left + width] for top, left in corners]
-    return [*tiles, np.asarray(image.resize(layout.tile, resample))] if len(tiles) > 1 else tiles
+    return [*tiles, np.asarray(image.resize(tiling.tile, resample))] if len(tiles) > 1 else tiles
 
 
-def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageLayout:
+def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
     step, least = tower.step, min(tower.pixels_min, most)
     columns, rows = round(width / step), round(height / step)
     if rows * columns * step**2 > most:
@@ -72,12 +72,12 @@ def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageLayout:
         grow = sqrt(least / (width * height))
         columns, rows = (ceil(side * grow / step) for side in (width, height))
     size, token = (columns * step, rows * step), IMAGE_TOKEN["qwen3_5"]
-    return ImageLayout(
+    return ImageTiling(
         (size,), size, PLACEHOLDER["qwen3_5"].replace(token, token * (rows * columns))
     )
 
 
-def _gemma(tower: Tower, width: int, height: int, most: int) -> ImageLayout:
+def _gemma(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
     step = tower.step
     tokens = max((n for n in GEMMA_TOKENS if n * step**2 <= most), default=GEMMA_TOKENS[0])
     scale = sqrt(tokens * step**2 / (width * height))
@@ -87,10 +87,10 @@ def _gemma(tower: Tower, width: int, height: int, most: int) -> ImageLayout:
     elif not columns:
         columns, rows = 1, min(height // width, tokens)
     size = columns * step, rows * step
-    return ImageLayout((size,), size, f"<|image>{IMAGE_TOKEN['gemma4'] * (rows * columns)}<image|>")
+    return ImageTiling((size,), size, f"<|image>{IMAGE_TOKEN['gemma4'] * (rows * columns)}<image|>")
 
 
-def _idefics(tower: Tower, width: int, height: int, most: int) -> ImageLayout:
+def _idefics(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
     side, longer, shorter = isqrt(tower.pixels_min), max(width, height), min(width, height)
     aspect, turn = width / height, 1 if width >= height else -1
 
@@ -109,10 +109,10 @@ def _idefics(tower: Tower, width: int, height: int, most: int) -> ImageLayout:
     )
     grid = "".join(lines) + "\n" if rows * columns > 1 else ""
     markup = f"{grid}{FAKE}<global-img>{tile}{FAKE}"
-    return ImageLayout(((first[0], first[1]), (columns * side, rows * side)), (side, side), markup)
+    return ImageTiling(((first[0], first[1]), (columns * side, rows * side)), (side, side), markup)
 
 
-FAMILIES: Final[dict[Family, Callable[[Tower, int, int, int], ImageLayout]]] = {
+FAMILIES: Final[dict[Family, Callable[[Tower, int, int, int], ImageTiling]]] = {
     "idefics3": _idefics,
     "qwen3_5": _qwen,
     "gemma4": _gemma,

@@ -2,11 +2,11 @@
 
     weight = (value * group scale + group minimum) * multiplier
 
-A value is a code of 2 to 8 bits minus the zero point, or the code's entry in a codebook. A layout
-fixes these parameters; one kernel (coeld/engine/native/kernels/tiled.inc) serves all layouts.
+A value is a code of 2 to 8 bits minus the zero point, or the code's entry in a codebook. A format
+fixes these parameters; one kernel (coeld/engine/native/kernels/tiled.inc) serves all formats.
 
 A matrix (N, K) is a uint8 tensor (ceil(N / 16), K / block, record bytes). A record is one block of
-a tile of 16 rows. Its fields (`TileLayout.fields`) interleave the rows, so that a SIMD lane is a
+a tile of 16 rows. Its fields (`TileFormat.fields`) interleave the rows, so that a SIMD lane is a
 row.
 
 Codes are stored in runs of 32 per row, split into one or two bit planes. A plane of width p takes p
@@ -41,7 +41,7 @@ class Scales(IntEnum):
 
 
 @dataclass(frozen=True)
-class TileLayout:
+class TileFormat:
     bits: int
     scales: Scales = Scales.F16
     group: int = RUN
@@ -109,34 +109,34 @@ def _signed(*magnitudes: int) -> tuple[int, ...]:
 
 _IQ4: Final = (-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113)
 _FP4: Final = _signed(0, 1, 2, 3, 4, 6, 8, 12)
-_IQ2: Final = TileLayout(3, Scales.INT8, 16, codebook=_signed(0, 8, 25, 43), unit=1 / 8)
-_TERNARY: Final = TileLayout(2, Scales.INT8, zero=1, codebook=(-1, 0, 1, 2))
+_IQ2: Final = TileFormat(3, Scales.INT8, 16, codebook=_signed(0, 8, 25, 43), unit=1 / 8)
+_TERNARY: Final = TileFormat(2, Scales.INT8, zero=1, codebook=(-1, 0, 1, 2))
 
-LAYOUTS: Final = {
-    "Q4_0": TileLayout(4, zero=8),
-    "Q5_0": TileLayout(5, zero=16),
-    "Q6_0": TileLayout(6, zero=32),
-    "Q8_0": TileLayout(8),
-    "Q4_1": TileLayout(4, minimums=True),
-    "Q5_1": TileLayout(5, minimums=True),
-    "Q2_K": TileLayout(2, Scales.UINT4, 16, minimums=True),
-    "Q3_K": TileLayout(3, Scales.INT8, 16, zero=4),
-    "Q4_K": TileLayout(4, Scales.INT8, minimums=True),
-    "Q5_K": TileLayout(5, Scales.INT8, minimums=True),
-    "Q6_K": TileLayout(6, Scales.INT8, 16, zero=32),
-    "IQ4_NL": TileLayout(4, codebook=_IQ4),
-    "IQ4_XS": TileLayout(4, Scales.INT8, codebook=_IQ4),
-    "MXFP4": TileLayout(4, Scales.E8M0, zero=12, codebook=_FP4, unit=1 / 2),
-    "NVFP4": TileLayout(4, Scales.E4M3, 16, zero=12, codebook=_FP4, unit=1 / 2),
-    "IQ3_S": TileLayout(4, Scales.INT8, codebook=_signed(*range(1, 16, 2))),
-    "IQ3_XXS": TileLayout(4, Scales.INT8, codebook=_signed(*range(4, 53, 8), 62), unit=1 / 4),
+TILE_FORMATS: Final = {
+    "Q4_0": TileFormat(4, zero=8),
+    "Q5_0": TileFormat(5, zero=16),
+    "Q6_0": TileFormat(6, zero=32),
+    "Q8_0": TileFormat(8),
+    "Q4_1": TileFormat(4, minimums=True),
+    "Q5_1": TileFormat(5, minimums=True),
+    "Q2_K": TileFormat(2, Scales.UINT4, 16, minimums=True),
+    "Q3_K": TileFormat(3, Scales.INT8, 16, zero=4),
+    "Q4_K": TileFormat(4, Scales.INT8, minimums=True),
+    "Q5_K": TileFormat(5, Scales.INT8, minimums=True),
+    "Q6_K": TileFormat(6, Scales.INT8, 16, zero=32),
+    "IQ4_NL": TileFormat(4, codebook=_IQ4),
+    "IQ4_XS": TileFormat(4, Scales.INT8, codebook=_IQ4),
+    "MXFP4": TileFormat(4, Scales.E8M0, zero=12, codebook=_FP4, unit=1 / 2),
+    "NVFP4": TileFormat(4, Scales.E4M3, 16, zero=12, codebook=_FP4, unit=1 / 2),
+    "IQ3_S": TileFormat(4, Scales.INT8, codebook=_signed(*range(1, 16, 2))),
+    "IQ3_XXS": TileFormat(4, Scales.INT8, codebook=_signed(*range(4, 53, 8), 62), unit=1 / 4),
     "IQ2_S": _IQ2,
     "IQ2_XS": _IQ2,
     "IQ2_XXS": _IQ2,
-    "IQ1_M": TileLayout(3, Scales.INT8, 16, codebook=_signed(0, 1, 7, 9), unit=1 / 8),
-    "IQ1_S": TileLayout(2, Scales.INT8, zero=7, codebook=(-7, 0, 1, 9), unit=1 / 8),
+    "IQ1_M": TileFormat(3, Scales.INT8, 16, codebook=_signed(0, 1, 7, 9), unit=1 / 8),
+    "IQ1_S": TileFormat(2, Scales.INT8, zero=7, codebook=(-7, 0, 1, 9), unit=1 / 8),
     "TQ1_0": _TERNARY,
     "TQ2_0": _TERNARY,
 }
-"""Maps each GGUF type to the layout that holds its values. Q6_0 is the 6-bit sibling of Q5_0.
+"""Maps each GGUF type to the format that holds its values. Q6_0 is the 6-bit sibling of Q5_0.
 Manifests store these names, so an entry never changes."""
