@@ -82,7 +82,7 @@ class Library:
             return
         name = model.name
         try:
-            await asyncio.to_thread(keep, Store(self.root), name, model.release.model, is_open)
+            await asyncio.to_thread(keep, self.store_view(), name, model.release.model, is_open)
         except (CoeldError, OSError) as exc:
             self.warn_once(f"{name} conflicts with the swarm's, and cannot be renamed", exc)
             return
@@ -93,6 +93,9 @@ class Library:
         """Raises ModelError."""
         await asyncio.to_thread(add_aliases, self._store, entries)
         await self.scan()
+
+    def store_view(self) -> Store:
+        return self._store.view()
 
     def source_of(self, name: str) -> str:
         """Return what `coeld model add` installs under this name, or "" if that is not known."""

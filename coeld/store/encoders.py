@@ -135,7 +135,7 @@ class Encoders:
 
     def files(self, name: str) -> Store:
         """Returns a view of the store in which this model's files are the blobs."""
-        return Store(self._store.root, blobs=self._folder(name))
+        return self._store.view(blobs=self._folder(name))
 
     def find_file(self, sha256: str) -> Path | None:
         return next(self._root.glob(f"*/{sha256}"), None)

@@ -136,13 +136,19 @@ def size_text(count: int) -> str:
 class Store:
     """Manages the models of one device. Creating the object touches nothing on disk."""
 
-    def __init__(self, root: Path, blobs: Path | None = None) -> None:
+    def __init__(self, root: Path) -> None:
         self.root = root
-        self._blobs = blobs or root / "blobs"
+        self._blobs = root / "blobs"
         self._models = root / "models"
         self.partial = root / "partial"
         self._locked = self._seen = False
         self._parsed: dict[Path, tuple[bytes, Manifest]] = {}
+
+    def view(self, blobs: Path | None = None) -> "Store":
+        """Returns an object with its own lock and cache, which still notices a vanished store."""
+        other = Store(self.root)
+        other._blobs, other._seen = blobs or self._blobs, self._seen
+        return other
 
     # Reading
 
@@ -176,11 +182,8 @@ class Store:
         """Returns `names`, in the order of installation. File times, which an update or a copy
         changes, decide only for models that are not recorded. Raises ModelError, OSError."""
         times = {name: changed[1] for name in self.names() if (changed := self.changed(name))}
-        recorded = [name for name in self._recorded() if name in times]
+        recorded = [name for name in state_files.read_words(self.root / ORDER) if name in times]
         return [*dict.fromkeys([*recorded, *sorted(times, key=times.__getitem__)])]
-
-    def _recorded(self) -> list[str]:
-        return state_files.read_words(self.root / ORDER)
 
     def manifest_path(self, name: str) -> Path:
         return self._models / f"{check_name(name)}.json"
@@ -365,7 +368,7 @@ class Store:
         lock."""
         with suppress(ModelError, OSError):
             names = list(dict.fromkeys([*self.in_order(), *more]))
-            if names != self._recorded():
+            if names != state_files.read_words(self.root / ORDER):
                 state_files.write(self.root / ORDER, "\n".join(names).encode(), 0o644)
 
     def _lock_file(self) -> TextIO:

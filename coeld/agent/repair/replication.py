@@ -96,7 +96,7 @@ class Replication:
     async def find_incomplete_encoders(self) -> None:
         """Notes the files of embedding models that are gone: the engine deletes damaged ones."""
         await self._library.scan()
-        encoders = Encoders(self._store())
+        encoders = Encoders(self._library.store_view())
         for name in encoders.names():
             with contextlib.suppress(ModelError):
                 self._note_missing({name: [*encoders.manifest(name).files()]})
@@ -124,7 +124,7 @@ class Replication:
         name, own, judged = served.name, self._own(served.name), self._standing(served.name)
         is_damaged = name in self.damaged_manifests or judged is ManifestStanding.OVERRULED
         if own and judged is ManifestStanding.CONFIRMED:
-            await asyncio.to_thread(confirm, self._store(), name, own.release)
+            await asyncio.to_thread(confirm, self._library.store_view(), name, own.release)
             await self._library.scan()
         elif is_damaged or (served.dimensions and self._wants_copy(served)):
             await self._install(served)
@@ -135,7 +135,7 @@ class Replication:
     def _wants_copy(self, served: Installed) -> bool:
         if own := self._own(served.name):  # the library first renames one that is in conflict
             return own.release < served.release and not loses_name(own, served)
-        return served.release.model not in Encoders(self._store()).declined()
+        return served.release.model not in Encoders(self._library.store_view()).declined()
 
     async def _install(self, served: Installed) -> None:
         """Installs the swarm's version of a model. A chat model's weights follow when it opens."""
@@ -149,11 +149,11 @@ class Replication:
         if (manifest.name, manifest.release) != (name, served.release):
             raise FetchFailed(f"what other devices list as {name} is another model")
         if served.dimensions:
-            await self._fetch(served, files_of(self._store(), manifest)[1])
+            await self._fetch(served, files_of(self._library.store_view(), manifest)[1])
         current = self._node.residency.models.get(name)
         if current is None or current.release != served.release:  # removed or updated meanwhile
             return
-        await asyncio.to_thread(adopt, self._store(), manifest)
+        await asyncio.to_thread(adopt, self._library.store_view(), manifest)
         self.damaged_manifests.discard(name)
         log.info("%s was fetched from the swarm", name)
         for slot in self._slots:
@@ -190,8 +190,8 @@ class Replication:
         return next((model for model in self._library.listed.models if model.name == name), None)
 
     def _files(self, model: Installed) -> Store:
-        return Encoders(self._store()).files(model.name) if model.dimensions else self._store()
-
-    def _store(self) -> Store:
-        """Returns a new object each time, because a store caches the manifests that it parses."""
-        return Store(self._library.root)
+        return (
+            Encoders(self._library.store_view()).files(model.name)
+            if model.dimensions
+            else self._library.store_view()
+        )

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.agent.weights.adoption import adopt, keep
+from coeld.errors import ModelError
 from coeld.ids import ModelHash
 from coeld.store.encoders import Encoders
 from coeld.store.manifest import Manifest, parse_manifest
@@ -113,3 +114,14 @@ def test_an_unconfirmed_model_with_weights_of_its_own_yields_and_is_kept(
     adopt(store, theirs)
     assert [manifest.hash for manifest in store.models()] == [theirs.hash, mine.hash]
     store.verify(mine.blobs())
+
+
+def test_nothing_is_adopted_or_fetched_into_a_store_that_has_just_vanished(store, theirs) -> None:
+    install(store.root)
+    assert store.names() == ["tiny"]
+    store.root.rename(store.root.with_name("unmounted"))
+    with pytest.raises(ModelError, match="is gone"):
+        adopt(store.view(), theirs)
+    with pytest.raises(ModelError, match="is gone"):
+        Encoders(store.view()).files("bert").create()
+    assert not store.root.exists()
