@@ -345,7 +345,8 @@ def during_transfer(folder: Path, model: str) -> Iterator[Row]:
         there = Store(store)
         manifest = there.manifest(model)
         there.verify(manifest.blobs())
-        size = sum(ref.bytes for ref in manifest.blobs())
+        size = sum(ref.bytes for ref in manifest.blobs()) + driver.encoder_bytes()
+        bench.wait(lambda: fetched_bytes(new) >= size, "the embedding models are fetched")
         if fetched_bytes(new) != size:
             raise driver.Failed(f"{fetched_bytes(new)} bytes were fetched for {size}")
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from coeld.engine.ort.cpu import memory_factor
+from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from coeld.trust import swarm_key
 
@@ -339,6 +340,12 @@ def budget_mb(count: int, model: str = MODEL, backend: str = "native") -> int:
         factor = memory_factor(manifest)
         share = share if count == 2 else math.ceil(2 * layers / count) + 2
     return math.ceil(factor * (manifest.demand().trunk_bytes + share * layer_bytes) / 1e6)
+
+
+def encoder_bytes() -> int:
+    """Return the size of the store's embedding models and rerankers, which every device fetches."""
+    encoders = Encoders(Store(Path(os.environ["COELD_STORE"])))
+    return sum(encoders.manifest(name).bytes for name in encoders.names())
 
 
 def install(model: str) -> None:

@@ -113,7 +113,7 @@ def test_a_download_resumes_after_a_power_cut(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "large").mkdir()
     large = write_tiny_llama(tmp_path / "large" / "tiny.gguf")
     with large.open("ab") as file:
-        file.truncate(4 * CHUNK_BYTES)
+        file.write(b"x" * (4 * CHUNK_BYTES - file.tell()))  # zeros would count as a lost write
     hub.repositories["org/Tiny-GGUF"], hub.faults["tiny.gguf"] = large.parent, "stall"
     (device,) = swarm(tmp_path, 1, SOURCE)
     with running(device):

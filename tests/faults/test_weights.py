@@ -48,11 +48,11 @@ def test_devices_without_the_model_fetch_it_and_outlive_who_had_it(
         undisturbed = answer(devices[1], tokens=TOKENS)[0]
         assert answer(devices[0], tokens=TOKENS)[0] == undisturbed
         whole = sum(ref.bytes for ref in store.manifest(REAL_MODEL).blobs())
+        total = whole + driver.encoder_bytes()
         for device in devices[1:]:  # what it serves came first, the rest follows
-            status = poll(
-                lambda d=device: (now := d.status()["weights"])["missing_blobs"] == 0 and now
-            )
-            assert status["fetched_bytes"] == on_disk(device) == whole
+            poll(lambda d=device: d.status()["weights"]["missing_blobs"] == 0)
+            poll(lambda d=device: d.status()["weights"]["fetched_bytes"] >= total)
+            assert (device.status()["weights"]["fetched_bytes"], on_disk(device)) == (total, whole)
         sent = [device.status()["weights"]["sent_bytes"] for device in devices]
         assert sum(sent) >= 2 * whole
         assert sent[0] >= whole

@@ -33,7 +33,7 @@ def shared_store(real_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_over_wifi_an_empty_device_serves_soon_after_joining(
     tmp_path: Path, real_store: Store
 ) -> None:
-    model_mb = real_store.manifest(REAL_MODEL).weights_bytes / 1e6
+    model_mb = (real_store.manifest(REAL_MODEL).weights_bytes + driver.encoder_bytes()) / 1e6
     with household(tmp_path, [driver.budget_mb(2)] * 2, "wifi") as (first, new):
         new.use_own_store()
         began_s = time.monotonic()
