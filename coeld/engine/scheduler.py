@@ -368,13 +368,13 @@ class Scheduler:
         if isinstance(error, CacheFull) and len(self.active) > 1:
             self._preempt_newest()
             return
-        if isinstance(error, Diverged):  # the next opening then flushes the other stages too
-            self._local.kv.flush()
-        if not isinstance(error, Diverged):
+        if isinstance(error, Diverged):
+            self._local.kv.flush()  # the next opening then flushes the other stages too
+            if not self.router.exclude(error):
+                for request in self.active:
+                    request.stalls.divergences += 1
+        else:
             self.router.failed(error, self._local.peers.silent())
-        elif not self.router.exclude(error):
-            for request in self.active:
-                request.stalls.divergences += 1
         self._cached_route = None
         hopeless = recovery.record_failure(self.active, began_s, time.monotonic(), self.patience_s)
         for request in hopeless:
