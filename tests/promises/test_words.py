@@ -17,6 +17,7 @@ from coeld.errors import ConfigError
 from coeld.settings.config import load, parse
 from coeld.store.store import Store
 from coeld.ui.cli import main, parser_for
+from lab.models.importing import linked
 from tests.promises.keys import keys_of, missing
 
 HERE = Path(__file__).parent
@@ -49,7 +50,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory, tiny_gguf: Path, tiny_store
     """Where the runs below begin: a model, its file, a text, a configuration with a mistake."""
     place = tmp_path_factory.mktemp("runs")
     (place / "tiny.gguf").symlink_to(tiny_gguf)
-    (place / "store").symlink_to(tiny_store.root)
+    linked(tiny_store, place / "store")
     (place / "text.txt").write_text("the cat sat on the mat. " * 40)
     (place / "agent.toml").write_text("[engine]\nthread = 1\n")
     return place

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from coeld import state_files
 from coeld.importing.sources.hub_reference import (
     SUFFIX,
     HubReference,
@@ -19,9 +20,8 @@ from coeld.importing.sources.hub_reference import (
 )
 from coeld.importing.sources.resolve import ModelSource
 from coeld.store.manifest import Manifest
-from coeld.store.store import Store
+from coeld.store.store import SOURCES, Store
 
-FOLDER: Final = "sources"
 MODEL_FILES: Final = ("*.safetensors*", "*config.json", "tokenizer*", "chat_template*")
 
 
@@ -40,8 +40,9 @@ def stamp_of(source: ModelSource) -> str:
 def record_stamp(store: Store, manifest: Manifest, stamp: str) -> None:
     """The caller holds the store's lock."""
     with suppress(OSError):  # the model is installed all the same
-        (store.root / FOLDER).mkdir(exist_ok=True)
-        (store.root / FOLDER / manifest.name).write_text(f"{manifest.hash} {stamp}\n")
+        (store.root / SOURCES).mkdir(exist_ok=True)
+        content = f"{manifest.hash} {stamp}".encode()
+        state_files.write(store.root / SOURCES / manifest.name, content, 0o644)
 
 
 def is_imported_from(store: Store, manifest: Manifest, source: ModelSource) -> bool:
@@ -67,8 +68,8 @@ def is_imported_from(store: Store, manifest: Manifest, source: ModelSource) -> b
 
 
 def _recorded_stamp(store: Store, manifest: Manifest) -> str | None:
-    with suppress(OSError, ValueError):
-        model_hash, stamp = (store.root / FOLDER / manifest.name).read_text().split()
+    with suppress(ValueError):
+        model_hash, stamp = state_files.read_words(store.root / SOURCES / manifest.name)
         return stamp if model_hash == manifest.hash else None
     return None
 

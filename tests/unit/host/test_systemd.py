@@ -16,7 +16,11 @@ UNITS = Path(__file__).parents[3] / "systemd"
 def test_the_units_pass_systemd_analyze_verify() -> None:
     command = ["systemd-analyze", "verify", *map(str, sorted(UNITS.glob("coeld.s*")))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    warnings = done.stderr.splitlines()
+    if int(subprocess.check_output(["systemd-analyze", "--version"]).split()[1]) < 254:
+        backoff = "'RestartSteps'", "'RestartMaxDelaySec'"  # it ignores them, and retries evenly
+        warnings = [line for line in warnings if not any(key in line for key in backoff)]
+    assert (done.returncode, warnings) == (0, [])
 
 
 def test_the_service_is_told_that_we_are_ready(
