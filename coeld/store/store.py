@@ -50,7 +50,7 @@ SERVICE_STATE: Final = Path("/var/lib/coeld")
 """An installed service keeps its state here."""
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 ORDER: Final = "order"
-SOURCES: Final = "sources"
+STAMPS: Final = "sources"
 IMPORT_SUFFIX: Final = ".import"
 BLOB_LIST: Final = "blobs"
 """This file in an unfinished import's folder lists the blobs that the import has stored."""
@@ -426,7 +426,7 @@ class Store:
         if not path.exists():
             raise self._unknown(name)
         with self.lock():
-            state_files.remove(self.root / SOURCES / name)
+            state_files.remove(self.root / STAMPS / name)
             older = self._models.glob(f"{name}@*.json")
             self._forget([*older, path], {path.name for path in self._blobs.iterdir()})
             for left in set(self.partial.iterdir()) - set(self.imports()):

@@ -20,7 +20,7 @@ from coeld.importing.sources.hub_reference import (
 )
 from coeld.importing.sources.resolve import ModelSource
 from coeld.store.manifest import Manifest
-from coeld.store.store import SOURCES, Store
+from coeld.store.store import STAMPS, Store
 
 MODEL_FILES: Final = ("*.safetensors*", "*config.json", "tokenizer*", "chat_template*")
 
@@ -40,9 +40,9 @@ def stamp_of(source: ModelSource) -> str:
 def record_stamp(store: Store, manifest: Manifest, stamp: str) -> None:
     """The caller holds the store's lock."""
     with suppress(OSError):  # the model is installed all the same
-        (store.root / SOURCES).mkdir(exist_ok=True)
+        (store.root / STAMPS).mkdir(exist_ok=True)
         content = f"{manifest.hash} {stamp}".encode()
-        state_files.write(store.root / SOURCES / manifest.name, content, 0o644)
+        state_files.write(store.root / STAMPS / manifest.name, content, 0o644)
 
 
 def is_imported_from(store: Store, manifest: Manifest, source: ModelSource) -> bool:
@@ -69,7 +69,7 @@ def is_imported_from(store: Store, manifest: Manifest, source: ModelSource) -> b
 
 def _recorded_stamp(store: Store, manifest: Manifest) -> str | None:
     with suppress(ValueError):
-        model_hash, stamp = state_files.read_words(store.root / SOURCES / manifest.name)
+        model_hash, stamp = state_files.read_words(store.root / STAMPS / manifest.name)
         return stamp if model_hash == manifest.hash else None
     return None
 

@@ -19,7 +19,7 @@ from coeld.importing.install_options import InstallHooks, InstallOptions
 from coeld.importing.sources.resolve import resolve
 from coeld.importing.sources.stamps import is_imported_from
 from coeld.store.manifest import Manifest
-from coeld.store.store import SOURCES, Store
+from coeld.store.store import STAMPS, Store
 from lab.models import tiny_hybrids
 from lab.models.hybrid_gguf import converted
 from lab.models.memory_checkpoint import MemoryCheckpoint, gguf_spelling
@@ -166,7 +166,7 @@ def test_a_folder_with_other_weights_is_not_taken_for_the_installed_one(tmp_path
     assert not is_installed(folder)
     assert "nothing to update" in add(folder, store.root, update=True)[1]
     assert is_installed(folder)
-    shutil.rmtree(store.root / SOURCES)
+    shutil.rmtree(store.root / STAMPS)
     assert not is_installed(folder), "in a store of an earlier release, the newer file decides"
 
 
