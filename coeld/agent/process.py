@@ -30,7 +30,7 @@ from coeld.agent.first_install import FirstInstall
 from coeld.agent.joining.membership import Membership
 from coeld.agent.node_driver import NodeDriver
 from coeld.agent.status_report import StatusReporter
-from coeld.agent.tasks import aligned_delay_s, report_loop_error
+from coeld.agent.tasks import aligned_delay_s, cancel_and_wait, report_loop_error
 from coeld.host import state_dir
 from coeld.host.heap import use_one_heap
 from coeld.host.logs import configure_logging
@@ -131,8 +131,7 @@ class Agent:
                 _on_signals(device.stop.set, hand_over.cancel)  # a second signal skips it
                 await asyncio.wait((hand_over,))
                 await _announce_departure(device, driver)
-            for task in (*tasks, *ends):
-                task.cancel()
+            await cancel_and_wait([*tasks, *ends])
 
     def _give_way(self) -> None:
         self._cloned = True

@@ -2,12 +2,17 @@
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
+import logging
+from collections.abc import Collection, Coroutine
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 EARLY_S: Final = 0.002
 """A timer may fire this much too early, because the loop rounds its times."""
+CANCEL_AGAIN_S: Final = 3.0
+"""No task needs this long to clean up."""
+
+log = logging.getLogger(__name__)
 
 
 async def run_until(stop: Coroutine[Any, Any, object], work: Coroutine[Any, Any, T]) -> T | None:
@@ -23,6 +28,18 @@ async def run_until(stop: Coroutine[Any, Any, object], work: Coroutine[Any, Any,
         error = errors.exceptions[0]
         raise error from error.__cause__
     return None if task.cancelled() else task.result()
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel these tasks until they have ended. A library can swallow a cancellation that coincides
+    with a result or an error, and a task group cancels its children only once."""
+    for task in tasks:
+        task.cancel()
+    while (await asyncio.wait(tasks, timeout=CANCEL_AGAIN_S))[1]:
+        late = [task for task in asyncio.all_tasks() if task.cancelling()]
+        log.warning("these tasks are slow to stop: %s", ", ".join(task.get_name() for task in late))
+        for task in late:
+            task.cancel()
 
 
 async def wait_at_most(event: asyncio.Event, timeout_s: float) -> None:

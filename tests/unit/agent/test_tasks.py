@@ -1,6 +1,7 @@
 """Work that ends with a signal."""
 
 import asyncio
+import contextlib
 import gc
 import socket
 import ssl
@@ -8,7 +9,7 @@ import ssl
 import pytest
 import uvloop
 
-from coeld.agent.tasks import aligned_delay_s, report_loop_error, run_until
+from coeld.agent.tasks import aligned_delay_s, cancel_and_wait, report_loop_error, run_until
 
 
 def test_work_that_ends_first_gives_its_result() -> None:
@@ -73,3 +74,27 @@ def test_a_write_of_uvloop_to_a_closed_socket_is_not_logged(caplog) -> None:
 
     uvloop.run(main())
     assert [str(record.exc_info[1]) for record in caplog.records] == ["bug"]
+
+
+def test_a_child_that_swallows_its_cancellation_is_named_and_ended(monkeypatch, caplog) -> None:
+    monkeypatch.setattr("coeld.agent.tasks.CANCEL_AGAIN_S", 0.01)
+    started = asyncio.Event()
+
+    async def child() -> None:
+        started.set()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        await asyncio.Future()
+
+    async def parent() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(child(), name="stubborn")
+
+    async def main() -> bool:
+        task = asyncio.create_task(parent())
+        await started.wait()
+        await cancel_and_wait([task])
+        return task.cancelled()
+
+    assert asyncio.run(main())
+    assert "stubborn" in caplog.text
