@@ -286,7 +286,7 @@ def test_continuing_from_a_context_equals_sending_the_conversation(family, name:
     ask = GenerationRequest(messages=(first[0], user("Its name?")), context=(*context,))
     whole = GenerationRequest(messages=(*first, assistant("Noted."), user("Its name?")))
     assert prompt_for(text, ask, CONTEXT).tokens == prompt_for(text, whole, CONTEXT).tokens
-    with pytest.raises(BadRequest, match="context: tokens"):
+    with pytest.raises(BadRequest, match="context: this model's token ids"):
         prompt_for(text, replace(ask, context=(10**7,)), CONTEXT)
 
 
