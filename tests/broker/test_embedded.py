@@ -479,3 +479,18 @@ def test_a_new_address_that_is_told_before_the_old_link_ends_is_followed() -> No
             await linked(one, moved)
 
     asyncio.run(scenario())
+
+
+def test_a_broker_stops_at_any_point_of_a_clients_handshake() -> None:
+    async def scenario(steps: int) -> None:
+        async with asyncio.timeout(WAIT_S), Station(1).on_air() as one:
+            _reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
+            await eventually(lambda: one.bus.status().broker_clients)
+            writer.write(connect("late"))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            await one.bus._broker.stop()
+            writer.close()
+
+    for steps in range(25):
+        asyncio.run(scenario(steps))

@@ -27,6 +27,7 @@ from amqtt.session import Session
 
 from coeld.agent.bus.patches import Subscriptions, deliver_now
 from coeld.agent.bus.topics import Card, Topics, node_of_client
+from coeld.agent.tasks import wait_at_most
 from coeld.errors import FrameError, StartError
 from coeld.host.tcp import listen
 from coeld.ids import NodeId
@@ -37,6 +38,8 @@ PACKET_BYTES_MAX: Final = 4096
 BUFFERED_BYTES_MAX: Final = 2 * PACKET_BYTES_MAX
 SUBSCRIPTIONS_MAX: Final = 8
 """One client may have so many subscriptions. Ours make three."""
+CLOSE_S: Final = 0.3
+"""A stopping broker waits this long for its connections to end."""
 CONNECT_S: Final = 5.0
 """A client has so long from its TCP connection to a complete CONNECT."""
 IDLE_S: Final = 60.0
@@ -88,6 +91,7 @@ class EmbeddedBroker:
         self._broker: Broker | None = None
         self._server: asyncio.Server | None = None
         self._transports: set[asyncio.WriteTransport] = set()
+        self._last_client_left = asyncio.Event()
         self.port = port
         """It listens on this port; 0 becomes a free one when it starts."""
         self.refused = 0
@@ -143,6 +147,9 @@ class EmbeddedBroker:
             self._server.close()
         for transport in self._transports:
             transport.close()
+        if self._transports:  # amqtt's shutdown hangs on a session whose reader has yet to start
+            self._last_client_left.clear()
+            await wait_at_most(self._last_client_left, CLOSE_S)
         if self._broker:
             await self._broker.shutdown()
             self._broker = None
@@ -163,6 +170,8 @@ class EmbeddedBroker:
             reader.broken = reader.broken or repr(exc)
         finally:
             self._transports.discard(out.transport)
+            if not self._transports:
+                self._last_client_left.set()
             out.transport.abort()
             if reader.broken:
                 self.refused += 1
