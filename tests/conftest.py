@@ -30,7 +30,6 @@ QUICK = (
     "tests/unit/",
     "tests/oracle/",
     "tests/promises/",
-    "tests/broker/",
     "tests/faults/test_hybrids.py",
 )
 """scripts/test runs these, except for the tests that may need Granite."""

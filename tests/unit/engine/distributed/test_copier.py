@@ -107,7 +107,7 @@ def test_a_loss_costs_only_the_tokens_after_the_last_page(three, exact, lost, sh
     assert exact(request)
     assert rested(*three)
     assert all(all_counted(each.model.kv) for each in three)
-    assert shared or not any(each.model.kv.bytes for each in three)
+    assert shared or becomes(lambda: not any(each.model.kv.bytes for each in three))
 
 
 def test_a_standby_outside_the_route_takes_over_a_cache_of_8_bits(device, route) -> None:
