@@ -218,6 +218,8 @@ class Copier:
         receivers = [each for each in remotes if self._drop_obsolete(each, path, backlog)]
         until_s = time.monotonic() + TURN_S
         for index, prefix in enumerate(path):
+            if backlog.ended and prefix.private:  # another stage here may still pin its page
+                continue
             held = prefix.held & offered
             for remote in receivers:
                 if lacking := held & targets[remote.node] & remote.portable & ~remote.held[index]:
