@@ -188,6 +188,20 @@ def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(mo
     assert not any(expert.sessions for expert in model.experts.held.resident.values())
 
 
+def test_a_check_that_fails_while_another_expert_is_opened_keeps_both_native(moe) -> None:
+    with patch.object(cpu.CpuProvider, "open", side_effect=lambda source: source.weights()) as seen:
+        opened(*moe)
+    first, second = (call.args[0] for call in seen.call_args_list[:2])
+    provider = cpu.CpuProvider(moe[0])
+
+    def read_while_the_first_fails():
+        assert not provider.open(first).sessions
+        return second.model()
+
+    with patch.object(CpuSession, "run", lambda _self, x, _columns: 0 * x):
+        assert not provider.open(second._replace(model=read_while_the_first_fails)).sessions
+
+
 def test_a_damaged_blob_is_reported_and_the_others_are_loaded(tmp_path) -> None:
     manifest, store = imported(tmp_path)
     path = store.blob_path(manifest.experts[1][2])

@@ -49,7 +49,7 @@ class CpuProvider:
             return source.weights()
         try:
             opened = Weights(source.ref, {}, self._sessions(source))
-            if kind not in self._problems:
+            if self._problems.get(kind) != "":  # also if another thread's check has just failed
                 self._check(source, opened.sessions[0])
                 self._problems.setdefault(kind, "")
         except OnnxRuntimeError as exc:
