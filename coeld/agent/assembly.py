@@ -29,6 +29,7 @@ from coeld.swarm.events import (
     EngineStarted,
     EngineStopped,
     Event,
+    LinksMeasured,
     LoadFailed,
     MessageReceived,
     ModelEvent,
@@ -37,6 +38,7 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.ipc.options import EngineOptions
+from coeld.wire.records import MeasuredLink
 
 if TYPE_CHECKING:  # zeroconf takes memory
     from coeld.agent.bus.shared_name import SharedName
@@ -100,6 +102,10 @@ class Parts:
 
     def close(self) -> None:
         self.reach.close()
+
+    def links_measured(self, links: tuple[MeasuredLink, ...]) -> None:
+        self.engine.use_links(links)
+        self.deliver(LinksMeasured(links))
 
     def deliver(self, event: Event) -> None:
         """Queue an event. Messages of other devices may be dropped, local events never."""

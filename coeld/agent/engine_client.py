@@ -24,7 +24,7 @@ from coeld.host.json_lines import LINE_BYTES_MAX, encode_line, read_message
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
-from coeld.swarm.events import CallFailed, EngineStarted, EngineStopped, Event, LinksMeasured
+from coeld.swarm.events import CallFailed, EngineStarted, EngineStopped, Event
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.ipc import events
 from coeld.wire.ipc.commands import (
@@ -86,10 +86,10 @@ class EngineClient:
         self._pauses_until_s = 0.0
         """The engine has announced that it may answer no pings until then."""
         self.restarts = 0
-        self.links: tuple[MeasuredLink, ...] = ()
         self.on_peer_silent: Callable[[NodeId], None] = lambda _node: None
         """This is called when another device does not answer the engine."""
         self._paths: Mapping[NodeId, ChosenPath | None] = {}
+        self._bandwidths: Mapping[NodeId, int] = {}
 
     @property
     def speeds(self) -> Speeds:
@@ -127,7 +127,13 @@ class EngineClient:
     def use_paths(self, paths: Mapping[NodeId, ChosenPath | None]) -> None:
         """Have this engine, and later ones, connect to other devices on these paths."""
         self._paths = paths
-        self._send(SetPaths(dict(paths)))
+        self._send(SetPaths(dict(paths), self._bandwidths))
+
+    def use_links(self, links: tuple[MeasuredLink, ...]) -> None:
+        """Tell this engine, and later ones, the bandwidth of each link."""
+        before, self._bandwidths = self._bandwidths, {each.node: each.mb_per_s for each in links}
+        if self._bandwidths != before:
+            self.use_paths(self._paths)
 
     def _send(self, command: EngineCommand) -> None:
         """A dead engine loses it; one that does not read is soon killed, for unanswered pings."""
@@ -162,7 +168,7 @@ class EngineClient:
             if not await self._expect_ready(process):
                 return
             self._process = process
-            if self._paths:
+            if self._paths or self._bandwidths:
                 self.use_paths(self._paths)
             async with asyncio.TaskGroup() as group:
                 watch = group.create_task(self._watch(process), name="engine-watch")
@@ -212,7 +218,6 @@ class EngineClient:
             slot.engine_gone(EngineGone(text))
         self.embeddings.engine_gone(EngineGone(text))
         was_started, self._address = self._address, None
-        self.links = ()
         if was_started:
             self._emit(EngineStopped())
 
@@ -261,9 +266,6 @@ class EngineClient:
                 self._stats_changed.set()
             case events.KernelsMeasured(kernels):
                 self._set_kernels(kernels)
-            case events.LinksChanged(links):
-                self.links = tuple(MeasuredLink(*link) for link in links)
-                self._emit(LinksMeasured(self.links))
             case events.PeerSilent(node):
                 self.on_peer_silent(node)
             case events.PeerCallFailed(node):

@@ -99,6 +99,7 @@ class Agent:
             "queue": parts.queue.run(),
             "api": api_sockets.serve(api.app, [each.dup() for each in sockets]),
             "reach": parts.reach.run(parts.weights.server, parts.bus, parts.engine),
+            "links": parts.reach.links.run(parts.engine.idle_s, parts.links_measured),
             "membership": parts.members.run(),
             "weights": parts.weights.run(),
             "store": parts.models.run(),

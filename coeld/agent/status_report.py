@@ -73,7 +73,7 @@ class StatusReporter:
             kernels=parts.engine.kernels.table() if parts.engine.kernels else KernelTable(),
             backend=shown.backend,
             gpu=shown.gpu,
-            links=[LinkStatus(*link) for link in parts.engine.links],
+            links=[LinkStatus(*link) for link in parts.reach.links.measured],
             token=token_time(parts.node.slots[shown.index], stats.token_us if stats else 0),
             stats=stats,
         )

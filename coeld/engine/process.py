@@ -1,9 +1,10 @@
 """The engine process: it carries out the agent's commands and reports events (coeld.wire.ipc).
 
-The main thread reads the commands and hands them to the slot that they name, each of which
-holds one model (coeld.engine.slot). The *monitor* measures links and memory. Each stage of a
-pipeline has a thread, and so has each connection from a peer. A bug in the main thread, the monitor
-or a slot ends the process: the agent restarts it, and a half-working engine is worse than none.
+The main thread reads the commands and hands them to the slot that they name, each of which holds
+one model (coeld.engine.slot). The maintenance thread frees memory and measures the kernels again.
+Each stage of a pipeline has a thread, and so has each connection from a peer. A bug in the main
+thread, the maintenance thread or a slot ends the process: the agent restarts it, and a half-working
+engine is worse than none.
 """
 
 import os
@@ -18,7 +19,6 @@ from typing import Final, assert_never
 from coeld.engine.agent_link import AgentLink
 from coeld.engine.bench.calibrate import KernelCalibration
 from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.link_monitor import LinkMonitor
 from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
@@ -42,12 +42,13 @@ from coeld.wire.ipc.commands import (
     SetPaths,
     SlotCommand,
 )
-from coeld.wire.ipc.events import EngineReady, KernelsMeasured, LinksChanged, PeerSilent, Pong
+from coeld.wire.ipc.events import EngineReady, KernelsMeasured, PeerSilent, Pong
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, PeerCalls, Protection, RequestCounts
 from coeld.wire.routes import ChosenPath
 
 EXIT_BUG: Final = 70
+MAINTENANCE_S: Final = 2.0
 END_S: Final = 0.5
 """The threads get this long to end; the agent kills the process after twice that."""
 
@@ -67,6 +68,7 @@ class Engine:
         """This is set when the latest open or close is done. They run one at a time, so that
         memory is freed before it is needed."""
         self._changed.set()
+        self._stopped = threading.Event()
         self._trimmed_bytes = 0
 
     def run(self) -> None:
@@ -79,7 +81,6 @@ class Engine:
             lambda new: send(KernelsMeasured(new)),
             options.backend,
         )
-        monitor = LinkMonitor(self._peers, lambda links: send(LinksChanged(links)), self._maintain)
         self._services = SlotServices(
             options=options,
             send=send,
@@ -87,23 +88,21 @@ class Engine:
             trust=self._trust,
             server=self._server,
             calibration=calibration,
-            monitor=monitor,
             paths=Paths(lambda node: send(PeerSilent(node))),
-            on_loading_changed=self._pause_probes,
         )
         self._slots = [EngineSlot(index, self._services) for index in range(SLOTS_MAX)]
         for slot in self._slots:
             for name, loop in slot.loops.items():
                 self._start(name, loop)
         self._start("embeddings", self._embeddings.run)
-        self._start("monitor", monitor.run)
+        self._start("maintenance", self._keep_maintaining)
         send(EngineReady(self._server.host, self._server.port, calibration.kernels))
         for command in self._link.commands():
             self._handle(command)
         for slot in self._slots:
             slot.stop()
         self._embeddings.stop()
-        monitor.stop()
+        self._stopped.set()
         self._server.close()
         until_s = time.monotonic() + END_S
         for thread in self._threads:
@@ -114,7 +113,8 @@ class Engine:
         match command:
             case Ping():
                 self._link.send(Pong())
-            case SetPaths(paths):
+            case SetPaths(paths, mb_per_s):
+                self._services.paths.mb_per_s = mb_per_s
                 self._use_paths(paths)
             case GetStats(index):
                 self._link.send(self._stats(index))
@@ -137,7 +137,6 @@ class Engine:
         for node in self._services.paths.update(chosen):
             for model in self._models():
                 model.peers.forget_link(node)
-            self._services.monitor.wake()
 
     def _start(self, name: str, loop: Callable[[], None]) -> None:
         self._threads.append(threading.Thread(target=_fatal(loop), name=name, daemon=True))
@@ -155,18 +154,11 @@ class Engine:
     def _busy(self) -> bool:
         return self._embeddings.busy or any(slot.busy for slot in self._slots)
 
-    def _peers(self) -> Peers | None:
-        """Links are measured with the first open model."""
-        return next((model.peers for model in self._models()), None)
-
-    def _pause_probes(self) -> None:
-        paused = any(slot.loading for slot in self._slots)
-        self._server.busy = paused
-        for model in self._models():
-            model.peers.meter.paused = paused
+    def _keep_maintaining(self) -> None:
+        while not self._stopped.wait(MAINTENANCE_S):
+            self._maintain()
 
     def _maintain(self) -> None:
-        """The monitor calls this every few seconds."""
         pinned_bytes = sum(model.kv.pinned_bytes() for model in self._models())
         for slot in self._slots:
             slot.maintain(pinned_bytes)

@@ -18,7 +18,6 @@ from typing import assert_never
 from coeld.engine.bench.calibrate import KernelCalibration
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
-from coeld.engine.distributed.link_monitor import LinkMonitor
 from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
@@ -72,9 +71,7 @@ class SlotServices:
     trust: TlsTrust | None
     server: PeerServer
     calibration: KernelCalibration
-    monitor: LinkMonitor
     paths: Paths
-    on_loading_changed: Callable[[], None]
 
 
 class EngineSlot:
@@ -159,7 +156,6 @@ class EngineSlot:
         self._send(ContextChanged(self._index, model.context.tokens))
         if not table.draft_head and model.scheduler.drafter is not None:
             self._loader.jobs.put(self._loader.update_draft_head)
-        self._services.monitor.notice(table.addresses)
         if table.schedules:
             self._calls.put(self._adopt_schedules)
 
@@ -257,7 +253,7 @@ class EngineSlot:
     def _report_pruning(self, state: PruningState) -> None:
         self._send(PruningChanged(self._index, state))
 
-    # The loader's and the monitor's threads
+    # The loader thread and the maintenance thread
 
     def _verify(self, experts: ExpertSet) -> None:
         """Check the kernels, and change the back end if they have failed in any slot."""
@@ -270,7 +266,6 @@ class EngineSlot:
 
     def _set_loading(self, loading: bool) -> None:
         self.loading = loading
-        self._services.on_loading_changed()
 
     def maintain(self, pinned_kv_bytes: int) -> None:
         """Report what has changed and free what has expired, every few seconds."""

@@ -83,7 +83,7 @@ class ResourcesSampled(Event, frozen=True):
 
 
 class LinksMeasured(Event, frozen=True):
-    """The engine has measured its links to the devices that it calls or probes."""
+    """The agent has measured its links to the devices that share a model."""
 
     links: tuple[MeasuredLink, ...]
 

@@ -12,3 +12,6 @@ SEALED: Final = b"\0"
 """This byte begins a sealed control message. See coeld.trust.sealing."""
 RENEW: Final = b"r"
 """An agent sends this byte to its engine when the swarm's key has changed."""
+BURST: Final = b"b"
+"""Up to BURST_BYTES_MAX follow, which measure the link and are discarded."""
+BURST_BYTES_MAX: Final = 1 << 18

@@ -29,15 +29,11 @@ from starlette.applications import Starlette
 from coeld.errors import CoeldError, StartError
 from coeld.host.address import parse_ip
 from coeld.host.tcp import listen
-from coeld.trust import DATA, JOIN, KEY_EXCHANGE, RENEW
+from coeld.trust import BURST, BURST_BYTES_MAX, DATA, JOIN, KEY_EXCHANGE, RENEW
 from coeld.trust.credentials import HTTP, MQTT, PATH, Credentials
 from coeld.trust.http_adapter import HttpAdapter
 
 TLS: Final = b"\x16"
-BURST: Final = b"b"
-BURST_BYTES: Final = 12_000
-"""A burst is about a token's activations, and less than TCP sends before its first
-acknowledgement."""
 HANDSHAKE_S: Final = 5.0
 """A peer has this long for its first byte, and again for the TLS handshake."""
 PENDING_PER_HOST_MAX: Final = 32
@@ -271,7 +267,7 @@ class _AlpnSwitch(asyncio.Protocol):
 
 async def _discard_burst(sock: socket.socket) -> None:
     """Closing with unread bytes would reset the connection before its sender has measured it."""
-    loop, left = asyncio.get_running_loop(), BURST_BYTES
+    loop, left = asyncio.get_running_loop(), BURST_BYTES_MAX
     async with asyncio.timeout(HANDSHAKE_S):
         while left > 0 and (data := await loop.sock_recv(sock, left)):
             left -= len(data)

@@ -163,7 +163,7 @@ class MeasuredLink(NamedTuple):
     """It covers the network alone, kernel to kernel, in a quiet moment."""
     rtt_p99_us: Annotated[int, Meta(ge=1, le=RTT_US_MAX)]
     mb_per_s: Annotated[int, Meta(ge=1, le=MB_PER_S_MAX)]
-    """Large transfers reach this. The engine reports 0 until the link has limited one."""
+    """Large transfers reach this. It is 0 until a burst has been measured."""
 
 
 class TableHolding(NamedTuple):

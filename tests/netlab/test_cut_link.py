@@ -4,10 +4,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.link_monitor import probe
-from coeld.engine.distributed.links import SURE
 from coeld.errors import PeerSlow
 from coeld.store.store import Store
 from coeld.swarm.deployment.fleet import FAST_LINK_US
@@ -16,7 +15,8 @@ from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
 from lab.network import PROFILES, Lab, missing
 from tests.harness.lab_engines import engines_in, node_of
-from tests.harness.peer_ends import CALLER, SERVER, connect, introduction
+from tests.harness.links import monitoring, record
+from tests.harness.peer_ends import CALLER, connect, introduction
 
 REASON = missing()
 pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
@@ -48,14 +48,17 @@ def test_a_cut_link_costs_a_pause_and_not_the_answer(tmp_path: Path, grouped, en
 
 
 def test_a_link_that_is_down_counts_as_too_slow_for_a_group() -> None:
+    async def measure(there):
+        async with monitoring() as (monitor, report):
+            monitor.observe((record(0), record(1, there)))
+            return await report()
+
     pool = Peers(introduction(CALLER), 0.2)
     with Lab(list("ab"), PROFILES["lan"]) as lab, ExitStack() as stack:
         there = lab.addresses["b"], 1884
         lab.cut("a", "b")
         stack.enter_context(lab.inside("a"))
-        for _ in range(SURE):
-            with pytest.raises(PeerSlow):
-                probe(pool, SERVER, there)
+        (link,) = uvloop.run(measure(there))
         with pytest.raises(PeerSlow, match="no connection"):
             connect(pool, there)
-    assert pool.meter.measurements([SERVER])[0].rtt_us > FAST_LINK_US
+    assert link.rtt_us > FAST_LINK_US

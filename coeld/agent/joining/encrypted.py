@@ -23,16 +23,19 @@ from coeld.agent.joining.membership import Membership
 from coeld.agent.joining.state import Session
 from coeld.agent.paths.candidates import sharing_a_subnet
 from coeld.agent.paths.finder import PathFinder
-from coeld.agent.paths.probes import Greeting
+from coeld.agent.paths.greetings import Greeting
+from coeld.agent.paths.link_monitor import LinkMonitor
 from coeld.agent.tasks import aligned_delay_s
 from coeld.agent.weights.exchange import BlobServer
 from coeld.errors import StartError
 from coeld.host.address import local_addresses, network_changes
 from coeld.host.state_dir import Identity
+from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import SwarmSettings, joined_address, split_address
 from coeld.swarm.events import EngineStarted, Event, Moved
+from coeld.trust import BURST
 from coeld.trust.credentials import Credentials, device_of
 from coeld.trust.listener import SwarmListener
 from coeld.trust.swarm_key import SwarmKey
@@ -82,6 +85,7 @@ class EncryptedEndpoint(Endpoint):
             self._greeting,
             self._path_changed,
         )
+        self.links = LinkMonitor(self._locate, BURST)
         self._observed: tuple[DeviceRecord, ...] = ()
         self._changed = asyncio.Event()
         session = Session(
@@ -120,18 +124,22 @@ class EncryptedEndpoint(Endpoint):
             self._observed = present
             self._paths.observe(present[1:])
             self._members.replicator.wake()
+            super().observe(present)
 
     def doubt(self, node: NodeId) -> None:
         self._paths.doubt(node, verify=True)
+        super().doubt(node)
 
     def peer(self, record: DeviceRecord) -> HttpPeer:
-        node, announced = record.origin, (record.host, record.blob_port)
         return replace(
             super().peer(record),
             tls=self._http_tls,
-            owns=lambda certificate: device_of(certificate) == node,
-            locate=lambda: self._paths.address(node, announced),
+            owns=lambda certificate: device_of(certificate) == record.origin,
+            locate=lambda: self._locate(record),
         )
+
+    def _locate(self, record: DeviceRecord) -> Address | None:
+        return self._paths.address(record.origin, (record.host, record.blob_port))
 
     def _http_tls(self) -> ssl.SSLContext:
         assert self.credentials is not None
@@ -175,6 +183,7 @@ class EncryptedEndpoint(Endpoint):
     def _path_changed(self, node: NodeId, reconnect: bool) -> None:
         table = self._paths.table()
         self._engine.use_paths(table)
+        self.links.path_changed(node)
         if (path := table.get(node)) and path.address:
             self._bus.use_path(node, path.address, reconnect)
 

@@ -6,15 +6,19 @@ loopback unless `network.allow_unencrypted` says that the network is trusted.
 """
 
 import asyncio
+import contextlib
 import logging
 from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
 
 from coeld.agent.api.server import sockets
 from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.http_client import HttpPeer
+from coeld.agent.paths.link_monitor import LinkMonitor
 from coeld.agent.weights.exchange import BlobServer
 from coeld.host.address import is_absent
 from coeld.host.tcp import listen
@@ -22,6 +26,7 @@ from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
 from coeld.swarm.events import EngineStarted
+from coeld.trust import BURST_BYTES_MAX
 from coeld.wire.records import DeviceRecord
 from coeld.wire.status_network import NetworkStatus
 
@@ -30,6 +35,10 @@ if TYPE_CHECKING:  # cryptography takes memory
 
 LOOPBACK: Final = "127.0.0.1"
 """This is the default of `network.host`, so it does not count as the user's choice."""
+HTTP_BURST: Final = (
+    b"PUT /burst HTTP/1.1\r\nHost: coeld\r\nContent-Length: %d\r\n\r\n" % BURST_BYTES_MAX
+)
+"""Without a key, the bursts that measure a link go to the HTTP port."""
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +51,7 @@ class Endpoint:
     config: Config
     """Includes the address at which this device is reached, and its swarm's name."""
     blob_port: int
+    links: LinkMonitor
     engine: tuple[str, int]
     """The engine must listen at this address."""
     advice = ""
@@ -53,9 +63,11 @@ class Endpoint:
 
     def observe(self, present: tuple[DeviceRecord, ...]) -> None:
         """Take the records of this device and the others that are present."""
+        self.links.observe(present)
 
     def doubt(self, node: NodeId) -> None:
         """Test the path to a device, because a connection to it has failed."""
+        self.links.doubt(node)
 
     def peer(self, record: DeviceRecord) -> HttpPeer:
         """Return the HTTP server of another device."""
@@ -92,6 +104,7 @@ class PlainEndpoint(Endpoint):
         remedy = "Check network.host, and choose another network.blob_port, or 0 for any"
         self._blobs = listen(network.host, network.blob_port, "blobs cannot be served", remedy)
         self.blob_port = self._blobs.getsockname()[1]
+        self.links = LinkMonitor(lambda peer: (peer.data_host, peer.blob_port), HTTP_BURST)
         if is_loopback(network.host):
             self.advice = (
                 "this device works alone. To form a swarm, run `coeld invite` on the first device, "
@@ -100,6 +113,7 @@ class PlainEndpoint(Endpoint):
             log.info("%s", self.advice)
 
     async def run(self, weights: BlobServer, bus: ControlBus, engine: EngineClient) -> None:
+        weights.app.add_route("/burst", discard_burst, ["PUT"])
         async with asyncio.TaskGroup() as group:
             group.create_task(sockets.serve(weights.app, [self._blobs]), name="blobs")
             if uses_mdns(self.config):
@@ -111,6 +125,13 @@ class PlainEndpoint(Endpoint):
 
     def close(self) -> None:
         self._blobs.close()
+
+
+async def discard_burst(request: Request) -> Response:
+    with contextlib.suppress(ClientDisconnect):
+        async for _ in request.stream():
+            pass
+    return Response(status_code=204)
 
 
 def absent_addresses(config: Config) -> dict[str, str]:

@@ -14,10 +14,10 @@ from typing import Final, Protocol
 import psutil
 from msgspec.structs import replace
 
-from coeld.agent.paths import probes
+from coeld.agent.paths import greetings
 from coeld.agent.paths.candidates import PathCandidate, candidates
+from coeld.agent.paths.greetings import Greeting
 from coeld.agent.paths.peer import IDLE_S, PeerPaths, Surroundings
-from coeld.agent.paths.probes import Greeting
 from coeld.errors import ConfigError
 from coeld.host.address import AdapterKind, LocalAddress, parse_ip, source_for
 from coeld.host.tcp import Address
@@ -156,7 +156,7 @@ class PathFinder:
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol for a connection on which another device greets this one."""
-        return probes.greeting_protocol(self._reply)
+        return greetings.greeting_protocol(self._reply)
 
     def status(self) -> list[PathStatus]:
         """Describe the paths to all devices but those that have left the swarm."""

@@ -16,10 +16,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coeld.agent.paths import probes
+from coeld.agent.paths import greetings, probes
 from coeld.agent.paths.candidates import PathCandidate
 from coeld.agent.paths.choice import Path, choose, contenders, patience_s
-from coeld.agent.paths.probes import Greeting
+from coeld.agent.paths.greetings import Greeting
 from coeld.agent.tasks import wait_at_most
 from coeld.host.address import AdapterKind, parse_ip, resolve
 from coeld.host.tcp import Address, connect, tcp_info
@@ -265,7 +265,7 @@ class PeerPaths:
                 await self._probe(path)
                 retry_s = RETRY_S
             except OSError as exc:
-                path.fail(probes.describe(exc))
+                path.fail(greetings.describe(exc))
             path.probing = prober.wake.is_set()
             path.greeting = False
             if path.works != worked:
@@ -297,7 +297,7 @@ class PeerPaths:
             return
         except OSError as exc:
             if prober := self._probers.get(path.candidate):
-                path.fail(probes.describe(exc))
+                path.fail(greetings.describe(exc))
                 self._path_changed(path)
                 self._wake(prober)
 
@@ -309,7 +309,7 @@ class PeerPaths:
 
     async def _verify(self, path: Path, sock: socket.socket) -> None:
         ours = replace(self._shared.greeting(), switches=self.switches)
-        theirs = await probes.exchange_greetings(sock, self._shared.tls(), self.node, ours)
+        theirs = await greetings.exchange_greetings(sock, self._shared.tls(), self.node, ours)
         path.error, path.answered_at = None, self._clock()
         path.remote_adapter = theirs.adapter if theirs else ""
         if theirs:

@@ -1,51 +1,29 @@
-"""Tests a path with TCP handshakes, a burst of bytes, and a greeting over TLS.
+"""Measures a path with TCP handshakes and bursts of bytes.
 
-Handshakes and bursts are answered and timed by the kernels, so a device whose cores are all busy
-measures like an idle one. The greeting shows who is there: an address proves nothing, since
-172.17.0.1 is on every machine with Docker. It also tells both ends each other's addresses.
+The kernels answer and time both, so a device whose cores are all busy measures like an idle one.
 """
 
 import asyncio
 import contextlib
 import socket
-import ssl
-from collections.abc import Callable
+import time
 from typing import Final
 
-import msgspec
-from msgspec import Struct
-
-from coeld.agent.paths.advice import OTHER_KEY, REFUSED
-from coeld.host.address import AdapterKind
 from coeld.host.tcp import tcp_info
-from coeld.ids import NodeId
-from coeld.trust.credentials import device_of
-from coeld.trust.listener import BURST, BURST_BYTES
-from coeld.wire.demand import Counter
-from coeld.wire.records import Addresses, Name
+from coeld.trust import BURST, BURST_BYTES_MAX
 
-GREETING_S: Final = 5.0
-GREETING_BYTES_MAX: Final = 1 << 14
+BURST_BYTES: Final = 12_000
+"""A small burst is about a token's activations, and less than TCP sends before its first
+acknowledgement."""
 BURST_S: Final = 0.5
 """A burst that takes longer counts as taking this long."""
 POLL_S: Final = 0.005
-
-
-class Greeting(Struct, frozen=True):
-    """Introduces a device, as one line of JSON in each direction."""
-
-    name: Name = ""
-    addresses: Addresses = ()
-    incarnation: Counter = 0
-    switches: Counter = 0
-    """Counts how often the sender has changed its path to the receiver."""
-    adapter: Name = ""
-    """The reply names the adapter on which the connection arrived."""
-    kind: AdapterKind = AdapterKind.CABLE
+SAMPLE_S: Final = 0.0002
+"""The delivery rate is sampled at this interval, which is too short for the event loop."""
 
 
 async def transfer_s(sock: socket.socket) -> float:
-    """Send a burst on a fresh connection, and return what it took beyond the round trip."""
+    """Send a small burst on a fresh connection, and return what it took beyond the round trip."""
     loop, rtt_s = asyncio.get_running_loop(), tcp_info(sock).rtt_s
     await loop.sock_sendall(sock, BURST.ljust(BURST_BYTES, b"\0"))
     until = loop.time() + BURST_S
@@ -56,66 +34,19 @@ async def transfer_s(sock: socket.socket) -> float:
     return max(0.0, BURST_BYTES / info.bytes_per_s - rtt_s) if info.bytes_per_s else 0.0
 
 
-async def exchange_greetings(
-    sock: socket.socket, tls: ssl.SSLContext, node: NodeId, greeting: Greeting
-) -> Greeting | None:
-    """Prove that `node` is at the other end, and exchange greetings; None from an older release,
-    which sends none. Raises OSError."""
-    async with asyncio.timeout(GREETING_S):
-        reader, writer = await asyncio.open_connection(
-            sock=sock.dup(),
-            ssl=tls,
-            server_hostname="",
-            ssl_handshake_timeout=GREETING_S,  # uvloop keeps a cancelled one's 330 KB for so long
-            limit=GREETING_BYTES_MAX,
-        )
-        try:
-            if _sender(writer) != node:
-                raise ConnectionError("another device answers there")
-            if writer.get_extra_info("ssl_object").selected_alpn_protocol() is None:
-                return None
-            writer.write(msgspec.json.encode(greeting) + b"\n")
-            return await _read(reader)
-        finally:
-            writer.transport.abort()
-
-
-def greeting_protocol(
-    reply: Callable[[NodeId, Greeting, asyncio.StreamWriter], Greeting],
-) -> asyncio.Protocol:
-    """Return the protocol that answers one greeting on an accepted TLS connection."""
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            with contextlib.suppress(OSError):
-                async with asyncio.timeout(GREETING_S):
-                    node = _sender(writer)
-                    ours = reply(node, await _read(reader), writer)
-                    writer.write(msgspec.json.encode(ours) + b"\n")
-                    await reader.read(1)  # the caller closes when it has the reply
-        finally:
-            writer.transport.abort()
-
-    return asyncio.StreamReaderProtocol(asyncio.StreamReader(GREETING_BYTES_MAX), answer)
-
-
-def describe(error: OSError) -> str:
-    """Say in a few words why a probe failed."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return OTHER_KEY
-    if isinstance(error, ssl.SSLError):
-        return "another program answers there"
-    if isinstance(error, ConnectionRefusedError):
-        return REFUSED
-    return error.strerror.lower() if error.strerror else str(error) or "no answer"
-
-
-def _sender(writer: asyncio.StreamWriter) -> NodeId:
-    return device_of(writer.get_extra_info("ssl_object").getpeercert(True))
-
-
-async def _read(reader: asyncio.StreamReader) -> Greeting:
-    try:
-        return msgspec.json.decode(await reader.readuntil(), type=Greeting)
-    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, msgspec.DecodeError) as exc:
-        raise ConnectionError("it does not answer as coeld does") from exc
+def bandwidth(sock: socket.socket, header: bytes) -> int:
+    """Send a large burst after `header`, and return its highest delivery rate in bytes per second,
+    or 0 if that is unknown. The last rate alone says little, because the last acknowledgement is
+    often delayed. Blocks for up to BURST_S. Raises OSError."""
+    unsent, highest = memoryview(header + bytes(BURST_BYTES_MAX)), 0
+    until_s = time.monotonic() + BURST_S
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    while time.monotonic() < until_s:
+        with contextlib.suppress(BlockingIOError):
+            unsent = unsent[sock.send(unsent) :] if unsent else unsent
+        info = tcp_info(sock)
+        highest = max(highest, info.bytes_per_s)
+        if not (unsent or info.pending):
+            break
+        time.sleep(SAMPLE_S)
+    return highest

@@ -23,7 +23,6 @@ from coeld.engine.distributed import frames
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.frames import FrameKind, PeerReply
-from coeld.engine.distributed.links import LinkMeter
 from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.sockets import DIAL_S, arrives, dial, peer_error
 from coeld.errors import FrameError, Interrupted, PeerError, PeerGone, PeerRefused, PeerSlow
@@ -93,7 +92,7 @@ class Peer(Connection):
         """Queue a request whose reply has at most so many bytes of activations."""
         with self._lock:
             earlier = self.message_bytes_max if self._unanswered else 0
-            self.message_bytes_max = max(earlier, frames.BALLAST_BYTES + output_bytes)
+            self.message_bytes_max = max(earlier, frames.REPLY_BYTES_MAX + output_bytes)
             self._unanswered += 1
             self.post(request)
 
@@ -190,7 +189,6 @@ class Peers:
         self.paths = paths or Paths()
         self.stats = defaultdict[NodeId, PeerStats](PeerStats)
         self.links: dict[NodeId, LinkSpeed] = {}
-        self.meter = LinkMeter()
         self.on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
         """Lets the agent suspect a device."""
         self.silent_at_s: dict[NodeId, float] = {}
@@ -260,18 +258,15 @@ class Peers:
             return self._pongs[hops]
 
     def count_pass(self, peer: Peer, took_s: float, large: bool) -> None:
-        """Record a pass with a peer. A `large` one also measures the link."""
+        """Record a pass with a peer. After a `large` one, keep its connection's delivery rate."""
         self.stats[peer.node].calls += 1
         self.stats[peer.node].rtt_us.append(int(took_s * 1e6))
-        if large and peer.via is None:
-            self.meter.carried(peer.node)
-            if link := peer.link():
-                self.links[peer.node] = link
+        if large and peer.via is None and (link := peer.link()):
+            self.links[peer.node] = link
 
     def count_failure(self, node: NodeId, error: PeerError) -> None:
         self.stats[node].failures += 1
         self.stats[node].late += isinstance(error, PeerSlow)
-        self.meter.doubt(node)
         self.on_failure(node, error)
 
     def silent(self, within_s: float = 0.0) -> list[NodeId]:
@@ -281,7 +276,6 @@ class Peers:
 
     def forget_link(self, node: NodeId) -> None:
         """Drop what was measured on the previous path to a peer."""
-        self.meter.forget(node)
         self.links.pop(node, None)
 
     def close(self) -> None:

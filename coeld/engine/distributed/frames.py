@@ -3,8 +3,7 @@ versioned.
 
 A frame has a header of 32 bytes: "CoEL", the version, the kind, and at offset 24 the size of the
 payload as a little-endian uint32. HELLO and ERROR carry JSON and look the same in all versions, so
-any device can read why it is refused. MESSAGE carries MessagePack. BALLAST is dropped: it
-measures a link.
+any device can read why it is refused. MESSAGE carries MessagePack.
 
 A connection begins with HELLO both ways. The caller then makes the other end a pipeline stage
 (`Lead`) or a rank of its own group (`Enquiry`, `GroupPlan`), and sends `Open`, `Forward` and
@@ -48,7 +47,8 @@ NUMERICS: Final = 4
 HEADER: Final = struct.Struct("<4sBB18xI4x")
 TEXT_BYTES_MAX: Final = 4096
 """Limits a HELLO or ERROR, which is all that an unknown caller can make this device read."""
-BALLAST_BYTES: Final = 1 << 18
+REPLY_BYTES_MAX: Final = 1 << 18
+"""Limits a reply without its activations."""
 CONTROL_BYTES_MAX: Final = 16 << 20
 """A message without its activations has at most this size, which holds the keys of the longest
 context."""
@@ -67,7 +67,6 @@ class FrameKind(IntEnum):
 
     HELLO = 1
     ERROR = 4
-    BALLAST = 13
     MESSAGE = 14
 
 

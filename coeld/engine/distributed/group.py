@@ -106,8 +106,9 @@ class GroupStage:
         if self._decoded_us >= JUDGED_US:
             self._exclude_straggler()
         if batch.error:
-            slowest = min(self._local.peers.meter.rate(peer.node) for peer in self._others)
-            tight = slowest < TIGHT_BYTES_PER_S_MAX
+            mb_per_s = self._local.peers.paths.mb_per_s
+            slowest = min(mb_per_s.get(peer.node, 0) for peer in self._others)
+            tight = slowest * 1e6 < TIGHT_BYTES_PER_S_MAX
             error = np.nextafter(np.float32(batch.error), np.float32(0))  # never above the budget
             batch = batch._replace(error=float(error), tight=tight)
         split = self._splits and can_split(batch)

@@ -16,11 +16,12 @@ from coeld.wire.routes import ChosenPath
 
 
 class Paths:
-    """One thread updates it; any may read. Without a key it stays empty."""
+    """One thread updates it; any may read. Without a key it has only bandwidths."""
 
     def __init__(self, doubt: Callable[[NodeId], None] = lambda _node: None) -> None:
         self.doubt = doubt
         """Asks the agent to test the path to a device that does not answer."""
+        self.mb_per_s: Mapping[NodeId, int] = {}
         self._chosen: Mapping[NodeId, ChosenPath | None] = {}
         self._changed_s: Mapping[NodeId, float] = {}
 
@@ -35,9 +36,6 @@ class Paths:
     def address(self, node: NodeId, announced: Address) -> Address:
         path = self._chosen.get(node)
         return path.address if path and path.address else announced
-
-    def is_undecided(self, node: NodeId) -> bool:
-        return node in self._chosen and self._chosen[node] is None
 
     def check(self, nodes: Iterable[NodeId | None], since_s: float) -> None:
         """Raise Interrupted if the path to one of these devices has changed since then."""

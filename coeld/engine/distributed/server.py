@@ -80,8 +80,6 @@ class PeerServer:
             self.host, self.port = self._listener.getsockname()[:2]
         self.refused = 0
         """Counts the refused connections and frames."""
-        self.busy = False
-        """Lots are being loaded, perhaps through the links that others would measure."""
         self._served: dict[str, Served] = {}
         """The key is the model's hash."""
         self._logged_hosts: set[str] = set()
@@ -200,8 +198,6 @@ class PeerServer:
         handler = opened.enter_context(contextlib.closing(served.welcome(connection)))
         while True:
             header, payload = connection.receive(None, FRAME_TIMEOUT_S)
-            if header.kind is FrameKind.BALLAST:
-                continue
             if header.kind is not FrameKind.MESSAGE:
                 raise FrameError(f"unexpected {header.kind.name}")
             try:
@@ -253,8 +249,7 @@ class PeerServer:
             why = "the two devices compute different logits: install the same coeld on both"
             self._log_refusal(connection.host, why)
             raise FrameError(why)
-        hello = {**ours.to_json(), "busy": self.busy}
-        connection.send(frames.pack_text(FrameKind.HELLO, hello), FRAME_TIMEOUT_S)
+        connection.send(frames.pack_text(FrameKind.HELLO, ours.to_json()), FRAME_TIMEOUT_S)
         connection.known = True
         connection.message_bytes_max = (
             frames.CONTROL_BYTES_MAX + 8 * BATCH_TOKENS_MAX * served.hidden

@@ -15,7 +15,6 @@ large ones, which need the whole of a lossy link, under what the system has (`Co
 import contextlib
 import select
 import socket
-import time
 from typing import Final, Protocol
 
 from coeld.compression.rows import LinkSpeed
@@ -50,7 +49,6 @@ LOSSES: Final = (
 SMALL_BYTES: Final = 1 << 14
 """A frame of up to this size has so few packets that all are under way at once."""
 CONGESTION_NAME_BYTES: Final = 16
-SAMPLE_S: Final = 0.0002
 
 
 class Trust(Protocol):
@@ -116,13 +114,6 @@ def peer_of(sock: socket.socket) -> str:
     return ""
 
 
-def handshake_s(sock: socket.socket) -> float:
-    """Return the time of the TCP handshake of a socket that has sent nothing yet. It measures the
-    network alone, however busy processes are, and is 0 if it is unknown or a packet was lost."""
-    info = tcp_info(sock)
-    return 0.0 if info.retransmissions else info.rtt_s
-
-
 def link_of(sock: socket.socket) -> LinkSpeed | None:
     """Return the link of a connection as the kernel has seen it, or None if it is not known yet.
 
@@ -132,16 +123,3 @@ def link_of(sock: socket.socket) -> LinkSpeed | None:
     if info.app_limited or not info.bytes_per_s:
         return None
     return LinkSpeed(info.rtt_s, float(info.bytes_per_s))
-
-
-def highest_rate(sock: socket.socket, within_s: float) -> float:
-    """Return the highest rate in bytes per second while what was just sent is on its way, or 0 if
-    it is not known. The last rate alone says little: the acknowledgement that ends a transfer is
-    often held back."""
-    until_s, found = time.monotonic() + within_s, 0
-    while True:
-        info = tcp_info(sock)
-        found = max(found, info.bytes_per_s)
-        if not info.pending or time.monotonic() >= until_s:
-            return float(found)
-        time.sleep(SAMPLE_S)

@@ -28,6 +28,8 @@ class Ping(_Command, frozen=True, tag="ping"):
 
 class SetPaths(_Command, frozen=True, tag="paths"):
     paths: Mapping[NodeId, ChosenPath | None]
+    mb_per_s: Mapping[NodeId, int]
+    """Gives the bandwidth of the links that the agent has measured."""
 
 
 class GetStats(_Command, frozen=True, tag="stats"):

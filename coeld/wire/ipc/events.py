@@ -1,6 +1,6 @@
 """The events that the engine sends to the agent: about the process, a slot or a request."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from msgspec import Struct
 
@@ -45,11 +45,6 @@ class Pausing(_Event, frozen=True, tag="pausing"):
 
 class KernelsMeasured(_Event, frozen=True, tag="kernels"):
     kernels: Kernels
-
-
-class LinksChanged(_Event, frozen=True, tag="measured"):
-    links: Sequence[tuple[NodeId, int, int, int]]
-    """Each has the fields of a MeasuredLink, whose limits do not hold while it is measured."""
 
 
 class PeerCallFailed(_Event, frozen=True, tag="call_failed"):
@@ -178,7 +173,6 @@ EngineEvent = (
     | Pausing
     | EngineStats
     | KernelsMeasured
-    | LinksChanged
     | PeerCallFailed
     | PeerSilent
     | SlotReport

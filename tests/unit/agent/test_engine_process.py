@@ -11,9 +11,7 @@ from coeld.errors import FrameError, StartError
 from coeld.host.child import END_S, NICENESS, Child, start
 from coeld.host.json_lines import LINE_BYTES_MAX
 from coeld.ids import NodeId
-from coeld.swarm.events import LinksMeasured
 from coeld.wire.ipc.events import Pong
-from coeld.wire.ipc.link import parse_event
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.records import MeasuredLink
 
@@ -135,16 +133,9 @@ def test_a_first_engine_that_was_killed_is_followed_by_another() -> None:
     assert asyncio.run(scenario()) == 2
 
 
-def test_links_that_the_engine_measured_reach_the_node_and_malformed_ones_are_refused() -> None:
-    events: list[object] = []
-
-    async def scenario() -> None:
-        link = EngineClient(OPTIONS, events.append)
-        link._handle(parse_event({"ev": "measured", "links": [["a" * 16, 300, 900, 0]]}))
-        expected = (MeasuredLink(NodeId("a" * 16), 300, 900, 0),)
-        assert (events, link.links) == ([LinksMeasured(expected)], expected)
-        for wrong in ([["a" * 16, 300, 900]], [5], None, [["a" * 16, "x", 1, 1]]):
-            with pytest.raises(FrameError):
-                parse_event({"ev": "measured", "links": wrong})
-
-    asyncio.run(scenario())
+def test_the_engine_is_told_when_a_bandwidth_changes() -> None:
+    client, sent, node = EngineClient(OPTIONS, lambda _event: None), [], NodeId("a" * 16)
+    client._send = sent.append
+    for rtt_us, mb_per_s in ((300, 110), (400, 110), (400, 20)):
+        client.use_links((MeasuredLink(node, rtt_us, 900, mb_per_s),))
+    assert [command.mb_per_s for command in sent] == [{node: 110}, {node: 20}]

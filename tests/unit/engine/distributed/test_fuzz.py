@@ -73,7 +73,6 @@ def valid_frames(rng: Random) -> list[bytes]:
         )
         packed = (
             *map(frames.pack_message, requests),
-            frames.pack(FrameKind.BALLAST, bytes(rows)),
             frames.pack_text(FrameKind.HELLO, text),
             frames.pack_text(FrameKind.ERROR, text),
         )
@@ -132,8 +131,6 @@ def read(data: bytes) -> str:
     match header.kind:
         case FrameKind.MESSAGE:
             check_request(frames.unpack_request(payload))
-        case FrameKind.BALLAST:
-            pass
         case FrameKind.HELLO:
             if not isinstance(frames.unpack_text(payload), dict):
                 raise Broken("a text that is no object")
