@@ -18,8 +18,8 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
 from statistics import mean, median
@@ -70,20 +70,38 @@ def quality(arguments: argparse.Namespace, devices: int, budget: float) -> dict[
     return found
 
 
-def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]:
-    """Return the seconds of each prefill, by budget."""
-    manifest, found = STORE.manifest(driver.GRANITE), defaultdict(list)
-    request = request_for(STORE, manifest, arguments.text.read_text()[:40_000], arguments.prompt, 1)
-    machines, mode = [Machine(arguments.speed)] * devices, "tensor" if devices > 1 else "auto"
-    with swarm(manifest, request, machines, arguments.profile, mode) as device:
+@contextmanager
+def lab_prefills(
+    folder: Path, devices: int, tokens: int, speed: float = PI_SPEED, profile: str = "lan"
+) -> Iterator[Callable[[str, float], float]]:
+    """Start daemons in the lab with the folder's schedules. Yield a function that returns the
+    seconds to prefill so many tokens of a text with a budget."""
+    manifest, mode = STORE.manifest(driver.GRANITE), "tensor" if devices > 1 else "auto"
+
+    def request(text: str) -> dict:
+        return request_for(STORE, manifest, text[:40_000], tokens, 1)
+
+    def prefill_s(text: str, budget: float) -> float:
+        usage = complete(device, request(text) | {"x_coeld": {"kl_budget": budget}})
+        print(devices, budget, usage["prefill_s"], usage["prefill_split"], file=sys.stderr)
+        return usage["prefill_s"]
+
+    machines = [Machine(speed)] * devices
+    with swarm(manifest, request(TEXT.read_text()), machines, profile, mode) as device:
         if devices > 1 and group_size(device) != devices:
             raise driver.Failed(f"the devices formed a group of {group_size(device)}")
-        schedules = stored_schedules(arguments.folder, manifest.hash)
+        schedules = stored_schedules(folder, manifest.hash)
         store_schedules(device.folder / "state/pruning", manifest.hash, schedules)
+        yield prefill_s
+
+
+def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]:
+    """Return the seconds of each prefill, by budget."""
+    text, found = arguments.text.read_text(), defaultdict(list)
+    setting = arguments.prompt, arguments.speed, arguments.profile
+    with lab_prefills(arguments.folder, devices, *setting) as prefill_s:
         for budget in [0.0, *arguments.budgets] * arguments.repeats:
-            usage = complete(device, request | {"x_coeld": {"kl_budget": budget}})
-            found[str(budget)].append(usage["prefill_s"])
-            print(devices, budget, usage["prefill_s"], usage["prefill_split"], file=sys.stderr)
+            found[str(budget)].append(prefill_s(text, budget))
     return found
 
 

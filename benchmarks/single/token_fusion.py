@@ -1,28 +1,32 @@
-"""What pruning and token fusion gain on one core, and whether facts survive: Granite 3.1 1B.
+"""What pruning and token fusion gain, and whether facts survive: Granite 3.1 1B.
 
     facts    right answers to 120 questions about lists, exact and with --budget
-    speed    CPU time of prompts of 1,024 tokens, exact and with --budget by turns
+    speed    prefill of prompts of 1,024 tokens, exact and with --budget by turns
 
-`benchmarks/run pruning` measures the KL divergence, and several devices. Exits with status 1 if the
-budget loses more than 3 % of the answers.
+One device is timed in this process, by CPU time. Several form a tensor-parallel group in the lab
+(root). `benchmarks/run pruning` measures the KL divergence. Exits with status 1 if the budget loses
+more than 3 % of the answers.
 """
 
 import argparse
 import json
+import signal
 import sys
 import time
+from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from statistics import median
 
 from benchmarks.api import task_requests, tool_calls
-from benchmarks.distributed.pruning import alone, kept, search
-from coeld.engine.batch import RowCount
+from benchmarks.distributed.pruning import alone, kept, lab_prefills, search
 from coeld.engine.bench.measure import TokenCollector, finish
 from coeld.engine.pruning.pruner import Pruner
 from coeld.engine.request import Request
 from lab.daemons import driver
 from lab.engines.facts import lookups, right_answers, tool_arguments
+from lab.network import missing
 
 PROMPT_TOKENS = 1024
 LOST_SHARE_MAX = 0.03
@@ -45,14 +49,17 @@ def facts_survive(pruner: Pruner, folder: Path, budget: float) -> bool:
     return lost <= LOST_SHARE_MAX * sum(map(len, exact.values()))
 
 
-def prefill(pruner: Pruner, prompt: list[int], budget: float) -> tuple[float, Request]:
+def local_prefill_s(pruner: Pruner, text: str, budget: float) -> float:
+    prompt = alone().text.encode(text[:20_000])[:PROMPT_TOKENS]
     pruner.apply(request := Request("r", prompt, 1, TokenCollector(), kl_budget=budget))
     began_s = time.process_time()
     finish(alone(), request)
-    return time.process_time() - began_s, request
+    return time.process_time() - began_s
 
 
-def speed(pruner: Pruner, prose: str, budget: float, repeats: int) -> None:
+def speed(
+    prefill_s: Callable[[str, float], float], prose: str, budget: float, repeats: int
+) -> None:
     voice, agent = next(task_requests.voice(0)), next(task_requests.agent(0))
     texts = {
         "list": voice["messages"][0]["content"],
@@ -61,12 +68,8 @@ def speed(pruner: Pruner, prose: str, budget: float, repeats: int) -> None:
         "prose": prose,
     }
     for kind, text in texts.items():
-        prompt, gains = alone().text.encode(text[:20_000])[:PROMPT_TOKENS], []
-        for _ in range(repeats):
-            (exact_s, _), (fused_s, request) = (prefill(pruner, prompt, b) for b in (0, budget))
-            gains.append(exact_s / fused_s)
-        spread, rows = f"{min(gains):.2f} to {max(gains):.2f}", request.stats.rows[RowCount.FUSED]
-        print(f"{kind}: × {median(gains):.2f} ({spread}), {rows} rows fused", flush=True)
+        gains = [prefill_s(text, 0) / prefill_s(text, budget) for _ in range(repeats)]
+        print(f"{kind}: × {median(gains):.2f} ({min(gains):.2f} to {max(gains):.2f})", flush=True)
 
 
 def main() -> int:
@@ -80,14 +83,21 @@ def main() -> int:
     parser.add_argument("--budget", type=float, default=0.03)
     parser.add_argument("--text", type=Path, default=driver.ROOT / "LICENSE", help="prose")
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--devices", type=int, choices=(1, 2, 4), default=1, help="for speed")
     options = parser.parse_args()
+    if options.devices > 1 and (reason := missing()):
+        parser.error(reason)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     driver.install(driver.GRANITE)
     pruner = Pruner(alone(), options.folder, lambda _state: None)
     if not pruner.schedules:
         search(options.folder)
     if options.step == "facts":
         return int(not facts_survive(pruner, options.folder, options.budget))
-    speed(pruner, options.text.read_text(), options.budget, options.repeats)
+    in_lab = partial(lab_prefills, options.folder, options.devices, PROMPT_TOKENS)
+    here = nullcontext(partial(local_prefill_s, pruner))
+    with in_lab() if options.devices > 1 else here as prefill_s:
+        speed(prefill_s, options.text.read_text(), options.budget, options.repeats)
     return 0
 
 
