@@ -24,8 +24,8 @@ TRANSFER_SHARE: Final = 0.1
 size grows only with the logarithm: a tenth of the budget costs less than two bits per value."""
 LONG_PROMPT_TOKENS: Final = 2048
 LONG_PROMPT_LOSS: Final = 3
-"""Longer prompts use their KL budget divided by this. Losses are estimated on short prompts, and
-looking up facts in 4,000 tokens can lose so many times as much."""
+"""The transfers of a longer, unpruned prompt use its KL budget divided by this. Their loss is
+estimated on short prompts, and looking up facts in 4,000 tokens can lose so many times as much."""
 FRAMES_KL: Final = 0.1
 """Fusing a camera's frames takes this much of a KL budget; with a smaller one they stay exact."""
 FinishReason = Literal["stop", "length"]
@@ -114,9 +114,7 @@ class Request:
     def usable_budget(self) -> float:
         """Return the KL divergence that pruning and quantized transfers may aim at together."""
         budget = self.kl_budget - (FRAMES_KL if self.fuses_frames else 0)
-        if len(self.prompt) > LONG_PROMPT_TOKENS:
-            budget /= LONG_PROMPT_LOSS
-        return round(budget, 9)  # else 0.15 / 3 is below 0.05
+        return round(budget, 9)  # else 0.15 - 0.1 is below 0.05
 
     @property
     def fuses_frames(self) -> bool:
@@ -125,7 +123,10 @@ class Request:
     @property
     def transfer_budget(self) -> float:
         """Return the part of its KL budget that quantized transfers may use."""
-        return self.usable_budget * (TRANSFER_SHARE if self.pruning else 1)
+        if self.pruning:
+            return self.usable_budget * TRANSFER_SHARE
+        is_long = len(self.prompt) > LONG_PROMPT_TOKENS
+        return self.usable_budget / (LONG_PROMPT_LOSS if is_long else 1)
 
     @property
     def wants_logits(self) -> bool:
@@ -151,7 +152,7 @@ class Request:
         self.tag = shared_tag
         if self.kl_budget or self.pruning:
             schedule = self.pruning.experts if self.pruning and not self.unpruned_reason else b""
-            losses = repr((self.usable_budget, schedule, self.fuses_frames)).encode()
+            losses = repr((self.transfer_budget, schedule, self.fuses_frames)).encode()
             self.salt = (zlib.crc32(losses) >> 2 | 1) << TOKEN_BITS
         if self.images:
             self.images.fuse = self.fuses_frames

@@ -99,9 +99,9 @@ def test_a_request_gets_the_schedule_within_its_budget_or_a_reason(model, tmp_pa
     assert (exact.pruning, exact.unpruned_reason, pruner.advance()) == (None, "", False)
     pruner.adopt(SCHEDULES)
     assert applied(pruner, 0.049).pruning == Pruning(4, 68, bytes([3, 1]))
-    assert applied(pruner, 0.12, 4000).pruning == Pruning(4, 3875, bytes([3, 1]))
-    assert applied(pruner, 0.15, 4000).pruning.experts == bytes([2, 0])
-    assert applied(pruner, 0.15, 4000).transfer_budget == applied(pruner, 0.05).transfer_budget
+    assert applied(pruner, 0.049, 4000).pruning == Pruning(4, 3875, bytes([3, 1]))
+    assert applied(pruner, 0.05, 4000).pruning.experts == bytes([2, 0])
+    assert applied(pruner, 0.003, 4000).transfer_budget == applied(pruner, 0.001).transfer_budget
     assert applied(pruner, 0.05).chunk_scale == 2
     assert "too short" in applied(pruner, 0.05, 36).unpruned_reason
     for budget in 0.001, 0.01:
@@ -123,14 +123,13 @@ def test_image_tokens_are_pruned_with_what_fused_frames_leave_of_the_budget(
     assert request.pruning == Pruning(4, 68, bytes([3, 1]), frozenset({13}))
 
 
-@pytest.mark.parametrize("length", [30, 130])
-def test_pruned_pages_never_serve_an_unpruned_request(model, tmp_path, monkeypatch, length) -> None:
-    monkeypatch.setattr("coeld.engine.request.LONG_PROMPT_TOKENS", 120)
+def test_pruned_pages_serve_longer_prompts_but_no_unpruned_one(
+    model, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr("coeld.engine.request.LONG_PROMPT_TOKENS", 105)
     pruner, _reports = pruner_of(model, tmp_path)
     pruner.adopt(SCHEDULES)
-    first, pruned, unpruned = (
-        applied(pruner, 0.02, n, cache_prompt=True) for n in (100, 110, length)
-    )
+    first, pruned, unpruned = (applied(pruner, 0.02, n, cache_prompt=True) for n in (100, 110, 30))
     for request in first, pruned, unpruned:
         finish(model, request)
     assert (pruned.unpruned_reason, pruned.stats.reused) == ("", 100)
