@@ -20,6 +20,7 @@ import math
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
@@ -53,6 +54,8 @@ FILES_MAX, THREADS_MAX, GROWTH_BYTES_MAX = 32, 16, 64 << 20
 """What a process may have more of than when it was first seen at rest."""
 FLAT = 1.02
 """What a process may have more of late in a long run than early."""
+ESTABLISHED = "01"
+"""This is the state's number in /proc/net/tcp."""
 STALL_S = 1.0
 """This program woke so late that the machine itself stood still: being late is no verdict then."""
 
@@ -243,6 +246,8 @@ class Chaos:
         while (found := self._too_much()) and time.monotonic() - since < LOADING_S_MAX:
             time.sleep(0.1)
         outcome.broken += found
+        while any(map(_is_connected, self.devices)) and time.monotonic() - since < LOADING_S_MAX:
+            time.sleep(0.1)
         for device in self.devices:
             for part, pids in device.pids().items():
                 sizes = [_size(device, part, pid) for pid in pids]
@@ -272,6 +277,21 @@ def _size(device: LabDevice, part: str, pid: int) -> Size:
     size, stats = Size.of(pid), _stats(device) if part == "engine" else {}
     accounted = stats.get("weights_bytes", 0) + stats.get("kv_bytes", 0)
     return replace(size, rss_bytes=size.rss_bytes - accounted)
+
+
+def _is_connected(device: LabDevice) -> bool:
+    """Return whether its engine has an established TCP connection. KV copies and pings keep theirs
+    for a few seconds after an answer, which is no leak."""
+    for pid in device.pids()["engine"]:
+        files = set()
+        for fd in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                files.add(str(fd.readlink()))
+        for table in Path(f"/proc/{pid}/net").glob("tcp*"):
+            rows = map(str.split, table.read_text().splitlines()[1:])
+            if any(row[3] == ESTABLISHED and f"socket:[{row[9]}]" in files for row in rows):
+                return True
+    return False
 
 
 def _stats(device: LabDevice) -> dict:
