@@ -152,6 +152,17 @@ def test_a_fine_tune_of_only_the_vision_encoder_is_an_update(tmp_path):
     assert add(folder, tmp_path / "store", update=True)[0].vision != before.vision
 
 
+def test_any_file_of_the_tokenizer_makes_a_folder_another_source(tmp_path):
+    folder, store = write_folder(tmp_path / "out", "llama"), Store(tmp_path / "store")
+    manifest = add(folder, store.root)[0]
+    (folder / "tokenizer-compat").mkdir()
+    for name in "special_tokens_map.json", "added_tokens.json", "tokenizer-compat/tokenizer.json":
+        assert is_imported_from(store, manifest, resolve(str(folder)))
+        (folder / name).write_text("{}")
+        assert not is_imported_from(store, manifest, resolve(str(folder))), name
+        (folder / name).unlink()
+
+
 def test_a_folder_with_other_weights_is_not_taken_for_the_installed_one(tmp_path):
     def is_installed(path):
         return is_imported_from(store, manifest, resolve(str(path)))
