@@ -1,14 +1,23 @@
 """Applies an alias's defaults to a parsed request, of whichever protocol. Pure."""
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
-from coeld.agent.api.openai.request import REPEAT_LAST_N
+from coeld.agent.api.openai.request import REPEAT_LAST_N, ParsedBody
 from coeld.wire.defaults import Defaults
 from coeld.wire.requests import GenerationRequest, Message
 
 
-def with_defaults(ask: GenerationRequest, defaults: Defaults, choice: int = 0) -> GenerationRequest:
-    """Fill in what the request leaves out. Each `choice` of a request gets its own seed."""
+def with_defaults(asked: ParsedBody, defaults: Defaults) -> Iterator[GenerationRequest]:
+    """Fill in what the request leaves out. Each choice of a request gets its own seed."""
+    choices = len(asked.asks) // asked.prompts
+    for at, ask in enumerate(asked.asks):
+        window = ask.penalty_window if asked.sets_window else _penalty_window(ask, defaults)
+        yield replace(_filled(ask, defaults, at % choices), penalty_window=window)
+
+
+def _filled(ask: GenerationRequest, defaults: Defaults, choice: int) -> GenerationRequest:
     options = {
         "temperature": defaults.temperature,
         "top_k": defaults.top_k and max(0, defaults.top_k),
@@ -17,7 +26,6 @@ def with_defaults(ask: GenerationRequest, defaults: Defaults, choice: int = 0) -
         "repetition_penalty": defaults.repeat_penalty,
         "frequency_penalty": defaults.frequency_penalty,
         "presence_penalty": defaults.presence_penalty,
-        "penalty_window": _penalty_window(defaults) if ask.repetition_penalty is None else None,
         "seed": None if defaults.seed is None else defaults.seed + choice,
         "max_tokens": defaults.num_predict,
         "truncate": True if defaults.num_ctx else None,
@@ -32,11 +40,13 @@ def with_defaults(ask: GenerationRequest, defaults: Defaults, choice: int = 0) -
     )
 
 
-def _penalty_window(defaults: Defaults) -> int | None:
+def _penalty_window(ask: GenerationRequest, defaults: Defaults) -> int | None:
     if defaults.repeat_last_n is not None:
         return 1 << 24 if defaults.repeat_last_n == -1 else defaults.repeat_last_n
     penalties = defaults.repeat_penalty, defaults.frequency_penalty, defaults.presence_penalty
-    return REPEAT_LAST_N if any(penalties) else None
+    if any(penalties) and ask.repetition_penalty is None:
+        return REPEAT_LAST_N
+    return ask.penalty_window
 
 
 def _messages(ask: GenerationRequest, defaults: Defaults) -> tuple[Message, ...] | None:

@@ -146,9 +146,7 @@ class Answering:
 
 def for_model(asked: ParsedBody, model: Installed, models: Models) -> tuple[GenerationRequest, ...]:
     """Return the requests for the engine, with the defaults of their alias. Raises BadRequest."""
-    defaults = models.defaults(asked.model, model)
-    choices = len(asked.asks) // asked.prompts
-    asks = (with_defaults(ask, defaults, at % choices) for at, ask in enumerate(asked.asks))
+    asks = with_defaults(asked, models.defaults(asked.model, model))
     return tuple(
         replace(_with_visible_images(ask, model, models), stream=asked.stream) for ask in asks
     )

@@ -25,6 +25,7 @@ from coeld.agent.embeddings import PATH
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
 from coeld.errors import BadRequest
+from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed
 from coeld.wire.requests import Embedded, GenerationRequest
 
@@ -123,9 +124,7 @@ class Texts:
         params = typed(fields, TokenBody)
         model = await self._models.find_chat(params.model)
         context_tokens = self._models.context_tokens(model)
-        ask, add_special = _to_tokenize(params, fields)
-        if isinstance(ask, GenerationRequest):
-            ask = with_defaults(ask, self._models.defaults(params.model, model))
+        ask, add_special = _to_tokenize(params, fields, self._models.defaults(params.model, model))
         encoded, count = bytearray(b'{"tokens":['), 0
         async with (
             self._queue.using(model.name) as client,
@@ -160,10 +159,12 @@ def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:
     return JSONResponse(fields | {"x_coeld": how | {"truncated": found.truncated}})
 
 
-def _to_tokenize(params: TokenBody, fields: dict[str, Any]) -> tuple[str | GenerationRequest, bool]:
+def _to_tokenize(
+    params: TokenBody, fields: dict[str, Any], defaults: Defaults
+) -> tuple[str | GenerationRequest, bool]:
     """Return the text or chat request, and whether to add special tokens. Raises BadRequest."""
     if params.messages:
-        return parse("chat", fields).asks[0], params.add_special_tokens
+        return next(with_defaults(parse("chat", fields), defaults)), params.add_special_tokens
     if params.prompt is not None:
         return params.prompt, params.add_special_tokens
     if params.content is not None:

@@ -122,6 +122,9 @@ class Ollama(Exchange):
                 self._ignored.append("top_logprobs")
         self.parsed = parse(kind, common | source | _sampling(body), self._ignored)
         self._amend(context_tokens=tokens, shift=body.shift)
+        counts = body.options.get("frequency_penalty") or body.options.get("presence_penalty")
+        if counts and not self.parsed.sets_window:
+            self._amend(penalty_window=REPEAT_LAST_N)
 
     def _amend(self, **fields: Any) -> None:
         asks = tuple(structs.replace(ask, **fields) for ask in self.parsed.asks)
@@ -231,9 +234,6 @@ def _sampling(body: OllamaBody) -> dict[str, Any]:
     """Translate the options that affect the answer. The others say how Ollama should run."""
     found: dict[str, Any] = {"x_coeld": body.x_coeld, "think": body.think, "temperature_last": True}
     found |= shared(body.options)
-    counts = found.get("frequency_penalty") or found.get("presence_penalty")
-    if counts and found.get("repeat_last_n") is None:
-        found["repeat_last_n"] = REPEAT_LAST_N
     most = body.options.get("num_predict")
     found["max_tokens"] = most if most not in (0, -2) else None
     if body.format:

@@ -152,6 +152,8 @@ class ParsedBody(NamedTuple):
     """Tools were given as `functions`, and calls of them are expected as `function_call`."""
     return_progress: bool = False
     """A stream reports the progress of the prefill."""
+    sets_window: bool = False
+    """The request has `repeat_last_n`. Without it, a `penalty_window` is the protocol's default."""
 
 
 def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ()) -> ParsedBody:
@@ -199,6 +201,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
         prompts=len(sources),
         functions=bool(value.get("functions")),
         return_progress=params.return_progress,
+        sets_window=params.repeat_last_n is not None,
     )
 
 

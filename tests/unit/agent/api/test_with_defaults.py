@@ -1,6 +1,7 @@
 """A default acts as the same option in the request would, and the request's own value wins."""
 
 import json
+from itertools import permutations
 
 import pytest
 
@@ -26,23 +27,30 @@ VALUES = {
 }
 
 
-def parsed(*earlier, truncate=None, kl_budget=None, **options):
+def parsed(*earlier, defaults=NO_DEFAULTS, truncate=None, kl_budget=None, **options):
     body = {"model": "m", "messages": [*earlier, QUESTION], "options": options}
     body |= {"truncate": truncate, "x_coeld": {"kl_budget": kl_budget}}
-    return OllamaChat(json.dumps(body).encode()).parsed.asks[0]
+    return next(with_defaults(OllamaChat(json.dumps(body).encode()).parsed, defaults))
 
 
 @pytest.mark.parametrize("name", PARAMETERS)
 def test_a_default_fills_in_only_what_the_request_leaves_out(name):
     default, own = ({name: value} for value in VALUES[name])
     defaults = NO_DEFAULTS.updated(default)
-    assert with_defaults(parsed(), defaults) == parsed(**default) != parsed()
-    assert with_defaults(parsed(**own), defaults) == parsed(**own)
+    assert parsed(defaults=defaults) == parsed(**default) != parsed()
+    assert parsed(**own, defaults=defaults) == parsed(**own)
+
+
+def test_defaults_and_options_combine_as_in_one_request():
+    for one, other in permutations(PARAMETERS, 2):
+        default, own = {one: VALUES[one][0]}, {other: VALUES[other][1]}
+        combined = parsed(**own, defaults=NO_DEFAULTS.updated(default))
+        assert combined == parsed(**default, **own), (one, other)
 
 
 def test_a_request_can_turn_a_default_off():
     defaults = NO_DEFAULTS.updated({"presence_penalty": 1, "num_ctx": 256})
-    ask = with_defaults(parsed(presence_penalty=0, truncate=False), defaults)
+    ask = parsed(presence_penalty=0, truncate=False, defaults=defaults)
     assert (ask.presence_penalty, ask.truncate) == (0, False)
 
 
@@ -50,5 +58,5 @@ def test_example_messages_follow_the_one_system_prompt():
     examples = [{"role": "user", "content": "Hi."}, {"role": "assistant", "content": "Woof."}]
     default, own = ({"role": "system", "content": text} for text in ("A dog.", "A cat."))
     defaults = NO_DEFAULTS.updated({"system": "A dog.", "messages": examples})
-    assert with_defaults(parsed(), defaults) == parsed(default, *examples)
-    assert with_defaults(parsed(own), defaults) == parsed(own, *examples)
+    assert parsed(defaults=defaults) == parsed(default, *examples)
+    assert parsed(own, defaults=defaults) == parsed(own, *examples)
