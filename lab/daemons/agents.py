@@ -77,7 +77,8 @@ class Daemon:
     def request(self, method: str, target: str, body: Any = None) -> tuple[int, Any]:
         """Status and parsed answer; `body` is JSON, or bytes as they are."""
         data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
-        with contextlib.closing(UnixConnection(self.socket)) as connection:
+        timeout_s = 20.0 if method == "GET" else 120.0  # a busy machine generates slowly
+        with contextlib.closing(UnixConnection(self.socket, timeout_s)) as connection:
             connection.request(method, target, data)
             response = connection.getresponse()
             return response.status, json.loads(response.read())

@@ -12,7 +12,8 @@ from coeld.settings.network import Broker, NetworkSettings, SwarmSettings
 from coeld.swarm.events import Event, MessageReceived, NeighbourLost
 from coeld.wire.records import Beat
 
-WAIT_S = 15.0
+WAIT_S = 60.0
+"""This only ends a hang, so it must suffice on a busy machine."""
 
 
 def url(broker: Broker) -> str:
