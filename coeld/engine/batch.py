@@ -135,6 +135,8 @@ class Opening(NamedTuple):
     """A cache of an earlier epoch is flushed first; see KVCache.epoch."""
     sources: Annotated[tuple[Node, ...], Meta(max_length=SOURCES_MAX)] = ()
     """Missing pages may be fetched from these devices."""
+    resumed: bool = False
+    """A sequence was under way on another route, so its pages are likely to exist."""
 
 
 def agreed(open_all: Callable[[Opening], list[list[int]]], opening: Opening) -> list[list[int]]:

@@ -272,9 +272,12 @@ class Scheduler:
         if not new:
             return
         sequences = [(random.getrandbits(62), each.keys[: each.first_output]) for each in new]
-        may_exist = any(each.reached or not each.tag & PRIVATE for each in new)
+        resumed = any(each.reached for each in new)
+        may_exist = resumed or any(not each.tag & PRIVATE for each in new)
         sources = self.router.sources() if may_exist else ()
-        opening = Opening(sequences, self.kv_bits, epoch=self._local.kv.epoch, sources=sources)
+        opening = Opening(
+            sequences, self.kv_bits, epoch=self._local.kv.epoch, sources=sources, resumed=resumed
+        )
         found = pipeline.open(opening)
         for request, (number, keys), cached in zip(new, sequences, found, strict=True):
             request.open(number, [min(n, len(keys)) for n in cached], pipeline.route.stages)

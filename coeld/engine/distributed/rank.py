@@ -105,7 +105,7 @@ class Rank:
         kv, share = self._local.kv, self._share(opening)
         kv.advance(opening.epoch)
         self.seal()
-        with contextlib.closing(Restorer(kv, self._local.peers, opening.sources)) as restorer:
+        with contextlib.closing(Restorer(kv, self._local.peers, opening)) as restorer:
             for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
                 if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
                     raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from coeld.engine.batch import Opening
 from coeld.engine.distributed.client import WAIT_S_MAX, Peer, Peers
 from coeld.engine.distributed.copy_session import RemoteCopies
 from coeld.engine.memory.copies import resumable_pages, state_pages
@@ -19,7 +20,7 @@ from coeld.errors import PeerError
 from coeld.ids import NodeId
 
 FETCH_PAGES_MIN: Final = 4
-"""Other devices are asked only if this many pages are missing. For a new prompt that is in vain,
+"""A new request asks other devices only if this many pages are missing. That is often in vain,
 and should cost little beside its prefill."""
 FETCH_BYTES: Final = 2 << 20
 FETCH_S_MAX: Final = WAIT_S_MAX / 3
@@ -29,9 +30,10 @@ FETCH_S_MAX: Final = WAIT_S_MAX / 3
 class Restorer:
     """Restores the sequences of one opening. `close` ends its connections."""
 
-    def __init__(self, kv: KVCache, peers: Peers, sources: Sequence[NodeId]) -> None:
+    def __init__(self, kv: KVCache, peers: Peers, opening: Opening) -> None:
         self._kv, self._peers = kv, peers
-        self._sources = [node for node in sources if node != peers.introduction.node]
+        self._sources = [node for node in opening.sources if node != peers.introduction.node]
+        self._pages_min = 1 if opening.resumed else FETCH_PAGES_MIN
         self._connections: list[Peer] = []
         self._until_s = time.monotonic() + FETCH_S_MAX
 
@@ -46,7 +48,7 @@ class Restorer:
             path = kv.copies.path_of(table.share.format, keys)
             kv.copies.touch(path, time.monotonic())
             pages = max(cached, self._fill(table, path, keys, cached, []))
-            if len(path) - pages >= FETCH_PAGES_MIN and (remotes := self._list(path)):
+            if len(path) - pages >= self._pages_min and (remotes := self._list(path)):
                 pages = max(pages, self._fill(table, path, keys, pages, remotes))
         finally:
             kv.release(table)

@@ -76,7 +76,7 @@ def three(device, route):
 
 @pytest.fixture
 def no_fetching(monkeypatch) -> None:
-    monkeypatch.setattr("coeld.engine.distributed.restore.FETCH_PAGES_MIN", 1 << 30)
+    monkeypatch.setattr("coeld.engine.distributed.router.Router.sources", lambda _: ())
 
 
 def rested(*devices) -> bool:
@@ -156,6 +156,16 @@ def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) 
     assert coverage(three[0]).protected_tokens == 0
     request = turn(routed([*three, device(D)])[-1], [*history, 5])
     assert request.stats.reused == FULL
+    assert exact(request)
+
+
+def test_an_answer_that_moves_fetches_even_a_single_page(three, device, exact, monkeypatch) -> None:
+    monkeypatch.setattr(Copier, "_copy", lambda *_: True)
+    request = three[0].until(begin(three[0], PROMPT[: PAGE_TOKENS + 30], 8), 4)
+    before = request.stats.computed_tokens
+    routed([*three, device(D)], [Span(D, 0, LAYERS)])
+    three[0].finish()
+    assert 30 <= request.stats.computed_tokens - before < PAGE_TOKENS
     assert exact(request)
 
 
