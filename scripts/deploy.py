@@ -136,9 +136,17 @@ def wheel_for(host: Host, given: Sequence[Path]) -> dict[str, str]:
     raise DeployError(f"{host.name}: no --wheel is named coeld-*_{machine}.whl.")
 
 
+def read_settings(path: Path) -> str:
+    """Accept what the daemon does: UTF-8, -16 and -32, with or without a byte-order mark."""
+    try:
+        return path.read_text(json.detect_encoding(path.read_bytes()))
+    except UnicodeError:
+        raise DeployError(f"{path} is not Unicode text. Save it as UTF-8.") from None
+
+
 def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
     """Install the release beside the running one. Return the hosts that have to switch."""
-    settings = HEADER + options.config.read_text("utf-8") if options.config else None
+    settings = HEADER + read_settings(options.config) if options.config else None
     deployed = (host.before["settings"] for host in hosts)
     shared = settings or next((text for text in deployed if text.startswith(HEADER)), "")
     builders = {host.before["machine"]: host for host in reversed(hosts)}
@@ -217,7 +225,7 @@ def deploy(hosts: Sequence[Host], options: argparse.Namespace) -> None:
     try:
         on_all(hosts, Host.connect, at_once=1)
         changed = stage(hosts, options)
-    except (DeployError, OSError, UnicodeError) as exc:
+    except (DeployError, OSError) as exc:
         raise DeployError(f"{exc}\nNo service was changed.") from None
     if installed := [host for host in changed if host.before["installed"]]:
         upgrade(installed, options.timeout)

@@ -98,7 +98,7 @@ def device() -> dict[str, Any]:
 
 
 def text_of(path: Path) -> str:
-    return path.read_text("utf-8") if path.exists() else ""
+    return path.read_text(json.detect_encoding(path.read_bytes())) if path.exists() else ""
 
 
 def empty(folder: Path) -> None:

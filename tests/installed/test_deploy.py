@@ -24,6 +24,7 @@ NAME, FLOATING = "coeld.local", "192.168.1.250"
 QUESTION = json.dumps({"prompt": "The capital of France is", "temperature": 0, "max_tokens": 6})
 TIMEOUTS = "--connect-timeout", "2", "--max-time", "10"
 SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "[engine]\nthreads = 1\n"
+DEPLOYED = f"{SETTINGS}[memory]\nbudget_mb = 1000\n"
 BROKEN_ENGINE = {"coeld/engine/request.py": "\ndel Request.consume\n"}
 """This release starts, joins and loads its model, but fails at its first token."""
 
@@ -41,8 +42,8 @@ def release(network: Lan, version: str, appended: dict[str, str] | None = None) 
     return f"--wheel=/{next_wheel(built, network.laptop.root, version, appended or {}).name}"
 
 
-def configured(network: Lan, settings: str) -> str:
-    (network.laptop.root / "agent.toml").write_text(settings)
+def configured(network: Lan, settings: str, encoding: str = "utf-8") -> str:
+    (network.laptop.root / "agent.toml").write_text(settings, encoding)
     return "--config=/agent.toml"
 
 
@@ -113,8 +114,7 @@ def asking(network: Lan, key: str, host: str = NAME) -> Iterator[Client]:
 @pytest.fixture(scope="module")
 def network(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Iterator[Lan]:
     with lan(tmp_path_factory.mktemp("lan"), 3) as network:
-        settings = configured(network, f"{SETTINGS}[memory]\nbudget_mb = 1000\n")
-        network.deploy(release(network, "1"), settings)
+        network.deploy(release(network, "1"), configured(network, DEPLOYED))
         install_model(network, granite_store, GRANITE)
         yield network
 
@@ -142,6 +142,12 @@ def test_a_repetition_a_missing_host_and_wrong_settings_restart_nothing(network:
     assert "pi9.local cannot be reached" in said
     assert "tcp_prot" in network.deploy(same, configured(network, "api.tcp_prot = 1"), fails=True)
     assert processes(network) == before
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_settings_saved_on_windows_are_the_same_settings(network: Lan, encoding: str) -> None:
+    settings = configured(network, DEPLOYED.replace("\n", "\r\n"), encoding)
+    assert "Switching" not in network.deploy(release(network, "1"), settings)
 
 
 def test_an_upgrade(network: Lan, client: Client) -> None:

@@ -83,6 +83,13 @@ def test_an_upgrade_keeps_devices_settings_and_keys(network: Lan, client: Client
     assert ask(network, client.key, "pi2.local") is None
 
 
+def test_an_older_version_can_be_deployed(network: Lan, client: Client) -> None:
+    for version in "1.5", "2":
+        with client.survives(f"version {version}"):
+            network.deploy(release(network, version))
+        assert versions(network) == {version}
+
+
 def test_an_upgrade_keeps_the_gpu_setting_with_its_packages(network: Lan) -> None:
     board = network.boards[1]
     board.type("sudo coeld service install --gpu auto")
