@@ -149,6 +149,11 @@ def pull_cable(sock: socket.socket) -> None:
 
 @pytest.mark.parametrize("streamed", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_client_that_vanishes_is_left(monkeypatch: pytest.MonkeyPatch, streamed: bool) -> None:
+    with socket.socket() as probe:
+        try:
+            pull_cable(probe)
+        except PermissionError:
+            pytest.skip("this kernel lets only root attach a filter to a TCP socket")
     monkeypatch.setattr(sockets, "UNREAD_S", 0.1)
     monkeypatch.setattr(sockets, "KEEPALIVE_S", 1)
     asked, vanished, left = asyncio.Event(), asyncio.Event(), asyncio.Event()
