@@ -171,7 +171,7 @@ def test_an_answer_that_moves_fetches_even_a_single_page(three, device, exact, m
 
 @SLOW
 def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
-    three, exact, monkeypatch
+    three, exact, monkeypatch, no_fetching
 ) -> None:
     request = three[0].until(begin(three[0], PROMPT, 180), 3)
     assert copied(*three)
@@ -179,7 +179,7 @@ def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
     monkeypatch.setattr(CopyService, "handle", lambda *both: over.wait() and handle(*both))
     try:
         three[0].until(request, 175)
-        assert resumes_at(three[0], request, three[1]) >= FULL, "saved inputs may reach further"
+        assert resumes_at(three[0], request, three[1]) >= FULL
     finally:
         over.set()
     assert exact(request)
