@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from coeld import state_files
-from coeld.importing.formats.hf_folder import COMPARED, TEXTS
-from coeld.importing.formats.hf_vocabulary import COMPATIBLE
 from coeld.importing.sources.hub_reference import (
     SUFFIX,
     HubReference,
@@ -24,7 +22,14 @@ from coeld.importing.sources.resolve import ModelSource
 from coeld.store.manifest import Manifest
 from coeld.store.store import STAMPS, Store
 
-MODEL_FILES: Final = ("*.safetensors*", "*config.json", *TEXTS, *COMPARED, f"{COMPATIBLE}/*")
+MODEL_FILES: Final = (
+    "*.safetensors*",
+    "*config.json",
+    "*_tokens*.json",
+    "tokenizer*",
+    "tokenizer-compat/*",
+    "chat_template*",
+)
 
 
 def stamp_of(source: ModelSource) -> str:
