@@ -120,7 +120,8 @@ def test_other_forms_are_kept_too(engine: Engine) -> None:
     assert answer(engine, guided_choice=["sun", "rain"])[0] in ("sun", "rain")
     assert answer(engine, regex="[ab]{3}-[0-9]")[0][3] == "-"
     assert answer(engine, grammar='root ::= "x" [0-9] "y"')[0][::2] == "xy"
-    assert isinstance(json.loads(answer(engine, response_format={"type": "json_object"})[0]), dict)
+    text = answer(engine, response_format={"type": "json_object"}, seed=0)[0]
+    assert isinstance(json.loads(text), dict)
 
 
 BAD: dict[str, dict[str, Any]] = {
