@@ -93,8 +93,9 @@ def test_two_engines_share_a_model_and_answer_as_one(agent, tiny, tiny_store) ->
     assert texts == [expected, expected]
 
     pair[1].process.kill()
+    pair[1].process.wait()
     text, message = pair[0].answer("alone")
-    assert (text, message["type"]) == ("", "NotCovered")
+    assert (text, message.get("type")) == ("", "NotCovered"), (expected, message)
     assert [*pair[0].stats_when(bool)["avoided"]] == [far]
     pair[0].load(lots[11:])
     pair[0].hear("loaded")
