@@ -11,6 +11,7 @@ import argparse
 import base64
 import getpass
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -19,7 +20,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parents[1]
 STEPS = Path(__file__).with_name("deploy_host.py").read_text("utf-8")
@@ -104,7 +105,7 @@ def wait_for(hosts: Sequence[Host], lacks: Callable[[Host], str], timeout_s: flo
         hosts = [host for host, reason in found if reason]
         if not hosts:
             return
-        if time.monotonic() > deadline:
+        if time.monotonic() >= deadline:
             reasons = (f"{host.name}: {reason}" for host, reason in found if reason)
             raise DeployError("\n".join([f"After {timeout_s:.0f} s (--timeout):", *reasons]))
         time.sleep(POLL_S)
@@ -114,23 +115,27 @@ def names(hosts: Sequence[Host]) -> str:
     return ", ".join(host.name for host in hosts)
 
 
-def source_archive() -> bytes:
+def source_archive(commit: str) -> bytes:
     git = ["git", "-C", str(ROOT)]
     try:
         if subprocess.check_output([*git, "status", "--porcelain", "coeld", "models", "systemd"]):
             print("Uncommitted changes are not deployed.")
-        return subprocess.check_output([*git, "archive", "--format=tar.gz", "HEAD"])
     except (OSError, subprocess.CalledProcessError):
         raise DeployError(f"{ROOT} is not a git checkout. Name a wheel with --wheel.") from None
+    try:
+        return subprocess.check_output([*git, "archive", "--format=tar.gz", "--", commit])
+    except subprocess.CalledProcessError:
+        raise DeployError(f"This checkout has no commit {commit}. See `git log`.") from None
 
 
-def wheel_for(host: Host, given: Sequence[Path]) -> dict[str, str]:
+def wheel_for(host: Host, options: argparse.Namespace) -> dict[str, str]:
     """Return the name and content of a wheel for this host's processor."""
     machine = host.before["machine"]
-    if not given:
+    if not options.wheel:
+        source = source_archive(options.commit)
         print(f"Building for {machine} on {host.name} ...")
-        return host.step("build", source=base64.b64encode(source_archive()).decode())
-    for path in given:
+        return host.step("build", source=base64.b64encode(source).decode())
+    for path in options.wheel:
         if path.match(f"coeld-*_{machine}.whl"):
             return {"name": path.name, "data": base64.b64encode(path.read_bytes()).decode()}
     raise DeployError(f"{host.name}: no --wheel is named coeld-*_{machine}.whl.")
@@ -144,17 +149,43 @@ def read_settings(path: Path) -> str:
         raise DeployError(f"{path} is not Unicode text. Save it as UTF-8.") from None
 
 
+def version_order(version: str | None) -> list[int]:
+    """Versions look like 0.1.0.post20260131120000+g1a2b3c4d, with the time of their commit."""
+    return [*map(int, re.findall(r"\d+", (version or "").partition("+")[0]))]
+
+
+def confirm_downgrade(hosts: Sequence[Host], version: str, ask: bool) -> None:
+    newer = [
+        f"{host.name} has {host.before['version']}"
+        for host in hosts
+        if version_order(host.before["version"]) > version_order(version)
+    ]
+    if not newer:
+        return
+    print(
+        f"Warning: coeld {version} is a downgrade ({', '.join(newer)}).\n"
+        "An older version may refuse newer models and aliases, and drop state that it does not "
+        "know. With version 0.1.0, the API keys that members share stop working and may be lost."
+    )
+    if ask:
+        print("Downgrade? [y/N] ", end="", flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise DeployError("The downgrade was not confirmed.")
+
+
 def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
     """Install the release beside the running one. Return the hosts that have to switch."""
     settings = HEADER + read_settings(options.config) if options.config else None
     deployed = (host.before["settings"] for host in hosts)
     shared = settings or next((text for text in deployed if text.startswith(HEADER)), "")
     builders = {host.before["machine"]: host for host in reversed(hosts)}
-    wheels = {machine: wheel_for(host, options.wheel) for machine, host in builders.items()}
+    wheels = {machine: wheel_for(host, options) for machine, host in builders.items()}
     versions = {wheel["name"].split("-")[1] for wheel in wheels.values()}
     if len(versions) > 1:
         raise DeployError(f"The wheels have different versions: {', '.join(sorted(versions))}.")
-    print(f"Staging coeld {versions.pop()} on {names(hosts)} ...")
+    (version,) = versions
+    confirm_downgrade(hosts, version, ask=sys.stdin.isatty() and not options.yes)
+    print(f"Staging coeld {version} on {names(hosts)} ...")
 
     def stage_on(host: Host) -> Host | None:
         own, wheel = host.before["settings"], wheels[host.before["machine"]]
@@ -167,22 +198,45 @@ def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
     return list(filter(None, on_all(hosts, stage_on)))
 
 
+def save_fallback(hosts: Sequence[Host]) -> None:
+    """The release of an interrupted upgrade becomes the fallback only if it passes its check."""
+    interrupted = [host for host in hosts if host.before["interrupted"]]
+    try:
+        wait_for(interrupted, lambda host: host.step("check"), timeout_s=0)
+    except DeployError:
+        print(f"An upgrade of {names(interrupted)} was interrupted. Its fallback is kept.")
+        hosts = [host for host in hosts if host not in interrupted]
+    on_all(hosts, lambda host: host.step("save"))
+
+
+def go_back(hosts: Sequence[Host], timeout_s: float) -> NoReturn:
+    def restore(host: Host) -> None:
+        if kept := host.step("restore"):
+            print(f"{host.name}: the newer settings are saved as {kept}.")
+
+    try:
+        on_all(hosts, restore)
+    except DeployError as exc:
+        raise DeployError(f"{exc}\nGoing back failed too. Repeat this command.") from None
+    outcome = "The upgrade failed. All run their previous version again."
+    try:
+        wait_for(hosts, lambda host: host.step("check"), timeout_s)
+    except DeployError as exc:
+        outcome = f"{exc}\nThe previous version is back, but fails too. Run `sudo coeld doctor`."
+    on_all(hosts, lambda host: host.step("clean"))
+    raise DeployError(outcome)
+
+
 def upgrade(hosts: Sequence[Host], timeout_s: float) -> None:
     """Switch all hosts together. Unless each then does what it did before, switch all back."""
-    on_all(hosts, lambda host: host.step("save"))
+    save_fallback(hosts)
     try:
         print(f"Switching {names(hosts)} ...")
         on_all(hosts, lambda host: host.step("switch"))
         wait_for(hosts, lambda host: host.step("check"), timeout_s)
     except (DeployError, KeyboardInterrupt) as exc:
         print(f"{exc}\nGoing back ...")
-        try:
-            on_all(hosts, lambda host: host.step("restore"))
-            wait_for(hosts, lambda host: host.step("check"), timeout_s)
-        except DeployError as second:
-            raise DeployError(f"{second}\nGoing back failed too. Repeat this command.") from None
-        on_all(hosts, lambda host: host.step("clean"))
-        raise DeployError("The upgrade failed. All run their previous version again.") from None
+        go_back(hosts, timeout_s)
     on_all(hosts, lambda host: host.step("clean"))
 
 
@@ -201,24 +255,26 @@ def install_and_join(hosts: Sequence[Host], timeout_s: float) -> None:
         install(host)
         host.step("join", token=token["token"], members=members)
 
+    def missing(host: Host) -> str:
+        present = first.step("inspect")["present"]
+        return "" if host.step("inspect")["node"] in present else f"{first.name} does not see it."
+
     first = max(hosts, key=seniority)
     install(first)
     members = first.step("inspect")["members"]
-    outside = [host for host in hosts if host is not first and host.before["node"] not in members]
+    known = {*members, *first.before["members"]}  # one that has left meanwhile stays out
+    outside = [host for host in hosts if host is not first and host.before["node"] not in known]
     if outside:
         print(f"Joining {names(outside)} to {first.name} ...")
     elif first.before["installed"]:
         return
     # A single new host founds a swarm too, so that later members share its API keys.
     token = first.step("invite")
-    on_all(outside, join)
-
-    def missing(host: Host) -> str:
-        present = first.step("inspect")["present"]
-        return "" if host.step("inspect")["node"] in present else f"{first.name} does not see it."
-
-    wait_for(outside, missing, timeout_s)
-    first.step("revoke", token_id=token["id"])
+    try:
+        on_all(outside, join)
+        wait_for(outside, missing, timeout_s)
+    finally:
+        first.step("revoke", token_id=token["id"])
 
 
 def deploy(hosts: Sequence[Host], options: argparse.Namespace) -> None:
@@ -229,8 +285,15 @@ def deploy(hosts: Sequence[Host], options: argparse.Namespace) -> None:
         raise DeployError(f"{exc}\nNo service was changed.") from None
     if installed := [host for host in changed if host.before["installed"]]:
         upgrade(installed, options.timeout)
-    install_and_join(hosts, options.timeout)
+    removed = [host for host in hosts if host.step("inspect")["removed"]]
+    if others := [host for host in hosts if host not in removed]:
+        install_and_join(others, options.timeout)
     print(*on_all(hosts, lambda host: f"{host.name}: {host.step('inspect')['verdict']}"), sep="\n")
+    if removed and others:
+        raise DeployError(
+            f"Not joined, because `coeld remove` has shut them out: {names(removed)}. To admit one "
+            "again, run `sudo coeld leave` on it and repeat this command."
+        )
 
 
 def main() -> None:
@@ -238,14 +301,17 @@ def main() -> None:
     add = parser.add_argument
     add("hosts", nargs="+", metavar="HOST", help="as for ssh, with root or a user who may sudo")
     add("--config", type=Path, metavar="FILE", help="the agent.toml for all; default: unchanged")
-    add(
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--commit", default="HEAD", help="the one to build; default: HEAD")
+    source.add_argument(
         "--wheel",
         type=Path,
         action="append",
         default=[],
         metavar="FILE",
-        help="one for each kind of processor; default: build this checkout's HEAD on a host",
+        help="one for each kind of processor; default: build --commit on a host",
     )
+    add("--yes", action="store_true", help="downgrade without asking")
     add("--python", default="python3", metavar="PATH", help="on the hosts, 3.11 or newer")
     add(
         "--timeout",

@@ -19,7 +19,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
 
@@ -32,11 +31,17 @@ STAGED = HOME / "staged"
 ROLLBACK = HOME / "rollback"
 """Holds the files that a switch replaces, and what the device could do before it."""
 EXPECTED = ROLLBACK / "expected.json"
-ROLLBACK_S_MAX = 3600
-"""The files saved by an interrupted upgrade count so long. Older ones may hold revoked keys."""
+"""Exists from `save` until the upgrade has passed its check or was undone."""
 UNITS = Path("/etc/systemd/system")
 SETTINGS = Path("/etc/coeld/agent.toml")
 PROGRAM = Path("/usr/local/bin/coeld")
+REPLACED = (
+    *(LAUNCHER, PROGRAM, SETTINGS, UNITS / "coeld.service", UNITS / "coeld.socket"),
+    *(UNITS / f"coeld.service.d/coeld-{name}.conf" for name in ("store", "gpu")),
+    UNITS / "coeld.socket.d/group.conf",
+)
+"""A switch writes these files, and a rollback restores no others. An earlier copy of the daemon's
+state would readmit removed devices and revive revoked keys."""
 SOCKET = "/run/coeld/coeld.sock"
 STATUS_S, ANSWER_S = 10, 60
 CHECK_SETTINGS = """
@@ -79,20 +84,22 @@ def device() -> dict[str, Any]:
     code, status = request("/status")
     if code != 200:
         unknown = dict.fromkeys(("node", "version", "model", "engine_restarts"))
-        alone = {"members": [], "present": {}, "encrypted": False, "state_dir": "/var/lib/coeld"}
+        alone = {"members": [], "present": {}, "encrypted": False, "removed": False}
         return unknown | alone | {"verdict": status["error"]["message"]}
     node, network = status["node"], status.get("network", {})
     verdict = status.get("verdict", {"state": "ready", "summary": ""})  # early releases have none
     present = {one["node"]: one["name"] for one in node["members"] if one["status"] == "alive"}
+    roster = [one["node"] for one in network.get("members", ())]
     return {
         "node": node["me"],
         "version": status["versions"]["coeld"],
         "model": verdict["state"] in ("ready", "degraded") and status["engine"]["model"],
         "engine_restarts": status["engine"]["restarts"],
-        "members": sorted({*present, *(one["node"] for one in network.get("members", ()))}),
+        "members": sorted({*present, *roster}),
+        "roster": roster,
         "present": present,
         "encrypted": network.get("encrypted", False),
-        "state_dir": status["agent"].get("state_dir", "/var/lib/coeld"),
+        "removed": bool(network.get("excluded_by")),
         "verdict": f"{verdict['state']}: {verdict['summary']}",
     }
 
@@ -121,16 +128,16 @@ def new_environment(folder: Path) -> None:
 
 
 def in_use(release: Path) -> bool:
-    return f"{release}/" in text_of(LAUNCHER)
+    """Version 0.1.0 has no launcher, and names its environment in the unit."""
+    return f"{release}/" in text_of(LAUNCHER) + text_of(UNITS / "coeld.service")
 
 
-def replaced_files(state_dir: str) -> list[Path]:
-    """List what a new release may change. The identity is left out: it counts the device's starts,
-    and other devices ignore a device whose count has gone back."""
-    state = Path(state_dir).resolve().glob("*")
-    found = [*UNITS.glob("coeld.*"), *UNITS.glob("coeld.*.d/*"), LAUNCHER, PROGRAM, SETTINGS]
-    found += [path for path in state if not path.name.startswith("identity.")]
-    return [path for path in found if path.is_file() or path.is_symlink()]
+def installed_version() -> str | None:
+    """Return the version of a service that does not answer, if its command still runs."""
+    try:
+        return run(PROGRAM, "--version").rpartition(" ")[2]
+    except (OSError, SystemExit):
+        return None
 
 
 def recent_log() -> str:
@@ -148,7 +155,10 @@ def inspect() -> dict[str, Any]:
         sys.exit("coeld's service needs a 64-bit Linux with systemd.")
     if Path("/usr/lib/systemd/system/coeld.service").exists():
         sys.exit("apt manages coeld here. To hand it over with its data: sudo apt remove coeld")
-    return device() | {
+    found = device()
+    return found | {
+        "version": found["version"] or installed_version(),
+        "interrupted": EXPECTED.exists(),
         "machine": platform.machine(),
         "installed": (UNITS / "coeld.service").exists(),
         "settings": text_of(SETTINGS),
@@ -201,13 +211,11 @@ def stage(name: str, data: str, settings: str, keep_old: bool) -> bool:
 
 
 def save() -> None:
-    """Keep what `restore` and `check` need."""
-    if EXPECTED.exists() and 0 <= time.time() - EXPECTED.stat().st_mtime < ROLLBACK_S_MAX:
-        return
+    """Make the running release the fallback: keep what `restore` and `check` need."""
     before = device()
+    EXPECTED.unlink(missing_ok=True)
     empty(ROLLBACK)
-    files = replaced_files(before["state_dir"])
-    run("tar", "--create", "--ignore-failed-read", "--file", ROLLBACK / "files.tar", *files)
+    run("tar", "--create", "--file", ROLLBACK / "files.tar", *filter(os.path.lexists, REPLACED))
     (ROLLBACK / "new").write_text(json.dumps(before))
     os.sync()
     (ROLLBACK / "new").rename(EXPECTED)
@@ -233,7 +241,11 @@ def check() -> str:
         sys.exit(f"coeld has crashed.{recent_log()}")
     if not now["node"]:
         return now["verdict"]
-    if lost := [name for node, name in before["present"].items() if node not in now["present"]]:
+    if now["removed"]:
+        return ""
+    departed = set(before.get("roster", ())) - set(now["roster"]) if now["encrypted"] else set()
+    accounted_for = {*now["present"], *departed}
+    if lost := [name for node, name in before["present"].items() if node not in accounted_for]:
         return f"it no longer works with {', '.join(lost)}. Deploy to all devices together."
     if not before["model"]:
         return ""
@@ -244,18 +256,25 @@ def check() -> str:
     return "" if code == 200 else reply["error"]["message"]
 
 
-def restore() -> None:
-    """Go back to the saved release, settings and state."""
+def restore() -> str:
+    """Go back to the saved release and settings. Return where other settings were kept, if any."""
     run("systemctl", "stop", "coeld.socket", "coeld.service")
     tar = "tar", "--file", ROLLBACK / "files.tar", "--directory=/"
     saved = {Path("/", name) for name in run(*tar, "--quoting-style=literal", "--list").split("\n")}
-    run(*tar, "--extract")
-    for path in set(replaced_files(json.loads(EXPECTED.read_text())["state_dir"])) - saved:
-        path.unlink()
+    settings, rejected = text_of(SETTINGS), Path(f"{SETTINGS}.rejected")
+    for path in REPLACED:  # an earlier version of this script saved the daemon's state too
+        if path in saved:
+            run(*tar, "--extract", path.relative_to("/"))
+        else:
+            path.unlink(missing_ok=True)
+    if differs := settings not in ("", text_of(SETTINGS)):
+        rejected.touch(0o600)
+        rejected.write_text(settings, "utf-8")
     run("systemctl", "daemon-reload")
     run("systemctl", "reset-failed", "coeld.service")
     run("systemctl", "start", "coeld.socket", "coeld.service")
     os.sync()
+    return str(rejected) if differs else ""
 
 
 def clean() -> None:

@@ -1,0 +1,140 @@
+"""Runs scripts/deploy against hosts that are folders, without SSH or root.
+
+Its two files run unchanged, except that absolute paths lie under the host's folder. `FolderHost`
+stands in for the programs that they call, apart from tar. tests/installed uses the real ones.
+"""
+
+import io
+import json
+import os
+import platform
+import re
+import subprocess
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from zipfile import ZipFile
+
+import pytest
+
+from lab.daemons.agents import ROOT
+
+BROKEN = "+broken"
+"""A version with this ending starts, but systemd counts a restart."""
+
+
+class LaptopOff(BaseException):
+    """Ends scripts/deploy at once, without its error handling."""
+
+
+def power_off() -> None:
+    raise LaptopOff
+
+
+class FolderHost(ABC):
+    """A subclass provides the service. `source` is the tree whose scripts run."""
+
+    def __init__(self, root: Path, source: Path = ROOT) -> None:
+        self.root, self.name, self.source = root, root.name, source
+        self.home = root / "usr/local/lib/coeld"
+        self.state, self.settings = root / "var/lib/coeld", root / "etc/coeld/agent.toml"
+        self.units = root / "etc/systemd/system"
+        for folder in self.home, self.state, self.units, root / "run/systemd/system":
+            folder.mkdir(parents=True)
+        self.pip_commands: list[list[str]] = []
+        self.after: dict[str, Callable[[], object]] = {}
+        """Holds functions that run once, after the step of that name."""
+        script = source / "scripts/deploy_host.py"
+        text = re.sub(r'"/(?=(usr|etc|run|var)/)', f'"{root}/', script.read_text())
+        self.script: dict[str, Any] = {"__name__": "deploy_host"}
+        exec(compile(text, script, "exec"), self.script)
+        self.script["run"] = self._run
+        self.script["os"] = SimpleNamespace(**vars(os) | {"sync": lambda: None})
+
+    @abstractmethod
+    def start(self) -> None: ...
+
+    @abstractmethod
+    def stop(self) -> None: ...
+
+    @abstractmethod
+    def coeld(self, *words: str, given: str = "") -> str: ...
+
+    @property
+    def version(self) -> str:
+        """Return the version that the launcher starts."""
+        return Path((self.home / "coeld").read_text()).parts[-3].partition("-")[0]
+
+    def install(self, python: str) -> None:
+        """Write the launcher and the unit, like `coeld service install`."""
+        (self.home / "coeld").write_text(python)
+        (self.units / "coeld.service").write_text(f"ExecStart={self.home}/coeld up")
+
+    def _run(self, *command: str | Path, given: str = "") -> str:
+        program, *words = map(str, command)
+        match Path(program).name, words:
+            case "tar", _:
+                return subprocess.check_output(command, stderr=subprocess.PIPE, text=True).strip()
+            case "systemctl", ["start", *_]:
+                self.start()
+            case "systemctl", ["stop", *_]:
+                self.stop()
+            case "systemctl", ["show", *_]:
+                return str(int(self.version.endswith(BROKEN)))
+            case "coeld", ["--version"]:
+                return f"coeld {self.version}"
+            case "coeld", _:
+                return self.coeld(*words, given=given)
+            case "pip", _:
+                self.pip_commands.append(words)
+            case _, ["-m", "venv", *_, folder]:
+                Path(folder).mkdir(parents=True, exist_ok=True)
+            case "python", ["-I", "-c", *_]:
+                return "off"  # engine.gpu
+            case "python", [*_, "service", "install"]:
+                self.stop()
+                self.install(program)
+                self.start()
+            case name, _:
+                assert name in ("systemctl", "journalctl"), command
+        return ""
+
+
+def deploy(hosts: Sequence[FolderHost], version: str, *options: str) -> tuple[bool, str]:
+    """Deploy a wheel of that version. Return whether it succeeded, and what it printed."""
+    path = hosts[0].source / "scripts/deploy.py"
+    script: dict[str, Any] = {"__name__": "deploy", "__file__": str(path)}
+    exec(compile(path.read_text(), path, "exec"), script)
+    by_name = {host.name: host for host in hosts}
+
+    class Host(script["Host"]):
+        def close(self) -> None:
+            """There is no connection."""
+
+        def _shell(self, command: str, given: str = "") -> str:
+            if command == "id -u":
+                return "0"
+            host, request = by_name[self.name], json.loads(given)
+            try:
+                result = host.script[request["step"]](**request["arguments"])
+                host.after.pop(request["step"], lambda: None)()
+            except SystemExit as exc:
+                raise script["DeployError"](f"{self.name}: {exc}") from None
+            return json.dumps(result)
+
+    script.update(Host=Host, POLL_S=0.1)
+    wheel = hosts[0].root / f"coeld-{version}-py3-none-linux_{platform.machine()}.whl"
+    ZipFile(wheel, "a").close()
+    output, error = io.TextIOWrapper(io.BytesIO(), "utf-8"), None
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(output):
+        patch.setattr(sys, "argv", ["deploy", f"--wheel={wheel}", *options, *by_name])
+        try:
+            script["main"]()
+        except (SystemExit, LaptopOff) as exc:
+            error = exc
+    output.seek(0)
+    return error is None, f"{output.read()}{error or ''}"

@@ -1,0 +1,227 @@
+"""The decisions of scripts/deploy, with fake services on hosts that are folders."""
+
+import io
+import json
+import os
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from coeld.ui.commands import service
+from lab.daemons.agents import ROOT
+from tests.harness.deploy_hosts import BROKEN, FolderHost, deploy, power_off
+
+NO_WAIT = "--timeout=0"
+
+
+class Board(FolderHost):
+    def __init__(self, root: Path, tokens: dict[str, "Board"]) -> None:
+        super().__init__(root)
+        self.script["request"] = self._request
+        self.tokens, self.swarm = tokens, [self]
+        self.running, self.starts, self.excluded_by = False, 0, ""
+        self.failing: dict[str, int] = {}
+        """Maps versions to the HTTP status of their completions."""
+
+    def start(self) -> None:
+        self.running, self.starts = True, self.starts + 1
+
+    def stop(self) -> None:
+        self.running = False
+
+    def depart(self, excluded_by: str = "") -> None:
+        self.swarm.remove(self)
+        self.swarm, self.excluded_by = [self], excluded_by
+
+    def coeld(self, *words: str, given: str = "") -> str:
+        if words[0] == "join":
+            self.swarm = self.tokens[given].swarm
+            self.swarm.append(self)
+        elif words[1] == "--revoke":
+            del self.tokens[words[2]]
+        else:
+            self.tokens[self.name] = self
+        return json.dumps({"id": self.name, "token": self.name})
+
+    def _request(self, path: str, body: object = None) -> tuple[int, dict]:
+        if not self.running or path != "/status":
+            code = self.failing.get(self.version, 200) if self.running else 503
+            return code, {"error": {"message": f"status {code}"}}
+        members = [
+            {"node": each.name, "name": each.name, "status": "alive" if each.running else "dead"}
+            for each in self.swarm
+        ]
+        network = {"members": members, "excluded_by": self.excluded_by}
+        return 200, {
+            "node": {"me": self.name, "members": members},
+            "network": network | {"encrypted": bool(self.swarm[1:] or self.excluded_by)},
+            "versions": {"coeld": self.version},
+            "engine": {"model": "tiny", "restarts": 0},
+        }
+
+
+@pytest.fixture
+def boards(tmp_path: Path) -> list[Board]:
+    tokens: dict[str, Board] = {}
+    boards = [Board(tmp_path / name, tokens) for name in ("pi1", "pi2", "pi3")]
+    assert deploy(boards, "2", configured(tmp_path, "# first"))[0]
+    return boards
+
+
+def configured(folder: Path, text: str) -> str:
+    (folder / "agent.toml").write_text(text)
+    return f"--config={folder}/agent.toml"
+
+
+def versions(boards: list[Board]) -> set[str]:
+    """Return the versions that run or are installed."""
+    assert all(board.running for board in boards)
+    releases = (path for board in boards for path in board.home.glob("releases/*"))
+    return {board.version for board in boards} | {path.name.split("-")[0] for path in releases}
+
+
+def interrupt(boards: list[Board], version: str) -> None:
+    """Leave an upgrade unchecked since long ago."""
+    boards[-1].after["switch"] = power_off
+    assert not deploy(boards, version)[0]
+    for board in boards:
+        os.utime(board.home / "rollback/expected.json", (0, 0))
+
+
+def test_new_hosts_form_one_swarm_and_a_repeat_restarts_nothing(boards) -> None:
+    assert deploy(boards, "2")[0]
+    assert [(len(board.swarm), board.starts) for board in boards] == [(3, 1)] * 3
+    assert not boards[0].tokens
+
+
+def test_a_new_host_gets_the_swarm_and_its_settings_in_any_order(boards, tmp_path) -> None:
+    new = Board(tmp_path / "pi0", boards[0].tokens)
+    assert "Joining pi0 to pi1" in deploy([new, *boards], "2")[1]
+    assert new.settings.read_text().endswith("# first")
+
+
+def test_a_failed_join_leaves_no_valid_token(boards) -> None:
+    boards[2].depart()
+    boards[2].after["join"] = lambda: sys.exit("the connection ended.")
+    assert not deploy(boards, "2")[0]
+    assert not boards[0].tokens
+
+
+def test_an_upgrade_leaves_only_the_new_release(boards) -> None:
+    succeeded, said = deploy(boards, "10")
+    assert succeeded
+    assert "downgrade" not in said
+    assert versions(boards) == {"10"}
+
+
+def test_a_host_that_cannot_stage_stops_all_before_the_switch(boards) -> None:
+    boards[1].after["stage"] = lambda: sys.exit("No space left")
+    assert "pi2: No space left\nNo service was changed." in deploy(boards, "3")[1]
+    assert [board.starts for board in boards] == [1] * 3
+
+
+@pytest.mark.parametrize("code", [500, 503])
+def test_one_failing_host_takes_all_back_with_their_settings(boards, tmp_path, code) -> None:
+    boards[1].failing["3"] = code
+    _, said = deploy(boards, "3", configured(tmp_path, "# second"), NO_WAIT)
+    assert "All run their previous version again" in said
+    assert versions(boards) == {"2"}
+    assert boards[0].settings.read_text().endswith("# first")
+    assert f"{boards[0].settings}.rejected" in said
+    assert Path(f"{boards[0].settings}.rejected").read_text().endswith("# second")
+
+
+def test_an_upgrade_that_loses_a_member_goes_back_and_can_be_repeated(boards) -> None:
+    boards[0].after["switch"] = boards[2].stop
+    assert "no longer works with pi3" in deploy(boards[:2], "3", NO_WAIT)[1]
+    assert versions(boards[:2]) == {"2"}
+    assert deploy(boards[:2], "3", NO_WAIT)[0]
+
+
+@pytest.mark.parametrize("archive_has_state", [False, True])
+def test_a_rollback_leaves_the_state_and_the_owners_drop_ins(boards, archive_has_state) -> None:
+    state, drop_ins = boards[0].state, boards[0].units / "coeld.service.d"
+    for name in "swarm.json", "keys.json":
+        (state / name).write_text("before")
+    interrupt(boards, f"3{BROKEN}")
+    if archive_has_state:  # as scripts/deploy of cb53671a wrote it
+        archive = boards[0].home / "rollback/files.tar"
+        subprocess.run(["tar", "-rf", archive, *state.iterdir()], check=True)
+    drop_ins.mkdir()
+    kept = state / "swarm.json", state / "used-tokens", drop_ins / "override.conf"
+    for path in (*kept, drop_ins / "coeld-gpu.conf"):
+        path.write_text("after")
+    (state / "keys.json").unlink()
+    assert "All run their previous version again" in deploy(boards, f"3{BROKEN}")[1]
+    found = {path: path.read_text() for path in (*state.iterdir(), *drop_ins.iterdir())}
+    assert found == dict.fromkeys(kept, "after")
+
+
+def test_a_rollback_covers_every_unit_file_that_the_service_installs() -> None:
+    paths = {value for value in vars(service).values() if isinstance(value, Path)}
+    paths |= {service.UNITS / name for name in service.NAMES}
+    replaced = runpy.run_path(str(ROOT / "scripts/deploy_host.py"))["REPLACED"]
+    assert {path for path in paths if service.UNITS in path.parents} <= set(replaced)
+
+
+def test_a_release_that_fails_on_one_host_becomes_the_fallback_on_none(boards) -> None:
+    boards[1].failing["3"] = 503
+    interrupt(boards, "3")
+    interrupt(boards, f"4{BROKEN}")
+    assert "Its fallback is kept" in deploy(boards, "3", NO_WAIT)[1]
+    assert versions(boards) == {"2"}
+
+
+def test_an_interrupted_upgrade_that_works_becomes_the_fallback(boards) -> None:
+    interrupt(boards, "3")
+    assert not deploy(boards, f"4{BROKEN}")[0]
+    assert versions(boards) == {"3"}
+
+
+def test_an_interrupted_rollback_can_be_repeated(boards) -> None:
+    boards[0].after["restore"] = lambda: sys.exit("the connection ended.")
+    assert "Going back failed too" in deploy(boards, f"3{BROKEN}")[1]
+    assert not deploy(boards, f"3{BROKEN}")[0]
+    assert versions(boards) == {"2"}
+
+
+def test_a_removal_during_an_upgrade_is_no_failure_and_is_not_undone(boards) -> None:
+    boards[0].after["switch"] = lambda: boards[2].depart("pi1")
+    assert "Joining" not in deploy(boards, "3", NO_WAIT)[1]
+    assert versions(boards) == {"3"}
+
+
+def test_a_host_that_leaves_while_the_command_runs_is_not_joined_again(boards) -> None:
+    boards[2].after["stage"] = boards[2].depart
+    assert deploy(boards, "3")[0]
+    assert len(boards[0].swarm) == 2
+
+
+def test_a_removed_host_gets_no_token(boards) -> None:
+    boards[2].depart("pi1")
+    succeeded, said = deploy(boards, "2")
+    assert not succeeded
+    assert "has shut them out: pi3" in said
+    assert len(boards[0].swarm) == 2
+
+
+@pytest.mark.parametrize(
+    ("typed", "options", "version"),
+    [("y\n", [], "1.9"), ("\n", [], "2"), ("", [], "2"), ("", ["--yes"], "1.9"), (None, [], "1.9")],
+)
+def test_a_downgrade_warns_and_asks_in_a_terminal(boards, monkeypatch, typed, options, version):
+    stdin = io.StringIO(typed)
+    stdin.isatty = lambda: typed is not None
+    monkeypatch.setattr(sys, "stdin", stdin)
+    assert "coeld 1.9 is a downgrade (pi1 has 2," in deploy(boards, "1.9", *options)[1]
+    assert versions(boards) == {version}
+
+
+@pytest.mark.parametrize("older", ["2", "2.post20260101000000+g99999999"])
+def test_a_downgrade_is_noticed_while_the_service_is_stopped(boards, older) -> None:
+    assert deploy(boards, "2.post20260102000000+g11111111")[0]
+    boards[0].stop()
+    assert "is a downgrade" in deploy(boards[:1], older)[1]
