@@ -10,11 +10,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from coeld.agent.embedding_client import TEXTS_MAX, EmbeddingClient, EncoderRequest
+from coeld.agent.embedding_client import EmbeddingClient, EncoderRequest
 from coeld.agent.http_client import HttpPeer, request
 from coeld.agent.tasks import run_until
 from coeld.agent.weights.transfers import Transfers
-from coeld.errors import BadRequest, CoeldError, ModelError, NoModel, Unavailable
+from coeld.errors import CoeldError, ModelError, NoModel, Unavailable
 from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
 from coeld.wire.ipc.failure import Failure
@@ -40,9 +40,6 @@ class Embeddings:
 
     async def embed(self, model: Installed, order: EncoderRequest) -> Embedded:
         """Use the first device that has this version and can answer. Raises CoeldError."""
-        if len(order.texts) > TEXTS_MAX:
-            param = "documents" if model.kind == "reranker" else "input"
-            raise BadRequest(f"{param} has more than {TEXTS_MAX} texts: send it in parts.", param)
         own = {each.name: each.release for each in self._node.perception.me.installed}
         here = [None] if own.get(model.name) == model.release else []
         failure: CoeldError = NoModel(

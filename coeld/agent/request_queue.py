@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.agent.embedding_client import EncoderRequest
+from coeld.agent.embedding_client import TEXTS_MAX, EncoderRequest
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.model_client import QUIET_S, ModelClient
 from coeld.agent.models import Models
@@ -132,6 +132,9 @@ class RequestQueue:
 
     async def embed(self, model: Installed, order: EncoderRequest) -> Embedded:
         """Run an embedding model or a reranker, or a chat model in its place. Raises CoeldError."""
+        if len(order.texts) > TEXTS_MAX:
+            param = "documents" if model.kind == "reranker" else "input"
+            raise BadRequest(f"{param} has more than {TEXTS_MAX} texts: send it in parts.", param)
         progress = EmbeddingProgress(model.name, len(order.texts), time.monotonic)
         with self._followed(progress):
             if model.dimensions:

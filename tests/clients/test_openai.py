@@ -111,6 +111,8 @@ def test_a_model_that_is_not_there_is_named_with_those_that_are(client: Any) -> 
 
 def test_related_texts_have_near_vectors(client: Any) -> None:
     texts = ["The cat sleeps on the sofa.", "A kitten naps on the couch.", "Taxes rose in 1987."]
+    with pytest.raises(openai.BadRequestError, match="more than 2048 texts"):
+        client.embeddings.create(model=MODEL, input=["a"] * 2049)
     data = client.embeddings.create(model=MODEL, input=texts).data
     cat, kitten, taxes = (one.embedding for one in data)
 
