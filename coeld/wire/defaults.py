@@ -1,12 +1,13 @@
 """Defines the request defaults of an alias: a Modelfile's SYSTEM, MESSAGE and PARAMETER. Pure."""
 
-from collections.abc import Mapping
-from typing import Annotated, Any, Final, Literal
+from collections.abc import Collection, Mapping
+from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
 from msgspec import Meta, Struct
 
 from coeld.errors import BadRequest
+from coeld.wire.requests import Effort
 
 BYTES_MAX: Final = 32 << 10
 """This limits the encoded defaults of one alias, because every device receives them."""
@@ -42,7 +43,7 @@ class ExampleMessage(Struct, frozen=True, forbid_unknown_fields=True):
 
 class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Holds the values for what a request leaves out. Except for `kl_budget`, names and meanings
-    are Ollama's."""
+    are those of Ollama's requests."""
 
     system: str = ""
     messages: tuple[ExampleMessage, ...] = ()
@@ -59,6 +60,7 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
     num_predict: _Tokens | None = None
     num_ctx: _Tokens | None = None
     kl_budget: _Share | None = None
+    think: bool | Effort | None = None
 
     def __bool__(self) -> bool:
         return self != Defaults()
@@ -70,6 +72,10 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def encoded(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
+    def without(self, names: Collection[str]) -> "Defaults":
+        """Return a copy in which these fields are not set."""
+        return msgspec.structs.replace(self, **{name: getattr(NO_DEFAULTS, name) for name in names})
+
     def updated(self, changes: Mapping[str, Any]) -> "Defaults":
         """Return a copy with other values, skipping those in NO_EFFECT. Raises BadRequest."""
         values = self.given()
@@ -77,7 +83,7 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
             if name in NO_EFFECT or value is None or value in UNSET.get(name, ()):
                 values.pop(name, None)
             elif name in self.__struct_fields__:
-                values[name] = [value] if name == "stop" and isinstance(value, str) else value
+                values[name] = _from_text(name, value) if isinstance(value, str) else value
             else:
                 raise BadRequest(
                     f"The parameter {name[:64]} is not supported. Use {', '.join(PARAMETERS)}.",
@@ -98,6 +104,16 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
                 "system",
             )
         return result
+
+
+def _from_text(name: str, text: str) -> Any:
+    """Convert what msgspec does not. Raises BadRequest."""
+    if name != "think":
+        return [text] if name == "stop" else text
+    choices = {"false": False, "true": True} | {level: level for level in get_args(Effort)}
+    if text.lower() not in choices:
+        raise BadRequest(f"think must be one of {', '.join(choices)}.", "parameters")
+    return choices[text.lower()]
 
 
 NO_DEFAULTS: Final = Defaults()

@@ -6,14 +6,16 @@ from msgspec.structs import replace
 
 from coeld.agent.api.openai.request import REPEAT_LAST_N, ParsedBody
 from coeld.wire.defaults import Defaults
-from coeld.wire.requests import GenerationRequest, Message
+from coeld.wire.requests import Effort, GenerationRequest, Message
 
 
 def with_defaults(asked: ParsedBody, defaults: Defaults) -> Iterator[GenerationRequest]:
     """Fill in what the request leaves out. Each choice of a request gets its own seed."""
     choices = len(asked.asks) // asked.prompts
+    defaults = defaults.without(asked.overrides)
     for at, ask in enumerate(asked.asks):
-        window = ask.penalty_window if asked.sets_window else _penalty_window(ask, defaults)
+        own_window = "repeat_last_n" in asked.overrides
+        window = ask.penalty_window if own_window else _penalty_window(ask, defaults)
         yield replace(_filled(ask, defaults, at % choices), penalty_window=window)
 
 
@@ -35,9 +37,16 @@ def _filled(ask: GenerationRequest, defaults: Defaults, choice: int) -> Generati
         ask,
         **{name: value for name, value in options.items() if getattr(ask, name) is None},
         messages=_messages(ask, defaults),
+        effort=_effort(defaults) or ask.effort,
         stop=ask.stop or defaults.stop,
         context_tokens=ask.context_tokens or defaults.num_ctx or 0,
     )
+
+
+def _effort(defaults: Defaults) -> Effort | None:
+    if isinstance(defaults.think, bool):
+        return "medium" if defaults.think else "none"
+    return defaults.think
 
 
 def _penalty_window(ask: GenerationRequest, defaults: Defaults) -> int | None:

@@ -385,6 +385,18 @@ def test_aliases_of_earlier_releases_are_read(place, tiny_gguf, capsys) -> None:
     assert listed(capsys, "aliases") == [{"name": "ada", "model": "tiny"}]
 
 
+def test_reasoning_can_be_turned_off_in_an_alias_of_an_earlier_release(place, tiny_gguf, capsys):
+    run("add", str(tiny_gguf))
+    (place / "aliases.json").write_bytes(
+        b'{"aliases":[["biscuit",1,"tiny",{"system":"Woof.","seed":7,"stop":["END"],'
+        b'"num_predict":3},""]],"version":2}\n \t\t\t\t\t\t\t\t  \t    \t \t  \t\t\t\t       '
+        b"\t\t\t\t\t \t   \t \t\t\t       \t  \t    \t \n"
+    )
+    stored = {"name": "biscuit", "system": "Woof.", "seed": 7, "stop": ["END"], "num_predict": 3}
+    run("cp", "biscuit", "quick", "--set", "think=false")
+    assert listed(capsys, "defaults") == [stored, stored | {"name": "quick", "think": False}]
+
+
 def test_defaults_are_inherited_and_removed_with_their_model(place, tiny_gguf, capsys) -> None:
     run("add", str(tiny_gguf))
     run("cp", "tiny", "tiny", "--system", "Be brief.", "--set", "top_k=3")

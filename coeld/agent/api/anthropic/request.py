@@ -5,6 +5,7 @@ from functools import reduce
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from coeld.agent.api.anthropic.context_edits import Edit, edited
 from coeld.agent.api.openai import request as openai
@@ -187,7 +188,12 @@ def parse(raw: bytes) -> openai.ParsedBody:
         ignored.append("output_config.effort")
     asked = openai.parse("chat", shared | _chat_fields(body), ignored)
     edits = body.context_management.get("edits", ())
-    return asked._replace(asks=tuple(reduce(edited, edits, ask) for ask in asked.asks))
+    asks = (reduce(edited, edits, replace(ask, effort=_effort(body))) for ask in asked.asks)
+    return asked._replace(asks=tuple(asks)).overriding(
+        system=fields.get("system") in ("", []),
+        stop=fields.get("stop_sequences") is not None,
+        think=fields.get("thinking") is not None,
+    )
 
 
 def _tag_hosted_blocks(messages: Any) -> None:
@@ -211,7 +217,6 @@ def _chat_fields(body: MessagesBody) -> dict[str, Any]:
         "tool_choice": {"name": choice.name} if choice.type == "tool" else choice.type,
         "parallel_tool_calls": False if choice.disable_parallel_tool_use else None,
         "json_schema": output.schema if output else None,
-        "reasoning_effort": _effort(body),
     }
 
 

@@ -120,10 +120,11 @@ class Ollama(Exchange):
                 common["logprobs"] = body.top_logprobs
             elif body.top_logprobs:
                 self._ignored.append("top_logprobs")
-        self.parsed = parse(kind, common | source | _sampling(body), self._ignored)
+        parsed = parse(kind, common | source | _sampling(body), self._ignored)
+        self.parsed = parsed.overriding(num_ctx=body.options.get("num_ctx") is not None)
         self._amend(context_tokens=tokens, shift=body.shift)
         counts = body.options.get("frequency_penalty") or body.options.get("presence_penalty")
-        if counts and not self.parsed.sets_window:
+        if counts and body.options.get("repeat_last_n") is None:
             self._amend(penalty_window=REPEAT_LAST_N)
 
     def _amend(self, **fields: Any) -> None:
@@ -235,7 +236,7 @@ def _sampling(body: OllamaBody) -> dict[str, Any]:
     found: dict[str, Any] = {"x_coeld": body.x_coeld, "think": body.think, "temperature_last": True}
     found |= shared(body.options)
     most = body.options.get("num_predict")
-    found["max_tokens"] = most if most not in (0, -2) else None
+    found["max_tokens"] = most if most not in (0, -2) else -1
     if body.format:
         schema = {"name": "answer", "schema": body.format}
         named = {"type": "json_schema", "json_schema": schema}

@@ -22,6 +22,7 @@ from coeld.agent.api.openai.ignored import report, undeclared
 from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
 from coeld.errors import BadRequest
+from coeld.wire.defaults import Defaults
 from coeld.wire.requests import GenerationRequest
 
 Kind = Literal["chat", "text"]
@@ -45,6 +46,12 @@ STRING_OR_OPENING: Final = re.compile(rb'"[^"]*"|([{\[])')
 SURROGATE: Final = re.compile("[\ud800-\udfff]")
 UNSET: Final = ("max_tokens", "max_completion_tokens", "n_predict", "top_k", "seed")
 """In these fields -1 means "not set", as for llama.cpp and vLLM."""
+OVERRIDES: Final = {
+    **dict.fromkeys(("max_tokens", "max_completion_tokens", "n_predict"), "num_predict"),
+    **{name: name for name in ("top_k", "seed", "stop", "repeat_last_n")},
+}
+"""Maps fields to the alias defaults that they override, even with a value such as -1 or []."""
+REASONING_VARIABLES: Final = frozenset(("enable_thinking", "thinking", "reasoning_effort"))
 FORMAT_FIELDS: Final = frozenset(FormatFields.__struct_fields__)
 TOOL_FIELDS: Final = frozenset(ToolFields.__struct_fields__)
 AS_THEY_ARE: Final = (
@@ -81,6 +88,7 @@ class Ours(Struct, frozen=True):
     repetition_guard: bool = True
     truncate_ahead: bool = False
     strict: bool = False
+    alias_defaults: bool = True
 
 
 class OpenAiBody(FormatFields, kw_only=True):
@@ -152,8 +160,12 @@ class ParsedBody(NamedTuple):
     """Tools were given as `functions`, and calls of them are expected as `function_call`."""
     return_progress: bool = False
     """A stream reports the progress of the prefill."""
-    sets_window: bool = False
-    """The request has `repeat_last_n`. Without it, a `penalty_window` is the protocol's default."""
+    overrides: frozenset[str] = frozenset()
+    """These defaults of an alias do not apply. `asks` cannot tell "off" from "absent"."""
+
+    def overriding(self, **given: bool) -> "ParsedBody":
+        """Return a copy that also overrides the defaults for which `given` is true."""
+        return self._replace(overrides=self.overrides.union(filter(given.get, given)))
 
 
 def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ()) -> ParsedBody:
@@ -187,7 +199,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
     form = form_of(params, loads) if value.keys() & FORMAT_FIELDS else None
     if params.n * len(sources) > ANSWERS_MAX:
         raise BadRequest(f"n: at most {ANSWERS_MAX} answers in all.", "n")
-    asks = (
+    asks = tuple(
         GenerationRequest(**source, **_sampling(params, i), form=form, ignored_fields=reported)
         for source in sources
         for i in range(params.n)
@@ -197,12 +209,20 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
         params.model,
         params.stream,
         include_usage,
-        tuple(asks),
+        asks,
         prompts=len(sources),
         functions=bool(value.get("functions")),
         return_progress=params.return_progress,
-        sets_window=params.repeat_last_n is not None,
+        overrides=frozenset(_overrides(given, params, asks[0])),
     )
+
+
+def _overrides(given: dict[str, Any], params: OpenAiBody, ask: GenerationRequest) -> Iterator[str]:
+    if not params.x_coeld.alias_defaults:
+        yield from Defaults.__struct_fields__
+    yield from (default for name, default in OVERRIDES.items() if given.get(name) is not None)
+    if ask.effort or ask.template.keys() & REASONING_VARIABLES:
+        yield "think"
 
 
 def shared(fields: dict[str, Any]) -> dict[str, Any]:

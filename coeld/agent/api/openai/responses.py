@@ -104,7 +104,7 @@ class Responses(ResponseBuilder):
         self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
         chat = shared(fields) | _chat(self._body, self._messages, self._tools)
         ignored = [*_ignored(fields, self._body, items), *self._tools.ignored_fields]
-        self.parsed = parse("chat", chat, ignored)
+        self.parsed = parse("chat", chat, ignored).overriding(system=self._body.instructions == "")
         self._echoed = _echoed(self._body, self.parsed.asks[0])
 
     def _store(self) -> bool:

@@ -86,7 +86,7 @@ def test_null_and_minus_one_mean_the_default() -> None:
     minus = dict.fromkeys(("max_tokens", "max_completion_tokens", "seed"), -1)
     (ask,) = parse("chat", chat(top_k=-1)).asks
     assert (ask.top_k, ask.ignored_fields) == (None, ("top_k",))
-    assert parse("chat", chat(**minus)) == parse("chat", chat())
+    assert parse("chat", chat(**minus)).asks == parse("chat", chat()).asks
 
 
 def test_sampling_has_the_names_of_several_servers() -> None:
