@@ -115,7 +115,7 @@ swarm.discovery = "off"
                 if b'"error"' in line:
                     raise Failed(f"{self.name} answered {line.decode()}")
                 if line.startswith(b"data: {"):
-                    yield "".join(each["text"] for each in json.loads(line[6:])["choices"])
+                    yield from filter(None, (c["text"] for c in json.loads(line[6:])["choices"]))
 
 
 @contextmanager

@@ -39,19 +39,14 @@ from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.requests import (
-    Admitted,
     AnswerEvent,
-    DecodeProgress,
     Done,
     Embedded,
     GenerationRequest,
-    PromptProgress,
 )
 
 REOPEN_S: Final = 5.0
 """After this long, the engine is asked again to open a model."""
-QUIET_S: Final = 5.0
-"""A request shows a sign of life at least this often."""
 
 log = logging.getLogger(__name__)
 
@@ -109,24 +104,13 @@ class ModelClient:
     # Requests
 
     async def generate(self, ask: GenerationRequest) -> AsyncGenerator[AnswerEvent, None]:
-        """Yield the events of an answer; closing the generator cancels it. Once the engine has
-        admitted the request, its progress is repeated every QUIET_S. Raises CoeldError."""
+        """Yield the events of an answer; closing the generator cancels it. Raises CoeldError."""
         self._require_model()
-        progress: PromptProgress | DecodeProgress | None = None
         with self.requests.start(commands.Generate(self.index, new_id(), ask)) as output:
             while True:
-                try:
-                    async with asyncio.timeout(QUIET_S if progress else None):
-                        event = await output.receive()
-                except TimeoutError:
-                    assert progress
-                    event = progress
+                event = await output.receive()
                 if not isinstance(event, AnswerEvent):
                     raise unexpected(event)
-                if isinstance(event, Admitted):
-                    progress = PromptProgress(0)
-                elif isinstance(event, PromptProgress | DecodeProgress):
-                    progress = event
                 yield event
                 if isinstance(event, Done):
                     return

@@ -61,7 +61,7 @@ class RequestProgress:
         match event:
             case Admitted(prompt_tokens):
                 self._prompt_tokens = prompt_tokens
-            case PromptProgress() if event != self._prefill:  # keep-alives repeat the last one
+            case PromptProgress() if event != self._prefill:
                 self._prefill, self._prefill_at_s = event, self._clock()
                 self._log_prefill()
             case DecodeProgress(generated_tokens):

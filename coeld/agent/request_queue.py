@@ -16,7 +16,7 @@ from typing import Final
 
 from coeld.agent.embedding_client import TEXTS_MAX, EncoderRequest
 from coeld.agent.engine_client import EngineClient
-from coeld.agent.model_client import QUIET_S, ModelClient
+from coeld.agent.model_client import ModelClient
 from coeld.agent.models import Models
 from coeld.agent.request_progress import EmbeddingProgress, RequestProgress
 from coeld.agent.tasks import wait_at_most
@@ -46,6 +46,8 @@ from coeld.wire.status import RequestStatus
 
 WAITING_MAX: Final = 64
 """This many requests may wait for models to be loaded: as many as the engine then queues."""
+QUIET_S: Final = 5.0
+"""A stream begins after waiting this long. Later errors cannot set its HTTP status."""
 POLL_S: Final = 0.25
 """This often, a waiting request checks the progress of its model."""
 

@@ -7,7 +7,6 @@ import msgspec
 from msgspec import Meta, Struct
 
 from coeld.errors import BadRequest
-from coeld.wire.requests import Effort
 
 BYTES_MAX: Final = 32 << 10
 """This limits the encoded defaults of one alias, because every device receives them."""
@@ -27,6 +26,7 @@ UNSET: Final = {
 }
 """These values turn a parameter off."""
 
+Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 _Tokens = Annotated[int, Meta(ge=1, le=1 << 24)]
 _Share = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]

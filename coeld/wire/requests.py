@@ -12,8 +12,9 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct, field
 
+from coeld.wire.defaults import Effort as Effort
+
 Role = Literal["system", "user", "assistant", "tool"]
-Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 FinishReason = Literal["stop", "length", "tool_calls"]
 REPORTED_SAMPLING: Final = ("temperature", "top_p", "frequency_penalty", "presence_penalty")
 

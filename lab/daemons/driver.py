@@ -234,6 +234,8 @@ def ask(device: Device, prompt: str, at_piece: int = -1, then: Any = None) -> An
     print_now(f'\n\033[1m> coeld ask "{prompt}"\033[0m   (through {device.name})')
     answer, last = Answer(), None
     for chunk in stream(device.socket, prompt, model=device.model):
+        if any(not (c["delta"] or c["finish_reason"]) for c in chunk["choices"]):
+            continue  # a keep-alive
         now = time.monotonic()
         answer.silence_s = max(answer.silence_s, now - (last or now))
         last = now

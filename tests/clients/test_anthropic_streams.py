@@ -58,3 +58,20 @@ def test_a_broken_stream_raises_in_the_client() -> None:
     events = exchange.take(Admitted(1)) + exchange.take(TextDelta("x"))
     with pytest.raises(anthropic.APIStatusError, match="It died"):
         read_by_client(events + exchange.broken(EngineGone("It died.")))
+
+
+@pytest.mark.parametrize(
+    ("fields", "keep_alives", "early"),
+    [
+        ({}, 5, []),
+        ({}, 50, ["text"]),
+        ({"thinking": {"type": "adaptive"}}, 50, ["thinking"]),
+        ({"tool_choice": {"type": "any"}}, 50, []),
+    ],
+)
+def test_only_a_long_wait_begins_a_block_early(fields, keep_alives: int, early) -> None:
+    exchange = begun(tools=[{"name": "f"}], **fields)
+    events = [exchange.take(Admitted(12)), *(exchange.alive() for _ in range(keep_alives))]
+    events += map(exchange.take, (*CALL, Done(finish_reason="tool_calls", **COUNTS)))
+    message = read_by_client(b"".join(events) + exchange.end())
+    assert [block.type for block in message.content] == [*early, "tool_use"]

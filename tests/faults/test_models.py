@@ -287,7 +287,7 @@ def test_a_request_waits_with_signs_of_life_until_a_model_is_idle(tmp_path: Path
         with ExitStack() as first:
             first.enter_context(asking(names[0], "silent"))
             with asking(last, "hello") as leaves:
-                assert leaves.readline() == b": still at work\n"
+                assert b'"finish_reason":null' in leaves.readline()
                 assert waiting(device.status()) == 1
             device.wait(lambda status: not waiting(status))
             answers.append(busy.enter_context(asking(last, "hello")))

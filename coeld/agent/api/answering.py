@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld.agent.api.alias_defaults import with_defaults
@@ -25,6 +25,7 @@ from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.request import ParsedBody
 from coeld.agent.api.server.body_budget import cost_bytes, reserve
+from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
 from coeld.agent.tasks import run_until
@@ -43,9 +44,6 @@ FREE_BYTES: Final = 64 << 10
 """A body up to this size needs no reservation: the server buffers as much for any connection."""
 BODY_S: Final = 60.0
 """A body gets this long to arrive, not counting the wait for memory."""
-ALIVE_S: Final = 10.0
-"""A stream shows a sign of life at least this often: proxies wait for 30 to 60 s."""
-STREAMED: Final = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
 
 Work = Coroutine[Any, Any, Response]
 Handler = Callable[[bytes], Work]
@@ -109,7 +107,7 @@ class Answering:
             except exchange.refusals_in_stream as exc:
                 self.counters["broken"] += 1
                 return Response(exchange.broken(exc), 200, STREAMED, exchange.media_type)
-            return StreamingResponse(chunks, 200, STREAMED, exchange.media_type)
+            return KeepAliveResponse(chunks, exchange)
         async with contextlib.aclosing(events):
             async for event in events:
                 if event is not None:
@@ -124,17 +122,10 @@ class Answering:
         end = "abandoned"
         try:
             async with contextlib.aclosing(rest):
-                while first is None:
-                    yield exchange.waiting()
-                    first = await anext(rest)
-                yield exchange.take(first)
-                sent_s = time.monotonic()
+                yield exchange.alive() if first is None else exchange.take(first)
                 async for event in rest:
-                    assert event is not None
-                    quiet = time.monotonic() - sent_s > ALIVE_S
-                    if chunk := exchange.take(event) or (exchange.alive() if quiet else b""):
+                    if event is not None and (chunk := exchange.take(event)):
                         yield chunk
-                        sent_s = time.monotonic()
             end = "completed"
             yield exchange.end()
         except CoeldError as exc:

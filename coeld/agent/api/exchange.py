@@ -34,13 +34,10 @@ class Exchange(ABC):
     def whole(self) -> dict[str, Any]:
         """Return the answer to a request without streaming."""
 
+    @abstractmethod
     def alive(self) -> bytes:
-        """Return a keep-alive, because clients and proxies give up on a silent stream."""
-        return b": still at work\n\n"
-
-    def waiting(self) -> bytes:
-        """Return the keep-alive for a request that still waits for its model."""
-        return self.alive()
+        """Return a keep-alive, at any time after `begin`. It should be a chunk that the protocol's
+        SDKs pass on: programs time out on those, and never see a comment."""
 
     def end(self) -> bytes:
         """Return the end of a complete stream."""

@@ -18,6 +18,8 @@ def showing_prefill(chunks: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]
     shown = ""
     try:
         for chunk in chunks:
+            if shown and _is_keep_alive(chunk):
+                continue
             progress = chunk.get("prompt_progress")
             line = progress_text(progress) if progress and sys.stderr.isatty() else ""
             if line != shown:
@@ -38,6 +40,13 @@ def progress_text(progress: dict[str, Any]) -> str:
     return (
         f"Reading the prompt: {100 * processed // total} % ({processed:,} of {total:,} tokens), "
         f"about {duration_text(remaining_ms / 1000)} left"
+    )
+
+
+def _is_keep_alive(chunk: dict[str, Any]) -> bool:
+    return "prompt_progress" not in chunk and any(
+        not (choice.get("delta") or choice.get("text") or choice.get("finish_reason"))
+        for choice in chunk.get("choices", ())
     )
 
 

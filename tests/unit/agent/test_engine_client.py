@@ -6,13 +6,13 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent import engine_client, model_client
+from coeld.agent import engine_client
 from coeld.agent.engine_client import EngineClient
 from coeld.errors import EngineGone, NoModel
 from coeld.sizing.lot_sets import LotForm
@@ -21,7 +21,7 @@ from coeld.swarm.events import EngineStarted, EngineStopped, Event, LotsLoaded
 from coeld.wire.ipc.events import OpenFailed, Pausing, Pong
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.options import ENGINE_COMMAND
-from coeld.wire.requests import GenerationRequest, PromptProgress, TextDelta
+from coeld.wire.requests import GenerationRequest, TextDelta
 from tests.fakes.run_agent import FAKE_ENGINE
 from tests.harness.engine import calibration
 from tests.unit.agent.test_engine_process import OPTIONS
@@ -90,22 +90,6 @@ def test_a_request_for_a_version_that_cannot_be_opened_learns_why(
             with pytest.raises(NoModel, match="a damaged blob"):
                 await swarm.ask()
             assert swarm.link.serves is None
-
-    asyncio.run(main())
-
-
-def test_who_waits_for_an_answer_sees_that_it_is_alive(tiny_store, monkeypatch) -> None:
-    monkeypatch.setattr(model_client, "QUIET_S", 0.01)
-
-    async def main() -> None:
-        async with started(tiny_store) as swarm:
-            found = []
-            async with aclosing(swarm.link.generate(GenerationRequest(prompt="silent"))) as answer:
-                async for said in answer:
-                    found.append(said)
-                    if len(found) == 4:
-                        break
-            assert found[1:] == [PromptProgress(0)] * 3
 
     asyncio.run(main())
 

@@ -26,7 +26,8 @@ def test_only_a_long_prompt_on_a_terminal_shows_it(
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
     monkeypatch.setenv("COLUMNS", "80")
-    chunks = showing_prefill(iter([progress(None), progress(remaining_ms), TEXT]))
+    alive = [{"choices": [{"delta": {}, "finish_reason": None}]}] if expected else []
+    chunks = showing_prefill(iter([progress(None), progress(remaining_ms), *alive, TEXT]))
     assert next(chunks) == TEXT
     assert capsys.readouterr() == ("", expected)
 

@@ -21,6 +21,8 @@ from coeld.wire.requests import (
 STOP_REASONS: Final = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
 SIGNATURE: Final = "unsigned"
 """Clients expect one on every thinking block. It is not checked when it comes back."""
+PINGS_MAX: Final = 10
+"""After this many pings, the first block begins ahead of its text."""
 
 
 class Messages(Exchange):
@@ -30,6 +32,8 @@ class Messages(Exchange):
         self.parsed = parse(body)
         self._content: list[dict[str, Any]] = []
         """The last block is open until the next one starts or the message ends."""
+        self._started = False
+        self._pings = 0
 
     def begin(self, ident: str, now_s: float, model: str) -> None:
         self._message: dict[str, Any] = {
@@ -45,9 +49,7 @@ class Messages(Exchange):
     def take(self, piece: AnswerEvent) -> bytes:
         match piece:
             case Admitted(prompt_tokens=tokens):
-                return named_event(
-                    "message_start", message=self._message | {"usage": _usage(tokens)}
-                )
+                return self._start_message(tokens)
             # Some models always reason; a client that did not ask expects text in the first block.
             case Reasoning(text=text) if text and self.parsed.asks[0].effort != "none":
                 return self._append("thinking", text, signature="")
@@ -66,6 +68,14 @@ class Messages(Exchange):
         return self._message
 
     def alive(self) -> bytes:
+        """The SDKs drop pings, and pass on empty deltas. Those need a block, which stays empty if
+        the model begins with something else, so one is begun only after a long wait."""
+        self._pings += 1
+        kind = self._content[-1]["type"] if self._content else self._early_block()
+        if kind == "thinking":
+            return self._start_message(0) + self._append(kind, "", signature="")
+        if kind == "text":
+            return self._start_message(0) + self._append(kind, "")
         return named_event("ping")
 
     def end(self) -> bytes:
@@ -73,6 +83,24 @@ class Messages(Exchange):
 
     def broken(self, exc: CoeldError) -> bytes:
         return b"event: error\ndata: " + bytes(as_anthropic(failure(exc)).body) + b"\n\n"
+
+    def _early_block(self) -> str | None:
+        """Return the type of the first block, if it should begin now. Clients expect a required
+        call in the first block, and parse every text block of structured output."""
+        ask = self.parsed.asks[0]
+        if self._pings <= PINGS_MAX:
+            return None
+        if ask.effort != "none":
+            return "thinking"
+        return None if ask.tool_choice == "required" or (ask.tools and ask.form) else "text"
+
+    def _start_message(self, prompt_tokens: int) -> bytes:
+        if self._started:
+            return b""
+        self._started = True
+        return named_event(
+            "message_start", message=self._message | {"usage": _usage(prompt_tokens)}
+        )
 
     def _append(self, kind: str, text: str, **fields: str) -> bytes:
         is_open = self._content and self._content[-1]["type"] == kind

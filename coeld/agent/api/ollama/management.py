@@ -15,12 +15,13 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from coeld.agent.api.answering import ALIVE_S, STREAMED, Answering, body_of
+from coeld.agent.api.answering import Answering, body_of
 from coeld.agent.api.exchange import json_line
 from coeld.agent.api.ollama.modelfile import NO_UPLOADS, read_create
 from coeld.agent.api.ollama.models import ModelBody, name_in
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import RESTRICTED
+from coeld.agent.api.streaming import ALIVE_S, STREAMED
 from coeld.agent.installer import Installation, Installer, run_job
 from coeld.agent.models import Models
 from coeld.agent.tasks import wait_at_most

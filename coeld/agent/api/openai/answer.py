@@ -37,17 +37,20 @@ class Completions(Exchange):
         """Collects the output of the current answer."""
         self._choices: list[dict[str, Any]] = []
         self._text_chars = self._prompt_tokens = 0
+        self._role_sent = False
 
     def take(self, piece: AnswerEvent) -> bytes:
         return b"".join(map(event, self.chunks(piece)))
+
+    def alive(self) -> bytes:
+        return b"".join(map(event, self._opening() or [self._chunk({}, None)]))
 
     def end(self) -> bytes:
         return b"data: [DONE]\n\n"
 
     def chunks(self, piece: AnswerEvent) -> list[dict[str, Any]]:
         """Return the chunks that `piece` adds to a stream, which may be none."""
-        opens = not self._pieces and self.parsed.kind == "chat"
-        chunks = [self._chunk({"role": "assistant", "content": ""}, None)] if opens else []
+        chunks = self._opening()
         self._pieces.append(piece)
         if isinstance(piece, Done):
             self._choices.append(self._choice(piece))
@@ -55,7 +58,7 @@ class Completions(Exchange):
             if not self.parsed.include_usage and any((omitted := omissions(piece)).values()):
                 chunks[-1]["x_coeld"] = omitted
             self._done.append(piece)
-            self._pieces, self._text_chars = [], 0
+            self._pieces, self._text_chars, self._role_sent = [], 0, False
             if self.parsed.include_usage and len(self._done) == len(self.parsed.asks):
                 chunks.append(self._framed([], stream=True) | self._counts())
         elif isinstance(piece, Admitted):
@@ -72,6 +75,11 @@ class Completions(Exchange):
 
     def whole(self) -> dict[str, Any]:
         return self._framed(self._choices, stream=False) | self._counts()
+
+    def _opening(self) -> list[dict[str, Any]]:
+        """Return the chunk that begins a chat message, unless it has been sent."""
+        opens, self._role_sent = self.parsed.kind == "chat" and not self._role_sent, True
+        return [self._chunk({"role": "assistant", "content": ""}, None)] if opens else []
 
     def _delta(self, piece: AnswerEvent) -> dict[str, Any]:
         """Return what a chunk adds to the message."""

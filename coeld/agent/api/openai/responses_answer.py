@@ -92,8 +92,7 @@ class ResponseBuilder(Exchange):
         match piece:
             case Admitted(sampling=sampling):
                 self._response |= sampling
-                self._emit("response.created", response=self._response)
-                self._emit("response.in_progress", response=self._response)
+                return self.alive()
             case Reasoning(text=text) if text:
                 self._append_text("reasoning", text)
             case TextDelta(text=text) if text:
@@ -111,13 +110,10 @@ class ResponseBuilder(Exchange):
         return self._response
 
     def alive(self) -> bytes:
-        """Send an event, because comments do not reset Codex's idle timeout."""
+        if not self._count:
+            self._emit("response.created", response=self._response)
         self._emit("response.in_progress", response=self._response)
         return self._flush()
-
-    def waiting(self) -> bytes:
-        """Send a comment, because clients refuse any event before `response.created`."""
-        return super().alive()
 
     def broken(self, exc: CoeldError) -> bytes:
         if not self._count:

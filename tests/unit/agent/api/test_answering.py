@@ -9,12 +9,8 @@ from typing import Any
 import pytest
 from starlette.requests import Request
 
-from coeld.agent.api import answering
 from coeld.agent.api.answering import Answering
-from coeld.agent.api.anthropic.answer import Messages
-from coeld.agent.api.ollama import chat as ollama
 from coeld.agent.api.openai.answer import Completions
-from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.errors import ContextTooLong, EngineGone
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
@@ -63,30 +59,11 @@ def stream(kind: Any, *says: AnswerEvent | Exception) -> tuple[int, list[bytes]]
 BODY = {"model": "tiny", "messages": MESSAGES, "input": "hi", "stream": True}
 
 
-def test_a_stream_begins_with_its_admission_and_shows_that_it_is_alive(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(answering, "ALIVE_S", -1)
-    says = (
-        Admitted(9),
-        PromptProgress(0),
-        PromptProgress(128),
-        TextDelta("x"),
-        EngineGone("It died."),
-    )
-    status, (first, *alive, text, error) = stream(partial(Completions, "chat"), *says)
+def test_a_stream_begins_while_its_model_is_loaded_and_names_the_role_once() -> None:
+    says = (None, None, Admitted(9), TextDelta("x"), EngineGone("It died."))
+    status, (first, text, error) = stream(partial(Completions, "chat"), *says)
     assert (status, b'"role":"assistant"' in first) == (200, True)
-    assert alive == [b": still at work\n\n"] * 2
     assert (b'"x"' in text, b"It died." in error) == (True, True)
-    _, (first, *alive, text, error) = stream(ollama.OllamaChat, *says)
-    assert {json.loads(line)["message"]["content"] for line in (first, *alive)} == {""}
-
-
-def test_a_stream_shows_that_it_is_alive_while_its_model_is_loaded() -> None:
-    says = (None, None, Admitted(9), EngineGone("It died."))
-    _, (*waiting, first, _) = stream(partial(Responses, Conversations()), *says)
-    assert waiting == [b": still at work\n\n"] * 2
-    assert first.startswith(b"event: response.created")
 
 
 def test_a_stream_is_silent_between_signs_of_life() -> None:
@@ -99,15 +76,3 @@ def test_a_stream_is_silent_between_signs_of_life() -> None:
 def test_an_error_before_the_admission_is_raised() -> None:
     with pytest.raises(ContextTooLong):
         stream(partial(Completions, "chat"), ContextTooLong("Too long."))
-
-
-@pytest.mark.parametrize(
-    ("kind", "event"),
-    [(Messages, b"ping"), (partial(Responses, Conversations()), b"response.in_progress")],
-)
-def test_keep_alives_are_events_where_clients_ignore_comments(
-    monkeypatch: pytest.MonkeyPatch, kind: Any, event: bytes
-) -> None:
-    monkeypatch.setattr(answering, "ALIVE_S", -1)
-    _, (_, alive, _) = stream(kind, Admitted(9), PromptProgress(0), EngineGone("It died."))
-    assert alive.startswith(b"event: %s\ndata: {" % event)
