@@ -24,6 +24,7 @@ from coeld.engine.text.grammars import grammar_of
 from coeld.engine.text.masks import Mask, Masking, in_lark
 from coeld.engine.text.output_parser import OutputParser, OutputPiece
 from coeld.engine.text.prompts import FIM_ENDS, Prompt, prefill_of, prompt_for
+from coeld.engine.text.resuming import open_reasoning
 from coeld.engine.text.schemas import best_effort, enforceable, resolved
 from coeld.engine.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.vision.images import Files
@@ -172,7 +173,7 @@ def _output_format(
         param = "response_format" if ask.form else "tools"
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
     reader = None if ask.messages is None else OutputParser(expected)
-    before = prompt_tokens if reader is None or prefill_of(ask) else ()
+    before = prompt_tokens if reader is None or prefill_of(ask) or expected.in_reasoning else ()
     return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask
 
 
@@ -193,9 +194,16 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
     default = text.knows_tools or not required
     parallel = default if ask.parallel_calls is None else ask.parallel_calls
     tools = tuple(_enforceable_tool(tool, required) for tool in offered(ask))
-    thoughts = thoughts_after(prompt, prefill_of(ask), text.written)
+    reasoning = open_reasoning(text, ask, prompt)
+    thoughts = thoughts_after(prompt.removesuffix(reasoning), prefill_of(ask), text.written)
     return Expected(
-        text.dialect, tools, required, parallel and text.dialect.parallel, form, thoughts
+        text.dialect,
+        tools,
+        required,
+        parallel and text.dialect.parallel,
+        form,
+        thoughts,
+        bool(reasoning),
     )
 
 

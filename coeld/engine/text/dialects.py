@@ -117,6 +117,8 @@ class Expected(NamedTuple):
     parallel: bool = True
     form: OutputFormat | None = None
     thoughts: Thoughts | None = None
+    in_reasoning: bool = False
+    """It continues reasoning of which the client has the beginning."""
 
     @property
     def call_in_reasoning(self) -> str:

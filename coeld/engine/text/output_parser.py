@@ -204,7 +204,8 @@ def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, boo
             yield from _skip(source, LABELS[begin])
     else:
         return False
-    source.begin_part()
+    if not expected.in_reasoning:
+        source.begin_part()
     call = expected.call_in_reasoning
     mark = yield from _until(source, "reasoning", [end, call] if call else [end])
     if not end.startswith(mark):
@@ -243,7 +244,7 @@ def _harmony(source: _Source, expected: Expected) -> Steps:
 
     A call is a message with a recipient, before or after the channel. Commentary without one is a
     preamble for the user. What has no channel at all is a plain answer."""
-    kind: Kind = "text"
+    kind: Kind = "reasoning" if expected.in_reasoning else "text"
     addressed = yield from _peek(source, [RECIPIENT] if expected.tools else [])
     while addressed or (yield from _until(source, kind, CHANNEL_ENDS)):
         while MESSAGE not in source.text and not source.over:

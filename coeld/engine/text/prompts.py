@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.text.chat_template import rendered
 from coeld.engine.text.history import system_as_user
+from coeld.engine.text.resuming import resumed_prompt
 from coeld.engine.text.tokenizer import Context, ModelText
 from coeld.engine.vision.images import Files, expanded
 from coeld.errors import BadRequest
@@ -64,6 +65,8 @@ def prefill_of(ask: GenerationRequest) -> str:
 def prompt_of(text: ModelText, ask: GenerationRequest) -> str:
     """Return the text of a conversation, ready for the assistant's turn. Raises BadRequest."""
     messages = ask.messages or ()
+    if resumed := resumed_prompt(text, ask):
+        return resumed
     if prefill := prefill_of(ask):
         marked = (*messages[:-1], replace(messages[-1], content=prefill + PLACEHOLDER))
         return _around_placeholder(text, replace(ask, messages=marked))[0]
