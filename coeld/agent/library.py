@@ -15,7 +15,13 @@ from coeld.errors import CoeldError
 from coeld.importing.sources.catalogue import entry_for
 from coeld.importing.sources.names import alias_name, installed_name, model_name
 from coeld.sizing.context import request_sizes
-from coeld.store.capabilities import can_insert, can_think, parameter_count, quantization
+from coeld.store.capabilities import (
+    can_insert,
+    can_switch_thinking,
+    can_think,
+    parameter_count,
+    quantization,
+)
 from coeld.store.damage import installed, missing_files, shelf_of
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.integrity import manifest_files
@@ -229,6 +235,7 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         kv_bytes_per_token=token_bytes,
         state_bytes=state_bytes,
         can_think=can_think(template) and not (entry and entry.never_reasons),
+        can_switch_thinking=can_switch_thinking(template),
         can_see=manifest.vision is not None,
         can_insert=can_insert(tokenizer),
         parameters=parameter_count(manifest),

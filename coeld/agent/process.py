@@ -32,12 +32,14 @@ from coeld.agent.node_driver import NodeDriver
 from coeld.agent.status_report import StatusReporter
 from coeld.agent.tasks import aligned_delay_s, cancel_and_wait, report_loop_error
 from coeld.host import state_dir
+from coeld.host.address import network_changes, served_address
 from coeld.host.heap import use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.host.notify import notify
 from coeld.host.places import Places, places
 from coeld.settings.config import Config
 from coeld.store.store import Store
+from coeld.swarm.events import ApiMoved
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.records import DeviceRecord
 
@@ -110,6 +112,8 @@ class Agent:
             "sensors": _sample(parts),
             "verdict": log_verdicts(reporter.status, driver.changed),
         }
+        if parts.config.api.tcp_port:
+            jobs["api-address"] = _advertise_api(parts)
         if parts.mdns:
             jobs["shared-name"] = parts.mdns.run()
         if parts.config.swarm.brokers:
@@ -193,6 +197,17 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
     api = HttpApi(parts.models, parts.queue, parts.installer, reporter.status, origins, keys, local)
     parts.weights.server.app.router.routes.extend((api.for_devices, parts.table_route))
     return api
+
+
+async def _advertise_api(parts: Parts) -> None:
+    """Gossip the API's address, so that clients of other members can fail over to it."""
+    api, advertised = parts.config.api, ""
+    loopback = "127.0.0.1" if "127.0.0.1" in api.listen else ""
+    async with contextlib.aclosing(network_changes()) as changes:
+        async for _ in changes:
+            if (host := served_address(api.listen) or loopback) != advertised:
+                advertised = host
+                parts.deliver(ApiMoved(host, api.tcp_port))
 
 
 async def _sample(parts: Parts) -> None:

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -72,6 +72,16 @@ def local_addresses(root: Path = ROOT) -> tuple[LocalAddress, ...]:
         return virtual, ip.is_link_local, ip.version, address.host != default, address.adapter, ip
 
     return tuple(sorted(found, key=rank))
+
+
+def served_address(listen: Sequence[str]) -> str:
+    """Return the most widely reachable address at which the API listens, or ""."""
+    wanted = set(map(parse_ip, listen))
+    for each in local_addresses():
+        ip = each.interface.ip
+        if wanted & {ip, type(ip)(0)} and not is_scoped(each.host):
+            return each.host
+    return ""
 
 
 def source_for(host: str) -> str:

@@ -1,5 +1,6 @@
 """Describes a chat model for listings: what it can do, and how many weights it has. Pure."""
 
+import re
 from collections import Counter
 from typing import Final
 
@@ -9,6 +10,7 @@ from coeld.store.shape import expert_matrices, matrix_form, trunk_matrices
 THINKING: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel>": "<channel|>"}
 """Opening and closing markers of reasoning."""
 CHANNEL: Final = "<|channel|>"
+THINKING_SWITCH: Final = re.compile(r"\b(enable_thinking|reasoning_effort|if thinking *-?%)")
 FIM_MARKS: Final = (
     ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),
     ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),
@@ -19,6 +21,11 @@ FIM_MARKS: Final = (
 def can_think(template: str) -> bool:
     """Whether a model with this chat template can reason before it answers."""
     return any(sign in template for sign in (*THINKING, CHANNEL))
+
+
+def can_switch_thinking(template: str) -> bool:
+    """Whether a request can turn reasoning off, or at least down, with this chat template."""
+    return can_think(template) and bool(THINKING_SWITCH.search(template))
 
 
 def can_insert(tokenizer: bytes) -> bool:

@@ -66,6 +66,13 @@ class Moved(Event, frozen=True):
     addresses: tuple[tuple[str, int], ...] = ()
 
 
+class ApiMoved(Event, frozen=True):
+    """Clients reach this device's HTTP API at this address now."""
+
+    host: str
+    port: int
+
+
 class NameClaimed(Event, frozen=True):
     """This device's claim to the swarm's mDNS name has changed."""
 

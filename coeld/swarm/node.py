@@ -13,6 +13,7 @@ from coeld.sizing.facts import NodeConfig
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     Admission,
+    ApiMoved,
     AssignSlot,
     BackendChosen,
     BrokersReached,
@@ -256,6 +257,8 @@ class Node:
                 data_host = host if me.data_host else ""
                 moved = updated(me, host=host, data_host=data_host, addresses=addresses)
                 self.perception.advertise(moved)
+            case ApiMoved(host, port):
+                self.perception.advertise(updated(me, api_host=host, api_port=port))
             case NameClaimed(claim):
                 self.perception.advertise(updated(me, name_claim=claim))
             case StorageChecked(read_only, path):

@@ -151,6 +151,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         suspicions=suspicions,
         incarnation=incarnation,
         host=device.data_host or (device.host if device.mqtt_port else ""),
+        api_url=api_url(device) if here else None,
         cores=device.cores,
         links=device.links,
         asked_per_min=_per_minute(model.request_rates) if here else None,
@@ -162,6 +163,14 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         engine=here and device.data_port > 0,
         versions=_versions(model.versions) if here else None,
     )
+
+
+def api_url(device: DeviceRecord) -> str | None:
+    """A loopback address counts only in a swarm that runs on one machine."""
+    host = device.api_host
+    if not host or (host == "127.0.0.1" and device.host not in (host, "localhost")):
+        return None
+    return f"http://{f'[{host}]' if ':' in host else host}:{device.api_port}/"
 
 
 def _versions(versions: Versions) -> RolloutStatus:

@@ -80,6 +80,7 @@ class Installed(Struct, frozen=True, array_like=True):
     """Most of its experts have this format, such as "Q4_K"."""
     unconfirmed: bool = False
     """No checksum shows that its manifest is the one that was installed."""
+    can_switch_thinking: bool = False
 
     @property
     def kind(self) -> str:

@@ -324,6 +324,9 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """It has this GPU, whether or not it uses it."""
     gpu_memory_bytes: Counter = 0
     """This is 0 for a GPU that shares the CPU's memory."""
+    api_host: Host = ""
+    api_port: Port = 0
+    """Clients reach its HTTP API at this address and port."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

@@ -70,6 +70,8 @@ class MemberStatus(Struct, kw_only=True):
     suspicions: int = 0
     incarnation: int
     host: str
+    api_url: str | None = None
+    """Its HTTP API is here, if it is present and its port is open to the other members."""
     cores: CoreShare
     links: tuple[MeasuredLink, ...]
     asked_per_min: RatesPerMinute | None

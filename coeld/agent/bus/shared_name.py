@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -28,7 +28,7 @@ from coeld import state_files
 from coeld.agent.bus.discovery import opened
 from coeld.agent.paths.advice import has_other_key
 from coeld.agent.tasks import aligned_delay_s, run_until
-from coeld.host.address import is_scoped, local_addresses, network_changes, parse_ip
+from coeld.host.address import network_changes, served_address
 from coeld.settings.api import ApiSettings
 from coeld.swarm.events import Event, NameClaimed
 from coeld.swarm.perception.gossiping import Perception
@@ -170,13 +170,3 @@ class SharedName(RecordUpdateListener):
                 state_files.write(self._file, f"{self._name} {rival}\n".encode())
             elif before and not rival:
                 state_files.remove(self._file)
-
-
-def served_address(listen: Sequence[str]) -> str:
-    """Return the most widely reachable address at which the API listens, or ""."""
-    wanted = set(map(parse_ip, listen))
-    for each in local_addresses():
-        ip = each.interface.ip
-        if wanted & {ip, type(ip)(0)} and not is_scoped(each.host):
-            return each.host
-    return ""

@@ -224,7 +224,7 @@ def _require_right(request: Request) -> None:
 def _about(entry: CatalogueEntry | None) -> dict[str, Any]:
     if entry is None:
         return {}
-    keys = "name", "description", "licence", "download_bytes", "kind"
+    keys = "name", "description", "licence", "download_bytes", "kind", "tested"
     disk_bytes = entry.installed_bytes + entry.vision_bytes + entry.table_bytes
     return {key: getattr(entry, key) for key in keys} | {"disk_bytes": disk_bytes}
 

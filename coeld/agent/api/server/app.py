@@ -145,7 +145,11 @@ class HttpApi:
             "lifecycle": "active",
             "max_input_tokens": context_tokens,
             "architecture": {"input_modalities": ["text", "image"] if model.can_see else ["text"]},
-            "x_coeld": {"kind": model.kind, "state": self._models.state(model.name)},
+            "x_coeld": {
+                "kind": model.kind,
+                "state": self._models.state(model.name),
+                "reasoning_switch": model.can_think and model.can_switch_thinking,
+            },
         }
 
     async def _stored_response(self, request: Request) -> Response:
