@@ -47,7 +47,7 @@ from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
 from coeld.wire.pruning import NOT_MEASURED, PruningState
 
-VERSION: Final = 9
+VERSION: Final = 10
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024

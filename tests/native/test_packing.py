@@ -48,9 +48,9 @@ def numbers(bits: int, count: int = BLOCK) -> np.ndarray:
     return np.array([-limit, limit - 1, *some][:count], np.float64)
 
 
-@pytest.mark.parametrize("bits", [*range(19), 31, 32, 33, 52, 53])
+@pytest.mark.parametrize("bits", [*range(34), 52, 53])
 def test_numbers_of_every_width_come_back_and_take_no_more_than_it(bits: int) -> None:
-    width = bits if bits <= 16 else 32 if bits <= 32 else 64
+    width = bits if bits <= 32 else 64
     assert len(packed(numbers(bits))) == 2 + BLOCK * width // 8
     for count in (1, 127, 128, 129, 5 * BLOCK):
         before = numbers(20, count)
@@ -75,7 +75,7 @@ MIXED = np.concatenate([*map(numbers, (3, 0, 40, 16, 20, 11)), numbers(5, 7)])
 
 
 def test_each_block_has_a_width_of_its_own() -> None:
-    assert len(packed(MIXED)) == 7 * 2 + 16 * (3 + 0 + 64 + 16 + 32 + 11) + 7 * 4
+    assert len(packed(MIXED)) == 7 * 2 + 16 * (3 + 0 + 64 + 16 + 20 + 11) + 7 * 4
     assert np.array_equal(added(packed(MIXED), MIXED), 2 * MIXED)
 
 
@@ -86,7 +86,7 @@ def test_more_or_less_than_is_due_is_refused() -> None:
     assert all(added(data, np.zeros(len(MIXED) + n)) is None for n in (-BLOCK, -7, -1, 1, BLOCK))
 
 
-@pytest.mark.parametrize(("width", "count"), [(17, 128), (31, 128), (33, 128), (128, 128), (8, 64)])
+@pytest.mark.parametrize(("width", "count"), [(17, 64), (63, 128), (33, 128), (128, 128), (8, 64)])
 def test_widths_that_nobody_packs_are_refused(width: int, count: int) -> None:
     assert added(struct.pack("<H", width) + bytes(count * width // 8), np.zeros(count)) is None
 
@@ -104,7 +104,7 @@ def test_rubbish_is_refused_or_finite_and_nothing_beyond_it_is_touched() -> None
     for _ in range(2000):
         count, data = rng.choice((1, 100, 128, 130, 256)), b""
         for left in range(count, 0, -BLOCK):
-            width = rng.choice((rng.randrange(20), 32, 64, rng.randrange(1 << 16)))
+            width = rng.choice((rng.randrange(36), 32, 64, rng.randrange(1 << 16)))
             size = min(left, BLOCK) * min(width, 64) // 8
             data += struct.pack("<H", width) + rng.randbytes(rng.choice((size, size, size // 2)))
         if (sums := added(data, np.zeros(count))) is not None:

@@ -1,9 +1,10 @@
 /* Sums on the wire, without loss: blocks of 128, each behind 16 bits that say how wide its numbers are.
  *
  * Up to 16 bits they lie in eight lanes, so that vectors pack them (Lemire and Boytsov, "Decoding billions of
- * integers per second through vectorization", 2015), with the sign in the lowest bit. Wider ones, and a last
- * block that is shorter, are int32, or float64. A tight block is in Rice's code: of each number so many zeros as its
- * high bits say, a one, and its k low bits. */
+ * integers per second through vectorization", 2015), with the sign in the lowest bit. Up to 31 bits, the low 16
+ * of all come first, and then the rest in such lanes. Wider ones, and a last block that is shorter, are int32, or
+ * float64. A tight block is in Rice's code: of each number so many zeros as its high bits say, a one, and its k
+ * low bits. */
 #include "step.h"
 #include "../operators/tiles.h"
 
@@ -30,14 +31,15 @@ static uint16_t width_of(const double *sums, int64_t count, int32_t *low)
     }
     if (beyond >> 32)
         return 64;
-    return used >> LANE_BITS || count < BLOCK ? 32 : used ? (uint16_t)(32 - __builtin_clz(used)) : 0;
+    return count < BLOCK ? 32 : used ? (uint16_t)(32 - __builtin_clz(used)) : 0;
 }
 
-static void pack_lanes(const int32_t *low, int width, Lanes *to)
+/* `width` bits of each number, from bit `shift` on. */
+static void pack_lanes(const int32_t *low, int shift, int width, Lanes *to)
 {
     uint16_t narrow[BLOCK];
     for (int i = 0; i < BLOCK; i++)
-        narrow[i] = (uint16_t)folded(low[i]);
+        narrow[i] = (uint16_t)(folded(low[i]) >> shift);
     Lanes open = {0};
     for (int i = 0, at = 0; i < BLOCK / 8; i++) {
         const Lanes next = ((const Lanes *)narrow)[i];
@@ -50,19 +52,44 @@ static void pack_lanes(const int32_t *low, int width, Lanes *to)
     }
 }
 
+static void pack_block(const int32_t *low, int width, Lanes *to)
+{
+    pack_lanes(low, 0, (int)fewer(width, LANE_BITS), to);
+    if (width > LANE_BITS)
+        pack_lanes(low, LANE_BITS, width - LANE_BITS, to + BLOCK / 8);
+}
+
+/* The i-th eight numbers. */
+static Lanes unpack_lanes(const Lanes *from, int width, int i)
+{
+    const int word = i * width / LANE_BITS, at = i * width % LANE_BITS;
+    Lanes next = from[word] >> at;
+    if (at + width > LANE_BITS)
+        next |= from[word + 1] << (LANE_BITS - at);
+    return next & (uint16_t)((1 << width) - 1);
+}
+
 static void add_lanes(const Lanes *from, int width, double *sums)
 {
     int16_t narrow[BLOCK];
     for (int i = 0; i < BLOCK / 8; i++) {
-        const int word = i * width / LANE_BITS, at = i * width % LANE_BITS;
-        Lanes next = from[word] >> at;
-        if (at + width > LANE_BITS)
-            next |= from[word + 1] << (LANE_BITS - at);
-        next &= (uint16_t)((1 << width) - 1);
+        const Lanes next = unpack_lanes(from, width, i);
         ((Lanes *)narrow)[i] = next >> 1 ^ -(next & 1);
     }
     for (int i = 0; i < BLOCK; i++)
         sums[i] += narrow[i];
+}
+
+static void add_two_planes(const Lanes *from, int width, double *sums)
+{
+    uint16_t low[BLOCK], high[BLOCK];
+    memcpy(low, from, sizeof low);
+    for (int i = 0; i < BLOCK / 8; i++)
+        ((Lanes *)high)[i] = unpack_lanes(from + BLOCK / 8, width - LANE_BITS, i);
+    for (int i = 0; i < BLOCK; i++) {
+        const int32_t value = high[i] << LANE_BITS | low[i];
+        sums[i] += value >> 1 ^ -(value & 1);
+    }
 }
 
 /* Of numbers of that width, if it makes them shorter; returns what stands before them then, else 0. */
@@ -122,8 +149,8 @@ int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly)
         const uint16_t rice = tightly && plain <= LANE_BITS ? pack_rice(low, plain, (uint8_t *)at + 2) : 0;
         const uint16_t width = rice ? rice : plain;
         at = (char *)memcpy(at, &width, sizeof width) + sizeof width;
-        if (width <= LANE_BITS)
-            pack_lanes(low, width, (Lanes *)at);
+        if (width < 32)
+            pack_block(low, width, (Lanes *)at);
         else if (!rice)
             memcpy(at, width == 32 ? (const void *)low : sums, (size_t)(n * width / 8));
         at += bytes_of(width, n);
@@ -136,13 +163,15 @@ int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count)
     for (uint16_t width; count > 0 && bytes >= 2; sums += BLOCK, count -= BLOCK) {
         memcpy(&width, from, sizeof width);
         const int64_t n = fewer(count, BLOCK), size = 2 + bytes_of(width, n);
-        const int small = width <= LANE_BITS || (width & RICE && size <= 2 * BLOCK && size % 2 == 0);
+        const int small = width < 32 || (width & RICE && size <= 2 * BLOCK && size % 2 == 0);
         if (size > bytes || !(width == 32 || width == 64 || (small && n == BLOCK)))
             return 0;
         if (width & RICE && !add_rice(from + 2, size - 2, width & 15, sums))
             return 0;
         if (0 < width && width <= LANE_BITS)
             add_lanes((const Lanes *)(from + 2), width, sums);
+        if (LANE_BITS < width && width < 32)
+            add_two_planes((const Lanes *)(from + 2), width, sums);
         for (int64_t i = 0; width == 32 && i < n; i++)
             sums[i] += ((const Wide *)(from + 2))[i];
         for (int64_t i = 0; width == 64 && i < n; i++) {
