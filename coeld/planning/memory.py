@@ -95,13 +95,15 @@ def device_memory(
     standby: LotSet = 0,
 ) -> DeviceMemory:
     own = shares((block for stage in route for block in stage), demand.experts).get(node, 0)
+    cache = cache_share(demand, own)
+    copied = cache_share(demand, standby | own).per_token - cache.per_token
     return DeviceMemory(
         available=available_bytes(machine),
         weights=weights,
         buffers=demand.overhead_bytes() + buffer_bytes(demand),
         tokenizer=TOKENIZER_PEAK_BYTES * demand.vocab if asked else 0,
-        cache=cache_share(demand, own),
-        standby=cache_share(demand, standby & ~own)._replace(per_position=0),
+        cache=cache,
+        standby=cache_share(demand, standby & ~own)._replace(per_token=copied, per_position=0),
     )
 
 

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from coeld.sizing.facts import STATES_PER_REQUEST, ModelDemand
 from coeld.sizing.lot_sets import LotSet
-from coeld.sizing.shares import carriers
+from coeld.sizing.shares import shard_carriers
 
 SHARED_TOKENS_MAX: Final = 1 << 17
 """The context is at most this long where the setting leaves it to the model."""
@@ -68,7 +68,8 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
     full = windowed = state = window = 0
     for layer, cache in enumerate(demand.caches):
         in_layer = lots >> layer * demand.experts
-        own = sum(in_layer >> lot & 1 for lot in carriers(layer, demand.experts, cache.shards))
+        carriers = shard_carriers(layer, demand.experts, cache.shards, cache.carriers)
+        own = sum(any(in_layer >> lot & 1 for lot in each) for each in carriers)
         size = cache.token_bytes * own // cache.shards
         if cache.window:
             windowed += size

@@ -140,6 +140,8 @@ class LayerCache(NamedTuple):
     head_dim: int
     heads: int = 0
     indexer: IndexCache | None = None
+    carriers: int = 1
+    """This many lots carry each shard (coeld.sizing.shares)."""
 
     def attended(self, context_tokens: int) -> tuple[int, int]:
         """Return the bytes that one token reads, and its multiply-adds."""

@@ -6,6 +6,9 @@ its *carrier*, and is in memory wherever that is. So a device with a consecutive
 layer's experts holds a third of its attention, and the auction shares out both. A shared expert,
 which every token uses, is carried in the same way, in slices of its neurons.
 
+Attention with two KV heads would leave two of four ranks idle. Such a shard can have two carriers.
+Their ranks both keep its KV cache, and each computes the queries of half the tokens.
+
 An expert that several ranks hold goes, in every pass, to the one that is done first with it
 (coeld/engine/native/operators/experts.c).
 """
@@ -36,6 +39,13 @@ def carriers(layer: int, experts: int, shards: int) -> list[int]:
     another."""
     shift = layer * 618 % 1000 * experts // 1000
     return [(shard * experts + shift) // shards for shard in range(shards)]
+
+
+def shard_carriers(layer: int, experts: int, shards: int, each: int) -> list[list[int]]:
+    """Return `each` carriers for every shard. They are neighbours, so that a shard stays on one
+    rank while there are no more ranks than shards."""
+    found = carriers(layer, experts, shards * each)
+    return [found[at : at + each] for at in range(0, len(found), each)]
 
 
 def borders(count: int, works: Sequence[int]) -> list[int]:

@@ -461,7 +461,10 @@ def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
     token_bytes = 2 * mixer.kv_heads * mixer.head_dim * value_bytes
     index = mixer.indexer.cache(shards, value_bytes) if mixer.indexer else None
     token_bytes += index.token_bytes if index else 0
-    return LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads, index)
+    cache = LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads, index)
+    # Only hybrids have such heads, and in few layers, so a second copy of their cache is small.
+    few_and_wide = mixer.kv_heads == 2 and mixer.head_dim >= 256
+    return cache._replace(carriers=2) if few_and_wide and not (mixer.window or index) else cache
 
 
 def state_bytes(mixer: Mixer) -> int:

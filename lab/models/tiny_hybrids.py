@@ -260,8 +260,9 @@ def _delta_net(draw: _Draw, heads: int) -> Arrays:
 def _qwen(draw: _Draw, config: dict[str, Any], at: int) -> Arrays:
     found = _norms(draw, "input_layernorm post_attention_layernorm", 0.0)
     if at % 2:
-        found |= _attention(draw, 512, 128, 256, gain=0.8)
-        found |= _norms(draw, "self_attn.q_norm self_attn.k_norm", 0.5, 64)
+        dim = config["head_dim"]
+        found |= _attention(draw, 8 * dim, 2 * dim, 4 * dim, gain=0.8)
+        found |= _norms(draw, "self_attn.q_norm self_attn.k_norm", 0.5, dim)
     else:
         found |= _delta_net(draw, config["linear_num_value_heads"])
     if "num_experts" not in config:

@@ -39,7 +39,7 @@ from coeld.engine.model.runner import Runner
 from coeld.engine.native import function, structs
 from coeld.host.cgroups import cpu_cores
 from coeld.sizing.lot_sets import LotSet, from_bytes, to_bytes
-from coeld.sizing.shares import borders, carriers
+from coeld.sizing.shares import borders, carriers, shard_carriers
 from coeld.store.manifest import Manifest
 from coeld.wire.layout import shares
 
@@ -56,7 +56,7 @@ class Mesh:
         """Lists the lots that each rank may be given: its blocks, and replicas of other ranks'
         lots."""
         self._holders = self._tables = _holders(owned, self.held, runner.manifest)
-        self.shards = self._holders[1] == 1 << plan.rank
+        self.shards = self._holders[1] & 1 << plan.rank != 0
         works = [each.work for each in plan.ranks]
         self._borders = (ctypes.c_int64 * (count + 1))(*borders(shape.vocab, works))
         self.vocabulary = [range(*ends) for ends in pairwise(self._borders)]
@@ -143,14 +143,15 @@ class Mesh:
 def _holders(
     owned: Sequence[LotSet], held: Sequence[LotSet], manifest: Manifest
 ) -> tuple[Table, Table]:
-    """Return masks with a bit for each rank: the holders of each expert, and the rank that computes
-    each shard. That is always the owner, so that a rank keeps its KV cache whatever replicas come
-    and go."""
+    """Return masks with a bit for each rank: the holders of each expert, and the ranks that compute
+    each shard. Those are always its owners, so that a rank keeps its KV cache whatever replicas
+    come and go."""
     shape = manifest.shape
     of_experts, owners = (_rank_bits(lots, shape.layers, shape.experts) for lots in (held, owned))
     of_shards = np.zeros((shape.layers, manifest.shards), np.int64)
-    for layer, count in enumerate(manifest.layer_shards):
-        of_shards[layer, :count] = owners[layer, carriers(layer, shape.experts, count)]
+    for layer, cache in enumerate(manifest.caches):
+        lots = shard_carriers(layer, shape.experts, cache.shards, cache.carriers)
+        of_shards[layer, : cache.shards] = np.bitwise_or.reduce(owners[layer, lots], axis=1)
     of_shared = of_experts[:, :1].repeat(manifest.shared_slices, 1)  # unused rows need a holder too
     for layer, count in enumerate(manifest.layer_shared_slices):
         of_shared[layer, :count] = of_experts[layer, carriers(layer, shape.experts, count)]

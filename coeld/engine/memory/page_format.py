@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.lot_sets import LotSet
-from coeld.sizing.shares import carriers
+from coeld.sizing.shares import carriers, shard_carriers
 from coeld.store.manifest import Manifest
 from coeld.store.shape import Attention, Mixer, state_bytes
 
@@ -56,6 +56,12 @@ class PageFormat:
         self.carriers = np.zeros(self.shards.shape, np.int64)
         for layer, count in enumerate(manifest.layer_shards):
             self.carriers[layer, :count] = carriers(layer, shape.experts, count)
+        self._carrying = [
+            (layer * manifest.shards + shard, layer * shape.experts + lot)
+            for layer, c in enumerate(manifest.caches)
+            for shard, lots in enumerate(shard_carriers(layer, shape.experts, c.shards, c.carriers))
+            for lot in lots
+        ]
         self.all_shards = shard_set(self.shards)
         self.state_shards = shard_set(self.shards & self.stateful[:, None])
         self.ngram_shard = bool(self.ngram_bytes) << shape.layers * manifest.shards
@@ -83,8 +89,7 @@ class PageFormat:
     def carried_by(self, lots: LotSet) -> ShardSet:
         """Return the shards of a device that computes these lots."""
         experts, ngrams, found = self._shape.experts, self._shape.ngrams, 0
-        for index in indices(self.all_shards & ~self.ngram_shard):
-            lot = index // self.shards.shape[1] * experts + int(self.carriers.flat[index])
+        for index, lot in self._carrying:
             found |= (lots >> lot & 1) << index
         if ngrams and lots >> ngrams.layer * experts & (1 << experts) - 1:
             found |= self.ngram_shard

@@ -136,7 +136,9 @@ class ExpertSet:
 
     @property
     def bytes(self) -> int:
-        return sum(tensor_bytes(part.ref) for parts in self.held.weights.values() for part in parts)
+        """Count a shard once, even if two of its layer's lots carry it."""
+        held = {(lot.layer, part) for lot, parts in self.held.weights.items() for part in parts}
+        return sum(tensor_bytes(part.ref) for _layer, part in held)
 
     @property
     def evictable(self) -> list[Lot]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from coeld.engine.model.weights import Array, Cut
 from coeld.ids import Lot
-from coeld.sizing.shares import carriers
+from coeld.sizing.shares import shard_carriers
 from coeld.store.manifest import Manifest
 from coeld.store.shape import (
     Attention,
@@ -39,11 +39,14 @@ class Carried(NamedTuple):
 def carried_by(manifest: Manifest) -> dict[Lot, list[Carried]]:
     found: dict[Lot, list[Carried]] = {}
     for layer, source in enumerate(manifest.trunk):
-        counts = manifest.layer_shards[layer], manifest.layer_shared_slices[layer]
-        for make, count in zip((_shard, _shared_slice), counts, strict=True):
-            for index, expert in enumerate(carriers(layer, manifest.shape.experts, count)):
+        cache, slices = manifest.caches[layer], manifest.layer_shared_slices[layer]
+        for make, count, each in (_shard, cache.shards, cache.carriers), (_shared_slice, slices, 1):
+            for index, lots in enumerate(
+                shard_carriers(layer, manifest.shape.experts, count, each)
+            ):
                 carried = make(manifest.shape, layer, source, index, count)
-                found.setdefault(Lot(layer, expert), []).append(carried)
+                for expert in set(lots):
+                    found.setdefault(Lot(layer, expert), []).append(carried)
     return found
 
 

@@ -6,38 +6,6 @@
 #include <string.h>
 #include <time.h>
 
-enum { READING_ROWS = 4 }; /* computing so many takes as long as reading an expert, or a shard */
-
-/* ---- who computes what ------------------------------------------------------------------- */
-
-static int64_t done_first(const Group *group, uint64_t holders, const int64_t *loads, int64_t more)
-{
-    const Member *members = group->members;
-    int64_t best = __builtin_ctzll(holders);
-    for (int64_t i = best + 1; i < group->count; i++)
-        if (holders >> i & 1 && (loads[i] + more) * members[best].work < (loads[best] + more) * members[i].work)
-            best = i;
-    return best;
-}
-
-uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking)
-{
-    int64_t loads[GROUP_MAX] = {0};
-    uint64_t working = 0;
-    for (int64_t holders = 1; group != NULL && holders <= group->count; holders++)
-        for (int64_t at = 0; at < count; at++) {
-            if (asking[at] == 0 || __builtin_popcountll(parts[at].holders) != holders)
-                continue;
-            const int64_t load = READING_ROWS + asking[at], place = done_first(group, parts[at].holders, loads, load);
-            loads[place] += load;
-            group->members[place].weights += weights;
-            working |= 1ull << place;
-            if (place != group->me || group->fault)
-                asking[at] = 0;
-        }
-    return working;
-}
-
 /* ---- an exchange ------------------------------------------------------------------------- */
 
 /* Before each piece of what a device sends: values `first`..., in so many bytes, with their seal. None: a

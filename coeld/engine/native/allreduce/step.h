@@ -47,11 +47,6 @@ typedef struct Group {
     Member members[GROUP_MAX];
 } Group;
 
-/* Deal out the parts that rows are `asking` (count), of so many `weights` each, as `dealt` in test_shares.py
- * does. What others get becomes 0 there, and so does all once the group is over. Returns who has work, a bit
- * for each place. Without a group everything stays here. */
-uint64_t coeld_deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking);
-
 /* Begin to send sums first..stop-1 `to` one rank, once in an exchange, or to EVERY_RANK. Never waits. */
 void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first, int64_t stop, int tightly);
 

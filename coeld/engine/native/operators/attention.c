@@ -7,6 +7,35 @@
 
 enum { SERIAL_WORK = 1 << 17 }; /* multiplications that are not worth waking other threads for */
 
+typedef struct {
+    int64_t first, stop;
+} RowRange;
+
+/* Ranks that hold the same shard all store its keys and values, and divide the rows of its queries and outputs. */
+static RowRange rows_of_rank(const Part *shard, int64_t rank, int64_t rows)
+{
+    const int64_t count = __builtin_popcountll(shard->holders), index = __builtin_popcountll(shard->holders % (1ull << rank));
+    return (RowRange){tasks_of(rows * index, count), tasks_of(rows * (index + 1), count)};
+}
+
+static RowRange own_rows(const Pass *pass, const Part *shard, int64_t rows)
+{
+    return pass->group ? rows_of_rank(shard, pass->group->me, rows) : (RowRange){0, rows};
+}
+
+static RowRange query_rows(const Attention *job, int64_t shard)
+{
+    return own_rows(job->pass, &job->shards[job->which[shard]], job->rows);
+}
+
+static int has_all_queries(const Attention *job)
+{
+    int64_t rows = 0;
+    for (int64_t shard = 0; shard < job->count; shard++)
+        rows += query_rows(job, shard).stop - query_rows(job, shard).first;
+    return rows == job->count * job->rows;
+}
+
 /* ---- queries, keys and values ------------------------------------------------------------ */
 
 typedef struct {
@@ -38,9 +67,13 @@ static void project_tile(void *data, size_t task)
     for (int64_t at = (int64_t)task * size, stop = fewer(all, at + size), n; at < stop; at += n) {
         const int64_t shard = at / width, first = at % width;
         const Projection from = projection(job->shape, &job->shards[job->which[shard]], first);
-        n = fewer(stop - at, from.rows - from.row);
-        rows_times(job->team->with, &job->x, job->rows, NULL, from.matrix, from.row, n,
-                   job->qkv + shard * job->rows * width + first, width);
+        const int64_t queries = job->q_width << job->shape->gated;
+        const RowRange rows = first < queries ? query_rows(job, shard) : (RowRange){0, job->rows};
+        const Rows x = rows_from(&job->x, rows.first);
+        n = fewer(stop - at, first < queries ? queries - first : from.rows - from.row);
+        if (rows.first < rows.stop)
+            rows_times(job->team->with, &x, rows.stop - rows.first, NULL, from.matrix, from.row, n,
+                       job->qkv + (shard * job->rows + rows.first) * width + first, width);
     }
 }
 
@@ -59,7 +92,8 @@ static int project_on_gpu(const Attention *job)
 static int output_on_gpu(Attention *job)
 {
     const OwnShards own = {job->shards, job->which, job->count};
-    job->on_gpu = coeld_gpu_output(job->team, job->pass, own, job->x.k, job->q_width, job->y, job->rows);
+    if (has_all_queries(job))
+        job->on_gpu = coeld_gpu_output(job->team, job->pass, own, job->x.k, job->q_width, job->y, job->rows);
     return job->on_gpu.count > 0;
 }
 
@@ -90,7 +124,9 @@ static void store_some(void *data, size_t task)
         float *v = shape->keys_as_values ? memcpy(raw_keys, k, sizeof raw_keys) : k + kv_width;
         float angles[2 * shape->rope_half];
         rope_angles(job, segment, at, angles);
-        apply_rope(job, q, job->q_width / dim, query_stride(shape), shape->q_norm, angles);
+        const RowRange own = query_rows(job, i / job->rows);
+        if (own.first <= i % job->rows && i % job->rows < own.stop)
+            apply_rope(job, q, job->q_width / dim, query_stride(shape), shape->q_norm, angles);
         apply_rope(job, k, shape->kv_heads, dim, shape->k_norm, angles);
         for (int64_t head = 0; head < shape->kv_heads; head++) {
             char *block = block_of(job, &segment->pages[at / PAGE_TOKENS], i / job->rows, head);
@@ -324,10 +360,13 @@ static Totals list_tasks(const Attention *job, float *partials)
     for (; task.segment < job->segments + job->segment_count; task.row += task.segment++->count) {
         const int64_t queries = task.segment->count * group_size(job), split = queries <= QUERIES_MAX;
         sum.work += task.segment->count * (task.segment->position + task.segment->count) * job->count * job->q_width;
-        for (int64_t head = 0; head < job->count * job->shape->kv_heads; head++)
-            for (task.query = 0; task.query < queries; task.query += QUERIES_MAX) {
-                task.shard = head / job->shape->kv_heads, task.head = head % job->shape->kv_heads;
-                task.count = fewer(queries - task.query, QUERIES_MAX);
+        for (int64_t head = 0; head < job->count * job->shape->kv_heads; head++) {
+            task.shard = head / job->shape->kv_heads, task.head = head % job->shape->kv_heads;
+            const RowRange own = query_rows(job, task.shard);
+            const int64_t first = (own.first - fewer(own.first, task.row)) * group_size(job);
+            const int64_t stop = fewer(queries, (own.stop - task.row) * group_size(job));
+            for (task.query = first; task.query < stop; task.query += QUERIES_MAX) {
+                task.count = fewer(stop - task.query, QUERIES_MAX);
                 if (!is_needed(job, &task))
                     continue;
                 task.first = window_start(job, position_of(job, &task, 0)) / PARTITION;
@@ -340,13 +379,14 @@ static Totals list_tasks(const Attention *job, float *partials)
                 sum.tasks += parts;
                 sum.floats += parts > 1 ? parts * task.count * (job->shape->dim + PARTIAL_EXTRA) : 0;
             }
+        }
     }
     return sum;
 }
 
 static int run_tasks(Attention *job)
 {
-    if (job->outputs_only)
+    if (job->outputs_only || !has_all_queries(job))
         memset(job->y, 0, (size_t)(job->count * job->rows * job->q_width) * sizeof *job->y);
     const Totals sum = list_tasks(job, NULL);
     float *partials = scratch_new((size_t)sum.floats * 4 + (size_t)sum.tasks * sizeof(Task));
@@ -378,14 +418,19 @@ static int attend(Attention *job, Rows *attended)
 int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t weights, int64_t *which,
                          uint64_t *working)
 {
-    int32_t asking[SHARDS_MAX];
+    Group *group = stream->pass->group;
     int64_t count = 0;
-    for (int64_t shard = 0; shard < place->shards; shard++)
-        asking[shard] = (int32_t)stream->rows;
-    *working = coeld_deal(stream->pass->group, shards, place->shards, weights, asking);
-    for (int64_t shard = 0; shard < place->shards; shard++)
-        if (asking[shard])
+    *working = 0;
+    for (int64_t shard = 0; shard < place->shards; shard++) {
+        const uint64_t holders = group ? shards[shard].holders : 0;
+        for (uint64_t left = holders; left != 0; left &= left - 1) {
+            const RowRange rows = rows_of_rank(&shards[shard], __builtin_ctzll(left), stream->rows);
+            group->members[__builtin_ctzll(left)].weights += weights * (rows.stop - rows.first) / stream->rows;
+        }
+        *working |= holders;
+        if (group == NULL || (holders >> group->me & 1 && !group->fault))
             which[count++] = shard;
+    }
     return count;
 }
 
@@ -395,8 +440,14 @@ int coeld_add_shards(const Team *team, const Stream *stream, const Part *shards,
     if (on_gpu->count > 0)
         return coeld_add_terms(team, stream, on_gpu, 1, working);
     Term terms[SHARDS_MAX];
-    for (int64_t i = 0; i < count; i++)
-        terms[i] = (Term){&shards[which[i]].last, rows_from(inner, i * stream->rows), stream->rows, NULL, NULL};
+    int32_t numbers[stream->rows];
+    for (int32_t row = 0; row < stream->rows; row++)
+        numbers[row] = row;
+    for (int64_t i = 0; i < count; i++) {
+        const RowRange own = own_rows(stream->pass, &shards[which[i]], stream->rows);
+        terms[i] = (Term){&shards[which[i]].last, rows_from(inner, i * stream->rows + own.first), own.stop - own.first,
+                          numbers + own.first};
+    }
     return coeld_add_terms(team, stream, terms, count, working);
 }
 

@@ -276,7 +276,8 @@ void coeld_balance(const Group *group, const Part *parts, int64_t count, const i
         continue;
 }
 
-/* Like coeld_deal (step.h), by coeld_balance. */
+/* Deal out the parts that rows are `asking` (count), of so many `weights` each. What others get becomes 0 there, and
+ * so does all once the group is over. Returns the ranks that have work, a bit for each. */
 static uint64_t deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking, int32_t *ranks)
 {
     uint64_t working = 0;

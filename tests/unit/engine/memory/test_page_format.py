@@ -17,7 +17,7 @@ from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Page
 from coeld.engine.memory.page_format import PageFormat, Share, page_mask
 from coeld.sizing.context import PAGE_TOKENS, cache_share
-from coeld.sizing.shares import borders, carriers
+from coeld.sizing.shares import borders, shard_carriers
 from tests.unit.planning.test_plan import shape
 
 ROOT = Path(__file__).parents[4]
@@ -60,8 +60,9 @@ def ranks_of(demand, works: list[int], layers: range):
         lots = sum(((1 << stop) - (1 << first)) << layer * demand.experts for layer in layers)
         shards = np.zeros((demand.layers, demand.shards), np.bool_)
         for layer in layers:
-            lots_of_shards = carriers(layer, demand.experts, demand.caches[layer].shards)
-            shards[layer, : len(lots_of_shards)] = [first <= lot < stop for lot in lots_of_shards]
+            cache = demand.caches[layer]
+            each = np.array(shard_carriers(layer, demand.experts, cache.shards, cache.carriers))
+            shards[layer, : cache.shards] = ((first <= each) & (each < stop)).any(axis=1)
         yield lots, shards
 
 

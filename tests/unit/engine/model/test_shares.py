@@ -77,28 +77,6 @@ def test_what_all_hold_makes_up_for_what_few_do() -> None:
     assert dealt([0b11, 0b11, 0b01, 0b01], (1, 1)) == [1, 1, 0, 0]
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_for_one_row_the_kernels_of_every_place_deal_as_python_does(seed: int) -> None:
-    rng, deal = Random(seed), ctypes.CDLL(library()).coeld_deal
-    deal.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64] * 2 + [ctypes.c_void_p]
-    deal.restype = ctypes.c_uint64
-    count, most = rng.choice((2, 3, 5, GROUP_MAX)), rng.choice((1, 4, (1 << 32) - 1))
-    works = [rng.randint(1, most) for _ in range(count)]
-    parts = np.zeros((40, structs.PART_FIELDS), np.int64)
-    parts[:, -1] = [rng.randrange(1, 1 << count) for _ in parts]
-    asked = sorted(rng.sample(range(len(parts)), rng.randint(1, len(parts))))
-    places = dealt(parts[asked, -1].tolist(), works)
-    for me in range(count):
-        group, asking = structs.Group(me, count), np.zeros(len(parts), np.int32)
-        asking[asked], members = 1, group.members[:count]
-        for member, work in zip(members, works, strict=True):
-            member.work = work
-        working = deal(ctypes.byref(group), parts.ctypes.data, len(parts), 7, asking.ctypes.data)
-        assert np.array_equal(np.flatnonzero(asking), np.compress(np.equal(places, me), asked))
-        assert working == sum(1 << place for place in set(places))
-        assert [member.weights for member in members] == [7 * places.count(p) for p in range(count)]
-
-
 def test_the_busiest_hands_over_what_dealing_gave_it_too_much() -> None:
     holders, works = [0b011, 0b011, 0b101, 0b101, 0b101, 0b101], (1, 1, 1)
     assert max(Counter(dealt(holders, works)).values()) == 3
