@@ -133,10 +133,17 @@ class Opening(NamedTuple):
     """The sequences are open already: look them up again, for at most so many tokens each."""
     epoch: Natural = 0
     """A cache of an earlier epoch is flushed first; see KVCache.epoch."""
+
+
+class FetchOrder(NamedTuple):
+    """Names open sequences whose missing pages are to be fetched in the background."""
+
+    sequences: list[Natural]
     sources: Annotated[tuple[Node, ...], Meta(max_length=SOURCES_MAX)] = ()
-    """Missing pages may be fetched from these devices."""
-    resumed: bool = False
-    """A sequence was under way on another route, so its pages are likely to exist."""
+    pages_min: Natural = 1
+    """A rank asks the `sources` if it lacks at least this many pages."""
+    page_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    """Computing one page takes this long; 0 means unknown."""
 
 
 def agreed(open_all: Callable[[Opening], list[list[int]]], opening: Opening) -> list[list[int]]:
@@ -201,9 +208,19 @@ class Stage(Protocol):
     One thread at a time, except for `abort`. After a PeerError the stage is only closed.
     """
 
+    @property
+    def native(self) -> bool:
+        """Return whether no rank uses the back end "onnxruntime", whose results differ."""
+        ...
+
     def open(self, opening: Opening) -> list[int]:
         """Return how many tokens of each sequence are cached. A segment may begin at any of those;
         with recurrent or sliding-window layers only after the last."""
+        ...
+
+    def fetch(self, order: FetchOrder) -> set[int]:
+        """Return at once which of its sequences are worth waiting for. The first call for a
+        sequence starts its fetch; opening it again ends that, and finds what has arrived."""
         ...
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:

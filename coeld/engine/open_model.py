@@ -13,6 +13,7 @@ from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.copier import Copier
+from coeld.engine.distributed.fetcher import Fetcher
 from coeld.engine.distributed.frames import NUMERICS
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
@@ -88,7 +89,10 @@ class OpenModel:
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
         self.demand = self.offloader.demand
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
-        self.local = Local(self.runner, self.experts, self.kv, self.peers, self.offloader)
+        self.fetcher = Fetcher(self.kv, self.peers)
+        self.local = Local(
+            self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher
+        )
         self.copier = Copier(self.local)
         self.scheduler = Scheduler(self.local, patience_s, kv_bits)
         if table := manifest.ngram_table:
@@ -127,6 +131,7 @@ class OpenModel:
         """Fail all requests, and release the connections, the GPU and the offloader."""
         self.scheduler.fail_all(NoModel(REPLACED))
         self.copier.close()
+        self.fetcher.close()
         self.peers.close()
         self.gpu.close()
         self.offloader.close()

@@ -10,14 +10,14 @@ what follows a failure.
 """
 
 import math
-import random
 import time
 import zlib
 from collections import deque
 from typing import Final, NamedTuple
 
-from coeld.engine.batch import PRIVATE, TOKEN_BITS, Batch, Opening, Usage
+from coeld.engine.batch import PRIVATE, TOKEN_BITS, Batch, Usage
 from coeld.engine.batching import BatchPlan, is_decoding, next_batch, ready_to_open, stages_needed
+from coeld.engine.distributed.opener import Opener
 from coeld.engine.distributed.pipeline import Pending, Pipeline
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.router import Route, Router
@@ -78,6 +78,7 @@ class Scheduler:
         self.preemptions = 0
 
         self.router = Router(local.me, self._board, local.experts)
+        self._opener = Opener(local.kv, self.router)
         self._cached_route: Route | None = None
         self._route_inputs: object = None
         self.pipeline: Pipeline | None = None
@@ -144,6 +145,8 @@ class Scheduler:
         if self._flights:
             self._postprocess(self._flights[0])
             self._flights.popleft()
+        elif self._opener.fetching:
+            self._board.wait(version, min(IMAGE_POLL_S, self._opener.next_poll_s))
         elif self.active:
             self._board.wait(version, IMAGE_POLL_S)
 
@@ -262,25 +265,23 @@ class Scheduler:
                 request.begin(self._shared_tag())
 
     def _shared_tag(self) -> int:
-        """Return the cache tag of exact requests, which depends on the requantized layers."""
-        layers = self._route().requantized
-        return (zlib.crc32(repr(layers).encode()) >> 2) << TOKEN_BITS if layers else 0
+        """Return the cache tag of requests without a KL budget. It depends on the requantized
+        layers and on the back ends: one rank with ONNX Runtime changes the pages of all."""
+        layers, native = self._route().requantized, self.pipeline is None or self.pipeline.native
+        if native and not layers:
+            return 0
+        return (zlib.crc32(repr((layers, native)).encode()) >> 2) << TOKEN_BITS
 
     def _open(self, pipeline: Pipeline) -> None:
         """Look new requests up in the prefix caches."""
-        new = ready_to_open(self.active)
-        if not new:
+        if all(request.sequence is not None for request in self.active):
             return
-        sequences = [(random.getrandbits(62), each.keys[: each.first_output]) for each in new]
-        resumed = any(each.reached for each in new)
-        may_exist = resumed or any(not each.tag & PRIVATE for each in new)
-        sources = self.router.sources() if may_exist else ()
-        opening = Opening(
-            sequences, self.kv_bits, epoch=self._local.kv.epoch, sources=sources, resumed=resumed
-        )
-        found = pipeline.open(opening)
-        for request, (number, keys), cached in zip(new, sequences, found, strict=True):
-            request.open(number, [min(n, len(keys)) for n in cached], pipeline.route.stages)
+        tag = self._shared_tag()
+        for request in self.active:
+            if request.route is None and request.cache_prompt and request.tag != tag:
+                request.begin(tag)  # it was admitted before this pipeline was built
+        new, token_s = ready_to_open(self.active), self.times.prefill_token_s / len(pipeline.stages)
+        for request in self._opener.open(pipeline, new, self.kv_bits, token_s):
             if not request.generated:
                 request.report_prefill(self._local.offloader.demand)
 
@@ -300,8 +301,9 @@ class Scheduler:
             request.images.cancel()
         if self.ngrams:
             self.ngrams.forget(request)
-        if self.pipeline is not None and request.sequence is not None:
-            self.pipeline.free(request.sequence)
+        sequence = self._opener.fetching.pop(request, request.sequence)
+        if self.pipeline is not None and sequence is not None:
+            self.pipeline.free(sequence)
         request.sequence = None
         if request.tag & PRIVATE and self.latest[0] is request.keys:
             self.latest = [], 0
@@ -350,6 +352,7 @@ class Scheduler:
             self.pipeline.close(abort)
         self.pipeline = None
         self._flights.clear()
+        self._opener.fetching.clear()
         for request in self.active:
             request.close()
 

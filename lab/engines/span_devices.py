@@ -74,6 +74,7 @@ class Device:
     def close(self) -> None:
         self.scheduler._go_idle()
         self.model.copier.close()
+        self.model.fetcher.close()
         self.server.close()
         self.peers.close()
 

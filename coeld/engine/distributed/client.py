@@ -9,6 +9,7 @@ Pings begin after PING_S of waiting. The peer has failed when it answers none fo
 """
 
 import contextlib
+import math
 import random
 import select
 import threading
@@ -237,10 +238,10 @@ class Peers:
         if unsent := [peer for peer in peers if not peer.send_now(pieces)]:
             self._wait(unsent, lambda peer: peer.sending)
 
-    def replies(self, peers: Sequence[Peer]) -> list[PeerReply]:
+    def replies(self, peers: Sequence[Peer], within_s: float = math.inf) -> list[PeerReply]:
         """Wait for the next reply of each peer. Raises PeerError; Interrupted only if no peer has
-        another error."""
-        self._wait(peers, lambda peer: not peer.replies)
+        another error. A peer that sends nothing for `within_s` fails even if it answers pings."""
+        self._wait(peers, lambda peer: not peer.replies, within_s)
         found = [(peer.node, peer.replies.popleft()) for peer in peers]
         for node, reply in sorted(found, key=lambda each: isinstance(each[1], Interrupted)):
             if isinstance(reply, PeerRefused):
@@ -290,12 +291,16 @@ class Peers:
                 raise
             return self._connect_by((node, via))
 
-    def _wait(self, peers: Sequence[Peer], pending: Callable[[Peer], bool]) -> None:
+    def _wait(
+        self, peers: Sequence[Peer], pending: Callable[[Peer], bool], within_s: float = math.inf
+    ) -> None:
         opened_s = min((peer.opened_s for peer in peers), default=0.0)
         silence, polls = Silence(self, [peer.hops for peer in peers], opened_s), 0
         while waiting := [*filter(pending, peers)]:
             polls = 0 if poll(waiting) else polls + 1
             silence.check(polls, waiting[0].node)
+            if polls * POLL_S >= within_s:
+                raise PeerSlow(f"it has not answered in {within_s:g} s", waiting[0].node)
 
     def _await_hellos(self, peers: Sequence[Peer], within_s: float) -> list[Peer]:
         """Wait for the peers' HELLO frames, and return those that are still silent. Raises

@@ -11,7 +11,6 @@ No pass waits for a copy. One small message is under way at a time, and while th
 each is followed by a pause of the same length. On a slow link, copies lag.
 """
 
-import math
 import threading
 import time
 from collections.abc import Sequence
@@ -26,7 +25,7 @@ from coeld.engine.memory.copies import resumable_pages
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.page import BlockTable, Prefix
 from coeld.engine.memory.page_format import PageFormat, ShardSet
-from coeld.errors import PeerError
+from coeld.errors import PeerError, PeerSlow
 from coeld.ids import NodeId
 from coeld.wire.layout import shares
 from coeld.wire.routes import RouteTable
@@ -39,6 +38,10 @@ BUSY_S: Final = 1.0
 """A device counts as computing for this long after a pass. It keeps its connections that long."""
 RETRY_S: Final = 5.0
 """A device that has failed is left out for this long, or until the route table changes."""
+RETRY_S_MAX: Final = 300.0
+"""The time doubles up to this while a device keeps missing deadlines, which delays other copies."""
+REPLY_DEADLINES: Final = 3
+"""A device must begin its reply within this many call deadlines."""
 END_S: Final = 0.5
 SURVEYS: Final = 3
 """A conversation's copies are counted until this many counts in a row agree."""
@@ -88,7 +91,8 @@ class Copier:
         self._placement: object = None
         self._targets: dict[NodeId, ShardSet] = {}
         self._assigned: ShardSet = 0
-        self._failed_s: dict[NodeId, float] = {}
+        self._retry_at_s: dict[NodeId, float] = {}
+        self._backoff_s: dict[NodeId, float] = {}
 
         self._running: dict[tuple[int, ShardSet], Backlog] = {}
         """Maps the number and the shards of sequences to their backlogs, oldest first."""
@@ -118,13 +122,15 @@ class Copier:
             self._assigned = fmt.all_shards if is_replica else assigned
             self._kv.is_copied = bool(targets)
             self.coverage = self.coverage if targets else None
+            self._retry_at_s = {}
             self._start_over()
 
     def maintain(self, keys: list[int], kv_bits: int) -> None:
         """Retry failed devices, and update `coverage` for these keys. Call it every few seconds."""
         with self._changed:
-            failed_s = min(self._failed_s.values(), default=math.inf)
-            if time.monotonic() - failed_s >= RETRY_S or self._epoch != self._kv.epoch:
+            left_out = {n: at_s for n, at_s in self._retry_at_s.items() if time.monotonic() < at_s}
+            if left_out != self._retry_at_s or self._epoch != self._kv.epoch:
+                self._retry_at_s = left_out
                 self._start_over()
             if (keys, kv_bits) != self._watched:
                 self._watched, self._surveys_left = (keys, kv_bits), SURVEYS
@@ -155,7 +161,7 @@ class Copier:
                 self._wake()
 
     def _start_over(self) -> None:
-        self._failed_s, self._epoch = {}, self._kv.epoch
+        self._epoch = self._kv.epoch
         self._rescan, self._surveys_left = True, SURVEYS
         self._wake()
 
@@ -243,8 +249,8 @@ class Copier:
         try:
             if obsolete:
                 remote.drop(obsolete)
-        except PeerError:
-            self._failed(remote.node)
+        except PeerError as error:
+            self._failed(remote.node, error)
             return False
         return True
 
@@ -256,8 +262,8 @@ class Copier:
             try:
                 if copy and not remote.store(prefix.index, copy, self._local.caches_gpu_results):
                     return False
-            except PeerError:
-                self._failed(remote.node)
+            except PeerError as error:
+                self._failed(remote.node, error)
                 return False
             if self._is_computing():
                 self._closed.wait(min(time.monotonic() - started_s, BUSY_S))
@@ -282,23 +288,28 @@ class Copier:
         """Name a conversation to these devices. Those that fail are left out."""
         peers, found = self._local.peers, []
         for node in nodes:
-            if node in self._failed_s or self._closed.is_set():
+            if node in self._retry_at_s or self._closed.is_set():
                 continue
             try:
                 if node not in self._connections:
                     (peer,) = peers.connect([node])
                     with self._changed:
                         self._connections[node] = peer
-                found.append(RemoteCopies(self._kv, peers, self._connections[node], path, idle_s))
-            except PeerError:
-                self._failed(node)
+                peer, within_s = self._connections[node], REPLY_DEADLINES * peers.deadline_s
+                found.append(RemoteCopies(self._kv, peers, peer, path, within_s, idle_s))
+                self._backoff_s.pop(node, None)
+            except PeerError as error:
+                self._failed(node, error)
         return found
 
-    def _failed(self, node: NodeId) -> None:
+    def _failed(self, node: NodeId, error: PeerError) -> None:
         with self._changed:
             if peer := self._connections.pop(node, None):
                 peer.close()
-            self._failed_s[node] = time.monotonic()
+            pause_s = self._backoff_s.get(node, RETRY_S)
+            self._retry_at_s[node] = time.monotonic() + pause_s
+            if isinstance(error, PeerSlow):
+                self._backoff_s[node] = min(2 * pause_s, RETRY_S_MAX)
 
 
 def _held_twice(by_device: Sequence[ShardSet]) -> ShardSet:

@@ -35,12 +35,14 @@ class RemoteCopies:
         peers: Peers,
         peer: Peer,
         path: Sequence[Prefix],
+        within_s: float,
         idle_s: float | None = None,
     ) -> None:
-        """See frames.ListCopies for `idle_s`. An empty path only compares the epochs."""
-        self._peers, self._peer, self.node = peers, peer, peer.node
+        """See Peers.replies for `within_s`, and frames.ListCopies for `idle_s`. An empty path only
+        compares the epochs."""
+        self._peers, self.peer, self.node, self._within_s = peers, peer, peer.node, within_s
         self._format = fmt = path[0].format if path else kv.formats[16]
-        epoch = kv.epoch
+        self.epoch = epoch = kv.epoch
         bits: Literal[8, 16] = 8 if fmt is kv.formats[8] else 16
         digests, shared = [each.digest for each in path], sum(not each.private for each in path)
         request = frames.ListCopies(epoch, bits, digests, shared, idle_s)
@@ -74,8 +76,8 @@ class RemoteCopies:
         self._call(frames.DropCopies({index: to_bytes(some) for index, some in shards.items()}))
 
     def _call(self, request: frames.Request, reply_bytes: int = 0) -> PeerReply:
-        self._peer.ask(request, reply_bytes)
-        return self._peers.replies([self._peer])[0]
+        self.peer.ask(request, reply_bytes)
+        return self._peers.replies([self.peer], self._within_s)[0]
 
 
 class CopyService:

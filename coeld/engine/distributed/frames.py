@@ -6,8 +6,8 @@ payload as a little-endian uint32. HELLO and ERROR carry JSON and look the same 
 any device can read why it is refused. MESSAGE carries MessagePack.
 
 A connection begins with HELLO both ways. The caller then makes the other end a pipeline stage
-(`Lead`) or a rank of its own group (`Enquiry`, `GroupPlan`), and sends `Open`, `Forward` and
-`Free`. Or it exchanges copies of KV pages, beginning with `ListCopies`.
+(`Lead`) or a rank of its own group (`Enquiry`, `GroupPlan`), and sends `Open`, `FetchPages`,
+`Forward` and `Free`. Or it exchanges copies of KV pages, beginning with `ListCopies`.
 
 Each request is answered in order, or refused by ERROR, except where noted otherwise.
 """
@@ -22,7 +22,15 @@ import numpy as np
 from msgspec import Meta, Struct
 
 from coeld.compression.rows import Codec, Coded, Rows, decode, encode
-from coeld.engine.batch import POSITION_MAX, Batch, Natural, Opening, RowCount, RowCounts
+from coeld.engine.batch import (
+    POSITION_MAX,
+    Batch,
+    FetchOrder,
+    Natural,
+    Opening,
+    RowCount,
+    RowCounts,
+)
 from coeld.errors import (
     CacheFull,
     Diverged,
@@ -41,7 +49,8 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 23
+VERSION: Final = 24
+"""Raise this whenever a message changes."""
 NUMERICS: Final = 4
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
@@ -151,6 +160,10 @@ class Meet(PeerMessage):
 
 class Open(PeerMessage):
     opening: Opening
+
+
+class FetchPages(PeerMessage):
+    order: FetchOrder
 
 
 class Forward(PeerMessage):
@@ -263,8 +276,13 @@ class PeerReply(PeerMessage):
     listing: CopyListing | None = None
     copy: PackedCopy | None = None
     stored: bool = False
+    fetching: tuple[Natural, ...] = ()
+    """See Stage.fetch."""
+    native: bool = True
+    """See Stage.native."""
 
 
+StageRequest = Lead | GroupPlan | Open | FetchPages | Forward
 CopyRequest = ListCopies | StoreCopy | FetchCopy | DropCopies
 Request = (
     PeerPing
@@ -274,6 +292,7 @@ Request = (
     | GroupPlan
     | Meet
     | Open
+    | FetchPages
     | CopyRequest
     | Forward
     | Free

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from coeld.compression.rows import TIGHT_BYTES_PER_S_MAX, Rows, kl_of_all_reduces
-from coeld.engine.batch import Batch, Opening, Usage, agreed
+from coeld.engine.batch import Batch, FetchOrder, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peer
@@ -62,7 +62,9 @@ def offer(local: Local, stage: StageBlocks, requantized: tuple[int, ...]) -> Pee
     """Describe this device as a rank of a stage. Raises PeerRefused."""
     held = local.replicated_lots(stage, requantized)
     own = shares(stage, local.runner.shape.experts).get(local.me, 0)
-    return PeerReply(held=to_bytes(held), aes=has_aes(), offloads=bool(own & ~held))
+    return PeerReply(
+        held=to_bytes(held), aes=has_aes(), offloads=bool(own & ~held), native=local.experts.native
+    )
 
 
 class GroupStage:
@@ -84,6 +86,7 @@ class GroupStage:
             offers = [own, *self._replies()]
             self._splits = not any(each.offloads for each in offers)
             """Each micro-batch would read its experts from disk anew."""
+            self.native = all(each.native for each in offers)
             self._mesh = self._form(stage, offers, opened)
             self._rank = Rank(local, self._layers, self._mesh, guest)
             self._opened = opened.pop_all()
@@ -101,6 +104,12 @@ class GroupStage:
                     raise FrameError("a reply for other sequences", peer.node)
                 found.append([*reply.cached])
         return [[*lengths] for lengths in zip(*found, strict=True)]
+
+    def fetch(self, order: FetchOrder) -> set[int]:
+        with self._blaming():
+            self._ask(frames.FetchPages(order))
+            pending = self._rank.fetch(order)
+            return pending.union(*(reply.fetching for reply in self._replies()))
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         if self._decoded_us >= JUDGED_US:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coeld.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
-from coeld.engine.batch import Batch, Opening, Stage, Usage, agreed
+from coeld.engine.batch import Batch, FetchOrder, Opening, Stage, Usage, agreed
 from coeld.engine.distributed.group import GroupStage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.remote import RemoteStage
@@ -72,6 +72,14 @@ class Pipeline:
     def local(self) -> bool:
         """Return whether it is this device alone, without connections or threads."""
         return [*map(type, self.stages)] == [Rank]
+
+    @property
+    def native(self) -> bool:
+        return all(stage.native for stage in self.stages)
+
+    def fetch(self, order: FetchOrder) -> set[int]:
+        """Call Stage.fetch on all stages. Raises PeerError."""
+        return set().union(*_results(self._on_all(lambda at: self.stages[at].fetch(order))))
 
     def open(self, opening: Opening) -> list[list[int]]:
         """Return, for each sequence, how many tokens each stage has cached. Raises PeerError."""

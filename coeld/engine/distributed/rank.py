@@ -16,8 +16,18 @@ from typing import NamedTuple
 import numpy as np
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import TOKEN_MASK, Batch, Opening, RowCount, Segment, Usage, expert_limits
+from coeld.engine.batch import (
+    TOKEN_MASK,
+    Batch,
+    FetchOrder,
+    Opening,
+    RowCount,
+    Segment,
+    Usage,
+    expert_limits,
+)
 from coeld.engine.distributed.client import Peers
+from coeld.engine.distributed.fetcher import Fetcher, PageFetch
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.micro_batches import halves, interleaved
 from coeld.engine.distributed.restore import Restorer
@@ -45,6 +55,7 @@ class Local(NamedTuple):
     kv: KVCache
     peers: Peers
     offloader: Offloader
+    fetcher: Fetcher
 
     @property
     def me(self) -> NodeId:
@@ -97,22 +108,48 @@ class Rank:
         """These are of the last pass; a group's leader has the sum over all ranks."""
         self._fresh: set[int] = set()
         """These sequences are open and have had no pass yet."""
+        self._unfetched: dict[int, list[int]] = {}
+        """Holds the keys of sequences that lack pages, until `fetch` is called for them."""
+        self._fetches: dict[int, PageFetch] = {}
         self._unsealed: Sequence[Segment] = ()
         """These segments of the last pass wait for `seal`."""
         self._last = layers.stop == local.runner.shape.layers
+
+    @property
+    def native(self) -> bool:
+        return self._local.experts.native
 
     def open(self, opening: Opening) -> list[int]:
         kv, share = self._local.kv, self._share(opening)
         kv.advance(opening.epoch)
         self.seal()
-        with contextlib.closing(Restorer(kv, self._local.peers, opening)) as restorer:
-            for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
-                if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
-                    raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
-                self._use(kv.open(number, share, keys, self._guest, limit))
-                if restorer.restore(self.tables[number], keys[:limit]):
-                    self._use(kv.open(number, share, keys, self._guest, limit))
+        for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
+            if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
+                raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
+            self._end_fetch(number)
+            self._use(table := kv.open(number, share, keys, self._guest, limit))
+            cached_pages = table.length // PAGE_TOKENS
+            if cached_pages < len(keys) // PAGE_TOKENS:
+                self._unfetched[number] = keys
+            if cached_pages < len(keys[:limit]) // PAGE_TOKENS and kv.copies.bytes:
+                with contextlib.closing(Restorer(kv, table, keys[:limit])) as restorer:
+                    if restorer.restore_local(cached_pages):
+                        self._use(kv.open(number, share, keys, self._guest, limit))
         return [self.tables[number].length for number, _keys in opening.sequences]
+
+    def fetch(self, order: FetchOrder) -> set[int]:
+        pending = {n for n in order.sequences if n in self._fetches and self._fetches[n].pending}
+        for number in self._unfetched.keys() & order.sequences:
+            keys = self._unfetched.pop(number)
+            if fetch := self._local.fetcher.start(self.tables[number], keys, order):
+                self._fetches[number] = fetch
+                pending.add(number)
+        return pending
+
+    def _end_fetch(self, number: int) -> None:
+        self._unfetched.pop(number, None)
+        if fetch := self._fetches.pop(number, None):
+            fetch.close()
 
     def _use(self, table: BlockTable) -> None:
         if earlier := self.tables.get(table.number):
@@ -241,6 +278,7 @@ class Rank:
         self.seal()
         self._fresh.difference_update(sequences)
         for number in self.tables.keys() & sequences:
+            self._end_fetch(number)
             self._local.kv.release(self.tables.pop(number), ended=True)
 
     def abort(self) -> None:
@@ -251,7 +289,9 @@ class Rank:
         if self._mesh:
             self._mesh.close()
         while self.tables:
-            self._local.kv.release(self.tables.popitem()[1])
+            number, table = self.tables.popitem()
+            self._end_fetch(number)
+            self._local.kv.release(table)
 
     def _ngrams(self, batch: Batch) -> Rows | None:
         """Return the tokens' n-gram embeddings, if one of these layers takes them."""
@@ -271,6 +311,7 @@ class Rank:
 
     def _extend(self, segment: Segment, images: Table | None) -> KernelSegment:
         """Make room for a segment in the KV cache, and describe it to the kernels."""
+        self._end_fetch(segment.sequence)
         table = self.tables[segment.sequence]
         self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
         tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from coeld.compression.rows import Rows, encode_for, kl_of_hop
-from coeld.engine.batch import TOKEN_MASK, Batch, Opening, Usage
+from coeld.engine.batch import TOKEN_MASK, Batch, FetchOrder, Opening, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.rank import Local
 from coeld.errors import FrameError, PeerError
@@ -28,7 +28,7 @@ class RemoteStage:
         with contextlib.ExitStack() as opened:
             self._peer = opened.enter_context(local.peers.connect([leader(stage, local.me)])[0])
             self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage"))
-            self._call(frames.Lead(stage, requantized))
+            self.native = self._call(frames.Lead(stage, requantized)).native
             self._opened = opened.pop_all()
 
     def open(self, opening: Opening) -> list[int]:
@@ -36,6 +36,9 @@ class RemoteStage:
         if len(cached) != len(opening.sequences):
             raise FrameError("a reply for other sequences")
         return [*cached]
+
+    def fetch(self, order: FetchOrder) -> set[int]:
+        return {*self._call(frames.FetchPages(order)).fetching}
 
     def submit(
         self, batch: Batch, hidden: Rows | None, usage: Usage, inline: bool

@@ -80,7 +80,7 @@ class Worker:
             case frames.Free(sequences) if self._stage is not None:
                 self._stage.free(sequences)
                 self._lengths = {n: at for n, at in self._lengths.items() if n not in sequences}
-            case frames.Lead() | frames.GroupPlan() | frames.Open() | frames.Forward():
+            case _ if isinstance(request, frames.StageRequest):
                 return self._compute(request)
             case _ if isinstance(request, frames.CopyRequest):
                 return self._copies.handle(request)
@@ -97,9 +97,7 @@ class Worker:
         if self._layers or not whole or self._local.me not in ranks(blocks):
             raise FrameError(f"an invalid stage of layers {layers.start} to {layers.stop}")
 
-    def _compute(
-        self, request: frames.Lead | frames.GroupPlan | frames.Open | frames.Forward
-    ) -> PeerReply | None:
+    def _compute(self, request: frames.StageRequest) -> PeerReply | None:
         try:
             if isinstance(request, frames.Lead | frames.GroupPlan):
                 return self._begin(request)
@@ -107,6 +105,8 @@ class Worker:
                 raise Interrupted("this connection has no stage")
             if isinstance(request, frames.Open):
                 return self._open(self._stage, request.opening)
+            if isinstance(request, frames.FetchPages):
+                return PeerReply(fetching=tuple(self._stage.fetch(request.order)))
             return self._forward(self._stage, request)
         except PeerError as exc:
             is_rank = self._rank is not None
@@ -120,7 +120,7 @@ class Worker:
         local, self._layers = self._local, request.blocks[0].layers
         if isinstance(request, frames.Lead):
             self._stage = local_stage(local, request.blocks, request.requantized, guest=True)
-            return PeerReply()
+            return PeerReply(native=self._stage.native)
         nodes = [info.node for info in request.ranks]
         complete = sorted(nodes) == sorted(ranks(request.blocks))
         if not complete or not 0 < request.rank == nodes.index(local.me):

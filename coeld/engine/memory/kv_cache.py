@@ -10,9 +10,9 @@ Keys and values do not depend on who computed them, so a page serves any request
 Pages only grow: a sequence that differs from a page in the middle continues on a copy.
 
 Each device has its own tree, so ranks and stages report their longest prefix and the scheduler
-takes the minimum. A token's key includes a tag. Exact requests share one, requantized layers change
-it, and so does a KL budget: approximate pages never serve an exact request. Uncached prompts get a
-private tag.
+takes the minimum. A token's key includes a tag. Exact requests share one, which requantized layers,
+the back end "onnxruntime" and a KL budget each change: such pages never serve an exact request.
+Uncached prompts get a private tag.
 """
 
 import contextlib

@@ -205,6 +205,10 @@ class ExpertSet:
             left = {lot: parts for lot, parts in held.weights.items() if lot not in gone}
             self._hold(left, held.experts, held.shards, held.cold.union(held.offloaded) - gone)
 
+    @property
+    def native(self) -> bool:
+        return self._open is None
+
     def use_backend(self, open_expert: Callable[[ExpertSource], Weights]) -> None:
         """Hold resident experts as `open_expert` returns them, also those that are here already.
         Requantized ones are left as they are. Raises as `load` does."""

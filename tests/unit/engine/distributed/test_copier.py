@@ -171,7 +171,7 @@ def test_an_answer_that_moves_fetches_even_a_single_page(three, device, exact, m
 
 @SLOW
 def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
-    three, exact, monkeypatch, no_fetching
+    three, exact, monkeypatch
 ) -> None:
     request = three[0].until(begin(three[0], PROMPT, 180), 3)
     assert copied(*three)
@@ -179,13 +179,12 @@ def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
     monkeypatch.setattr(CopyService, "handle", lambda *both: over.wait() and handle(*both))
     try:
         three[0].until(request, 175)
-        assert resumes_at(three[0], request, three[1]) >= FULL
+        assert resumes_at(three[0], request, three[1]) >= FULL, "saved inputs may reach further"
     finally:
         over.set()
     assert exact(request)
 
 
-@SLOW
 def test_rejected_drafts_are_never_copied(three, device, exact, monkeypatch) -> None:
     prompt = PROMPT[: FULL - 8]
     right, three[0].scheduler.speculate = device(D).answer(20, prompt), True
@@ -226,6 +225,15 @@ def test_a_device_that_has_missed_a_flush_passes_nothing_on(device) -> None:
     assert (stale.model.kv.bytes, flushed.model.kv.bytes) == (0, 0)
 
 
+def test_a_device_that_has_missed_a_flush_offers_nothing(device) -> None:
+    stale, flushed = device(A), device(B)
+    turn(stale, PROMPT)
+    flushed.model.kv.flush()
+    flushed.follow(table([stale, flushed], replicas=(A, B)))
+    assert turn(flushed, PROMPT).stats.reused == 0
+    assert becomes(lambda: stale.model.kv.epoch == flushed.model.kv.epoch)
+
+
 @SLOW
 def test_other_kernels_take_all_but_the_rows_of_an_ngram_table(device, tiny, exact, monkeypatch):
     monkeypatch.setattr(native, "in_use", lambda: threading.current_thread().name)
@@ -260,7 +268,7 @@ def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(device, t
 def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
     device, exact, monkeypatch, seed
 ) -> None:
-    monkeypatch.setattr("coeld.engine.distributed.restore.FETCH_PAGES_MIN", 1)
+    monkeypatch.setattr("coeld.engine.distributed.opener.FETCH_PAGES_MIN", 1)
     rng, devices = Random(seed), [device(node) for node in (A, B, C)]
     asked, said = devices[0], [PROMPT, PROMPT[:140]]
     asked.scheduler.speculate = True

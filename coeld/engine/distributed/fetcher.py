@@ -1,0 +1,254 @@
+"""Fetches the KV pages that a rank lacks from other devices, in the background.
+
+That happens after a move or a restart that the copier has not caught up with, and when a
+conversation continues on another replica. Only the request that wants the pages waits for them
+(coeld.engine.distributed.opener), and only while they arrive faster than they would be computed.
+The caller checks that deadline, so it holds wherever the fetch's thread is stuck.
+"""
+
+import contextlib
+import threading
+import time
+from collections.abc import Sequence
+from queue import Empty, SimpleQueue
+from typing import Final, Protocol
+
+from coeld.engine.batch import FetchOrder
+from coeld.engine.distributed.client import WAIT_S_MAX, Peer, Peers
+from coeld.engine.distributed.copy_session import RemoteCopies
+from coeld.engine.distributed.restore import Restorer
+from coeld.engine.memory.copies import resumable_pages
+from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
+from coeld.engine.memory.page import BlockTable, Copy, Prefix
+from coeld.engine.memory.page_format import ShardSet
+from coeld.errors import Interrupted, PeerError, PeerSlow
+from coeld.ids import NodeId
+
+FETCH_BYTES: Final = 2 << 20
+START_DEADLINES_MIN: Final = 0.2
+"""However cheap its pages are, a fetch has this share of the call deadline to get going."""
+STALL_SHARE: Final = 0.1
+"""One piece may take the call deadline, or this share of the time to compute all that is left."""
+LEFT_OUT_S: Final = 30.0
+"""A device is not asked for this long after it has missed a deadline."""
+
+
+class PageSource(Protocol):
+    """Has copies of one conversation's pages."""
+
+    held: list[ShardSet]
+
+    def fetch(self, index: int, shards: ShardSet) -> Copy | None: ...
+
+
+class Fetcher:
+    """Starts a model's fetches, and remembers which devices are late. It is thread-safe."""
+
+    def __init__(self, kv: KVCache, peers: Peers) -> None:
+        self.kv, self.peers = kv, peers
+        self._lock = threading.Lock()
+        self._left_out_until_s: dict[NodeId, float] = {}
+        self._listings: dict[Peer, float] = {}
+        """Maps the connections on which a listing is awaited to the time at which it is due."""
+
+    def start(self, opened: BlockTable, keys: list[int], order: FetchOrder) -> "PageFetch | None":
+        """Return None if nothing is missing, or if there is nobody to ask. Raises CacheFull."""
+        missing = len(keys) // PAGE_TOKENS - opened.length // PAGE_TOKENS
+        skipped = {self.peers.introduction.node, *self.late()}
+        nodes = [n for n in order.sources if n not in skipped and missing >= order.pages_min]
+        if not missing or not nodes:
+            return None
+        return PageFetch(self, opened, keys, nodes, order.page_s or self.peers.deadline_s)
+
+    def late(self) -> set[NodeId]:
+        """Return the devices that are not asked now. One that owes a listing is asked again as soon
+        as that arrives."""
+        now_s = time.monotonic()
+        with self._lock:
+            overdue = {peer.node for peer, due_s in self._listings.items() if due_s <= now_s}
+            return overdue | {n for n, until_s in self._left_out_until_s.items() if now_s < until_s}
+
+    def leave_out(self, node: NodeId) -> None:
+        with self._lock:
+            self._left_out_until_s[node] = time.monotonic() + LEFT_OUT_S
+
+    def ask(self, node: NodeId, path: list[Prefix], due_s: float) -> RemoteCopies | None:
+        """Ask a device what it has of these pages. The caller closes the result's connection."""
+        try:
+            with contextlib.ExitStack() as opened:
+                peer = opened.enter_context(self.peers.connect([node])[0])
+                remote = self._list(peer, path, due_s)
+                opened.pop_all()
+                return remote
+        except PeerError as error:
+            if isinstance(error, PeerSlow):
+                self.leave_out(node)
+            return None
+
+    def close(self) -> None:
+        """End the waits for listings."""
+        with self._lock:
+            for peer in self._listings:
+                peer.hang_up()
+
+    def _list(self, peer: Peer, path: list[Prefix], due_s: float) -> RemoteCopies:
+        with self._lock:
+            self._listings[peer] = due_s
+        epoch = self.kv.epoch
+        try:
+            return RemoteCopies(self.kv, self.peers, peer, path, WAIT_S_MAX)
+        except Interrupted:
+            if self.kv.epoch == epoch:
+                raise
+            # This device has just learnt of a flush, as after a restart.
+            return RemoteCopies(self.kv, self.peers, peer, path, WAIT_S_MAX)
+        finally:
+            with self._lock:
+                del self._listings[peer]
+
+
+class PageFetch:
+    """Fetches the pages of one sequence in a thread of its own, and pins them until `close`."""
+
+    def __init__(
+        self,
+        fetcher: Fetcher,
+        opened: BlockTable,
+        keys: list[int],
+        nodes: Sequence[NodeId],
+        page_s: float,
+    ) -> None:
+        """Computing one page takes `page_s`. Raises CacheFull."""
+        self._fetcher, self._kv, self._opened, self._keys = fetcher, fetcher.kv, opened, keys
+        self._cached_pages, self._page_s = opened.length // PAGE_TOKENS, page_s
+        self._epoch = self._kv.epoch
+        self._restorer = Restorer(self._kv, opened, keys)
+        self._path = self._restorer.path
+        self._listed = SimpleQueue[RemoteCopies | None]()
+        self._lock = threading.Lock()
+        """Guards the restorer and the fields below. It is never held during I/O."""
+        self._connections: list[Peer] = []
+        self._reading: PageSource | None = None
+        self._ended = False
+
+        deadline_s, now_s = fetcher.peers.deadline_s, time.monotonic()
+        compute_s = (len(self._path) - self._cached_pages) * page_s
+        start_s = min(deadline_s, max(compute_s, START_DEADLINES_MIN * deadline_s))
+        self._listings_due_s, self._due_s = now_s + start_s / 2, now_s + start_s
+        threading.Thread(target=self._run, args=(nodes,), name="fetch", daemon=True).start()
+
+    @property
+    def pending(self) -> bool:
+        """Return whether it is still worth waiting for."""
+        return not self._ended and time.monotonic() < self._due_s
+
+    def close(self) -> None:
+        """Stop and unpin, without waiting for the thread."""
+        with self._lock:
+            if isinstance(self._reading, RemoteCopies) and time.monotonic() >= self._due_s:
+                self._fetcher.leave_out(self._reading.node)
+            self._ended = True
+            self._restorer.close()
+            for peer in self._connections:
+                peer.hang_up()
+        self._listed.put(None)
+
+    def _run(self, nodes: Sequence[NodeId]) -> None:
+        try:
+            with contextlib.suppress(PeerError):  # the rest is computed
+                self._fill(self._find_sources(nodes))
+        finally:
+            with self._lock:
+                self._ended, self._reading = True, None
+                while self._connections:
+                    self._connections.pop().close()
+
+    def _ask(self, node: NodeId) -> None:
+        remote = self._fetcher.ask(node, self._path, self._listings_due_s)
+        with self._lock:
+            if remote and self._ended:
+                remote.peer.close()
+            elif remote:
+                self._connections.append(remote.peer)
+            self._listed.put(remote)
+
+    def _find_sources(self, nodes: Sequence[NodeId]) -> list[PageSource]:
+        """Ask all devices at once, until all have answered, all pages are found or time is up."""
+        for node in nodes:
+            threading.Thread(target=self._ask, args=(node,), name="fetch.list", daemon=True).start()
+        remotes: list[RemoteCopies] = []
+        with contextlib.suppress(Empty):
+            for _node in nodes:
+                if self._reach(self._sources(remotes), whole_model=True) == len(self._path):
+                    break
+                left_s = max(0.0, self._listings_due_s - time.monotonic())
+                if remote := self._listed.get(timeout=left_s):
+                    remotes.append(remote)
+        return self._sources(remotes)
+
+    def _sources(self, remotes: Sequence[RemoteCopies]) -> list[PageSource]:
+        """Return those of the current epoch, which a listing may have advanced."""
+        with self._lock:
+            self._check_running()
+            if self._epoch != self._kv.epoch:
+                self._epoch, self._cached_pages = self._kv.epoch, 0
+                self._restorer.close()
+                self._restorer = Restorer(self._kv, self._opened, self._keys)
+        return [remote for remote in remotes if remote.epoch == self._epoch]
+
+    def _reach(self, sources: Sequence[PageSource], whole_model: bool) -> int:
+        """Return after how many pages this rank could resume, or all ranks of the model."""
+        fmt, shards = self._opened.share.format, self._opened.share.all_shards
+        with self._lock:
+            available = self._restorer.available()
+        for source in sources:
+            available = [a | b for a, b in zip(available, source.held, strict=True)]
+        others = fmt.all_shards & ~fmt.ngram_shard if whole_model else 0
+        return resumable_pages(fmt, shards | others, available)
+
+    def _fill(self, sources: Sequence[PageSource]) -> None:
+        # All ranks must choose the same checkpoint.
+        pages = self._reach(sources, whole_model=self._kv.has_state)
+        if pages <= self._cached_pages:
+            pages = self._reach(sources, whole_model=False)
+        if pages <= self._cached_pages:
+            return
+        fmt, path, restorer = self._opened.share.format, self._path[:pages], self._restorer
+        with self._lock:
+            total_bytes = sum(
+                fmt.packed_bytes(restorer.lacking(p, pages) & ~p.copied) for p in path
+            )
+        left_s = (pages - self._cached_pages) * self._page_s
+        byte_s, end_s = left_s / max(1, total_bytes), self._due_s + left_s
+        for prefix in path:
+            with self._lock:
+                self._check_running()
+                restorer.add_local(prefix, pages)
+                lacking = restorer.lacking(prefix, pages)
+            for source in sources:
+                for some in fmt.split(lacking & source.held[prefix.index], FETCH_BYTES):
+                    stall_s = max(self._fetcher.peers.deadline_s, STALL_SHARE * left_s)
+                    left_s -= fmt.packed_bytes(some) * byte_s
+                    self._due_s = min(end_s - max(0.0, left_s), time.monotonic() + stall_s)
+                    if not self._take(source, prefix, some):
+                        break
+                    lacking &= ~some
+            if lacking:
+                return
+
+    def _take(self, source: PageSource, prefix: Prefix, shards: ShardSet) -> bool:
+        """Move one piece into its page. Return False if the source does not deliver it."""
+        self._reading = source
+        try:
+            copy = source.fetch(prefix.index, shards)
+        except PeerError:
+            copy, source.held = None, [0] * len(source.held)
+        with self._lock:
+            self._check_running()
+            if copy is not None:
+                self._restorer.add(prefix, [copy])
+        return copy is not None
+
+    def _check_running(self) -> None:
+        if self._ended:
+            raise Interrupted("the pages are no longer wanted")
