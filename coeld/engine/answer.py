@@ -168,13 +168,22 @@ def _output_format(
     Raises BadRequest."""
     try:
         expected = _expected(text, ask, prompt)
-        mask = _mask(text, expected, host) if expected.tools or expected.form else None
+        mask = _mask(text, expected, host) if _needs_grammar(ask, expected) else None
     except RecursionError:
         param = "response_format" if ask.form else "tools"
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
     reader = None if ask.messages is None else OutputParser(expected)
     before = prompt_tokens if reader is None or prefill_of(ask) or expected.in_reasoning else ()
     return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask
+
+
+def _needs_grammar(ask: GenerationRequest, expected: Expected) -> bool:
+    """Without a grammar, gpt-oss calls its built-in tools although none is offered."""
+    if expected.tools or expected.form:
+        return True
+    if ask.ignore_eos:  # an end token ends every grammar
+        return False
+    return bool(expected.withheld) or (expected.dialect is HARMONY and not prefill_of(ask))
 
 
 def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
@@ -204,6 +213,7 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
         form,
         thoughts,
         bool(reasoning),
+        withheld=() if tools else ask.tools,
     )
 
 

@@ -42,6 +42,8 @@ class Dialect(NamedTuple):
     """Tokens of calls that also occur in ordinary text, as in `#include <functional>`."""
     token_only: bool = False
     """Only the opener's own token begins a call. Spelled out, it is text."""
+    later_thoughts: tuple[str, ...] = ()
+    """The tokens that begin and end reasoning, if the model also writes them within its text."""
 
 
 HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",), call_head='\n{"name":')
@@ -67,7 +69,13 @@ LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
 HARMONY: Final = Dialect("harmony", parallel=False)
 """gpt-oss."""
 LFM: Final = Dialect("python", ("<|tool_call_start|>",), ("<|tool_call_end|>",), call_head="")
-GEMMA: Final = Dialect("gemma", ("<|tool_call>",), ("<tool_call|>",), call_head="")
+GEMMA: Final = Dialect(
+    "gemma",
+    ("<|tool_call>",),
+    ("<tool_call|>",),
+    call_head="",
+    later_thoughts=("<|channel>", "<channel|>"),
+)
 MINICPM: Final = Dialect(
     "params",
     (FUNCTION_TAG + NAME,),
@@ -119,6 +127,8 @@ class Expected(NamedTuple):
     thoughts: Thoughts | None = None
     in_reasoning: bool = False
     """It continues reasoning of which the client has the beginning."""
+    withheld: tuple[Tool, ...] = ()
+    """The prompt shows these tools, but the answer may call none."""
 
     @property
     def call_in_reasoning(self) -> str:

@@ -77,7 +77,9 @@ class _Rules:
     def _plain(self) -> str:
         expected = self._expected
         if not expected.required and not expected.form:
-            answer = self._mentioning(self._dialect.tags) + either(self._text_or_calls())
+            free = either(self._text_or_calls()) if expected.tools else self._text_without_calls()
+            tags = self._dialect.tags if expected.tools else ()
+            answer = self._mentioning(tags) + self._later_thoughts() + free
             return self._after_reasoning(answer, free_text=True)
         if expected.required and self._dialect.forced_opening:
             return f"{self._json_call()} {self._rest_of_list()}"
@@ -113,6 +115,26 @@ class _Rules:
         mentions = [self._mark(mark) for mark in sorted(markers) if mark in self._marks]
         return f"({TEXT} {either(mentions)})* " if mentions else ""
 
+    def _later_thoughts(self) -> str:
+        """Match text up to the last thought or lone closing marker within it."""
+        marks = self._dialect.later_thoughts
+        if not (marks and self._expected.tools and self._marks.keys() >= {*marks}):
+            return ""
+        begin, end = map(self._mark, marks)
+        return f"(/(?s:.+)/ ({begin} {TEXT})? {end})* "
+
+    def _text_without_calls(self) -> str:
+        """A model that is stopped in the middle of a marker writes the call with a wrong one. So
+        where calls are JSON, the answer cannot even begin like one."""
+        openers = self._dialect.openers
+        calls = [f"{TEXT} {either(map(literal, openers))}"]
+        if self._dialect.syntax == "json":
+            firsts = {"{", "[", *(one[0] for one in openers if one not in self._marks)}
+            calls.append(f"/{SPACE}/ {either(map(literal, sorted(firsts)))}")
+            heads = [head for tool in self._expected.withheld for head in name_first(tool)]
+            calls.append(_regex(rf"{FENCE}(\[{SPACE})?{pattern_of([*heads, ARGUMENTS_FIRST])}"))
+        return self._lark.terminal(f"{TEXT} & ~({either(calls)} {TEXT})")
+
     def _call_in_reasoning(self) -> str:
         opener, head = self._dialect.openers[0], self._dialect.call_head
         if not head:
@@ -137,8 +159,7 @@ class _Rules:
 
     def _unmarked_call(self, before: str) -> str:
         def head(heads: Sequence[Sequence[str]]) -> str:
-            pattern = (before + pattern_of(heads)).replace("/", r"\/")
-            return self._lark.lazy(f"/{pattern}/")
+            return self._lark.lazy(_regex(before + pattern_of(heads)))
 
         calls = [
             f'{head(name_first(tool))} WS? {self._arguments[tool.name]} WS? "}}"'
@@ -227,7 +248,7 @@ class _Rules:
         """Match reasoning, perhaps a preamble for the user, then the answer or a call."""
         expected, channel, message = self._expected, self._mark(CHANNEL), self._mark(MESSAGE)
         text = self._lark.terminal(f"{TEXT} & ~({TEXT} {literal(MESSAGE)} {TEXT})")
-        aside = f'{message} {text} {self._mark("<|end|>")} {self._mark("<|start|>")} "assistant"'
+        aside = f'{text} {self._mark("<|end|>")} {self._mark("<|start|>")} "assistant"'
         body = f'((" " | " "? {self._mark("<|constrain|>")} " "?) "json")? {message}'
         answers = []
         if not expected.required:
@@ -236,8 +257,9 @@ class _Rules:
             to, where = '" to=functions."', f'{channel} ("commentary" | "analysis")'
             answers.append(f"{where} {to} {self._name_then_arguments(body)}")
             answers.append(f"{to} {self._name_then_arguments(f'{where} {body}')}")
-        preamble = "" if expected.form else f'({channel} "commentary" {aside})?'
-        return f'({channel} "analysis" {aside})? {preamble} {either(answers)}'
+        preamble = "" if expected.form else f'({channel} "commentary" {message} {aside})?'
+        analysis = aside if expected.in_reasoning else f'({channel} "analysis" {message} {aside})?'
+        return f"{analysis} {preamble} {either(answers)}"
 
     def _mark(self, mark: str) -> str:
         if mark == FUNCTION_TAG + NAME and FUNCTION_TAG in self._marks:
@@ -248,6 +270,10 @@ class _Rules:
         """Match free text, then a marker: as its own token or spelled out."""
         spelled, token = self._lark.lazy(f"{TEXT} {literal(mark)}"), self._mark(mark)
         return spelled if token == literal(mark) else either([spelled, f"{TEXT} {token}"])
+
+
+def _regex(pattern: str) -> str:
+    return "/{}/".format(pattern.replace("/", r"\/"))
 
 
 def _string(text: str) -> str:

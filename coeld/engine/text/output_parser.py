@@ -6,7 +6,8 @@ held until it ends, so that a client never receives one from output that was cut
 """
 
 import re
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, Literal, NamedTuple
 
 from coeld.engine.text.calls import (
@@ -111,6 +112,14 @@ class _Source:
     def begin_part(self) -> None:
         self._spaces, self._fresh = "", True
 
+    @contextmanager
+    def aside(self) -> Iterator[None]:
+        """Interrupt the current part with another."""
+        interrupted = self._spaces, self._fresh
+        self.begin_part()
+        yield
+        self._spaces, self._fresh = interrupted
+
     def take(self, length: int) -> str:
         taken, self.text = self.text[:length], self.text[length:]
         return taken
@@ -142,14 +151,14 @@ def _until(source: _Source, kind: Kind, marks: Sequence[str]) -> Generator[None,
         yield
 
 
-def _until_token(source: _Source, mark: str) -> Steps:
+def _until_token(source: _Source, kind: Kind, mark: str) -> Steps:
     """Emit text until this mark comes as one token, and leave the mark unread."""
     while not source.latest.endswith(mark):
-        source.emit("text", source.take(len(source.text)))
+        source.emit(kind, source.take(len(source.text)))
         if source.over:
             return
         yield
-    source.emit("text", source.take(len(source.text) - len(mark)))
+    source.emit(kind, source.take(len(source.text) - len(mark)))
 
 
 def _peek(source: _Source, marks: Collection[str]) -> Generator[None, None, str]:
@@ -182,7 +191,7 @@ def _plain(source: _Source, expected: Expected) -> Steps:
             return
         openers = ()
     if openers and expected.dialect.token_only:
-        yield from _until_token(source, openers[0])
+        yield from _until_token(source, "text", openers[0])
         return
     at_start = expected.thoughts or not thought  # as the grammar sees it
     if thought and expected.dialect is GRANITE and (yield from _skip(source, RESPONSE)):
@@ -190,8 +199,21 @@ def _plain(source: _Source, expected: Expected) -> Steps:
         source.text = ("" if END_RESPONSE.startswith(mark) else mark) + source.text
     elif at_start and (yield from _begins_unmarked_call(source, _unmarked_heads(expected))):
         return
-    opener = yield from _until(source, "text", openers)
-    source.text = opener + source.text
+    later = () if expected.form else expected.dialect.later_thoughts
+    while (mark := (yield from _until(source, "text", [*openers, *later]))) in later:
+        if source.latest != mark:  # spelled out
+            source.emit("text", mark)
+        elif mark == later[0]:
+            yield from _later_thought(source, *later)
+    source.text = (mark if openers else "") + source.text
+
+
+def _later_thought(source: _Source, begin: str, end: str) -> Steps:
+    """Parse reasoning within the text, which keeps its spaces."""
+    with source.aside():
+        yield from _skip(source, LABELS[begin])
+        yield from _until_token(source, "reasoning", end)
+        source.take(len(end))
 
 
 def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, bool]:

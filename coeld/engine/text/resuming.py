@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coeld.engine.text.chat_template import offered, rendered
+from coeld.engine.text.chat_template import rendered
 from coeld.engine.text.dialects import HARMONY, LABELS, MESSAGE, thoughts_after
 from coeld.engine.text.tokenizer import ModelText
 from coeld.store.capabilities import CHANNEL
@@ -44,8 +44,6 @@ def _final_message(text: ModelText, ask: GenerationRequest) -> Message | None:
     last = ask.messages[-1] if ask.continue_final and ask.messages and ask.messages[1:] else None
     if not last or last.role != "assistant" or last.calls or not last.reasoning:
         return None
-    if text.dialect is HARMONY and not last.content and (ask.form or offered(ask)):
-        return None  # its grammar begins before a channel
     escaped: Message = text.escaper.escaped(last)
     return escaped
 

@@ -281,3 +281,44 @@ def test_reasoning_is_allowed_where_the_prompt_has_not_closed_it(family) -> None
     result = Message(role="tool", content="ok", call_id="1", name="f")
     ask = replace(ask, messages=(*ask.messages, calling, result))
     assert scripted(family("gemma"), ask, thought).text == "Done."
+
+
+@pytest.mark.parametrize(("name", "output"), WRITTEN)
+def test_tool_choice_none_forbids_every_spelling_of_a_call(family, name: str, output: str) -> None:
+    with pytest.raises(Forbidden):
+        scripted(family(name), replace(ASK, tool_choice="none"), output)
+
+
+@pytest.mark.parametrize(
+    ("name", "thought"),
+    [
+        ("qwen", "<think>Hm.</think>"),
+        ("qwen3.5", "Hm.</think>"),
+        ("plain-markers", "<think>Hm.</think>"),
+        ("gemma", "<|channel>thought\nHm.<channel|>"),
+        ("gpt-oss", f"{ANALYSIS}<|channel|>final<|message|>"),
+    ],
+)
+def test_tool_choice_none_allows_reasoning_and_text(family, name: str, thought: str) -> None:
+    ask, said = replace(ASK, tool_choice="none"), 'Use <b>, [x] and {"name": "light"}.'
+    heard = scripted(family(name), ask, thought + said)
+    assert (heard.reasoning, heard.text, heard.reason) == ("Hm.", said, "stop")
+    assert scripted(family(name), replace(ask, form=ANY_JSON), thought + "{}").text == "{}"
+
+
+def test_gpt_oss_cannot_call_its_built_in_tools(family) -> None:
+    text, ask = family("gpt-oss"), replace(ASK, tools=())
+    for header in "analysis to=browser.search", "commentary to=python", "commentary?":
+        with pytest.raises(Forbidden):
+            scripted(text, ask, f"{ANALYSIS}<|channel|>{header}<|message|>{{}}")
+    assert scripted(text, ask, f"{ANALYSIS}<|channel|>final<|message|>Yes.").text == "Yes."
+
+
+@pytest.mark.parametrize("tools", [TOOLS, ()])
+def test_gemmas_later_thoughts_are_reasoning(family, tools) -> None:
+    text, ask = family("gemma"), replace(ASK, tools=tools)
+    output = "Yes, <|channel>thought\nHm.<channel|>it<channel|> is.<|channel>thought\n<channel|>"
+    heard = scripted(text, ask, output + (GEMMA if tools else ""))
+    assert (heard.reasoning, heard.text, len(heard.calls)) == ("Hm.", "Yes, it is.", bool(tools))
+    spelled = [*text.tokens("A <chan"), *text.tokens("nel|>.")]
+    assert scripted(text, ask, spelled).text == "A <channel|>."
