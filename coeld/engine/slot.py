@@ -261,6 +261,7 @@ class EngineSlot:
         calibration.verify(experts)
         kernels = calibration.kernels
         if kernels.name != self._kernels_name and (model := self.model) is not None:
+            model.runner.read_layers()
             model.use_backend(kernels.backend)
             self._kernels_name = kernels.name
 

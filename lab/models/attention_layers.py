@@ -1,6 +1,6 @@
 """Runs attention layers with random weights by themselves, over pages of their own."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,6 +10,7 @@ from coeld.compression.rows import Rows
 from coeld.engine.batch import ImageSpan
 from coeld.engine.memory.page_format import kv_bytes
 from coeld.engine.model import graphs
+from coeld.engine.model.balance import key_balance
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import structs
 from coeld.sizing.context import PAGE_TOKENS
@@ -41,7 +42,8 @@ class Chunk(NamedTuple):
 
 class AttentionLayers:
     """Each layer adds its output to its input, which it does not normalize. Layers with the same
-    seed have the same weights, with or without an indexer."""
+    seed have the same weights, with or without an indexer. `edit` may change each layer's tensors
+    in place, or add norms and sinks."""
 
     def __init__(
         self,
@@ -52,6 +54,7 @@ class AttentionLayers:
         layers: int = 1,
         quantized: bool = False,
         seed: int = 0,
+        edit: Callable[[dict[str, NDArray[Any]]], object] = lambda _tensors: None,
     ) -> None:
         frequencies = 1e4 ** -np.linspace(0, 1, mixer.head_dim // 8, endpoint=False)
         self.mixer, self.kv_bits = mixer, kv_bits
@@ -65,6 +68,8 @@ class AttentionLayers:
         self._shards = np.array([graphs.part_row(each, matrices) for each in self.weights])
         self._graph = graphs.Graph(hidden)
         for layer, weights in enumerate(self.weights):
+            edit(weights.tensors)
+            weights.tensors["balance"] = key_balance(self.shape, mixer, weights)
             graphs.attention(self._graph, self.shape, 1, layer, weights)
 
     def run(self, *chunks: Chunk) -> Rows:

@@ -9,7 +9,7 @@
 
 #include "rows.h"
 
-enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, BATCH_MAX = 67, K_MAX = 128 * 11, DIM_MAX = 144, TOKENS = 70 };
+enum { WEIGHT_ROWS = 35, ROWS_MAX = 9, BATCH_MAX = 67, K_MAX = 128 * 11, DIM_MAX = 512, TOKENS = 70 };
 
 /* A copy behind which nothing may be read, as behind the last lot that a device holds. */
 static void *at_an_end(int which, const void *from, int64_t bytes)
@@ -119,6 +119,25 @@ static int attention_differs(const Processor *with, int64_t count, int64_t bits,
     return memcmp(out[0], out[1], sizeof *out) != 0;
 }
 
+/* 8 bits at their limits. A vector with one channel is rotated to codes of 127 or -127 alone, and every `period`-th key
+ * takes all of the probability. No sum may overflow. */
+static int extreme_attention_differs(const Processor *with, int64_t dim, int period, float sign)
+{
+    static float block[PAGE_TOKENS * DIM_MAX];
+    float q[DIM_MAX], out[2][DIM_MAX + PARTIAL_EXTRA] = {0};
+    for (int i = 0; i < 2; i++, with = &coeld_plain) {
+        for (int t = 0; t < PAGE_TOKENS; t++) {
+            const float x[DIM_MAX] = {t % period ? -sign : sign};
+            with->store_cached(key_entry((char *)block, 8, dim, t, 0), 8, dim, x);
+            with->store_cached(value_entry((char *)block, 8, dim, t), 8, dim, x);
+        }
+        with->scale_query((float[DIM_MAX]){sign}, dim, 30, 8, q);
+        with->attend(&(Partition){8, dim, 1, q, {(char *)block}, .stop = {PAGE_TOKENS}}, out[i]);
+        with->hadamard(out[i], dim);
+    }
+    return memcmp(out[0], out[1], sizeof *out) != 0 || fabsf(out[0][0] / out[0][dim + WEIGHT] - sign) > 0.005f;
+}
+
 /* Against the C library too: halves go to the even number, and nothing behind `n` is touched. */
 static int whole_sums_differ(const Processor *with, int64_t n, float factor)
 {
@@ -163,7 +182,9 @@ int main(void)
         for (size_t i = 0; i < 6 * sizeof geometries / sizeof *geometries; i++, tried++)
             differ += tiled_differs(*all, geometries[i / 6], (int[]){1, 1, 7, 12, BATCH_MAX, 13}[i % 6], i % 2);
         for (int i = 0; i < 32; i++, tried++)
-            differ += attention_differs(*all, 1 + i * i % QUERIES_MAX, 8 << i % 3, (int[]){16, 48, 64, DIM_MAX}[i % 4]);
+            differ += attention_differs(*all, 1 + i * i % QUERIES_MAX, 8 << i % 3, (int[]){16, 48, 64, 144}[i % 4]);
+        for (int i = 0; i < 12; i++, tried++)
+            differ += extreme_attention_differs(*all, (int[]){16, 256, DIM_MAX}[i % 3], 1 + i % 2, i < 6 ? 1 : -1);
         for (int i = 0; i < 40; i++, tried++)
             differ += whole_sums_differ(*all, 1 + i * 13 % TOKENS, (float[]){1, 0.003f, 2047.3f, 1e11f}[i % 4]);
         printf("%s: %d of %d forms differ\n", (*all)->name, differ, tried);

@@ -40,6 +40,14 @@ static __m256i emulated(__m256i sum, __m256i levels, __m256i q)
     return sum;
 }
 """
+DPBUSD_WITHOUT_VNNI = """
+#include <immintrin.h>
+#define EMULATED(mm, T) static inline T emulated##mm(T sum, T u, T s) { \\
+    const T even = mm##_set1_epi16(255), ones = mm##_set1_epi16(1); \\
+    sum = mm##_add_epi32(sum, mm##_madd_epi16(mm##_maddubs_epi16(u & even, s), ones)); \\
+    return mm##_add_epi32(sum, mm##_madd_epi16(mm##_maddubs_epi16(u & ~even, s), ones)); }
+EMULATED(_mm256, __m256i) EMULATED(_mm512, __m512i)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +87,7 @@ def test_this_processor(tmp_path) -> None:
     program, kernels = tmp_path / "forms", coeld.engine.native.library()
     subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
     found = run(program)
-    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 878 forms differ" in found
+    assert platform.machine() not in ("x86_64", "aarch64") or "0 of 890 forms differ" in found
 
 
 def checksums(printed: str) -> dict[str, str]:
@@ -106,7 +114,18 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
     emulated = re.sub(r"_mm\d+_dpbusd_(avx_)?epi32", "emulated", emulated)
     at = emulated.index("#define DOT")
     (tmp_path / f"{name}.c").write_text(emulated[:at] + DPBUSD + emulated[at:])
-    assert f"\n{name}: 0 of 878" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+    assert f"\n{name}: 0 of 890" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("avx512vl" not in Path("/proc/cpuinfo").read_text(), reason="needs AVX-512")
+def test_vnni_kernels_at_their_full_width(objects, tmp_path) -> None:
+    source = (KERNELS / "vnni.c").read_text().replace(",avx512vnni", "")
+    source = source.replace('"avx512vnni"', '"avx512bw"')
+    names = "".join(f"#define _mm{n}_dpbusd_epi32 emulated_mm{n}\n" for n in (256, 512))
+    at = source.index("#define DOT")
+    (tmp_path / "vnni.c").write_text(source[:at] + DPBUSD_WITHOUT_VNNI + names + source[at:])
+    assert run(linked(objects, "gcc", tmp_path / "vnni.c")).startswith("vnni: 0 of 890")
 
 
 @pytest.mark.slow
@@ -115,7 +134,7 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
 @pytest.mark.parametrize("defines", ["", "#define DPBUSD dpbusd\n"], ids=["bw", "vnni"])
 def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
     (tmp_path / "avx512.c").write_text(defines + FORMS.with_name("emulated_avx512.c").read_text())
-    assert "emulated: 0 of 878" in run(linked(objects, "gcc", tmp_path / "avx512.c"))
+    assert "emulated: 0 of 890" in run(linked(objects, "gcc", tmp_path / "avx512.c"))
 
 
 @pytest.mark.slow
@@ -125,8 +144,8 @@ def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
 )
 def test_arm(objects, mixers_here) -> None:
     found = run("qemu-aarch64", "-cpu", "max", linked(objects, "aarch64-linux-gnu-gcc"))
-    assert "neon: 0 of 878" in found
-    assert "dotprod: 0 of 878" in found
+    assert "neon: 0 of 890" in found
+    assert "dotprod: 0 of 890" in found
     mixers = linked(objects, "aarch64-linux-gnu-gcc", main=MIXERS)
     expected = dict.fromkeys(("dotprod", "neon", "plain"), mixers_here["plain"])
     assert checksums(run("qemu-aarch64", "-cpu", "max", mixers)) == expected

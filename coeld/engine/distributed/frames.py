@@ -51,7 +51,7 @@ from coeld.wire.records import Host, Node, Port
 MAGIC: Final = b"CoEL"
 VERSION: Final = 24
 """Raise this whenever a message changes."""
-NUMERICS: Final = 4
+NUMERICS: Final = 5
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
 TEXT_BYTES_MAX: Final = 4096

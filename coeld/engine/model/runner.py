@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from coeld.compression.rows import Rows
 from coeld.engine.batch import POSITION_MAX
 from coeld.engine.memory.page import sparse_array
+from coeld.engine.model.balance import key_balance
 from coeld.engine.model.graphs import (
     STEP,
     STEP_FLOAT32,
@@ -31,7 +32,7 @@ from coeld.engine.model.streams import by_stream
 from coeld.engine.model.weights import Weights
 from coeld.engine.native import function, structs
 from coeld.store.manifest import Manifest
-from coeld.store.shape import SHARDED, BlobRef
+from coeld.store.shape import SHARDED, Attention
 from coeld.store.store import Store
 from coeld.store.tile_formats import TILE_ROWS
 
@@ -70,8 +71,8 @@ class Runner:
         self._rope_lock = threading.Lock()
         self.last = last or Weights(manifest.head, store.tensors(manifest.head))
         """Holds the final norm and the LM head."""
-        layers = [_unsharded(store, ref) for ref in manifest.trunk]
-        self._layers = lru_cache(GRAPHS_MAX)(partial(layers_graph, manifest, layers))
+        self._store = store
+        self.read_layers()
         self._head = head_graph(self.shape, self.last)
         self._mixing = self.shape.streams and mixing_graph(self.shape, self.last)
         table = self.last.tensors if manifest.tied else store.tensors(manifest.embedding)
@@ -79,6 +80,12 @@ class Runner:
         self._embedding = table[f"{name}.w"], table.get(f"{name}.s")
         fmt = manifest.embedding.tensors[f"{name}.w"].format
         self._tiled = TiledRows(self._embedding[0], fmt, self.shape.hidden) if fmt else None
+
+    def read_layers(self) -> None:
+        """Read what every device holds of the layers. The kernels compute some of it, so call this
+        again when faulty ones have been replaced."""
+        layers = [_unsharded(self._store, self.manifest, at) for at in range(self.shape.layers)]
+        self._layers = lru_cache(GRAPHS_MAX)(partial(layers_graph, self.manifest, layers))
         self._layers(range(self.shape.layers))  # now, so that the first token does not wait
 
     def pass_args(self, experts: Table, shards: Table) -> structs.Pass:
@@ -194,8 +201,11 @@ class TiledRows:
         return out
 
 
-def _unsharded(store: Store, ref: BlobRef) -> Weights:
+def _unsharded(store: Store, manifest: Manifest, layer: int) -> Weights:
     """Return what every device holds of a layer."""
+    shape, ref = manifest.shape, manifest.trunk[layer]
     stored = store.tensors(ref).items()
     own = {name: by_stream(name, a).copy() for name, a in stored if not name.startswith(SHARDED)}
+    if isinstance(mixer := shape.mixer(layer), Attention):
+        own["balance"] = key_balance(shape, mixer, Weights(ref, dict(stored)))
     return Weights(ref, own)

@@ -1,5 +1,5 @@
 /* The kernels of flash.h, for any vector width. The including file supplies the types Floats and Ints, with
- * splat, load_halves, load_field, multiply_add and larger.
+ * splat, load_halves, sum_to_floats, multiply_add and larger.
  *
  * A vector lane is a token (keys) or a channel (values), so the width cannot change a result. */
 #include "flash.h"
@@ -7,6 +7,7 @@
 enum {
     WIDTH = sizeof(Floats) / sizeof(float),
     PER_16 = 16 / WIDTH,
+    SCORES_STRIDE = PARTITION + 16,
     WIDEN_FROM = 16 /* queries, from which it pays to convert a block to float32 once */
 };
 
@@ -17,17 +18,44 @@ ALWAYS Floats in_13_bits(Floats x) { return (Floats)(((Ints)x + 0x400) & ~0x7ff)
 
 ALWAYS Floats load_cached(const char *at, int64_t i, int bits)
 {
-    return bits == 32   ? LANES_AT((const float *)at + i)
-           : bits == 16 ? load_halves((const uint8_t *)at + 2 * i)
-                        : load_field((const uint8_t *)at + i, 0, 8);
+    return bits == 32 ? LANES_AT((const float *)at + i) : load_halves((const uint8_t *)at + 2 * i);
 }
 
-/* 2^x for x <= 0, within 2e-7; 0 below 2^-40. */
-ALWAYS Floats power_of_two(Floats x)
+ALWAYS Ints lane_numbers(void)
 {
-    const float magic = 12582912; /* 1.5 * 2^23: its low bits receive the rounded x */
-    const Floats shifted = x + magic, r = x - (shifted - magic), tail = 0.00967151305f + r * 0.00132647273f;
-    const Floats p = 1 + r * (0.693146978f + r * (0.240222421f + r * (0.0555073375f + r * tail)));
+    Ints lanes;
+    memcpy(&lanes, (const int32_t[]){0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}, sizeof lanes);
+    return lanes;
+}
+
+ALWAYS float largest_lane(Floats x)
+{
+#pragma GCC unroll 4
+    for (int apart = WIDTH / 2; apart > 0; apart /= 2)
+        x = larger(x, __builtin_shuffle(x, lane_numbers() ^ apart));
+    return x[0];
+}
+
+/* The sum of 16 lanes, in the order of `total`. */
+ALWAYS float total_of_16(const Floats *sums)
+{
+    Floats x = PER_16 == 4 ? (sums[0] + sums[2]) + (sums[1] + sums[3]) : PER_16 == 2 ? sums[0] + sums[1] : sums[0];
+#pragma GCC unroll 4
+    for (int apart = WIDTH / 2; apart > 0; apart /= 2)
+        x += __builtin_shuffle(x, lane_numbers() ^ apart);
+    return x[0];
+}
+
+#define ROUNDER 0x1.8p23f /* what is added to it appears in its low bits, rounded */
+
+typedef enum { PRECISE, ROUGH } Precision; /* within 2e-7 and 1.1e-4 */
+
+/* 2^x for x <= 0; 0 below 2^-40. */
+ALWAYS Floats power_of_two(Floats x, Precision precision)
+{
+    const Floats shifted = x + ROUNDER, r = x - (shifted - ROUNDER), tail = 0.00967151305f + r * 0.00132647273f;
+    const Floats p = precision == ROUGH ? 1 + r * (0.69328293f + r * (0.24221096f + r * 0.05500893f))
+                                        : 1 + r * (0.693146978f + r * (0.240222421f + r * (0.0555073375f + r * tail)));
     typedef uint32_t Bits __attribute__((vector_size(sizeof(Floats))));
     return (Floats)((Ints)((Bits)p + ((Bits)shifted << 23)) & (x > -40));
 }
@@ -127,16 +155,16 @@ ALWAYS void product_rows(const Product *p, int64_t row, int rows, int bits, int 
         if (row < p.rows)                                                                       \
             product_rows(&p, row, 1, bits, exact);                                              \
     }
-PRODUCT(product_8, 8, 1) PRODUCT(product_16, 16, 1) PRODUCT(product_widened, 32, 1) PRODUCT(product_32, 32, 0)
+PRODUCT(product_16, 16, 1) PRODUCT(product_widened, 32, 1) PRODUCT(product_32, 32, 0)
 
 /* `size` is a multiple of 16. */
-ALWAYS void widen_block(const char *from, int64_t size, int bits, const char *next, Floats *to)
+ALWAYS void widen_block(const char *from, int64_t size, const char *next, Floats *to)
 {
-    for (int64_t i = 0; i < size; i += 16, next += 2 * bits) {
+    for (int64_t i = 0; i < size; i += 16, next += 32) {
         __builtin_prefetch(next, 0, 2);
 #pragma GCC unroll 4
         for (int v = 0; v < PER_16; v++)
-            *to++ = load_cached(from, i + v * WIDTH, bits);
+            *to++ = load_cached(from, i + v * WIDTH, 16);
     }
 }
 
@@ -147,12 +175,11 @@ static void cached_product(Product p, int64_t bits, const char *next)
     if (bits == 32 || p.rows < WIDEN_FROM) {
         for (int64_t i = 0; next != NULL && i < size * bits / 8; i += 64)
             __builtin_prefetch(next + i, 0, 2);
-        (bits == 32 ? product_32 : bits == 16 ? product_16 : product_8)(p);
+        (bits == 32 ? product_32 : product_16)(p);
         return;
     }
     Floats widened[size / WIDTH];
-    next = next ? next : p.b;
-    bits == 16 ? widen_block(p.b, size, 16, next, widened) : widen_block(p.b, size, 8, next, widened);
+    widen_block(p.b, size, next ? next : p.b, widened);
     p.b = (const char *)widened;
     product_widened(p);
 }
@@ -180,34 +207,24 @@ static Scattered scattered(const Partition *part, int values, int64_t page)
     return found;
 }
 
-/* Transpose keys to (dim, PAGE_TOKENS). A vector holds `n` channels of one micro-block, and interleaving n such vectors
- * log2(n) times gives one channel of n micro-blocks in each. */
+/* Transpose keys to (dim, PAGE_TOKENS). A vector holds one channel of a micro-block, or two in float16, which are
+ * interleaved with those of the next micro-block. */
 ALWAYS void gather_keys(const Scattered *keys, const Scattered *next, int bits, int64_t dim, Words *to)
 {
     const int n = 32 / bits;
-    const Words low = n == 2 ? (Words){0, 1, 4, 5} : (Words){0, 4, 1, 5};
-    for (int first = 0; first < PAGE_MICROS; first += n)
+    for (int first = 0; first < PAGE_MICROS; first += n) {
+        const Words *a = (const Words *)keys->at[first], *b = (const Words *)keys->at[first + n - 1];
         for (int64_t line = 0; line < dim / n; line += LINE_WORDS) {
-            const Words *from[4];
-            for (int i = 0; i < n; i++) {
-                from[i] = (const Words *)keys->at[first + i];
+            for (int i = 0; i < n; i++)
                 __builtin_prefetch((const Words *)next->at[first + i] + line, 0, 2);
-            }
 #pragma GCC unroll 4
             for (int64_t at = line; at < line + LINE_WORDS; at++) {
-                Words v[4], w[4];
+                const Words x = a[at], y = b[at];
                 for (int i = 0; i < n; i++)
-                    v[i] = from[i][at];
-                for (int round = 1; round < n; round *= 2) {
-                    for (int i = 0; i < n; i++)
-                        w[i] = __builtin_shuffle(v[i / 2], v[i / 2 + n / 2], low + i % 2 * 2);
-                    for (int i = 0; i < n; i++)
-                        v[i] = w[i];
-                }
-                for (int i = 0; i < n; i++)
-                    to[((at * n + i) * PAGE_MICROS + first) / n] = v[i];
+                    to[((at * n + i) * PAGE_MICROS + first) / n] = n == 1 ? x : __builtin_shuffle(x, y, (Words){0, 1, 4, 5} + 2 * i);
             }
         }
+    }
 }
 
 /* `size`: the bytes of each micro-block, a multiple of 64. */
@@ -224,105 +241,101 @@ static void gather_values(const Scattered *values, const Scattered *next, int64_
 
 /* ---- one partition ------------------------------------------------------------------------- */
 
-/* Multiply with the keys (`values` 0) or values (1) of one page of a partition, and prefetch what is read next. */
-static void page_product(const Partition *part, Product p, int values, int64_t page, int64_t first, int64_t last)
+/* The keys or the values of a page, and those to prefetch meanwhile, or NULL. */
+typedef struct {
+    const char *at, *next;
+} PageData;
+
+ALWAYS int64_t gathered_bytes(const Partition *part) { return part->selected ? keys_bytes(part->bits, part->dim) : 1; }
+
+/* The keys (`values` 0) or values (1) of one of the pages first..last of a partition. `room` has `gathered_bytes`. */
+static PageData page_data(const Partition *part, int values, int64_t page, int64_t first, int64_t last, char *room)
 {
     const int64_t bits = part->bits, dim = part->dim, size = keys_bytes(bits, dim);
     const int next_values = values || page == last;
     const int64_t next = page < last ? page + 1 : values ? last : first;
     if (part->selected == NULL) {
-        p.b = part->blocks[page] + values * size;
-        cached_product(p, bits, part->blocks[next] + next_values * size);
-        return;
+        const char *ahead = values && page == last ? part->next : part->blocks[next] + next_values * size;
+        return (PageData){part->blocks[page] + values * size, ahead};
     }
     const Scattered own = scattered(part, values, page), ahead = scattered(part, next_values, next);
-    _Alignas(64) char room[size];
     if (values)
         gather_values(&own, &ahead, size / PAGE_MICROS, room);
     else if (bits == 16)
         gather_keys(&own, &ahead, 16, dim, (Words *)room);
-    else if (bits == 8)
-        gather_keys(&own, &ahead, 8, dim, (Words *)room);
-    else
-        gather_keys(&own, &ahead, 32, dim, (Words *)room);
-    p.b = room;
-    cached_product(p, bits, NULL);
+    else /* four channels of int8 move like one of float32 */
+        gather_keys(&own, &ahead, 32, dim * bits / 32, (Words *)room);
+    return (PageData){room, NULL};
 }
 
-/* Collect the scales of int8 keys and values for the tokens begin..end-1 of a partition. */
-static void collect_scales(const Partition *part, int64_t begin, int64_t end, float (*scales)[PARTITION])
+/* Mask what a query does not see of its scores begin..end-1 (multiples of 16), and return the largest. */
+ALWAYS float top_score(const Partition *part, int64_t query, int64_t begin, int64_t end, float *scores)
 {
-    for (int64_t t = begin; t < end; t += MICRO_TOKENS) {
-        const MicroBlock micro = part->selected ? part->selected[t / MICRO_TOKENS]
-                                                : (MicroBlock){part->blocks[t / PAGE_TOKENS], t % PAGE_TOKENS};
-        const float *from = block_scales(micro.block, 8, part->dim) + micro.token;
-        for (int values = 0; values < 2; values++)
-            memcpy(scales[values] + t, from + values * PAGE_TOKENS, MICRO_TOKENS * sizeof *from);
-    }
-}
-
-/* Turn the scores begin..end-1 (multiples of 16) of one query into unnormalized probabilities. */
-ALWAYS void softmax(const Partition *part, int bits, int64_t query, int64_t begin, int64_t end,
-                    float (*scales)[PARTITION], float *scores, float *totals)
-{
-    for (int64_t t = begin; bits == 8 && t < end; t += WIDTH)
-        LANES_AT(scores + t) *= LANES_AT(scales[0] + t);
     for (int64_t t = begin; t < part->first[query]; t++)
         scores[t] = 2 * NO_SCORE;
     for (int64_t t = part->stop[query]; t < end; t++)
         scores[t] = 2 * NO_SCORE;
-    Floats tops = splat(NO_SCORE), sums[PER_16] = {0};
-    for (int64_t t = begin; t < end; t += WIDTH)
-        tops = larger(tops, LANES_AT(scores + t));
-    Ints lanes;
-    memcpy(&lanes, (const int32_t[]){0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}, sizeof lanes);
+    Floats tops = splat(NO_SCORE);
+    for (int64_t t = begin; t < end; t += 16) {
+        Floats some = LANES_AT(scores + t);
 #pragma GCC unroll 4
-    for (int apart = WIDTH / 2; apart > 0; apart /= 2)
-        tops = larger(tops, __builtin_shuffle(tops, lanes ^ apart));
+        for (int v = 1; v < PER_16; v++)
+            some = larger(some, LANES_AT(scores + t + v * WIDTH));
+        tops = larger(tops, some);
+    }
+    return largest_lane(tops);
+}
+
+/* Turn these scores into unnormalized probabilities. */
+ALWAYS void softmax(const Partition *part, int bits, int64_t query, int64_t begin, int64_t end, float *scores, float *totals)
+{
+    const float top = top_score(part, query, begin, end, scores);
+    Floats sums[PER_16] = {0};
     for (int64_t t = begin; t < end; t += 16)
 #pragma GCC unroll 4
         for (int v = 0; v < PER_16; v++) {
-            const int64_t at = t + v * WIDTH;
-            const Floats p = power_of_two(LANES_AT(scores + at) - tops);
+            const Floats p = power_of_two(LANES_AT(scores + t + v * WIDTH) - top, PRECISE);
             sums[v] += p;
-            LANES_AT(scores + at) = bits == 32 ? p : in_13_bits(bits == 8 ? p * LANES_AT(scales[1] + at) : p);
+            LANES_AT(scores + t + v * WIDTH) = bits == 32 ? p : in_13_bits(p);
         }
-    Eight halves[2];
-    memcpy(halves, sums, sizeof halves);
-    totals[TOP_SCORE] = tops[0], totals[WEIGHT] = total(halves[0], halves[1]);
+    totals[TOP_SCORE] = top, totals[WEIGHT] = total_of_16(sums);
 }
 
-/* partial (count, dim + PARTIAL_EXTRA) */
-static void attend(const Partition *part, float *partial)
+static void attend_floats(const Partition *part, float *partial)
 {
     const int64_t count = part->count, dim = part->dim, bits = part->bits, stride = dim + PARTIAL_EXTRA;
     const int64_t first = part->first[0] / PAGE_TOKENS, stop = part->stop[count - 1];
     const int64_t last = (stop - 1) / PAGE_TOKENS, begin = first * PAGE_TOKENS, end = (stop + 15) & ~15;
-    _Alignas(64) float scores[QUERIES_MAX][PARTITION + 16], scales[2][PARTITION];
+    _Alignas(64) float scores[QUERIES_MAX][SCORES_STRIDE];
+    _Alignas(64) char room[gathered_bytes(part)];
     for (int64_t i = first; i <= last; i++) {
-        const Product p = {part->q, NULL, *scores + i * PAGE_TOKENS, count, PAGE_TOKENS, dim, dim, PARTITION + 16, 0};
-        page_product(part, p, 0, i, first, last);
+        const PageData keys = page_data(part, 0, i, first, last, room);
+        const Product p = {part->q, keys.at, *scores + i * PAGE_TOKENS, count, PAGE_TOKENS, dim, dim, SCORES_STRIDE, 0};
+        cached_product(p, bits, keys.next);
     }
-    if (bits == 8)
-        collect_scales(part, begin, end, scales);
     for (int64_t r = 0; r < count; r++) {
-#define SOFTMAX(bits) softmax(part, bits, r, begin, end, scales, scores[r], partial + r * stride + dim)
-        bits == 16 ? SOFTMAX(16) : bits == 8 ? SOFTMAX(8) : SOFTMAX(32);
-#undef SOFTMAX
+        float *totals = partial + r * stride + dim;
+        bits == 16 ? softmax(part, 16, r, begin, end, scores[r], totals) : softmax(part, 32, r, begin, end, scores[r], totals);
     }
     for (int64_t i = first; i <= last; i++) {
         const int64_t tokens = i < last ? PAGE_TOKENS : stop - i * PAGE_TOKENS;
-        const Product p = {*scores + i * PAGE_TOKENS, NULL, partial, count, dim, tokens, PARTITION + 16, stride, i > first};
-        page_product(part, p, 1, i, first, last);
+        const PageData values = page_data(part, 1, i, first, last, room);
+        const Product p = {*scores + i * PAGE_TOKENS, values.at, partial, count, dim, tokens, SCORES_STRIDE, stride, i > first};
+        cached_product(p, bits, values.next);
     }
 }
+
+#include "flash_int8.inc"
+
+/* partial (count, dim + PARTIAL_EXTRA) */
+static void attend(const Partition *part, float *partial) { (part->bits == 8 ? attend_int8 : attend_floats)(part, partial); }
 
 /* Add the partial results of the next partition to those so far. */
 static void merge(float *so_far, const float *next, int64_t count, int64_t dim)
 {
     for (; count > 0; count--, so_far += dim + PARTIAL_EXTRA, next += dim + PARTIAL_EXTRA) {
         const float old = so_far[dim + TOP_SCORE], new = next[dim + TOP_SCORE];
-        const float smaller = power_of_two(splat(-fabsf(old - new)))[0];
+        const float smaller = power_of_two(splat(-fabsf(old - new)), PRECISE)[0];
         const float a = old < new ? smaller : 1, b = old < new ? 1 : smaller;
         for (int64_t i = 0; i < dim; i += WIDTH)
             LANES_AT(so_far + i) = LANES_AT(so_far + i) * a + LANES_AT(next + i) * b;
@@ -331,8 +344,13 @@ static void merge(float *so_far, const float *next, int64_t count, int64_t dim)
     }
 }
 
+/* Bring a query into the form that this processor multiplies with such keys. `to` has `dim` floats, and may be `q`. */
 static void scale_query(const float *q, int64_t dim, float scale, int64_t bits, float *to)
 {
+    if (bits == 8) {
+        round_query(q, dim, scale, (ByteRow *)to);
+        return;
+    }
     for (int64_t i = 0; i < dim; i += WIDTH) {
         const Floats x = LANES_AT(q + i) * scale;
         const Ints large = (x > 0x1p-60f) | (x < -0x1p-60f); /* products of smaller ones could underflow */
@@ -362,20 +380,21 @@ static void store_cached(CacheEntry to, int64_t bits, int64_t dim, const float *
         for (int64_t i = 0; i < dim; i++)
             ((Half *)to.values)[i * to.stride] = halves[i];
     } else {
-        float top = 1e-20f;
-        for (int64_t i = 0; i < dim; i++)
-            top = most(least(fabsf(x[i]), 65504), top);
-        for (int64_t i = 0; i < dim; i++)
-            ((int8_t *)to.values)[i * to.stride] = (int8_t)rintf(most(least(x[i] * (127 / top), 127), -127));
-        *to.scale = top / 127;
+        store_int8(to, dim, x);
     }
 }
 
-/* Add a cached vector, whose stride is 1, to `sums`. */
+/* Add a cached key, whose stride is 1, to `sums`. */
 static void add_cached(CacheEntry from, int64_t bits, int64_t dim, float *sums)
 {
+    float key[dim];
+    if (bits == 8) {
+        for (int64_t i = 0; i < dim; i++)
+            key[i] = (int8_t)from.values[i] * *from.scale;
+        hadamard(key, dim);
+    }
     for (int64_t i = 0; i < dim; i += WIDTH)
-        LANES_AT(sums + i) += load_cached(from.values, i, (int)bits) * (bits == 8 ? *from.scale : 1);
+        LANES_AT(sums + i) += bits == 8 ? LANES_AT(key + i) : load_cached(from.values, i, (int)bits);
 }
 
 /* Score the micro-blocks of one page for each token: the sum over heads of relu(q . k). `next` is read after `index`. */
@@ -384,7 +403,10 @@ static void score_index(const IndexQueries *queries, const char *index, const ch
     const int64_t bits = queries->bits, dim = queries->dim, rows = queries->count * queries->heads;
     const float *scales = (const float *)(index + keys_bytes(bits, dim));
     _Alignas(64) float products[rows][PAGE_MICROS];
-    cached_product((Product){queries->q, index, *products, rows, PAGE_MICROS, dim, dim, PAGE_MICROS, 0}, bits, next);
+    if (bits == 8)
+        times_keys(queries->q, rows, dim, (PageData){index, next}, scales, PAGE_MICROS, *products, PAGE_MICROS);
+    else
+        cached_product((Product){queries->q, index, *products, rows, PAGE_MICROS, dim, dim, PAGE_MICROS, 0}, bits, next);
     for (int64_t row = 0; row < rows; row += queries->heads, scores += queries->stride)
         for (int at = 0; at < PAGE_MICROS; at += WIDTH) {
             Floats sum = {0};
@@ -392,8 +414,8 @@ static void score_index(const IndexQueries *queries, const char *index, const ch
                 const Floats product = LANES_AT(products[row + head] + at);
                 sum += (Floats)((Ints)product & (product > 0));
             }
-            LANES_AT(scores + at) = bits == 8 ? sum * LANES_AT(scales + at) : sum;
+            LANES_AT(scores + at) = sum;
         }
 }
 
-#define FLASH attend, merge, scale_query, store_cached, add_cached, score_index
+#define FLASH attend, merge, scale_query, store_cached, add_cached, score_index, hadamard

@@ -10,11 +10,8 @@ ALWAYS Floats splat(float x) { return x - (Floats){0}; }
 ALWAYS Floats multiply_add(Floats a, Floats b, Floats c) { return a * b + c; }
 ALWAYS Floats larger(Floats a, Floats b) { return (Floats)(((a > b) & (Ints)a) | (~(a > b) & (Ints)b)); }
 
-/* flash.inc asks only for whole bytes. */
-ALWAYS Floats load_field(const uint8_t *at, int from, int width)
-{
-    return __builtin_convertvector((Ints){(int8_t)at[0], (int8_t)at[1], (int8_t)at[2], (int8_t)at[3]}, Floats);
-}
+enum { SUM_START = 0 };
+ALWAYS Floats sum_to_floats(Ints sum) { return __builtin_convertvector(sum, Floats); }
 
 /* Finite ones: move exponent and fraction to their places, and correct the exponent's bias. */
 ALWAYS Floats load_halves(const uint8_t *at)
@@ -23,6 +20,7 @@ ALWAYS Floats load_halves(const uint8_t *at)
     return (Floats)(__builtin_convertvector(*(const Halves *)at, Ints) * (1 << 13) & (int32_t)0x8fffe000) * 0x1p112f;
 }
 
+#define PLAIN_C
 #include "flash.inc"
 
 static int level(const uint8_t *row, int64_t i, int64_t bits)

@@ -96,6 +96,7 @@ typedef struct {
     void (*store_cached)(CacheEntry to, int64_t bits, int64_t dim, const float *x);
     void (*add_cached)(CacheEntry from, int64_t bits, int64_t dim, float *sums);
     void (*score_index)(const IndexQueries *queries, const char *index, const char *next, float *scores);
+    void (*hadamard)(float *x, int64_t dim);
 } Processor;
 
 extern const Processor coeld_plain, coeld_avx2, coeld_avxvnni, coeld_avx512, coeld_vnni, coeld_neon,

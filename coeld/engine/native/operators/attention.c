@@ -109,6 +109,30 @@ static void apply_rope(const Attention *job, float *x, int64_t heads, int64_t st
         with->rotate(x + i * stride, angles, angles + shape->rope_half, shape->rope_half);
 }
 
+static int64_t group_size(const Attention *job) { return job->shape->heads / job->shape->kv_heads; }
+
+/* With 8 bits, a KV head's keys are divided by these factors and its queries multiplied. Otherwise NULL. */
+static const float *balance_of(const Attention *job, int64_t shard, int64_t head)
+{
+    const AttentionShape *shape = job->shape;
+    return job->pass->page.bits == 8 ? shape->balance + (job->which[shard] * shape->kv_heads + head) * shape->dim : NULL;
+}
+
+static void prepare_queries(const Attention *job, int64_t shard, float *q, const float *angles)
+{
+    const AttentionShape *shape = job->shape;
+    apply_rope(job, q, shape->heads, query_stride(shape), shape->q_norm, angles);
+    for (int64_t head = 0; head < shape->kv_heads; head++) {
+        const float *balance = balance_of(job, shard, head);
+        for (int64_t n = group_size(job); n > 0; n--, q += query_stride(shape)) {
+            for (int64_t i = 0; balance != NULL && i < shape->dim; i++)
+                q[i] *= balance[i];
+            job->team->with->scale_query(q, shape->dim, shape->scale * LOG2_E, job->pass->page.bits, q);
+        }
+    }
+}
+
+/* Cache the keys and values of some rows, and prepare their queries in place. */
 static void store_some(void *data, size_t task)
 {
     const Attention *job = data;
@@ -126,12 +150,15 @@ static void store_some(void *data, size_t task)
         rope_angles(job, segment, at, angles);
         const RowRange own = query_rows(job, i / job->rows);
         if (own.first <= i % job->rows && i % job->rows < own.stop)
-            apply_rope(job, q, job->q_width / dim, query_stride(shape), shape->q_norm, angles);
+            prepare_queries(job, i / job->rows, q, angles);
         apply_rope(job, k, shape->kv_heads, dim, shape->k_norm, angles);
         for (int64_t head = 0; head < shape->kv_heads; head++) {
             char *block = block_of(job, &segment->pages[at / PAGE_TOKENS], i / job->rows, head);
             if (shape->value_norm)
                 with->norm(v + head * dim, dim, NULL, shape->epsilon);
+            const float *balance = balance_of(job, i / job->rows, head);
+            for (int64_t j = 0; balance != NULL && j < dim; j++)
+                k[head * dim + j] /= balance[j];
             with->store_cached(key_entry(block, bits, dim, at % PAGE_TOKENS, sparse), bits, dim, k + head * dim);
             with->store_cached(value_entry(block, bits, dim, at % PAGE_TOKENS), bits, dim, v + head * dim);
         }
@@ -175,8 +202,6 @@ typedef struct Task {
     int64_t unfinished;        /* in the task of the first partition */
     float *partials;           /* (stop - first, count, dim + PARTIAL_EXTRA) */
 } Task;
-
-static int64_t group_size(const Attention *job) { return job->shape->heads / job->shape->kv_heads; }
 
 static int64_t position_of(const Attention *job, const Task *task, int64_t i)
 {
@@ -268,6 +293,8 @@ static void attend_partition(const Attention *job, const Task *task, const float
     }
     for (int64_t i = 0; i * PAGE_TOKENS < part.stop[task->count - 1]; i++)
         part.blocks[i] = block_of(job, &task->segment->pages[index * PARTITION_PAGES + i], task->shard, task->head);
+    if (index + 1 < task->stop)
+        part.next = block_of(job, &task->segment->pages[(index + 1) * PARTITION_PAGES], task->shard, task->head);
     job->team->with->attend(&part, partial);
 }
 
@@ -297,6 +324,8 @@ static void finish(const Attention *job, const Task *task, float *merged)
         float *y = query_in(job, task, i, job->y, job->q_width, dim), factor = 1 / merged[dim + WEIGHT];
         for (int64_t j = 0; j < dim; j++)
             y[j] = merged[j] * factor;
+        if (job->pass->page.bits == 8)
+            job->team->with->hadamard(y, dim);
         if (shape->gated)
             apply_gates(job->team->with, y, projected_query(job, task, i) + dim, dim);
     }
@@ -310,8 +339,7 @@ static void attend_task(void *data, size_t index)
     const int64_t dim = job->shape->dim, size = task->count * (dim + PARTIAL_EXTRA), parts = task->stop - task->first;
     _Alignas(ALIGNED) float q[task->count * dim], own[2 * size];
     for (int64_t i = 0; i < task->count; i++)
-        with->scale_query(projected_query(job, task, i), dim, job->shape->scale * LOG2_E,
-                          job->pass->page.bits, q + i * dim);
+        memcpy(q + i * dim, projected_query(job, task, i), (size_t)dim * sizeof *q);
     if (task->part < 0) {
         attend_partition(job, task, q, task->first, own);
         for (int64_t part = task->first + 1; part < task->stop; part++) {

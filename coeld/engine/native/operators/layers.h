@@ -210,6 +210,7 @@ typedef struct {
     const float *q_norm, *k_norm; /* NULL: none */
     int64_t normed_together;      /* whether these are of all heads, not of each */
     const float *sinks;           /* for all heads: logits of a key without a value; NULL: none */
+    const float *balance;         /* (all KV heads, dim): see coeld/engine/model/balance.py */
     Indexer indexer;
 } AttentionShape;
 

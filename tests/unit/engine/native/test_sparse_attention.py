@@ -1,5 +1,6 @@
 """Sparse attention against plain numpy, and against itself to the bit."""
 
+from functools import reduce
 from itertools import pairwise
 
 import numpy as np
@@ -61,8 +62,12 @@ def normed(x, weight):
 
 def cached(x, bits: int):
     """Return rows as the KV cache rounds them."""
-    step = np.abs(x).max(-1, keepdims=True) / 127
-    return np.rint(x / step) * step if bits == 8 else x.astype(f"float{bits}").astype(x.dtype)
+    if bits != 8:
+        return x.astype(f"float{bits}").astype(x.dtype)
+    dim = x.shape[-1]
+    hadamard = reduce(np.kron, [[[1, 1], [1, -1]]] * (dim.bit_length() - 1)) / dim**0.5
+    step = np.abs(x @ hadamard).max(-1, keepdims=True) / 127
+    return (np.rint(x @ hadamard / step) * step) @ hadamard
 
 
 def selection(layer: AttentionLayers, x, angles):
@@ -75,7 +80,8 @@ def selection(layer: AttentionLayers, x, angles):
     keys = rotated(normed(pooled, weights["index_k_norm"]), angles[: len(raw) : INDEX_BLOCK])
     keys = cached(keys, layer.kv_bits)
     queries = np.split(x @ weights["index_q.w"].T, indexer.heads, 1)
-    products = [rotated(normed(q, weights["index_q_norm"]), angles) @ keys.T for q in queries]
+    queries = [rotated(normed(q, weights["index_q_norm"]), angles) for q in queries]
+    products = [(cached(q, 8) if layer.kv_bits == 8 else q) @ keys.T for q in queries]
     scores, largest = np.maximum(products, 0).sum(0), np.max(products, 0)
     seen, gaps = np.tri(len(x), dtype=bool), np.full(len(x), np.inf)
     best = indexer.budget // INDEX_BLOCK
