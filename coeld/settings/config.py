@@ -11,7 +11,7 @@ import inspect
 import itertools
 import os
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -66,6 +66,12 @@ def load_system(environ: Mapping[str, str]) -> Config:
     if SYSTEM_FILE.is_file():
         return parse(read_toml(SYSTEM_FILE), str(SYSTEM_FILE), overrides)
     return parse("", "", overrides)
+
+
+def environment_warnings(environ: Mapping[str, str]) -> Iterator[str]:
+    """Yields the likely mistakes in `environ` and in the service's environment file."""
+    yield from environment.warnings(Config, environ)
+    yield from environment.syntax_warnings(SYSTEM_VARIABLES, environ)
 
 
 def _overrides(environ: Mapping[str, str]) -> dict[str, Override]:

@@ -30,6 +30,9 @@ SERVICE_LINK: Final = re.compile(
 """Kubernetes sets these NAME=VALUE pairs in every pod for a service named coeld or coeld-*."""
 ASSIGNMENT: Final = re.compile(r"^[ \t]*(\w+)[ \t]*=((?:\\[\s\S]|.)*)", re.MULTILINE)
 """A backslash continues a value on the next line."""
+EXPORT: Final = re.compile(r"^[ \t]*export[ \t]+(\w+)[ \t]*=", re.MULTILINE)
+COMMENT: Final = re.compile(r"[ \t]#(?!\d+$)")
+"""Matches what a shell would take for a comment, except in a name such as "Pi #2"."""
 NOT_UTF8: Final = re.compile("[\ud800-\udfff]")
 BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(
     ("false", "no", "off", "0"), False
@@ -63,25 +66,51 @@ def warnings(kind: type, environ: Mapping[str, str]) -> Iterator[str]:
             yield f"{name} is not a setting and is ignored. {hint}"
 
 
+def syntax_warnings(path: Path, environ: Mapping[str, str]) -> Iterator[str]:
+    """Yields a message, without the value, for shell syntax that systemd and Docker do not support
+    in an environment file. Comments are also found in `environ`, if `path` is not their source or
+    only root may read it."""
+    try:
+        text = _file_text(path)
+    except ConfigError:  # commands that need the file report this
+        text = ""
+    for match in EXPORT.finditer(text):
+        yield f"{_place(path, match)}: {match[1]} is ignored. Remove the word `export`."
+    values = {name: (name, environ[name]) for name in _ours(environ)}
+    for match in ASSIGNMENT.finditer(text):
+        values[match[1]] = f"{_place(path, match)}: {match[1]}", match[2]
+    for source, value in values.values():
+        if COMMENT.search(value) and _without_quotes(value) == value:
+            yield f"{source} includes the text after # in its value. Give a comment its own line."
+
+
 def read_environment_file(path: Path) -> dict[str, str]:
     """Returns the NAME=VALUE lines of a file for systemd's EnvironmentFile=, or nothing if this
     user may not read it. Only the values of settings must be UTF-8. Raises ConfigError."""
+    found = {}
+    for match in ASSIGNMENT.finditer(_file_text(path)):
+        name, value = match.groups()
+        if name.startswith(PREFIX) and NOT_UTF8.search(value):
+            raise ConfigError(
+                f"{_place(path, match)}: {name} is not UTF-8. Save the file as UTF-8."
+            )
+        found[name] = _unquoted(value.replace("\\\n", "").strip())
+    return found
+
+
+def _file_text(path: Path) -> str:
     try:
-        text = decoded(path.read_bytes(), "surrogateescape")
+        return re.sub(r"\r\n?", "\n", decoded(path.read_bytes(), "surrogateescape"))
     except (FileNotFoundError, NotADirectoryError, PermissionError):
-        return {}
+        return ""
     except (OSError, ValueError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) else exc
         raise ConfigError(f"{path} cannot be read: {reason}.") from exc
-    text = re.sub(r"\r\n?", "\n", text)
-    found = {}
-    for match in ASSIGNMENT.finditer(text):
-        name, value = match.groups()
-        if name.startswith(PREFIX) and NOT_UTF8.search(value):
-            line = text.count("\n", 0, match.start()) + 1
-            raise ConfigError(f"{path}, line {line}: {name} is not UTF-8. Save the file as UTF-8.")
-        found[name] = _unquoted(value.replace("\\\n", "").strip())
-    return found
+
+
+def _place(path: Path, match: re.Match[str]) -> str:
+    line = match.string.count("\n", 0, match.start()) + 1
+    return f"{path}, line {line}"
 
 
 def strip_quotes(environ: MutableMapping[str, str]) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 from coeld import __version__
 from coeld.errors import CoeldError
 from coeld.settings import environment
-from coeld.settings.config import Config
+from coeld.settings.config import environment_warnings
 
 GROUPS: Final = {
     "use a model": {
@@ -98,7 +98,7 @@ def main(words: list[str] | None = None) -> int:
     words = sys.argv[1:] if words is None else words
     try:
         arguments = _parse(words)
-        for warning in environment.warnings(Config, os.environ):
+        for warning in environment_warnings(os.environ):
             print(f"coeld: {warning}", file=sys.stderr)
         status: int = arguments.run(arguments) or 0
         sys.stdout.flush()

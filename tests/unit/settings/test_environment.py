@@ -10,7 +10,7 @@ from coeld.errors import ConfigError
 from coeld.host import child
 from coeld.settings import config
 from coeld.settings.config import Config, load
-from coeld.settings.environment import strip_quotes, warnings
+from coeld.settings.environment import read_environment_file, strip_quotes, warnings
 from coeld.ui.cli import main
 
 CHANGED = Path(__file__).parents[2] / "promises/agent_changed.toml"
@@ -205,3 +205,28 @@ def test_a_value_in_a_large_file_is_refused() -> None:
     Path("name").write_text("x" * 1_000_000)
     with pytest.raises(ConfigError, match="longer than"):
         load(None, {"COELD_DEVICE_NAME_FILE": "name"})
+
+
+def test_shell_syntax_in_the_services_file_gets_one_warning_per_line(monkeypatch, capsys) -> None:
+    path = config.SYSTEM_VARIABLES
+    path.write_text(
+        "# export COELD_ENGINE_GPU=on\n"
+        "export COELD_SWARM_TOKEN=secret\n"
+        "COELD_DEVICE_STORE_DIR=/mnt/ssd  # the SSD\n"
+        'COELD_MODEL_NAME="a" #b\n'
+        'COELD_DEVICE_STATE_DIR="/a # b"\nCOELD_DEVICE_NAME=Pi #2\nCOELD_API_SOCKET=/a#b\n'
+    )
+    for name, value in read_environment_file(path).items():  # as systemd does
+        monkeypatch.setenv(name, value)
+    assert main(["config"]) == 0
+    comment = "includes the text after # in its value. Give a comment its own line."
+    assert sorted(capsys.readouterr().err.splitlines()) == [
+        f"coeld: {path}, line 2: COELD_SWARM_TOKEN is ignored. Remove the word `export`.",
+        f"coeld: {path}, line 3: COELD_DEVICE_STORE_DIR {comment}",
+        f"coeld: {path}, line 4: COELD_MODEL_NAME {comment}",
+    ]
+
+
+def test_a_daemon_that_may_not_read_the_file_still_warns_of_a_comment() -> None:
+    (warning,) = config.environment_warnings({"COELD_DEVICE_STORE_DIR": "/mnt/ssd  # the SSD"})
+    assert warning.startswith("COELD_DEVICE_STORE_DIR includes the text after #")
