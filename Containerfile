@@ -15,8 +15,10 @@ FROM runtime AS tools
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
         ccache gcc git libc6-dev python3-venv \
- && python3 -m venv /tools \
- && /tools/bin/pip install --no-cache-dir 'setuptools>=77' 'versioningit>=3.1,<4'
+ && python3 -m venv /tools
+COPY coeld/constraints.txt /tools/
+ENV PIP_CONSTRAINT=/tools/constraints.txt
+RUN /tools/bin/pip install --no-cache-dir setuptools versioningit
 WORKDIR /source
 
 FROM tools AS libraries

@@ -21,6 +21,7 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
 HOME = Path("/usr/local/lib/coeld")
 LAUNCHER = HOME / "coeld"
@@ -43,6 +44,8 @@ REPLACED = (
 """A switch writes these files, and a rollback restores no others. An earlier copy of the daemon's
 state would readmit removed devices and revive revoked keys."""
 SOCKET = "/run/coeld/coeld.sock"
+LOCK = "coeld/constraints.txt"
+"""Pins the dependencies, in a source tree and in its wheel. Early releases have none."""
 STATUS_S, ANSWER_S = 10, 60
 CHECK_SETTINGS = """
 import sys
@@ -127,6 +130,15 @@ def new_environment(folder: Path) -> None:
     run(sys.executable, "-m", "venv", "--clear", folder)
 
 
+def constraints(wheel: Path) -> list[str]:
+    """Return pip's options for the wheel's own lock file."""
+    try:
+        with ZipFile(wheel) as files:
+            return ["--constraint", files.extract(LOCK, STAGED)] if LOCK in files.namelist() else []
+    except BadZipFile:
+        sys.exit(f"{wheel.name} is damaged. Copy or build it again.")
+
+
 def in_use(release: Path) -> bool:
     """Version 0.1.0 has no launcher, and names its environment in the unit."""
     return f"{release}/" in text_of(LAUNCHER) + text_of(UNITS / "coeld.service")
@@ -179,7 +191,9 @@ def build(source: str) -> dict[str, str]:
             tree.mkdir()
             run("tar", "--extract", "--file", archive, "--directory", tree)
             new_environment(tools)
-            run(tools / "bin/pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", out, tree)
+            (lock := tree / LOCK).touch()
+            pinned = "env", f"PIP_CONSTRAINT={lock}", f"PIP_BUILD_CONSTRAINT={lock}"
+            run(*pinned, tools / "bin/pip", "wheel", "-q", "--no-deps", "--wheel-dir", out, tree)
             os.sync()
             out.rename(built)
     (wheel,) = built.iterdir()
@@ -194,7 +208,7 @@ def stage(name: str, data: str, settings: str, keep_old: bool) -> bool:
     empty(STAGED)
     (STAGED / name).write_bytes(base64.b64decode(data))
     (STAGED / "agent.toml").write_text(settings, "utf-8")
-    pip = release / "bin/pip", "install", "--quiet", "--prefer-binary"
+    pip = release / "bin/pip", "install", "--quiet", "--prefer-binary", *constraints(STAGED / name)
     if not (release / "complete").exists():
         new_environment(release)
         run(*pip, STAGED / name)

@@ -14,6 +14,8 @@ from zipfile import ZipFile
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
+LOCK = (ROOT / "coeld/constraints.txt").as_uri()
+"""It is a URI because uv splits this option's value at spaces."""
 UV = Path(sys.prefix, "bin/uv")
 DEBIAN = {"x86_64": "amd64", "aarch64": "arm64"}
 """What Debian calls each processor."""
@@ -60,6 +62,7 @@ def build_wheel(machine: str) -> Path:
     tag = f"manylinux_2_{GLIBC}_{machine}"
     run(
         *(UV, "build", "--quiet", "--wheel", "--python", sys.executable, "--out-dir", DIST),
+        f"--build-constraints={LOCK}",
         f"--config-setting=--build-option=--plat-name={tag}",
         ROOT,
         CC=compiler,
@@ -84,7 +87,7 @@ def build_package(machine: str, wheel: Path, root: Path) -> Path:
         run(
             *(UV, "pip", "install", "--quiet", "--target", libraries / f"python3.{python}"),
             *("--python-version", f"3.{python}", "--python-platform", f"{machine}-{LIBRARIES}"),
-            *("--only-binary", ":all:", f"{wheel}[gpu]"),
+            *("--only-binary", ":all:", "--constraints", LOCK, f"{wheel}[gpu]"),
         )
         shutil.rmtree(libraries / f"python3.{python}/bin")
     run("hardlink", "--quiet", "--content", libraries)  # most files are the same for each Python

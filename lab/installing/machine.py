@@ -15,6 +15,7 @@ from zipfile import ZipFile
 import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
+LOCK = ROOT / "coeld/constraints.txt"
 NEEDED = ("mmdebstrap", "systemd-nspawn", "nsenter", "dpkg-deb", "hardlink")
 PACKAGES = "systemd-sysv,dbus,ca-certificates,procps"
 BOARD = "python3,sudo,curl,iproute2,openssh-server,avahi-daemon,libnss-mdns"
@@ -98,7 +99,7 @@ def download_wheels(folder: Path, machine: str = platform.machine(), python: str
     ]
     pip = sys.executable, "-m", "pip", "download", "-qq", "--only-binary=:all:", *tags
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
-    wanted = f"{wheel(machine)}[gpu]", *tools
+    wanted = f"{wheel(machine)}[gpu]", *tools, f"--constraint={LOCK}"
     subprocess.run([*pip, f"--python-version={python}", "--dest", folder, *wanted], check=True)
 
 

@@ -104,6 +104,10 @@ class FolderHost(ABC):
         return ""
 
 
+def wheel_path(host: FolderHost, version: str) -> Path:
+    return host.root / f"coeld-{version}-py3-none-linux_{platform.machine()}.whl"
+
+
 def deploy(hosts: Sequence[FolderHost], version: str, *options: str) -> tuple[bool, str]:
     """Deploy a wheel of that version. Return whether it succeeded, and what it printed."""
     path = hosts[0].source / "scripts/deploy.py"
@@ -127,7 +131,7 @@ def deploy(hosts: Sequence[FolderHost], version: str, *options: str) -> tuple[bo
             return json.dumps(result)
 
     script.update(Host=Host, POLL_S=0.1)
-    wheel = hosts[0].root / f"coeld-{version}-py3-none-linux_{platform.machine()}.whl"
+    wheel = wheel_path(hosts[0], version)
     ZipFile(wheel, "a").close()
     output, error = io.TextIOWrapper(io.BytesIO(), "utf-8"), None
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(output):

@@ -7,12 +7,13 @@ import runpy
 import subprocess
 import sys
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 
 from coeld.ui.commands import service
 from lab.daemons.agents import ROOT
-from tests.harness.deploy_hosts import BROKEN, FolderHost, deploy, power_off
+from tests.harness.deploy_hosts import BROKEN, FolderHost, deploy, power_off, wheel_path
 
 NO_WAIT = "--timeout=0"
 
@@ -115,6 +116,15 @@ def test_an_upgrade_leaves_only_the_new_release(boards) -> None:
     assert succeeded
     assert "downgrade" not in said
     assert versions(boards) == {"10"}
+
+
+def test_hosts_install_the_versions_in_the_wheels_lock_file(boards) -> None:
+    assert "--constraint" not in boards[1].pip_commands[-1]
+    with ZipFile(wheel_path(boards[0], "3"), "w") as wheel:
+        wheel.writestr("coeld/constraints.txt", "numpy==2.0.0")
+    interrupt(boards, "3")
+    words = boards[1].pip_commands[-1]
+    assert Path(words[words.index("--constraint") + 1]).read_text() == "numpy==2.0.0"
 
 
 def test_a_host_that_cannot_stage_stops_all_before_the_switch(boards) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from coeld.errors import StartError
 from coeld.host.child import without_secrets
+from coeld.ui.service.rebuild import PIP_INSTALL
 
 PROVIDERS: Final = ("onnxruntime-ep-webgpu", "onnxruntime-gpu")
 
@@ -25,7 +26,7 @@ def install() -> None:
     try:
         if util.find_spec("pip") is None:  # uv and pipx leave it out
             _run_as_owner("ensurepip")
-        _run_as_owner("pip", "install", "--quiet", *packages)
+        _run_as_owner(*PIP_INSTALL, *packages)
     except (OSError, subprocess.CalledProcessError) as exc:
         raise StartError(
             f"pip could not install the GPU's packages in {sys.prefix}. Check the network and its "

@@ -15,6 +15,11 @@ from typing import Final
 
 HOME: Final = Path("/usr/local/lib/coeld")
 """Holds the launcher, and in `releases` the environments of this file and of scripts/deploy."""
+PIP_INSTALL: Final = (
+    *("pip", "install", "--quiet"),
+    *("--constraint", str(Path(__file__).parents[2] / "constraints.txt")),
+)
+"""Installs the versions in this release's lock file."""
 
 
 def rebuild() -> Path:
@@ -35,7 +40,7 @@ def rebuild() -> Path:
     subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
     for source in (package, metadata):
         shutil.copytree(source, folder / "lib" / python / "site-packages" / source.name)
-    subprocess.run([folder / "bin/pip", "install", "--quiet", *dependencies], check=True)
+    subprocess.run([folder / "bin/python", "-Im", *PIP_INSTALL, *dependencies], check=True)
     subprocess.run([folder / "bin/python", "-m", "compileall", "-qq", folder / "lib"], check=False)
     os.sync()
     (folder / "complete").touch()
