@@ -4,6 +4,7 @@ The daemon's engine, `coeld bench` and `coeld eval` all put it together here, so
 what is measured is what runs.
 """
 
+import shutil
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -18,9 +19,9 @@ from coeld.engine.distributed.frames import NUMERICS
 from coeld.engine.distributed.rank import Local
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.drafter import Drafter
+from coeld.engine.memory import disk_cache
 from coeld.engine.memory.budget import context_of, share_memory
 from coeld.engine.memory.checkpoints import cache_for
-from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.model.draft_head import HeadRunner
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.ngram_rows import check_type
@@ -51,6 +52,8 @@ from coeld.wire.routes import RouteTable
 ALONE: Final = NodeId("0" * 16)
 FLOWING_S: Final = 0.5
 """After this long without a finished batch, requests count as waiting, not as being answered."""
+SAVE_S: Final = 1.0
+"""A model that is closed gets this long to write the rest of its pages to the disk cache."""
 REPLACED: Final = "Another model is being opened: ask again."
 
 
@@ -80,7 +83,6 @@ class OpenModel:
         self.runner, self.kv = Runner(manifest, store), cache_for(manifest)
         self._options: EngineOptions | None = None
         """A daemon sets these with `configure`; benchmarks have none."""
-        self._disk: DiskCache | None = None
         self.context = Context(0, "", "")
         """This limits the length of a daemon's requests."""
         self.requantized_experts = 0
@@ -116,16 +118,15 @@ class OpenModel:
 
     def _open_disk_cache(self, options: EngineOptions, kernels_name: str) -> None:
         identity = f"{self.manifest.hash} {NUMERICS} {kernels_name}"
-        if self._cpu_provider:
-            identity += " onnxruntime"
         if self.gpu.status.state == "active":
             identity += " gpu"
             if options.prefix_cache_disk_mb:
                 self.runner.gpu.calls += 1  # the GPU may have computed what earlier starts left
-        folder = Path(options.calibration).with_name("prefix-cache")
-        disk = DiskCache(folder, options.prefix_cache_disk_mb * 1_000_000, identity)
-        self.kv.disk = self._disk = disk if options.prefix_cache_disk_mb else None
-        disk.trim()
+        folder = Path(options.calibration).with_name(disk_cache.FOLDER)
+        if bytes_max := options.prefix_cache_disk_mb * 1_000_000:
+            self.kv.disk = disk_cache.DiskCache(self.kv, folder, bytes_max, identity)
+        else:
+            shutil.rmtree(folder, ignore_errors=True)
 
     def close(self) -> None:
         """Fail all requests, and release the connections, the GPU and the offloader."""
@@ -135,11 +136,12 @@ class OpenModel:
         self.peers.close()
         self.gpu.close()
         self.offloader.close()
-        self._disk = None
+        if self.kv.disk:
+            self.kv.disk.close(SAVE_S)
 
     def maintain(self, pinned_kv_bytes: int) -> None:
-        """Free what has expired, and save the prefix cache. `pinned_kv_bytes` is what the requests
-        of all models use: an idle model's prefix cache leaves room for that to double."""
+        """Free what has expired. `pinned_kv_bytes` is what the requests of all models use: an
+        idle model's prefix cache leaves room for that to double."""
         self.kv.expire()
         keys, cached = self.scheduler.latest
         self.copier.maintain(keys[:cached], self.scheduler.kv_bits)
@@ -147,8 +149,6 @@ class OpenModel:
         self.measure_memory()
         if pinned_kv_bytes and not self.kv.pinned_bytes():
             self.kv.trim(pinned_kv_bytes)
-        if (disk := self._disk) is not None:
-            disk.write()
 
     def use_backend(self, backend: Backend) -> None:
         """With "onnxruntime", use its CPU provider from now on, unless a GPU has been chosen.

@@ -23,6 +23,7 @@ from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
 from coeld.engine.embedding_worker import EmbeddingWorker
+from coeld.engine.memory import disk_cache
 from coeld.engine.model.threads import use_threads
 from coeld.engine.open_model import OpenModel
 from coeld.engine.slot import EngineSlot, SlotServices
@@ -70,6 +71,7 @@ class Engine:
         self._changed.set()
         self._stopped = threading.Event()
         self._trimmed_bytes = 0
+        self._server.on_key_change = self._flush_caches
 
     def run(self) -> None:
         """Serve the agent until it goes away."""
@@ -107,6 +109,9 @@ class Engine:
         until_s = time.monotonic() + END_S
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
+        for model in self._models():
+            if model.kv.disk:
+                model.kv.disk.close(max(0.0, until_s - time.monotonic()))
         self._link.close()
 
     def _handle(self, command: EngineCommand) -> None:
@@ -146,6 +151,13 @@ class Engine:
 
     def _models(self) -> list[OpenModel]:
         return [model for slot in self._slots if (model := slot.model)]
+
+    def _flush_caches(self) -> None:
+        """The swarm's key changes when a device is removed. Any page may depend on its results."""
+        for model in self._models():
+            model.kv.flush()
+        folder = Path(self._options.calibration).with_name(disk_cache.FOLDER)
+        self._start("disk-cache", lambda: disk_cache.delete_pages(folder))
 
     def _passes(self) -> int:
         """Count the forward passes that have begun here, also for other devices."""

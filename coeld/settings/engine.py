@@ -32,8 +32,8 @@ class EngineSettings(Struct, frozen=True):
     that the weights leave free; prefixes that no request uses get a quarter of all memory at
     most."""
     prefix_cache_disk_mb: Megabytes = 0
-    """Megabytes (10^6 bytes) in the state directory for prompt prefixes that were used twice, so
-    that they survive a restart. At most as many are written per day and start. 0 = none."""
+    """Megabytes (10^6 bytes) in the state directory for the KV cache of prompts, so that it
+    survives a restart. At most as many are written per day. 0 = none."""
     image_pixels_max: Annotated[int, Meta(ge=10_000, le=1 << 22)] = 400_000
     """Images in requests to this device are scaled down to about so many pixels. More shows smaller
     text in screenshots, and takes longer to encode and to read."""

@@ -77,6 +77,8 @@ class Device:
         self.model.fetcher.close()
         self.server.close()
         self.peers.close()
+        if self.model.kv.disk:
+            self.model.kv.disk.close(DEADLINE_S)
 
 
 def table(devices, route=(), works=(), **fields) -> RouteTable:

@@ -37,15 +37,16 @@ class RemoteCopies:
         path: Sequence[Prefix],
         within_s: float,
         idle_s: float | None = None,
+        disk: bool = False,
     ) -> None:
-        """See Peers.replies for `within_s`, and frames.ListCopies for `idle_s`. An empty path only
-        compares the epochs."""
+        """See Peers.replies for `within_s`, and frames.ListCopies for `idle_s` and `disk`. An
+        empty path only compares the epochs."""
         self._peers, self.peer, self.node, self._within_s = peers, peer, peer.node, within_s
         self._format = fmt = path[0].format if path else kv.formats[16]
         self.epoch = epoch = kv.epoch
         bits: Literal[8, 16] = 8 if fmt is kv.formats[8] else 16
         digests, shared = [each.digest for each in path], sum(not each.private for each in path)
-        request = frames.ListCopies(epoch, bits, digests, shared, idle_s)
+        request = frames.ListCopies(epoch, bits, digests, shared, idle_s, disk)
         listing = self._call(request, len(path) * (fmt.shards.size // 8 + 4)).listing
         if listing is None or len(listing.held) != len(path):
             raise FrameError("a listing of other pages", peer.node)
@@ -104,7 +105,7 @@ class CopyService:
                 copy = Copy(sent.shards, data, sent.gpu)
                 return PeerReply(stored=kv.store(self._path, index, copy, self._epoch))
             case frames.FetchCopy(index, shards):
-                found = kv.copies.read(self._prefix(index), from_bytes(shards))
+                found = kv.read(self._prefix(index), from_bytes(shards))
                 return PeerReply(copy=_pack(found, self._used_gpu()) if found else None)
             case frames.DropCopies(by_index):
                 for index, shards in by_index.items():
@@ -122,7 +123,7 @@ class CopyService:
             raise FrameError("pages that do not follow each other")
         if request.idle_s is not None:
             kv.copies.touch(self._path, time.monotonic() - request.idle_s)
-        held = [to_bytes(prefix.held) for prefix in self._path]
+        held = [to_bytes(p.held | (kv.on_disk(p) if request.disk else 0)) for p in self._path]
         return frames.CopyListing(kv.epoch, native.in_use(), held, to_bytes(self._assigned()))
 
     def _prefix(self, index: int) -> Prefix:

@@ -1,6 +1,6 @@
-"""Fetches the KV pages that a rank lacks from other devices, in the background.
+"""Fetches the KV pages that a rank lacks from the disk cache and other devices, in the background.
 
-That happens after a move or a restart that the copier has not caught up with, and when a
+That happens after a restart, after a move that the copier has not caught up with, and when a
 conversation continues on another replica. Only the request that wants the pages waits for them
 (coeld.engine.distributed.opener), and only while they arrive faster than they would be computed.
 The caller checks that deadline, so it holds wherever the fetch's thread is stuck.
@@ -17,18 +17,17 @@ from coeld.engine.batch import FetchOrder
 from coeld.engine.distributed.client import WAIT_S_MAX, Peer, Peers
 from coeld.engine.distributed.copy_session import RemoteCopies
 from coeld.engine.distributed.restore import Restorer
-from coeld.engine.memory.copies import resumable_pages
+from coeld.engine.memory.copies import PIECE_BYTES, resumable_pages
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import BlockTable, Copy, Prefix
 from coeld.engine.memory.page_format import ShardSet
 from coeld.errors import Interrupted, PeerError, PeerSlow
 from coeld.ids import NodeId
 
-FETCH_BYTES: Final = 2 << 20
 START_DEADLINES_MIN: Final = 0.2
 """However cheap its pages are, a fetch has this share of the call deadline to get going."""
 STALL_SHARE: Final = 0.1
-"""One piece may take the call deadline, or this share of the time to compute all that is left."""
+"""A fetch may stall for the call deadline, or this share of the time to compute what is left."""
 LEFT_OUT_S: Final = 30.0
 """A device is not asked for this long after it has missed a deadline."""
 
@@ -39,6 +38,17 @@ class PageSource(Protocol):
     held: list[ShardSet]
 
     def fetch(self, index: int, shards: ShardSet) -> Copy | None: ...
+
+
+class DiskPages:
+    """Implements PageSource for this device's disk cache."""
+
+    def __init__(self, kv: KVCache, path: Sequence[Prefix]) -> None:
+        self._kv, self._path = kv, path
+        self.held = [*map(kv.on_disk, path)]
+
+    def fetch(self, index: int, shards: ShardSet) -> Copy | None:
+        return self._kv.read(self._path[index], shards)
 
 
 class Fetcher:
@@ -52,11 +62,11 @@ class Fetcher:
         """Maps the connections on which a listing is awaited to the time at which it is due."""
 
     def start(self, opened: BlockTable, keys: list[int], order: FetchOrder) -> "PageFetch | None":
-        """Return None if nothing is missing, or if there is nobody to ask. Raises CacheFull."""
+        """Return None if nothing is missing, or if there is nowhere to look. Raises CacheFull."""
         missing = len(keys) // PAGE_TOKENS - opened.length // PAGE_TOKENS
         skipped = {self.peers.introduction.node, *self.late()}
         nodes = [n for n in order.sources if n not in skipped and missing >= order.pages_min]
-        if not missing or not nodes:
+        if not missing or not (nodes or self._is_on_disk(opened, keys)):
             return None
         return PageFetch(self, opened, keys, nodes, order.page_s or self.peers.deadline_s)
 
@@ -91,17 +101,21 @@ class Fetcher:
             for peer in self._listings:
                 peer.hang_up()
 
+    def _is_on_disk(self, opened: BlockTable, keys: list[int]) -> bool:
+        path = self.kv.copies.path_of(opened.share.format, keys) if self.kv.disk else []
+        return any(map(self.kv.on_disk, path[opened.length // PAGE_TOKENS :]))
+
     def _list(self, peer: Peer, path: list[Prefix], due_s: float) -> RemoteCopies:
         with self._lock:
             self._listings[peer] = due_s
         epoch = self.kv.epoch
         try:
-            return RemoteCopies(self.kv, self.peers, peer, path, WAIT_S_MAX)
+            return RemoteCopies(self.kv, self.peers, peer, path, WAIT_S_MAX, disk=True)
         except Interrupted:
             if self.kv.epoch == epoch:
                 raise
             # This device has just learnt of a flush, as after a restart.
-            return RemoteCopies(self.kv, self.peers, peer, path, WAIT_S_MAX)
+            return RemoteCopies(self.kv, self.peers, peer, path, WAIT_S_MAX, disk=True)
         finally:
             with self._lock:
                 del self._listings[peer]
@@ -130,11 +144,8 @@ class PageFetch:
         self._connections: list[Peer] = []
         self._reading: PageSource | None = None
         self._ended = False
-
-        deadline_s, now_s = fetcher.peers.deadline_s, time.monotonic()
-        compute_s = (len(self._path) - self._cached_pages) * page_s
-        start_s = min(deadline_s, max(compute_s, START_DEADLINES_MIN * deadline_s))
-        self._listings_due_s, self._due_s = now_s + start_s / 2, now_s + start_s
+        self._started_s = time.monotonic()
+        self._due_s = self._started_s + self._patience_s(self._cached_pages)
         threading.Thread(target=self._run, args=(nodes,), name="fetch", daemon=True).start()
 
     @property
@@ -153,6 +164,13 @@ class PageFetch:
                 peer.hang_up()
         self._listed.put(None)
 
+    def _patience_s(self, found_pages: int) -> float:
+        """Return how long to wait for the first of the pages after these. Listings get half."""
+        deadline_s = self._fetcher.peers.deadline_s
+        compute_s = (len(self._path) - found_pages) * self._page_s
+        stall_s = max(deadline_s, STALL_SHARE * compute_s)
+        return max(START_DEADLINES_MIN * deadline_s, min(compute_s, stall_s))
+
     def _run(self, nodes: Sequence[NodeId]) -> None:
         try:
             with contextlib.suppress(PeerError):  # the rest is computed
@@ -164,7 +182,8 @@ class PageFetch:
                     self._connections.pop().close()
 
     def _ask(self, node: NodeId) -> None:
-        remote = self._fetcher.ask(node, self._path, self._listings_due_s)
+        due_s = self._started_s + self._patience_s(self._cached_pages) / 2
+        remote = self._fetcher.ask(node, self._path, due_s)
         with self._lock:
             if remote and self._ended:
                 remote.peer.close()
@@ -179,10 +198,11 @@ class PageFetch:
         remotes: list[RemoteCopies] = []
         with contextlib.suppress(Empty):
             for _node in nodes:
-                if self._reach(self._sources(remotes), whole_model=True) == len(self._path):
+                found = self._reach(self._sources(remotes), whole_model=True)
+                if found == len(self._path):
                     break
-                left_s = max(0.0, self._listings_due_s - time.monotonic())
-                if remote := self._listed.get(timeout=left_s):
+                due_s = self._started_s + self._patience_s(max(found, self._cached_pages)) / 2
+                if remote := self._listed.get(timeout=max(0.0, due_s - time.monotonic())):
                     remotes.append(remote)
         return self._sources(remotes)
 
@@ -194,7 +214,8 @@ class PageFetch:
                 self._epoch, self._cached_pages = self._kv.epoch, 0
                 self._restorer.close()
                 self._restorer = Restorer(self._kv, self._opened, self._keys)
-        return [remote for remote in remotes if remote.epoch == self._epoch]
+        current = [remote for remote in remotes if remote.epoch == self._epoch]
+        return [DiskPages(self._kv, self._path), *current]
 
     def _reach(self, sources: Sequence[PageSource], whole_model: bool) -> int:
         """Return after how many pages this rank could resume, or all ranks of the model."""
@@ -218,15 +239,17 @@ class PageFetch:
             total_bytes = sum(
                 fmt.packed_bytes(restorer.lacking(p, pages) & ~p.copied) for p in path
             )
-        left_s = (pages - self._cached_pages) * self._page_s
-        byte_s, end_s = left_s / max(1, total_bytes), self._due_s + left_s
+        # The deadline moves with the bytes, up to the time at which they would have been computed.
+        end_s = max(self._due_s, self._started_s + (pages - self._cached_pages) * self._page_s)
+        left_s = end_s - self._due_s
+        byte_s = left_s / max(1, total_bytes)
         for prefix in path:
             with self._lock:
                 self._check_running()
                 restorer.add_local(prefix, pages)
                 lacking = restorer.lacking(prefix, pages)
             for source in sources:
-                for some in fmt.split(lacking & source.held[prefix.index], FETCH_BYTES):
+                for some in fmt.split(lacking & source.held[prefix.index], PIECE_BYTES):
                     stall_s = max(self._fetcher.peers.deadline_s, STALL_SHARE * left_s)
                     left_s -= fmt.packed_bytes(some) * byte_s
                     self._due_s = min(end_s - max(0.0, left_s), time.monotonic() + stall_s)

@@ -49,7 +49,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 24
+VERSION: Final = 25
 """Raise this whenever a message changes."""
 NUMERICS: Final = 5
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
@@ -201,6 +201,8 @@ class ListCopies(PeerMessage):
     """The pages after this many are private."""
     idle_s: Seconds | None
     """They were last used this long ago; None if the caller will store none."""
+    disk: bool = False
+    """Include the shards in your disk cache."""
 
 
 class CopyListing(NamedTuple):

@@ -71,6 +71,7 @@ class PeerServer:
         connections over, which are then encrypted. Raises OSError when the address is taken."""
         self._trust = trust
         self._key_outdated = False
+        self.on_key_change: Callable[[], None] = lambda: None
         if host.startswith("@"):
             assert trust is not None, "only encrypted connections are handed over"
             self._listener = handover.listen(host[1:])
@@ -158,6 +159,8 @@ class PeerServer:
                     unless_accepted.enter_context(plain)
                 if what == RENEW or (plain and self._key_outdated):
                     self._renew(self._trust)
+                if what == RENEW:
+                    self.on_key_change()
                 if plain is None or self._key_outdated:
                     return None
                 sock = self._trust.secure(plain, True)

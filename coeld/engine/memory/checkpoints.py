@@ -114,9 +114,6 @@ class CheckpointCache(KVCache):
         table = super().open(number, share, keys, guest)
         with self._lock:
             matched = table.length
-            for page in table.pages:  # some may have come from disk
-                if page not in self._idle:
-                    self._mark_idle(page)
             resumable = _resumable_window if share.format.window else _resumable
             table.length, source = resumable(table, min(matched, len(keys[:limit])))
             self._shorten(table, -(-table.length // PAGE_TOKENS))
@@ -196,6 +193,10 @@ class CheckpointCache(KVCache):
         sequence = self._sequences[table]
         lasts = not sequence.temporary.get(table.pages[index], 0) & KEEP_STATE
         return lasts or index <= sequence.tail or (index + 1) % COPY_PAGES == 0
+
+    def _temporary(self, table: BlockTable, page: Page) -> ShardSet:
+        temporary = self._sequences[table].temporary.get(page, 0) & KEEP_STATE
+        return page.format.state_shards if temporary else 0
 
     def _thin_history(self, sequence: _Sequence, latest: int, steps: Sequence[int]) -> None:
         for page, at in list(sequence.history.items()):

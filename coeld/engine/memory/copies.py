@@ -13,7 +13,9 @@ import threading
 import weakref
 from array import array
 from collections.abc import Iterable, Sequence
+from functools import reduce
 from hashlib import sha256
+from operator import or_
 from typing import Final
 
 import numpy as np
@@ -23,6 +25,8 @@ from coeld.engine.memory.page import Copy, Page, Prefix
 from coeld.engine.memory.page_format import PageFormat, ShardSet
 from coeld.sizing.context import PAGE_TOKENS
 
+PIECE_BYTES: Final = 2 << 20
+"""Pages are fetched and saved in pieces of at most this size, or of one larger shard."""
 COPY_HANDICAP_S: Final = 60.0
 """In eviction a copy counts as this much older than a page. So it never displaces the pages of its
 own conversation, nor anything of another that is in use."""
@@ -90,12 +94,12 @@ class CopyStore:
                 if prefix.used_s < used_s:
                     prefix.used_s = used_s
 
-    def read(self, prefix: Prefix, shards: ShardSet) -> Copy | None:
-        """Pack shards from the page and its copies. Return None unless all are still here."""
+    def read(self, prefix: Prefix, shards: ShardSet, more: Sequence[Copy] = ()) -> Copy | None:
+        """Pack shards from the page, its copies and `more`. Return None if any is missing."""
         with self._lock:
-            if not shards or shards & ~prefix.held:
+            if not shards or shards & ~reduce(or_, (copy.shards for copy in more), prefix.held):
                 return None
-            copies = [copy for copy in prefix.copies if copy.shards & shards]
+            copies = [copy for copy in (*prefix.copies, *more) if copy.shards & shards]
             spans = prefix.format.spans
             found = {at: copy.data[span] for copy in copies for at, span in spans(copy.shards)}
             if page := prefix.page:

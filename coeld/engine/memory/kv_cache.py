@@ -15,17 +15,15 @@ the back end "onnxruntime" and a KL budget each change: such pages never serve a
 Uncached prompts get a private tag.
 """
 
-import contextlib
 import errno
 import math
 import mmap
 import threading
 import time
-from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Protocol
 
 import numpy as np
-from numpy.typing import NDArray
 
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.copies import COPY_HANDICAP_S, CopyStore
@@ -46,23 +44,19 @@ from coeld.store.manifest import Manifest
 
 ORPHAN_S: Final = 120.0
 """Unpinned private pages wait this long for their request to resume."""
-
-
-class StoredPage(NamedTuple):
-    """Holds a page as the disk cache returns it."""
-
-    order: ShardOrder
-    resident: int
-    memory: NDArray[np.uint8]
-    """Holds the contents of the resident OS pages."""
+SAVED_PAGES_MIN: Final = 4
+"""The pages of a shorter prompt go to the disk cache only when they are used again."""
 
 
 class Disk(Protocol):
-    """Stores pages across restarts; see coeld.engine.memory.disk_cache."""
+    """Stores pages across restarts; see coeld.engine.memory.disk_cache. Only `read` and `close`
+    may block."""
 
-    def reused(self, page: Page) -> None: ...
-    def read(self, parent: Page, keys: list[int]) -> StoredPage | None: ...
-    def clear(self) -> None: ...
+    def held(self, prefix: Prefix) -> ShardSet: ...
+    def read(self, prefix: Prefix, shards: ShardSet) -> list[Copy]: ...
+    def save(self, pages: Mapping[Prefix, ShardSet]) -> None: ...
+    def advance(self, epoch: int) -> None: ...
+    def close(self, within_s: float) -> None: ...
 
 
 class KVCache:
@@ -104,12 +98,11 @@ class KVCache:
         self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
     ) -> BlockTable:
         """Pin the longest cached prefix of `keys`, of at most `limit` tokens. Raises CacheFull."""
-        keys = keys[:limit]
         table = self._new_table(number, share, guest)
+        table.prompt_pages, keys = len(keys) // PAGE_TOKENS, keys[:limit]
         while table.length == len(table.pages) * PAGE_TOKENS < len(keys):
             wanted = keys[table.length : table.length + PAGE_TOKENS]
-            stored = self._take_stored(table, wanted)
-            if not stored and not self._take_cached(table, wanted):
+            if not self._take_cached(table, wanted):
                 break
         return table
 
@@ -137,13 +130,27 @@ class KVCache:
         with self._lock:
             if not self._is_current(table):
                 return
+            saved = {}
             for index in range(len(table.sealed), tokens // PAGE_TOKENS):
                 page, parent = table.pages[index], table.sealed[-1] if index else None
                 table.sealed.append(self.copies.child(page.format, parent, page.keys))
                 shards = page.complete & self._worth_copying(table, index)
+                if table.prompt_pages >= SAVED_PAGES_MIN or page.sealed & shards:
+                    saved[table.sealed[-1]] = shards & ~self._temporary(table, page)
                 self.copies.seal(table.sealed[-1], page, shards)
+            if self.disk and saved and not (table.sealed[-1].private or self.has_gpu_copies):
+                self.disk.save(saved)
             self.copies.touch(table.sealed, time.monotonic())
         self.on_sealed(table, False)
+
+    def on_disk(self, prefix: Prefix) -> ShardSet:
+        return self.disk.held(prefix) if self.disk else 0
+
+    def read(self, prefix: Prefix, shards: ShardSet) -> Copy | None:
+        """Pack shards from memory, or else from disk, which may block for any time. Return None if
+        any is missing."""
+        stored = self.disk.read(prefix, shards & ~prefix.held) if self.disk else []
+        return self.copies.read(prefix, shards, stored)
 
     def store(self, path: Sequence[Prefix], index: int, copy: Copy, epoch: int) -> bool:
         """Keep another device's copy of the page `path[index]`. Return False if there is no room:
@@ -237,7 +244,7 @@ class KVCache:
                 self._roots.clear()
                 self.copies.clear()
                 if self.disk is not None:
-                    self.disk.clear()
+                    self.disk.advance(epoch)
                 self.epoch = epoch
                 self.trim(self.limit_bytes)
 
@@ -260,6 +267,10 @@ class KVCache:
 
     def _worth_copying(self, table: BlockTable, index: int) -> ShardSet:
         return table.share.all_shards
+
+    def _temporary(self, table: BlockTable, page: Page) -> ShardSet:
+        """Return the shards of a page that the sequence frees when it moves on."""
+        return 0
 
     def _drop_unused(self, page: Page, shards: ShardSet) -> None:
         for table in self._tables:
@@ -308,32 +319,7 @@ class KVCache:
             self._pin(table, page)
             table.length += tokens
             page.creator = -1
-        persists = not (keys[-1] & PRIVATE or self.has_gpu_copies)
-        if self.disk is not None and tokens == PAGE_TOKENS and persists:
-            self.disk.reused(page)
         return True
-
-    def _take_stored(self, table: BlockTable, keys: list[int]) -> bool:
-        """Load a full page that is on disk but not in memory."""
-        if self.disk is None or len(keys) < PAGE_TOKENS or keys[-1] & PRIVATE:
-            return False
-        with self._lock:
-            if any(page.keys == keys for page in table.last.children):
-                return False
-        if (stored := self.disk.read(table.last, keys)) is None:
-            return False
-        with self._lock, contextlib.suppress(CacheFull):
-            self._reserve(stored.memory.nbytes)
-            page = self._new_page(table, stored.order, table.last, keys)
-            self._pin(table, page)
-            self._populate(page, stored.resident)
-            page.memory[os_pages(stored.resident)] = stored.memory
-            if page.format.window or not self.has_state:
-                self._free_saved(page)  # older files have the inputs of attention layers
-            page.creator = -1
-            table.length += page.usable(table.share, keys)
-            return True
-        return False
 
     def _page_for(self, table: BlockTable, offset: int, keys: list[int]) -> Page:
         """Return the table's last page, once that has these keys from `offset` on."""

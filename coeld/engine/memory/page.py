@@ -133,6 +133,8 @@ class BlockTable:
         self.pages: list[Page] = []
         self.addresses: NDArray[np.int64] = np.zeros(0, np.int64)
         self.length = 0
+        self.prompt_pages = 0
+        """It was opened with the keys of this many full pages."""
         self.sealed: list[Prefix] = []
         """Names its first pages, as far as they are sealed."""
         self.recurrent = 0, 0

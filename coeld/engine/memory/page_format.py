@@ -144,8 +144,7 @@ class ShardOrder:
 
     def __init__(self, fmt: PageFormat, others: bytes) -> None:
         self.format, self.others = fmt, others
-        """`others` has one bit for each shard that the page's creator does not compute. The disk
-        cache stores it. If it is empty, as in older files, all shards lie layer by layer."""
+        """`others` has one bit for each shard that the page's creator does not compute."""
         sizes, sequence = fmt.shard_bytes, _sequence(fmt, others)
         stateful = fmt.stateful[sequence // sizes.shape[1]]
         self.offsets = np.zeros(sizes.shape, np.int64)
@@ -162,14 +161,12 @@ class ShardOrder:
 
 
 def _sequence(fmt: PageFormat, packed_others: bytes) -> NDArray[np.intp]:
-    """Sort the flat indices of all shards, the creator's first. Files depend on this order.
+    """Sort the flat indices of all shards, the creator's first.
 
     What the creator gains or loses later should lie together too. A rank of a group gains and loses
     a range of lots in each layer of its stage, so these layers go by carrier. A device with whole
     layers gains layers, but may lose shards to a group, so its own go by shard."""
     shape = fmt.shards.shape
-    if not packed_others:
-        return np.arange(prod(shape))
     bits = np.unpackbits(np.frombuffer(packed_others, np.uint8), count=prod(shape))
     others = bits.reshape(shape) > 0
     layers, shards = np.broadcast_arrays(np.arange(shape[0])[:, None], np.arange(shape[1]))
@@ -181,8 +178,8 @@ def _sequence(fmt: PageFormat, packed_others: bytes) -> NDArray[np.intp]:
 
 
 @lru_cache(CACHED_ORDERS_MAX)
-def shard_order(fmt: PageFormat, others: bytes = b"") -> ShardOrder:
-    """Return an order that pages can share. The default is layer by layer."""
+def shard_order(fmt: PageFormat, others: bytes) -> ShardOrder:
+    """Return an order that pages can share."""
     return ShardOrder(fmt, others)
 
 

@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from coeld.engine.distributed import group
+from coeld.engine.distributed import fetcher, group
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.text.tokenizer import ModelText
 from coeld.ids import NodeId
@@ -20,6 +20,12 @@ from tests.harness.chat_models import FAMILIES, derived
 def no_stragglers(monkeypatch) -> None:
     """On a busy host, one rank in this process may look several times as slow as another."""
     monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
+
+
+@pytest.fixture(autouse=True)
+def patient_fetches(monkeypatch) -> None:
+    """A tiny model computes a page sooner than a busy host starts a thread."""
+    monkeypatch.setattr(fetcher, "START_DEADLINES_MIN", 1.0)
 
 
 @pytest.fixture

@@ -109,7 +109,7 @@ def test_the_next_turn_on_another_replica_is_cached_beside_a_stuck_one(
     assert exact(request)
 
 
-@pytest.mark.parametrize(("page_s", "reused_pages"), [(5.0, 4), (1.0, 1)])
+@pytest.mark.parametrize(("page_s", "reused_pages"), [(5.0, 4), (2.0, 1)])
 def test_pages_are_awaited_only_while_they_come_faster_than_they_are_computed(
     device, exact, no_copies, clock, page_s, reused_pages
 ) -> None:

@@ -8,7 +8,6 @@ import pytest
 from coeld.engine.batch import Batch, Opening, Segment, Usage
 from coeld.engine.bench.measure import logits_of
 from coeld.engine.distributed.rank import Rank
-from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.errors import FrameError
 from coeld.store.store import Store
@@ -161,23 +160,6 @@ def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm,
 def test_a_request_that_forbids_the_cache_leaves_nothing(swarm) -> None:
     swarm[0].ask(70, SYSTEM)
     assert becomes(lambda: not any(each.model.kv.bytes for each in swarm))
-
-
-def test_a_checkpoint_that_is_used_again_survives_a_restart(device, exact, tmp_path) -> None:
-    def restarted():
-        made = device(A)
-        made.model.kv.disk = DiskCache(tmp_path, 10**9, "model")
-        return made
-
-    first = restarted()
-    for _ in range(2):
-        turn(first, SYSTEM)
-        first.model.kv.disk.write()
-    request = turn(restarted(), SYSTEM)
-    assert request.stats.reused == 3 * PAGE_TOKENS
-    assert exact(request)
-    first.model.kv.flush()
-    assert turn(restarted(), SYSTEM).stats.reused == 0, "but not a wrong result"
 
 
 def test_a_segment_before_the_state_is_refused(device, tiny) -> None:

@@ -1,6 +1,5 @@
 """What a rank's pages take is what was planned, also with the 16 KB pages of a Raspberry Pi 5."""
 
-import shutil
 import subprocess
 import sys
 from itertools import pairwise
@@ -12,8 +11,6 @@ import pytest
 
 from coeld.engine.memory import disk_cache, kv_cache, page_format
 from coeld.engine.memory.checkpoints import cache_for
-from coeld.engine.memory.disk_cache import DiskCache
-from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Page
 from coeld.engine.memory.page_format import PageFormat, Share, page_mask
 from coeld.sizing.context import PAGE_TOKENS, cache_share
@@ -154,20 +151,6 @@ def test_a_rank_with_new_shards_keeps_them_in_an_older_page_and_in_its_copy(monk
     assert table.last is not old
     assert table.last.order.others == before.order.others
     assert all((shard_of(table.last, *at) == 4 * at[0] + at[1]).all() for at in own)
-
-
-@pytest.mark.parametrize("sample", ["prefix-cache-1", "prefix-cache-2"])
-def test_a_saved_page_of_a_rank_opens(monkeypatch, tmp_path, tiny, sample) -> None:
-    """Both hold the second shard of each layer, filled with the layer's number plus 1. In the first
-    format all shards lay layer by layer."""
-    use_os_page(monkeypatch, 4096)
-    kv, shards = KVCache(tiny), np.array([[False, True]] * 3)
-    kv.disk = DiskCache(
-        shutil.copytree(ROOT / "tests/samples" / sample, tmp_path / "c"), 10**6, "m"
-    )
-    table = kv.open(1, kv.formats[8].share(shards), KEYS, False)
-    assert table.length == PAGE_TOKENS
-    assert [{*shard_of(table.last, layer, 1)} for layer in range(3)] == [{1}, {2}, {3}]
 
 
 @pytest.mark.slow

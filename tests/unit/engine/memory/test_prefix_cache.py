@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 
-from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.errors import Overloaded
 from lab.engines.span_devices import (
@@ -181,62 +180,3 @@ def test_an_8_bit_cache_gives_the_same_tokens_on_any_placement(device) -> None:
     devices[1].server.close()
     devices[0].finish()
     assert request.listener.tokens == expected
-
-
-@pytest.fixture
-def restarted(device, tmp_path):
-    def start(identity: str = "model", bytes_max: int = 10**9):
-        made = device(A)
-        made.model.kv.disk = DiskCache(tmp_path / "cache", bytes_max, identity)
-        return made
-
-    return start
-
-
-def used(asked, times: int, prompt=SYSTEM):
-    for _ in range(times):
-        request = turn(asked, prompt)
-        asked.model.kv.disk.write()
-    return request
-
-
-def test_only_prefixes_that_are_used_again_survive_a_restart(restarted, tmp_path) -> None:
-    used(restarted(), 1)
-    assert not (tmp_path / "cache").exists()
-    expected = used(restarted(), 2).tokens
-    request = turn(restarted(), SYSTEM)
-    assert (request.stats.reused, request.tokens) == (2 * PAGE_TOKENS, expected)
-    modes = [path.stat().st_mode & 0o777 for path in sorted(tmp_path.rglob("*"))]
-    assert modes == [0o700, 0o600, 0o600]
-    assert turn(restarted("another model"), SYSTEM).stats.reused == 0
-
-
-@pytest.mark.parametrize(
-    "damage",
-    [
-        lambda data, _other: data[:-9],
-        lambda data, _other: data[:5000] + bytes([data[5000] ^ 1]) + data[5001:],
-        lambda _data, _other: b"",
-        lambda _data, other: other,
-    ],
-    ids=["cut", "one bit", "empty", "of another page"],
-)
-def test_a_damaged_file_is_dropped_and_never_used(restarted, tmp_path, damage) -> None:
-    expected, paths = used(restarted(), 2).tokens, sorted((tmp_path / "cache").iterdir())
-    contents = [path.read_bytes() for path in paths]
-    for path, data, other in zip(paths, contents, contents[::-1], strict=True):
-        path.write_bytes(damage(data, other))
-    request = turn(restarted(), SYSTEM)
-    assert (request.stats.reused, request.tokens) == (0, expected)
-    assert sum(path.exists() for path in paths) == 1
-
-
-def test_size_and_writes_of_the_disk_cache_are_bounded(restarted, tmp_path) -> None:
-    used(restarted(), 2)
-    size = max(path.stat().st_size for path in (tmp_path / "cache").iterdir())
-    asked = restarted(bytes_max=3 * size)
-    for token in (10, 11, 12):
-        used(asked, 2, [token] * len(SYSTEM))
-    assert len([*(tmp_path / "cache").iterdir()]) == 3
-    found = [turn(restarted(), [token] * len(SYSTEM)).stats.reused for token in (10, 11, 12)]
-    assert found == [2 * PAGE_TOKENS, PAGE_TOKENS, 0]

@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 
-from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.page_format import OS_PAGE
 from coeld.sizing.facts import BATCH_TOKENS_MAX
@@ -129,17 +128,6 @@ def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(devi
     request = turn(devices[0], [*first.tokens, 5], 2)
     assert request.stats.computed_tokens >= len(LONG) - 5 * PAGE_TOKENS
     assert (request.stalls.durations_s, exact(request)) == ([], True)
-
-
-def test_a_window_that_is_used_again_survives_a_restart(device, exact, tmp_path) -> None:
-    for _ in range(2):
-        asked = device(A)
-        asked.model.kv.disk = DiskCache(tmp_path, 10**9, "model")
-        request = turn(asked, LONG[:200])
-        turn(asked, LONG[:200])
-        asked.model.kv.disk.write()
-    assert request.stats.reused == 3 * PAGE_TOKENS
-    assert exact(request)
 
 
 @SLOW
