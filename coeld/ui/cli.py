@@ -11,9 +11,10 @@ import errno
 import importlib
 import io
 import os
+import re
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from coeld import __version__
 from coeld.errors import CoeldError
@@ -56,13 +57,34 @@ GROUPS: Final = {
 COMMANDS: Final = {name: purpose for group in GROUPS.values() for name, purpose in group.items()}
 """Maps each subcommand to its help line. Its file is commands/NAME.py."""
 
+SUBCOMMAND: Final = "(?:COMMAND|ACTION|WHAT)"
+"""Matches the names that usage lines give to a subcommand."""
 UNWRITABLE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """These errors mean that a file can take no more output."""
 
 
+class CommandParser(argparse.ArgumentParser):
+    """Shows the help if a command is missing, and suggests the nearest one for a mistyped one."""
+
+    def error(self, message: str) -> NoReturn:
+        if re.search(f"required: {SUBCOMMAND}$", message):
+            self.exit(2, self.format_help())
+        if found := re.match(
+            f"argument {SUBCOMMAND}: invalid choice: '(.*?)'.*choose from (.*)", message
+        ):
+            from difflib import get_close_matches
+
+            nearest = get_close_matches(found[1].lower(), re.findall(r"[\w-]+", found[2]), n=1)
+            advice = f"`{self.prog} --help` lists the commands."
+            if nearest:
+                advice = f"Did you mean `{self.prog} {nearest[0]}`?"
+            self.exit(2, f"{self.prog}: there is no command '{found[1]}'. {advice}\n")
+        super().error(message)
+
+
 def parser_for(words: list[str]) -> argparse.ArgumentParser:
     """Returns the parser, with arguments only for the subcommand that `words` names."""
-    parser = argparse.ArgumentParser(
+    parser = CommandParser(
         prog="coeld",
         description="Turns the small computers you own into one machine that runs a language\n"
         "model none of them could run well alone.",
@@ -115,6 +137,8 @@ def main(words: list[str] | None = None) -> int:
 
 def _parse(words: list[str]) -> argparse.Namespace:
     """Options may stand anywhere in a question, as in `run MODEL --seed 1 QUESTION`."""
+    if words[:1] == ["help"]:
+        words = [*words[1:], "--help"]
     parser = parser_for(words)
     arguments, rest = parser.parse_known_args(words)
     if rest:

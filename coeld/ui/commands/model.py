@@ -68,7 +68,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         only.add_argument(flag, dest="part", action="store_const", const=part, help=text)
     add_precision_arguments(add)
     add.set_defaults(run=_add, socket=None)
-    listing = commands.add_parser("list", parents=[store], help="show installed and known models")
+    listing = commands.add_parser(
+        "list", aliases=["ls"], parents=[store], help="show installed and known models"
+    )
     listing.add_argument("--json", action="store_true", help="for programs")
     listing.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")
     listing.set_defaults(run=_list)
@@ -83,7 +85,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"a request default (repeatable); KEY= clears it. Keys: {', '.join(PARAMETERS)}",
     )  # fmt: skip
     copy.set_defaults(run=_copy, socket=None)
-    remove = commands.add_parser("rm", parents=[store], help="remove a model or an alias")
+    remove = commands.add_parser(
+        "rm", aliases=["remove"], parents=[store], help="remove a model or an alias"
+    )
     remove.add_argument("name", metavar="NAME")
     remove.add_argument(
         "--unfinished", action="store_true", help="only what an interrupted `add` has left"

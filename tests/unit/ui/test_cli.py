@@ -392,3 +392,24 @@ def test_links_show_what_was_measured_and_what_was_not() -> None:
     assert "0.80 ms  0.42 2.31 ms  -" in near
     assert unknown.split()[-2:] == ["-", "-"]
     assert other.split()[-1] == "31"
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "text"),
+    [
+        ("", 2, "connect devices:"),
+        ("model", 2, "install a model"),
+        ("help", 0, "connect devices:"),
+        ("help plan", 0, "usage: coeld plan"),
+        ("help model ls", 0, "usage: coeld model list"),
+        ("help model remove", 0, "usage: coeld model rm"),
+        ("stauts", 2, "Did you mean `coeld status`?"),
+        ("model ad x", 2, "Did you mean `coeld model add`?"),
+        ("xyzzy", 2, "`coeld --help` lists the commands."),
+    ],
+)
+def test_a_missing_or_mistyped_command_gets_help(line, status, text, capsys) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main(line.split())
+    assert ended.value.code == status
+    assert text in capsys.readouterr()[bool(status)]
