@@ -86,7 +86,8 @@ def check_precision_arguments(args: argparse.Namespace) -> None:
         read_calibration_text(args.calibrate)
     if args.bits == 2:
         print(
-            "warning: --bits 2 can make a model unusable; --bits 3 or --budget lose far less.",
+            "warning: --bits 2 ruined Granite 3.1 1B: its perplexity rose from 9 to 200. Use "
+            "--bits 3, or a published GGUF file: coeld model add ORG/NAME-GGUF:Q2_K",
             file=sys.stderr,
         )
     if args.trunk_bits == 4:
