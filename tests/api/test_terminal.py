@@ -141,3 +141,24 @@ def test_a_request_is_in_the_status_while_it_runs_and_then_in_the_log(device: De
     device.wait(lambda status: not status["requests"])
     assert "cancelled after" in device.log.splitlines()[-1]
     assert "confidential" not in device.log
+
+
+def test_commands_are_not_sent_to_the_model(device: Device, tmp_path: Path) -> None:
+    terminal = chat(device, tmp_path)
+    terminal.type("/model\r")
+    terminal.until("Installed: ")
+    name = terminal.until(".\r\n")
+    for line, reply in [
+        ("/?", "earlier messages"),
+        ("/model biscuit", "coeld: "),
+        (f"/model {name}", f"The chat uses {name}."),
+        ("/set parameter seed 1", "/help lists"),
+    ]:
+        terminal.until("> ")
+        terminal.type(f"{line}\r")
+        terminal.until(reply)
+    terminal.until("> ")
+    assert asked(terminal) == ["echo"]
+    terminal.until("> ")
+    terminal.type("/bye\r")
+    assert terminal.ends() == 0

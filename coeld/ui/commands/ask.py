@@ -17,6 +17,7 @@ from coeld.settings.text_files import decoded
 from coeld.ui.client import add_socket_options, socket_of, stream_with_retries
 from coeld.ui.daemon_lease import leased
 from coeld.ui.render.prefill import showing_prefill
+from coeld.ui.render.word_wrap import WordWrapper, terminal_columns
 
 SEED: Final = 0
 """A fixed seed makes answers repeatable, unless --seed names another."""
@@ -172,6 +173,7 @@ def show(
     statistics."""
     usage: dict[str, Any] = {}
     reason, thinking = None, False
+    answer, thoughts = (WordWrapper(terminal_columns(each)) for each in (sys.stdout, sys.stderr))
     try:
         for chunk in showing_prefill(chunks):
             usage = chunk.get("usage", usage)
@@ -182,12 +184,14 @@ def show(
                 thought = delta.get("reasoning_content")
                 pieces.append(piece)
                 thinking = not piece and (thinking or bool(thought))
-                if thought and sys.stderr.isatty():
-                    print(f"\x1b[2m{thought}\x1b[0m", end="", file=sys.stderr, flush=True)
-                print(piece, end="", flush=True)
+                _print_reasoning(
+                    thoughts.feed(thought or "") + (thoughts.end_line() if piece else "")
+                )
+                print(answer.feed(piece), end="", flush=True)
     finally:
+        _print_reasoning(thoughts.flush())
         if pieces:
-            print(flush=True)
+            print(answer.flush(), flush=True)
     if usage.get("x_coeld", {}).get("repeats"):
         print("coeld: the answer only repeats itself, and was ended.", file=sys.stderr)
     elif reason == "length" and usage.get("completion_tokens") != max_tokens:
@@ -205,6 +209,11 @@ def show(
     if usage and (stats or sys.stderr.isatty()):
         line = _summary(usage, socket)
         print(f"\x1b[2m{line}\x1b[0m" if sys.stderr.isatty() else line, file=sys.stderr)
+
+
+def _print_reasoning(text: str) -> None:
+    if text and sys.stderr.isatty():
+        print(f"\x1b[2m{text}\x1b[0m", end="", file=sys.stderr, flush=True)
 
 
 def _summary(usage: dict[str, Any], socket: Path) -> str:

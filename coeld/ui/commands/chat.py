@@ -10,8 +10,10 @@ import sys
 from itertools import tee
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 from coeld.errors import CoeldError
+from coeld.host.daemon_client import STATUS_S, get_json
 from coeld.ui.client import socket_of, stream_with_retries
 from coeld.ui.commands.ask import add_asking_options, sampling, show
 from coeld.ui.daemon_lease import leased
@@ -19,12 +21,13 @@ from coeld.ui.prompt import LineReader
 
 Messages = list[dict[str, str]]
 
-LEAVING: Final = "/exit", "exit", "quit", "/quit"
-COMMAND: Final = re.compile("/[a-z]+")
-"""A message that consists of only this is a command. A path has more slashes, or text follows
-it."""
+LEAVING: Final = "/exit", "exit", "quit", "/quit", "/bye"
+COMMAND: Final = re.compile(r"/[a-z]+|/(clear|help|load|save|set|show) .*")
+"""Such a line is meant as a command, coeld's or Ollama's, and is never sent to the model. Others
+that begin with a slash may be questions about a path."""
 HELP: Final = """\
 /clear   begin a new conversation
+/model   list the models; /model NAME: continue with that one
 /think   let the model reason before it answers; /nothink: answer at once
 /exit    end (also: exit, quit, Ctrl-D)
 Ctrl-C   stop the answer
@@ -55,12 +58,28 @@ def chat(arguments: argparse.Namespace) -> None:
         elif word in ("/think", "/nothink"):
             arguments.think = word == "/think"
             print(f"Thinking is {'on' if arguments.think else 'off'}.", file=sys.stderr)
-        elif word == "/help":
+        elif word in ("/help", "/?"):
             print(HELP, file=sys.stderr)
+        elif word.partition(" ")[0] == "/model":
+            _choose_model(word.removeprefix("/model").strip(), arguments, socket)
         elif COMMAND.fullmatch(word):
             print(f"coeld: there is no {word}; /help lists the commands.", file=sys.stderr)
         elif word:
             _send_message(messages, text, arguments, socket)
+
+
+def _choose_model(name: str, arguments: argparse.Namespace, socket: Path) -> None:
+    """Switches to a model that the daemon knows. Without a name, lists the models."""
+    try:
+        if name:
+            get_json(socket, f"/v1/models/{quote(name)}", STATUS_S)
+            arguments.model = name
+        else:
+            models = get_json(socket, "/v1/models", STATUS_S)["data"]
+            print(f"Installed: {', '.join(model['id'] for model in models)}.", file=sys.stderr)
+        print(f"The chat uses {arguments.model or 'the default model'}.", file=sys.stderr)
+    except CoeldError as exc:
+        print(f"coeld: {exc}", file=sys.stderr)
 
 
 def _read_message(prompt: LineReader) -> str | None:
