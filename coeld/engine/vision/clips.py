@@ -2,10 +2,12 @@
 
 A *block* is the square of pixels that becomes one image token. A frame reuses a block that an
 earlier frame has computed at the same place if they differ by no more than the camera's noise.
-Blocks are compared only with computed ones, so slow change adds up until it counts.
+Blocks are compared only with computed ones, so slow change adds up until it counts. Every limit
+here can only cause more blocks to be computed.
 """
 
 from collections.abc import Iterable
+from itertools import islice
 from math import gcd
 from typing import Final, NamedTuple
 
@@ -14,18 +16,22 @@ from numpy.typing import NDArray
 
 from coeld.engine.vision.tilings import Pixels
 
-CELL_PIXELS: Final = 4
-"""Squares with this side are averaged, which reduces noise. The distance of two blocks is the
-largest difference of any square, so a small object counts as much as a large one."""
+DISTANCE_MAX_BY_CELL: Final = {4: 12, 16: 4}
+"""Blocks are compared by the mean colours of square cells: small cells show small objects, and
+large ones faint objects. Their distance is the largest difference in any cell and channel. This
+maps a cell's side in pixels to the largest distance that can be noise, of 255 levels."""
+FULL_CONTRAST: Final = 32
+"""In frames whose standard deviation is lower, the limits on noise and drift shrink with it."""
+DRIFT_MAX: Final = 4
+"""The brightness of a whole frame may drift by so many levels."""
 NOISE_MARGIN: Final = 3
 """A block has changed if its distance exceeds the noise by this factor. The noise is the lower
-quartile of a frame's distances, so in screenshots every change counts."""
-DISTANCE_MAX: Final = 12
-"""A greater distance, of 255 levels, is never noise."""
+quartile of a frame's distances."""
+FRAMES_MAX: Final = 4
+"""A reused embedding has attended to an earlier frame, so the loss grows with a clip's length.
+This also bounds the encoder's memory."""
 CHANGED_SHARE_MAX: Final = 0.5
 """If more of a frame has changed, as at a cut or when the camera moves, it begins a new clip."""
-BLOCKS_FACTOR_MAX: Final = 3
-"""A clip has at most so many times the blocks of one frame, which bounds the encoder's memory."""
 BYTES_MAX: Final = 12 << 20
 """Further frames may grow a clip's pixels to this size, which fits into one message to a peer."""
 
@@ -71,10 +77,9 @@ class Clip(NamedTuple):
 def leading_clip(first: Pixels, later: Iterable[Pixels], step: int) -> Clip:
     """Return the clip of the first frame and of as many as continue it. All have the same size."""
     clip = Clip.of(first, step)
-    bytes_max = min(BYTES_MAX, BLOCKS_FACTOR_MAX * first.nbytes)
-    for pixels in later:
+    for pixels in islice(later, FRAMES_MAX - 1):
         longer = _continued(clip, Clip.of(pixels, step).blocks)
-        if longer is None or longer.blocks.nbytes > bytes_max:
+        if longer is None or longer.blocks.nbytes > BYTES_MAX:
             break
         clip = longer
     return clip
@@ -82,23 +87,40 @@ def leading_clip(first: Pixels, later: Iterable[Pixels], step: int) -> Clip:
 
 def _continued(clip: Clip, blocks: NDArray[np.uint8]) -> Clip | None:
     """Return the clip with one more frame, or None if too much has changed."""
-    distances = np.abs(_cells(clip.blocks) - _cells(blocks)[clip.places]).mean(axis=2).max(axis=1)
-    earlier = clip.frames.reshape(len(clip.frames), -1)
-    nearest = earlier[distances[earlier].argmin(axis=0), np.arange(len(blocks))]
-    noise = float(np.quantile(distances[nearest], 0.25))
-    changed = distances[nearest] > min(DISTANCE_MAX, NOISE_MARGIN * noise)
+    reused = np.full(len(blocks), -1)
+    for earlier in clip.frames.reshape(len(clip.frames), -1):
+        reused = np.where((reused < 0) & _unchanged(clip.blocks[earlier], blocks), earlier, reused)
+    changed = reused < 0
     if changed.mean() > CHANGED_SHARE_MAX:
         return None
-    nearest[changed] = len(clip.blocks) + np.arange(changed.sum())
-    frame = nearest.reshape(1, *clip.frames.shape[1:])
+    reused[changed] = len(clip.blocks) + np.arange(changed.sum())
+    frame = reused.reshape(1, *clip.frames.shape[1:])
     return Clip(
         np.concatenate([clip.blocks, blocks[changed]]), np.concatenate([clip.frames, frame])
     )
 
 
-def _cells(blocks: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Return the mean colours of each block's squares, as (blocks, squares, 3)."""
-    side = gcd(blocks.shape[1], CELL_PIXELS)
+def _unchanged(before: NDArray[np.uint8], after: NDArray[np.uint8]) -> NDArray[np.bool_]:
+    """Return which blocks of two frames differ only by noise and by a drift of the exposure."""
+    differences = (after.astype(np.int16) - before).reshape(len(after), -1)
+    drift = float(np.median(differences))
+    if (differences == drift).mean() >= 0.5:  # no noise, as in screenshots
+        return np.asarray(~differences.any(axis=1))
+    unchanged = np.ones(len(after), np.bool_)
+    for side, distance_max in DISTANCE_MAX_BY_CELL.items():
+        old, new = _cells(before, side), _cells(after, side)
+        contrast = min(float(cells.std(axis=(0, 1)).max()) for cells in (old, new))
+        scale = min(1.0, contrast / FULL_CONTRAST)
+        distances = np.abs(new - old - drift).max(axis=(1, 2))
+        noise = float(np.quantile(distances, 0.25))
+        unchanged &= distances <= min(scale * distance_max, NOISE_MARGIN * noise)
+        unchanged &= abs(drift) <= scale * DRIFT_MAX
+    return unchanged
+
+
+def _cells(blocks: NDArray[np.uint8], side_max: int) -> NDArray[np.float32]:
+    """Return the mean colours of each block's cells, as (blocks, cells, 3)."""
+    side = gcd(blocks.shape[1], side_max)
     lines = np.stack([blocks[:, at::side] for at in range(side)]).mean(0, np.float32)
     means: NDArray[np.float32] = np.stack([lines[:, :, at::side] for at in range(side)]).mean(0)
     return means.reshape(len(blocks), -1, 3)
