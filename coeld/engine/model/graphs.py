@@ -213,14 +213,14 @@ def expert_rows(shape: Shape, expert: Weights, lot: int) -> list[list[int]]:
 def attention(
     graph: Graph, shape: Shape, shards: int, layer: int, trunk: Weights, slots: int = 1
 ) -> None:
-    """Add a layer's attention. No layer has more shards than `slots`. `trunk` must have the
-    tensor "balance", from coeld.engine.model.balance."""
+    """Add a layer's attention. No layer has more shards than `slots`. A cache of 8 bits needs
+    the tensor "balance" in `trunk`, from coeld.engine.model.balance."""
     mixer, ropes = shape.mixer(layer), shape.ropes
     assert isinstance(mixer, Attention)
     halves = [len(rope.inverse_frequencies) for rope in ropes]
     own = ropes.index(mixer.rope or shape.rope)
     others = _mixer_attributes(graph, shape, shards, layer, trunk, slots)
-    others |= _tensors(trunk, "q_norm", "k_norm", "sinks") | {"balance": trunk.tensors["balance"]}
+    others |= _tensors(trunk, "q_norm", "k_norm", "sinks", "balance")
     if indexer := mixer.indexer:
         others |= {each[0]: graph.matrix(trunk, *each) for each in indexer.matrices(shape.hidden)}
         others |= _tensors(trunk, "index_q_norm", "index_k_norm")
