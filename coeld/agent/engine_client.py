@@ -6,6 +6,7 @@ young. Each of its slots has a client of its own (coeld.agent.model_client).
 """
 
 import asyncio
+import contextlib
 import logging
 import math
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Final, assert_never
 
 import msgspec
+import psutil
 
 from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.model_client import ModelClient
@@ -42,8 +44,11 @@ from coeld.wire.ipc.stats import EngineStats
 from coeld.wire.records import MeasuredLink
 from coeld.wire.routes import ChosenPath
 
-READY_S: Final = 60.0
-"""An engine gets this long to start, including imports and the measurement of the kernels."""
+START_IDLE_S: Final = 60.0
+"""A starting engine hangs if it gets no processor time for this long. On a busy machine or a slow
+card, the whole start may take much longer."""
+START_CPU_S_MAX: Final = 300.0
+"""It also hangs if it has used this much processor time, which is many times what it needs."""
 RESTART_S: Final = (0.2, 10.0)
 """The pause before a restart doubles from the first value up to the second."""
 YOUNG_S: Final = 30.0
@@ -226,14 +231,7 @@ class EngineClient:
 
         Raises StartError when it cannot start.
         """
-        try:
-            async with asyncio.timeout(READY_S):  # wait_for can swallow a cancellation
-                event = await receive_event(process)
-        except TimeoutError:
-            raise StartError(
-                f"the engine did not get ready within {READY_S:.0f} s. Its messages, above, may "
-                "say why."
-            ) from None
+        event = await _first_event(process)
         if event is None:
             if await process.stop() in KILLED:
                 return False
@@ -276,6 +274,26 @@ class EngineClient:
                 self.slots[event.slot].handle(event)
             case _:
                 assert_never(event)
+
+
+async def _first_event(process: Child) -> events.EngineEvent | None:
+    """Wait for as long as a starting engine makes progress. Raises StartError, FrameError."""
+    cpu_s = 0.0
+    while True:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(START_IDLE_S):  # wait_for can swallow a cancellation
+                return await receive_event(process)
+        try:
+            times = psutil.Process(process.process.pid).cpu_times()
+        except psutil.NoSuchProcess:
+            return None
+        before_s, cpu_s = cpu_s, times.user + times.system
+        if not before_s < cpu_s < START_CPU_S_MAX:
+            raise StartError(
+                f"the engine hangs while starting, after {cpu_s:.0f} s of processor time. Its "
+                "messages, above, may say why; `dmesg` shows whether the disk is failing."
+            )
+        log.info("the engine is still starting: this machine is busy or its disk is slow")
 
 
 def _is_stopping() -> bool:

@@ -1,11 +1,15 @@
 """Engines that misbehave: stubborn, silent, babbling, or gone at once."""
 
 import asyncio
+import contextlib
 import os
 import sys
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
+from coeld.agent import engine_client
 from coeld.agent.engine_client import EngineClient, receive_event
 from coeld.errors import FrameError, StartError
 from coeld.host.child import END_S, NICENESS, Child, start
@@ -117,6 +121,32 @@ def test_a_first_engine_that_cannot_start_is_a_start_error(code: str, says: str)
     (error,) = caught.value.exceptions
     assert isinstance(error, StartError)
     assert says in str(error)
+
+
+@pytest.mark.parametrize(
+    ("cpu_s", "hangs"), [((1, 2, 3, 4), False), ((1, 1, 2), True), ((1, 900, 901), True)]
+)
+def test_a_start_fails_only_if_the_engine_stands_still_or_spins(monkeypatch, cpu_s, hangs) -> None:
+    """The engine speaks once all these readings of its processor time have been taken."""
+    readings = [*cpu_s]
+
+    async def scenario() -> None:
+        process = await started("sock.recv(1)")
+
+        def cpu_times(_process) -> SimpleNamespace:
+            if len(readings) == 1:
+                process.reader.feed_data(PONG)
+            return SimpleNamespace(user=readings.pop(0), system=0)
+
+        monkeypatch.setattr(psutil.Process, "cpu_times", cpu_times)
+        monkeypatch.setattr(engine_client, "START_IDLE_S", 0.01)
+        try:
+            assert await engine_client._first_event(process) == Pong()
+        finally:
+            await process.stop()
+
+    with pytest.raises(StartError, match="hangs") if hangs else contextlib.nullcontext():
+        asyncio.run(scenario())
 
 
 def test_a_first_engine_that_was_killed_is_followed_by_another() -> None:
