@@ -10,6 +10,8 @@ import pytest
 from coeld.engine.model.threads import pooled_options
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
+from lab import SWARM
+from lab.daemons.agents import Daemon
 from lab.daemons.mosquitto import Mosquitto
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
@@ -54,6 +56,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    Daemon.default_swarm = "test" if item.nodeid.startswith(NETWORKED) else SWARM
     for name, value in WITHOUT_DAEMONS_ENVIRONMENT.items():
         if item.nodeid.startswith(WITH_DAEMONS):
             os.environ.pop(name, None)

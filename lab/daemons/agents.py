@@ -34,6 +34,7 @@ class Daemon:
     """One daemon in its own folder. `sections` go into its agent.toml as they are."""
 
     default_command: tuple[str, ...] = DAEMON
+    default_swarm = "test"
 
     def __init__(self, folder: Path, store: Path, **sections: dict[str, Any]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -47,7 +48,7 @@ class Daemon:
             "memory": {"budget_mb": 1},
             "api": {"socket": str(self.socket)},
             "network": {"mqtt_port": 0},
-            "swarm": {"discovery": "off", "name": "test"},
+            "swarm": {"discovery": "off", "name": self.default_swarm},
         }
         lines = []
         for section in usual.keys() | sections.keys():

@@ -14,6 +14,7 @@ from coeld.engine.open_model import OpenModel
 from coeld.engine.request import Request
 from coeld.ids import Lot, NodeId
 from coeld.wire.routes import RouteTable
+from lab import SWARM
 from lab.engines.layouts import Span, layout_of
 
 A, B, C, D = (NodeId(letter * 16) for letter in "abcd")
@@ -32,7 +33,7 @@ class Device:
         self, manifest, store, node: NodeId, lots=LOTS, call_deadline_s: float = 5.0, **options
     ) -> None:
         self.node, self.failed = node, []
-        introduction = Introduction("s", manifest.hash, node)
+        introduction = Introduction(SWARM, manifest.hash, node)
         self.peers = Peers(introduction, call_deadline_s)
         self.model = OpenModel(
             manifest, store, peers=self.peers, patience_s=2.0,

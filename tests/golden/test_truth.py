@@ -19,6 +19,7 @@ from coeld.errors import BadRequest
 from coeld.ids import Lot, NodeId
 from coeld.importing.sources.catalogue import lookup
 from coeld.sizing.facts import CHUNK_TOKENS
+from lab import SWARM
 from lab.engines.layouts import Span, layout_of
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
@@ -187,7 +188,7 @@ def decoder_of(real_store):
     def opened(shares: dict[NodeId, list[Lot]]) -> OpenModel:
         others = {node: lots for node, lots in shares.items() if node != ME}
         table, started = swarm_with_table(real_store.root, manifest, others)
-        pool = Peers(Introduction("s", manifest.hash, ME), 5.0)
+        pool = Peers(Introduction(SWARM, manifest.hash, ME), 5.0)
         opened_here.extend([pool, *started.values()])
         model = OpenModel(manifest, real_store, peers=pool)
         model.experts.load(shares[ME])

@@ -18,6 +18,7 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
 from coeld.wire.ipc.link import parse_event
 from coeld.wire.routes import RouteTable
+from lab import SWARM
 from lab.daemons import driver
 from lab.engines.layouts import Span, layout_of
 
@@ -51,7 +52,7 @@ class Engine:
         ours, theirs = socket.socketpair()
         with theirs:
             usual = {
-                "store_dir": store, "node": node, "swarm": "s", "host": "127.0.0.1", "port": port,
+                "store_dir": store, "node": node, "swarm": SWARM, "host": "127.0.0.1", "port": port,
                 "threads": 1, "context_tokens": context, "requests_max": 2, "patience_s": 0.5,
                 "call_deadline_ms": 500, "image_pixels_max": 1 << 22, "calibration": calibration(),
             }  # fmt: skip

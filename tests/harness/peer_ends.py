@@ -13,6 +13,7 @@ from coeld.engine.distributed.server import PeerServer
 from coeld.errors import PeerRefused
 from coeld.ids import ModelHash, NodeId
 from coeld.wire.routes import RouteTable
+from lab import SWARM
 
 HIDDEN = 8
 SERVER, CALLER = NodeId("5" * 16), NodeId("c" * 16)
@@ -35,7 +36,7 @@ class Multiplying:
     def close(self) -> None: ...
 
 
-def introduction(node: NodeId, model: str = "m", swarm: str = "s", **more) -> Introduction:
+def introduction(node: NodeId, model: str = "m", swarm: str = SWARM, **more) -> Introduction:
     return Introduction(swarm, model, node, **more)
 
 
