@@ -133,6 +133,8 @@ class Opening(NamedTuple):
     """The sequences are open already: look them up again, for at most so many tokens each."""
     epoch: Natural = 0
     """A cache of an earlier epoch is flushed first; see KVCache.epoch."""
+    fallback: Node | None = None
+    """This device gets copies of all pages: it answers alone if the standbys fail too."""
 
 
 class FetchOrder(NamedTuple):

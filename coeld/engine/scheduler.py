@@ -15,7 +15,7 @@ import zlib
 from collections import deque
 from typing import Final, NamedTuple
 
-from coeld.engine.batch import PRIVATE, TOKEN_BITS, Batch, Usage
+from coeld.engine.batch import DRAFT_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Usage
 from coeld.engine.batching import BatchPlan, is_decoding, next_batch, ready_to_open, stages_needed
 from coeld.engine.distributed.opener import Opener
 from coeld.engine.distributed.pipeline import Pending, Pipeline
@@ -29,6 +29,7 @@ from coeld.engine.prompt_images import embed_with_images
 from coeld.engine.recovery import Recovery, check_outputs, record_progress
 from coeld.engine.request import FinishReason, Request
 from coeld.errors import CacheFull, CoeldError, Diverged, PeerError
+from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 
 WAITING_MAX: Final = 64
@@ -38,6 +39,11 @@ CHUNK_S: Final = 0.4
 waits for the one under way."""
 PAUSE_S_MAX: Final = 0.5
 """If a replay takes longer, a pipeline of the previous layout is kept as long as it works."""
+SWITCH_WAIT_S: Final = 2.5
+"""A change of route waits at most this long for a page to fill. A device that stops serves for up
+to 3 s more."""
+COPY_LAG_TOKENS: Final = 3
+"""A full page has usually been copied this many tokens later."""
 RETRY_S: Final = 0.05
 """Attempts after failures are this far apart; a new route table ends the wait."""
 IMAGE_POLL_S: Final = 0.05
@@ -81,6 +87,7 @@ class Scheduler:
         self._opener = Opener(local.kv, self.router)
         self._cached_route: Route | None = None
         self._route_inputs: object = None
+        self._switch_by_s = math.inf
         self.pipeline: Pipeline | None = None
         self._flights: deque[Flight] = deque()
         self._batches = 0
@@ -343,14 +350,28 @@ class Scheduler:
         if best.requantized != current.requantized:
             return True
         if best.stages == current.stages:
+            self._switch_by_s = math.inf
             return False
         cheap = sum(request.replay_s for request in self.active) <= PAUSE_S_MAX
-        return cheap or best.generation == current.generation
+        if cheap or best.generation != current.generation:
+            return cheap
+        return not (self.router.is_reachable(current) and self._page_fills_soon())
+
+    def _page_fills_soon(self) -> bool:
+        """Return whether the oldest answer is about to complete a page. Only full pages are copied,
+        so a switch right after that replays a few tokens instead of up to a page."""
+        request, now_s = self.active[0], time.monotonic()
+        period = PAGE_TOKENS * (COPY_PAGES if self._local.kv.has_state else 1)
+        past = (request.computed - COPY_LAG_TOKENS) % period
+        self._switch_by_s = min(self._switch_by_s, now_s + SWITCH_WAIT_S)
+        in_time = now_s + (period - past) * self.token_s < self._switch_by_s
+        return request.generated > 0 and past > DRAFT_TOKENS_MAX and in_time
 
     def _close(self, abort: bool) -> None:
         if self.pipeline is not None:
             self.pipeline.close(abort)
         self.pipeline = None
+        self._switch_by_s = math.inf
         self._flights.clear()
         self._opener.fetching.clear()
         for request in self.active:

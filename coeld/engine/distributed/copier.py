@@ -5,7 +5,8 @@ The route table *assigns* each device the shards of its primary and standby bloc
 layout that is being prepared. There is one rule: a device sends what it has to each device that is
 assigned it and lacks it, and then drops what it is not assigned itself. It applies the rule to a
 sequence whenever that seals a page, and to all cached conversations when the table changes. That
-covers failover, moves, devices that return, and new standbys.
+covers failover, moves, devices that return, and new standbys. A coordinator that holds the whole
+model also gets all pages of its own requests.
 
 No pass waits for a copy. One small message is under way at a time, and while this device computes,
 each is followed by a pause of the same length. On a slow link, copies lag.
@@ -54,6 +55,8 @@ class Backlog(NamedTuple):
     computed: ShardSet = 0
     """This device computes these shards of it, so it decides which of their checkpoints stay."""
     ended: bool = False
+    fallback: NodeId | None = None
+    """See Opening.fallback."""
 
 
 class Coverage(NamedTuple):
@@ -157,7 +160,8 @@ class Copier:
         shards = table.share.all_shards
         with self._changed:
             if self._targets:
-                self._running[table.number, shards] = Backlog(table.sealed[-1], shards, ended)
+                backlog = Backlog(table.sealed[-1], shards, ended, table.fallback)
+                self._running[table.number, shards] = backlog
                 self._wake()
 
     def _start_over(self) -> None:
@@ -219,7 +223,8 @@ class Copier:
         """Apply the rule to one conversation. Return False if its turn has ended first."""
         path, targets, assigned = backlog.last.path(), self._targets, self._assigned
         offered = backlog.computed or reduce(or_, (prefix.held for prefix in path))
-        nodes = [node for node, shards in targets.items() if shards & offered]
+        wanted = {n: offered if n == backlog.fallback else some for n, some in targets.items()}
+        nodes = [node for node, shards in wanted.items() if shards & offered]
         remotes = self._list(nodes, path, max(0.0, time.monotonic() - backlog.last.used_s))
         receivers = [each for each in remotes if self._drop_obsolete(each, path, backlog)]
         until_s = time.monotonic() + TURN_S
@@ -228,7 +233,7 @@ class Copier:
                 continue
             held = prefix.held & offered
             for remote in receivers:
-                if lacking := held & targets[remote.node] & remote.portable & ~remote.held[index]:
+                if lacking := held & wanted[remote.node] & remote.portable & ~remote.held[index]:
                     if time.monotonic() > until_s or self._closed.is_set():
                         return False
                     if not self._send(remote, prefix, lacking):

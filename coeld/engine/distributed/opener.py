@@ -62,7 +62,10 @@ class Opener:
             return {}
         sequences = [(number, each.keys[: each.first_output]) for each, number in numbers.items()]
         limits = tuple(each.first_output for each in numbers) if again else ()
-        found = pipeline.open(Opening(sequences, kv_bits, limits, self._kv.epoch))
+        opening = Opening(
+            sequences, kv_bits, limits, self._kv.epoch, fallback=self._router.fallback()
+        )
+        found = pipeline.open(opening)
         return {
             request: [min(tokens, request.first_output) for tokens in cached]
             for request, cached in zip(numbers, found, strict=True)

@@ -135,6 +135,7 @@ class Rank:
                 with contextlib.closing(Restorer(kv, table, keys[:limit])) as restorer:
                     if restorer.restore_local(cached_pages):
                         self._use(kv.open(number, share, keys, self._guest, limit))
+            self.tables[number].fallback = opening.fallback
         return [self.tables[number].length for number, _keys in opening.sequences]
 
     def fetch(self, order: FetchOrder) -> set[int]:

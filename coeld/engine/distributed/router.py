@@ -15,7 +15,7 @@ from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.model.experts import ExpertSet
 from coeld.errors import Diverged, PeerError, Regroup
 from coeld.ids import NodeId
-from coeld.wire.layout import StageBlocks, alone, ranks, stages
+from coeld.wire.layout import Layout, StageBlocks, alone, ranks, stages
 from coeld.wire.routes import RouteTable
 
 FAILED_S: Final = 5.0
@@ -67,17 +67,26 @@ class Router:
             layers, experts = held.shape
             requantized = (n for n in range(layers) if held.requantized >> n * experts & 1)
             return Route(own, tuple(requantized))
-        complete = len(held.whole) == held.shape[0] and held.requantized == layout.requantized_lots
         gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
         choices = gone | table.absent | avoided, gone | avoided, gone | table.absent, gone
         ends_s = (each.until_s for node, each in self._avoided.items() if node in avoided)
         known = layout.requantized, layout.generation, layout.offloading
         until_s = min(ends_s, default=math.inf)
         stranded = layout.blocks(choices[0]) is None
-        if (self._me in layout.replicas or stranded) and complete and not held.cold:
+        if (self._me in layout.replicas or stranded) and self._can_answer_alone(layout):
             return Route(own, *known, until_s)
         blocks = next(filter(None, map(layout.blocks, choices)), layout.primary)
         return Route(stages(blocks), *known, until_s)
+
+    def fallback(self) -> NodeId | None:
+        """Return this device if it would answer alone after more failures than standbys cover."""
+        layout = table.layout if (table := self._board.table) else None
+        return self._me if layout and self._can_answer_alone(layout) else None
+
+    def is_reachable(self, route: Route) -> bool:
+        """Return whether all devices of a route still have the model open."""
+        present = {self._me, *(table.addresses if (table := self._board.table) else ())}
+        return all(present.issuperset(ranks(stage)) for stage in route.stages)
 
     def sources(self) -> tuple[NodeId, ...]:
         """Return the devices that ranks may ask for KV pages, those of the layout first."""
@@ -118,6 +127,11 @@ class Router:
             others = dict.fromkeys(silent, Avoided(now_s, now_s + FAILED_S, "it is silent"))
             failed = {error.node: Avoided(now_s, until_s, str(error))}
             self._avoided = self._avoided | others | failed | self._diverged()
+
+    def _can_answer_alone(self, layout: Layout) -> bool:
+        held = self._experts.held
+        complete = len(held.whole) == held.shape[0] and not held.cold
+        return complete and held.requantized == layout.requantized_lots
 
     def _keep(self, wanted: Callable[[NodeId, Avoided], bool]) -> None:
         kept = {node: each for node, each in self._avoided.items() if wanted(node, each)}

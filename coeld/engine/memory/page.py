@@ -20,6 +20,7 @@ from coeld.engine.memory.page_format import (
     shard_set,
     whole_pages,
 )
+from coeld.ids import NodeId
 from coeld.sizing.context import PAGE_TOKENS
 
 NO_RESERVE: Final = 0x4000
@@ -135,6 +136,8 @@ class BlockTable:
         self.length = 0
         self.prompt_pages = 0
         """It was opened with the keys of this many full pages."""
+        self.fallback: NodeId | None = None
+        """See Opening.fallback."""
         self.sealed: list[Prefix] = []
         """Names its first pages, as far as they are sealed."""
         self.recurrent = 0, 0

@@ -150,6 +150,29 @@ def test_a_move_is_prepared_in_the_background_and_frees_the_old_holder(
     assert exact(request)
 
 
+def test_a_coordinator_with_the_whole_model_keeps_its_pages_when_all_others_are_lost(
+    three, exact, no_fetching
+) -> None:
+    request = three[2].until(begin(three[2], PROMPT, 8), 4)
+    assert copied(*three)
+    three[0].close()
+    assert resumes_at(three[2], request, three[1]) == FULL
+    assert exact(request)
+
+
+@pytest.mark.parametrize(("wait_s", "replayed"), [(3600, range(4)), (0, range(56, 129))])
+def test_a_planned_switch_waits_for_the_page_to_fill(device, exact, monkeypatch, wait_s, replayed):
+    monkeypatch.setattr("coeld.engine.scheduler.PAUSE_S_MAX", 0)
+    monkeypatch.setattr("coeld.engine.scheduler.SWITCH_WAIT_S", wait_s)
+    devices = asked, _leaving = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
+    request = asked.until(begin(asked, PROMPT[:119], 16), 2)
+    following(devices, replace(asked.model.board.table, absent=frozenset({B})))
+    asked.finish()
+    assert asked.scheduler.pipeline.local
+    assert request.stats.computed_tokens - (len(request.tokens) - 1) in replayed
+    assert exact(request)
+
+
 def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) -> None:
     monkeypatch.setattr(Copier, "_copy", lambda *_: True)
     history = turn(three[0], PROMPT).tokens
