@@ -14,10 +14,11 @@ from functools import partial
 from itertools import pairwise, takewhile
 from statistics import median
 
+from coeld.settings.engine import EngineSettings
 from coeld.store.store import Store, default_store
 from coeld.wire.status import Verdict
 from lab.daemons import driver
-from lab.daemons.disasters import Disaster, Havoc
+from lab.daemons.disasters import DEADLY, Disaster, Havoc
 from lab.daemons.lab_swarm import LabDevice, Stalls, Transcript, transcribe
 from lab.network import Clock
 
@@ -36,6 +37,8 @@ POLL_S = 0.1
 """A status request is work for the device."""
 SILENCE_S_MAX = {"replica": 1.5, "disk": 5.0, "decoder": 1.5}
 """By what is left when a device is gone."""
+NOTICING_S = EngineSettings().call_deadline_ms / 1000
+"""A device that falls silent is noticed after this time, and one that is killed at once."""
 STALL_S = 0.3
 """The machine itself stood still for longer than this: the row says so."""
 
@@ -55,6 +58,8 @@ class Row:
     """For the pause, in place of the usual one."""
     verdict: str = ""
     """What the owner was told shortly before the fault ended."""
+    host_aim_s: float = 0.0
+    """Replaces a shorter aim: the time to notice the fault, plus `Bench.page_s`."""
 
     @property
     def silence_s(self) -> float:
@@ -67,11 +72,9 @@ class Row:
 
     @property
     def allowed_s(self) -> float:
-        if self.aim_s is not None:
-            return self.aim_s
         if self.left == "moved":
             return 2 * self.median_s + 0.5
-        return SILENCE_S_MAX[self.left]
+        return max(self.aim_s or SILENCE_S_MAX[self.left], self.host_aim_s)
 
     @property
     def median_s(self) -> float:
@@ -141,6 +144,13 @@ class Bench:
         if not undisturbed.reason:
             raise driver.Failed(f"the undisturbed swarm did not answer: {undisturbed.error}")
         self.prompt, self.text = prompt, undisturbed.text
+
+    def page_s(self) -> float:
+        """Measure the time to answer an uncached prompt of about one page with one token. A
+        failover does the same work at most: it connects, and replays the page that was not full."""
+        with self.lab.dilated(self.lab.dilation):
+            fresh = transcribe(self.asker, PROMPT, 1, cached=False)
+        return fresh.ended_s - fresh.began_s
 
     def wait(self, check: Callable[[], object], what: str, timeout_s: float = SETTLE_S_MAX) -> None:
         """Until `check` is true. Raises driver.Failed when that takes too long."""
@@ -231,6 +241,7 @@ class Bench:
         begin: Callable[[], None],
         end: Callable[[], None] | None = None,
         aim_s: float | None = None,
+        host_aim_s: float = 0.0,
     ) -> Row:
         """One answer with the fault in it. Prints the row. Raises driver.Failed when the fault did
         not happen, or when the swarm did not become whole again."""
@@ -261,7 +272,7 @@ class Bench:
             transcribe(d, PROMPT, SHORT_TOKENS).text == self.short for d in self.present
         )
         row = Row(fault, left, transcript, acts.whole_s, same, at, afterwards, acts.began_s, aim_s)
-        row.verdict = acts.verdict
+        row.verdict, row.host_aim_s = acts.verdict, host_aim_s
         if (stall_s := stalls.longest_s / self.lab.dilation) > STALL_S:
             row.fault += f" (the machine stood still for {stall_s:.1f} s)"
         print(row, flush=True)
@@ -283,7 +294,9 @@ class Bench:
     ) -> Row:
         what = self.lasting(kind, victim, other)
         begin, end = partial(self.havoc.begin, what), partial(self.havoc.end, what)
-        return self.row(fault, left, begin, end, aim_s)
+        noticing_s = 0.0 if kind in DEADLY else NOTICING_S
+        host_aim_s = 0.0 if left == "decoder" else noticing_s + self.page_s()
+        return self.row(fault, left, begin, end, aim_s, host_aim_s)
 
 
 def same_chars(one: str, other: str) -> int:

@@ -10,7 +10,15 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.api.serving import prose
-from benchmarks.faults.fault_bench import LASTS_S, PROMPT, Bench, Row, budget_mb, same_chars
+from benchmarks.faults.fault_bench import (
+    LASTS_S,
+    NOTICING_S,
+    PROMPT,
+    Bench,
+    Row,
+    budget_mb,
+    same_chars,
+)
 from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import (
@@ -219,7 +227,8 @@ def partition(folder: Path, model: str) -> Iterator[Row]:
         asking = threading.Thread(
             target=lambda: there.append(transcribe(other, PROMPT, bench.tokens)), name="asking"
         )
-        row = bench.row("partition 2, 1 (the asked one), 10 s", "replica", begin, end)
+        fault, host_aim_s = "partition 2, 1 (the asked one), 10 s", NOTICING_S + bench.page_s()
+        row = bench.row(fault, "replica", begin, end, host_aim_s=host_aim_s)
         if there[0].text != bench.text or not there[0].reason:
             raise driver.Failed(f"the side of two answers {there[0].text!r} {there[0].error}")
         yield row

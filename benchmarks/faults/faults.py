@@ -6,7 +6,8 @@ For each fault a long greedy answer is asked of device-1; in the middle of it th
 ends 10 s later where it has an end. A row of the table says
 
     longest silence   between two pieces of that answer; where its own device dies, until it fails
-    aim               what that silence should not exceed
+    aim               what that silence should not exceed; on a slow host, the time to notice the
+                      fault plus the time to the first token of a one-page prompt in the same swarm
     whole again       from the end of the fault until every device sees every other one, every
                       expert has an owner and all agree on the routes
     text              whether the answer is that of the undisturbed swarm

@@ -241,6 +241,7 @@ def transcribe(
     prompt: str,
     tokens: int,
     then: Callable[[int], None] = lambda _pieces: None,
+    cached: bool = True,
 ) -> Transcript:
     """One greedy answer, whatever happens; `then` is called after each piece with their number."""
     transcript = Transcript(began_s=device.now())
@@ -250,6 +251,7 @@ def transcribe(
         "max_tokens": tokens,
         "temperature": 0,
         "stream": True,
+        "cache_prompt": cached,
     }
     try:
         with closing(UnixConnection(device.socket)) as connection:
