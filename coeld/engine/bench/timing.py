@@ -176,7 +176,8 @@ def _experts(made: list[Weights]) -> Callable[[int], Timing]:
 def _attention() -> Callable[[int], Timing]:
     """Time the projections, rotary embedding and attention of a few layers, one after the other."""
     matrices, norm = trunk_matrices(SHAPE), {"attention_norm": np.ones(WIDTH, np.float32)}
-    layers = [Weights.made(_boxed(*matrices) | norm) for _ in range(SHAPE.layers)]
+    balance = {"balance": np.ones((SHAPE.kv_heads, SHAPE.head_dim), np.float32)}
+    layers = [Weights.made(_boxed(*matrices) | norm | balance) for _ in range(SHAPE.layers)]
     graph = Graph(WIDTH)
     cached = SHAPE.context_max
     room = cached + ROWS[-1]
