@@ -1,9 +1,16 @@
 """Chooses the tokens of the next forward pass (continuous batching). Pure: it changes no request.
 
-A batch holds the next token of each decoding request, then short prompts, then a chunk of the
-oldest long prompt. The request that has waited longest decides which others may join it: all must
-want the same kind of output and skip the same pipeline stages. A prompt with quantized transfers
-has batches of its own. A request's logits do not depend on the other requests in its batch.
+A batch holds the next token of each decoding request, and then either short prompts or a chunk of
+one long prompt. The prompt with the fewest tokens left goes first, but the oldest gets a chunk at
+regular intervals, so none starves.
+
+Long prompts and running answers get half of the time each: after a chunk, the answers decode for
+as long as it took. A few tokens of the prompt in every batch would be smoother, but far slower in
+a mixture of experts, where each of them reads its own experts.
+
+The request that has waited longest decides which others may join it: all must want the same kind
+of output and skip the same pipeline stages. A prompt with quantized transfers has batches of its
+own. A request's logits do not depend on the other requests in its batch.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,6 +24,9 @@ from coeld.sizing.facts import BATCH_TOKENS_MAX
 
 MIXED_CHUNK_TOKENS: Final = 64
 """Limits a chunk while other requests wait for their next token, and its rows of logits."""
+SHORT_PROMPT_TOKENS: Final = 1024
+"""A prompt with more uncached tokens is long. The oldest prompt gets a chunk whenever this many
+tokens have overtaken it."""
 
 _BY_TURN: Final = attrgetter("turn")
 
@@ -32,18 +42,58 @@ class BatchPlan(NamedTuple):
     """Each transfer may have this relative error."""
 
 
+class TimeSharing:
+    """Tracks what running answers and the oldest prompt are owed."""
+
+    def __init__(self) -> None:
+        self.expects_request = False
+        """A request is about to open, and should not find another long chunk under way."""
+        self._owed_s = 0.0
+        """Answers may decode for this long before the next chunk of a long prompt."""
+        self._overtaking_tokens = 0
+        """Other prompts have had this many tokens since the last chunk of the oldest."""
+
+    def prompts(self, active: Sequence[Request]) -> list[Request]:
+        """Return the prompts that the next batch may take, in order of priority."""
+        prompts = _ready_prompts(active)
+        if self.expects_request or (self._owed_s > 0 and any(map(is_answering, active))):
+            prompts = [request for request in prompts if not _is_long(request)]
+        if self._overtaking_tokens >= SHORT_PROMPT_TOKENS:
+            return prompts[:1]
+        prompts.sort(key=lambda request: len(request.tokens) - request.scheduled)
+        return [request for request in prompts if not _is_long(request)] or prompts[:1]
+
+    def planned(self, plan: BatchPlan, active: Sequence[Request]) -> None:
+        """Count a batch, before its tokens are scheduled."""
+        prompts = _ready_prompts(active)
+        if not prompts or prompts[0] in plan.counts:
+            self._overtaking_tokens = 0
+        else:
+            self._overtaking_tokens += sum(plan.counts.get(request, 0) for request in prompts)
+
+    def finished(self, batch: Sequence[Request], active: Sequence[Request], took_s: float) -> None:
+        """Count the time of a batch, before its requests get their outputs. The last chunk before
+        an answer begins is owed to it too, so a brief answer is not interrupted at all."""
+        answering = any(map(is_answering, active))
+        if any(map(_is_long, batch)):
+            self._owed_s = took_s + (self._owed_s if answering else 0)
+        elif answering:
+            self._owed_s = max(0.0, self._owed_s - took_s)
+
+
 def next_batch(
     active: Sequence[Request],
     stages: int,
     chunk_tokens: int,
     error_allowed: Callable[[float], float],
+    sharing: TimeSharing,
 ) -> BatchPlan | None:
-    """Plan the next batch, or return None if no request has tokens that are ready.
+    """Plan the next batch, or return None if no request has tokens that may run now.
 
     `active` is in the order of admission, and `stages` is the length of the pipeline. Prompts fill
     the batch up to `chunk_tokens`. `error_allowed` converts a KL budget to the error per transfer.
     """
-    ready = [r for r in active if r.sequence is not None and r.scheduled < r.available]
+    ready = [r for r in active if _is_ready(r) and is_decoding(r)] + sharing.prompts(active)
     if not ready:
         return None
     first = min(ready, key=_BY_TURN)
@@ -70,6 +120,11 @@ def is_decoding(request: Request) -> bool:
     return request.scheduled == request.computed == len(request.tokens) - 1
 
 
+def is_answering(request: Request) -> bool:
+    """Return whether it has begun its answer, and has nothing to replay."""
+    return request.generated > 0 and request.computed >= request.first_output
+
+
 def ready_to_open(active: Sequence[Request]) -> list[Request]:
     """Return the requests to look up in the prefix cache now. A request waits while an earlier one
     computes a prefix that both have."""
@@ -87,17 +142,32 @@ def stages_needed(request: Request) -> int:
     return max(at for at, cached in enumerate(request.cached, 1) if cached < request.scheduled)
 
 
+def _is_ready(request: Request) -> bool:
+    return request.sequence is not None and request.scheduled < request.available
+
+
+def _ready_prompts(active: Sequence[Request]) -> list[Request]:
+    return [request for request in active if _is_ready(request) and not is_decoding(request)]
+
+
+def _is_long(request: Request) -> bool:
+    """The replay of an interrupted answer never counts as a long prompt."""
+    uncached = len(request.prompt) - (request.stats.reused or 0)
+    return uncached > SHORT_PROMPT_TOKENS and not request.generated
+
+
 def _chunks(
     prefills: list[Request], chunk_tokens: int, decode_tokens: int, others_decode: bool
 ) -> dict[Request, int]:
-    """Divide the rest of a batch among prompts, starting with those that fit into one chunk."""
+    """Divide the rest of a batch among prompts, in their order."""
     left = {request: _chunk_end(request) - request.scheduled for request in prefills}
     counts: dict[Request, int] = {}
     used = decode_tokens
     room = chunk_tokens - used
-    for request in sorted(prefills, key=lambda request: left[request] > chunk_tokens):
+    for request in prefills:
         wants_all_logits = request.wants_logits and request.first_output < len(request.tokens) - 1
-        delays_others = left[request] > chunk_tokens and (used > 0 or others_decode)
+        needs_several = left[request] > chunk_tokens or _is_long(request)
+        delays_others = needs_several and (used > 0 or others_decode)
         if wants_all_logits:
             unscored = max(0, request.first_output - request.scheduled)
             room = min(room, unscored + MIXED_CHUNK_TOKENS)

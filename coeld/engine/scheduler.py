@@ -4,9 +4,9 @@ Each turn has three steps, as in nano-vllm. It *schedules* a batch (coeld.engine
 it (coeld.engine.distributed.pipeline), and *postprocesses* the outputs: each request samples its
 next token. As many batches are in flight as the pipeline has stages.
 
-A request is *lone* while no other is active; only then does it get drafts
-(coeld.engine.speculation). See coeld.engine.prompt_images for images, and coeld.engine.recovery for
-what follows a failure.
+An answer gets drafts (coeld.engine.speculation) while it is the only one and has a batch to itself.
+A draft head serves only a *lone* request, beside which no other is active. See
+coeld.engine.prompt_images for images, and coeld.engine.recovery for what follows a failure.
 """
 
 import math
@@ -16,7 +16,15 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from coeld.engine.batch import DRAFT_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Usage
-from coeld.engine.batching import BatchPlan, is_decoding, next_batch, ready_to_open, stages_needed
+from coeld.engine.batching import (
+    BatchPlan,
+    TimeSharing,
+    is_answering,
+    is_decoding,
+    next_batch,
+    ready_to_open,
+    stages_needed,
+)
 from coeld.engine.distributed.opener import Opener
 from coeld.engine.distributed.pipeline import Pending, Pipeline
 from coeld.engine.distributed.rank import Local
@@ -96,6 +104,7 @@ class Scheduler:
         self.latest: tuple[list[int], int] = [], 0
         """Holds the keys of the request that was computed last, and how many are cached."""
         self.times = PassTimes()
+        self._sharing = TimeSharing()
         self._recovery = Recovery(self._board)
 
     @property
@@ -144,8 +153,11 @@ class Scheduler:
         self._poll_images()
         stages = len(pipeline.stages)
         chunk_tokens = self._chunk_tokens(stages)
+        self._sharing.expects_request = self._opener.ends_soon
         while len(self._flights) < stages:
-            plan = next_batch(self.active, stages, chunk_tokens, pipeline.error_allowed)
+            plan = next_batch(
+                self.active, stages, chunk_tokens, pipeline.error_allowed, self._sharing
+            )
             if plan is None:
                 break
             self._flights.append(self._run(plan, pipeline))
@@ -176,11 +188,12 @@ class Scheduler:
     def _run(self, plan: BatchPlan, pipeline: Pipeline) -> Flight:
         """Submit a planned batch to the stages that lack its tokens."""
         self._batches += 1
+        self._sharing.planned(plan, self.active)
         for request in plan.considered:
             request.turn = self._batches
         requests = list(plan.counts)
         lone = requests[0] if len(self.active) == 1 else None
-        draft = self._draft(lone) if lone else []
+        draft = self._draft(requests[0]) if len(requests) == 1 else []
         batch = self._batch(plan, draft)
         if lone and self.drafter and lone.draft_room > 0:
             batch = with_history(batch, lone)
@@ -199,7 +212,9 @@ class Scheduler:
     def _draft(self, request: Request) -> list[int]:
         if not (self.speculate and is_decoding(request) and request.generated > 1):
             return []
-        if drafter := self.drafter:
+        if sum(map(is_answering, self.active)) > 1 or self._flights:
+            return []
+        if (drafter := self.drafter) and len(self.active) == 1:
             return drafter.draft(request, self._draft_cost, self.token_s)
         return request.draft(self._draft_cost)
 
@@ -227,7 +242,9 @@ class Scheduler:
     def _postprocess(self, flight: Flight) -> None:
         """Wait for a batch, and hand its outputs to its requests. Raises PeerError."""
         rows = flight.result()
+        began_s = max(flight.started_s, self.turned_s)  # batches overlap in a pipeline
         now_s = self.turned_s = time.monotonic()
+        self._sharing.finished(flight.requests, self.active, now_s - began_s)
         self._recovery.failures = 0
         segments = flight.batch.segments
         tokens = sum(len(segment.keys) for segment in segments)

@@ -23,6 +23,8 @@ POLL_S: Final = (0.002, 0.5)
 POLL_SHARE: Final = 1 / 8
 """Ranks are polled at this share of the time waited so far, within POLL_S. A poll costs the running
 answers one round trip."""
+QUICK_FETCH_S: Final = 0.25
+"""A fetch that finds nothing, as most do, ends within this time."""
 
 
 class Opener:
@@ -37,6 +39,10 @@ class Opener:
     @property
     def next_poll_s(self) -> float:
         return max(0.0, self._poll_at_s - time.monotonic())
+
+    @property
+    def ends_soon(self) -> bool:
+        return bool(self.fetching) and time.monotonic() - self._since_s < QUICK_FETCH_S
 
     def open(
         self, pipeline: Pipeline, requests: Sequence[Request], kv_bits: int, token_s: float
