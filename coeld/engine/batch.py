@@ -30,6 +30,8 @@ IMAGES_MAX: Final = 1024
 """One sequence has at most this many images."""
 SOURCES_MAX: Final = 16
 """A rank asks at most this many devices for the pages that it lacks."""
+SHARED_PREFIXES_MAX: Final = 3
+SharedPrefixes = Annotated[tuple[Bounded, ...], Meta(max_length=SHARED_PREFIXES_MAX)]
 UNPRUNED: Final = 255
 """A token with this limit uses all its experts, as in layers.h."""
 FUSION_TOKENS: Final = 128
@@ -135,6 +137,8 @@ class Opening(NamedTuple):
     """A cache of an earlier epoch is flushed first; see KVCache.epoch."""
     fallback: Node | None = None
     """This device gets copies of all pages: it answers alone if the standbys fail too."""
+    shared_prefixes: tuple[SharedPrefixes, ...] = ()
+    """Holds `Request.shared_prefixes` for each sequence."""
 
 
 class FetchOrder(NamedTuple):

@@ -59,6 +59,8 @@ class Request:
     sampler: Sampler = field(default_factory=Sampler)
     cache_prompt: bool = False
     """If this is true, the request uses the prefix cache and adds to it."""
+    shared_prefixes: tuple[int, ...] = ()
+    """Other prompts are likely to diverge from this one shortly before these positions."""
     eos_tokens: frozenset[int] = frozenset()
     kl_budget: float = 0.0
     """Its answer may lose this many nats per token, by pruning and in transfers."""

@@ -69,7 +69,12 @@ class Opener:
         sequences = [(number, each.keys[: each.first_output]) for each, number in numbers.items()]
         limits = tuple(each.first_output for each in numbers) if again else ()
         opening = Opening(
-            sequences, kv_bits, limits, self._kv.epoch, fallback=self._router.fallback()
+            sequences,
+            kv_bits,
+            limits,
+            self._kv.epoch,
+            fallback=self._router.fallback(),
+            shared_prefixes=tuple(each.shared_prefixes for each in numbers),
         )
         found = pipeline.open(opening)
         return {

@@ -136,6 +136,8 @@ class Rank:
                     if restorer.restore_local(cached_pages):
                         self._use(kv.open(number, share, keys, self._guest, limit))
             self.tables[number].fallback = opening.fallback
+        for (number, _keys), ends in zip(opening.sequences, opening.shared_prefixes, strict=False):
+            kv.keep_resumable(self.tables[number], ends)
         return [self.tables[number].length for number, _keys in opening.sequences]
 
     def fetch(self, order: FetchOrder) -> set[int]:

@@ -7,7 +7,8 @@ fraction of the cost of a prefill (native/operators/recurrent.h). A sequence can
 a checkpoint is followed by saved inputs without a gap. Checkpoints are taken
 
 - before the prompt's last tokens, which chat templates rewrite in the next turn;
-- where the prompt leaves a cached prefix, such as a system prompt that others share;
+- shortly before the ends of the tools and the system prompt, which other conversations share;
+- where the prompt leaves a cached prefix;
 - at intervals, as far as they take at most half as much memory as keys and values;
 - at the latest full page, replacing the one before: for the next turn, and for failures.
 
@@ -50,6 +51,9 @@ KEEP_INPUTS: Final = 2
 REWRITTEN_TOKENS: Final = 16
 """A chat template rewrites at most this much of a prompt's end, such as the tag that opens the
 reasoning."""
+CHANGING_END_SHARE: Final = 16
+"""The checkpoint of a shared prefix precedes its end by one part in so many, and by at least a
+page, because clients put what changes last."""
 PROMPT_PAGES: Final = 8
 """Within a prompt the latest checkpoint moves on in steps of so many pages."""
 HISTORY_PAGES: Final = COPY_PAGES, PROMPT_PAGES, 64
@@ -134,6 +138,15 @@ class CheckpointCache(KVCache):
             )
             self._hold(table, range(source, len(table.pages)))
         return table
+
+    def keep_resumable(self, table: BlockTable, ends: Sequence[int]) -> None:
+        sequence, covered = self._sequences[table], table.length // PAGE_TOKENS
+        for end in ends:
+            first = (end - max(PAGE_TOKENS, end // CHANGING_END_SHARE)) // PAGE_TOKENS
+            if first > covered:
+                covered = first + 1
+                kept = _resumable_within(first, covered)
+                sequence.lasting = _merged([*sequence.lasting.items(), *kept])
 
     def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
         """Raises FrameError too."""

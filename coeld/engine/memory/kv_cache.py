@@ -106,6 +106,10 @@ class KVCache:
                 break
         return table
 
+    def keep_resumable(self, table: BlockTable, ends: Sequence[int]) -> None:
+        """Let other sequences resume shortly before these positions. Without a state they can
+        resume anywhere."""
+
     def extend(self, table: BlockTable, position: int, keys: list[int], draft: int = 0) -> None:
         """Make room for tokens from `position` on, in place of any there. The last `draft` ones may
         be replaced by the next call. Raises CacheFull."""

@@ -106,10 +106,22 @@ def test_a_turn_whose_reasoning_is_dropped_resumes_before_it(swarm, exact, lengt
     assert turn(swarm[0], question + opens_reasoning).stats.reused == length + 2, "asked again"
 
 
-def test_a_system_prompt_is_shared_from_the_third_conversation_on(swarm, exact) -> None:
+def test_any_prefix_is_shared_from_the_third_prompt_on(swarm, exact) -> None:
     requests = [turn(swarm[0], SYSTEM + [201 + n] * 150, 2) for n in range(3)]
     assert requests[2].stats.reused == len(SYSTEM)
     assert all(map(exact, requests))
+
+
+def test_a_system_prompt_whose_end_is_known_is_shared_with_the_second_conversation(
+    swarm, exact
+) -> None:
+    for n in range(2):
+        system = SYSTEM + [201 + n] * 30
+        request = begin(swarm[0], system + [7] * 200, 2)
+        request.shared_prefixes = 3, len(system), len(system) + 5
+        swarm[0].finish()
+    assert request.stats.reused == len(SYSTEM)
+    assert exact(request)
 
 
 def test_a_long_answer_leaves_few_checkpoints(device, tiny) -> None:
