@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=im
 NAME, FLOATING = "coeld.local", "192.168.1.250"
 QUESTION = json.dumps({"prompt": "The capital of France is", "temperature": 0, "max_tokens": 6})
 TIMEOUTS = "--connect-timeout", "2", "--max-time", "10"
-SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "[engine]\nthreads = 1\n"
+SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "threads = 1\n"
 DEPLOYED = f"{SETTINGS}[memory]\nbudget_mb = 1000\n"
 BROKEN_ENGINE = {"coeld/engine/request.py": "\ndel Request.consume\n"}
 """This release starts, joins and loads its model, but fails at its first token."""
