@@ -9,16 +9,18 @@ the scheduler.
 from array import array
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, assert_never
 
-from coeld.engine.answer import request_for
+from coeld.engine.answer import OutputSink, request_for
+from coeld.engine.conversations.turns import TurnTracker
 from coeld.engine.distributed.board import not_covered
 from coeld.engine.embeddings import Embedder
 from coeld.engine.open_model import REPLACED, OpenModel
 from coeld.engine.pruning.pruner import Pruner
 from coeld.engine.replies import Replies, Reply
+from coeld.engine.request import Request
 from coeld.engine.scheduler import WAITING_MAX
 from coeld.engine.text.prompts import prompt_of
 from coeld.engine.text.tokenizer import CHUNK_TOKENS, ModelText, decoded, encoded
@@ -78,7 +80,8 @@ class JobRunner:
         answer begins. `kl_budget` applies to requests that set none."""
         self.model: OpenModel | None = None
         self.pruner: Pruner | None = None
-        """It comes and goes with `model`."""
+        self.turns: TurnTracker | None = None
+        """Both come and go with `model`."""
         self.counts = RequestCounts()
         self._send, self._schedule = send, schedule
         self._on_generate, self._kl_budget = on_generate, kl_budget
@@ -98,12 +101,22 @@ class JobRunner:
     def pausing(self) -> AbstractContextManager[None]:
         return pausing(self._send)
 
+    def prefetch(self) -> None:
+        """Prefill the next prompt of a recent conversation, if the prefix cache lacks it."""
+        if not (self.model and self.turns and self.pruner):
+            return
+        with suppress(MemoryError):
+            if request := self.turns.next_prefetch(self.model.context):
+                self.pruner.apply(request)
+                self.model.scheduler.submit(request)
+
     def _start(self, command: SlotRequest, reply: Reply) -> None:
         with _reporting_errors(reply):
             model = self._ready_model()
             self._step(self._job_for(command, model, reply), model, reply)
 
     def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply) -> Job:
+        assert self.turns is not None
         match command:
             case Generate(ask=ask):
                 return self._generate(model, ask, reply)
@@ -112,7 +125,7 @@ class JobRunner:
             case TokenizeText(text=value, special=special):
                 return tokenize(model.text, value, special)
             case TokenizePrompt(ask=ask):
-                return tokenize_prompt(model.text, ask)
+                return tokenize_prompt(model.text, self.turns.recalled(ask))
             case DetokenizeText(tokens=tokens):
                 return detokenize(model.text, tokens)
             case _:
@@ -143,6 +156,8 @@ class JobRunner:
         model = self.model
         if model is None:
             raise NoModel("No model is open on this device yet: see coeld status.")
+        if self.turns is not None:
+            self.turns.interrupt_prefetch()
         if model.scheduler.full():
             raise Overloaded(f"{WAITING_MAX} requests wait already: ask again in a moment.")
         table = model.board.table
@@ -158,7 +173,12 @@ class JobRunner:
         if ask.images:
             ask, files = yield from model.text.images.reading(ask)
             self._ready_model()  # the queue may have filled meanwhile
-        request = request_for(ask, files, model.text, model.context, self._kl_budget, reply, self)
+
+        def build(ask: GenerationRequest, sink: OutputSink) -> Request:
+            return request_for(ask, files, model.text, model.context, self._kl_budget, sink, self)
+
+        assert self.turns is not None
+        request = self.turns.begin(ask, files, reply, build)
         request.cancelled = reply.cancelled
         if request.kl_budget:
             assert self.pruner is not None

@@ -16,12 +16,15 @@ from pathlib import Path
 from typing import assert_never
 
 from coeld.engine.bench.calibrate import KernelCalibration
+from coeld.engine.conversations.recall import Recall
+from coeld.engine.conversations.turns import PREFETCH_DELAY_S, TurnTracker
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
 from coeld.engine.jobs import JobRunner, pausing
+from coeld.engine.memory import disk_cache
 from coeld.engine.memory.budget import tokenizer_can_wait
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.loader import FAILURES, Loader
@@ -109,10 +112,15 @@ class EngineSlot:
         model = self.model
         return model is not None and bool(model.scheduler.active)
 
+    def _save_recall(self) -> None:
+        if turns := self.jobs.turns:
+            turns.recall.save()
+
     # The main thread
 
     def stop(self) -> None:
         self._calls.put(None)
+        self._save_recall()
         self._loader.jobs.put(None)
 
     def change_model(
@@ -168,11 +176,18 @@ class EngineSlot:
             if not count and not self._is_answering() and not self._advance_search():
                 count = 1  # there is nothing to do but wait for a call
             for _ in range(count):
-                if (call := self._calls.get()) is None:
+                if (call := self._next_call()) is None:
                     return
                 call()
             if self.model is not None and self._is_answering():
                 self.model.scheduler.turn()
+
+    def _next_call(self) -> Callable[[], None] | None:
+        may_prefetch = self.jobs.turns is not None and self.jobs.turns.may_prefetch
+        try:
+            return self._calls.get(timeout=PREFETCH_DELAY_S if may_prefetch else None)
+        except queue.Empty:
+            return self.jobs.prefetch
 
     def _advance_search(self) -> bool:
         pruner = self.jobs.pruner
@@ -209,6 +224,9 @@ class EngineSlot:
         self._report_opened(model)
         folder = Path(self._options.calibration).with_name("pruning")
         self.jobs.pruner = Pruner(model, folder, self._report_pruning)
+        path = folder.with_name(disk_cache.FOLDER) / "conversations" / f"{manifest.hash}.json"
+        recall = Recall(path if self._options.prefix_cache_disk_mb else None)
+        self.jobs.turns = TurnTracker(model.text, recall, model.kv.has_state)
 
     def _read_model(self, manifest: Manifest) -> OpenModel:
         options, services = self._options, self._services
@@ -228,9 +246,10 @@ class EngineSlot:
         """Free all memory of the open model, because the next one may need it."""
         assert self.model is not None  # no local name: it would keep the model from being freed
         self.model.close()
+        self._save_recall()
         self._report_backend(self.model)
         closed = self.model.manifest.hash
-        self.jobs.model = self._loader.model = self.jobs.pruner = None
+        self.jobs.model = self._loader.model = self.jobs.pruner = self.jobs.turns = None
         self._services.server.rest(closed)
         loader_is_idle = threading.Event()
         self._loader.jobs.put(loader_is_idle.set)
@@ -271,6 +290,8 @@ class EngineSlot:
     def maintain(self, pinned_kv_bytes: int) -> None:
         """Report what has changed and free what has expired, every few seconds."""
         self._report_counts()
+        if turns := self.jobs.turns:
+            turns.recall.save_if_due()
         if (model := self.model) is not None:
             model.maintain(pinned_kv_bytes)
             self._report_backend(model)

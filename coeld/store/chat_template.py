@@ -21,7 +21,7 @@ def compile_template(written: str) -> Template:
     environment = ImmutableSandboxedEnvironment(
         trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols", _Generation]
     )
-    environment.globals["strftime_now"] = _strftime_now
+    environment.globals["strftime_now"] = strftime_now
     environment.globals["raise_exception"] = _raise
     environment.filters["tojson"] = _tojson
     try:
@@ -60,8 +60,9 @@ class _Generation(Extension):
         return nodes.Scope(body, lineno=lineno)
 
 
-def _strftime_now(pattern: str) -> str:
-    return datetime.now(tz=UTC).astimezone().strftime(pattern)
+def strftime_now(pattern: str, now_s: float | None = None) -> str:
+    now = datetime.now(tz=UTC) if now_s is None else datetime.fromtimestamp(now_s, tz=UTC)
+    return now.astimezone().strftime(pattern)
 
 
 def _raise(message: Any) -> None:

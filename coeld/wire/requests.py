@@ -41,6 +41,9 @@ class Message(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A tool's result belongs to this call."""
     name: str = ""
     """The result comes from this tool."""
+    spelling: tuple[str, ...] = ()
+    """The model wrote `content` and `calls` as these texts, which are tokenized separately. Only
+    the engine sets it."""
 
 
 class Tool(Struct, frozen=True, kw_only=True):
@@ -78,7 +81,9 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     echo: bool = False
     """The answer begins with `prompt`, and `logprobs` covers its tokens, too."""
     tools: tuple[Tool, ...] = ()
-    """If a request names one tool, only that one is here, and a call is "required"."""
+    """The prompt lists all of these, so that the choice of tools does not change it."""
+    allowed_tools: tuple[str, ...] | None = None
+    """Only the tools with these names may be called; None allows all."""
     tool_choice: Literal["auto", "none", "required"] = "auto"
     parallel_calls: bool | None = None
     form: OutputFormat | None = None
@@ -86,6 +91,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """This sets how much the model reasons first."""
     template: dict[str, Any] = {}
     """The chat template also gets these variables, such as enable_thinking."""
+    date_s: float | None = None
+    """A template that prints the date uses this Unix time instead of the present."""
     documents: tuple[dict[str, Any], ...] = ()
     """The model answers from these sources, which usually have `title` and `text`."""
     continue_final: bool = False

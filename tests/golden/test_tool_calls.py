@@ -88,3 +88,13 @@ def test_drafts_from_the_grammar_are_accepted_and_change_nothing(ask, model, mon
     assert drafted.calls == plain.calls == [("get_time", {"city": "Lima"})]
     split = drafted.done["decode_split"]
     assert split["accepted_tokens"] == split["drafted_tokens"] > 0
+
+
+@pytest.mark.slow
+def test_with_tool_choice_none_the_tools_stay_cached_and_the_answer_is_words(ask) -> None:
+    assert ask("What time is it in Lima?", tools=TOOLS).calls
+    heard = ask("What time is it in Lima?", tools=TOOLS, tool_choice="none", max_tokens=12)
+    assert heard.done["cached_tokens"] == heard.done["prompt_tokens"] - 1
+    assert heard.text[0].isalpha()
+    assert not heard.calls
+    assert "{" not in heard.text

@@ -5,6 +5,7 @@ read only by fetches (coeld.engine.distributed.fetcher), also those of other dev
 differ after a restart. No lock is held during I/O, and the scheduler uses only the index in memory.
 
     MODEL-EPOCH/PAGE.SHARDS   a set of shards, their packed bytes, and a CRC-32 of name and contents
+    conversations/            see coeld.engine.conversations.recall
     allowance                 at its modification time, the allowance for writes was zero
 
 MODEL is a hash of all that the bytes depend on, PAGE the page's digest and bits, and SHARDS a hash

@@ -21,8 +21,10 @@ from coeld.engine.text import history
 from coeld.engine.text.efforts import effort_variables
 from coeld.engine.text.history import Messages
 from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
-from coeld.engine.text.tokenizer import ModelText
+from coeld.engine.text.tokenizer import BREAK, ModelText
 from coeld.errors import BadRequest
+from coeld.store.capabilities import THINKING
+from coeld.store.chat_template import strftime_now
 from coeld.wire.images import marks_in, split
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
 
@@ -42,6 +44,14 @@ To call one, write nothing but this, with its name and its arguments as JSON:
 The answer comes in <tool_response>. Call a tool only if it helps."""
 DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
 EFFORT_VARIABLE: Final = re.compile(r"(?<![\w.])(enable_thinking|thinking|reasoning_effort)\b")
+KEEP_HISTORY: Final = {
+    "preserve_thinking": True,
+    "keep_past_thinking": True,
+    "clear_thinking": False,
+    "truncate_history_thinking": False,
+}
+"""With these variables, templates print earlier turns as they were generated, and as the prefix
+cache has them. A request's own values take precedence."""
 PROBE: Final = "coeld_probe"
 PREAMBLE: Final = "coeld_preamble"
 BARE_TOOL: Final = Tool(name="f")
@@ -54,6 +64,8 @@ class Support(NamedTuple):
     later_system: bool
     documents: bool
     calls: bool
+    calls_as_text: bool
+    """Calls are printed in the place of an assistant's text, and change nothing around it."""
     parallel_calls: bool
     reasoning_with_preamble: bool
     preamble: bool
@@ -80,7 +92,7 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
     except RecursionError:
         raise BadRequest("A schema or argument is nested too deeply. Flatten it.") from None
     support, messages = _support(text.template), ask.messages or ()
-    tools, documents, instructions = offered(ask), _documents(ask), []
+    tools, documents, instructions = ask.tools, _documents(ask), []
     if tools and not text.knows_tools:
         listed = (json.dumps(_tool(one), ensure_ascii=False) for one in tools)
         instructions.append(TOOLS % "\n".join(listed))
@@ -89,7 +101,8 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
     if instructions:
         messages = tuple(history.with_instructions(messages, "\n\n".join(instructions)))
     effort = effort_variables(text.written, ask) if ask.effort else {}
-    variables = effort | ask.template | text.special_tokens
+    variables = {"strftime_now": partial(strftime_now, now_s=ask.date_s), **KEEP_HISTORY}
+    variables |= effort | ask.template | text.special_tokens
     variables["documents"] = documents or None
     try:
         if text.knows_tools and (keywords := support.unprinted_keywords):
@@ -101,8 +114,34 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
         prompt = shown or render()
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
-    prompt = text.without_implied_spaces(prompt)
-    return prompt + (text.dialect.forced_opening if tools and ask.tool_choice == "required" else "")
+    return text.without_implied_spaces(prompt) + _forced_opening(text, ask)
+
+
+def _forced_opening(text: ModelText, ask: GenerationRequest) -> str:
+    return text.dialect.forced_opening if ask.tools and ask.tool_choice == "required" else ""
+
+
+def spelling_of(
+    text: ModelText, ask: GenerationRequest, answer: Message, output: str
+) -> tuple[str, ...]:
+    """Return the part of a model's `output` that can stand for the text and calls of its `answer`
+    in later prompts. It is empty if the template prints the same anyway, or has no place for it.
+    Raises BadRequest."""
+    if text.escaper.escaped(answer.calls) != answer.calls:
+        return ()  # markers within arguments must stay text
+    if end := next((end for end in THINKING.values() if end in output), None):
+        output = output.partition(end)[2].lstrip()
+        if end in output or end in repr(answer):  # it may not have ended the reasoning
+            return ()
+    elif answer.reasoning:
+        return ()
+    spelled = replace(answer, spelling=tuple(filter(None, (_forced_opening(text, ask), output))))
+    question = Message(role="user", content=".")
+    prompts = {
+        rendered(text, GenerationRequest(messages=(question, one), date_s=0))
+        for one in (answer, spelled)
+    }
+    return spelled.spelling if len(prompts) > 1 else ()
 
 
 def unused_fields(text: ModelText, ask: GenerationRequest) -> Iterator[str]:
@@ -153,6 +192,8 @@ def _adapted(messages: Messages, support: Support, text: ModelText) -> Messages:
     if not support.repeated_roles:
         messages = history.alternating(messages)
     calls = text.knows_tools and support.calls
+    if not calls or support.calls_as_text:
+        messages = history.calls_as_spelled(messages, BREAK)
     if calls and not (support.earlier_preamble and support.preamble_in_place):
         messages = history.preambles_in_answers(messages)
     if not support.user_after_result:
@@ -206,11 +247,15 @@ def _support(template: Template) -> Support:
     calling = Message(role="assistant", content="", calls=(call,))
     done = replace(result, content=".")
     announced = printed(user, replace(calling, content=PREAMBLE), result)
+    before, found, after = printed(user, replace(answer, content=PROBE), done).partition(PROBE)
+    called = printed(user, calling, done)
+    in_place = bool(found) and called.startswith(before) and called.endswith(after)
     return Support(
         system=prints(system, user, answer),
         later_system=printed(system, user, answer, system, user).count(PROBE) >= 2,
         documents=prints(user, documents=[{"doc_id": 0, "title": ".", "text": PROBE}]),
         calls=prints(user, replace(calling, calls=(probe,)), done),
+        calls_as_text=in_place and prints(user, answer, result) and _short(call.id) not in called,
         parallel_calls=prints(user, replace(calling, calls=(call, probe)), done, done),
         reasoning_with_preamble=prints(user, replace(calling, content=".", reasoning="."), result),
         preamble_in_place=PREAMBLE not in announced.partition(PROBE)[2],
@@ -259,7 +304,8 @@ def _document_text(document: Mapping[str, Any]) -> str:
 
 def offered(ask: GenerationRequest) -> tuple[Tool, ...]:
     """Return the tools that may be called."""
-    return () if ask.tool_choice == "none" else ask.tools
+    names = () if ask.tool_choice == "none" else ask.allowed_tools
+    return tuple(tool for tool in ask.tools if names is None or tool.name in names)
 
 
 def _tool(tool: Tool, text_defaults: bool = False) -> dict[str, Any]:

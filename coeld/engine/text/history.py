@@ -59,6 +59,14 @@ def calls_as_content(messages: Messages, dialect: Dialect) -> Messages:
     ]
 
 
+def calls_as_spelled(messages: Messages, token_break: str) -> Messages:
+    """Replace calls by the text that the model wrote for them, where that is known."""
+    return [
+        replace(one, content=token_break.join(one.spelling), calls=()) if one.spelling else one
+        for one in messages
+    ]
+
+
 def results_as_user(messages: Messages, only_orphans: bool = False) -> Messages:
     """An orphan is a tool result whose call the client has trimmed from the history."""
     found: list[Message] = []
@@ -114,7 +122,7 @@ def alternating(messages: Messages) -> Messages:
             earlier = found.pop()
             content = _joined(earlier.content, message.content)
             reasoning = _joined(earlier.reasoning, message.reasoning)
-            message = replace(message, content=content, reasoning=reasoning)
+            message = replace(message, content=content, reasoning=reasoning, spelling=())
         found.append(message)
     return found
 

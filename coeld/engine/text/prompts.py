@@ -4,11 +4,13 @@ fill-in-the-middle."""
 import secrets
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, takewhile
 from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from coeld.engine.batch import SHARED_PREFIXES_MAX
 from coeld.engine.prompt_images import PromptImages
 from coeld.engine.text.chat_template import rendered
 from coeld.engine.text.history import system_as_user
@@ -73,6 +75,40 @@ def prompt_of(text: ModelText, ask: GenerationRequest) -> str:
     if ask.continue_final and messages[-1:] == (Message(role="assistant", content=""),):
         ask = replace(ask, messages=messages[:-1])
     return rendered(text, ask)
+
+
+def next_prompt(
+    text: ModelText, ask: GenerationRequest, answer: Message, context: Context, files: Files
+) -> Prompt:
+    """Predict the next prompt of a conversation, up to the next question or tool result. Raises
+    BadRequest, ContextTooLong."""
+    messages = ask.messages or ()
+    following = [
+        Message(role="tool", content=PLACEHOLDER, call_id=call.id, name=call.name)
+        for call in answer.calls
+    ] or [Message(role="user", content=PLACEHOLDER)]
+    prompt = prompt_for(
+        text, replace(ask, messages=(*messages, answer, *following)), context, files
+    )
+    known, *unknown = prompt.source.partition(PLACEHOLDER)
+    length = len(prompt.tokens) - len(text.tokens("".join(unknown)))
+    return prompt._replace(tokens=prompt.tokens[:length], source=known)
+
+
+def shared_prefixes(text: ModelText, ask: GenerationRequest) -> tuple[int, ...]:
+    """Return the token positions at which a client's other conversations are likely to diverge:
+    where the system prompt begins and ends, and where the first question begins. Templates print
+    the tools before one of these."""
+    system = list(takewhile(lambda one: one.role == "system", ask.messages or ()))
+    if system:
+        system[0] = replace(system[0], content=PLACEHOLDER + system[0].content)
+        system[-1] = replace(system[-1], content=system[-1].content + PLACEHOLDER)
+    messages = (*system, Message(role="user", content=PLACEHOLDER))
+    try:
+        pieces = rendered(text, replace(ask, messages=messages)).split(PLACEHOLDER)[:-1]
+    except BadRequest:
+        return ()
+    return tuple(accumulate(len(text.tokens(piece)) for piece in pieces[:SHARED_PREFIXES_MAX]))
 
 
 def _around_placeholder(text: ModelText, ask: GenerationRequest) -> tuple[str, str]:

@@ -298,9 +298,12 @@ class Escaper:
                 return {self.escaped(key): self.escaped(one) for key, one in value.items()}
             case list() | tuple():
                 return type(value)(map(self.escaped, value))
-            case Message(role="assistant") if value.content:
-                rest = self.escaped(structs.replace(value, content=""))
-                return structs.replace(rest, content=self.escaped(value.content, ASSISTANT_MARKS))
+            case Message(role="assistant") if value.content or value.spelling:
+                return structs.replace(
+                    self.escaped(structs.replace(value, content="", spelling=())),
+                    content=self.escaped(value.content, ASSISTANT_MARKS),
+                    spelling=tuple(self.escaped(one, ASSISTANT_MARKS) for one in value.spelling),
+                )
             case Struct():
                 return structs.replace(value, **self.escaped(structs.asdict(value)))
         return value

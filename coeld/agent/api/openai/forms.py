@@ -189,11 +189,11 @@ def tools_of(params: ToolFields) -> dict[str, Any]:
             strict=bool(one.strict),
         )
         for one in functions
-        if names is None or one.name in names
     )
     return {
         "tools": tuple(tools),
-        "tool_choice": choice,
+        "allowed_tools": None if names is None else tuple(sorted(names)),
+        "tool_choice": "none" if names == set() else choice,
         "parallel_calls": _parallel(params),
         "effort": _effort(params),
         "template": params.chat_template_kwargs,

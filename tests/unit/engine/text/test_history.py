@@ -151,7 +151,7 @@ def test_a_template_that_knows_no_tools_is_told_in_words(family) -> None:
     assert '"description": "adds"' in prompt
     assert 'assistant\n<tool_call>\n{"name": "add", "arguments": {"n": 1}}\n</tool_call>' in prompt
     assert "user\n<tool_response>\nsum 1\n</tool_response>" in prompt
-    assert "adds" not in prompt_of(family("smollm2"), replace(ask, tool_choice="none"))
+    assert "adds" in prompt_of(family("smollm2"), replace(ask, tool_choice="none"))
 
 
 @pytest.mark.parametrize(

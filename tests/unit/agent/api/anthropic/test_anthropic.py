@@ -81,7 +81,8 @@ def test_text_documents_and_search_results_are_read() -> None:
 )
 def test_tool_choice_is_translated(choice: Any, expected: tuple[str, str, bool | None]) -> None:
     found = ask(tools=TOOLS, tool_choice=choice)
-    names = "".join(tool.name for tool in found.tools)
+    assert len(found.tools) == len(TOOLS)
+    names = "".join(found.allowed_tools or (tool.name for tool in found.tools))
     assert (names, found.tool_choice, found.parallel_calls) == expected
 
 

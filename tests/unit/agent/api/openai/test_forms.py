@@ -61,7 +61,9 @@ def test_tools_and_which_may_be_called(
     fields: dict[str, Any], tools: tuple[Tool, ...], choice: str, parallel: bool | None
 ) -> None:
     found = ask(**fields)
-    assert (found.tools, found.tool_choice, found.parallel_calls) == (tools, choice, parallel)
+    assert found.tools == (BOTH if tools else ())
+    allowed = tuple(t for t in found.tools if t.name in (found.allowed_tools or [t.name]))
+    assert (allowed, found.tool_choice, found.parallel_calls) == (tools, choice, parallel)
 
 
 @pytest.mark.parametrize(

@@ -254,7 +254,7 @@ def test_a_namespaced_function_can_be_chosen() -> None:
     named = OPEN | {"namespace": "files"}
     for choice in (named, {"type": "allowed_tools", "mode": "required", "tools": [named]}):
         (ask,) = begun(input="x", tools=MIXED_TOOLS, tool_choice=choice).parsed.asks
-        assert ([tool.name for tool in ask.tools], ask.tool_choice) == (["files.open"], "required")
+        assert (ask.allowed_tools, ask.tool_choice) == (("files.open",), "required")
 
 
 def test_an_item_reference_stands_for_the_stored_item() -> None:

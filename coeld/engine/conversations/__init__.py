@@ -1,0 +1,1 @@
+"""Keeps the next turn of a conversation in the prefix cache, and explains why a prompt is not."""

@@ -1,0 +1,99 @@
+"""Remembers what a prompt depends on but clients do not send back.
+
+That is the date which some templates print, and the model's own spelling of its tool calls. With
+another date or spelling, a conversation would leave the prefix cache at that token. Both are found
+by a hash of all messages up to their place, so only the same conversation gets them.
+"""
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from coeld.host.small_files import read_cached, write_cached
+from coeld.wire.images import with_notes
+from coeld.wire.requests import GenerationRequest, Message
+
+DATE_KEPT_S: Final = 7 * 86_400
+"""An older conversation gets the current date, and is prefilled again."""
+DATES_MAX: Final = 1024
+SPELLING_CHARS_MAX: Final = 1 << 19
+"""The longest context holds about this much, so a conversation does not displace its own calls."""
+SAVE_INTERVAL_S: Final = 300
+"""The file is written when the model closes, and otherwise this rarely, to spare SD cards."""
+FORMAT: Final = {"format": 1}
+
+
+class Recall:
+    """Belongs to the scheduler's thread, except for saving. The least recently used entries go
+    first."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        """With a `path`, the entries survive a restart, as the pages in the disk cache do."""
+        self._path, self._changed, self._save_due_s = path, False, 0.0
+        self._dates_s: dict[str, float] = {}
+        self._spellings: dict[str, tuple[str, ...]] = {}
+        if path is not None:
+            with suppress(msgspec.ValidationError):
+                self._dates_s, self._spellings = msgspec.convert(
+                    read_cached(path, FORMAT), tuple[dict[str, float], dict[str, tuple[str, ...]]]
+                )
+
+    def applied(self, ask: GenerationRequest, now_s: float) -> GenerationRequest:
+        """Return the request with its conversation's date, and its calls as they were written."""
+        messages, date_s = list(ask.messages or ()), now_s
+        for at, digest in enumerate(digests(ask)):
+            if at < len(messages) - 1:  # the same first question begins a new conversation
+                date_s = self._dates_s.get(digest, date_s)
+            if spelling := self._spellings.pop(digest, ()):
+                self._spellings[digest] = spelling
+                messages[at] = replace(messages[at], spelling=spelling)
+        is_recent = 0 <= now_s - date_s < DATE_KEPT_S
+        return replace(ask, messages=tuple(messages), date_s=date_s if is_recent else now_s)
+
+    def keep_date(self, digest: str, date_s: float) -> None:
+        self._dates_s.pop(digest, None)
+        self._dates_s[digest] = date_s
+        if len(self._dates_s) > DATES_MAX:
+            del self._dates_s[next(iter(self._dates_s))]
+        self._changed = True
+
+    def keep_spelling(self, ask: GenerationRequest, answer: Message) -> None:
+        """Remember the spelling of an answer, or that it needs none."""
+        *_, digest = digests(ask, answer)
+        earlier, spelling = self._spellings.pop(digest, ()), answer.spelling
+        if spelling:
+            self._spellings[digest] = spelling
+        excess = sum(map(len, chain(*self._spellings.values()))) - SPELLING_CHARS_MAX
+        while excess > 0:
+            excess -= sum(map(len, self._spellings.pop(next(iter(self._spellings)))))
+        self._changed |= spelling != earlier
+
+    def save_if_due(self) -> None:
+        if time.monotonic() >= self._save_due_s:
+            self.save()
+
+    def save(self) -> None:
+        if self._path is not None and self._changed:
+            self._changed, self._save_due_s = False, time.monotonic() + SAVE_INTERVAL_S
+            with suppress(OSError):
+                for folder in reversed(self._path.parents[:2]):
+                    folder.mkdir(0o700, exist_ok=True)
+            write_cached(self._path, FORMAT, (self._dates_s.copy(), self._spellings.copy()))
+
+
+def digests(ask: GenerationRequest, *more: Message) -> Iterator[str]:
+    """Yield a hash of the conversation up to each message. It omits what may differ next time:
+    reasoning, ids, the marks of images, surrounding space and the order of arguments."""
+    hashed = sha256()
+    for one in with_notes((*(ask.messages or ()), *more), ask.images):
+        calls = [(call.name, call.arguments) for call in one.calls]
+        hashed.update(json.dumps((one.role, one.content.strip(), calls), sort_keys=True).encode())
+        yield hashed.hexdigest()[:32]

@@ -1,0 +1,195 @@
+"""Follows the turns of a model's conversations, and prefills rewritten ones while it is idle.
+
+Many templates print a finished turn differently from how it was generated, usually without its
+reasoning. Everything after that, with all tool results, would be prefilled when the user asks
+again. So after an answer, the beginning of the next prompt is rendered, and prefilled if the cache
+lacks it. Any request interrupts such a *prefetch*, which later resumes from the cache.
+"""
+
+import dataclasses
+import json
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec.structs import replace
+
+from coeld.engine.answer import OutputSink
+from coeld.engine.conversations.misses import MissLog, common_prefix
+from coeld.engine.conversations.recall import Recall, digests
+from coeld.engine.request import FinishReason, Request
+from coeld.engine.text.chat_template import spelling_of
+from coeld.engine.text.history import Messages
+from coeld.engine.text.prompts import next_prompt, shared_prefixes
+from coeld.engine.text.tokenizer import Context, ModelText
+from coeld.engine.vision.images import Files
+from coeld.errors import BadRequest, CoeldError, ContextTooLong
+from coeld.sizing.context import PAGE_TOKENS
+from coeld.wire import requests as events
+from coeld.wire.ipc.events import Payload
+from coeld.wire.requests import Call, GenerationRequest, Message
+
+PREFETCH_DELAY_S: Final = 1.0
+"""A prefetch begins after this much idle time, so that it does not delay a series of requests."""
+PREFETCH_TOKENS_MIN: Final = PAGE_TOKENS // 2
+"""Fewer rewritten tokens are left to the next request."""
+PREFETCHES_MAX: Final = 4
+"""At most this many turns wait for their prefetch."""
+
+
+@dataclass(eq=False)
+class _Turn:
+    """Passes a request's events on, and collects its answer as the client will send it back."""
+
+    id: str
+    ask: GenerationRequest
+    files: Files
+    sink: OutputSink
+    on_opened: Callable[["_Turn", int], None]
+    on_done: Callable[["_Turn"], None]
+    prompt: list[int] = field(default_factory=list)
+    tokens: list[int] = field(default_factory=list)
+    """This is the request's own list. The request is not kept, since its grammar can be large."""
+    kl_budget: float = 0.0
+    answer: Message = field(default_factory=lambda: Message(role="assistant", content=""))
+    digest: str = ""
+    opened: bool = False
+
+    def send(self, payload: Payload) -> None:
+        self.sink.send(payload)
+        answer = self.answer
+        match payload:
+            case events.TextDelta(text):
+                self.answer = replace(answer, content=answer.content + text)
+            case events.Reasoning(text):
+                self.answer = replace(answer, reasoning=answer.reasoning + text)
+            case events.CallBegun(call_id=call_id, name=name):
+                self.answer = replace(answer, calls=(*answer.calls, Call(id=call_id, name=name)))
+            case events.Arguments(text=text):
+                call = replace(answer.calls[-1], arguments=text)
+                with suppress(ValueError, RecursionError):
+                    call = replace(call, arguments=json.loads(text))
+                self.answer = replace(answer, calls=(*answer.calls[:-1], call))
+            case events.PromptProgress(cached_tokens=int(cached)) if not self.opened:
+                self.opened = True
+                self.on_opened(self, cached)
+            case events.Done():
+                self.on_done(self)
+
+
+class TurnTracker:
+    """Belongs to the scheduler's thread. It is also the listener of its prefetches."""
+
+    def __init__(self, text: ModelText, recall: Recall, has_state: bool) -> None:
+        """A model that `has_state` resumes only at checkpoints."""
+        self.recall = recall
+        self._text, self._has_state = text, has_state
+        self._misses = MissLog(text)
+        self._answered = deque[_Turn](maxlen=PREFETCHES_MAX)
+        self._prefetch: tuple[_Turn, Request] | None = None
+
+    def recalled(self, ask: GenerationRequest) -> GenerationRequest:
+        """Return the request with what is remembered of its conversation."""
+        if ask.cache_prompt and ask.messages:
+            with suppress(RecursionError):  # rendering refuses such arguments
+                return self.recall.applied(ask, time.time())
+        return ask
+
+    def begin(
+        self,
+        ask: GenerationRequest,
+        files: Files,
+        sink: OutputSink,
+        build: Callable[[GenerationRequest, OutputSink], Request],
+    ) -> Request:
+        """Build a request, and follow it to its end. Raises what `build` does."""
+        if not ask.cache_prompt:
+            return build(ask, sink)
+        ask = self.recalled(ask)
+        turn = _Turn(sink.id, ask, files, sink, self._on_opened, self._on_done)
+        request = build(ask, turn)
+        turn.prompt, turn.tokens, turn.kl_budget = request.prompt, request.tokens, request.kl_budget
+        if ask.messages and not ask.context:
+            history = list(digests(ask))
+            turn.digest = history[-1]
+            for superseded in [each for each in self._answered if each.digest in history]:
+                self._answered.remove(superseded)
+            if ask.date_s is not None and "strftime_now" in self._text.written:
+                self.recall.keep_date(turn.digest, ask.date_s)
+            if self._has_state:
+                request.shared_prefixes = shared_prefixes(self._text, ask)
+        return request
+
+    def _on_opened(self, turn: _Turn, cached: int) -> None:
+        if not turn.ask.echo:
+            self._misses.check(turn.prompt, cached, turn.ask.messages or ())
+        self._misses.add(turn.prompt)
+
+    def _on_done(self, turn: _Turn) -> None:
+        ask, answer = turn.ask, turn.answer
+        if not ask.messages or ask.context is not None or ask.messages[-1].role == "assistant":
+            return  # the next request will not be these messages and this answer
+        with suppress(BadRequest, RecursionError):  # the client's next request is refused too
+            if answer.calls:
+                output = self._text.decode(turn.tokens[len(turn.prompt) :])
+                turn.answer = replace(answer, spelling=spelling_of(self._text, ask, answer, output))
+                self.recall.keep_spelling(ask, turn.answer)
+            for returned in _as_returned(turn.answer, ask.messages):
+                self._answered.append(dataclasses.replace(turn, answer=returned))
+
+    # ---- prefetches -------------------------------------------------------------------------
+
+    @property
+    def may_prefetch(self) -> bool:
+        return bool(self._answered)
+
+    def next_prefetch(self, context: Context) -> Request | None:
+        """Return a request that prefills the latest rewritten turn, if there is one."""
+        while self._answered:
+            turn = self._answered.pop()
+            try:
+                prompt = next_prompt(self._text, turn.ask, turn.answer, context, turn.files)
+            except (BadRequest, ContextTooLong):
+                continue
+            if len(prompt.tokens) - common_prefix(prompt.tokens, turn.tokens) > PREFETCH_TOKENS_MIN:
+                request = Request(
+                    f"{turn.id}-prefetch",
+                    prompt.tokens,
+                    0,
+                    self,
+                    cache_prompt=True,
+                    kl_budget=turn.kl_budget,
+                    images=prompt.images,
+                )
+                self._prefetch = turn, request
+                return request
+        return None
+
+    def interrupt_prefetch(self) -> None:
+        if self._prefetch is not None:
+            turn, request = self._prefetch
+            request.cancelled.set()
+            self._answered.append(turn)
+            self._prefetch = None
+
+    def token(self, token: int) -> bool:
+        return True
+
+    def done(self, request: Request, reason: FinishReason) -> None:
+        self._misses.add(request.prompt)
+        self._prefetch = None
+
+    def failed(self, request: Request, error: CoeldError) -> None:
+        self._prefetch = None
+
+
+def _as_returned(answer: Message, history: Messages) -> list[Message]:
+    """Return the forms in which the client may send an answer back: some omit the reasoning. The
+    first call of a conversation needs both, since templates print a call's reasoning."""
+    if not answer.reasoning or any(one.reasoning for one in history):
+        return [answer]
+    is_first_call = answer.calls and not any(one.role == "assistant" for one in history)
+    return [replace(answer, reasoning=""), *([answer] if is_first_call else [])]
