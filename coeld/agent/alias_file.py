@@ -6,8 +6,8 @@ whose lock an import holds for hours.
 
 import fcntl
 import os
-from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, Literal
 
 import msgspec
@@ -17,7 +17,7 @@ from coeld import state_files
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import defaults_of, merged, next_entry
+from coeld.swarm.update.aliases import after_edit, defaults_of, merged, next_entry
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 
@@ -31,14 +31,37 @@ class _Stored(Struct):
 
 
 class _DamagedAliases(BadModelFile):
-    """Nothing is lost if this file is replaced."""
+    """This file may be replaced, which keeps a copy of it."""
+
+
+def parse(data: bytes) -> Aliases:
+    return msgspec.json.decode(data, type=_Stored).aliases
+
+
+def with_edits(chosen: state_files.Choice) -> state_files.Choice:
+    """Turn the entries that an editor has changed into new ones, which win on all devices."""
+    with suppress(msgspec.DecodeError):  # there is no earlier content to compare with
+        entries = after_edit(parse(chosen.before_edit), parse(chosen.content))
+        return chosen._replace(content=msgspec.json.encode(_Stored(entries)))
+    return chosen
+
+
+@contextmanager
+def locked(store: Store) -> Iterator[None]:
+    """Exclude other writers of the file. Raises OSError."""
+    folder = os.open(store.root, os.O_RDONLY)
+    try:
+        fcntl.flock(folder, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(folder)
 
 
 def read_aliases(store: Store) -> Aliases:
     """Raises ModelError."""
     path = store.root / FILE
     try:
-        return msgspec.json.decode(state_files.read(path), type=_Stored).aliases
+        return parse(with_edits(state_files.choose(path, parse)).content)
     except (FileNotFoundError, NotADirectoryError):
         return ()
     except state_files.DamagedFile as exc:
@@ -50,8 +73,8 @@ def read_aliases(store: Store) -> Aliases:
         raise ModelError(f"cannot read {path}: {exc.strerror}. Check its permissions.") from exc
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise BadModelFile(
-            f"{path} is damaged, or from a newer version of coeld ({exc}). Delete it: the other "
-            "devices of the swarm have the same aliases."
+            f"{path} is damaged, or from a newer version of coeld ({exc}). Correct it, or "
+            "install that version again."
         ) from exc
 
 
@@ -60,10 +83,10 @@ def add_aliases(store: Store, entries: Iterable[Alias]) -> None:
     path = store.root / FILE
     try:
         store.create()
-        with ExitStack() as stack:
-            folder = os.open(store.root, os.O_RDONLY)
-            stack.callback(os.close, folder)
-            fcntl.flock(folder, fcntl.LOCK_EX)
+        with locked(store):
+            with suppress(OSError):  # `write` would keep a valid edit as a rejected one
+                if (chosen := state_files.choose(path, parse)).before_edit:
+                    state_files.repair(path, with_edits(chosen))
             with suppress(_DamagedAliases):
                 entries = (*read_aliases(store), *entries)
             state_files.write(path, msgspec.json.encode(_Stored(merged(entries))), 0o644)

@@ -19,10 +19,11 @@ from coeld.agent.installer import Installation, Installer
 from coeld.agent.tasks import wait_at_most
 from coeld.errors import CoeldError, ModelError
 from coeld.ids import NodeId
+from coeld.importing.sources.names import name_after
 from coeld.importing.sources.resolve import resolve
 from coeld.settings.config import Config
 from coeld.store.staging import Staging
-from coeld.store.store import Store, name_after
+from coeld.store.store import Store
 from coeld.swarm.events import Event, InstallsChanged
 from coeld.swarm.update.installs import is_done, whose_turn
 from coeld.wire.demand import MODELS_MAX, Install, InstallState

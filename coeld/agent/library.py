@@ -22,9 +22,8 @@ from coeld.store.capabilities import (
     parameter_count,
     quantization,
 )
-from coeld.store.damage import installed, missing_files, shelf_of
+from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
-from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest
 from coeld.store.staging import running_imports
 from coeld.store.store import Store
@@ -183,13 +182,12 @@ class Library:
                 found = _chat_model(store.manifest(name), store)
             else:
                 found = _embedding_model(Encoders(store).manifest(name))
-            unconfirmed = manifest_files.is_unconfirmed(shelf_of(store, name).manifest_path(name))
         except (CoeldError, OSError) as exc:
             self.errors[name] = str(exc)
             log.error("%s is not served: %s", name, exc)
             return None
         self.errors.pop(name, None)
-        return structs.replace(found, unconfirmed=unconfirmed)
+        return found
 
     async def _delete(self, name: str) -> None:
         """Delete a model. After a failure, or while the store is locked, each scan tries again."""

@@ -97,7 +97,7 @@ class Models:
         self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
         for model in self.library.listed.models:
             served = self._residency.models.get(model.name, model)
-            if loses_name(model, served) and not model.unconfirmed:
+            if loses_name(model, served):
                 await self.library.keep(model, is_open=model.name in self._residency.residents)
         if (aliases := self._alias_entries()) != self.library.listed.aliases:
             try:

@@ -140,7 +140,6 @@ class RequestQueue:
         progress = EmbeddingProgress(model.name, len(order.texts), time.monotonic)
         with self._followed(progress):
             if model.dimensions:
-                self._models.replication.require_trusted(model.name)
                 found = await self._models.embeddings.embed(model, order)
             else:
                 async with self.using(model.name, order.keep_alive_s) as client:
@@ -248,7 +247,6 @@ class RequestQueue:
             await wait_at_most(waiter.decided, POLL_S)
         if isinstance(waiter.outcome, RefuseRequest):
             raise self._refusal(waiter.name, waiter.outcome.missing_bytes)
-        self._models.replication.require_trusted(waiter.name)
         return self._engine.slots[waiter.outcome.slot]
 
     def _refusal(self, name: str, missing_bytes: int) -> CoeldError:

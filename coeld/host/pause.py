@@ -24,7 +24,7 @@ class Pause:
         self._until_s = 0
         """Holds a Unix time, or ENDLESS."""
         with suppress(OSError, ValueError):
-            self._until_s = int(state_files.read(self._path))
+            self._until_s = int(state_files.read(self._path, int))
 
     @property
     def is_active(self) -> bool:

@@ -20,10 +20,13 @@ def read_versioned(path: Path, kind: type[Value], known: int) -> Value:
     """Decodes a file. Raises StartError if its version is newer than `known`, since such a file
     must not be replaced as damaged. Also raises OSError, UnicodeDecodeError and
     msgspec.DecodeError."""
-    data = state_files.read(path)
-    if (version := msgspec.json.decode(data, type=_Head).version) > known:
-        raise StartError(
-            f"{path} was written by a newer coeld: it has version {version}, and this one reads up "
-            f"to {known}. Install the newer coeld again."
-        )
-    return msgspec.json.decode(data, type=kind)
+
+    def parse(data: bytes) -> Value:
+        if (version := msgspec.json.decode(data, type=_Head).version) > known:
+            raise StartError(
+                f"{path} was written by a newer coeld: it has version {version}, and this one "
+                f"reads up to {known}. Install the newer coeld again."
+            )
+        return msgspec.json.decode(data, type=kind)
+
+    return parse(state_files.read(path, parse))

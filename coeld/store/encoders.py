@@ -116,7 +116,7 @@ class Encoders:
         """Raises UnknownModel, BadModelFile, ModelError."""
         path = self.manifest_path(name)
         try:
-            manifest = parse_encoder_manifest(manifest_files.read(path))
+            manifest = parse_encoder_manifest(manifest_files.read(path, parse_encoder_manifest))
             if manifest.name != name:
                 raise BadModelFile(f"it is the manifest of {manifest.name!r}.")
         except FileNotFoundError:
@@ -142,7 +142,10 @@ class Encoders:
 
     def abandoned_folders(self) -> list[Path]:
         """Returns the folders that an import or a transfer has left without a manifest."""
-        return [path for path in self._root.glob("*/") if not (path / MANIFEST).exists()]
+        return [path for path in self._root.glob("*/") if not any(path.glob(f"{MANIFEST}*"))]
+
+    def lost_manifests(self) -> list[Path]:
+        return state_files.lost_files(self._root, f"*/{MANIFEST}")
 
     def path(self, manifest: EncoderManifest, ref: BlobRef) -> Path:
         return self._folder(manifest.name) / ref.sha256

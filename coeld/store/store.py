@@ -22,10 +22,10 @@ import re
 import shutil
 from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO
-from unicodedata import combining, normalize
 
 from coeld import state_files
 from coeld.errors import (
@@ -87,21 +87,6 @@ def check_name(name: str) -> str:
         raise ModelError(
             f"{name!r} cannot be the name of a model. Use 1 to 64 of a-z, 0-9, '.', '_' and '-', "
             "beginning with a letter or digit."
-        )
-    return name
-
-
-def name_after(source: str) -> str:
-    """Derives a model's name from the last part of a file, folder or hf:ORG/NAME@REVISION. Raises
-    ModelError if letters would be lost."""
-    last = source.rstrip("/").rpartition("/")[2].partition("@")[0]
-    stem = normalize("NFKD", last.lower().removesuffix(".gguf"))
-    plain = "".join(c for c in stem if not combining(c))
-    name = re.sub(r"[^a-z0-9._-]", "-", plain).lstrip("-._")[:64]
-    if not name or any(c.isalnum() and not c.isascii() for c in plain):
-        raise ModelError(
-            f"{last!r} has letters that the name of a model cannot have. Choose one with --name, "
-            "for example --name my-model."
         )
     return name
 
@@ -189,6 +174,9 @@ class Store:
     def manifest_path(self, name: str) -> Path:
         return self._models / f"{check_name(name)}.json"
 
+    def lost_manifests(self) -> list[Path]:
+        return state_files.lost_files(self._models, "*.json")
+
     def manifest(self, name: str) -> Manifest:
         """Returns the newest version. Raises UnknownModel, or BadModelFile when the manifest is
         damaged."""
@@ -211,7 +199,7 @@ class Store:
 
     def _read(self, path: Path, name: str) -> Manifest:
         try:
-            manifest = self._parse(path, manifest_files.read(path))
+            manifest = self._parse(path, manifest_files.read(path, partial(self._parse, path)))
             if manifest.name != name:
                 raise BadModelFile(f"it is the manifest of {manifest.name!r}.")
             if "@" in path.stem and not path.stem.endswith(manifest.hash):
@@ -369,7 +357,8 @@ class Store:
         lock."""
         with suppress(ModelError, OSError):
             names = list(dict.fromkeys([*self.in_order(), *more]))
-            if names != state_files.read_words(self.root / ORDER):
+            is_known = more or not self.lost_manifests()  # a restored model keeps its place
+            if is_known and names != state_files.read_words(self.root / ORDER):
                 state_files.write(self.root / ORDER, "\n".join(names).encode(), 0o644)
 
     def _lock_file(self) -> TextIO:
@@ -427,8 +416,10 @@ class Store:
             raise self._unknown(name)
         with self.lock():
             state_files.remove(self.root / STAMPS / name)
-            older = self._models.glob(f"{name}@*.json")
-            self._forget([*older, path], {path.name for path in self._blobs.iterdir()})
+            blobs = self.blob_names()
+            with suppress(BadModelFile):  # then any unused blob may be this model's
+                blobs = {ref.sha256 for each in self.versions(name) for ref in each.blobs()}
+            self._forget([*self._models.glob(f"{name}@*.json"), path], blobs)
             for left in set(self.partial.iterdir()) - set(self.imports()):
                 folders.discard(left)
 
@@ -445,7 +436,7 @@ class Store:
     def _forget(self, manifests: Iterable[Path], blobs: Set[str]) -> None:
         """Remove these manifests, and of the blobs those that no other names. Raises ModelError."""
         for path in manifests:
-            manifest_files.remove(path)
+            state_files.remove(path)
         try:
             unused = self.unused_blobs()
         except BadModelFile as exc:
@@ -469,7 +460,8 @@ class Store:
     def unused_blobs(self, ignoring: Path | None = None) -> set[str]:
         """Returns the blobs of no model and no unfinished import but `ignoring`. Raises
         BadModelFile."""
-        used = {ref.sha256 for manifest in self.models() for ref in manifest.blobs()}
+        lost = [parse_manifest(state_files.read_spare(path)) for path in self.lost_manifests()]
+        used = {ref.sha256 for manifest in self.models() + lost for ref in manifest.blobs()}
         used.update(*(self.listed_blobs(path) for path in self.imports() if path != ignoring))
         return {path.name for path in self._blobs.iterdir()} - used
 

@@ -106,14 +106,17 @@ def founded(name: str, token: Token, now: float) -> SwarmKey:
 def read(state_dir: Path) -> SwarmKey | None:
     """Return the key, or None if this device is in no encrypted swarm. Raises StartError if the
     file is unreadable, because going on without it would mean unencrypted traffic."""
+    state_files.retire_outdated_spares(state_dir)
     path = state_dir / FILE
     try:
         return read_versioned(path, SwarmKey, VERSION)
     except FileNotFoundError:
         return None
+    except state_files.LostFile as exc:
+        raise StartError(f"the swarm's key, {path}, is missing. {exc.advice}") from exc
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as exc:
         raise StartError(
-            f"the swarm's key in {path} cannot be read: {exc}. Restore the file; or delete it and "
+            f"the swarm's key in {path} cannot be read: {exc}. Correct the file; or delete it and "
             "join again (`coeld invite` on another device, `coeld join` here)."
         ) from exc
 

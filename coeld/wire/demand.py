@@ -78,8 +78,6 @@ class Installed(Struct, frozen=True, array_like=True):
     """This counts the weights of a chat model's matrices."""
     quantization: Annotated[str, Meta(max_length=16)] = ""
     """Most of its experts have this format, such as "Q4_K"."""
-    unconfirmed: bool = False
-    """No checksum shows that its manifest is the one that was installed."""
     can_switch_thinking: bool = False
 
     @property

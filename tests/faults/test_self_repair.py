@@ -12,6 +12,7 @@ from coeld import state_files
 from coeld.store.damage import needs_repair
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
+from coeld.swarm.update.conflicts import kept_name
 from lab.daemons import driver
 from lab.daemons.agents import DAEMON
 from lab.daemons.several_models import coeld, streaming, swarm_of
@@ -84,17 +85,18 @@ def restart_with_flipped_bit(devices, stores, name, card):
     devices[-1].kill()
     if card == "no spare copy":
         state_files.spare_of(path).unlink()
-    elif card.startswith("earlier release"):
-        without_checksum(path)
-    flip_a_number(path, higher="lower" not in card)
-    devices[-1].start().wait(lambda _: path.read_bytes() == intact)
+    if card == "lost file":
+        path.unlink()
+    else:
+        flip_a_number(path)
+    devices[-1].start().wait(lambda _: path.exists() and path.read_bytes() == intact)
     devices[-1].wait(lambda s: (s["node"]["model"] or {}).get("hash") == model)
     all_ready(devices)
     for store in stores:
         assert [manifest.hash for manifest in store.models()] == [model]
 
 
-CARDS = "earlier release", "earlier release, lower hash", "no spare copy", "spare copy"
+CARDS = "no spare copy", "lost file", "spare copy"
 
 
 @pytest.mark.parametrize(
@@ -118,26 +120,15 @@ def test_a_flipped_bit_in_a_manifest_changes_no_answer(
 
 
 @slow
-def test_of_two_manifests_without_a_checksum_the_running_devices_wins(tmp_path, tiny_store):
+def test_two_manifests_that_differ_and_have_no_checksum_are_both_kept(tmp_path, tiny_store):
     with swarm(tmp_path, tiny_store) as (devices, stores):
-        before = answers(devices[0])
         devices[1].kill()
-        verdict(devices[0], "d1 has been away")
-        for store in stores:
-            without_checksum(store.manifest_path("tiny"))
-        flip_a_number(stores[1].manifest_path("tiny"))
-        devices[0].wait(lambda _: [*stores[0].root.glob("models/*.unconfirmed")])
-        devices[1].start().wait(lambda s: len(s["node"]["members"]) == 2 and s["models"])
-        asked = {"messages": QUESTION, "temperature": 0, "max_tokens": 16}
-
-        def is_answered(_status):
-            status, answer = devices[1].request("POST", "/v1/chat/completions", asked)
-            assert status == 503 or answer["choices"][0]["message"]["content"] == before[0]
-            return status == 200
-
-        devices[1].wait(is_answered)
-        assert answers(devices[1]) == answers(devices[0]) == before
-        assert stores[0].models() == stores[1].models() == tiny_store.models()
+        without_checksum(path := stores[1].manifest_path("tiny"))
+        flip_a_number(path, higher=False)
+        kept = kept_name("tiny", stores[1].manifest("tiny").hash)
+        devices[1].start().wait(lambda _: stores[1].names() == ["tiny", kept])
+        devices[1].wait(lambda _: stores[1].manifest("tiny") == tiny_store.manifest("tiny"))
+        devices[0].wait(lambda status: status["models"][0]["conflicts"] == [kept])
 
 
 def add_encoder(devices, stores):

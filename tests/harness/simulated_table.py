@@ -55,7 +55,7 @@ class TableWorld(World):
     def key(self, device: SimDevice) -> str:
         return self.replicas[device.id].key.key
 
-    def read(self, path: Path) -> bytes:
+    def read(self, path: Path, _parse: object = None) -> bytes:
         if path not in self.files:
             raise FileNotFoundError(path)
         return self.files[path]

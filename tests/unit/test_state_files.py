@@ -30,7 +30,8 @@ def test_every_cut_and_every_flipped_bit_is_corrected_by_the_other_copy(tmp_path
             victim.write_bytes(damaged)
             assert state_files.read(path) == FILES[name], damaged
             assert not state_files.is_intact(path)
-        assert state_files.repair(path) == (victim == path)
+        state_files.repair(path, chosen := state_files.choose(path))
+        assert chosen.is_spare == (victim == path)
         assert (victim.read_bytes(), victim.stat().st_mode & 0o777) == (data, 0o640)
 
 
@@ -45,18 +46,51 @@ def test_without_a_spare_copy_damage_is_an_error_and_never_another_value(tmp_pat
             assert damaged != FILES[path.name]
 
 
-def test_a_release_without_checksums_reads_replaces_and_deletes_the_files(tmp_path):
+def test_a_release_without_checksums_reads_and_replaces_the_files(tmp_path):
     for name, parse in zip(FILES, (json.loads, bytes.split, int), strict=True):
         path = tmp_path / name
         state_files.write(path, FILES[name])
         assert parse(path.read_bytes()) == parse(FILES[name])
         path.write_bytes(b"7\n")
         assert state_files.read(path) == b"7\n"
-        assert not state_files.repair(path)
+        state_files.repair(path, state_files.choose(path))
         assert state_files.is_intact(path)
+
+
+def test_a_missing_file_comes_back_unless_it_grants_access_or_was_removed(tmp_path):
+    order, keys = paths = tmp_path / "order", tmp_path / "keys.json"
+    for path in paths:
+        state_files.write(path, b"{}")
         path.unlink()
+    assert state_files.read(order) == b"{}"
+    with pytest.raises(state_files.LostFile):
+        state_files.read(keys)
+    for path in paths:
+        state_files.remove(path)
         with pytest.raises(FileNotFoundError):
             state_files.read(path)
+
+
+def test_a_write_keeps_every_edit_that_it_replaces_until_the_file_is_removed(tmp_path):
+    state_files.write(path := tmp_path / "keys.json", b"{}")
+    for edit in b"first", b"[2]", b"first":
+        path.write_bytes(edit)
+        state_files.write(path, b"{}")
+    assert [p.read_bytes() for p in sorted(tmp_path.glob("*.rejected*"))] == [b"first", b"[2]"]
+    state_files.remove(path)
+    assert not [*tmp_path.iterdir()]
+
+
+def test_no_spare_copy_undoes_what_a_release_without_them_has_revoked(tmp_path):
+    for name in "identity.json", *state_files.ACCESS:
+        state_files.write(tmp_path / name, b"[1]")
+    (tmp_path / "identity.json").write_bytes(b"[2]")
+    (tmp_path / "swarm.json").unlink()
+    (tmp_path / "keys.json").write_bytes(b"")
+    state_files.retire_outdated_spares(tmp_path)
+    assert not state_files.restore(tmp_path / "swarm.json")
+    with pytest.raises(DamagedFile):
+        state_files.read(tmp_path / "keys.json")
 
 
 @pytest.mark.parametrize("syncs", range(4))

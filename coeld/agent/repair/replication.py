@@ -1,7 +1,7 @@
 """Fetches from other devices what no open chat model asks for (coeld.agent.weights.sync).
 
 That is a copy of every embedding model and reranker, so that they survive any device; manifests
-that are damaged or overruled here; and the damaged weights of models that are closed.
+that are damaged here; and the damaged weights of models that are closed.
 """
 
 import asyncio
@@ -13,21 +13,21 @@ from typing import Final
 
 from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient
+from coeld.agent.repair.file_check import Damage
 from coeld.agent.tasks import aligned_delay_s
-from coeld.agent.weights.adoption import adopt, confirm
+from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.transfers import Transfers
-from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError, Starting
+from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError
 from coeld.store.damage import AnyManifest, files_of
 from coeld.store.encoders import Encoders, parse_encoder_manifest
 from coeld.store.folders import is_read_only
-from coeld.store.integrity.scrub import Damage
 from coeld.store.manifest import parse_manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, size_text
 from coeld.swarm.events import VersionReplaced, WeightsChecked
 from coeld.swarm.node import Node
-from coeld.swarm.update.conflicts import ManifestStanding, loses_name, standing
+from coeld.swarm.update.conflicts import loses_name
 from coeld.wire.demand import Installed, Release
 
 POLL_S: Final = 1.0
@@ -43,29 +43,11 @@ class Replication:
         self, library: Library, node: Node, transfers: Transfers, slots: Sequence[ModelClient]
     ) -> None:
         self._library, self._node, self._transfers, self._slots = library, node, transfers, slots
-        self._started_s = time.monotonic()
         self.damaged_manifests: set[str] = set()
         self._missing: dict[str, tuple[Release, list[BlobRef]]] = {}
         """Lists, by model, the files that were deleted as damaged and have not come back."""
         self._retry_at_s: dict[str, float] = {}
         """Has an entry for each model whose last step failed."""
-
-    def require_trusted(self, name: str) -> None:
-        """Raises Starting if this device's manifest of a model may be a damaged one."""
-        if self._standing(name) in (ManifestStanding.DISPUTED, ManifestStanding.OVERRULED):
-            raise Starting(
-                f"this device's manifest of {name} differs from another device's, and may be "
-                "damaged. Ask again in a few seconds, or ask another device."
-            )
-
-    def _standing(self, name: str) -> ManifestStanding:
-        """Returns how the swarm judges this device's manifest of a model."""
-        own, served = self._own(name), self._node.residency.models.get(name)
-        if not (own and served and own.unconfirmed):
-            return ManifestStanding.UNCHALLENGED
-        records = self._node.perception.present()[1:]
-        others = [model for record in records for model in record.installed if model.name == name]
-        return standing(own, served, others, time.monotonic() - self._started_s)
 
     def can_fetch(self, name: str) -> bool:
         """Returns whether another device has the model, and the last attempt has not failed."""
@@ -80,11 +62,6 @@ class Replication:
                 advice = f"Switch on a device that has {name}, or repeat its `coeld model add`."
                 found.append(Damage(str(self._files(own).blob_path(refs[0])), advice, name))
         return found
-
-    def has_unlisted_files(self) -> bool:
-        """Returns whether a slot uses or fetches a version that has no manifest here."""
-        unlisted = any(slot.name and not self._own(slot.name) for slot in self._slots)
-        return unlisted or any(sync.is_upgrading for sync in self._transfers.syncs)
 
     def scrubbed(self, damaged: Mapping[str, list[BlobRef]]) -> None:
         """Takes the result of a scrub. Loads that failed before it may now succeed."""
@@ -121,12 +98,8 @@ class Replication:
             await asyncio.sleep(aligned_delay_s(POLL_S))
 
     async def _step(self, served: Installed) -> None:
-        name, own, judged = served.name, self._own(served.name), self._standing(served.name)
-        is_damaged = name in self.damaged_manifests or judged is ManifestStanding.OVERRULED
-        if own and judged is ManifestStanding.CONFIRMED:
-            await asyncio.to_thread(confirm, self._library.store_view(), name, own.release)
-            await self._library.scan()
-        elif is_damaged or (served.dimensions and self._wants_copy(served)):
+        name, own = served.name, self._own(served.name)
+        if name in self.damaged_manifests or (served.dimensions and self._wants_copy(served)):
             await self._install(served)
         elif own and name in self._missing and name not in self._node.residency.residents:
             await self._fetch(own, self._missing[name][1])

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from coeld.agent.repair.file_check import Damage, FileCheck
 from coeld.agent.repair.replication import Replication
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.verdict import DAMAGED
@@ -21,8 +22,8 @@ from coeld.errors import ModelError
 from coeld.host.places import Places
 from coeld.state_files import SPARE_SUFFIX
 from coeld.store.folders import is_read_only
-from coeld.store.integrity.scrub import Damage, FileCheck, remove_leftovers, scrub_weights
-from coeld.store.store import Store, size_text
+from coeld.store.integrity.scrub import abandoned_transfers, remove_leftovers, scrub_weights
+from coeld.store.store import Store
 from coeld.swarm.events import Event, StorageChecked
 from coeld.wire.records import PATH_CHARS_MAX
 from coeld.wire.status_host import DamageStatus, StorageStatus
@@ -36,7 +37,7 @@ SCRUB_S: Final = 7 * 24 * 3600.0
 SCRUB_BYTES_PER_S: Final = 10e6
 """A routine scrub leaves most of a memory card's bandwidth to requests."""
 LEFTOVER_S: Final = 24 * 3600.0
-"""Unused files stay this long, because a transfer or a copy of a store may still need them."""
+"""An interrupted transfer can be resumed for this long."""
 
 log = logging.getLogger(__name__)
 
@@ -153,7 +154,5 @@ class SelfRepair:
             log.info("checked %d weight files: %d damaged", count, sum(map(len, damaged.values())))
         self._replication.scrubbed(damaged)
         await self._check_small_files()  # a card's own damage changes no file time
-        if not (self._read_only or self._damaged or self._replication.has_unlisted_files()):
-            freed_bytes = await asyncio.to_thread(remove_leftovers, store, LEFTOVER_S)
-            if freed_bytes:
-                log.info("deleted %s that no model uses", size_text(freed_bytes))
+        if not self._read_only:
+            await asyncio.to_thread(remove_leftovers, store, abandoned_transfers, LEFTOVER_S)

@@ -123,10 +123,6 @@ class ModelSync:
         """Return why the blobs that open the model could not be fetched, or an empty text."""
         return self._error_of(_SyncJob.FIND_MODEL)
 
-    @property
-    def is_upgrading(self) -> bool:
-        return self._upgrader.target is not None
-
     def status(self) -> WeightsStatus:
         manifest = self._index.manifest
         target = self._upgrader.target
@@ -162,9 +158,12 @@ class ModelSync:
         """Delete what was fetched for a model after its removal from this store. Call this in a
         thread, once the model is closed."""
         store, manifest = Store(self._store.root), self._index.manifest
-        with contextlib.suppress(ModelError, OSError):  # a later scrub deletes them
-            blobs = {ref.sha256 for ref in manifest.blobs()} if manifest else set()
-            if blobs and not store.changed(self._name) and blobs & store.unused_blobs():
+        with contextlib.suppress(ModelError, OSError):  # `coeld doctor` reports what stays
+            if manifest is None or store.changed(self._name):
+                return
+            removed_ns = store.manifest_path(self._name).parent.stat().st_mtime_ns
+            paths = (store.blob_path(ref) for ref in manifest.blobs() if store.has(ref))
+            if blobs := {path.name for path in paths if path.stat().st_ctime_ns >= removed_ns}:
                 with store.lock():
                     store.delete(blobs & store.unused_blobs())
 

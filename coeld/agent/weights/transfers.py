@@ -13,7 +13,6 @@ from coeld.agent.weights.sync import ModelSync
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.swarm.node import Node
-from coeld.swarm.update.conflicts import is_accepted
 from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord, Release
 from coeld.wire.status import WeightsStatus
@@ -91,7 +90,7 @@ class Transfers:
         return [
             (release, self._peer(records[node]))
             for release, node in found
-            if served and is_accepted(release, served, records[node].installed)
+            if served and release <= served.release
         ]
 
     def _new_sync(self, client: ModelClient) -> ModelSync:

@@ -3,11 +3,12 @@
 import re
 from collections.abc import Container, Mapping
 from typing import Final
+from unicodedata import combining, normalize
 
 from coeld.errors import ModelError
 from coeld.importing.sources.catalogue import lookup
 from coeld.importing.sources.hub_reference import parse_reference
-from coeld.store.store import check_name, name_after
+from coeld.store.store import check_name
 
 LATEST: Final = ":latest"
 """Ollama appends this to names without a tag."""
@@ -47,3 +48,18 @@ def find_name(requested: str, names: Container[str], aliases: Mapping[str, str] 
     plain = model_name(requested)
     candidates = plain, aliases.get(alias_name(requested)), installed_name(requested)
     return next((name for name in candidates if name and name in names), "")
+
+
+def name_after(source: str) -> str:
+    """Derives a model's name from the last part of a file, folder or hf:ORG/NAME@REVISION. Raises
+    ModelError if letters would be lost."""
+    last = source.rstrip("/").rpartition("/")[2].partition("@")[0]
+    stem = normalize("NFKD", last.lower().removesuffix(".gguf"))
+    plain = "".join(c for c in stem if not combining(c))
+    name = re.sub(r"[^a-z0-9._-]", "-", plain).lstrip("-._")[:64]
+    if not name or any(c.isalnum() and not c.isascii() for c in plain):
+        raise ModelError(
+            f"{last!r} has letters that the name of a model cannot have. Choose one with --name, "
+            "for example --name my-model."
+        )
+    return name

@@ -48,8 +48,17 @@ def next_entry(
             f"The defaults of all aliases would exceed {DEFAULTS_BYTES_MAX} bytes: remove an alias "
             "with a long system prompt first."
         )
-    ticket = max((alias.ticket for alias in aliases), default=0) + 1
-    return Alias(name, min(ticket, COUNTER_MAX), target, defaults, label)
+    return Alias(name, _next_ticket(aliases), target, defaults, label)
+
+
+def after_edit(before: Aliases, edited: Aliases) -> Aliases:
+    """Make the changed entries the latest ones. An entry that is merely missing stays."""
+    ticket = _next_ticket(before + edited)
+    return merged(before, (each._replace(ticket=ticket) for each in edited if each not in before))
+
+
+def _next_ticket(aliases: Aliases) -> int:
+    return min(max((alias.ticket for alias in aliases), default=0) + 1, COUNTER_MAX)
 
 
 def check_free(name: str, models: Container[str]) -> None:

@@ -2,66 +2,20 @@
 
 The swarm serves the highest release under that name. Every other one is kept under a name made
 from its hash, unless the served one is an update of it.
-
-An unconfirmed manifest (coeld.store.integrity.manifest_files) may owe its hash to a flipped bit, so
-it never displaces another model. A second device with the same hash confirms it. If single devices
-disagree and none is confirmed, the one that was running wins over the one that returns.
 """
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
-from enum import Enum, auto
+from collections.abc import Iterable
 from typing import Final
 
-from coeld.wire.demand import Installed, Release
+from coeld.wire.demand import Installed
 
 NAME_CHARS_MAX: Final = 64
 HASH_CHARS: Final = 8
-INCUMBENT_S: Final = 20.0
-"""A device that has run this long has met the devices that started together with it."""
 
 
-class ManifestStanding(Enum):
-    """States what the other devices' manifests mean for an unconfirmed one."""
-
-    UNCHALLENGED = auto()
-    CONFIRMED = auto()
-    DISPUTED = auto()
-    OVERRULED = auto()
-
-
-def served_models(listed: Sequence[Installed]) -> dict[str, Installed]:
-    """Choose the model for each name from the lists of all devices, this device's first."""
-    copies = Counter((model.name, model.release) for model in listed if model.unconfirmed)
-    ascending = sorted(listed, key=lambda model: model.release)
-    found = {m.name: m for m in ascending if not m.unconfirmed or copies[m.name, m.release] > 1}
-    for model in listed:
-        found.setdefault(model.name, model)
-    for model in ascending:
-        if model.release > found[model.name].release and _same_line(model, found[model.name]):
-            found[model.name] = model
-    return found
-
-
-def standing(
-    own: Installed, served: Installed, others: Collection[Installed], uptime_s: float
-) -> ManifestStanding:
-    """Judge this device's unconfirmed manifest, given those of that name on the other devices."""
-    if any(model.release == own.release for model in others):
-        return ManifestStanding.CONFIRMED
-    if not _same_line(own, served):
-        return ManifestStanding.OVERRULED
-    if own.release != served.release or all(_same_line(own, model) for model in others):
-        return ManifestStanding.UNCHALLENGED
-    return ManifestStanding.CONFIRMED if uptime_s >= INCUMBENT_S else ManifestStanding.DISPUTED
-
-
-def is_accepted(release: Release, served: Installed, listed: Iterable[Installed]) -> bool:
-    """Return whether a version may be fetched from the device that lists these models."""
-    doubtful = (
-        m for m in listed if m.unconfirmed and (m.name, m.release) == (served.name, release)
-    )
-    return release <= served.release and all(_same_line(model, served) for model in doubtful)
+def served_models(listed: Iterable[Installed]) -> dict[str, Installed]:
+    """Choose the model for each name from the lists of all devices."""
+    return {model.name: model for model in sorted(listed, key=lambda model: model.release)}
 
 
 def _same_line(one: Installed, other: Installed) -> bool:
@@ -93,6 +47,6 @@ def conflicts(listed: Iterable[Installed]) -> dict[str, str]:
     for model in models:
         if former := former_name(model.name, model.release.model):
             found[model.name] = former
-        elif not model.unconfirmed and loses_name(model, served[model.name]):
+        elif loses_name(model, served[model.name]):
             found[kept_name(model.name, model.release.model)] = model.name
     return found

@@ -19,7 +19,9 @@ from typing import Final
 from msgspec import to_builtins
 
 import coeld
+from coeld import state_files
 from coeld.agent.checks import WAIT, checks, is_alone, machine
+from coeld.agent.repair.file_check import FileCheck
 from coeld.agent.verdict import FIRST_MODEL, READ_ONLY
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
@@ -32,8 +34,15 @@ from coeld.host.small_files import text
 from coeld.settings.config import Config, load
 from coeld.settings.network import is_loopback
 from coeld.store.encoders import Encoders
-from coeld.store.folders import is_read_only
-from coeld.store.integrity.scrub import FileCheck, readable_models, remove_leftovers, scrub_weights
+from coeld.store.folders import is_read_only, tree_bytes
+from coeld.store.integrity.scrub import (
+    abandoned_transfers,
+    older_than,
+    readable_models,
+    remove_leftovers,
+    scrub_weights,
+    unused_weights,
+)
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import SERVICE_STATE, Store, size_text
 from coeld.trust import ciphers, swarm_key
@@ -60,9 +69,15 @@ PYTHONS: Final = ((3, 11), (3, 14))
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_socket_options(parser)
-    parser.add_argument("--fix", action="store_true", help="also read all files of the models, and "
-                        "remove those that are damaged, to be fetched again, and unfinished "
-                        "imports")  # fmt: skip
+    parser.add_argument(
+        "--fix",
+        action="store_true",
+        help="restore files from their spare copies; read all weights and remove the damaged ones, "
+        "to be fetched again; remove unfinished imports",
+    )
+    parser.add_argument(
+        "--remove-unused", action="store_true", help="delete weights that belong to no model"
+    )
     parser.add_argument(
         "--accept-links",
         action="store_true",
@@ -110,15 +125,18 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         status = get_status(socket, STATUS_S)
     except CoeldError as exc:
         of_service = socket == SERVICE_SOCKET and not config.device.state_dir
-        yield from _state(SERVICE_STATE if of_service else places(config).state_dir, arguments.fix)
+        state_dir = SERVICE_STATE if of_service else places(config).state_dir
+        yield from _state(state_dir, arguments.fix, has_daemon=False)
         yield from _model(store, arguments.fix, _first_model(config, store))
+        yield from _unused(store, arguments.remove_unused)
         yield from conflict_checks(store, None)
         yield from _machine(config, store)
         yield Check("daemon", "does not answer", str(exc))
         return
-    yield from _state(Path(status.agent.state_dir), fix=False)  # the daemon repairs these
+    yield from _state(Path(status.agent.state_dir), arguments.fix, has_daemon=True)
     if status.engine.model or not status.weights.fetching:
         yield from _model(Store(Path(status.agent.store_dir)), arguments.fix)
+        yield from _unused(Store(Path(status.agent.store_dir)), arguments.remove_unused)
     yield from conflict_checks(Store(Path(status.agent.store_dir)), status)
     yield Check("daemon", f"answers on {socket}")
     yield from _swap(Path(f"/proc/{status.engine.pid}"))
@@ -181,18 +199,45 @@ def _first_model(config: Config, store: Store) -> str:
     return f"Join a swarm that has one (`coeld join CODE`), or install one: {command}"
 
 
-def _state(folder: Path, fix: bool) -> Iterator[Check]:
-    check = FileCheck(fix)
+def _state(folder: Path, fix: bool, has_daemon: bool) -> Iterator[Check]:
+    """A daemon repairs its own files, but leaves lost ones that grant access to the owner."""
+    check = FileCheck(fix and not has_daemon)
+    if fix:
+        state_files.retire_outdated_spares(folder)
+        with suppress(OSError):  # the check reports what is still lost
+            check.repaired += filter(state_files.restore, (folder / n for n in state_files.ACCESS))
     check.state(folder)
     yield from _small_files(check)
+    yield from _rejected(folder)
 
 
 def _small_files(check: FileCheck) -> Iterator[Check]:
     for repaired in check.repaired:
         yield Check("file", f"{repaired} was damaged, and is repaired")
     for path, advice, model in check.damaged:
-        name, found = ("model", "damaged") if model else ("file", f"{path} is damaged")
+        problem = "damaged" if os.path.lexists(path) else "missing"
+        name, found = ("model", problem) if model else ("file", f"{path} is {problem}")
         yield Check(name, found, advice)
+
+
+def _rejected(*folders: Path) -> Iterator[Check]:
+    for folder in folders:
+        with suppress(OSError):
+            for path in sorted(folder.glob(f"*{state_files.REJECTED_SUFFIX}*")):
+                yield Check("file", f"{path} is a damaged or edited copy, which coeld does not use")
+
+
+def _unused(store: Store, remove: bool) -> Iterator[Check]:
+    try:
+        if remove:
+            size = remove_leftovers(store, unused_weights, IN_TRANSFER_S)
+            yield Check("unused files", f"{size_text(size)} removed")
+        elif size := sum(map(tree_bytes, older_than(unused_weights(store), IN_TRANSFER_S))):
+            how = "unless one is missing, `coeld doctor --remove-unused` frees them"
+            yield Check("unused files", f"{size_text(size)} belong to no model; {how}")
+    except (CoeldError, OSError) as exc:
+        if remove:
+            yield Check("unused files", "not removed", str(exc))
 
 
 def _model(store: Store, fix: bool, if_empty: str = "") -> Iterator[Check]:
@@ -209,6 +254,7 @@ def _model(store: Store, fix: bool, if_empty: str = "") -> Iterator[Check]:
     try:
         check.store(store)
         yield from _small_files(check)
+        yield from _rejected(store.root, store.root / "models", *store.root.glob("encoders/*"))
         if not any(damage.model for damage in check.damaged):
             store.models()  # a manifest may be intact, and still come from a newer version
         names = sorted({model.name for model in readable_models(store)})
@@ -219,8 +265,8 @@ def _model(store: Store, fix: bool, if_empty: str = "") -> Iterator[Check]:
     yield from _unfinished(store, fix)
     if fix:
         with suppress(CoeldError, OSError):  # a busy or damaged store is reported above
-            if freed_bytes := remove_leftovers(store, IN_TRANSFER_S):
-                yield Check("unused files", f"{size_text(freed_bytes)} removed")
+            if freed_bytes := remove_leftovers(store, abandoned_transfers, IN_TRANSFER_S):
+                yield Check("unfinished transfers", f"{size_text(freed_bytes)} removed")
     if names:
         yield Check("model", ", ".join(names))
     elif if_empty and not check.damaged:

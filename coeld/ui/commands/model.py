@@ -12,12 +12,12 @@ from coeld.errors import CoeldError, UnknownModel
 from coeld.host.daemon_client import STATUS_S, daemon_status, get_json
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
-from coeld.importing.sources.names import alias_name, find_name, model_name, parse_alias
+from coeld.importing.sources.names import alias_name, find_name, model_name, name_after, parse_alias
 from coeld.store.damage import installed, needs_repair
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import Store, name_after, size_text
+from coeld.store.store import Store, size_text
 from coeld.swarm.update.aliases import (
     check_defaults,
     check_free,

@@ -18,12 +18,12 @@ from coeld.host.daemon_client import daemon_status
 from coeld.host.memory import default_budget_bytes, read_memory
 from coeld.importing.install import usable_source
 from coeld.importing.install_options import InstallOptions
-from coeld.importing.sources.names import alias_name, model_name
+from coeld.importing.sources.names import alias_name, model_name, name_after
 from coeld.importing.sources.resolve import ModelSource, resolve
 from coeld.importing.sources.stamps import is_imported_from
 from coeld.settings.config import Config, load
 from coeld.store.encoders import EncoderManifest, Encoders, not_for_chat
-from coeld.store.store import Store, name_after, size_text
+from coeld.store.store import Store, size_text
 from coeld.swarm.update.aliases import targets
 from coeld.ui.arguments import store_of
 from coeld.ui.client import POLL_S, socket_of

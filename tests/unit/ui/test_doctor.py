@@ -6,8 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from coeld import state_files
 from coeld.agent.checks import checks
+from coeld.errors import StartError
 from coeld.store.store import Store
+from coeld.trust import swarm_key
 from coeld.ui.cli import main
 from coeld.wire.status import Check
 from lab.models.importing import linked
@@ -95,3 +98,46 @@ def test_doctor_names_the_file_that_keeps_the_daemon_from_starting(tmp_path, cap
     config.write_text(f'[device]\nstate_dir = "{tmp_path}"\nstore_dir = "{tmp_path}/store"')
     assert main(["doctor", "--config", str(config), "--socket", str(tmp_path / "none")]) == 1
     assert f"!! file: {tmp_path}/swarm.json is damaged" in capsys.readouterr().out
+
+
+@pytest.fixture
+def doctor(tmp_path, capsys):
+    """Runs the command without a daemon, and returns its output."""
+    config = tmp_path / "a.toml"
+    config.write_text(f'[device]\nstate_dir = "{tmp_path}"\nstore_dir = "{tmp_path}/store"')
+
+    def run(*flags: str) -> str:
+        main(["doctor", *flags, "--config", str(config), "--socket", str(tmp_path / "none")])
+        return capsys.readouterr().out
+
+    return run
+
+
+def test_an_invalid_edit_never_replaces_the_spare_copy_and_is_kept(tmp_path, doctor) -> None:
+    swarm_key.write(tmp_path, key := swarm_key.SwarmKey("home", swarm_key.new_key()))
+    path = tmp_path / "swarm.json"
+    path.write_text(edit := json.dumps(json.loads(path.read_text()) | {"neighbours": "pi"}))
+    assert swarm_key.read(tmp_path) == key
+    assert f"!! file: {path} is damaged" in doctor()
+    assert f"{path}.rejected" in doctor("--fix")
+    assert (swarm_key.read(tmp_path), state_files.is_intact(path)) == (key, True)
+    assert (tmp_path / "swarm.json.rejected").read_text() == edit
+
+
+def test_a_lost_swarm_key_stops_the_start_until_the_owner_restores_it(tmp_path, doctor) -> None:
+    swarm_key.write(tmp_path, key := swarm_key.SwarmKey("home", swarm_key.new_key()))
+    (tmp_path / "swarm.json").unlink()
+    assert "swarm.json is missing" in doctor()
+    with pytest.raises(StartError, match="coeld doctor --fix"):
+        swarm_key.read(tmp_path)
+    doctor("--fix")
+    assert swarm_key.read(tmp_path) == key
+
+
+def test_weights_without_a_manifest_go_only_on_request(tmp_path, doctor, monkeypatch) -> None:
+    monkeypatch.setattr("coeld.ui.commands.doctor.IN_TRANSFER_S", 0)
+    (store := Store(tmp_path / "store")).create()
+    ref = store.put(b"weights")
+    assert ("--remove-unused" in doctor("--fix"), store.has(ref)) == (True, True)
+    doctor("--remove-unused")
+    assert not store.has(ref)

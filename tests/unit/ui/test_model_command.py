@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from coeld.errors import BadRequest, ModelError, UnknownModel
+from coeld.importing.sources.names import name_after
 from coeld.planning.fleet import read_fleet
 from coeld.store.shape import matrix_form
 from coeld.store.staging import unfinished
-from coeld.store.store import Store, name_after
+from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.ui.commands import model as model_command
 from coeld.ui.models import listing as model_list
@@ -119,6 +120,7 @@ def test_a_damaged_model_is_listed_and_can_be_removed(
     place: Path, tiny_gguf: Path, capsys: Captured
 ) -> None:
     run("add", str(tiny_gguf))
+    (place / "models/tiny.json.spare").unlink()
     (place / "models" / "tiny.json").write_text("{}")
     assert run("list") == 0
     assert "DAMAGED" in capsys.readouterr().out

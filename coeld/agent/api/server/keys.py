@@ -54,7 +54,8 @@ class Keys:
         self._share = share
         self._hashes: dict[str, str] = {}
         try:
-            self._hashes = msgspec.json.decode(state_files.read(path), type=dict[str, str])
+            parse = msgspec.json.Decoder(dict[str, str]).decode
+            self._hashes = parse(state_files.read(path, parse))
         except FileNotFoundError:
             pass
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as exc:

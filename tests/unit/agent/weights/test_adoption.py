@@ -105,17 +105,6 @@ def test_conflicts_are_known_from_the_model_lists_before_and_after_the_renaming(
     assert NAME_PATTERN.fullmatch(kept_name("m" * 64, low))
 
 
-@pytest.mark.parametrize("version", [1, 3])
-def test_an_unconfirmed_model_with_weights_of_its_own_yields_and_is_kept(
-    store, theirs, version
-) -> None:
-    mine = replace(install(store.root), version=version)
-    store.manifest_path("tiny").write_text(mine.to_json() + "\n\n")
-    adopt(store, theirs)
-    assert [manifest.hash for manifest in store.models()] == [theirs.hash, mine.hash]
-    store.verify(mine.blobs())
-
-
 def test_nothing_is_adopted_or_fetched_into_a_store_that_has_just_vanished(store, theirs) -> None:
     install(store.root)
     assert store.names() == ["tiny"]

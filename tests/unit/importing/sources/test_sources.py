@@ -9,8 +9,9 @@ import pytest
 from coeld.errors import BadModelFile, ModelError, UnknownModel, UnsupportedModel
 from coeld.importing.install import usable_source
 from coeld.importing.sources.hub_reference import HubReference, select_gguf
+from coeld.importing.sources.names import name_after
 from coeld.importing.sources.resolve import resolve
-from coeld.store.store import Store, name_after
+from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.models.tiny_gguf import write_tiny_llama
 
