@@ -33,6 +33,7 @@ from coeld.errors import BadModelFile
 
 SPARE_SUFFIX: Final = ".spare"
 REJECTED_SUFFIX: Final = ".rejected"
+OUTDATED_SUFFIX: Final = ".outdated"
 ACCESS: Final = ("swarm.json", "keys.json")
 """These files grant access."""
 RESTORED: Final = (
@@ -136,15 +137,18 @@ def read_words(path: Path) -> list[str]:
         return []
 
 
+def remove_kept(path: Path) -> None:
+    """Deletes the rejected and outdated copies of a file. Raises OSError."""
+    for each in path.parent.glob(f"{path.name}.*"):
+        if each.stem == path.name and _COMPANION.fullmatch(each.suffix):
+            each.unlink(missing_ok=True)
+
+
 def remove(path: Path) -> None:
     """Deletes a file and all its copies, if they exist. Raises OSError."""
-    kept = (
-        each
-        for each in path.parent.glob(f"{path.name}.*")
-        if each.stem == path.name and _COMPANION.fullmatch(each.suffix)
-    )
-    for copy in *kept, spare_of(path), path:
-        copy.unlink(missing_ok=True)
+    remove_kept(path)
+    spare_of(path).unlink(missing_ok=True)
+    path.unlink(missing_ok=True)
     with contextlib.suppress(FileNotFoundError):
         flush_directory(path.parent)
 
@@ -197,7 +201,7 @@ def keep(path: Path, suffix: str = REJECTED_SUFFIX) -> None:
 
 def retire_spare(path: Path) -> None:
     """Renames a spare copy, so that it never wins. Raises OSError."""
-    kept = spare_of(path).replace(_free_name(path, ".outdated", _spare_bytes(path)))
+    kept = spare_of(path).replace(_free_name(path, OUTDATED_SUFFIX, _spare_bytes(path)))
     flush_directory(path.parent)
     log.warning("the spare copy of %s is outdated, and is kept as %s", path, kept.name)
 

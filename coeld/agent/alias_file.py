@@ -17,11 +17,12 @@ from coeld import state_files
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import after_edit, defaults_of, merged, next_entry
+from coeld.swarm.update.aliases import after_edit, after_joining, defaults_of, merged, next_entry
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 
 FILE: Final = "aliases.json"
+BEFORE_JOIN_SUFFIX: Final = ".before-join"
 
 
 class _Stored(Struct):
@@ -30,7 +31,7 @@ class _Stored(Struct):
     """Version 2 adds defaults and labels."""
 
 
-class _DamagedAliases(BadModelFile):
+class DamagedAliases(BadModelFile):
     """This file may be replaced, which keeps a copy of it."""
 
 
@@ -65,7 +66,7 @@ def read_aliases(store: Store) -> Aliases:
     except (FileNotFoundError, NotADirectoryError):
         return ()
     except state_files.DamagedFile as exc:
-        raise _DamagedAliases(
+        raise DamagedAliases(
             f"{path} is damaged. The daemon restores it if another device has the aliases; "
             "otherwise delete it."
         ) from exc
@@ -80,16 +81,44 @@ def read_aliases(store: Store) -> Aliases:
 
 def add_aliases(store: Store, entries: Iterable[Alias]) -> None:
     """Merge entries into the file. Raises ModelError."""
+    with _changing(store) as stored:
+        _write(store, merged(stored, entries))
+
+
+def yield_to_swarm(store: Store, swarms: Aliases) -> tuple[Aliases, list[str]]:
+    """Prepare the file for joining a swarm, and keep a copy. Return its entries, and the names of
+    the aliases that the swarm defines differently or has removed. Raises ModelError."""
     path = store.root / FILE
+    if not any(map(os.path.lexists, (path, state_files.spare_of(path)))):
+        return swarms, []
+    with _changing(store) as own:
+        entries = after_joining(own, swarms)
+        if any(alias.target and alias not in entries for alias in own):
+            state_files.keep(path, BEFORE_JOIN_SUFFIX)
+        if entries != own:
+            _write(store, entries)
+    held = [alias._replace(ticket=0) for alias in entries]
+    lost = (alias for alias in own if alias.target and alias._replace(ticket=0) not in held)
+    return entries, [alias.label or alias.name for alias in lost]
+
+
+def _write(store: Store, entries: Aliases) -> None:
+    state_files.write(store.root / FILE, msgspec.json.encode(_Stored(entries)), 0o644)
+
+
+@contextmanager
+def _changing(store: Store) -> Iterator[Aliases]:
+    """Lock and repair the file, and yield its entries. Raises ModelError."""
+    path = store.root / FILE
+    stored: Aliases = ()
     try:
         store.create()
         with locked(store):
-            with suppress(OSError):  # `write` would keep a valid edit as a rejected one
-                if (chosen := state_files.choose(path, parse)).before_edit:
-                    state_files.repair(path, with_edits(chosen))
-            with suppress(_DamagedAliases):
-                entries = (*read_aliases(store), *entries)
-            state_files.write(path, msgspec.json.encode(_Stored(merged(entries))), 0o644)
+            with suppress(DamagedAliases):
+                stored = read_aliases(store)
+            if stored and not state_files.is_intact(path):
+                state_files.repair(path, with_edits(state_files.choose(path, parse)))
+            yield stored
         folders.hand_over(store.root)
     except OSError as exc:
         raise ModelError(

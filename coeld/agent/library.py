@@ -8,7 +8,8 @@ from typing import Final
 
 from msgspec import structs
 
-from coeld.agent.alias_file import add_aliases, read_aliases
+from coeld.agent.alias_file import add_aliases
+from coeld.agent.replica import Replica
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.weights.adoption import keep
 from coeld.errors import CoeldError
@@ -41,9 +42,11 @@ log = logging.getLogger(__name__)
 class Library:
     """Start with `run`. `configured` is the setting model.name."""
 
-    def __init__(self, store: Store, configured: str, emit: Callable[[Event], None]) -> None:
+    def __init__(
+        self, store: Store, replica: Replica, configured: str, emit: Callable[[Event], None]
+    ) -> None:
         self._store, self.root = store, store.root
-        self._configured, self._emit = configured, emit
+        self._replica, self._configured, self._emit = replica, configured, emit
         self.listed = StoreListed((), "", False)
         self.has_scanned = False
         self.importing: dict[str, float | None] = {}
@@ -132,9 +135,8 @@ class Library:
                 await asyncio.to_thread(self._store.record_order)  # older releases kept none
             self.errors = {n: why for n, why in self.errors.items() if not n or n in times}
             models = tuple(model for _, (_, model) in sorted(self._read.items()) if model)
-            aliases = self._aliases()
-            default = self._default(times, aliases)
-            listed = StoreListed(models, default, bool(self._configured), aliases)
+            default = self._default(times, self._aliases())
+            listed = StoreListed(models, default, bool(self._configured))
             self.has_scanned, self.importing = True, importing
             if listed != self.listed:
                 self.listed = listed
@@ -142,10 +144,10 @@ class Library:
 
     def _aliases(self) -> Aliases:
         try:
-            return read_aliases(self._store)
+            self._replica.sync_aliases(self._store)
         except CoeldError as exc:
-            self.warn_once("aliases cannot be read", exc)
-            return ()
+            self.warn_once("aliases cannot be read or saved", exc)
+        return self._replica.table.aliases
 
     def _default(self, names: Iterable[str], aliases: Aliases) -> str:
         """Choose model.name, or else the first chat model installed, preferring intact ones."""

@@ -42,11 +42,9 @@ from coeld.swarm.update.aliases import defaults_of, next_entry, targets
 from coeld.swarm.update.conflicts import conflicts, loses_name
 from coeld.swarm.update.deletions import is_deleted, pending_deletions, with_deletion, with_done
 from coeld.swarm.update.installs import pending
-from coeld.swarm.update.replication import with_rows
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
-from coeld.wire.demand import Aliases, Installed
+from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord
-from coeld.wire.shared_table import SharedTable
 from coeld.wire.status import ModelStatus
 
 REMOVE_S: Final = 5.0
@@ -70,15 +68,13 @@ class Models:
         self._settings, self._emit = config.engine, emit
         self._residency = node.residency
         self._configured = config.model.name
-        self.library = Library(engine.store, config.model.name, emit)
+        self.library = Library(engine.store, replica, config.model.name, emit)
         self.embeddings = Embeddings(engine.embeddings, node, transfers)
         self.replication = Replication(self.library, node, transfers, engine.slots)
         self._memory_bytes = read_memory().total_bytes
         self._holders: dict[str, tuple[Installed, DeviceRecord]] = {}
         """This maps each name to a device that has it, or to the last one that had it."""
         self._replica = replica
-        self._merged_aliases: Aliases = ()
-        """The store had these aliases when they last entered the shared table."""
         replica.on_change = self._table_changed
         self._table_changed()
 
@@ -99,11 +95,6 @@ class Models:
             served = self._residency.models.get(model.name, model)
             if loses_name(model, served):
                 await self.library.keep(model, is_open=model.name in self._residency.residents)
-        if (aliases := self._alias_entries()) != self.library.listed.aliases:
-            try:
-                await self.library.add_aliases(aliases)
-            except ModelError as exc:
-                self.library.warn_once("the swarm's aliases cannot be stored", exc)
 
     def _away(self) -> dict[str, tuple[Installed, DeviceRecord]]:
         """Return the models that only devices which are asleep or switched off have."""
@@ -127,7 +118,7 @@ class Models:
     def listing(self) -> list[Installed]:
         """List the installed models, and then each again under its aliases."""
         models = {model.name: model for model in self.installed()}
-        labels = {alias.name: alias.label or alias.name for alias in self._alias_entries()}
+        labels = {alias.name: alias.label or alias.name for alias in self._replica.table.aliases}
         aliased = (
             structs.replace(models[to], name=labels[name]) for name, to in self.aliases().items()
         )
@@ -135,26 +126,19 @@ class Models:
 
     def aliases(self) -> dict[str, str]:
         """Map each alias to the name of its model."""
-        return targets(self._alias_entries(), {model.name for model in self.installed()})
+        return targets(self._replica.table.aliases, {model.name for model in self.installed()})
 
     def defaults(self, wanted: str | None, model: Installed) -> Defaults:
         """Return the defaults for a request that has found `model` by the name `wanted`."""
         return defaults_of(
-            self._alias_entries(), alias_name(wanted or self._configured), model.name
+            self._replica.table.aliases, alias_name(wanted or self._configured), model.name
         )
-
-    def _alias_entries(self) -> Aliases:
-        """Return the shared table's aliases, after adding those that commands have stored."""
-        if (stored := self.library.listed.aliases) != self._merged_aliases:
-            self._merged_aliases = stored
-            self._replica.accept(with_rows(self._replica.table, SharedTable(aliases=stored)))
-        return self._replica.table.aliases
 
     async def set_alias(
         self, name: str, target: str, defaults: Defaults = NO_DEFAULTS, label: str = ""
     ) -> None:
         """Set an alias in the whole swarm; an empty target removes it. Raises CoeldError."""
-        entry = next_entry(self._alias_entries(), name, target, defaults, label)
+        entry = next_entry(self._replica.table.aliases, name, target, defaults, label)
         await self.library.add_aliases([entry])
         self.library.wake()
 
@@ -363,7 +347,7 @@ class Models:
             await asyncio.sleep(REMOVE_POLL_S)
         if why := self.library.not_deleted.get(name):
             raise ModelError(f"{name} could not be removed from this device: {why}")
-        if defaults_of(self._alias_entries(), name, name):
+        if defaults_of(self._replica.table.aliases, name, name):
             await self.set_alias(name, "")
 
     def being_removed(self, name: str) -> bool:

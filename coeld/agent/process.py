@@ -70,8 +70,9 @@ class Agent:
         """Run until SIGTERM or SIGINT. Raises StartError when it cannot start."""
         device, folder = self._device, self._device.where.state_dir
         with state_dir.locked(folder), _listening(device) as sockets:
+            store, restart = Store(device.where.store_dir), device.restart.set
             members = Membership(
-                folder, device.name, device.config, device.restart.set, self._others, self._retire
+                folder, store, device.name, device.config, restart, self._others, self._retire
             )
             while not device.stop.is_set():
                 device.restart.clear()
@@ -192,7 +193,7 @@ def _listening(device: LocalDevice) -> Iterator[list[socket.socket]]:
 def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
     """Build the API, and add its routes for other devices to the server of weights."""
     device, members = parts.device, parts.members
-    keys = Keys(device.where.state_dir / "keys.json", members.replica, members.replicator.share)
+    keys = Keys(members.replica, members.exchange.share)
     origins, local = parts.config.api.origins, members.routes + pausing.routes(device.pause)
     api = HttpApi(parts.models, parts.queue, parts.installer, reporter.status, origins, keys, local)
     parts.weights.server.app.router.routes.extend((api.for_devices, parts.table_route))

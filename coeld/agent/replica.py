@@ -1,35 +1,66 @@
-"""Holds this device's copy of the shared table and the swarm's key, and keeps them on disk.
+"""Owns this device's copy of the shared table, the swarm's key and the API keys, and saves them.
 
-Members, tokens, API keys and removals are in `swarm.json`, so that one write changes them together
-with the key, and leaving the swarm deletes them. Deletions of models are in `deletions.json`.
-Aliases are in the store, where commands write them without a daemon: coeld.agent.models saves them.
+They stay in the files in which earlier releases look for them:
+
+    swarm.json      the key with members, tokens, API keys and removals: one write changes them all
+    keys.json       the API keys that were made outside a swarm, and work on this device only
+    deletions.json  the deletions of models
+    aliases.json    in the store, where commands write it without a daemon
+
+`access.json` repeats the rows of `swarm.json`, which version 0.1.0 drops, and lists every key and
+token that was ever revoked. So neither an older copy of a file nor joining again brings one back.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Struct, structs
 
 from coeld import state_files
+from coeld.agent import alias_file
 from coeld.host.versioned import read_versioned
-from coeld.swarm.update.key_changes import current_key
-from coeld.swarm.update.replication import digest, merged
+from coeld.store.store import Store
+from coeld.swarm.update.key_changes import current_key, with_saved_copy
+from coeld.swarm.update.replication import digest, merged, revoked_ids, with_revoked, with_rows
 from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
-from coeld.wire.shared_table import DeletionRow, SharedTable
+from coeld.wire.shared_table import ApiKeyRow, DeletionRow, SharedTable, local_key_row
 
+KEYS_FILE: Final = "keys.json"
 DELETIONS_FILE: Final = "deletions.json"
+ACCESS_FILE: Final = "access.json"
 VERSION: Final = 1
 
+parse_keys: Final = msgspec.json.Decoder(dict[str, str]).decode
 log = logging.getLogger(__name__)
 
 
-class _Deletions(Struct):
+class DeletionsFile(Struct):
     deletions: tuple[DeletionRow, ...]
     version: int = VERSION
+
+
+class AccessFile(Struct):
+    revoked: frozenset[str]
+    key: str = ""
+    table: SharedTable = SharedTable()
+    version: int = VERSION
+
+
+class _Contents(Struct):
+    """Holds what the files of the state directory have, or are to have."""
+
+    key: SwarmKey | None
+    local_keys: dict[str, str]
+    deletions: DeletionsFile
+    access: AccessFile
+
+
+File = TypeVar("File", DeletionsFile, AccessFile)
 
 
 class Replica:
@@ -38,75 +69,167 @@ class Replica:
 
     def __init__(self, state_dir: Path) -> None:
         """Raises StartError."""
-        self._state_dir = state_dir
-        self.key = self._saved_key = swarm_key.read(state_dir)
-        self._saved_deletions = _read_deletions(state_dir / DELETIONS_FILE)
-        self.table = _with_key(SharedTable(deletions=self._saved_deletions), self.key)
-        self.digest = digest(self.table)
+        self._state_dir, self._keys_error = state_dir, ""
         self.on_change: Callable[[], None] = lambda: None
+        key = swarm_key.read(state_dir)
+        deletions = _read(state_dir / DELETIONS_FILE, DeletionsFile(()))
+        access = _read(state_dir / ACCESS_FILE, AccessFile(frozenset()))
+        self._saved = _Contents(key, self._read_local_keys(), deletions, access)
+        self._current = structs.replace(self._saved)
+        table = key.table if key else SharedTable()
+        if key and access.key:
+            if both := with_saved_copy(table, key.key, access.table, access.key):
+                table = both
+            else:
+                with suppress(OSError):
+                    state_files.keep(state_dir / ACCESS_FILE, state_files.OUTDATED_SUFFIX)
+        table = with_rows(table, SharedTable(deletions=deletions.deletions))
+        self._current, self.table = _settled(self._current, table)
+        self.digest = digest(self.table)
+
+    @property
+    def key(self) -> SwarmKey | None:
+        return self._current.key
+
+    @property
+    def local_keys(self) -> dict[str, str]:
+        """Map the names of this device's own API keys to their stored hashes."""
+        return self._current.local_keys
 
     @property
     def is_saved(self) -> bool:
-        return (self.key, self.table.deletions) == (self._saved_key, self._saved_deletions)
+        return self._current == self._saved
 
-    def commit(self, table: SharedTable) -> None:
+    def commit(self, table: SharedTable, **changes: object) -> None:
         """Save the table, and only then use it. Raises OSError."""
-        key = self._key_for(table)
-        self._save(key, table)
-        self._use(key, table)
+        if changes or table != self.table or not self.is_saved:
+            contents, table = _settled(structs.replace(self._current, **changes), table)
+            self._save(contents)
+            self._use(contents, table)
 
     def accept(self, table: SharedTable) -> None:
-        """Use the table, and save it if possible. Each later call tries that again."""
+        """Use the table, and save it if possible."""
+        was_saved = self.is_saved
         try:
             self.commit(table)
         except OSError as exc:
-            if self.is_saved:
+            if was_saved:
                 log.warning("changes to the swarm's shared table cannot be saved: %s", exc)
-            self._use(self._key_for(table), table)
+            self._use(*_settled(self._current, table))
+
+    def retry(self) -> None:
+        """Repeat the reads and writes that have failed."""
+        if self._keys_error and (keys := self._read_local_keys()):
+            self._saved.local_keys = keys
+            self._use(*_settled(structs.replace(self._current, local_keys=keys), self.table))
+        self.accept(self.table)
+
+    def add_local_key(self, name: str, stored_hash: str) -> None:
+        """Raises OSError."""
+        self.retry()
+        self.commit(self.table, local_keys=self.local_keys | {name: stored_hash})
+
+    def revoke(self, keys: Iterable[ApiKeyRow]) -> None:
+        """Raises OSError."""
+        access = self._current.access
+        revoked = access.revoked.union(row.id for row in keys)
+        self.commit(self.table, access=structs.replace(access, revoked=revoked))
 
     def replace_key(self, key: SwarmKey | None) -> None:
         """Replace the key together with its rows. None leaves the swarm. Raises OSError."""
-        table = _with_key(self.table, key)
-        self._save(key, table)
-        self._use(key, table)
+        self._commit_key(key, self.table.model_rows())
 
-    def _key_for(self, table: SharedTable) -> SwarmKey | None:
-        if self.key is None:
-            assert table == table.model_rows(), "only an encrypted swarm has access rows"
-            return None
-        return structs.replace(self.key.with_table(table), key=current_key(table, self.key.key))
+    def join(self, key: SwarmKey, store: Store) -> list[str]:
+        """Enter a swarm, whose aliases and models go before what this device has decided
+        alone. Return the names of its own aliases that give way. Raises ModelError, OSError."""
+        if not key.members:  # this device founds it
+            self.replace_key(key)
+            return []
+        aliases, replaced = alias_file.yield_to_swarm(store, key.aliases)
+        deletions = tuple(row for row in self.table.deletions if not key.table.member(row.device))
+        rows = SharedTable(aliases=aliases, deletions=deletions)
+        self._commit_key(structs.replace(key, aliases=()), rows)
+        if replaced:
+            log.warning("the swarm has other entries for the aliases %s", ", ".join(replaced))
+        return replaced
 
-    def _save(self, key: SwarmKey | None, table: SharedTable) -> None:
-        """The key comes last, so that it is unchanged after an error."""
-        if table.deletions != self._saved_deletions:
-            content = msgspec.json.encode(_Deletions(table.deletions))
-            state_files.write(self._state_dir / DELETIONS_FILE, content)
-            self._saved_deletions = table.deletions
-        if key != self._saved_key:
-            if key is None:
+    def sync_aliases(self, store: Store) -> None:
+        """Merge the table's aliases with the store's, in both directions. Raises ModelError."""
+        try:
+            stored = alias_file.read_aliases(store)
+        except alias_file.DamagedAliases:
+            stored = ()
+        if stored != self.table.aliases:
+            self.accept(with_rows(self.table, SharedTable(aliases=stored)))
+        if stored != self.table.aliases:
+            alias_file.add_aliases(store, self.table.aliases)
+
+    def _commit_key(self, key: SwarmKey | None, model_rows: SharedTable) -> None:
+        table = merged(model_rows, key.table if key else SharedTable())
+        self.commit(table, key=key, access=AccessFile(self._current.access.revoked))
+
+    def _save(self, new: _Contents) -> None:
+        """The key is unchanged after an error."""
+        saved = self._saved
+        if new.deletions != saved.deletions:
+            self._write(DELETIONS_FILE, new.deletions)
+            saved.deletions = new.deletions
+        if new.local_keys != saved.local_keys:
+            self._write(KEYS_FILE, new.local_keys)
+            saved.local_keys = new.local_keys
+        if new.key != saved.key:
+            if new.key is None:
+                state_files.remove_kept(self._state_dir / ACCESS_FILE)
                 swarm_key.forget(self._state_dir)
             else:
-                swarm_key.write(self._state_dir, key)
-            self._saved_key = key
+                swarm_key.write(self._state_dir, new.key)
+            saved.key = new.key
+        if new.access != saved.access:
+            with suppress(OSError):  # the change has been made, and `retry` repeats this
+                self._write(ACCESS_FILE, new.access)
+                saved.access = new.access
 
-    def _use(self, key: SwarmKey | None, table: SharedTable) -> None:
-        self.key = key
+    def _write(self, name: str, content: object) -> None:
+        state_files.write(self._state_dir / name, msgspec.json.encode(content))
+
+    def _use(self, contents: _Contents, table: SharedTable) -> None:
+        self._current = contents
         if table != self.table:
             self.table = table
             self.digest = digest(table)
             self.on_change()
 
+    def _read_local_keys(self) -> dict[str, str]:
+        path, before, self._keys_error = self._state_dir / KEYS_FILE, self._keys_error, ""
+        try:
+            return parse_keys(state_files.read(path, parse_keys))
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.DecodeError) as exc:
+            self._keys_error = f"{path} cannot be read ({exc})"
+            if not before:
+                log.error("only the swarm's API keys are accepted: %s.", self._keys_error)
+        return {}
 
-def _with_key(table: SharedTable, key: SwarmKey | None) -> SharedTable:
-    return merged(table.model_rows(), key.table if key else SharedTable())
+
+def _settled(contents: _Contents, table: SharedTable) -> tuple[_Contents, SharedTable]:
+    """Apply all known revocations, and derive the key and the files from the table."""
+    key, revoked = contents.key, contents.access.revoked | revoked_ids(table)
+    table, access = with_revoked(table, revoked), structs.replace(contents.access, revoked=revoked)
+    assert key or table == table.model_rows(), "only an encrypted swarm has access rows"
+    if key:
+        key = structs.replace(key.with_table(table), key=current_key(table, key.key))
+        access = AccessFile(revoked, key.key, key.table)
+    local = {n: h for n, h in contents.local_keys.items() if local_key_row(n, h).id not in revoked}
+    return _Contents(key, local, DeletionsFile(table.deletions), access), table
 
 
-def _read_deletions(path: Path) -> tuple[DeletionRow, ...]:
+def _read(path: Path, empty: File) -> File:
     """Raises StartError for a file of a newer release."""
     try:
-        return read_versioned(path, _Deletions, VERSION).deletions
+        return read_versioned(path, type(empty), VERSION)
     except FileNotFoundError:
-        return ()
+        return empty
     except (OSError, msgspec.DecodeError) as exc:
-        log.warning("%s cannot be read, and is restored from other devices: %s", path, exc)
-        return ()
+        log.warning("%s cannot be read, and is rebuilt from the shared table: %s", path, exc)
+        return empty

@@ -176,7 +176,7 @@ def _missing_members(status: DaemonStatus, now: float, state: State) -> Verdict 
     if split := _version_split(status, state):
         return split
     if not missing:
-        return _never_met(status, state)
+        return _locked_out(status, state) or _never_met(status, state)
     other_key = {path.node for path in network.paths if has_other_key(path)}
     if rekeyed := [one for one in missing if one.node in other_key]:
         summary = f"The swarm's key on {_names(rekeyed)} differs from this device's."
@@ -194,6 +194,20 @@ def _missing_members(status: DaemonStatus, now: float, state: State) -> Verdict 
         return Verdict(state, summary, f"{advice}.")
     advice += f". Only if {they} {verb} gone for good, remove {them} from the swarm:"
     return Verdict(state, summary, advice, _removal(missing, present(status)))
+
+
+def _locked_out(status: DaemonStatus, state: State) -> Verdict | None:
+    if not (devices := status.network.locked_out):
+        return None
+    verb = "is" if len(devices) == 1 else "are"
+    others: list[Named] = [*devices[1:], *present(status)]
+    return Verdict(
+        state,
+        f"{_names(devices)} {verb} locked out, after being away when a device was removed.",
+        "Get a CODE with `coeld invite` here, and run `coeld leave && coeld join CODE` there. Only "
+        f"if {_name(devices[0])} is gone for good, remove it:",
+        _removal(devices[:1], others),
+    )
 
 
 def _version_split(status: DaemonStatus, state: State) -> Verdict | None:
@@ -237,8 +251,8 @@ def _absence(missing: Sequence[KnownMember], now: float) -> str:
     return f"{_names(missing)} {verb} been away{since(latest, now) or ' for a while'}"
 
 
-def _removal(missing: Sequence[KnownMember], running: Sequence[MemberStatus]) -> str:
-    """A removal also drops the other members that are away, which `--yes` confirms."""
+def _removal(missing: Sequence[KnownMember], running: Sequence[Named]) -> str:
+    """A removal also locks out the other members that are away, which `--yes` confirms."""
     first = missing[0]
     others: list[Named] = [*missing[1:], *running]
     is_ambiguous = any(one.name == first.name for one in others)

@@ -9,7 +9,7 @@ from msgspec import Struct
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
-from coeld.wire.demand import Aliases, Install, Installed
+from coeld.wire.demand import Install, Installed
 from coeld.wire.pruning import PruningState
 from coeld.wire.records import MeasuredLink, Message, NameClaim, RolloutProgress, TableHolding
 from coeld.wire.routes import RouteTable
@@ -186,7 +186,6 @@ class StoreListed(ModelEvent, frozen=True):
     default: str = ""
     configured: bool = True
     """It is true if `model.name` names the default."""
-    aliases: Aliases = ()
 
 
 class InstallsChanged(ModelEvent, frozen=True):

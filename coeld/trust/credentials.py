@@ -50,6 +50,7 @@ class Credentials:
         file = _anonymous_file()
         weakref.finalize(self, os.close, file)
         self.path, self._identity = Path("/proc/self/fd").resolve() / str(file), identity
+        self._table_contexts: dict[tuple[str, int], ssl.SSLContext] = {}
         self.use(key)
 
     def use(self, key: SwarmKey) -> None:
@@ -62,10 +63,12 @@ class Credentials:
         self.http = _context(ssl.PROTOCOL_TLS_CLIENT, authority, pem, HTTP)
         self.path_probe = _context(ssl.PROTOCOL_TLS_CLIENT, authority, pem, PATH)
 
-    def for_key_exchange(self, first_key: str, protocol: int) -> ssl.SSLContext:
+    def for_table_exchange(self, first_key: str, protocol: int) -> ssl.SSLContext:
         """Return a context that accepts every device that was ever a member. Raises OSError."""
-        seed = SwarmKey(self.key.name, first_key).derive("key exchange authority")
-        return _context(protocol, *_issue(self._identity, seed))
+        if (wanted := (first_key, protocol)) not in self._table_contexts:
+            seed = SwarmKey(self.key.name, first_key).derive("key exchange authority")
+            self._table_contexts[wanted] = _context(protocol, *_issue(self._identity, seed))
+        return self._table_contexts[wanted]
 
 
 def _issue(identity: Identity, seed: bytes) -> tuple[str, bytes]:

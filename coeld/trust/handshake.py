@@ -30,7 +30,7 @@ from coeld.trust.swarm_key import SwarmKey
 ANSWER_S: Final = 10.0
 """Each line may take this long, since a slow processor needs a second for its part."""
 LINE_BYTES_MAX: Final = 1 << 22
-"""The key comes with the swarm's members and removals."""
+"""The key comes with the swarm's members, removals and aliases."""
 ERROR_CHARS_MAX: Final = 300
 NONCE: Final = bytes(12)
 """Each key encrypts one message only."""

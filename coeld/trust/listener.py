@@ -2,11 +2,11 @@
 
 The first byte decides where a connection goes:
 
-    TLS           to the protocol that ALPN selects: control messages, weights or a path probe
-    DATA          to the engine, which does its own handshake (coeld.engine.distributed.tls)
-    JOIN          to the join handshake, for a device that has a code or a token
-    KEY_EXCHANGE  to coeld.agent.joining.key_exchange, for a device with an older or newer key
-    BURST         nowhere: its bytes measure a path and are discarded
+    TLS             to the protocol that ALPN selects: control messages, weights or a path probe
+    DATA            to the engine, which does its own handshake (coeld.engine.distributed.tls)
+    JOIN            to the join handshake, for a device that has a code or a token
+    TABLE_EXCHANGE  to coeld.agent.joining.table_exchange, also with an older or newer key
+    BURST           nowhere: its bytes measure a path and are discarded
 
 Any other connection is closed. A connection is *pending* until it has been handed on. Each address
 may have only PENDING_PER_HOST_MAX of those, so a flood from one machine does not keep others out.
@@ -29,7 +29,7 @@ from starlette.applications import Starlette
 from coeld.errors import CoeldError, StartError
 from coeld.host.address import parse_ip
 from coeld.host.tcp import listen
-from coeld.trust import BURST, BURST_BYTES_MAX, DATA, JOIN, KEY_EXCHANGE, RENEW
+from coeld.trust import BURST, BURST_BYTES_MAX, DATA, JOIN, RENEW, TABLE_EXCHANGE
 from coeld.trust.credentials import HTTP, MQTT, PATH, Credentials
 from coeld.trust.http_adapter import HttpAdapter
 
@@ -87,14 +87,14 @@ class SwarmListener:
         mqtt: Callable[[], asyncio.Protocol],
         join: StreamHandler,
         path: Callable[[], asyncio.Protocol] = asyncio.Protocol,
-        key_exchange: Callable[[socket.socket], Awaitable[None]] | None = None,
+        table_exchange: Callable[[socket.socket], Awaitable[None]] | None = None,
     ) -> None:
         """Accept connections until cancelled, and hand them to `http`, to `join`, or to the
         protocols that `mqtt` and `path` make for each connection."""
         self._http = HttpAdapter(http)
         self._protocols = {HTTP: self._http.protocol, MQTT: mqtt, PATH: path}
         self._join = join
-        self._key_exchange = key_exchange
+        self._table_exchange = table_exchange
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 await self._accept(self._socket)
@@ -195,8 +195,8 @@ class SwarmListener:
                     self._notify_engine(DATA, sock)
                 elif first == BURST:
                     await _discard_burst(sock)
-                elif first == KEY_EXCHANGE and self._key_exchange:
-                    await self._key_exchange(sock)
+                elif first == TABLE_EXCHANGE and self._table_exchange:
+                    await self._table_exchange(sock)
                 elif first in (TLS, JOIN):
                     cleanup.pop_all()  # the transport owns the socket from here on
                     cleanup.callback(self._pending.subtract, (host,))

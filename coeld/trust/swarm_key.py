@@ -20,6 +20,7 @@ from coeld.errors import StartError
 from coeld.host.versioned import read_versioned
 from coeld.settings.kinds import Name
 from coeld.trust.join_token import Token
+from coeld.wire.demand import Aliases
 from coeld.wire.shared_table import (
     TOKENS_MAX,
     ApiKeyRow,
@@ -54,7 +55,9 @@ class SwarmKey(Struct, frozen=True):
     members: tuple[MemberRow, ...] = ()
     api_keys: tuple[ApiKeyRow, ...] = ()
     removals: tuple[RemovalRow, ...] = ()
-    """Earlier releases ignore these three fields, and can still use the file."""
+    """Version 0.1.0 drops these three fields, so coeld.agent.replica keeps a copy."""
+    aliases: Aliases = ()
+    """A new device gets these with the key, and saves them in its store."""
 
     @property
     def table(self) -> SharedTable:

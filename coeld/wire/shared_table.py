@@ -25,7 +25,7 @@ Hex256 = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 class MemberRow(Struct, frozen=True, order=True):
-    """Lists a device as a member. Only that device raises `version`."""
+    """Lists a device as a member. That device raises `version`, or its new installation."""
 
     id: Node
     version: Counter = 0
@@ -33,6 +33,8 @@ class MemberRow(Struct, frozen=True, order=True):
     name: Name = ""
     machine: Fingerprint = ""
     """This stays the same when the device is reinstalled. It is empty for unknown hardware."""
+    locked_out: bool = False
+    """It has `left` only because it was away during a removal, and is expected to join again."""
 
 
 class TokenRecord(Struct, frozen=True, array_like=True, order=True):
@@ -58,10 +60,27 @@ class ApiKeyRow(Struct, frozen=True, order=True):
     hash: Annotated[str, Meta(pattern=r"\A(?:[a-z-]{1,32}:)?[0-9a-f]{64}\Z")]
     """This is the key's right, if it has one, and its SHA-256."""
     revoked: bool = False
+    device: Name = ""
+    """This is the id of the device on which a local key works."""
+
+    @property
+    def is_local(self) -> bool:
+        return self.hash.startswith(("local:", "local-owner:"))
+
+    @property
+    def is_owner(self) -> bool:
+        return self.hash.startswith(("owner:", "local-owner:"))
 
     @property
     def id(self) -> str:
         return sha256(f"{self.hash} {self.name}".encode()).hexdigest()[:32]
+
+
+def local_key_row(name: str, stored_hash: str, device: str = "") -> ApiKeyRow:
+    """Describe a key that works on one device, so that all can list and revoke it. The row itself
+    matches no key."""
+    kind = "local-owner" if stored_hash.startswith("owner:") else "local"
+    return ApiKeyRow(name, f"{kind}:{sha256(stored_hash.encode()).hexdigest()}", device=device)
 
 
 class RemovalRow(Struct, frozen=True, order=True):
@@ -120,12 +139,8 @@ class SharedTable(Struct, frozen=True, omit_defaults=True):
         """Return the part that needs no swarm key."""
         return SharedTable(aliases=self.aliases, deletions=self.deletions)
 
-    def access_rows(self) -> "SharedTable":
-        """Return the part that belongs to the swarm's key."""
-        return structs.replace(self, aliases=(), deletions=())
 
-
-class KeyMessage(Struct, frozen=True):
+class TableMessage(Struct, frozen=True):
     """Goes to a device that may have another version of the swarm's key."""
 
     table: SharedTable | None = None
@@ -133,4 +148,9 @@ class KeyMessage(Struct, frozen=True):
     kept_by: dict[Hex256, bool] = {}
     """Any other device learns the id of each removal, and whether that has kept it."""
     saved: bool = True
-    """The sender has its key on disk."""
+    """The sender has its table and key on disk."""
+    proof: str = ""
+    """This proves the sender's key, and is useless to a device with another id. Without a key it is
+    the id of the device that is asked, which a web page cannot know."""
+    rekeying: bool = False
+    """The sender is about to change the key, so links will break for a moment."""

@@ -50,6 +50,8 @@ class NetworkStatus(Struct, kw_only=True):
     token_trouble: str = ""
     """This explains why joining with a token has not succeeded."""
     excluded_by: str = ""
+    locked_out: list[KnownMember] = []
+    """These devices were away during a removal, and have not joined again."""
 
 
 class SharedNameStatus(Struct):

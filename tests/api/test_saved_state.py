@@ -30,7 +30,7 @@ pytestmark = pytest.mark.swarm
 
 
 def keys_in(folder: Path) -> Keys:
-    return Keys(folder / "keys.json", Replica(folder), share=None)
+    return Keys(Replica(folder), share=None)
 
 
 @pytest.fixture(scope="module")

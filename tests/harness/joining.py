@@ -21,6 +21,7 @@ from coeld.agent.joining.state import Session
 from coeld.host.state_dir import next_identity
 from coeld.settings.config import Config
 from coeld.settings.network import NetworkSettings, SwarmSettings
+from coeld.store.store import Store
 from coeld.trust.credentials import Credentials
 from coeld.trust.join_token import Token, parse
 from coeld.trust.listener import SwarmListener
@@ -36,6 +37,7 @@ class Device:
     def __init__(self, home: "Home", name: str) -> None:
         self._home, self.name, self.folder = home, name, home.folder / name
         self.folder.mkdir()
+        self.store = Store(home.folder / f"{name}-store")
         (self.port,) = free_ports(1)
         self.address = f"{HOST}:{self.port}"
         self.record: DeviceRecord | None = None
@@ -54,7 +56,9 @@ class Device:
         async def retire(_device: str) -> None:
             """There is no Home Assistant."""
 
-        self.members = Membership(self.folder, self.name, config, restart.set, self._others, retire)
+        self.members = Membership(
+            self.folder, self.store, self.name, config, restart.set, self._others, retire
+        )
         self.task = self._home.group.create_task(self._run(restart))
         return self
 
@@ -77,7 +81,7 @@ class Device:
     @property
     def api_keys(self) -> Keys:
         members = self.members
-        return Keys(self.folder / "keys.json", members.replica, lambda: members.replicator.share())
+        return Keys(members.replica, lambda: members.exchange.share())
 
     async def post(self, path: str, **body: Any) -> Any:
         """The answer to a request on the local socket."""
@@ -137,7 +141,7 @@ class Device:
             app,
             asyncio.Protocol,
             self.members.handle_join,
-            key_exchange=self.members.key_exchange.answer,
+            table_exchange=self.members.exchange.answer,
         )
 
 

@@ -17,7 +17,7 @@ from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import World
 from coeld.swarm.update.deletions import pending_deletions, with_done
 from coeld.swarm.update.key_changes import after_message, message_for
-from coeld.swarm.update.replication import merged, with_member, with_rows
+from coeld.swarm.update.replication import with_member, with_rows
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.demand import Installed
 from coeld.wire.shared_table import MemberRow, SharedTable
@@ -107,10 +107,9 @@ class TableWorld(World):
         self.after(1, self._each_second, device, life)
         digests = {r.origin: r.table_digest for r in device.node.perception.present()}
         for peer in self.all:
-            if peer.id in digests and digests[peer.id] != self.replicas[device.id].digest:
-                self._send_table(device, peer)
-            elif peer.id not in digests and self.table(device).member(peer.id):
-                self._send_key(device, peer)
+            is_away = peer.id not in digests and self.table(device).member(peer.id)
+            if is_away or digests.get(peer.id) not in (None, self.replicas[device.id].digest):
+                self._send(device, peer)
         store = self.stores[device.id]
         for name in device.node.residency.models:
             for _, holder in device.node.holders(name):
@@ -126,28 +125,22 @@ class TableWorld(World):
         has_key = peer.node is not None and self.key(peer) == self.key(device)
         return has_key and self._reaches(peer.id, device.id)
 
-    def _send_table(self, sender: SimDevice, to: SimDevice, is_reply: bool = False) -> None:
-        key, table = self.key(sender), self.table(sender)
+    def _send(self, sender: SimDevice, to: SimDevice, callers_key: str = "") -> None:
+        """`callers_key` is given for a reply."""
+        key = self.key(sender)
+        message = message_for(self.table(sender), to.id, callers_key == key)
 
         def receive() -> None:
-            if (
-                key == self.key(to)
-                and self.commit(to, merged(self.table(to), table))
-                and not is_reply
-            ):
-                self._send_table(to, sender, is_reply=True)
-
-        self._carry(sender, to, receive)
-
-    def _send_key(self, sender: SimDevice, to: SimDevice, is_reply: bool = False) -> None:
-        message = message_for(self.table(sender), to.id)
-
-        def receive() -> None:
-            table = after_message(self.table(to), self.key(to), self.secret(), sender.id, message)
-            if is_reply and message.table is not None and table.member(sender.id):
+            own = self.key(to)
+            table = after_message(
+                self.table(to), own, self.secret(), sender.id, message, key == own
+            )
+            if not self.commit(to, table):
+                return
+            if not callers_key:
+                self._send(to, sender, key)
+            elif key == self.key(to):
                 self._listen(to.id, sender.id)
-            if self.commit(to, table) and not is_reply:
-                self._send_key(to, sender, is_reply=True)
 
         self._carry(sender, to, receive)
 

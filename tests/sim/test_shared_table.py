@@ -38,7 +38,9 @@ def swarm(monkeypatch: pytest.MonkeyPatch) -> Callable[..., TableWorld]:
 
 def delete(world: TableWorld, device: SimDevice) -> bool:
     table = world.table(device)
-    return world.commit(device, with_deletion(table, MODEL, [row.id for row in table.members]))
+    return world.commit(
+        device, with_deletion(table, MODEL, [row.id for row in table.members if not row.left])
+    )
 
 
 class Owner:
@@ -104,7 +106,9 @@ class Owner:
         final = world.table(first)
         removals = [removal for removal in final.removals if removal.devices]
         members = [d for d in world.all if all(d.id in removal.keeps for removal in removals)]
-        assert {row.id for row in final.members} == {device.id for device in members}
+        assert {row.id for row in final.members if not row.left} == {
+            device.id for device in members
+        }
         for device in world.all:
             table = world.table(device)
             if device in members:
@@ -153,7 +157,7 @@ def test_confirmed_commands_hold_after_a_power_cut_at_any_write(swarm, seed: int
         owner.check()
 
 
-@pytest.mark.parametrize("crash_at", range(1, 7))
+@pytest.mark.parametrize("crash_at", range(1, 13))
 def test_a_key_change_completes_or_rolls_back_when_all_lose_power(swarm, crash_at: int) -> None:
     owner = Owner(world := swarm(1, 3), 1)
     world.crash_at, world.crash_all = crash_at, True

@@ -27,7 +27,7 @@ from coeld.agent.joining.token_search import (
 )
 from coeld.agent.joining.tokens import Tokens
 from coeld.agent.tasks import aligned_delay_s
-from coeld.errors import BadRequest, Unavailable
+from coeld.errors import BadRequest, ModelError, Unavailable
 from coeld.host.tcp import Address
 from coeld.settings.network import joined_address
 from coeld.swarm.update.replication import merged
@@ -156,8 +156,9 @@ class Admission:
         for address in await find_members(record.id, places, own_port, except_rank=rank):
             if self._founding_token() is None or self._key.rank != rank:
                 return
-            with contextlib.suppress(OSError, Unavailable, BadRequest):
-                ours = JoinerInfo(self._state.name, self._state.to_hand_out())
+            with contextlib.suppress(OSError, Unavailable, BadRequest, ModelError):
+                key = msgspec.structs.replace(self._state.to_hand_out(), aliases=())  # too long
+                ours = JoinerInfo(self._state.name, key)
                 self._merge(await exchange(address, record, ours), address)
                 return
 
@@ -170,7 +171,7 @@ class Admission:
 
     def _merge(self, theirs: SwarmKey, address: Address | None = None) -> None:
         """Switch to the other swarm if it ranks first. `address`: where this device has found it.
-        Raises OSError."""
+        Raises ModelError, OSError."""
         state = self._state
         record = self._founding_token()
         if record is None or theirs.founded_by != record.id:

@@ -123,7 +123,7 @@ class EncryptedEndpoint(Endpoint):
         if present is not self._observed:
             self._observed = present
             self._paths.observe(present[1:])
-            self._members.replicator.wake()
+            self._members.exchange.wake()
             super().observe(present)
 
     def doubt(self, node: NodeId) -> None:
@@ -166,7 +166,7 @@ class EncryptedEndpoint(Endpoint):
                 bus.protocol,
                 members.handle_join,
                 paths.protocol,
-                members.key_exchange.answer,
+                members.exchange.answer,
             ),
             "own-addresses": self._follow_addresses(),
             "silent-links": self._doubt_silent_links(),

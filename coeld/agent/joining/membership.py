@@ -9,6 +9,7 @@ Only users of the unix socket may ask for any of this, except that an owner's ke
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -24,18 +25,18 @@ from coeld.agent.bus.topics import NODE_ID
 from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining import unattended
 from coeld.agent.joining.removal import Removal, select
-from coeld.agent.joining.replicator import PATH as TABLE_PATH
-from coeld.agent.joining.replicator import Replicator, TableMessage
 from coeld.agent.joining.roster import RosterEntry
 from coeld.agent.joining.state import Session, SwarmState, check_not_excluded, put
+from coeld.agent.joining.table_exchange import TableExchange
 from coeld.agent.joining.tokens import Tokens
 from coeld.agent.tasks import aligned_delay_s, run_until
 from coeld.errors import BadRequest, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
+from coeld.store.store import Store
 from coeld.swarm.update.key_changes import excluded_by, with_removal
-from coeld.swarm.update.replication import without_member
+from coeld.swarm.update.replication import valid_keys, without_member
 from coeld.trust import join_token, swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord
@@ -44,7 +45,6 @@ from coeld.wire.status_network import BusLinkStatus, KnownMember, NetworkStatus
 
 if TYPE_CHECKING:  # cryptography takes memory
     from coeld.agent.joining.admission import Admission
-    from coeld.agent.joining.key_exchange import KeyExchange
 
 WATCH_S: Final = 1.0
 """The list of members and the tokens' states are updated this often."""
@@ -60,12 +60,12 @@ class Membership:
     """Handles a device's membership requests, over all restarts of the agent in this process."""
 
     _admission: "Admission"
-    key_exchange: "KeyExchange"
-    replicator: Replicator
+    exchange: TableExchange
 
     def __init__(
         self,
         state_dir: Path,
+        store: Store,
         name: str,
         config: Config,
         restart: Callable[[], None],
@@ -74,10 +74,10 @@ class Membership:
     ) -> None:
         """`name` is this device's. `restart` restarts the agent after it has joined or left.
         `retire` deletes a device ("" for this one) from Home Assistant. Raises StartError."""
-        self._state = SwarmState(state_dir, name, config, restart, others)
+        self._state = SwarmState(state_dir, store, name, config, restart, others)
         self.roster = self._state.roster
         self.replica = self._state.replica
-        self._tokens = Tokens(self._state, lambda: self.replicator.share())
+        self._tokens = Tokens(self._state, lambda: self.exchange.share())
         self._retire = retire
         self._invited = asyncio.Event()
         acts: dict[str, Act] = {
@@ -107,6 +107,8 @@ class Membership:
         network.token_trouble = self._state.join_error
         network.advice = network.token_trouble or network.advice
         network.excluded_by = excluded_by(self.replica.table)
+        rows = self.replica.table.members
+        network.locked_out = [KnownMember(m.id, m.name, None) for m in rows if m.locked_out]
         return network
 
     def hide_former_members(self, status: DaemonStatus) -> None:
@@ -126,16 +128,14 @@ class Membership:
     def begin(self, session: Session) -> None:
         """Start a session, in which this device runs with its key."""
         from coeld.agent.joining.admission import Admission
-        from coeld.agent.joining.key_exchange import KeyExchange
 
         self._state.open(session)
         self._admission = Admission(self._state, self._tokens)
-        self.key_exchange = KeyExchange(self._state, session)
 
     def replicate(self, me: NodeId, peer: Callable[[DeviceRecord], HttpPeer]) -> Route:
         """Prepare `run`, with or without a key. Return a route to serve to the other devices."""
-        self.replicator = Replicator(self._state, me, peer)
-        return self.replicator.route
+        self.exchange = TableExchange(self._state, me, peer)
+        return self.exchange.route
 
     def close(self) -> None:
         """End the session."""
@@ -146,11 +146,10 @@ class Membership:
         """Do the background work, with or without a key, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(unattended.join(self._state), name="join")
-            group.create_task(self.replicator.run(), name="replicator")
+            group.create_task(self.exchange.run(), name="table-exchange")
             if session := self._state.opened:
                 group.create_task(self._announce(session), name="invitations")
                 group.create_task(self._watch(), name="roster")
-                group.create_task(self.key_exchange.run(), name="key-exchange")
                 group.create_task(self._admission.run(), name="admission")
 
     async def _announce(self, session: Session) -> None:
@@ -202,8 +201,9 @@ class Membership:
             key = await token_search.join(token, at, state.name, state.config.swarm, port)
         else:
             key = await search.join(str(body["code"]), at, state.name, port)
-        if not unattended.already_joined(state.key, token):  # a configured token may be faster
-            state.enter(key)
+        is_member = unattended.already_joined(state.key, token)  # a configured token may be faster
+        if not is_member and (replaced := state.enter(key)):
+            return {"swarm": key.name, "replaced_aliases": replaced}
         return {"swarm": key.name}
 
     async def _leave(self, _: Any) -> dict[str, Any]:
@@ -212,14 +212,11 @@ class Membership:
             raise BadRequest("this device is in no swarm that it could leave.")
         session, present = state.session, state.present()
         table = self.replica.table
-        proof = self.replicator.proof(session.me) if session else ""
-        unattended.leave(state.state_dir, key, self.roster)
-        self.replica.replace_key(None)
+        unattended.leave(state.state_dir, self.replica, self.roster)
         state.join_error = ""
         state.withdraw_invitation()
         if session:
-            farewell = TableMessage(proof, without_member(table, session.me))
-            await _put_to_all([*map(session.peer, present)], TABLE_PATH, farewell)
+            await self.exchange.say_farewell(present, without_member(table, session.me))
         if not state.config.swarm.brokers:  # with brokers of its own it stays visible
             await self._retire("")
         state.restart()
@@ -228,9 +225,10 @@ class Membership:
     async def _remove(self, body: Any) -> dict[str, Any]:
         """Give all but one device a new key."""
         state, removal = self._state, msgspec.convert(body, Removal)
-        await self.replicator.share()
+        await self.exchange.share()
         if self._was_removed(removal.device):
-            nothing = dict.fromkeys(("renewed", "missed", "locked_out", "revoked_tokens"), ())
+            lists = "renewed", "missed", "locked_out", "revoked_tokens", "revoked_keys", "kept_keys"
+            nothing = dict.fromkeys(lists, ())
             return {"removed": removal.device, "repeated": True, **nothing}
         removed, locked_out = self._select(removal)
         devices = [str(member.id) for member in removed] or [removal.device]
@@ -239,22 +237,21 @@ class Membership:
         staying = [device for device in present if device.origin not in leaving]
         for device in filter(None, devices):
             await self._retire(device)
-        await self.replicator.prepare_key_change(staying)
+        await self.exchange.call(staying, rekeying=True)
 
         session, key = self._encrypted()
         kept = [session.me, *(device.origin for device in staying)]
+        keys = [row for row in valid_keys(self.replica.table) if row.device in ("", *kept)]
         state.commit(with_removal(self.replica.table, key.key, swarm_key.new_key(), devices, kept))
-        async with asyncio.TaskGroup() as group:
-            deliver = self.key_exchange.deliver
-            sent = {
-                d.origin: group.create_task(deliver(session.peer(d)), name="key") for d in present
-            }
+        missed = await self.exchange.call(present)
         return {
             "removed": removal.device,
-            "renewed": [d.name or d.origin for d in staying if sent[d.origin].result()],
-            "missed": [d.name or d.origin for d in staying if not sent[d.origin].result()],
+            "renewed": [d.name or d.origin for d in staying if d not in missed],
+            "missed": [d.name or d.origin for d in staying if d in missed],
             "locked_out": [member.name or member.id for member in locked_out],
             "revoked_tokens": [record.id for record in key.tokens if record.state == "valid"],
+            "revoked_keys": sorted({row.name for row in keys if row.is_owner}),
+            "kept_keys": sorted({row.name for row in keys if not row.is_owner}),
         }
 
     def _encrypted(self) -> tuple[Session, SwarmKey]:
@@ -267,19 +264,23 @@ class Membership:
     def _was_removed(self, device: str) -> bool:
         """Return whether this is the id of a removed device that has not joined again."""
         table = self.replica.table
-        known = {each.id for each in table.members} | {each.id for each in self.roster.members}
+        known = {each.id for each in table.members}
         is_listed = any(device in removal.devices for removal in table.removals)
         return is_listed and device not in known and bool(NODE_ID.match(device))
 
     def _select(self, removal: Removal) -> tuple[list[RosterEntry], list[RosterEntry]]:
         """A running device whose row has never arrived cannot get the key, and counts as away."""
         session, _ = self._encrypted()
-        present = [
-            each
-            for each in self.roster.present
-            if self.replica.table.member(each.id) or removal.device in (each.name, each.id)
-        ]
-        away = [each for each in self.roster.members if each not in present]
+        roster, now = self.roster, int(time.time())
+        present, away = roster.present, roster.away
+        known = {each.id for each in (*roster.members, *roster.former)}
+        for record in self._state.others():
+            if record.origin not in known:
+                is_meant = removal.device in (record.name, record.origin)
+                (present if is_meant else away).append(RosterEntry(record.origin, record.name, now))
+        for row in self.replica.table.members:
+            if row.locked_out and removal.device in (row.name, row.id):
+                away.append(RosterEntry(row.id, row.name, last_seen=0))
         return select(removal, present, away, own=(self._state.name, session.me))
 
     async def _accept_links(self, _: Any) -> dict[str, Any]:

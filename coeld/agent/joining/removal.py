@@ -88,4 +88,5 @@ def _check_unknown(removal: Removal, members: Sequence[RosterEntry], own: Sequen
 def _described(member: RosterEntry) -> str:
     seen = time.strftime("%Y-%m-%d %H:%M", time.localtime(member.last_seen))
     where = f" at {member.addresses[0]}" if member.addresses else ""
-    return f"{member.name or 'a device'} (id {member.id}, last seen {seen}{where})"
+    state = f"last seen {seen}{where}" if member.last_seen else "locked out"
+    return f"{member.name or 'a device'} (id {member.id}, {state})"

@@ -25,8 +25,7 @@ from coeld.wire.shared_table import MemberRow
 
 FILE: Final = "members.json"
 VERSION: Final = 1
-MEMBERS_MAX: Final = 1024
-"""Beyond this, the members that were seen longest ago are forgotten."""
+FORMER_MAX: Final = 1024
 WRITE_PAUSE_S: Final = 600
 """Writes for a changed name, address or presence are at least this far apart."""
 REFRESH_S: Final = 24 * 3600
@@ -46,7 +45,7 @@ class RosterEntry(Struct, frozen=True):
     """Each is written as "host:port"."""
 
 
-class _File(Struct):
+class RosterFile(Struct):
     members: tuple[RosterEntry, ...]
     version: int = VERSION
     running: tuple[Node, ...] = ()
@@ -61,16 +60,10 @@ class Roster:
         self._path = state_dir / FILE
         saved = _read(self._path)
         self._members = {member.id: member for member in saved.members}
-        self._rows: tuple[MemberRow, ...] | None = None
-        self._listed = set(self._members)
-        """The table has listed these. A device that gossip reports may not have its row yet."""
         self._outdated = {*saved.running}
         """The first `update` corrects the times of these members."""
-        self._present: dict[NodeId, int] = {}
-        """Holds the incarnation of each member that the last `update` saw."""
-        self._forgotten: dict[NodeId, int] = {}
-        """Gossip reports a forgotten device for a few more seconds, with this incarnation."""
-        self.former: deque[RosterEntry] = deque(maxlen=MEMBERS_MAX)
+        self._present: set[NodeId] = set()
+        self.former: deque[RosterEntry] = deque(maxlen=FORMER_MAX)
         """Holds the members that were forgotten since this process started."""
         self._changed = False
         self._written_at = 0.0
@@ -96,68 +89,54 @@ class Roster:
     def follow(self, rows: tuple[MemberRow, ...], me: NodeId, now: float) -> None:
         """Add and drop members as the shared table does. One that this device has never seen counts
         as away since Unix time `now`."""
-        if rows == self._rows:
-            return
         names = {row.id: row.name for row in rows if not row.left and row.id != me}
-        self.forget(self._listed.union(row.id for row in rows) - names.keys())
-        self._rows = rows
-        self._listed = set(names)
         for node in sorted(names.keys() - self._members.keys()):
             self._members[node] = RosterEntry(node, names[node], int(now))
-            self._forgotten.pop(node, None)
             self._changed = True
+        self._forget(self._members.keys() - names.keys())
 
     def update(self, present: Iterable[DeviceRecord], now: float) -> None:
-        """Note the devices that are present at Unix time `now`."""
-        records = [r for r in present if self._forgotten.get(r.origin) != r.incarnation]
-        seen = {record.origin: record.incarnation for record in records}
+        """Note the members that are present at Unix time `now`."""
+        records = [record for record in present if record.origin in self._members]
+        seen = {record.origin for record in records}
         for node in self._outdated & self._members.keys():
             self._members[node] = structs.replace(self._members[node], last_seen=int(now))
             self._changed = True
         self._outdated.clear()
-        added = not seen.keys() <= {member.id for member in self.members if member.addresses}
-        self._changed |= not self._present.keys() <= seen.keys()
+        added = not seen <= {member.id for member in self.members if member.addresses}
+        self._changed |= not self._present <= seen
         self._present = seen
         for record in records:
             member = RosterEntry(record.origin, record.name, int(now), _addresses(record))
-            last = self._members.get(member.id, member)
+            last = self._members[member.id]
             self._changed |= (last.name, last.addresses) != (member.name, member.addresses)
             self._members[member.id] = member
-        if (excess := len(self._members) - MEMBERS_MAX) > 0:
-            for member in sorted(self.away, key=lambda each: each.last_seen)[:excess]:
-                del self._members[member.id]
         pause_s = WRITE_PAUSE_S if self._changed else REFRESH_S
         due = abs(now - self._written_at) >= pause_s  # the clock may have been set back
         if added or (due and (records or self._changed)):
             self._written_at = now
             self._write()
 
-    def forget(self, nodes: Iterable[NodeId]) -> None:
-        """Drop members. One that joins again later is listed again."""
-        known = self._members.keys() & set(nodes)
-        for node in known:
-            self.former.append(self._members.pop(node))
-            if node in self._present:
-                self._forgotten[node] = self._present.pop(node)
-        if known:
-            self._write()
-
     def clear(self) -> None:
         """Drop all members, because this device has left its swarm or joins another."""
-        self.forget(self._members)
-        self._rows = None
-        self._forgotten.clear()
+        self._forget({*self._members})
         self.former.clear()
 
     def flush(self) -> None:
         """Write what `update` has held back, because this device stops watching the members."""
         if self._changed or self._present:
-            self._present = {}
+            self._present = set()
+            self._write()
+
+    def _forget(self, nodes: set[NodeId]) -> None:
+        if nodes:
+            self.former.extend(map(self._members.pop, nodes))
+            self._present -= nodes
             self._write()
 
     def _write(self) -> None:
         self._changed = False
-        content = _File(tuple(self.members), running=(*self._present, *self._outdated))
+        content = RosterFile(tuple(self.members), running=(*self._present, *self._outdated))
         try:
             state_files.write(self._path, msgspec.json.encode(content))
         except OSError as exc:
@@ -169,11 +148,11 @@ def _addresses(record: DeviceRecord) -> tuple[str, ...]:
     return tuple(joined_address(*address) for address in announced)
 
 
-def _read(path: Path) -> _File:
+def _read(path: Path) -> RosterFile:
     try:
-        return read_versioned(path, _File, VERSION)
+        return read_versioned(path, RosterFile, VERSION)
     except FileNotFoundError:
-        return _File(())
+        return RosterFile(())
     except (OSError, UnicodeDecodeError, msgspec.DecodeError, StartError) as exc:
         log.warning("%s cannot be read, so the list of members starts empty: %s", path, exc)
-        return _File(())
+        return RosterFile(())

@@ -26,12 +26,13 @@ from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
+from coeld.store.store import Store
 from coeld.swarm.update.key_changes import excluded_by
 from coeld.swarm.update.replication import with_member, with_rows
 from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord
-from coeld.wire.shared_table import TABLE_BYTES_MAX, MemberRow, SharedTable
+from coeld.wire.shared_table import TABLE_BYTES_MAX, MemberRow, SharedTable, local_key_row
 
 if TYPE_CHECKING:  # cryptography takes memory
     from coeld.trust.credentials import Credentials
@@ -71,6 +72,7 @@ class SwarmState:
     def __init__(
         self,
         state_dir: Path,
+        store: Store,
         name: str,
         config: Config,
         restart: Callable[[], None],
@@ -79,6 +81,7 @@ class SwarmState:
         """`name` is this device's. Raises StartError."""
         self.state_dir, self.name, self.config = state_dir, name, config
         self.restart, self.others = restart, others
+        self._store = store
         self.replica = Replica(state_dir)
         self._machine = _machine(state_dir, name, config)
         self.roster = Roster(state_dir)
@@ -118,13 +121,23 @@ class SwarmState:
         members = {member.id for member in self.roster.present}
         return [record for record in others if record.origin in members]
 
+    def unused_addresses(self) -> list[str]:
+        """Return the addresses at which members that are away may answer."""
+        named = [address for member in self.roster.away for address in member.addresses]
+        named += self.config.swarm.neighbours + (self.key.neighbours if self.key else ())
+        running = {address for member in self.roster.present for address in member.addresses}
+        return [address for address in named if address not in running]
+
     def to_hand_out(self) -> SwarmKey:
-        """Return what a new device gets: the key, and how to find the other members. The API keys
-        follow with the table."""
+        """Return what a new device gets: the key, the aliases, and how to find the other members.
+        The API keys follow with the table."""
         assert self.key is not None
         present = self.present()[: swarm_key.NEIGHBOURS_MAX - 1]  # the new device adds this one
         others = (joined_address(each.host, each.blob_port) for each in present)
-        key = structs.replace(self.key, neighbours=(), api_keys=()).with_neighbours(others)
+        key = structs.replace(
+            self.key, neighbours=(), api_keys=(), aliases=self.replica.table.aliases
+        )
+        key = key.with_neighbours(others)
         if brokers := self.config.swarm.brokers:
             return structs.replace(
                 key, brokers=brokers, brokers_only=self.config.swarm.brokers_only
@@ -139,18 +152,19 @@ class SwarmState:
         """Apply what another device has sent, which may change the key."""
         self._apply(self.replica.accept, table)
 
-    def enter(self, key: SwarmKey) -> None:
-        """Restart the agent as a member of that swarm. Raises OSError."""
-        self.replica.replace_key(key)
+    def enter(self, key: SwarmKey) -> list[str]:
+        """Restart the agent as a member of that swarm. Returns and raises as `Replica.join`."""
+        replaced = self.replica.join(key, self._store)
         self.roster.clear()
         self.withdraw_invitation()
         self.join_error = ""
         self.restart()
+        return replaced
 
     def switch(self, key: SwarmKey) -> None:
-        """Use another key without a restart. Raises OSError."""
+        """Use another key without a restart. Raises ModelError, OSError."""
         session = self.session
-        self.replica.replace_key(key)
+        self.replica.join(key, self._store)
         if session:
             self._reconnect(session, key)
 
@@ -178,7 +192,7 @@ class SwarmState:
                 log.info("%s reports that this device is no longer in the swarm", member)
             else:
                 log.info("the swarm has a new key: a device was removed")
-            self.roster.forget(m.id for m in self.roster.members if not table.member(m.id))
+            self.present()
             self._reconnect(session, key)
         self.present()
         former = self.roster.former_addresses()
@@ -190,6 +204,8 @@ class SwarmState:
         self, table: SharedTable, session: Session, running: Sequence[DeviceRecord]
     ) -> SharedTable:
         me = MemberRow(session.me, name=self.name, machine=self._machine)
+        keys = (local_key_row(*each, me.id) for each in self.replica.local_keys.items())
+        table = with_rows(table, SharedTable(api_keys=tuple(keys)))
         return with_member(table, me, {record.origin for record in running})
 
     def _reconnect(self, session: Session, key: SwarmKey) -> None:

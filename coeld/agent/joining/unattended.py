@@ -14,10 +14,11 @@ from typing import Final
 from coeld import state_files
 from coeld.agent.joining.roster import Roster
 from coeld.agent.joining.state import SwarmState
+from coeld.agent.replica import Replica
 from coeld.agent.verdict import SEARCHING
-from coeld.errors import BadRequest
+from coeld.errors import BadRequest, ModelError
 from coeld.settings.network import SwarmSettings
-from coeld.trust import join_token, swarm_key
+from coeld.trust import join_token
 from coeld.trust.join_token import Token
 from coeld.trust.swarm_key import SwarmKey
 
@@ -46,15 +47,17 @@ def already_joined(key: SwarmKey | None, token: Token | None) -> SwarmKey | None
     return key
 
 
-def leave(state_dir: Path, key: SwarmKey, roster: Roster) -> None:
+def leave(state_dir: Path, replica: Replica, roster: Roster) -> None:
     """Delete what makes this device a member. Raises OSError."""
+    key = replica.key
+    assert key is not None
     ids = [record.id for record in key.tokens]
     if key.founded_by:
         ids.append(key.founded_by)
     if ids:
         used = list(dict.fromkeys(_used(state_dir) + ids))[-USED_MAX:]
         state_files.write(state_dir / USED_FILE, "\n".join(used).encode())
-    swarm_key.forget(state_dir)
+    replica.replace_key(None)
     roster.clear()
 
 
@@ -86,7 +89,7 @@ async def join(state: SwarmState) -> None:
                 elif not state.key and token != refused and time.monotonic() - began > QUIET_S:
                     state.report(not_found(token))
                 await asyncio.sleep(ROUND_S)
-            except (BadRequest, OSError) as exc:
+            except (BadRequest, ModelError, OSError) as exc:
                 refused = token
                 if state.key is None:
                     state.report(f"cannot join: {exc}")

@@ -13,6 +13,8 @@ import msgspec
 
 from coeld import state_files
 from coeld.agent import alias_file
+from coeld.agent.joining.roster import RosterFile
+from coeld.agent.replica import AccessFile, DeletionsFile, parse_keys
 from coeld.errors import BadModelFile, ModelError
 from coeld.host.state_dir import Identity
 from coeld.store import folders
@@ -34,6 +36,7 @@ STATE_FILES: Final = {
     "used-tokens": "Delete it, and remove old join tokens from this device's settings.",
     "aliases.json": "Restore it from a backup, or delete it and repeat `coeld model cp`.",
     "first-install": "Delete it: the models in model.install are then installed if missing.",
+    "access.json": REBUILT,
     "deletions.json": REBUILT,
     "members.json": REBUILT,
     "order": REBUILT,
@@ -47,7 +50,10 @@ OTHER_ADVICE: Final = "Restore it from a backup, or delete it."
 FIX: Final = "Its spare copy is intact. To restore it: coeld doctor --fix"
 PARSERS: Final[dict[str, state_files.Parser]] = {
     "swarm.json": msgspec.json.Decoder(SwarmKey).decode,
-    "keys.json": msgspec.json.Decoder(dict[str, str]).decode,
+    "keys.json": parse_keys,
+    "access.json": msgspec.json.Decoder(AccessFile).decode,
+    "deletions.json": msgspec.json.Decoder(DeletionsFile).decode,
+    "members.json": msgspec.json.Decoder(RosterFile).decode,
     "identity.json": msgspec.json.Decoder(Identity).decode,
     "paused-until": int,
     "aliases.json": alias_file.parse,

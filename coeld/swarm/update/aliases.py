@@ -57,6 +57,13 @@ def after_edit(before: Aliases, edited: Aliases) -> Aliases:
     return merged(before, (each._replace(ticket=ticket) for each in edited if each not in before))
 
 
+def after_joining(own: Aliases, swarms: Aliases) -> Aliases:
+    """Merge a new device's entries with its swarm's. Their tickets come from unrelated histories,
+    so its aliases only fill unused names, and its removals are dropped."""
+    taken = {alias.name for alias in swarms}
+    return merged(swarms, (a._replace(ticket=0) for a in own if a.target and a.name not in taken))
+
+
 def _next_ticket(aliases: Aliases) -> int:
     return min(max((alias.ticket for alias in aliases), default=0) + 1, COUNTER_MAX)
 

@@ -4,16 +4,18 @@ A removal is one row of the shared table, with a random secret, and the key is t
 secrets. So one write commits a removal, and devices with the same table have the same key.
 
 Devices with different keys cannot gossip, but can still prove their ids to each other
-(coeld.agent.joining.key_exchange). They then exchange one message: a member gets the table, and any
-other device learns that it is out.
+(coeld.agent.joining.table_exchange). They then exchange one message: a member gets the table, and
+any other device learns that it is out.
 """
 
 from collections.abc import Collection, Iterable
 from hashlib import sha256
 
+from msgspec import structs
+
 from coeld.ids import NodeId
-from coeld.swarm.update.replication import merged, with_rows
-from coeld.wire.shared_table import KeyMessage, RemovalRow, SharedTable
+from coeld.swarm.update.replication import merged, with_revoked, with_rows
+from coeld.wire.shared_table import RemovalRow, SharedTable, TableMessage
 
 
 def current_key(table: SharedTable, key: str) -> str:
@@ -34,26 +36,53 @@ def excluded_by(table: SharedTable) -> str:
 def with_removal(
     table: SharedTable, key: str, secret: str, devices: Iterable[str], staying: Collection[NodeId]
 ) -> SharedTable:
-    """Remove `devices`, and lock out all other members that are not `staying`."""
-    keeps = [*staying, *(row.id for row in table.api_keys if not row.revoked)]
+    """Remove `devices`, and lock out all other members that are not `staying`. Owner keys end,
+    because they can invite a device."""
+    table = with_revoked(table, {row.id for row in table.api_keys if row.is_owner})
+    # A local key ends only when its device sees the revoked row.
+    keeps = [*staying, *(row.id for row in table.api_keys if row.is_local or not row.revoked)]
     removal = RemovalRow(secret, first_key(table, key), tuple(devices), tuple(sorted(keeps)))
-    return with_rows(table, SharedTable(removals=(removal,)))
+    locked_out = tuple(
+        structs.replace(row, left=True, locked_out=True)
+        for row in table.members
+        if (row.locked_out or not row.left) and row.id not in (*staying, *removal.devices)
+    )
+    return with_rows(table, SharedTable(members=locked_out, removals=(removal,)))
 
 
-def message_for(table: SharedTable, peer: NodeId) -> KeyMessage:
+def with_saved_copy(
+    table: SharedTable, key: str, copy: SharedTable, copy_key: str
+) -> SharedTable | None:
+    """Merge a table that an earlier release or a backup may have replaced with the copy that this
+    device saved last. Return None if the copy belongs to a membership that has ended."""
+    if key == copy_key:
+        return with_rows(copy, table)
+    has_rejoined = excluded_by(copy) and not {*table.removals} <= {*copy.removals}
+    if has_rejoined or first_key(table, key) != first_key(copy, copy_key):
+        return None
+    return merged(copy, table)
+
+
+def message_for(table: SharedTable, peer: NodeId, has_key: bool = False) -> TableMessage:
+    """`has_key`, here and below: the peer has proved the current key, as a new member does."""
     if excluded_by(table):
-        return KeyMessage()
-    if table.member(peer):
-        return KeyMessage(table.access_rows())
-    return KeyMessage(kept_by={removal.id: peer in removal.keeps for removal in table.removals})
+        return TableMessage()
+    if has_key or table.member(peer):
+        return TableMessage(table)
+    return TableMessage(kept_by={removal.id: peer in removal.keeps for removal in table.removals})
 
 
 def after_message(
-    table: SharedTable, key: str, secret: str, peer: NodeId, message: KeyMessage
+    table: SharedTable,
+    key: str,
+    secret: str,
+    peer: NodeId,
+    message: TableMessage,
+    has_key: bool = False,
 ) -> SharedTable:
     """Return the table after a message from `peer`. `secret` is random, and used if the key has to
     change once more."""
-    if (sender := table.member(peer)) is None:
+    if (sender := table.member(peer)) is None and not has_key:
         return table
     if (theirs := message.table) is not None:
         both = merged(table, theirs)
@@ -64,7 +93,8 @@ def after_message(
         return both
     known = {removal.id for removal in table.removals}
     is_ahead = known < message.kept_by.keys()
-    if is_ahead and not all(message.kept_by[each] for each in message.kept_by.keys() - known):
+    is_kept = all(message.kept_by[each] for each in message.kept_by.keys() - known)
+    if sender and is_ahead and not is_kept:
         # A key of its own also separates this device from the others that are out.
         alone = RemovalRow(secret, first_key(table, key), (), (), sender.name or peer)
         return with_rows(table, SharedTable(removals=(alone,)))

@@ -58,7 +58,7 @@ def digest(table: SharedTable) -> str:
 def with_member(table: SharedTable, me: MemberRow, running: Container[NodeId]) -> SharedTable:
     """List this device as a member, in place of its earlier installations on the same machine."""
     rows = [
-        structs.replace(row, left=True)
+        _superseded(row)
         for row in table.members
         if me.machine and row.machine == me.machine and row.id != me.id and row.id not in running
     ]
@@ -72,6 +72,29 @@ def without_member(table: SharedTable, node: NodeId) -> SharedTable:
     """Note that a device leaves. It is listed again if it joins again."""
     rows = tuple(structs.replace(row, left=True) for row in table.members if row.id == node)
     return with_rows(table, SharedTable(members=rows))
+
+
+def valid_keys(table: SharedTable) -> list[ApiKeyRow]:
+    """Return the API keys that work on any member."""
+    rows = (row for row in table.api_keys if not row.revoked)
+    return [row for row in rows if not row.is_local or table.member(row.device)]
+
+
+def revoked_ids(table: SharedTable) -> set[str]:
+    tokens = {record.id for record in table.tokens if record.state == "revoked"}
+    return tokens.union(row.id for row in table.api_keys if row.revoked)
+
+
+def with_revoked(table: SharedTable, ids: Container[str]) -> SharedTable:
+    """Revoke the API keys and tokens that have these ids."""
+    tokens = tuple(record.ended("revoked") for record in table.tokens if record.id in ids)
+    keys = tuple(structs.replace(row, revoked=True) for row in table.api_keys if row.id in ids)
+    return with_rows(table, SharedTable(tokens=tokens, api_keys=keys))
+
+
+def _superseded(row: MemberRow) -> MemberRow:
+    version = min(row.version + 1, COUNTER_MAX) if row.locked_out else row.version
+    return structs.replace(row, version=version, left=True, locked_out=False)
 
 
 def _after(removals: set[RemovalRow], table: SharedTable) -> SharedTable:

@@ -14,7 +14,7 @@ from coeld.settings.config import Config, load
 from coeld.trust import join_token
 from coeld.trust.join_token import Token
 from coeld.ui.client import add_socket_options, socket_of
-from coeld.ui.models.conflicts import report_after_joining
+from coeld.ui.models.conflicts import own_models, report_after_joining
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -35,38 +35,55 @@ def run(arguments: argparse.Namespace) -> None:
         arguments.wrong("give either a code or --token-file")
     secret = _token(arguments.token_file) if arguments.token_file else " ".join(arguments.code)
     path = socket_of(arguments)
-    if daemon_status(path):
+    status = daemon_status(path)
+    brought = own_models(status, arguments.config)
+    if status:
         body = {"token": secret.text} if isinstance(secret, Token) else {"code": secret}
-        swarm = post_json(path, "/join", body | {"at": arguments.at})["swarm"]
+        done = post_json(path, "/join", body | {"at": arguments.at})
+        swarm, replaced = done["swarm"], done.get("replaced_aliases", [])
         advice = "`coeld status` shows its progress."
     else:
-        swarm = join_alone(load(arguments.config), secret, arguments.at)
+        swarm, replaced = join_alone(load(arguments.config), secret, arguments.at)
         advice = "Start it: coeld up"
     print(f"This device is in the swarm {swarm!r} now. {advice}")
-    report_after_joining(path, arguments.config)
+    if replaced:
+        print(
+            f"The swarm defines these aliases differently, or has removed them: "
+            f"{', '.join(replaced)}. This device's definitions are kept in its store, in "
+            "aliases.json.before-join."
+        )
+    if brought:
+        print(
+            f"It brings these models, which other members may copy: {', '.join(brought)}. If you "
+            "had deleted one from the swarm, delete it again on the web page or with /api/delete."
+        )
+        report_after_joining(path)
 
 
-def join_alone(config: Config, secret: str | Token, at: str) -> str:
-    """Joins without a daemon, and returns the swarm's name. Raises CoeldError."""
+def join_alone(config: Config, secret: str | Token, at: str) -> tuple[str, list[str]]:
+    """Joins without a daemon, and returns the swarm's name and the aliases that gave way to the
+    swarm's. Raises CoeldError."""
     import asyncio
 
     from coeld.agent.joining import search, token_search, unattended
     from coeld.agent.joining.roster import Roster
+    from coeld.agent.replica import Replica
     from coeld.host.state_dir import locked
-    from coeld.trust import swarm_key
+    from coeld.store.store import Store
 
     folder, name = places(config).state_dir, (config.device.name or socket.gethostname())[:64]
     with locked(folder):
+        replica = Replica(folder)
         token = secret if isinstance(secret, Token) else None
-        if key := unattended.already_joined(swarm_key.read(folder), token):
-            return key.name
+        if key := unattended.already_joined(replica.key, token):
+            return key.name, []
         if isinstance(secret, Token):
             key = asyncio.run(token_search.join(secret, at, name, config.swarm))
         else:
             key = asyncio.run(search.join(secret, at, name))
-        swarm_key.write(folder, key)
+        replaced = replica.join(key, Store(places(config).store_dir))
         Roster(folder).clear()
-    return key.name
+    return key.name, replaced
 
 
 def _token(path: str) -> Token:

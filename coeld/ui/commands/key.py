@@ -21,10 +21,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="it may manage models, and also add devices and phones from the page",
     )
     add.set_defaults(run=run_add)
-    remove = actions.add_parser("remove", help="revoke a key")
+    remove = actions.add_parser("remove", aliases=["rm"], help="revoke a key")
     remove.add_argument("name")
     remove.set_defaults(run=run_remove)
-    listing = actions.add_parser("list", help="list the names of all keys")
+    listing = actions.add_parser("list", aliases=["ls"], help="list the names of all keys")
     listing.set_defaults(run=run_list)
     for action in (add, remove, listing):
         add_socket_options(action)
@@ -52,6 +52,8 @@ def run_list(arguments: argparse.Namespace) -> None:
             print(f"{name}  (owner)")
         else:
             print(f"{name}  (manages models)" if name in keys.get("manage_models", ()) else name)
+    for key in keys.get("elsewhere", ()):
+        print(f"{key['name']}  (only on {key['device']})")
     if local := ", ".join(keys.get("local", ())):
         print(
             f"Valid on this device only: {local}. A new key works on every member.", file=sys.stderr

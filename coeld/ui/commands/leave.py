@@ -4,12 +4,12 @@ import argparse
 
 from coeld.agent.joining import unattended
 from coeld.agent.joining.roster import Roster
+from coeld.agent.replica import Replica
 from coeld.errors import BadRequest
 from coeld.host.daemon_client import daemon_status, post_json
 from coeld.host.places import SERVICE_SOCKET, places
 from coeld.host.state_dir import locked
 from coeld.settings.config import load
-from coeld.trust import swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 
 
@@ -27,7 +27,8 @@ def leave_alone(arguments: argparse.Namespace) -> str:
     """Leaves without a daemon, and returns the swarm's name. Raises CoeldError."""
     folder = places(load(arguments.config)).state_dir
     with locked(folder):
-        key = swarm_key.read(folder)
+        replica = Replica(folder)
+        key = replica.key
         if key is None and socket_of(arguments) == SERVICE_SOCKET:
             raise BadRequest(
                 "the service is not running, so it cannot leave its swarm. Start it, or see why it "
@@ -35,5 +36,5 @@ def leave_alone(arguments: argparse.Namespace) -> str:
             )
         if key is None:
             raise BadRequest("this device is in no swarm that it could leave.")
-        unattended.leave(folder, key, Roster(folder))
+        unattended.leave(folder, replica, Roster(folder))
     return key.name

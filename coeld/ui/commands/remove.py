@@ -58,6 +58,16 @@ def run(arguments: argparse.Namespace) -> None:
             f"All join tokens are revoked, because it knew them: {', '.join(revoked)}. "
             "For new devices: coeld invite --token"
         )
+    if revoked := done.get("revoked_keys"):
+        print(
+            f"All owner keys are revoked, because they can invite devices: {', '.join(revoked)}. "
+            "For a new one: coeld key add NAME --owner"
+        )
+    if kept := done.get("kept_keys"):
+        print(
+            f"These API keys stay valid: {', '.join(kept)}. Revoke those that you do not know, or "
+            "that the device may have seen: coeld key remove NAME"
+        )
 
 
 def _remove(path: Path, body: dict[str, Any]) -> dict[str, Any]:

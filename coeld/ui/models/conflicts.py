@@ -45,25 +45,27 @@ def conflict_checks(store: Store, status: DaemonStatus | None) -> Iterator[Check
         yield Check("name conflict", describe(kept, former))
 
 
-def report_after_joining(socket: Path, config_path: Path | None) -> None:
-    """Print the name conflicts between a device that has just joined and its swarm."""
-    with suppress(CoeldError, OSError):  # the device has joined, whatever happens here
-        status = daemon_status(socket)
+def own_models(status: DaemonStatus | None, config_path: Path | None) -> list[str]:
+    """Name the models in this device's store. Only the daemon may be able to read it."""
+    with suppress(CoeldError, OSError):
         root = status.agent.store_dir if status else places(load(config_path)).store_dir
         store = Store(Path(root))
-        if status:
-            if status.models or _has_models(store):
-                for kept, former in kept_models(store, _once_met(socket, status)).items():
-                    print(f"Note: {describe(kept, former)}.")
-        elif _has_models(store):
+        return store.names() + Encoders(store).names()
+    return [row.name for row in status.models if status.node.me in row.devices] if status else []
+
+
+def report_after_joining(socket: Path) -> None:
+    """Print the name conflicts between a device that has just joined and its swarm."""
+    with suppress(CoeldError, OSError):  # the device has joined, whatever happens here
+        if status := daemon_status(socket):
+            store = Store(Path(status.agent.store_dir))
+            for kept, former in kept_models(store, _once_met(socket, status)).items():
+                print(f"Note: {describe(kept, former)}.")
+        else:
             print(
                 "If the swarm has a different model under a name that is installed here, both are "
                 "kept: `coeld model list` shows their names once this device runs."
             )
-
-
-def _has_models(store: Store) -> bool:
-    return bool(store.names() or Encoders(store).names())
 
 
 def _once_met(socket: Path, status: DaemonStatus) -> DaemonStatus:

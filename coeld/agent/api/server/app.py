@@ -185,8 +185,13 @@ class HttpApi:
         return status
 
     async def _healthz(self, _: Request) -> Response:
-        """Answer 200 while the daemon runs. /status shows whether it can generate."""
-        return JSONResponse({"ok": True, "model": self._models.shown.serves is not None})
+        """Answer 200 unless this device is out of its swarm. /status shows whether it can
+        generate."""
+        health = {"ok": True, "model": self._models.shown.serves is not None}
+        if why := self._keys.lockout:
+            error = {"message": why, "type": "server_error", "code": "locked_out"}
+            return JSONResponse(health | {"ok": False, "error": error}, 503)
+        return JSONResponse(health)
 
     async def _key_names(self, _: Request) -> Response:
         keys = self._keys
@@ -196,6 +201,7 @@ class HttpApi:
                 "manage_models": keys.managers,
                 "owner": keys.owners,
                 "local": keys.local,
+                "elsewhere": [{"name": name, "device": on} for name, on in keys.elsewhere],
             }
         )
 

@@ -122,7 +122,8 @@ class Gate:
         if not _is_local(scope):
             if keys:
                 await asyncio.sleep(WRONG_KEY_S)
-                return _refuse(401, f"this key is not known here, or was removed. {GET_KEY}")
+                unknown = f"this key is not known here, or was removed. {GET_KEY}"
+                return _refuse(401, self._keys.lockout or unknown)
             text = "other machines, containers and requests through a proxy need a key."
             return _refuse(401, f"{text} {GET_KEY}")
         if error := self._host_or_origin_error(headers, _names(scope)):

@@ -3,33 +3,32 @@
 A key has 256 random bits, so its plain SHA-256 gives nothing away, and no guessing helps.
 
 A key that is made in an encrypted swarm is a row of the shared table, and works on every member.
-Any other key is in `keys.json`, and works on this device only, also after it has joined a swarm.
+Any other key is local: it works on this device only, also after that has joined a swarm, but every
+member can list and revoke it. coeld.agent.replica stores both kinds.
 """
 
 import enum
 import hashlib
 import hmac
-import logging
 import secrets
-from collections.abc import Awaitable, Callable, Iterable
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
-import msgspec
-
-from coeld import state_files
 from coeld.agent.replica import Replica
 from coeld.errors import BadRequest, CoeldError
 from coeld.swarm.update.key_changes import excluded_by
-from coeld.swarm.update.replication import with_rows
-from coeld.wire.shared_table import ApiKeyRow, SharedTable
+from coeld.swarm.update.replication import valid_keys, with_rows
+from coeld.wire.shared_table import ApiKeyRow, SharedTable, local_key_row
 
 KEYS_MAX: Final = 1000
 NAME_CHARS_MAX: Final = 64
 PREFIX: Final = "coeld-"
 """The prefix shows what a key is for, wherever it turns up."""
-
-log = logging.getLogger(__name__)
+LOCKED_OUT: Final = (
+    "This device was removed from its swarm, or was away when another one was, so it accepts none "
+    "of the swarm's API keys. Ask another device. `coeld status` here says how to join again."
+)
 
 
 class KeyRight(enum.StrEnum):
@@ -43,23 +42,12 @@ class KeyRight(enum.StrEnum):
 
 
 class Keys:
-    """Stores the keys that this device accepts, by the names that people gave them."""
+    """Manages the keys that this device accepts, by the names that people gave them."""
 
-    def __init__(
-        self, path: Path, replica: Replica, share: Callable[[], Awaitable[list[str]]]
-    ) -> None:
+    def __init__(self, replica: Replica, share: Callable[[], Awaitable[list[str]]]) -> None:
         """`share` sends the table to the members, and names those that it has not reached."""
-        self._path = path
         self._replica = replica
         self._share = share
-        self._hashes: dict[str, str] = {}
-        try:
-            parse = msgspec.json.Decoder(dict[str, str]).decode
-            self._hashes = parse(state_files.read(path, parse))
-        except FileNotFoundError:
-            pass
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as exc:
-            log.error("only the swarm's API keys are accepted: %s cannot be read (%s).", path, exc)
 
     @property
     def names(self) -> list[str]:
@@ -68,7 +56,19 @@ class Keys:
     @property
     def local(self) -> list[str]:
         """Return the names of the keys that the other members of the swarm do not accept."""
-        return sorted(self._hashes) if self._replica.key else []
+        return sorted(self._replica.local_keys) if self._replica.key else []
+
+    @property
+    def elsewhere(self) -> list[tuple[str, str]]:
+        """Return the name and the device of each key that only another member accepts."""
+        table, own = self._replica.table, {row.id for row in self._local_rows()}
+        rows = (row for row in valid_keys(table) if row.id not in own)
+        return [(row.name, m.name or m.id) for row in rows if (m := table.member(row.device))]
+
+    @property
+    def lockout(self) -> str:
+        """Explain why this device has lost the swarm's keys, or return ""."""
+        return LOCKED_OUT if excluded_by(self._replica.table) else ""
 
     @property
     def managers(self) -> list[str]:
@@ -91,24 +91,27 @@ class Keys:
         if len(self.names) >= KEYS_MAX:
             raise BadRequest(f"There are {KEYS_MAX} keys. Remove some first.", "name")
         key = PREFIX + secrets.token_urlsafe(32)
-        if self._replica.key and not excluded_by(self._replica.table):
-            await self._publish([ApiKeyRow(name, right + _hash(key))])
-        else:
-            self._save(self._hashes | {name: right + _hash(key)})
+        replica, row = self._replica, ApiKeyRow(name, right + _hash(key))
+        with _saving():
+            if replica.key is None or self.lockout:
+                replica.add_local_key(name, row.hash)
+                return key
+            replica.commit(with_rows(replica.table, SharedTable(api_keys=(row,))))
+        await self._share()
         return key
 
     async def remove(self, name: str) -> list[str]:
         """Revoke all keys of that name at once: devices that were apart may each have made one.
         Return the members that still accept it. Raises CoeldError."""
-        if name not in self.names:
-            known = ", ".join(self.names) or "none"
+        rows = [*self._local_rows(), *valid_keys(self._replica.table)]
+        if not any(row.name == name for row in rows):
+            known = ", ".join(sorted({row.name for row in rows})) or "none"
             raise BadRequest(f"There is no key {name!r}. Known: {known}.", "name")
-        if name in self._hashes:
-            self._save({one: value for one, value in self._hashes.items() if one != name})
-        rows = [row for row in self._replica.table.api_keys if row.name == name and not row.revoked]
-        if not rows:
-            return []
-        return await self._publish(ApiKeyRow(name, row.hash, revoked=True) for row in rows)
+        with _saving():  # the table also has the local keys of devices that are locked out
+            self._replica.revoke(
+                r for r in (*rows, *self._replica.table.api_keys) if r.name == name
+            )
+        return await self._share() if self._replica.key else []
 
     def opens(self, key: str) -> bool:
         """Return whether the key is valid, in a time that reveals nothing about it."""
@@ -125,32 +128,27 @@ class Keys:
 
     def _valid(self) -> list[tuple[str, str]]:
         """Return the name and the stored hash of each key."""
-        shared = ((row.name, row.hash) for row in self._replica.table.api_keys if not row.revoked)
-        return [*self._hashes.items(), *shared]
+        shared = (
+            (row.name, row.hash) for row in valid_keys(self._replica.table) if not row.is_local
+        )
+        return [*self._replica.local_keys.items(), *shared]
 
     def _names_with(self, *rights: KeyRight) -> list[str]:
         return sorted({name for name, stored in self._valid() if stored.startswith(rights)})
 
-    async def _publish(self, rows: Iterable[ApiKeyRow]) -> list[str]:
-        """Raises CoeldError."""
-        try:
-            self._replica.commit(with_rows(self._replica.table, SharedTable(api_keys=tuple(rows))))
-        except OSError as exc:
-            raise CoeldError(
-                f"the keys cannot be written to {self._path.parent}: {exc.strerror}. Run this on "
-                "another member."
-            ) from exc
-        return await self._share()
+    def _local_rows(self) -> list[ApiKeyRow]:
+        return [local_key_row(*each) for each in self._replica.local_keys.items()]
 
-    def _save(self, hashes: dict[str, str]) -> None:
-        """Write the hashes to disk, and only then use them. Raises CoeldError."""
-        try:
-            state_files.write(self._path, msgspec.json.encode(hashes))
-        except OSError as exc:
-            raise CoeldError(
-                f"the keys cannot be written to {self._path}: {exc.strerror}."
-            ) from exc
-        self._hashes = hashes
+
+@contextmanager
+def _saving() -> Iterator[None]:
+    try:
+        yield
+    except OSError as exc:
+        raise CoeldError(
+            f"the keys cannot be written to the state directory: {exc.strerror}. Check its disk, "
+            "or run this on another member."
+        ) from exc
 
 
 def _hash(key: str) -> str:

@@ -8,10 +8,9 @@ import uvloop
 
 from coeld.agent.joining import (
     admission,
-    key_exchange,
     membership,
-    replicator,
     search,
+    table_exchange,
     token_search,
     unattended,
 )
@@ -30,10 +29,9 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
         (admission, "APART_S"),
         (token_search, "ROUND_S"),
         (token_search, "FOUND_AFTER_S"),
-        (replicator, "CHECK_S"),
-        (replicator, "PAUSE_S"),
+        (table_exchange, "PAUSE_S"),
         (membership, "WATCH_S"),
-        (key_exchange, "CHECK_S"),
+        (table_exchange, "CHECK_S"),
         (unattended, "RETRY_S"),
     ):
         monkeypatch.setattr(module, name, 0.01)

@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 
 from coeld.agent.joining import roster as module
-from coeld.agent.joining.roster import FILE, MEMBERS_MAX, Roster, RosterEntry
+from coeld.agent.joining.roster import FILE, Roster, RosterEntry
 from coeld.ids import NodeId
 from coeld.wire.records import DeviceRecord
+from coeld.wire.shared_table import MemberRow
 
 NOW = 1_800_000_000
 
@@ -15,6 +16,11 @@ NOW = 1_800_000_000
 def record(number: int, incarnation: int = 1, host: str = "10.0.0.1") -> DeviceRecord:
     node = NodeId(f"{number:016x}")
     return DeviceRecord(node, incarnation, 1, f"pi-{number}", host=host, blob_port=1884)
+
+
+def listing(roster: Roster, *numbers: int) -> Roster:
+    roster.follow(tuple(MemberRow(record(number).origin) for number in numbers), NodeId("me"), NOW)
+    return roster
 
 
 def names(members: list[RosterEntry]) -> list[str]:
@@ -29,7 +35,7 @@ def test_a_list_of_the_first_version_opens() -> None:
 
 
 def test_members_are_remembered_with_their_last_address_and_time(tmp_path: Path) -> None:
-    roster = Roster(tmp_path)
+    roster = listing(Roster(tmp_path), 1, 2)
     roster.update([record(1), record(2)], NOW)
     assert names(Roster(tmp_path).away) == ["pi-1", "pi-2"]
     roster.update([record(1, host="fd00::1"), record(2)], NOW + 5)
@@ -42,12 +48,12 @@ def test_members_are_remembered_with_their_last_address_and_time(tmp_path: Path)
 
 
 def test_a_forgotten_member_returns_only_by_joining_again(tmp_path: Path) -> None:
-    roster = Roster(tmp_path)
+    roster = listing(Roster(tmp_path), 1, 2)
     roster.update([record(1), record(2)], NOW)
-    roster.forget([record(1).origin])
+    listing(roster, 2)
     roster.update([record(1), record(2)], NOW + 1)
     assert names(roster.members) == names(Roster(tmp_path).members) == ["pi-2"]
-    roster.update([record(1, incarnation=3)], NOW + 2)
+    listing(roster, 1, 2).update([record(1, incarnation=3)], NOW + 2)
     assert names(roster.present) == ["pi-1"]
     roster.clear()
     assert Roster(tmp_path).members == []
@@ -59,18 +65,10 @@ def test_a_day_costs_few_writes(
 ) -> None:
     written = []
     monkeypatch.setattr(module.state_files, "write", lambda _path, text: written.append(text))
-    roster = Roster(tmp_path)
+    roster = listing(Roster(tmp_path), 1)
     for step in range(24 * 60):
         roster.update([] if flaps and step % 2 else [record(1)], NOW + 60 * step)
     assert len(written) == writes
-
-
-def test_the_members_seen_longest_ago_make_room(tmp_path: Path) -> None:
-    roster = Roster(tmp_path)
-    roster.update([record(0)], NOW)
-    roster.update(map(record, range(1, MEMBERS_MAX)), NOW + 1)
-    roster.update([record(MEMBERS_MAX)], NOW + 2)
-    assert names(roster.members) == [f"pi-{number + 1}" for number in range(MEMBERS_MAX)]
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b'{"members": [{"id": "x"}]}'])
@@ -83,7 +81,7 @@ def test_a_damaged_list_starts_empty(tmp_path: Path, content: bytes) -> None:
 def test_a_member_is_never_called_away_since_a_time_when_it_still_ran(
     tmp_path: Path, clean_stop: bool, since: int
 ) -> None:
-    roster = Roster(tmp_path)
+    roster = listing(Roster(tmp_path), 1, 2)
     roster.update([record(1), record(2)], NOW)
     roster.update([record(1)], NOW + 1000)
     roster.update([record(1)], NOW + 9000)

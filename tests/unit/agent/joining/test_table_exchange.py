@@ -1,12 +1,18 @@
 """API keys and key changes reach all members over real TLS, among devices in one event loop."""
 
 import errno
+import json
+
+import pytest
 
 from coeld import state_files
+from coeld.agent.alias_file import add_aliases, read_aliases
+from coeld.agent.api.server.keys import KeyRight
 from coeld.agent.joining import state
 from coeld.agent.replica import Replica
 from coeld.swarm.update.key_changes import with_removal
 from coeld.trust.swarm_key import new_key
+from coeld.wire.demand import Alias
 from tests.fakes.bus import eventually
 from tests.harness.joining import Device, Home, minted, united
 
@@ -81,10 +87,12 @@ def test_a_member_that_was_locked_out_invites_nobody_and_can_join_again(run) -> 
         assert len({a.key, b.key, c.key}) == 3
         for path in ("/invite", "/tokens/create", "/remove"):
             assert "Run this command on a" in (await c.post(path, device="a"))["error"]["message"]
+        assert [member.name for member in a.network().locked_out] == ["c"]
         await c.post("/leave")
         await c.post("/join", token=(await minted(a)).text)
         await united(a, c)
         assert [member.name for member in a.network().members] == ["c"]
+        assert a.network().locked_out == []
 
     run(scenario)
 
@@ -121,5 +129,86 @@ def test_a_reinstalled_device_takes_its_old_place(run, monkeypatch) -> None:
             path.unlink()
         await united(a, b.start(token=(await minted(a)).text))
         assert [member.node for member in a.network().members] == [b.record.origin]
+
+    run(scenario)
+
+
+def test_a_locked_out_member_is_named_until_it_is_removed(run) -> None:
+    async def scenario(house: Home) -> None:
+        a, b, c, _ = await members(house, "abcd")
+        await b.stop()
+        await c.stop()
+        for device, named in ("d", {"b", "c"}), ("b", {"c"}), ("c", set()):
+            await a.post("/remove", device=device, gone=True, yes=device == "d")
+            assert {member.name for member in a.network().locked_out} == named
+
+    run(scenario)
+
+
+def test_a_removal_revokes_all_owner_keys_and_names_the_others(run) -> None:
+    async def scenario(house: Home) -> None:
+        a, b = await members(house, "ab")
+        c = house.device("c").start()
+        owners = [await d.api_keys.add(f"on {d.name}", KeyRight.OWNER) for d in (b, c)]
+        await c.post("/join", token=(await minted(a)).text)
+        await united(a, b, c)
+        app = await b.api_keys.add("app")
+        assert all(map(c.api_keys.owns, owners))
+        done = await a.post("/remove", device="b")
+        assert (done["revoked_keys"], done["kept_keys"]) == (["on b", "on c"], ["app"])
+        for device in a, c:
+            assert [*map(device.api_keys.opens, (*owners, app))] == [False, False, True]
+
+    run(scenario)
+
+
+def test_any_member_lists_and_revokes_a_local_key(run) -> None:
+    async def scenario(house: Home) -> None:
+        a = house.device("a").start()
+        old = await a.api_keys.add("webui")
+        await united(a, b := house.device("b").start(token=(await minted(a)).text))
+        assert (a.api_keys.elsewhere, b.api_keys.elsewhere) == ([], [("webui", "a")])
+        await b.api_keys.add("webui")
+        await b.api_keys.remove("webui")
+        assert not a.api_keys.opens(old)
+        assert json.loads((a.folder / "keys.json").read_text()) == {}
+
+    run(scenario)
+
+
+def test_joining_a_member_that_missed_a_revocation_does_not_undo_it(run) -> None:
+    async def scenario(house: Home) -> None:
+        a, b = await members(house, "ab")
+        key = await a.api_keys.add("app")
+        await b.stop()
+        await a.api_keys.remove("app")
+        await a.post("/leave")
+        await eventually(lambda: a.record is None)
+        await a.post("/join", token=(await minted(b.start())).text)
+        await united(a, b)
+        assert not any(device.api_keys.opens(key) for device in (a, b))
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("ticket", [0, 1])
+def test_the_aliases_of_a_new_device_only_fill_unused_names(run, ticket: int) -> None:
+    async def scenario(house: Home) -> None:
+        a, b = house.device("a").start(), house.device("b").start()
+        add_aliases(a.store, [Alias("x", ticket, "ours"), Alias("y", ticket, "ours")])
+        add_aliases(b.store, [Alias("x", 7, ""), Alias("y", 8, "theirs"), Alias("z", 9, "theirs")])
+        before = (b.store.root / "aliases.json").read_bytes()
+        for device in a, b:
+            device.members.replica.sync_aliases(device.store)
+        assert (await b.post("/join", token=(await minted(a)).text))["replaced_aliases"] == ["y"]
+        await united(a, b)
+        for device in a, b:
+            device.members.replica.sync_aliases(device.store)
+            assert [each.target for each in read_aliases(device.store)] == [
+                "ours",
+                "ours",
+                "theirs",
+            ]
+        assert (b.store.root / "aliases.json.before-join").read_bytes() == before
 
     run(scenario)
