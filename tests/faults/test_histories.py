@@ -1,0 +1,73 @@
+"""Histories of the owner's commands and of faults, on real daemons: access that was taken away does
+not return, and nothing of the owner's is lost. A failure prints the command that replays it."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lab.daemons.agents import ROOT
+from tests.harness.histories.model import generate, parse
+from tests.harness.histories.runner import HistoryFailed, run
+
+pytestmark = pytest.mark.swarm
+PREVIOUS = "cb53671a"
+PAIR = "start a; start b; join b a"
+SHORT = """
+    start a; start b; alias a x p1; alias b x p2; alias_rm b x; alias b y p3; join b a
+    key_add a k1 ask; key_add b k2 owner; token_add b t1; model_add a m1
+    power_cut b; damage b swarm mistyped; damage b tiny missing; doctor b; key_remove a k1; start b
+    damage a m1 missing; broken_upgrade a; remove a b; key_add a k3 ask; rollback a; ask a
+"""
+ACROSS_RELEASES = f"""
+    {PAIR}; start c; key_add c k4 ask; join c a; key_add a k1 ask; key_add b k2 owner
+    token_add a t1; alias a x p1; alias b y p1; model_add b m1
+    broken_upgrade a; key_remove c k1; key_remove c k4; remove a b; key_add c k3 ask; alias_rm a y
+    rollback a; ask c; key_remove a k3; key_add a k5 ask; alias c x p2; leave c
+    upgrade a; scrub a; ask a
+"""
+FAULTS_OF_PREVIOUS = {
+    "accepts the revoked key k1": f"{PAIR}; key_add b k1 owner; remove a b",
+    "weight files of tiny": "start a; damage a tiny missing; scrub a",
+    "accepts the revoked key k2": f"{PAIR}; key_add a k2 ask; broken_upgrade a; key_remove a k2"
+    "; rollback a",
+    "alias x as gone": "start a; start b; alias a x p1; alias b x p2; alias_rm b x; join b a",
+}
+
+
+@pytest.fixture(scope="module")
+def previous() -> Path:
+    """Returns the source of the previous release with its kernels, which are built once."""
+    tree = ROOT / f".demo/source-{PREVIOUS}"
+    if not (tree / "coeld/engine/native/_kernels.so").exists():
+        archive = subprocess.run(["git", "archive", PREVIOUS], cwd=ROOT, capture_output=True)
+        if archive.returncode:
+            pytest.skip(f"this clone has no {PREVIOUS}: git fetch --unshallow")
+        tree.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["tar", "-xC", tree], input=archive.stdout, check=True)
+        pip = sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--upgrade"
+        subprocess.run([*pip, "--target", tree, tree], check=True)
+    return tree
+
+
+def test_a_short_history(tmp_path: Path) -> None:
+    run(parse(SHORT), tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_a_long_history(tmp_path: Path, seed: int) -> None:
+    run(generate(seed, 100), tmp_path)
+
+
+@pytest.mark.slow
+def test_a_rollback_to_the_previous_release_and_an_upgrade(tmp_path: Path, previous: Path) -> None:
+    run(parse(ACROSS_RELEASES), tmp_path, [previous, ROOT])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finding", FAULTS_OF_PREVIOUS)
+def test_the_checks_find_the_known_faults(tmp_path: Path, previous: Path, finding: str) -> None:
+    with pytest.raises(HistoryFailed, match=finding):
+        run(parse(FAULTS_OF_PREVIOUS[finding]), tmp_path, [previous])
