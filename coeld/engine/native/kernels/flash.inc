@@ -336,11 +336,16 @@ static void merge(float *so_far, const float *next, int64_t count, int64_t dim)
     for (; count > 0; count--, so_far += dim + PARTIAL_EXTRA, next += dim + PARTIAL_EXTRA) {
         const float old = so_far[dim + TOP_SCORE], new = next[dim + TOP_SCORE];
         const float smaller = power_of_two(splat(-fabsf(old - new)), PRECISE)[0];
-        const float a = old < new ? smaller : 1, b = old < new ? 1 : smaller;
-        for (int64_t i = 0; i < dim; i += WIDTH)
-            LANES_AT(so_far + i) = LANES_AT(so_far + i) * a + LANES_AT(next + i) * b;
+        const float *high = old < new ? next : so_far, *low = old < new ? so_far : next;
+        for (int64_t i = 0; i < dim; i += 16) {
+            Floats sums[PER_16];
+            for (int v = 0; v < PER_16; v++)
+                sums[v] = LANES_AT(high + i + v * WIDTH) + LANES_AT(low + i + v * WIDTH) * smaller;
+            for (int v = 0; v < PER_16; v++)
+                LANES_AT(so_far + i + v * WIDTH) = sums[v];
+        }
         so_far[dim + TOP_SCORE] = most(old, new);
-        so_far[dim + WEIGHT] = so_far[dim + WEIGHT] * a + next[dim + WEIGHT] * b;
+        so_far[dim + WEIGHT] = high[dim + WEIGHT] + low[dim + WEIGHT] * smaller;
     }
 }
 

@@ -111,8 +111,12 @@ ALWAYS Ints add_quads(Ints sum, Bytes u, Bytes s) { return (Ints)DPBUSD((Bytes)s
 #else
 enum { KEY_EXCESS = 0, VALUE_EXCESS = 0 };
 
-/* The sum of two adjacent products must fit in 16 bits. */
-ALWAYS Ints add_quads(Ints sum, Bytes u, Bytes s) { return sum + (Ints)MM(madd_epi16)(MM(maddubs_epi16)(u, s), MM(set1_epi16)(1)); }
+/* The sum of two adjacent products must fit in 16 bits. With a plain addition, GCC reorders sums and copies registers. */
+ALWAYS Ints add_quads(Ints sum, Bytes u, Bytes s)
+{
+    __asm__ volatile("vpaddd %1, %0, %0" : "+v"(sum) : "v"(MM(madd_epi16)(MM(maddubs_epi16)(u, s), MM(set1_epi16)(1))));
+    return sum;
+}
 #endif
 
 ALWAYS void add_16_depths(DotTile sums, const uint8_t *a, int64_t a_stride, const uint8_t *b, int64_t n, int rows, int vectors,
@@ -124,13 +128,10 @@ ALWAYS void add_16_depths(DotTile sums, const uint8_t *a, int64_t a_stride, cons
             w[v] = *(const AnyBytes *)(b + 4 * (quad * n + v * WIDTH)) ^ MM(set1_epi8)(values || KEY_EXCESS > 0 ? -128 : 0);
         UNROLLED for (int r = 0; r < rows; r++) {
             const Bytes x = broadcast_quad((const int8_t *)a + r * a_stride + 4 * quad);
-            UNROLLED for (int v = 0; v < vectors; v++) {
-                Ints sum = values           ? add_quads(sums[r][v], x, w[v])
-                           : KEY_EXCESS > 0 ? add_quads(sums[r][v], w[v], x)
-                                            : add_quads(sums[r][v], MM(abs_epi8)(w[v]), times_sign(x, w[v]));
-                __asm__("" : "+v"(sum)); /* else GCC reorders the sum and runs out of registers */
-                sums[r][v] = sum;
-            }
+            UNROLLED for (int v = 0; v < vectors; v++)
+                sums[r][v] = values           ? add_quads(sums[r][v], x, w[v])
+                             : KEY_EXCESS > 0 ? add_quads(sums[r][v], w[v], x)
+                                              : add_quads(sums[r][v], MM(abs_epi8)(w[v]), times_sign(x, w[v]));
         }
     }
 }

@@ -94,17 +94,18 @@ typedef struct {
 /* The next block is prefetched a few lines at a time. A burst would stall the core until most of it had arrived. */
 typedef struct {
     const char *at, *end;
-    int64_t lines;
+    int64_t step;
 } NextBlock;
 
 ALWAYS void prefetch_some(NextBlock *ahead)
 {
-    if (ahead->at == ahead->end)
+    if (ahead->at >= ahead->end)
         return;
+    const char *stop = ahead->at + ahead->step;
 #pragma GCC unroll 1
-    for (int64_t i = 0; i < ahead->lines; i++, ahead->at += 64)
+    do
         __builtin_prefetch(ahead->at, 0, 2);
-    ahead->at = ahead->at < ahead->end ? ahead->at : ahead->end;
+    while ((ahead->at += 64) != stop);
 }
 
 ALWAYS const ByteRow *byte_row(const ByteProduct *p, int64_t row) { return (const ByteRow *)(p->a + row * p->a_stride); }
@@ -158,7 +159,7 @@ ALWAYS void byte_rows(const ByteProduct *p, NextBlock *ahead, int64_t row, int r
 ALWAYS void byte_product(const ByteProduct p, int values)
 {
     const int lines = DOT_VECTORS * WIDTH / 4, passes = (int)(p.rows + DOT_ROWS - 1) / DOT_ROWS; /* `lines`: of 16 depths of a tile */
-    NextBlock ahead = {p.next, p.next ? p.next + p.depth * p.n : NULL, (lines + passes - 1) / passes};
+    NextBlock ahead = {p.next, p.next ? p.next + p.depth * p.n : NULL, (lines + passes - 1) / passes * 64};
     int64_t row = 0;
     for (; p.rows - row >= DOT_ROWS; row += DOT_ROWS)
         byte_rows(&p, &ahead, row, DOT_ROWS, values);
