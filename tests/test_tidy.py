@@ -41,6 +41,7 @@ VOCABULARY = (
     "records",
     "copying",
     "facts",
+    "kv_bits",
     "lot_sets",
     "layout",
     "shares",

@@ -233,6 +233,7 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         disk_bytes=sum(ref.bytes for ref in manifest.blobs()),
         context_tokens=manifest.shape.context_max,
         kv_bytes_per_token=token_bytes,
+        kv_bits=demand.kv_bits,
         state_bytes=state_bytes,
         can_think=can_think(template) and not (entry and entry.never_reasons),
         can_switch_thinking=can_switch_thinking(template),

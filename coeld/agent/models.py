@@ -32,6 +32,7 @@ from coeld.importing.sources.names import alias_name, find_name
 from coeld.importing.sources.names import model_name as model_name
 from coeld.settings.config import Config
 from coeld.sizing.context import context_tokens
+from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.store.encoders import not_for_chat
 from coeld.swarm.events import (
     Event,
@@ -280,9 +281,8 @@ class Models:
             return model.context_tokens
         settings = self._settings
         sizes = model.context_tokens, model.kv_bytes_per_token, model.state_bytes
-        return context_tokens(
-            *sizes, settings.context_tokens, self._memory_bytes, settings.kv_cache_bits
-        )
+        bits = chosen_kv_bits(settings.kv_cache_bits, model.kv_bits)
+        return context_tokens(*sizes, settings.context_tokens, self._memory_bytes, bits)
 
     def state(self, name: str) -> str:
         """Return "closed", "loading" or "open"."""

@@ -39,6 +39,7 @@ from coeld.host.memory import read_memory
 from coeld.ids import Lot, NodeId
 from coeld.settings.engine import Backend
 from coeld.sizing.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
+from coeld.sizing.kv_bits import KvBits, chosen_kv_bits
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest, requantized_experts
 from coeld.store.shape import attention_bytes, tensor_bytes
@@ -67,7 +68,7 @@ class OpenModel:
         *,
         peers: Peers | None = None,
         patience_s: float = 10.0,
-        kv_bits: int = 16,
+        kv_bits: KvBits = "auto",
         lazy_text: bool = False,
         on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
     ) -> None:
@@ -96,7 +97,8 @@ class OpenModel:
             self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher
         )
         self.copier = Copier(self.local)
-        self.scheduler = Scheduler(self.local, patience_s, kv_bits)
+        bits = chosen_kv_bits(kv_bits, self.demand.kv_bits)
+        self.scheduler = Scheduler(self.local, patience_s, bits)
         if table := manifest.ngram_table:
             check_type(table)
             self.scheduler.ngrams = RowPrefetcher(table, store, self.peers)

@@ -210,6 +210,8 @@ class Engine:
         model = None if index is None else self._slots[index].model
         if model is not None:
             stats.kv_limit_bytes = model.kv.limit_bytes
+            stats.kv_bits = model.kv.formats[model.scheduler.kv_bits].bits
+            stats.auto_kv_bits = model.kv.formats[model.demand.kv_bits].bits
             stats.protection = _protection(model)
             stats.lots = len(model.experts.lots)
             stats.peers = _peer_calls(model.peers)

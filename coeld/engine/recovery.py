@@ -128,5 +128,5 @@ def _out_of_memory(request: Request, error: CacheFull, route: Route) -> FinishRe
     who = "A device has left, and the others have" if moved else "A device has"
     return Overloaded(
         f"{who} no memory for {len(request.tokens)} tokens ({error}). See coeld status. "
-        "Shorten the prompt, set engine.kv_cache_bits = 8, or free memory there."
+        "Shorten the prompt, add a device, or free memory there."
     )

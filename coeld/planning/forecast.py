@@ -86,7 +86,7 @@ class Forecast:
 
     @property
     def request_tokens(self) -> int:
-        return self.layout.context_tokens[0] if self.layout else 0
+        return self.layout.context_tokens[self.demand.kv_bits == 8] if self.layout else 0
 
     @property
     def protected_tokens(self) -> int:

@@ -23,6 +23,7 @@ from coeld.planning.toml_file import shipped
 from coeld.settings.text_files import read_text
 from coeld.settings.toml_text import Line, parse_toml
 from coeld.sizing.facts import ModelDemand, TableDemand
+from coeld.sizing.kv_bits import family_kv_bits
 from coeld.store.fields import Matrices
 from coeld.store.ngram_table import stored_bytes
 from coeld.store.qwen4 import Ngrams, Streams
@@ -139,6 +140,8 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     """The model was trained for this many tokens."""
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
     source: Line = ""
+    family: Line = ""
+    """This is its `model_type`, which decides the precision of the KV cache."""
 
     def demand(self, bits: int, trunk_bits: int = 8, slices: int | None = None) -> ModelDemand:
         """Return what the planner needs to know, with experts stored in `bits` per weight."""
@@ -224,6 +227,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             expert_weights=weights,
             shards=max(cache.shards for cache in caches),
             caches=caches,
+            kv_bits=family_kv_bits(self.family) if block else 16,
             vocab=self.vocab,
             context_max=self.context_max,
             slices=slices if self.experts > 1 else 1,
@@ -338,6 +342,7 @@ def from_config(config: "Mapping[str, Any]", source: str) -> ShapeFile:
         name=source.removeprefix(HUB).split("@")[0].split("/")[-1],
         tied=settings.flag("tie_word_embeddings", "", default=True),
         context_max=read.context_max,
+        family=read.family,
         ngram_rows=settings.count("ngram_vocab_size_base", "", 20_000_000, range(1, 1 << 40))
         if read.ngrams
         else 0,

@@ -5,6 +5,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from coeld.settings.kinds import Megabytes, Text
+from coeld.sizing.kv_bits import KvBits
 
 CONTEXT_TOKENS_MAX: Final = 1_048_576
 
@@ -24,9 +25,10 @@ class EngineSettings(Struct, frozen=True):
     requests_max: Annotated[int, Meta(ge=1, le=64)] = 4
     """Requests in one batch; up to 64 more wait, in order. Raise it for many users: a batch is
     faster than its requests one by one. Fewer run while memory is short."""
-    kv_cache_bits: Literal[8, 16] = 16
+    kv_cache_bits: KvBits = "auto"
     """Precision of the KV cache of requests to this device, on all devices that compute them. 8
-    halves its memory and changes predictions slightly."""
+    nearly halves its memory and computes attention in integers, which is much faster for long
+    prompts. "auto" = 8 for Llama, Granite, SmolVLM and Qwen3 to 3.6, which lose little, else 16."""
     kv_cache_mb: Megabytes = 0
     """Megabytes (10^6 bytes) that the KV cache may take, cached prefixes included. 0 = the memory
     that the weights leave free; prefixes that no request uses get a quarter of all memory at

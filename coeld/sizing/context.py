@@ -4,6 +4,7 @@ from bisect import bisect
 from typing import Final, NamedTuple
 
 from coeld.sizing.facts import STATES_PER_REQUEST, ModelDemand
+from coeld.sizing.kv_bits import bytes_in
 from coeld.sizing.lot_sets import LotSet
 from coeld.sizing.shares import shard_carriers
 
@@ -39,26 +40,26 @@ class CacheShare(NamedTuple):
     """This covers the RoPE tables, and a token's rows of the n-gram table."""
     head_dim: int = 1
     """This is the narrowest head's. In 8 bits, each key and each value has a float32 scale."""
+    kv_bits: int = 16
+    """The cache has this precision. The sizes above are those of 16 bits."""
 
-    def bytes(self, tokens: int, kv_bits: int = 16) -> int:
+    def bytes(self, tokens: int) -> int:
         """Count whole pages of the cache, as coeld.engine.memory.page_format lays them out."""
         pages = -(-tokens // PAGE_TOKENS)
         window_pages = min(pages, -(-self.window_tokens // PAGE_TOKENS))
         counts = OS_PAGE_BYTES_MAX if self.per_token or self.per_window_token or self.state else 0
-        per_page = counts + self._region(self.per_token, kv_bits) + PAGE_TOKENS * self.per_position
-        window = window_pages * self._region(self.per_window_token, kv_bits)
+        per_page = counts + self._region(self.per_token) + PAGE_TOKENS * self.per_position
+        window = window_pages * self._region(self.per_window_token)
         return self.state + pages * per_page + window
 
-    def tokens(self, room_bytes: int, kv_bits: int = 16) -> int:
+    def tokens(self, room_bytes: int) -> int:
         """Return the most tokens that fit."""
         lengths = range(PAGE_TOKENS, 1 << 30, PAGE_TOKENS)
-        return PAGE_TOKENS * bisect(lengths, room_bytes, key=lambda n: self.bytes(n, kv_bits))
+        return PAGE_TOKENS * bisect(lengths, room_bytes, key=self.bytes)
 
-    def _region(self, token_bytes: int, kv_bits: int) -> int:
+    def _region(self, token_bytes: int) -> int:
         """Return the memory for the keys and values of one page, in whole OS pages."""
-        size = PAGE_TOKENS * token_bytes
-        if kv_bits == 8:
-            size = size * (self.head_dim + 4) // (2 * self.head_dim)
+        size = bytes_in(self.kv_bits, PAGE_TOKENS * token_bytes, self.head_dim)
         return -(-size // OS_PAGE_BYTES_MAX) * OS_PAGE_BYTES_MAX
 
 
@@ -88,6 +89,7 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
         state=state,
         per_position=4 * sum(dims) + rows if lots else 0,
         head_dim=min(dims | index_dims, default=1),
+        kv_bits=demand.kv_bits,
     )
 
 
@@ -107,11 +109,11 @@ def context_tokens(
     kv_bits: int = 16,
 ) -> int:
     """Estimate the context length from `request_sizes` and this device's memory, while there is no
-    layout. `setting` is engine.context_tokens, or 0 for as many as fit. With their scales, 8 bits
-    take 9/16 of 16 bits in heads of 32 values, and less in wider ones."""
+    layout. `setting` is engine.context_tokens, or 0 for as many as fit. It assumes narrow heads,
+    whose scales take the most."""
     if setting:
         return min(setting, model_tokens)
     room = int(memory_bytes * CACHE_SHARE) - STATES_PER_REQUEST * state_bytes
-    token_bytes = kv_bytes_per_token * 9 // 16 if kv_bits == 8 else kv_bytes_per_token
+    token_bytes = bytes_in(kv_bits, kv_bytes_per_token, head_dim=32)
     fitting = room // max(1, token_bytes)
     return min(model_tokens, SHARED_TOKENS_MAX, max(fitting, TOKENS_MIN))

@@ -13,6 +13,7 @@ from typing import Annotated, Final, NamedTuple, Protocol
 from msgspec import Meta
 
 from coeld.ids import Lot, ModelHash
+from coeld.sizing.kv_bits import bytes_in
 from coeld.sizing.lot_sets import LotSet, members
 
 CHUNK_TOKENS: Final = 128
@@ -143,15 +144,16 @@ class LayerCache(NamedTuple):
     carriers: int = 1
     """This many lots carry each shard (coeld.sizing.shares)."""
 
-    def attended(self, context_tokens: int) -> tuple[int, int]:
+    def attended(self, context_tokens: int, kv_bits: int = 16) -> tuple[int, int]:
         """Return the bytes that one token reads, and its multiply-adds."""
         size, seen = self.token_bytes, min(context_tokens, self.window or context_tokens)
         index_bytes = index_work = 0
         if index := self.indexer:
             size, seen = size - index.token_bytes, min(seen, index.budget)
             scored = context_tokens // index.block if seen < context_tokens else 0
-            index_bytes = scored * index.token_bytes
+            index_bytes = scored * bytes_in(kv_bits, index.token_bytes, index.head_dim)
             index_work = scored * self.shards * index.heads * index.head_dim
+        size = bytes_in(kv_bits, size, self.head_dim)
         return size * seen + index_bytes, 2 * self.heads * self.head_dim * seen + index_work
 
 
@@ -190,8 +192,7 @@ class ModelDemand:
     head_bytes: int = 0
     """The head is read once per answer token, after the last layer."""
     kv_bytes_per_token: int = 0
-    """One token of context takes this much KV cache in all layers, and every later token reads
-    it."""
+    """One token of context takes this much KV cache in all layers, unless that has 8 bits."""
     version: int = 1
     """An import sets this one above the version that it replaces; see coeld.wire.records."""
     requantized_lot_bytes: int = 0
@@ -224,6 +225,8 @@ class ModelDemand:
     """This is the size of this device's copy. Others may have none, so only local decisions may use
     it."""
     caches: tuple[LayerCache, ...] = field(default=(), hash=False, repr=False)
+    kv_bits: int = 16
+    """The KV cache has this precision unless a device sets another (coeld.sizing.kv_bits)."""
     vocab: int = 0
     context_max: int = 1 << 20
     expert_sizes: tuple[tuple[tuple[int, ...], ...], ...] = field(
@@ -301,7 +304,7 @@ class ModelDemand:
 
     def attended(self, context_tokens: int) -> tuple[int, int]:
         """Return the KV cache's bytes that one token reads in all layers, and its multiply-adds."""
-        layers = [cache.attended(context_tokens) for cache in self.caches]
+        layers = [cache.attended(context_tokens, self.kv_bits) for cache in self.caches]
         return sum(size for size, _ in layers), sum(work for _, work in layers)
 
     def prefill_work(self, first: int, stop: int) -> int:

@@ -24,6 +24,7 @@ from msgspec.structs import asdict, replace
 from coeld.errors import BadModelFile
 from coeld.ids import ModelHash
 from coeld.sizing.facts import LayerCache, ModelDemand, TableDemand
+from coeld.sizing.kv_bits import family_kv_bits
 from coeld.sizing.shares import SHARDS_MAX, shard_count
 from coeld.store.draft_head import DraftHead
 from coeld.store.layer_specs import LayerSpec, layer_spec
@@ -225,7 +226,7 @@ class Manifest(Record, frozen=True, dict=True):
 
     @property
     def kv_bits(self) -> int:
-        """Returns the default width of cached keys and values. A float32 model always has 32."""
+        """Returns the width of unquantized keys and values. A float32 model always has 32."""
         return 32 if self.trunk[0].tensors["o.w"].dtype == "float32" else 16
 
     @cached_property
@@ -328,6 +329,7 @@ class Manifest(Record, frozen=True, dict=True):
             stripes=self.shape.stripes,
             state_bytes=self.state_bytes,
             caches=self.caches,
+            kv_bits=16 if self.kv_bits == 32 else family_kv_bits(shape.family),
             vocab=self.shape.vocab,
             context_max=self.shape.context_max,
             streams=shape.residual_width // shape.hidden,

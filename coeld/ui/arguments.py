@@ -29,14 +29,22 @@ def integer_in_range(first: int = 1, last: int = COUNT_MAX) -> Callable[[str], i
     return number
 
 
+def add_kv_bits_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--kv-bits",
+        type=lambda text: int(text) if text.isdecimal() else text,
+        choices=("auto", 8, 16),
+        default="auto",
+        help="KV cache precision (default: %(default)s); auto goes by the model's family",
+    )
+
+
 def add_measuring_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options of every measurement that runs in this process."""
     parser.add_argument(
         "--threads", type=integer_in_range(), metavar="N", help="default: automatic"
     )
-    parser.add_argument(
-        "--kv-bits", type=int, choices=(8, 16), default=16, help="KV cache precision"
-    )
+    add_kv_bits_option(parser)
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
 

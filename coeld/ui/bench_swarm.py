@@ -95,9 +95,10 @@ def _alone(args: Namespace, store: Store, manifest: Manifest) -> Json:
         return {"not_measured": "the model does not fit its free memory"}
     if not all(map(store.has, manifest.blobs())):
         return {"not_measured": "its store has only a part of the model"}
-    threads = args.threads or load(args.config).engine.threads or threads_of(args)
+    engine = load(args.config).engine
+    threads = args.threads or engine.threads or threads_of(args)
     sizes = args.prompt_tokens, args.gen_tokens, threads, args.repeats
-    speed = asdict(measure.bench(store, manifest.name, *sizes))
+    speed = asdict(measure.bench(store, manifest.name, *sizes, kv_bits=engine.kv_cache_bits))
     return {key: speed[key] for key in (*SPEEDS, "threads")}
 
 

@@ -79,6 +79,8 @@ class Installed(Struct, frozen=True, array_like=True):
     quantization: Annotated[str, Meta(max_length=16)] = ""
     """Most of its experts have this format, such as "Q4_K"."""
     can_switch_thinking: bool = False
+    kv_bits: Counter = 16
+    """Its KV cache has this precision where `engine.kv_cache_bits` is "auto"."""
 
     @property
     def kind(self) -> str:

@@ -34,6 +34,7 @@ from coeld.host.memory import read_memory as host_memory
 from coeld.ids import NodeId
 from coeld.settings.engine import Backend
 from coeld.sizing.facts import CHUNK_TOKENS
+from coeld.sizing.kv_bits import KvBits
 from coeld.sizing.lot_sets import to_bytes
 from coeld.sizing.shares import borders
 from coeld.store.footprint import BlobTotals, footprint, token_bytes
@@ -75,7 +76,11 @@ def finish(model: OpenModel, *requests: Request) -> int:
 
 
 def open_local(
-    store: Store, manifest: Manifest, threads: int, kv_bits: int = 16, backend: Backend = "native"
+    store: Store,
+    manifest: Manifest,
+    threads: int,
+    kv_bits: KvBits = "auto",
+    backend: Backend = "native",
 ) -> OpenModel:
     """Open the model on this device alone. Call once per process."""
     use_threads(threads)
@@ -88,7 +93,7 @@ def open_two(
     threads: int,
     context_tokens: int,
     requantized_percent: int = 0,
-    kv_bits: int = 16,
+    kv_bits: KvBits = "auto",
     backend: Backend = "native",
 ) -> tuple[OpenModel, OpenModel]:
     """Open two models to compare, the first with some layers in fewer bits and a KV cache of
@@ -118,7 +123,7 @@ def open_two(
 def _open(
     store: Store,
     manifest: Manifest,
-    kv_bits: int,
+    kv_bits: KvBits,
     requantized: Collection[int] = (),
     budget_bytes: int = UNLIMITED,
     backend: Backend = "native",
@@ -173,7 +178,7 @@ def bench(
     repeats: int,
     devices: int = 1,
     streams: int = 1,
-    kv_bits: int = 16,
+    kv_bits: KvBits = "auto",
     backend: Backend = "native",
 ) -> Speed:
     """Time a prefill of random tokens, then a greedy decode that ignores end-of-turn, `repeats`
@@ -189,7 +194,7 @@ def bench(
     load_s = time.perf_counter() - started
     random = np.random.default_rng(0).integers(0, manifest.shape.vocab, (streams, prompt_tokens))
     each = [random.tolist()] * (repeats + 1)
-    run = partial(run_share, devices=devices, kv_bits=kv_bits) if devices > 1 else _run
+    run = partial(run_share, devices=devices) if devices > 1 else _run
     if model.offloader.offloading:
         each = [real_prompts(model.text, n, streams, prompt_tokens) for n in range(repeats + 1)]
     runs = [run(model, prompts, gen_tokens) for prompts in each][1:]  # warmed up
@@ -272,7 +277,7 @@ def _run(model: OpenModel, prompts: list[list[int]], gen_tokens: int) -> tuple[f
 
 
 def run_share(
-    model: OpenModel, prompts: list[list[int]], gen_tokens: int, devices: int, kv_bits: int = 16
+    model: OpenModel, prompts: list[list[int]], gen_tokens: int, devices: int
 ) -> tuple[float, float, int]:
     """Measure as `_run` does, for one of `devices` equal ranks, whose all-reduces have no peers."""
     layers, length = range(model.manifest.shape.layers), len(prompts[0])
@@ -281,7 +286,7 @@ def run_share(
     blocks = tuple(Block(n, 0, len(layers), *e) for n, e in zip(nodes, pairwise(ends), strict=True))
     ranks = tuple(RankInfo(node, 1, ("", 0), to_bytes(model.experts.held.bits)) for node in nodes)
     rank = Rank(model.local, layers, Mesh(model.runner, GroupPlan(0, 0, ranks, blocks)), False)
-    rank.open(Opening([(number, []) for number in range(len(prompts))], kv_bits))
+    rank.open(Opening([(number, []) for number in range(len(prompts))], model.scheduler.kv_bits))
     row_bytes = table.token_bytes if (table := model.manifest.ngram_table) else 0
 
     def forward(segments: list[Segment]) -> Rows:

@@ -14,6 +14,7 @@ from coeld.engine.text.tokenizer import Context
 from coeld.host.memory import default_budget_bytes, read_memory
 from coeld.sizing.context import CACHE_SHARE, SHARED_TOKENS_MAX, context_tokens, request_sizes
 from coeld.sizing.facts import ENGINE_BYTES, TOKENIZER_PEAK_BYTES, ModelDemand, buffer_bytes
+from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.store.manifest import Manifest
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.layout import Layout
@@ -56,7 +57,7 @@ def tokenizer_can_wait(manifest: Manifest, options: EngineOptions) -> bool:
 
 def context_of(demand: ModelDemand, options: EngineOptions, layout: Layout | None) -> Context:
     """Return the longest request: as set, or else as the layout has memory for."""
-    setting, bits = options.context_tokens, options.kv_cache_bits
+    setting, bits = options.context_tokens, chosen_kv_bits(options.kv_cache_bits, demand.kv_bits)
     sizes = demand.context_max, *request_sizes(demand)
     pooled = layout.context_tokens[bits == 8] if layout and not setting else 0
     most = demand.context_max if setting else min(demand.context_max, SHARED_TOKENS_MAX)

@@ -34,15 +34,16 @@ def with_context(fleet: Fleet, layout: Layout) -> Layout:
         rooms[node] = min(room, device.cache_bytes)
 
     def longest_request(kv_bits: int) -> int:
-        fitting = min(caches[node].tokens(rooms[node], kv_bits) for node in owned)
+        fitting = min(caches[node]._replace(kv_bits=kv_bits).tokens(rooms[node]) for node in owned)
         return min(max(fitting, TOKENS_MIN), demand.context_max, SHARED_TOKENS_MAX)
 
-    tokens = longest_request(16)
+    longest = {bits: longest_request(bits) for bits in (16, 8)}
     reserved = []
     for node in owned:
-        needed = min(caches[node].bytes(tokens), rooms[node])
-        reserved.append((node, max(0, needed - beside_budget[node])))
-    return replace(layout, context_tokens=(tokens, longest_request(8)), cache_bytes=tuple(reserved))
+        # Any device may ask for either precision.
+        needed = max(caches[node]._replace(kv_bits=bits).bytes(n) for bits, n in longest.items())
+        reserved.append((node, max(0, min(needed, rooms[node]) - beside_budget[node])))
+    return replace(layout, context_tokens=(longest[16], longest[8]), cache_bytes=tuple(reserved))
 
 
 def _room_bytes(fleet: Fleet, layout: Layout, lots: LotSet, budget: int, beside: int) -> int:

@@ -74,7 +74,11 @@ def _share(text: str) -> int:
 
 def run(arguments: argparse.Namespace) -> None:
     if arguments.swarm:
-        if arguments.gpu or (arguments.share, arguments.streams, arguments.kv_bits) != (1, 1, 16):
+        if (
+            arguments.gpu
+            or (arguments.share, arguments.streams) != (1, 1)
+            or arguments.kv_bits == 8
+        ):
             arguments.wrong(
                 "--swarm cannot be combined with --gpu, --share, --streams or --kv-bits"
             )

@@ -144,6 +144,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         yield Check("fetching", fetching)
     yield from checks(status)
     yield from (Check("request", request_text(one)) for one in status.requests)
+    if stats := status.engine.stats:
+        yield from suggest_kv_bits(stats.kv_bits, stats.auto_kv_bits)
     if status.engine.gpu and status.engine.gpu.state == "off":
         yield from _suggest_gpu(config, status.sensors)
     if is_alone(status):
@@ -298,6 +300,17 @@ def _machine(config: Config, store: Store) -> Iterator[Check]:
     status = sensors.status()
     yield from machine(status)
     yield from _suggest_gpu(config, status)
+
+
+def suggest_kv_bits(used: int, automatic: int) -> Iterator[Check]:
+    """Older settings files have 16 written out. It may also be a choice, so no check fails."""
+    if used != automatic:
+        why = (
+            "an 8-bit KV cache makes this model's long prompts faster, and takes half the memory"
+            if automatic == 8
+            else "the 8-bit KV cache may make this model's answers worse"
+        )
+        yield Check("suggestion", f'{why}: set engine.kv_cache_bits = "auto"')
 
 
 def _suggest_gpu(config: Config, sensors: SensorsStatus) -> Iterator[Check]:

@@ -68,6 +68,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             help="chunks of the text to score (default: %(default)s)",
         )
         add_measuring_options(kind)
+        kind.set_defaults(kv_bits=16)  # so that the weights alone are compared
 
 
 def run_perplexity(arguments: argparse.Namespace) -> None:

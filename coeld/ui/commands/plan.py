@@ -19,7 +19,8 @@ from coeld.planning.fleet import read_fleet, swarm_machines
 from coeld.planning.forecast import Workload, choose_width, forecast
 from coeld.planning.shape import ShapeFile, find_demand
 from coeld.sizing.facts import ModelDemand
-from coeld.ui.arguments import integer_in_range, store_of
+from coeld.sizing.kv_bits import chosen_kv_bits
+from coeld.ui.arguments import add_kv_bits_option, integer_in_range, store_of
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.models.names import stored_name
 from coeld.ui.render.plan_tables import as_json, show, show_known
@@ -78,6 +79,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="tokens that the KV cache must hold",
     )
+    add_kv_bits_option(parser)
     parser.add_argument("--list", action="store_true", help="show known shapes and profiles")
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
@@ -118,6 +120,7 @@ def run(arguments: argparse.Namespace) -> int:
         found = found.demand(bits, trunk_bits, arguments.slices)
     if status and any(member.requantize_off for member in status.node.members):
         found = replace(found, requantized_lot_bytes=0)
+    found = replace(found, kv_bits=chosen_kv_bits(arguments.kv_bits, found.kv_bits))
     spans = status is None or status.agent.spans
     usage = Workload(arguments.prompt_tokens, context, arguments.split, spans)
     if status and status.node.model and status.node.model.hash == found.model:

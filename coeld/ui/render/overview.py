@@ -67,6 +67,8 @@ def _models(status: DaemonStatus) -> Iterator[str]:
             facts.append(f"{1e6 / token_us:.1f} tok/s {how}")
         if engine.context_tokens:
             facts.append(f"context {engine.context_tokens:,} tokens")
+        if engine.stats and engine.stats.kv_bits:
+            facts.append(f"{engine.stats.kv_bits}-bit KV cache")
         yield from _wrapped(": ".join(filter(None, (f"model {model.name}", ", ".join(facts)))))
         if engine.offload and engine.offload.lots:
             yield "  This device reads some experts from disk."

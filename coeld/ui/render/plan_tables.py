@@ -56,6 +56,7 @@ def as_json(
             for index, machine in enumerate(plan.machines)
         ],
         "context_tokens": plan.usage.context_tokens,
+        "kv_cache_bits": plan.demand.kv_bits,
         "kv_cache_tokens": cached_tokens(plan.memories),
         "kv_cache_tokens_with_saved_inputs": copied_tokens(plan.memories),  # a published key
         "protected_tokens": plan.protected_tokens,
@@ -154,11 +155,12 @@ def _show_memory(console: Console, plan: Forecast) -> None:
     if not all(machine.memory_known for machine in plan.machines):
         console.print("Available memory is estimated: the budget and the default reserve.")
     most = cached_tokens(plan.memories)
+    precision = ", in 8 bits" if plan.demand.kv_bits == 8 else ""
     peak_mb = plan.memories[plan.asker].tokenizer / 1e6
     console.print(
         f"The asked device's buffers include {peak_mb:.0f} MB for the tokenizer's peak.\n"
-        f"The KV cache holds {most:,} tokens of all requests together. By default one "
-        f"request may have {plan.request_tokens:,} (engine.context_tokens)."
+        f"The KV cache holds {most:,} tokens of all requests together{precision}. By default "
+        f"one request may have {plan.request_tokens:,} (engine.context_tokens)."
     )
 
 

@@ -70,6 +70,10 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
 
     # The model in the slot that GetStats names, if one is open
     kv_limit_bytes: int = 0
+    kv_bits: int = 0
+    """Requests to this device have a KV cache of this precision."""
+    auto_kv_bits: int = 0
+    """They would have this one with `engine.kv_cache_bits = "auto"`."""
     protection: Protection | None = None
     lots: int = 0
     peers: dict[NodeId, PeerCalls] = {}

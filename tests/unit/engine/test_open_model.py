@@ -45,7 +45,7 @@ def test_one_graph_agrees_with_plain_numpy(whole, tiny_gguf) -> None:
 def test_any_chunks_of_a_prompt_end_in_the_same_logits(whole, sizes) -> None:
     expected = logits_of(whole, TOKENS, [39])
     rank, at = Rank(whole.local, range(3), None, False), 0
-    rank.open(Opening([(1, [])]))
+    rank.open(Opening([(1, [])], whole.scheduler.kv_bits))
     for size in sizes:
         logits = rank.forward(Batch([Segment(1, at, TOKENS[at : at + size], 1)]), None, Usage())
         at += size
@@ -61,7 +61,7 @@ def test_layers_one_by_one_give_the_same_bits_and_their_graphs_do_not_pile_up(
     hidden, batch = None, Batch([Segment(1, 0, TOKENS[:40], 40)])
     for layer in range(3):
         rank = Rank(model.local, range(layer, layer + 1), None, False)
-        rank.open(Opening([(1, [])]))
+        rank.open(Opening([(1, [])], model.scheduler.kv_bits))
         hidden = rank.forward(batch, hidden, Usage())
     assert np.array_equal(hidden, logits_of(model, TOKENS, range(40)))
     assert model.runner._layers.cache_info().currsize == 2

@@ -12,6 +12,7 @@ from coeld.planning import memory, quants
 from coeld.planning.fleet import parse_fleet, read_fleet
 from coeld.planning.forecast import Workload, choose_width, forecast, lacking
 from coeld.sizing.facts import buffer_bytes
+from coeld.sizing.kv_bits import bytes_in
 from coeld.ui.cli import main
 from lab.engines.span_devices import HIGH, LOW, A, B, Device, gathered
 from tests.unit.planning.test_plan import PI5, shape
@@ -29,13 +30,13 @@ def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None
         for each in two:
             each.close()
     demand = tiny.demand()
-    per_token = demand.kv_bytes_per_token
+    per_token = bytes_in(demand.kv_bits, demand.kv_bytes_per_token, tiny.shape.head_dim)
     slack = 2 * 2 * (demand.layers + 2) * OS_PAGE  # ranks, pages; header and rounding
     assert 0 <= allocated - 128 * per_token <= slack
 
 
 def test_ranks_share_the_kv_cache_and_the_copies_of_it() -> None:
-    demand = QWEN.quantized_demand("Q4_0")
+    demand = replace(QWEN.quantized_demand("Q4_0"), kv_bits=16)
     plan = forecast(demand, read_fleet(f"4x{PI5}"), Workload())
     assert {m.cache.per_token for m in plan.memories} == {24_576}
     assert sum(m.standby.per_token for m in plan.memories) == demand.kv_bytes_per_token
@@ -87,12 +88,12 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     reported = json.loads(capsys.readouterr().out)
     assert (reported["quant"], reported["slices"], reported["stripes"]) == ("Q4_0", 1, 4)
     assert reported["kv_cache_tokens"] >= reported["request_tokens"] > reported["context_tokens"]
-    with_rope_and_counts = 2048 * (24_576 + 512) + 32 * 16_384
+    with_rope_and_counts = 2048 * (12_800 + 512) + 32 * 16_384  # 48 * 2 * 132, in whole OS pages
     assert reported["devices"][0]["kv_cache_bytes"] == with_rope_and_counts
     assert reported["protected_tokens"] == reported["kv_cache_tokens_with_saved_inputs"]
     assert main([*COMMAND, "--quant", "q4_0"]) == 0
     assert "with a context of 40,960 tokens" in capsys.readouterr().out
-    long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000"]
+    long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000", "--kv-bits", "16"]
     assert main(long) == 3
     said = " ".join(capsys.readouterr().out.split())
     assert "KV copies" in said

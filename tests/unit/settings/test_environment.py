@@ -51,6 +51,7 @@ def test_a_variable_overrides_the_file_unless_it_is_empty() -> None:
         ("network.allow_unencrypted", "1", True),
         ("network.blob_mb_per_s", "2.5", 2.5),
         ("engine.kv_cache_bits", "8", 8),
+        ("engine.kv_cache_bits", "Auto", "auto"),
         ("engine.gpu", "ON", "on"),
         ("swarm.neighbours", "a, b:1,", ("a", "b:1")),
         ("swarm.neighbours", "[::1]:7,[fd00::2]", ("[::1]:7", "[fd00::2]")),

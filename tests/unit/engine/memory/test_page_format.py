@@ -74,7 +74,7 @@ def test_the_plan_counts_what_each_rank_takes_with_16_kb_pages(monkeypatch, name
         for lots, shards in ranks_of(demand, works, layers):
             share, planned = fmt.share(shards), cache_share(demand, lots)
             taken = 16_384 * (share.kv | share.state * bool(fmt.window)).bit_count()
-            counted = planned.bytes(PAGE_TOKENS, bits) - planned.state
+            counted = planned._replace(kv_bits=bits).bytes(PAGE_TOKENS) - planned.state
             counted -= PAGE_TOKENS * planned.per_position
             assert taken <= counted <= 1.02 * taken + 16_384, f"{works=}"
 

@@ -168,13 +168,13 @@ def test_a_lone_request_beyond_the_limit_ends_by_length_or_says_what_to_do(devic
     asked.scheduler.patience_s = 0
     limit([asked], 2)
     assert len(asked.ask(200).tokens) == 2 * PAGE_TOKENS + 1
-    with pytest.raises(Overloaded, match="kv_cache_bits = 8"):
+    with pytest.raises(Overloaded, match="Shorten the prompt"):
         asked.ask(6, SYSTEM)
 
 
 def test_an_8_bit_cache_gives_the_same_tokens_on_any_placement(device) -> None:
     expected = device(D, kv_bits=8).answer(prompt=SYSTEM)
-    devices = gathered([device(A, kv_bits=8), device(B), device(C)])
+    devices = gathered([device(A, kv_bits=8), device(B, kv_bits=16), device(C)])
     request = devices[0].until(devices[0].submit(prompt=SYSTEM, cache_prompt=True), 5)
     assert turn(devices[1], SYSTEM).stats.reused == 0, "it has 16 bits"
     devices[1].server.close()
