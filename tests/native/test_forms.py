@@ -119,13 +119,16 @@ def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name)
 
 @pytest.mark.slow
 @pytest.mark.skipif("avx512vl" not in Path("/proc/cpuinfo").read_text(), reason="needs AVX-512")
-def test_vnni_kernels_at_their_full_width(objects, tmp_path) -> None:
+def test_vnni_kernels_at_their_full_width(tmp_path) -> None:
+    """They take the place of the installed ones. vnni_gemm.inc, in assembly, is left out."""
     source = (KERNELS / "vnni.c").read_text().replace(",avx512vnni", "")
     source = source.replace('"avx512vnni"', '"avx512bw"')
     names = "".join(f"#define _mm{n}_dpbusd_epi32 emulated_mm{n}\n" for n in (256, 512))
     at = source.index("#define DOT")
     (tmp_path / "vnni.c").write_text(source[:at] + DPBUSD_WITHOUT_VNNI + names + source[at:])
-    assert run(linked(objects, "gcc", tmp_path / "vnni.c")).startswith("vnni: 0 of 890")
+    program, kernels = tmp_path / "forms", coeld.engine.native.library()
+    run("gcc", *FLAGS, FORMS, tmp_path / "vnni.c", kernels, "-o", program, "-lm")
+    assert run(program).startswith("vnni: 0 of 890")
 
 
 @pytest.mark.slow
