@@ -14,6 +14,7 @@ import pytest
 
 from coeld.settings.config import load
 from coeld.store.store import Store
+from coeld.ui.cli import main
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from lab.daemons.several_models import streaming
@@ -41,10 +42,15 @@ def upgraded(folder: Path) -> list[Device]:
 
 
 def accepts(device: Device, key: str) -> bool:
+    return ask(device, key)[0] == 200
+
+
+def ask(device: Device, key: str) -> tuple[int, str]:
     headers = {"Authorization": f"Bearer {key}", "X-Forwarded-For": "192.0.2.7"}
     with closing(HTTPConnection("127.0.0.1", load(device.config).api.tcp_port)) as connection:
         connection.request("GET", "/v1/models", headers=headers)
-        return connection.getresponse().status == 200
+        response = connection.getresponse()
+        return response.status, response.read().decode()
 
 
 def test_an_upgraded_swarm_keeps_its_state_and_shares_only_new_keys(tmp_path: Path) -> None:
@@ -83,3 +89,37 @@ def test_a_member_that_was_away_catches_up(tmp_path: Path) -> None:
 
         install(stores[0].root)
         assert kitchen.wait(serving)["models"][0]["aliases"] == []
+
+
+@pytest.mark.slow
+def test_both_sides_name_a_lockout_until_the_member_has_joined_again(
+    tmp_path: Path, capsys
+) -> None:
+    attic, kitchen = upgraded(tmp_path)
+
+    def coeld(device: Device, command: str) -> str:
+        assert main([*command.split(), "--config", str(device.config)]) == 0
+        return capsys.readouterr().out
+
+    with running(attic):
+        attic.wait(serving)
+        key = coeld(attic, "key add app").strip()
+        coeld(attic, "key add me --owner")
+        assert "can invite devices: me." in coeld(attic, "remove garage --gone --yes")
+        attic.wait(lambda status: "kitchen is locked out" in status["verdict"]["summary"])
+        with running(kitchen):
+            kitchen.wait(lambda status: "was removed" in status["verdict"]["summary"])
+            assert [d.request("GET", "/healthz")[0] for d in (attic, kitchen)] == [200, 503]
+            code, text = ask(kitchen, key)
+            assert (code, "was removed from its swarm" in text) == (401, True)
+
+            invitation = json.loads(coeld(attic, "invite --json"))["code"]
+            address = f"127.0.0.1:{load(attic.config).network.mqtt_port}"
+            coeld(kitchen, "leave")
+            assert "may copy: tiny." in coeld(kitchen, f"join {invitation} --at {address}")
+            attic.wait(lambda status: status["verdict"]["state"] == "ready")
+            kitchen.wait(lambda _: accepts(kitchen, key))
+            assert kitchen.request("GET", "/healthz")[0] == 200
+            assert "(only on attic)" in coeld(kitchen, "key ls")
+            coeld(kitchen, "key rm app")
+            assert not accepts(attic, key)

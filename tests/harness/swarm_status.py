@@ -91,7 +91,7 @@ def swarm(*members: dict[str, Any], tokens: int = 0) -> dict[str, Any]:
         ],
         "installs": [],
         "network": {"encrypted": False, "members": [], "paths": [], "token_trouble": ""}
-        | {"excluded_by": ""},
+        | {"excluded_by": "", "locked_out": []},
         "versions": {"coeld": "1"},
         "agent": {
             "rss_bytes": 1, "uptime_s": 600, "default_model": "tiny", "store_dir": "/my models",

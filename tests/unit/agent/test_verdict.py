@@ -155,6 +155,11 @@ SITUATIONS = {
         "degraded: The card or disk of kitchen is read-only.",
         "",
     ),
+    "a member is locked out": (
+        {"network.locked_out": [{"node": "5" * 16, "name": "shed", "last_seen": None}]},
+        "degraded: shed is locked out",
+        "coeld remove shed --gone",
+    ),
     "file lost here": (
         {"storage.damaged": [{"path": "/state/keys.json", "advice": "Delete it.", "model": ""}]},
         "degraded: /state/keys.json on this device is damaged.",
