@@ -40,6 +40,7 @@ from coeld.host.places import Places, places
 from coeld.settings.config import Config
 from coeld.store.store import Store
 from coeld.swarm.events import ApiMoved
+from coeld.swarm.node_status import api_url
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.records import DeviceRecord
 
@@ -195,7 +196,16 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
     device, members = parts.device, parts.members
     keys = Keys(members.replica, members.exchange.share)
     origins, local = parts.config.api.origins, members.routes + pausing.routes(device.pause)
-    api = HttpApi(parts.models, parts.queue, parts.installer, reporter.status, origins, keys, local)
+    api = HttpApi(
+        parts.models,
+        parts.queue,
+        parts.installer,
+        reporter.status,
+        origins,
+        keys,
+        lambda: map(api_url, parts.node.perception.present()),
+        local,
+    )
     parts.weights.server.app.router.routes.extend((api.for_devices, parts.table_route))
     return api
 

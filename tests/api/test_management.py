@@ -167,8 +167,15 @@ def test_the_page_installs_chooses_and_removes_a_model(
     row = "document.querySelector('#{} [data-model=\"{}\"]')".format
     with Browser(tmp_path / "profile") as browser:
         browser.open(URL)
-        browser.run("document.getElementById('show-catalogue').click(); confirm = () => true")
+        browser.run("document.getElementById('show-catalogue').click()")
         browser.until(f"/Fits, about [0-9.]+ tokens/.test({row('available', ENTRY)}?.innerText)")
+        large = row("available", "qwen3-30b-a3b")
+        assert "untested" in browser.run(f"{large}.innerText")
+        assert "untested" not in browser.run(f"{row('available', name)}.innerText")
+        browser.run("confirm = (text) => { window.asked = text }")
+        browser.run(f"{large}.querySelector('button').click()")
+        browser.until("window.asked?.includes('does not fit')")
+        browser.run("confirm = () => true")
         browser.run(f"{row('available', name)}.querySelector('button').click()")
         browser.until(f"{row('available', name)}?.querySelector('progress')")
         assert not browser.run("document.querySelector('#available [role=alert]')?.innerText")
@@ -180,6 +187,10 @@ def test_the_page_installs_chooses_and_removes_a_model(
         browser.until(f"document.getElementById('summary').innerText.includes('{name}')")
         browser.run("document.getElementById('show-catalogue').click()")
         browser.until(f"{row('installed', name)}?.querySelector('.tag')?.innerText === 'open'")
+        device.request("POST", "/api/create", {"model": "nick", "from": name, "stream": False})
+        browser.until(row("installed", "nick"))
+        browser.run(f"{row('installed', 'nick')}.querySelector('button').click()")
+        browser.until(f"!{row('installed', 'nick')}")
         browser.run(f"{row('installed', name)}.querySelector('button').click()")
         browser.until("document.getElementById('model').innerText.trim() === 'tiny'")
         assert browser.complaints == []

@@ -12,7 +12,8 @@ from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import FOUND, STRANGE_NAME, Browser
+from tests.harness.browser import STRANGE_NAME, Browser
+from tests.harness.page import ANSWERED, ask, click, text_of
 from tests.harness.swarm_status import member, swarm
 
 pytestmark = pytest.mark.swarm
@@ -34,34 +35,6 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
 @pytest.fixture
 def url(device: Device) -> str:
     return f"http://127.0.0.1:{PORT}/"
-
-
-@pytest.fixture
-def browser(tmp_path: Path) -> Iterator[Browser]:
-    if FOUND is None:
-        pytest.skip("chromium is not installed")
-    with Browser(tmp_path / "profile") as one:
-        yield one
-
-
-def ask(browser: Browser, text: str) -> None:
-    browser.run("document.getElementById('text').focus()")
-    browser.type(text)
-    browser.key("Enter", "\r")
-
-
-def text_of(browser: Browser, selector: str) -> str:
-    return browser.run(f"document.querySelector({selector!r}).textContent")
-
-
-def click(browser: Browser, selector: str) -> None:
-    browser.until(f"document.querySelector({selector!r})")
-    browser.run(f"document.querySelector({selector!r}).click()")
-
-
-ANSWERED = (
-    "document.querySelector('.reply:last-child footer small')?.textContent.includes('tokens')"
-)
 
 
 def test_all_files_are_small_and_served_with_a_strict_policy(url: str, device: Device) -> None:
@@ -100,7 +73,7 @@ def test_a_talk_with_markup_that_stays_text_and_a_history_that_outlives_the_page
         browser,
         "**bold** `x<y` <img src=x onerror=alert(1)> [no](javascript:alert(1)) https://example.org.",
     )
-    browser.until(ANSWERED)
+    browser.until(f"{ANSWERED} && !document.querySelector('.unparsed')")
     assert browser.run("document.querySelector('.reply strong').textContent") == "bold"
     assert browser.run("document.querySelector('.reply code').textContent") == "x<y"
     assert browser.run("document.querySelectorAll('#log img').length") == 0
@@ -132,63 +105,6 @@ def test_turns_that_the_device_has_dropped_are_not_sent_again(url: str, browser:
     shown = text_of(browser, ".reply:last-child")
     assert ("second" in shown, shown.count("third")) == (False, 2)
     assert "without the oldest 4 messages" in shown
-
-
-MARKDOWN = """\
-Here are two things:
-1. First, with `code`
-   - an *inner* one
-   ```sh
-   # not a heading
-   ls | wc
-   ```
-2. Second
-
-> quoted **text**
-
-# Title #
-a_b_c and 2 * 3 * 4 stay; ~~this~~ goes, **unclosed
-
-| a | b |
-|:--|--:|
-| 1 | [x](https://x.example/?a=1&b=2) |
-
-- [x] done
-***
-```python
-print("<b>")"""
-HTML = (
-    "<p>Here are two things:</p><ol><li><p>First, with <code>code</code></p><ul><li><p>an "
-    "<em>inner</em> one</p></li></ul><pre># not a heading\nls | wc</pre></li><li><p>Second</p>"
-    "</li></ol><blockquote><p>quoted <strong>text</strong></p></blockquote><h3>Title</h3>"
-    "<p>a_b_c and 2 * 3 * 4 stay; <del>this</del> goes, **unclosed</p><table><thead><tr><th>a</th>"
-    '<th>b</th></tr></thead><tbody><tr><td>1</td><td><a href="https://x.example/?a=1&amp;b=2">x</a>'
-    '</td></tr></tbody></table><ul><li><p>☑ done</p></li></ul><hr><pre>print("&lt;b&gt;")</pre>'
-)
-
-
-def test_markdown_that_grows_ends_up_like_markdown_at_once(url: str, browser: Browser) -> None:
-    browser.open(url)
-    shown = f"""(async () => {{
-        const {{ show }} = await import("/page/markdown.js");
-        const text = {json.dumps(MARKDOWN)}, grown = document.createElement("div");
-        for (let end = 0; end <= text.length; end++) show(grown, text.slice(0, end));
-        const whole = document.createElement("div");
-        show(whole, text);
-        const same = grown.isEqualNode(whole);
-        whole.querySelectorAll(".code").forEach((code) => {{
-            const plain = document.createElement("pre");
-            plain.textContent = code.querySelector("pre").textContent;
-            code.replaceWith(plain);
-        }});
-        whole.querySelectorAll(".wide").forEach((wide) => wide.replaceWith(wide.firstChild));
-        for (const link of whole.querySelectorAll("a")) {{
-            link.removeAttribute("rel");
-            link.removeAttribute("target");
-        }}
-        return [same, whole.innerHTML];
-    }})()"""
-    assert browser.run(shown) == [True, HTML]
 
 
 def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
@@ -256,7 +172,7 @@ def test_an_answer_goes_on_while_another_chat_is_shown_and_ends_with_its_own(
     seen = browser.run("document.querySelector('.reply .text').textContent.length")
     browser.until(f"document.querySelector('.reply .text').textContent.length > {seen}")
     browser.run("window.confirm = () => true")
-    browser.run("document.querySelector('#chat-list .icon').click()")
+    browser.run("document.querySelector('#chat-list .delete').click()")
     browser.until("document.getElementById('send').getAttribute('aria-label') === 'Send'")
     browser.open(url)
     browser.until("document.getElementById('model').value === 'tiny'")
@@ -378,30 +294,6 @@ def test_a_system_prompt_a_text_file_and_an_edit_reach_the_model_and_are_saved(
     assert sent() == [("system", "Be brief."), ("user", f"{quoted}\n\nchanged echo")]
     assert text_of(browser, ".question p") == "changed echo"
     assert text_of(browser, ".question pre") == "<b>Grüße</b>"
-    assert browser.complaints == []
-
-
-FORMULAS = r"""It costs $5 or $6, and `$x$` is code. Invalid: $\left( x$.
-Valid: $a_1 < b_1$, \(\pi\).
-$$
-\frac{1}{2}
-- \href{javascript:alert(1)}{x} \text{<img src=x>} \style{position:fixed}{y} \hspace{999em}
-$$"""
-
-
-def test_formulas_become_mathml_without_links_styles_or_markup(url: str, browser: Browser) -> None:
-    browser.open(url)
-    browser.run(f"""import("/page/markdown.js").then(({{ show }}) =>
-        show(document.getElementById("ideas"), {json.dumps(FORMULAS)}))""")
-    browser.until("document.querySelectorAll('#ideas math').length === 3")
-    shown = text_of(browser, "#ideas")
-    assert r"It costs $5 or $6, and $x$ is code. Invalid: $\left( x$." in shown
-    assert "Valid: a1<b1, π." in shown
-    assert "<img" in shown
-    assert text_of(browser, "#ideas math[display=block] mfrac") == "12"
-    assert not browser.run(
-        "document.querySelector('#ideas :is(img, li, [href], [style], [width])')"
-    )
     assert browser.complaints == []
 
 

@@ -26,7 +26,7 @@ from coeld.wire.ipc.kernels import KINDS, Kernels, Timing
 from coeld.wire.ipc.link import parse_command
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
-from coeld.wire.requests import Admitted, Done, GenerationRequest, TextDelta
+from coeld.wire.requests import Admitted, Done, GenerationRequest, Reasoning, TextDelta
 
 KERNELS = Kernels({kind: (Timing(1, 1000, 1_000_000, 1_000_000),) for kind in KINDS})
 
@@ -124,7 +124,8 @@ class FakeEngine:
         )
 
     def generate(self, slot: int, ident: str, ask: GenerationRequest) -> None:
-        text = ask.messages[-1].content if ask.prompt is None else ask.prompt
+        last = ask.messages[-1] if ask.prompt is None else None
+        text = last.content or last.reasoning if last else ask.prompt
         words = text.split() or [""]
         mode = words[-1]
         if mode == "uncovered":
@@ -135,6 +136,10 @@ class FakeEngine:
             self.reply(ident, Failure("ContextTooLong", text, "messages", code))
         elif mode == "babble":
             self.sock.sendall(b"this is not JSON\n")
+        elif mode == "ponder":  # it reasons with the other words, and never answers
+            self.reply(ident, Admitted(7))
+            self.reply(ident, Reasoning(" ".join(words[:-1])))
+            self.requests[ident] = Job("silent", slot, ask, [])
         elif mode == "flood":
             for _ in range(5000):
                 self.reply(ident, TextDelta("x" * 200))

@@ -9,7 +9,9 @@ from coeld.store.store import Store
 LAYERS, EXPERTS, HIDDEN, WIDTH, VOCAB, BLOCK = 4, 6, 64, 32, 96, 32
 
 
-def install(root: Path, name: str = "tiny", salt: int = 0, layers: int = LAYERS) -> Manifest:
+def install(
+    root: Path, name: str = "tiny", salt: int = 0, layers: int = LAYERS, template: str = ""
+) -> Manifest:
     """Put the model into the store at `root`."""
     store = Store(root)
 
@@ -61,7 +63,7 @@ def install(root: Path, name: str = "tiny", salt: int = 0, layers: int = LAYERS)
             trunk=(trunk,) * layers,
             experts=((expert,) * EXPERTS,) * layers,
             tokenizer=text,
-            chat_template=None,
+            chat_template=store.put(template.encode()) if template else None,
             bos_token=None,
             eos_tokens=(0,),
             add_bos=False,

@@ -25,14 +25,14 @@ RESOLVER_RULES = (
 class Browser:
     """Runs a browser with one page until the `with` block ends."""
 
-    def __init__(self, profile: Path) -> None:
+    def __init__(self, profile: Path, resolver_rules: str = RESOLVER_RULES) -> None:
         assert FOUND
         theirs_in, ours_out = os.pipe()
         ours_in, theirs_out = os.pipe()
         argv = [
             FOUND, "--headless=new", "--remote-debugging-pipe", "--no-sandbox", "--disable-gpu",
             "--disable-background-networking", "--disable-component-update", "--no-first-run",
-            f"--host-resolver-rules={RESOLVER_RULES}", "--no-proxy-server",
+            f"--host-resolver-rules={resolver_rules}", "--no-proxy-server",
             f"--user-data-dir={profile}", "about:blank",
         ]  # fmt: skip
 

@@ -1,18 +1,22 @@
-// Talking to the device that served this page, with its key if it has one.
+// Talking to the current device, with the key if there is one. failover.js chooses the device.
 
 import { byId, prose } from "./dom.js";
+import { fetchAt, HOME } from "./members.js";
 
 const KEY = "coeld.key";
 const OPENED_BY_KEY = ["invalid_api_key", "forbidden_host"];
 const PASSING = ["starting", "not_covered", "overloaded", "engine_gone", "updating"];
+const TIMEOUT_MS = 6000;
 
 /** What the device refused, in its own words. */
 export class Refusal extends Error {
   constructor(error, status) {
     super((typeof error === "string" ? error : error?.message) || `The device answered with status ${status}.`);
     this.code = error?.code;
+    this.status = status;
+    this.needsKey = OPENED_BY_KEY.includes(this.code);
     /** It may answer in a moment. */
-    this.passing = PASSING.includes(this.code);
+    this.passing = PASSING.includes(this.code) || (!error && status >= 502); // from a proxy
   }
 }
 
@@ -22,6 +26,13 @@ const kept = () => {
 let key = kept();
 let asking = null;
 let linked = "";
+let current = HOME;
+
+export const currentUrl = () => current;
+
+export function useUrl(url) {
+  current = url;
+}
 
 function useKey(text) {
   key = text;
@@ -59,14 +70,16 @@ export function askForKey(why) {
   return asking;
 }
 
-async function request(path, options = {}) {
+/** Only the page's own origin can make it ask for a key. The timeout leaves out the time for that. */
+async function request(url, path, { timeoutMs, ...options }) {
   for (;;) {
     const sent = key;
     const headers = { ...options.headers, ...(sent && { Authorization: `Bearer ${sent}` }) };
-    const response = await fetch(path, { ...options, headers });
+    const signal = timeoutMs ? AbortSignal.timeout(timeoutMs) : options.signal;
+    const response = await fetchAt(url, path, { ...options, headers, signal });
     if (response.ok) return response;
     const refusal = new Refusal((await response.json().catch(() => null))?.error, response.status);
-    if (!OPENED_BY_KEY.includes(refusal.code)) throw refusal;
+    if (!refusal.needsKey || url !== HOME) throw refusal;
     if (sent !== key) continue;
     if (linked && linked !== key) useKey(linked);
     else await askForKey(refusal.message);
@@ -74,18 +87,22 @@ async function request(path, options = {}) {
   }
 }
 
-export const get = async (path) => (await request(path)).json();
+export const getAt = async (url, path, timeoutMs = TIMEOUT_MS) => (await request(url, path, { timeoutMs })).json();
+export const get = (path, timeoutMs) => getAt(current, path, timeoutMs);
 
-export const send = (method, path, body, signal) =>
-  request(path, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal });
+export const send = (method, path, body, options) =>
+  request(current, path, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), ...options });
 
-/** The chunks of a streamed answer; null for a sign of life. Throws Refusal, also when it breaks half way. */
+export const post = async (path, body, workMs = 0) =>
+  (await send("POST", path, body, { timeoutMs: TIMEOUT_MS + Math.round(workMs) })).json();
+
+/** The chunks of a streamed answer; null for a sign of life. Throws Refusal for an error of the device. */
 export async function* stream(path, body, signal) {
-  const response = await send("POST", path, { ...body, stream: true }, signal);
+  const response = await send("POST", path, { ...body, stream: true }, { signal });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ; ) {
     const { value, done } = await reader.read();
-    if (done) throw new Refusal({ message: "The device ended the answer in the middle." });
+    if (done) throw new Error("The stream ended before the answer.");
     const lines = (rest + value).split("\n");
     rest = lines.pop();
     for (const line of lines) {

@@ -41,7 +41,7 @@ async function scaled(file) {
 }
 
 /** The text of a file in UTF-8, or in UTF-16 with a byte order mark; null for anything else. */
-async function textOf(file) {
+export async function textOf(file) {
   const bytes = new Uint8Array(await file.arrayBuffer());
   const encoding = { "255,254": "utf-16le", "254,255": "utf-16be" }[bytes.slice(0, 2).join()] ?? "utf-8";
   const text = new TextDecoder(encoding, { fatal: true }).decode(bytes);

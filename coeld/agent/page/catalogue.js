@@ -4,11 +4,14 @@ import { askForKey, get, send } from "./api.js";
 import { byId, el, prose } from "./dom.js";
 
 const LOOK_MS = 1000;
+const PREDICT_MS = 120_000;
 const STAGES = { downloading: "Downloading", verifying: "Verifying", measuring: "Measuring", importing: "Converting" };
 const dialog = byId("catalogue");
 
 let catalogue = null;
 let fits = null;
+let predicted = Promise.resolve();
+let checking = "";
 let timer = 0;
 let changed = () => {};
 
@@ -24,7 +27,7 @@ export function openCatalogue() {
   complain("");
   dialog.showModal();
   look();
-  predict();
+  predicted = predict();
 }
 
 function complain(text) {
@@ -42,7 +45,7 @@ async function look() {
   }
   if (before !== undefined && before !== names()) {
     changed();
-    predict();
+    predicted = predict();
   }
   clearTimeout(timer);
   if (dialog.open) timer = setTimeout(look, LOOK_MS);
@@ -50,7 +53,7 @@ async function look() {
 
 /** Takes the device some seconds, so the list is shown without waiting for it. */
 async function predict() {
-  fits = await get("catalogue/fits").catch((error) => {
+  fits = await get("catalogue/fits", PREDICT_MS).catch((error) => {
     complain(`Speeds cannot be predicted: ${error.message}`);
     return {};
   });
@@ -63,13 +66,28 @@ async function act(method, path, body) {
   look();
 }
 
-const install = (model) => act("POST", "api/pull", { model, background: true });
+/** A click may come before the prediction, and then waits for it. */
+async function install(name) {
+  const model = catalogue.available.find((one) => one.name === name);
+  checking = name;
+  draw();
+  if (model.kind === "chat") await predicted;
+  checking = "";
+  const fit = fitOf(model);
+  const question = `${name} does not fit this swarm. ${fit?.text}. Download ${size(model.download_bytes)} anyway?`;
+  if (fit?.bad && !confirm(question)) draw();
+  else act("POST", "api/pull", { model: name, background: true });
+}
+
 const discard = (model) => act("DELETE", "api/delete", { model });
 const remove = (model) => confirm(`Remove ${model} from all devices?`) && discard(model);
 
 function draw() {
   byId("catalogue-locked").hidden = catalogue.may_manage;
-  fill("installed", catalogue.installed.map((model) => ({ ...model, installed: true })));
+  fill("installed", catalogue.installed.flatMap((model) => [
+    { ...model, installed: true },
+    ...model.aliases.map((name) => ({ name, kind: "alias", description: `Another name for ${model.name}`, installed: true })),
+  ]));
   const { installation, installed, available } = catalogue;
   const listed = [...installed, ...available].some(({ name }) => name === installation?.name);
   const other = !listed && (installation?.running || installation?.error) ? [{ name: installation.name }] : [];
@@ -81,7 +99,7 @@ function fill(id, models) {
   const list = byId(id), { installation, may_manage: mayManage } = catalogue;
   models.forEach((model, at) => {
     const job = installation?.name === model.name && !model.installed ? installation : null;
-    const shown = { model, fit: fitOf(model), mayManage, busy: installation?.running, running: job?.running, error: job?.error };
+    const shown = { model, fit: fitOf(model), mayManage, busy: installation?.running || checking, running: job?.running, error: job?.error };
     const key = JSON.stringify(shown), old = list.children[at];
     if (old?.key !== key) {
       const fresh = Object.assign(row(shown), { key });
@@ -96,7 +114,7 @@ function fill(id, models) {
 
 function fitOf({ name, kind }) {
   if (kind !== "chat") return null;
-  if (!fits) return { text: "…" };
+  if (!fits || checking === name) return { text: "Checking whether it fits…" };
   const fit = fits[name];
   if (!fit) return null;
   if (!fit.fits && !fit.offloading) return { text: `Needs ${size(fit.missing_bytes)} more memory`, bad: true };
@@ -107,7 +125,8 @@ function fitOf({ name, kind }) {
 
 function row({ model, fit, mayManage, busy, running, error }) {
   const { name, description, licence, installed } = model;
-  const tags = [model.default && "default", model.kind !== "chat" && model.kind, installed && model.state !== "closed" && model.state];
+  const tags = [model.default && "default", model.kind !== "chat" && model.kind, installed && model.state !== "closed" && model.state,
+    model.tested === false && "untested with trained weights"];
   const about = [description, model.disk_bytes && size(model.disk_bytes),
     !installed && model.download_bytes && `${size(model.download_bytes)} to download`, licence];
   const [label, click] = installed ? ["Remove", remove] : running ? ["Cancel", discard] : ["Install", install];

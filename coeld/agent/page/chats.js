@@ -12,8 +12,9 @@ const storage = (() => {
     localStorage.removeItem(PREFIX);
     persistent = true;
     return localStorage;
-  } catch {
-    return {
+  } catch (error) {
+    persistent = error.name === "QuotaExceededError" && localStorage.length > 0; // full, but readable
+    return persistent ? localStorage : {
       getItem: (name) => memory.get(name) ?? null,
       setItem: (name, text) => memory.set(name, text),
       removeItem: (name) => memory.delete(name),
@@ -25,6 +26,8 @@ const names = () => (persistent ? Object.keys(storage) : [...memory.keys()]);
 
 /** The chats of this page by their ids: one object each, which a running answer writes into. */
 const live = new Map();
+/** The browser had no room for these. They stay listed, so that they can be exported. */
+const unsaved = new Set();
 
 function read(name) {
   try {
@@ -39,8 +42,16 @@ function read(name) {
 
 /** All, the newest first. */
 export const all = () =>
-  names().filter((name) => name.startsWith(PREFIX)).map(read).filter(Boolean)
+  [...new Set([...names().filter((name) => name.startsWith(PREFIX)).map(read).filter(Boolean), ...unsaved])]
     .sort((one, other) => other.at - one.at);
+
+/** The chats whose title, messages or file names have all words of `query`, in any case. */
+export function search(query) {
+  const words = query.toLowerCase().match(/\S+/g) ?? [];
+  const texts = ({ title, messages }) =>
+    [title, ...messages.flatMap(({ content, files = [] }) => [content, ...files.map(({ name }) => name)])];
+  return all().filter((chat) => words.every((word) => texts(chat).some((text) => text.toLowerCase().includes(word))));
+}
 
 export function begin() {
   const id = `${Date.now().toString(36)}${Math.random().toString(36).slice(2, 8)}`;
@@ -48,13 +59,20 @@ export function begin() {
   return live.get(id);
 }
 
-/** Throws when the browser has no room. What was deleted stays so. */
+/** Returns false when the browser has no room. What was deleted stays so. */
 export function keep(chat) {
-  if (live.has(chat.id)) storage.setItem(PREFIX + chat.id, JSON.stringify(chat));
+  try {
+    if (live.has(chat.id)) storage.setItem(PREFIX + chat.id, JSON.stringify(chat));
+    unsaved.delete(chat);
+  } catch {
+    unsaved.add(chat);
+  }
+  return !unsaved.has(chat);
 }
 
 export function forget(chat) {
   live.delete(chat.id);
+  unsaved.delete(chat);
   storage.removeItem(PREFIX + chat.id);
 }
 

@@ -1,7 +1,7 @@
 // Formulas. The device converts LaTeX to a MathML tree, and only the elements and attributes that
 // are listed here become nodes. Until then, and if it cannot be converted, the source is shown.
 
-import { send } from "./api.js";
+import { post } from "./api.js";
 import { el, mathml } from "./dom.js";
 
 const TAGS = new Set(`math menclose mfrac mi mmultiscripts mn mo mover mpadded mphantom mprescripts mroot mrow mspace
@@ -30,7 +30,7 @@ export function build(tree) {
 
 async function convert(id, latex, display) {
   try {
-    const tree = (await (await send("POST", "formula", { latex, display })).json()).mathml;
+    const tree = (await post("formula", { latex, display })).mathml;
     cache.set(id, tree);
     return tree;
   } catch {

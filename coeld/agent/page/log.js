@@ -1,7 +1,7 @@
 // The conversation as it is shown: a node for each message, drawn again only where it has changed.
 
 import { copyButton, el, progressBar } from "./dom.js";
-import { show } from "./markdown.js";
+import { MarkdownView } from "./markdown.js";
 import { timeLeft } from "./verdict.js";
 
 const NEAR_PX = 80;
@@ -9,7 +9,7 @@ const LONG_PROMPT_MS = 2000; // the progress of a quicker one would only flicker
 const LONG_PROMPT_TOKENS = 200; // decides until the speed is known
 
 /** Show a chat in `log`. `actions.again()` asks the last question anew, and `actions.edit(message, text)`
- * changes a question. */
+ * changes a question. `actions.refresh()` has it drawn again. */
 export function draw(log, chat, busy, actions) {
   const follows = log.scrollHeight - log.scrollTop - log.clientHeight < NEAR_PX;
   const stale = [...log.children].findIndex((node, at) => node.message !== chat.messages[at]);
@@ -17,7 +17,7 @@ export function draw(log, chat, busy, actions) {
   log.classList.toggle("answering", busy);
   chat.messages.forEach((message, at) => {
     const last = at === chat.messages.length - 1, asked = message.role === "user";
-    if (!log.children[at]) log.append(Object.assign(asked ? question(message, actions.edit) : reply(), { message }));
+    if (!log.children[at]) log.append(Object.assign(asked ? question(message, actions.edit) : reply(actions.refresh), { message }));
     if (!asked) update(log.children[at], message, last, busy && last, actions.again);
   });
   if (follows) log.scrollTop = log.scrollHeight;
@@ -51,10 +51,19 @@ function question(message, edit) {
   return node;
 }
 
-const reply = () =>
-  el("article", { class: "reply" },
-    el("details", { class: "reasoning", hidden: true }, el("summary", {}, "Thoughts"), el("p")),
-    el("div", { class: "text" }), el("p", { class: "trouble", hidden: true }), el("footer"));
+function reply(refresh) {
+  const text = el("div", { class: "text" });
+  const folded = (name, title) => el("details", { class: name, hidden: true }, el("summary", {}, title), el("p"));
+  const node = el("article", { class: "reply" },
+    folded("reasoning", "Thoughts"), text, folded("previous", "Previous answer"),
+    el("p", { class: "notice", hidden: true }), el("p", { class: "trouble", hidden: true }), el("footer"));
+  return Object.assign(node, { view: new MarkdownView(text, refresh) });
+}
+
+/** Setting the same text again would end the reader's selection. */
+function setText(node, text = "") {
+  if (node.textContent !== text) node.textContent = text;
+}
 
 /** How far a long prompt is, from the stream's `prompt_progress`; null for a short one. */
 function promptProgress({ total, processed, time_ms: timeMs, remaining_ms: remainingMs }) {
@@ -67,13 +76,17 @@ function promptProgress({ total, processed, time_ms: timeMs, remaining_ms: remai
 }
 
 function update(node, message, last, busy, again) {
-  const [thoughts, text, trouble, footer] = node.children;
+  const [thoughts, , previous, notice, trouble, footer] = node.children;
   thoughts.hidden = !message.reasoning;
-  thoughts.lastChild.textContent = message.reasoning ?? "";
-  show(text, message.content);
+  setText(thoughts.lastChild, message.reasoning);
+  node.view.show(message.content, busy);
+  previous.hidden = busy || !message.previous;
+  setText(previous.lastChild, message.previous);
+  notice.hidden = !message.notice;
+  setText(notice, message.notice);
   node.classList.toggle("busy", busy);
   node.setAttribute("aria-busy", String(busy)); // read aloud when it is whole
-  trouble.textContent = message.error ?? (message.waiting && `Waiting: ${message.waiting}`) ?? "";
+  trouble.textContent = message.error ?? (busy && message.waiting ? `Waiting: ${message.waiting}` : "");
   trouble.hidden = !trouble.textContent;
   trouble.classList.toggle("waiting", !message.error);
   const facts = busy ? JSON.stringify(message.prompt) : told(message);
@@ -87,9 +100,9 @@ function update(node, message, last, busy, again) {
   ]).filter(Boolean));
 }
 
-function told({ tokens, speed, forgotten, omitted, cut }) {
+function told({ tokens, speed, forgotten, omitted, cut, notice }) {
   const parts = [];
-  if (tokens) parts.push(`${tokens} tokens`);
+  if (tokens) parts.push(`${tokens} tokens${notice ? " after the interruption" : ""}`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);
   if (omitted) parts.push(`without ${omitted} of the images, which this model was not shown`);

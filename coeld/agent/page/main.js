@@ -1,21 +1,24 @@
 // The page: which chat is shown, what the buttons and keys do.
 
 import { get } from "./api.js";
+import { exportChats, importChats } from "./archive.js";
 import { take } from "./attachments.js";
 import { onChange, openCatalogue } from "./catalogue.js";
 import * as chats from "./chats.js";
 import { byId, el } from "./dom.js";
 import { draw } from "./log.js";
+import { checkSettings, onSettingsChange, showSettings } from "./settings.js";
 import { look, setBusy } from "./swarm.js";
 import { answer, anyRunning, isRunning, stop } from "./talk.js";
 
 const MODELS_MS = 3000;
+const NO_ROOM = "This browser has no room for more chats: export them and delete old ones, or this one is lost with the page.";
 const text = byId("text"), send = byId("send"), log = byId("log"), model = byId("model");
-const system = byId("system-text");
 const phone = matchMedia("(max-width: 46rem)");
 const byTouch = matchMedia("(pointer: coarse)");
 let chat = chats.all()[0] ?? chats.begin();
 let waits = false;
+let jumps = false; // to the end of the chat
 let listed = "";
 
 // What is shown
@@ -27,9 +30,10 @@ function refresh() {
   requestAnimationFrame(() => {
     waits = false;
     const busy = isRunning(chat);
-    draw(log, chat, busy, { again, edit });
-    if (system.value !== (chat.system ?? "")) system.value = chat.system ?? "";
-    byId("system-preview").textContent = system.value;
+    draw(log, chat, busy, { again, edit, refresh });
+    if (jumps) log.scrollTop = log.scrollHeight;
+    jumps = false;
+    showSettings(chat);
     document.body.classList.toggle("fresh", chat.messages.length === 0);
     send.textContent = busy ? "■" : "↑";
     send.setAttribute("aria-label", busy ? "Stop" : "Send");
@@ -38,18 +42,33 @@ function refresh() {
 }
 
 function drawList() {
-  byId("chat-list").replaceChildren(...chats.all().map((one) =>
+  const query = byId("search").value, found = chats.search(query);
+  byId("chats-note").textContent = query && !found.length ? "No chat matches." : "";
+  byId("chat-list").replaceChildren(...found.map((one) =>
     el("li", { class: one.id === chat.id && "current" },
       el("button", { "aria-current": one.id === chat.id && "true", click: () => open(one) }, one.title || "…"),
-      el("button", { class: "icon quiet", "aria-label": `Delete ${one.title}`, click: () => remove(one) }, "✕"))));
+      el("button", { class: "icon quiet rename", "aria-label": `Rename ${one.title}`, click: () => rename(one) }, "✎"),
+      el("button", { class: "icon quiet delete", "aria-label": `Delete ${one.title}`, click: () => remove(one) }, "✕"))));
 }
 
 function open(one) {
   chat = one;
+  jumps = true;
   choose(one.model);
   document.body.classList.remove("chats-open");
   drawList();
   refresh();
+  if (!byTouch.matches) text.focus();
+}
+
+function rename(one) {
+  const title = prompt("Name of this chat", one.title)?.trim();
+  if (!title) return;
+  one.title = title;
+  one.at += 1; // other tabs see a change, but it keeps its place in the list
+  const saved = chats.keep(one);
+  drawList();
+  if (!saved) byId("chats-note").textContent = NO_ROOM;
   if (!byTouch.matches) text.focus();
 }
 
@@ -65,19 +84,16 @@ function remove(one) {
 
 function keep(one) {
   one.at = Date.now();
-  try {
-    chats.keep(one);
-  } catch {
-    one.messages.at(-1).error =
-      "This browser has no room for more chats: delete old ones, or this one is lost with the page.";
-  }
+  if (!chats.keep(one)) one.messages.at(-1).error = NO_ROOM;
 }
 
-async function ask(one) {
+async function ask(one, previous) {
   one.model = model.value;
-  keep(one);
-  drawList();
-  await answer(one, model.value, refresh);
+  const answered = answer(one, model.value, refresh, previous);
+  one.at = Date.now();
+  chats.keep(one);
+  open(one);
+  await answered;
   keep(one);
   refresh();
 }
@@ -86,7 +102,7 @@ const isEmpty = ({ content, images, files }) => !content && !images && !files;
 const titleOf = ({ content, files }) => content.split("\n")[0].slice(0, 60) || files?.[0].name || "Image";
 
 async function submit() {
-  if (isRunning(chat)) return;
+  if (isRunning(chat) || !checkSettings()) return;
   const attached = await take(), message = { role: "user", content: text.value.trim(), ...attached };
   if (isEmpty(message)) return;
   chat.title ||= titleOf(message);
@@ -96,17 +112,15 @@ async function submit() {
 }
 
 function again() {
-  if (isRunning(chat)) return;
-  chat.messages.pop();
-  ask(chat);
+  if (!isRunning(chat) && checkSettings()) ask(chat, chat.messages.pop());
 }
 
 /** Ask a changed question in place of the old one and all that followed it. */
 function edit(message, content) {
   const at = chat.messages.indexOf(message), edited = { ...message, content };
-  if (isRunning(chat) || at < 0 || isEmpty(edited)) return;
+  if (isRunning(chat) || at < 0 || isEmpty(edited) || !checkSettings()) return;
   chat.messages.splice(at, Infinity, edited);
-  if (at === 0) chat.title = titleOf(edited);
+  if (at === 0 && chat.title === titleOf(message)) chat.title = titleOf(edited);
   ask(chat);
 }
 
@@ -123,15 +137,17 @@ function choose(name) {
 /** The menu is rebuilt only when it changes, which would close it. */
 async function listModels() {
   const data = (await get("v1/models").catch(() => null))?.data;
-  const now = JSON.stringify(data?.map(({ id }) => id));
+  const now = JSON.stringify(data?.map(({ id, x_coeld }) => [id, x_coeld.reasoning_switch]));
   if (!data || now === listed) return;
   listed = now;
   const chosen = model.value || chat.model;
   const noChat = (one) => one.x_coeld.kind !== "chat";
   model.replaceChildren(...data.map((one) =>
-    el("option", { value: one.id, disabled: noChat(one) }, noChat(one) ? `${one.id} (${one.x_coeld.kind})` : one.id)));
+    el("option", { value: one.id, disabled: noChat(one), "data-reasoning": one.x_coeld.reasoning_switch },
+      noChat(one) ? `${one.id} (${one.x_coeld.kind})` : one.id)));
   if (data.every(noChat)) model.prepend(el("option", { value: "", selected: true }, "no model yet"));
   choose(chosen);
+  refresh();
 }
 
 // Buttons and keys
@@ -147,7 +163,7 @@ text.addEventListener("keydown", (event) => {
   submit();
 });
 addEventListener("keydown", (event) => {
-  if (event.key !== "Escape" || document.querySelector("dialog[open]")) return;
+  if (event.key !== "Escape" || (event.target.id === "search" && event.target.value) || document.querySelector("dialog[open]")) return;
   if (document.body.classList.contains("chats-open")) document.body.classList.remove("chats-open");
   else stop(chat);
 });
@@ -161,14 +177,21 @@ byId("open-chats").addEventListener("click", () => document.body.classList.add("
 byId("close-chats").addEventListener("click", () => document.body.classList.remove("chats-open"));
 byId("show-catalogue").addEventListener("click", openCatalogue);
 model.addEventListener("change", look);
+model.addEventListener("change", refresh);
 onChange(listModels);
 byId("show-swarm").addEventListener("click", () => showSwarm(document.body.classList.contains("no-swarm")));
-system.addEventListener("input", () => {
-  chat.system = system.value;
-  refresh();
+onSettingsChange((one) => one.messages.length && keep(one));
+byId("search").addEventListener("input", drawList);
+byId("export").addEventListener("click", exportChats);
+byId("import").addEventListener("click", () => byId("import-file").click());
+byId("import-file").addEventListener("change", async ({ target }) => {
+  if (!target.files.length) return;
+  const report = await importChats(target.files[0]).catch((error) => `${error.message} Nothing was imported.`);
+  target.value = byId("search").value = "";
+  drawList();
+  byId("chats-note").textContent = report;
 });
-system.addEventListener("change", () => chat.messages.length && keep(chat));
-addEventListener("pagehide", () => isRunning(chat) && keep(chat));
+addEventListener("pagehide", () => chats.all().filter(isRunning).forEach(keep));
 document.addEventListener("visibilitychange", look);
 chats.onChange(() => {
   drawList();
@@ -177,8 +200,7 @@ chats.onChange(() => {
 });
 
 showSwarm(!phone.matches);
-drawList();
-refresh();
+open(chat);
 look();
 listModels();
 setInterval(() => document.hidden || listModels(), MODELS_MS);

@@ -1,153 +1,119 @@
-// Markdown as models write it, into nodes. A text that grows is drawn again from its last block on.
+// Shows Markdown. The device parses it into trees, and only the elements and attributes listed here
+// become nodes. Text that is not parsed yet, or cannot be, is shown as it is.
+//
+// Of a growing text, only the unfinished blocks are sent, and only when they have grown by a fixed
+// fraction. So the device's work is linear in the length, even for one long list.
 
+import { post } from "./api.js";
 import { code } from "./code.js";
 import { el } from "./dom.js";
 import { formula } from "./formula.js";
 
-const FENCE = /^ {0,3}(`{3,}|~{3,})\s*([\w+#.-]*)/;
-const ITEM = /^(\s*)([-*+]|\d{1,9}[.)])(\s+|$)/;
-const HEADING = /^ {0,3}(#{1,6})\s+(.*?)\s*#*$/;
-const RULE = /^ {0,3}([-*_])( *\1){2,} *$/;
-const QUOTE = /^ {0,3}> ?/;
-const TABLE = /^\s*\|?\s*:?-+:?\s*(\|\s*:?-+:?\s*)*\|?\s*$/;
-/** Matches a line that opens a displayed formula and does not close it. */
-const OPEN_FORMULA = /^\s*(?:\$\$(?!.*\$\$)|\\\[(?!.*\\\]))/;
+const GROWTH = 1 / 16;
+const PAUSE_MS = 500;
+const RETRY_MS = 3000;
+const SLOWEST_CHARS_PER_MS = 4;
+const TOO_LARGE = [400, 413];
+const PLAIN_TAGS = new Set("blockquote code em hr p strong tbody thead tr ul".split(" "));
+const SAFE_LINK = /^(https?:\/\/|mailto:)/i;
+const CONTAINERS = "blockquote, ul, ol, li, p, h3, h4, h5, h6, figure, pre, pre > code";
 
-const kind = (line) =>
-  FENCE.test(line) ? "fence" : RULE.test(line) ? "rule" : HEADING.test(line) ? "heading"
-    : ITEM.test(line) ? "list" : QUOTE.test(line) ? "quote" : "text";
-
-/** The sources of the blocks of a text: a fence up to its end, a list with all that is indented. */
-export function blocks(text) {
-  const found = [];
-  let lines = [], now = "", fence = "", blank = false, formulaEnd = "";
-  const end = () => {
-    if (lines.length) found.push(lines.join("\n"));
-    lines = [], now = "";
-  };
-  for (const line of text.split("\n")) {
-    if (fence) {
-      lines.push(line);
-      if (line.trim().startsWith(fence) && !line.trim().slice(fence.length).trim()) {
-        fence = "";
-        if (now === "fence") end();
-      }
-      continue;
-    }
-    if (formulaEnd && line.trim()) { // its lines may begin with + or -, like a list's
-      lines.push(line);
-      if (line.includes(formulaEnd)) formulaEnd = "";
-      continue;
-    }
-    formulaEnd = !OPEN_FORMULA.test(line) ? "" : line.trim().startsWith("$") ? "$$" : "\\]";
-    if (!line.trim()) {
-      blank = true;
-      if (now === "list") lines.push(line);
-      else end();
-      continue;
-    }
-    const next = kind(line);
-    const inList = now === "list" && (/^\s{2,}/.test(line) || next === "list" || (next === "text" && !blank));
-    if (!inList && (next !== now || next === "heading" || next === "rule")) end();
-    now ||= next;
-    blank = false;
-    lines.push(line);
-    if (/^\s*(`{3,}|~{3,})/.test(line)) fence = line.trim().match(/^(`+|~+)/)[0];
-  }
-  end();
-  return found;
-}
-
-/** Show `text` in `place`; blocks that are there already stay as they are. */
-export function show(place, text) {
-  const wanted = blocks(text);
-  let same = 0;
-  while (same < wanted.length && place.children[same]?.source === wanted[same]) same++;
-  while (place.children.length > same) place.lastChild.remove();
-  for (const source of wanted.slice(same)) {
-    const node = block(source);
-    node.source = source;
-    place.append(node);
+function build(tree) {
+  if (typeof tree === "string") return tree;
+  const [tag, { href, title, start, align, checked, language, latex, display }, ...rest] = tree;
+  const children = rest.map(build);
+  if (/^h[1-6]$/.test(tag)) return el(`h${Math.min(6, Number(tag[1]) + 2)}`, {}, children);
+  switch (tag) {
+    case "pre": return code(rest[0].replace(/\n$/, ""), language);
+    case "formula": return formula(rest[0], latex, display);
+    case "a": return el("a", { href: SAFE_LINK.test(href) && href, title, target: "_blank", rel: "noopener noreferrer" }, children);
+    case "s": return el("del", {}, children);
+    case "ol": return el("ol", { start }, children);
+    case "table": return el("div", { class: "wide" }, el("table", {}, children));
+    case "th": case "td": return el(tag, { align }, children);
+    case "li":
+      if (checked !== undefined) children[0].prepend(checked ? "☑ " : "☐ ");
+      return el("li", {}, children);
+    default: return el(PLAIN_TAGS.has(tag) ? tag : "span", {}, children);
   }
 }
 
-const shown = (text) => blocks(text).map(block);
+/** A long chat is parsed message by message, which leaves the browser's few connections free. */
+let queue = Promise.resolve();
 
-function block(source) {
-  const lines = source.split("\n");
-  switch (kind(lines[0])) {
-    case "fence": {
-      const [, fence, language] = lines[0].match(FENCE);
-      const closed = lines.length > 1 && lines.at(-1).trim().startsWith(fence);
-      return code(lines.slice(1, closed ? -1 : undefined).join("\n"), language);
-    }
-    case "heading": {
-      const [, marks, text] = lines[0].match(HEADING);
-      return el(`h${Math.min(6, marks.length + 2)}`, {}, inline(text));
-    }
-    case "rule": return el("hr");
-    case "quote": return el("blockquote", {}, shown(lines.map((line) => line.replace(QUOTE, "")).join("\n")));
-    case "list": return list(lines);
-    default:
-      return lines.length > 1 && lines[0].includes("|") && TABLE.test(lines[1])
-        ? table(lines) : el("p", {}, inline(source));
+/** Shows one text, which may grow, in `place`. It calls `changed` when `show` should be called again. */
+export class MarkdownView {
+  #place;
+  #changed;
+  #blocks = [];
+  #parsedChars = 0;
+  /** Further text cannot change so many blocks, which span so many characters. */
+  #settled = { blocks: 0, chars: 0 };
+  #tail = el("span", { class: "unparsed" });
+  #waiting = false;
+  #finished = false;
+
+  constructor(place, changed) {
+    this.#place = place;
+    this.#changed = changed;
   }
-}
 
-function list(lines) {
-  const [, indent, mark] = lines[0].match(ITEM);
-  const items = [];
-  for (const line of lines) {
-    const item = line.match(ITEM);
-    if (item && item[1].length < indent.length + 2) items.push([line.slice(item[0].length)]);
-    else items.at(-1).push(line.replace(/^(\t| {1,4})/, ""));
+  show(source, growing) {
+    const text = source.replace(/\r\n?/g, "\n");
+    this.#draw(text);
+    const grown = text.length - this.#parsedChars > GROWTH * (this.#parsedChars - this.#settled.chars);
+    if (!text || this.#waiting || this.#finished || (growing && !grown)) return;
+    this.#waiting = true;
+    queue = queue.then(() => this.#update(text, growing));
   }
-  const ordered = /\d/.test(mark);
-  const boxed = (text) => text.replace(/^\[( |x)\] /i, ([, box]) => (box === " " ? "☐ " : "☑ "));
-  return el(ordered ? "ol" : "ul", { start: ordered && parseInt(mark) !== 1 && parseInt(mark) },
-    items.map((item) => el("li", {}, shown(boxed(item.join("\n"))))));
-}
 
-function table([head, , ...rows]) {
-  const cells = (line) => line.trim().replace(/^\||\|$/g, "").split(/(?<!\\)\|/).map((text) => inline(text.trim()));
-  const row = (line, tag) => el("tr", {}, cells(line).map((cell) => el(tag, {}, cell)));
-  return el("div", { class: "wide" }, el("table", {},
-    el("thead", {}, row(head, "th")), el("tbody", {}, rows.map((line) => row(line, "td")))));
-}
+  async #update(text, growing) {
+    let pauseMs = PAUSE_MS;
+    try {
+      if (this.#place.isConnected) await this.#parse(growing ? text.trimEnd() : text, growing);
+    } catch (error) {
+      this.#finished = TOO_LARGE.includes(error.status);
+      pauseMs = RETRY_MS;
+    }
+    this.#changed();
+    if (this.#finished) return;
+    setTimeout(() => {
+      this.#waiting = false;
+      this.#changed();
+    }, pauseMs);
+  }
 
-// What stands within a line: how it looks, and its node. Lengths have a limit, for an opening mark
-// that is never closed would otherwise be looked for again and again.
-const RULES = [
-  [/\n?\$\$([^]{1,4000}?)\$\$ *\n?/g, ([source, latex]) => formula(source, latex, true)],
-  [/\n?\\\[([^]{1,4000}?)\\\] *\n?/g, ([source, latex]) => formula(source, latex, true)],
-  [/\\\(([^]{1,2000}?)\\\)/g, ([source, latex]) => formula(source, latex, false)],
-  // Prices such as "$5 or $6" stay text: no space inside either mark, and no letter or digit outside.
-  [/(?<![\w$])\$(?=[^\s$])((?:\\.|[^\\$`\n]){1,2000}?)(?<!\s)\$(?![\w$])/g, ([source, latex]) => formula(source, latex, false)],
-  [/\\([\\`*_${}[\]()#+\-.!|~<>])/g, ([, mark]) => mark],
-  [/(`+)([^]{0,2000}?[^`])\1(?!`)/g, ([, , text]) => el("code", {}, text.replace(/^ (.+) $/, "$1"))],
-  [/\*\*(?=\S)([^]{0,2000}?\S)\*\*(?!\*)/g, ([, text]) => el("strong", {}, inline(text))],
-  [/(?<!\w)__(?=\S)([^]{0,2000}?\S)__(?!\w)/g, ([, text]) => el("strong", {}, inline(text))],
-  [/\*(?=[^\s*])([^*]{0,2000}?[^\s*]|[^\s*])\*/g, ([, text]) => el("em", {}, inline(text))],
-  [/(?<!\w)_(?=[^\s_])([^_]{0,2000}?[^\s_])_(?!\w)/g, ([, text]) => el("em", {}, inline(text))],
-  [/~~(?=\S)([^]{0,2000}?\S)~~/g, ([, text]) => el("del", {}, inline(text))],
-  [/!?\[([^\]\n]{0,500})\]\(<?((?:https?:|mailto:)[^\s<>)]{1,2000})>?(?:\s+"[^"\n]{0,500}")?\)/gi,
-    ([, text, to]) => link(text || to, to)],
-  [/https?:\/\/[^\s<>"'`]{1,2000}?(?=[.,;:!?)\]*_]*(?:\s|$|[<>"'`]))/gi, ([to]) => link(to, to)],
-];
+  /** A complete text is parsed once as a whole, because a link may be defined after its use. */
+  async #parse(text, growing) {
+    const from = growing ? this.#settled : { blocks: 0, chars: 0 }, open = text.slice(from.chars);
+    const { blocks } = await post("markdown", { text: open }, open.length / SLOWEST_CHARS_PER_MS);
+    this.#blocks = [...this.#blocks.slice(0, from.blocks), ...blocks.map(({ tree }) => JSON.stringify(tree))];
+    this.#parsedChars = text.length;
+    this.#finished = !growing;
+    // A block that begins in the unfinished line may yet join the one before: "2" becomes "2. ".
+    const lines = open.split("\n"), last = blocks.findLastIndex(({ line }) => line < lines.length - 1);
+    if (last < 1) return;
+    const chars = lines.slice(0, blocks[last].line).join("\n").length + 1;
+    this.#settled = { blocks: from.blocks + last, chars: from.chars + chars };
+  }
 
-const link = (text, to) => el("a", { href: to, target: "_blank", rel: "noopener noreferrer" }, text);
-
-function inline(text) {
-  const nodes = [], next = RULES.map(() => ({ index: -1 }));
-  for (let from = 0; ; ) {
-    RULES.forEach(([rule], at) => {
-      if (!next[at] || next[at].index >= from) return;
-      rule.lastIndex = from;
-      next[at] = rule.exec(text);
+  /** Blocks that have not changed keep their nodes, and so the reader's selection. */
+  #draw(text) {
+    const place = this.#place, rest = text.slice(this.#parsedChars);
+    if (place.blocks === this.#blocks && this.#tail.textContent === rest) return;
+    place.blocks = this.#blocks;
+    this.#tail.remove();
+    this.#blocks.forEach((json, at) => {
+      const old = place.children[at];
+      if (old?.json === json) return;
+      const node = Object.assign(build(JSON.parse(json)), { json });
+      if (old) old.replaceWith(node);
+      else place.append(node);
     });
-    const first = next.reduce((best, one) => (one && !(best?.index <= one.index) ? one : best), null);
-    if (!first) return [...nodes, text.slice(from)];
-    nodes.push(text.slice(from, first.index), RULES[next.indexOf(first)][1](first));
-    from = first.index + first[0].length;
+    while (place.children.length > this.#blocks.length) place.lastChild.remove();
+    this.#tail.textContent = rest;
+    let end = place;
+    while (end.lastChild?.matches?.(CONTAINERS)) end = end.lastChild;
+    if (rest) end.append(this.#tail);
   }
 }

@@ -1,8 +1,10 @@
 // The panel beside the chat: looks at /status now and then and shows the swarm, in a picture and in words.
 
-import { get } from "./api.js";
+import { currentUrl, get, Refusal } from "./api.js";
 import { byId, el, progressBar, prose } from "./dom.js";
 import { facts, ranges } from "./facts.js";
+import { deviceName, obstacle, statusFromAny, survivors } from "./failover.js";
+import { HOME } from "./members.js";
 import { draw, travel } from "./picture.js";
 import { timeLeft, verdictNodes } from "./verdict.js";
 
@@ -15,6 +17,7 @@ let busyHere = false;
 let timer = 0;
 let before = null;
 let failures = 0;
+let looking = false;
 
 /** This page waits for an answer, or does not any more. */
 export function setBusy(busy) {
@@ -24,22 +27,25 @@ export function setBusy(busy) {
   }
 }
 
-const statusOf = (model) => get(`status?model=${encodeURIComponent(model)}`);
+const statusPath = (model) => `status?model=${encodeURIComponent(model)}`;
 
 /** /status describes one model, but all open ones take memory. */
 async function otherModels({ models, node }) {
   const open = models.filter(({ name, kind, state }) => kind === "chat" && state !== "closed" && name !== node.model?.name);
-  const found = await Promise.all(open.map(({ name }) => statusOf(name)));
-  return found.filter((status, at) => status.node.model?.name === open[at].name);
+  const found = await Promise.all(open.map(({ name }) => get(statusPath(name), LOOK_MS.quiet).catch(() => null)));
+  return found.filter((status, at) => status?.node.model?.name === open[at].name);
 }
 
-/** Look now, and from then on again and again while somebody sees the page. */
+/** Look now, and from then on again and again while somebody sees the page. A hidden page goes on
+ * while it has an answer running or uses another member, since both need fresh addresses. */
 export async function look() {
+  if (looking) return;
+  looking = true;
   clearTimeout(timer);
   let swarm = null, starting = false;
-  if (!document.hidden) {
+  if (!document.hidden || busyHere || currentUrl() !== HOME) {
     try {
-      const status = await statusOf(byId("model").value), tokensPerS = speed(status);
+      const status = await statusFromAny(statusPath(byId("model").value), showStale), tokensPerS = speed(status);
       swarm = facts(status, await otherModels(status));
       show(swarm, tokensPerS);
       showVerdict(status.verdict, status.advice);
@@ -50,20 +56,21 @@ export async function look() {
       if (++failures > 1) lost(error); // one request may fail while the device joins or founds a swarm
     }
   }
-  clearTimeout(timer);
-  timer = setTimeout(look, busyHere || starting || failures === 1 || swarm?.running || swarm?.requests.length ? LOOK_MS.busy : LOOK_MS.quiet);
+  looking = false;
+  timer = setTimeout(look, busyHere || starting || failures || swarm?.running || swarm?.requests.length ? LOOK_MS.busy : LOOK_MS.quiet);
 }
 
 /** Tokens a second of all answers of this device, since the last look. */
 function speed(status) {
-  const now = { at: performance.now(), pid: status.engine.pid, tokens: status.engine.stats.asked?.tokens ?? 0 };
+  const now = { at: performance.now(), engine: `${status.node.me} ${status.engine.pid}`, tokens: status.engine.stats.asked?.tokens ?? 0 };
   const then = before;
   before = now;
-  return then?.pid === now.pid ? ((now.tokens - then.tokens) * 1000) / (now.at - then.at) : 0;
+  return then?.engine === now.engine ? ((now.tokens - then.tokens) * 1000) / (now.at - then.at) : 0;
 }
 
 function show(swarm, tokensPerS) {
   const active = busyHere || swarm.running > 0;
+  document.body.classList.remove("stale");
   draw(swarm);
   travel(active && swarm.groups.length > 0);
   const alive = swarm.devices.filter(({ here }) => here).length, all = swarm.devices.length;
@@ -109,10 +116,20 @@ function renew(id, told, nodes) {
   place.told = text;
 }
 
-function lost(error) {
+/** Grey the panel, and remove all figures that would pass for live ones. */
+function showStale(error) {
+  before = null;
   travel(false);
-  const summary = error.code ? error.message : "The device does not answer.";
-  showVerdict({ state: "unavailable", summary, advice: "This page goes on trying." });
+  document.body.classList.add("stale");
+  byId("speed").textContent = "?";
+  byId("unit").textContent = "no answer";
+  if (error.name === "TimeoutError") lost(error);
+}
+
+function lost(error) {
+  const summary = error instanceof Refusal && error.code ? error.message : `${deviceName()} does not answer.`;
+  const links = survivors().map(({ name, api_url: url }) => ({ name, url }));
+  showVerdict({ state: "unavailable", summary, advice: `${obstacle()} The page keeps trying.`, links });
 }
 
 const STATES = { suspect: "silent", dead: "away", left: "away" };

@@ -1,10 +1,13 @@
-// Asking: one running answer a chat at most. What comes is put into the chat's last message.
+// Runs at most one answer for each chat, and writes it into the chat's last message. An interrupted
+// answer continues from the text and the reasoning that have arrived.
 
-import { Refusal, stream } from "./api.js";
 import { forApi } from "./attachments.js";
+import { deviceName, watchedStream } from "./failover.js";
+import { requestFields } from "./settings.js";
 
 const PATIENCE_MS = 120_000; // for a swarm that starts or organises itself
-const AGAIN_MS = 1000;
+const AGAIN_MS = 500;
+const INTERRUPTIONS_MAX = 5; // the request itself may be what brings engines down
 const running = new Map();
 
 export const isRunning = (chat) => running.has(chat.id);
@@ -13,29 +16,29 @@ export const stop = (chat) => running.get(chat.id)?.abort();
 
 const isSaid = (message) => message.content || message.images || message.files;
 
-const pause = (signal) =>
-  new Promise((resolve, reject) => {
-    const timer = setTimeout(resolve, AGAIN_MS);
-    signal.addEventListener("abort", () => { clearTimeout(timer); reject(signal.reason); }, { once: true });
-  });
-
-/** Answer the chat's last message; `changed` is called whenever there is something to show. */
-export async function answer(chat, model, changed) {
+/** Append an answer to the chat; `changed` is called whenever there is something to show. `previous`
+ * is the answer that it replaces, whose text is kept unless the new one succeeds. */
+export async function answer(chat, model, changed, previous) {
   const control = new AbortController();
   // What the device has dropped is not sent again, so that it finds the rest in its prefix cache.
   const forgotten = chat.messages.findLast((one) => one.role === "assistant" && one.model === model)?.forgotten ?? 0;
-  const sent = chat.messages.filter(isSaid).slice(forgotten).map(forApi);
-  const reply = { role: "assistant", content: "", model, forgotten };
+  const system = chat.system?.trim() ? [{ role: "system", content: chat.system }] : [];
+  const { kl_budget, ...fields } = requestFields(chat);
+  const body = {
+    messages: [...system, ...chat.messages.filter(isSaid).slice(forgotten).map(forApi)],
+    ...(model && { model }), ...fields, stream_options: { include_usage: true }, return_progress: true,
+    x_coeld: { truncate_ahead: true, kl_budget },
+  };
+  const reply = { role: "assistant", content: "", model, forgotten, previous: previous?.previous ?? previous?.content };
   chat.messages.push(reply);
   running.set(chat.id, control);
   changed();
   try {
-    await insist(chat, sent, model, reply, control.signal, changed);
+    await insist(body, reply, control.signal, changed);
+    delete reply.previous;
   } catch (error) {
-    if (!control.signal.aborted) {
-      reply.error =
-        error instanceof Refusal ? error.message : "The device cannot be reached. Is it on, and in this network?";
-    }
+    if (!control.signal.aborted) reply.error = error.message;
+    if (previous?.content && !reply.content) chat.messages.splice(-1, 1, { ...previous, error: reply.error });
   } finally {
     delete reply.waiting;
     delete reply.prompt;
@@ -44,51 +47,59 @@ export async function answer(chat, model, changed) {
   }
 }
 
-/** Ask until the answer is there, again and again while the device is not ready. */
-async function insist(chat, sent, model, reply, signal, changed) {
-  const ends = Date.now() + PATIENCE_MS;
+/** Ask until the answer is complete, for as long as the swarm may recover. */
+async function insist(body, reply, signal, changed) {
+  const earlier = body.messages.filter((one) => one.role !== "system").length - 1; // an alias may add its own
+  let endsAt = 0, interruptions = 0, interruptedAt = "";
   for (;;) {
+    const device = deviceName();
+    let begun = false, finished = false;
     try {
-      const system = chat.system?.trim() ? [{ role: "system", content: chat.system }] : [];
-      return await hear([...system, ...sent], model, reply, signal, changed);
-    } catch (error) {
-      const fresh = !reply.content && !reply.reasoning;
-      if (fresh && error.passing && Date.now() < ends) {
-        reply.waiting = error.message;
+      for await (const chunk of watchedStream("v1/chat/completions", continuing(body, reply), signal)) {
+        const { delta, finish_reason: reason } = chunk?.choices[0] ?? {};
+        finished ||= Boolean(reason);
+        begun ||= Boolean(reason || chunk?.prompt_progress || delta?.content || delta?.reasoning_content);
+        if (begun) delete reply.waiting;
+        else if (!delta?.role) reply.waiting = `${body.model ?? "the model"} is being loaded, or is busy with other requests.`;
+        if (begun && interruptedAt) reply.notice = notice(interruptedAt, device);
+        if (chunk) take(chunk, reply, earlier);
         changed();
-        await pause(signal);
-      } else throw error;
+      }
+      return;
+    } catch (error) {
+      if (finished) return;
+      if (begun || !endsAt) endsAt = Date.now() + PATIENCE_MS;
+      interruptedAt = begun ? error.device ?? device : interruptedAt || error.device;
+      if (signal.aborted || !error.passing || Date.now() > endsAt || (begun && ++interruptions > INTERRUPTIONS_MAX)) throw error;
+      reply.waiting = error.message;
+      delete reply.prompt;
+      changed();
+      await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
+      signal.throwIfAborted();
     }
   }
 }
 
-async function hear(messages, model, reply, signal, changed) {
-  const body = {
-    messages, ...(model && { model }), stream_options: { include_usage: true }, return_progress: true,
-    x_coeld: { truncate_ahead: true },
-  };
-  let begun = false;
-  for await (const chunk of stream("v1/chat/completions", body, signal)) {
-    if (!chunk) {
-      if (!begun) reply.waiting = `${model || "the model"} is being loaded, after the answers of any model that has to make room.`;
-      changed();
-      continue;
-    }
-    begun = true;
-    const delta = chunk.choices[0]?.delta ?? {};
-    delete reply.waiting;
-    if (chunk.prompt_progress) reply.prompt = chunk.prompt_progress;
-    if (delta.content || delta.reasoning_content) delete reply.prompt;
-    if (delta.reasoning_content) reply.reasoning = (reply.reasoning ?? "") + delta.reasoning_content;
-    if (delta.content) reply.content += delta.content;
-    if (chunk.choices[0]?.finish_reason === "length") reply.cut = true;
-    if (chunk.usage) {
-      reply.tokens = chunk.usage.completion_tokens;
-      reply.speed = chunk.usage.x_coeld?.decode_tokens_per_s;
-      reply.omitted = chunk.usage.x_coeld.omitted_attachments;
-      const earlier = messages.filter((one) => one.role !== "system").length - 1; // an alias may add its own
-      reply.forgotten += Math.min(earlier, chunk.usage.x_coeld.dropped_messages);
-    }
-    changed(delta.content || delta.reasoning_content);
+const notice = (from, to) =>
+  (from === to ? `${from} was interrupted, and continued the answer.` : `${from} stopped answering, so ${to} continued.`);
+
+function continuing(body, { content, reasoning }) {
+  if (!content && !reasoning) return body;
+  const begun = { role: "assistant", content, reasoning_content: reasoning };
+  return { ...body, messages: [...body.messages, begun], continue_final_message: true };
+}
+
+function take(chunk, reply, earlierMessages) {
+  const delta = chunk.choices[0]?.delta ?? {};
+  if (chunk.prompt_progress) reply.prompt = chunk.prompt_progress;
+  if (delta.content || delta.reasoning_content) delete reply.prompt;
+  if (delta.reasoning_content) reply.reasoning = (reply.reasoning ?? "") + delta.reasoning_content;
+  if (delta.content) reply.content += delta.content;
+  if (chunk.choices[0]?.finish_reason === "length") reply.cut = true;
+  if (chunk.usage) {
+    reply.tokens = chunk.usage.completion_tokens;
+    reply.speed = chunk.usage.x_coeld.decode_tokens_per_s;
+    reply.omitted = chunk.usage.x_coeld.omitted_attachments;
+    reply.forgotten += Math.min(earlierMessages, chunk.usage.x_coeld.dropped_messages);
   }
 }

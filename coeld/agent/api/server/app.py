@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
@@ -28,7 +28,7 @@ from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.openai.responses import Responses
 from coeld.agent.api.openai.responses_store import Conversations
-from coeld.agent.api.server import page
+from coeld.agent.api.server import markdown, page
 from coeld.agent.api.server.formula import serve_formula
 from coeld.agent.api.server.gate import Gate
 from coeld.agent.api.server.keys import KeyRight, Keys
@@ -73,10 +73,11 @@ class HttpApi:
         status: Callable[..., Awaitable[DaemonStatus]],
         origins: Sequence[str],
         keys: Keys,
+        member_urls: Callable[[], Iterable[str | None]],
         more: Sequence[Route] = (),
     ) -> None:
         """`status` returns all of /status but the API's counters and the advice. `origins` is
-        api.origins, and `more` has further routes."""
+        api.origins, `member_urls` lists the members' APIs, and `more` has further routes."""
         self._models, self._daemon_status = models, status
         self._keys = keys
         self._has_scanned = False
@@ -87,7 +88,7 @@ class HttpApi:
         self.for_devices = text_api.for_devices
         app = Starlette(
             routes=[
-                *page.routes(origins),
+                *page.routes(origins, member_urls),
                 Route("/metrics", self._metrics),
                 Route("/v1/models", self._list),
                 Route("/v1/models/{name:path}", self._model),
@@ -108,6 +109,7 @@ class HttpApi:
                 Route("/keys", self._change_keys, methods=["POST"]),
                 Route("/pair", partial(serve_pairing, keys), methods=["POST"]),
                 Route("/formula", serve_formula, methods=["POST"]),
+                markdown.route(),
                 *more,
             ],
             exception_handlers={

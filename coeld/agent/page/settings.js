@@ -1,0 +1,38 @@
+// A chat's settings: system prompt, temperature, kl_budget and reasoning. Empty means the default.
+
+import { byId } from "./dom.js";
+
+const INPUTS = { system: byId("system-text"), temperature: byId("temperature"), kl_budget: byId("kl-budget"), reasoning: byId("reasoning") };
+const EFFORTS = { on: "medium", off: "none" };
+let shown = null;
+
+const hasSwitch = () => Boolean(byId("model").selectedOptions[0]?.hasAttribute("data-reasoning"));
+
+export const requestFields = ({ temperature, kl_budget, reasoning }) =>
+  ({ temperature, kl_budget, reasoning_effort: hasSwitch() ? EFFORTS[reasoning] : undefined });
+
+export function showSettings(chat) {
+  if (chat !== shown) for (const [name, input] of Object.entries(INPUTS)) input.value = chat[name] ?? "";
+  shown = chat;
+  INPUTS.reasoning.hidden = !hasSwitch();
+  const numbers = ["temperature", "kl_budget"].map((name) => chat[name] != null && `${name} ${chat[name]}`);
+  byId("system-preview").textContent = [...numbers, chat.system].filter(Boolean).join(" · ");
+}
+
+/** Whether all settings are valid. If not, the browser points at the one that is not. */
+export function checkSettings() {
+  const invalid = Object.values(INPUTS).find((input) => !input.validity.valid);
+  if (invalid) byId("system").open = true;
+  return invalid?.reportValidity() ?? true;
+}
+
+/** `listener` gets the chat whose settings were edited. */
+export const onSettingsChange = (listener) => byId("settings").addEventListener("change", () => listener(shown));
+
+for (const [name, input] of Object.entries(INPUTS)) {
+  input.addEventListener("input", () => {
+    if (!input.value || !input.validity.valid) delete shown[name];
+    else shown[name] = input.type === "number" ? input.valueAsNumber : input.value;
+    showSettings(shown);
+  });
+}

@@ -1,0 +1,125 @@
+"""The page, and the manual's program, go on when the device that they asked fails."""
+
+import json
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lab.daemons.agents import running, serving
+from lab.daemons.driver import free_ports
+from tests.fakes.agents import Device
+from tests.fakes.fake_model import install
+from tests.harness.browser import STRANGE_NAME, Browser
+from tests.harness.page import ANSWERED, ask, last_message, manual_example, text_of
+
+pytestmark = pytest.mark.swarm
+FRAME_READY = "document.querySelector('iframe')?.ready"
+REASONED = "document.querySelector('.reasoning p')?.textContent"
+
+
+class Pair:
+    """The page comes from `attic`. `shed` joins later."""
+
+    def __init__(self, folder: Path) -> None:
+        store, (seed, first, second) = folder / "store", free_ports(3)
+        install(store)
+        self.urls = [f"http://127.0.0.1:{port}/" for port in (first, second)]
+        network, swarm = {"mqtt_port": seed}, {"neighbours": [f"127.0.0.1:{seed}"]}
+        self.attic = Device(folder / "attic", store, api={"tcp_port": first}, network=network)
+        self.shed = Device(folder / "shed", store, api={"tcp_port": second}, swarm=swarm)
+
+
+@pytest.fixture
+def pair(tmp_path: Path, browser: Browser) -> Iterator[Pair]:
+    made = Pair(tmp_path)
+    with running(made.attic):
+        made.attic.wait(serving)
+        browser.open(made.urls[0])
+        with running(made.shed):
+            browser.until(FRAME_READY)
+            made.shed.wait(serving)
+            yield made
+
+
+def test_reasoning_continues_at_a_member_when_the_device_falls_silent(
+    pair: Pair, browser: Browser
+) -> None:
+    stranger = pair.urls[1].replace("127.0.0.1", "localhost")
+    reaches = "{}.fetch('{}healthz').then(() => true, () => false)".format
+    assert browser.run(reaches("frames[0]", pair.urls[1]))
+    assert not browser.run(reaches("window", pair.urls[1]))
+    assert not browser.run(reaches("frames[0]", stranger))
+    assert browser.run(f"fetch('page/member?url={stranger}').then((r) => r.status)") == 404
+
+    ask(browser, "I will echo ponder")
+    browser.until(REASONED)
+    question = [{"role": "user", "content": "I will echo ponder"}]
+    program = manual_example()(pair.urls, "none", "tiny", question)
+    assert (next(program), next(program)) == ("", "")  # the role and the reasoning
+    pair.attic.process.send_signal(signal.SIGSTOP)
+    browser.until(ANSWERED)
+    pair.attic.kill()
+
+    reply = last_message(browser)
+    for request in map(json.loads, (reply["content"], "".join(program))):
+        assert request["continue_final"]
+        assert request["messages"][1]["reasoning"] == reply["reasoning"] == "I will echo"
+    assert text_of(browser, ".notice") == "attic stopped answering, so shed continued."
+    assert text_of(browser, "#devices .dead strong") == "attic"
+
+
+@pytest.mark.slow
+def test_text_continues_after_a_shutdown_and_the_page_returns(pair: Pair, browser: Browser) -> None:
+    ask(browser, "slowly")
+    browser.until("document.querySelector('.reply .text')?.textContent")
+    pair.attic.stop()
+    browser.until(ANSWERED)
+    before, _, received = last_message(browser)["content"].partition("you said: ")
+    assert before == received != ""
+    pair.attic.start()
+    browser.until("document.getElementById('devices').textContent.includes('atticthis device')")
+
+
+@pytest.mark.slow
+def test_a_device_that_is_too_busy_for_status_keeps_its_answer(
+    pair: Pair, browser: Browser
+) -> None:
+    ask(browser, "Hm ponder")
+    browser.until(REASONED)
+    browser.command("Fetch.enable", patterns=[{"urlPattern": f"{pair.urls[0]}status*"}])
+    polls = f"performance.getEntriesByName('{pair.urls[1]}status?model=tiny').length"
+    browser.until(f"frames[0].{polls} > 3")
+    assert len(pair.attic.status()["requests"]) == 1
+    assert "requests" not in pair.shed.status()["api"]
+
+
+@pytest.mark.slow
+def test_an_outdated_address_is_not_contacted(pair: Pair, browser: Browser) -> None:
+    ask(browser, "Hm ponder")
+    browser.until(REASONED)
+    browser.run("{ let now = Date.now(); Date.now = () => (now += 61_000) }")
+    pair.attic.kill()
+    browser.until("document.querySelector('#verdict a') && !document.querySelector('.busy')")
+    assert browser.run("frames[0].performance.getEntriesByType('resource').length") == 0
+    assert browser.run("document.querySelector('#verdict a').href") == pair.urls[1]
+    assert browser.run(REASONED) == "Hm"
+    assert text_of(browser, ".trouble").startswith("attic does not answer.")
+
+
+@pytest.mark.slow
+def test_without_an_open_port_the_page_says_why_and_waits(pair: Pair, browser: Browser) -> None:
+    """For a page that comes by a name, a member's loopback address is another machine."""
+    key = pair.attic.request("POST", "/keys", {"add": "page"})[1]["key"]
+    browser.open(f"{pair.urls[0].replace('127.0.0.1', STRANGE_NAME)}#key={key}")
+    ask(browser, "Hm ponder")
+    browser.until("document.getElementById('requests').textContent")
+    pair.attic.kill()
+    browser.until("document.querySelector('.trouble').textContent.includes('open port')")
+    panel = browser.run("document.getElementById('swarm').innerText")
+    assert "tokens" not in panel
+    assert "CPU" not in panel
+    pair.attic.start()
+    browser.until(ANSWERED)
+    assert text_of(browser, ".notice") == "attic was interrupted, and continued the answer."
