@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from coeld.engine.batch import RowCount, Usage
 from coeld.engine.request import EchoRequest, FinishReason, Request
 from coeld.engine.sampler import Sampler, Sampling
+from coeld.engine.text.call_mask import CallMask
 from coeld.engine.text.calls import Parsed
 from coeld.engine.text.chat_template import offered, unused_fields
 from coeld.engine.text.dialects import HARMONY, HERMES, Expected, thoughts_after
@@ -168,11 +169,11 @@ def _output_format(
     Raises BadRequest."""
     try:
         expected = _expected(text, ask, prompt)
-        mask = _mask(text, expected, host) if _needs_grammar(ask, expected) else None
+        reader = None if ask.messages is None else OutputParser(expected)
+        mask = _mask(text, expected, reader, host) if _needs_grammar(ask, expected) else None
     except RecursionError:
         param = "response_format" if ask.form else "tools"
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
-    reader = None if ask.messages is None else OutputParser(expected)
     before = prompt_tokens if reader is None or prefill_of(ask) or expected.in_reasoning else ()
     return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask
 
@@ -234,7 +235,9 @@ def _enforceable_tool(tool: Tool, required: bool) -> Tool:
     return replace(tool, parameters=best_effort(schema))
 
 
-def _mask(text: ModelText, expected: Expected, host: AnswerHost) -> Mask:
+def _mask(
+    text: ModelText, expected: Expected, reader: OutputParser | None, host: AnswerHost
+) -> Mask:
     """Build the mask that keeps an answer to its form, and calls to the schemas of their tools.
     Raises BadRequest."""
     if text.masking is None:
@@ -242,7 +245,10 @@ def _mask(text: ModelText, expected: Expected, host: AnswerHost) -> Mask:
         with host.pausing():
             text.masking = Masking(text.tokenizer, vocab, ends)
     grammar = grammar_of(expected, text.masking.marks)
-    return Mask(text.masking, grammar, "response_format" if expected.form else "tools")
+    param = "response_format" if expected.form else "tools"
+    if reader and expected.tools:
+        return CallMask(text.masking, grammar, param, expected, reader)
+    return Mask(text.masking, grammar, param)
 
 
 class OutputProcessor:
@@ -323,6 +329,8 @@ class OutputProcessor:
         self._send_calls(ending.calls)
         if stop is not None:
             reason = "length" if self._is_json else "stop"
+        elif ending.incomplete_call:
+            reason = "length"
         shape = self._text.manifest.shape
         report = self._report
         generated = request.tokens[len(request.prompt) :]

@@ -158,8 +158,8 @@ def _place(weights: NDArray[np.floating], share: float) -> int:
 class GrammarMask(Protocol):
     """Decides what may come next in an answer of a given form."""
 
-    def forbid(self, logits: NDArray[np.float32]) -> None:
-        """Make what may not come next minus infinity."""
+    def forbid(self, logits: NDArray[np.float32], raw: NDArray[np.float32]) -> None:
+        """Make what may not come next minus infinity. `raw` has the model's own logits."""
         ...
 
     def add(self, token: int) -> bool:
@@ -307,7 +307,7 @@ class Sampler:
         sampling = self.sampling
         if self.rules is None and not sampling.adjusts:
             return logits
-        logits = logits.copy()
+        raw, logits = logits, logits.copy()
         if sampling.repetition_penalty != 1:
             factor = np.float32(sampling.repetition_penalty)
             windowed = sampling.penalty_window is not None
@@ -321,7 +321,7 @@ class Sampler:
         for token, bias in sampling.logit_bias.items():
             logits[token] += np.float32(bias)
         if self.rules is not None:
-            self.rules.forbid(logits)
+            self.rules.forbid(logits, raw)
         return logits
 
 

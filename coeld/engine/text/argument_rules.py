@@ -6,11 +6,14 @@ per property already written. All other values are left to llguidance.
 """
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from functools import cache
 from typing import Any, Final
 
-from coeld.engine.text.calls import is_unquoted
+from llguidance import LLMatcher, LLTokenizer
+
 from coeld.engine.text.schemas import Schema, alternatives, problem, resolved, standalone
+from coeld.engine.text.strings import ANY, either, literal, text_of
 
 PROPERTIES_MAX: Final = 64
 """A rule's parameter has this many bits."""
@@ -29,15 +32,6 @@ TERMINALS: Final = (
     r'KEY: /[^"\\<>\x00-\x1f]+/',
 )
 END_PARAMETER: Final = r'"\n</parameter>\n"'
-PYTHON_SPELLINGS: Final = {"boolean": '"True" | "False"', "null": '"None"'}
-
-
-def literal(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", r"\u007f")
-
-
-def either(options: Iterable[str]) -> str:
-    return f"({' | '.join(options)})"
 
 
 class Lark:
@@ -151,12 +145,43 @@ class ArgumentRules:
         return self._lark.rule(f"{tag} {self._parameter_value(schema)}")
 
     def _parameter_value(self, schema: Any) -> str:
-        branches = alternatives(schema, self._root)
-        possible = [one for one in branches if self._is_possible(one)]
-        if branches == [{}] or is_unquoted(branches):
-            return self._lark.terminal(f"{either(map(unquoted, possible))} {END_PARAMETER}")
-        python = [text for kind, text in PYTHON_SPELLINGS.items() if {"type": kind} in branches]
-        return f"{either([self._value(schema), *python])} {END_PARAMETER}"
+        text, others = self._text_and_others(schema)
+        options = [self._lark.terminal(f"({text} & RAW) {END_PARAMETER}")] if text else []
+        if others:
+            python = [word for one in others for word in self._python_constants(one)]
+            options.append(f"{either([*map(self._value, others), *python])} {END_PARAMETER}")
+        return either(options)
+
+    def _text_and_others(self, schema: Any) -> tuple[str, list[Schema]]:
+        """Return a lexeme for the values that are written as raw text, which is empty if there are
+        none, and the alternatives that it does not cover."""
+        possible = [one for one in alternatives(schema, self._root) if self._is_possible(one)]
+        texts = [text for one in possible if (text := text_of(one))]
+        if ANY in texts or {} in possible:
+            return ANY, []
+        return either(texts) if texts else "", [one for one in possible if not text_of(one)]
+
+    def _python_constants(self, schema: Schema) -> list[str]:
+        """Match those of True, False and None that the schema allows."""
+        if schema.get("type") not in (None, "boolean", "null"):
+            return []
+        allowed = (
+            v for v in (True, False, None) if self._is_possible({"allOf": [schema, {"const": v}]})
+        )
+        return [literal(str(value)) for value in allowed]
+
+    def accepts(self, schema: Schema, source: str) -> bool:
+        """Return whether a JSON text fits a part of the tool's schema."""
+        if not self._is_possible(schema):
+            return False
+        start = f"start: {self._value(schema)}"
+        matcher = LLMatcher(_bytes(), "\n".join([*self._lark.lines, start]), log_level=0)
+        return matcher.consume_tokens([*source.encode()]) and matcher.is_accepting()
+
+
+@cache
+def _bytes() -> LLTokenizer:
+    return LLTokenizer("byte")
 
 
 def is_simple_object(schema: Schema) -> bool:
@@ -168,14 +193,3 @@ def is_simple_object(schema: Schema) -> bool:
         and all(name in names for name in schema.get("required", ()))
         and all(literal(name) == f'"{name}"' for name in names)
     )
-
-
-def unquoted(schema: Schema, raw: str = "RAW") -> str:
-    """Match a string or null without quotes. `raw` matches any string that can be written."""
-    if "enum" in schema:
-        return either(map(literal, schema["enum"]))
-    if schema.get("type") == "null":
-        return '"null" | "None"'
-    if schema.keys() <= {"type"}:
-        return raw
-    return f"{raw} & /(?s:.{{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}})/"

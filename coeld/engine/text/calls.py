@@ -7,11 +7,14 @@ sides must agree on is defined here.
 import json
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from coeld.engine.text.argument_rules import ArgumentRules, Lark
 from coeld.engine.text.dialects import END_PARAM, GEMMA, MINICPM, NAME, PARAM, Expected
 from coeld.engine.text.literals import PYTHON_LITERALS, Literals
 from coeld.engine.text.schemas import Schema, alternatives, resolved
+from coeld.engine.text.strings import text_of
 from coeld.wire.requests import Tool
 
 SPACE: Final = r"[ \t\r\n]*"
@@ -50,19 +53,6 @@ def name_first(tool: Tool) -> list[tuple[str, ...]]:
 def pattern_of(heads: Sequence[Sequence[str]]) -> str:
     """Return a regex, valid in Python and llguidance, for any of these sequences of JSON tokens."""
     return f"({'|'.join(SPACE.join(map(re.escape, head)) for head in heads)})"
-
-
-def is_unquoted(branches: Sequence[Schema]) -> bool:
-    """Return whether an XML parameter with these alternatives is written as raw text, not as
-    JSON."""
-    return all(one == {"type": "null"} or _is_plain_string(one) for one in branches)
-
-
-def _is_plain_string(schema: Schema) -> bool:
-    if "enum" in schema:
-        strings = all(isinstance(one, str) for one in schema["enum"])
-        return strings and schema.keys() <= {"type", "enum"}
-    return schema.get("type") == "string" and schema.keys() <= {"type", "minLength", "maxLength"}
 
 
 def parse_calls(text: str, expected: Expected) -> list[Parsed]:
@@ -146,7 +136,7 @@ def _xml_arguments(text: str, at: int, root: Schema) -> tuple[str, int]:
     while parameter := _PARAMETER.match(text, at):
         name, value = parameter.groups()
         at = parameter.end()
-        members.append(f"{_dumps(name)}: {_xml_value(value, _branches_of(name, root))}")
+        members.append(f"{_dumps(name)}: {_xml_value(value, _branches_of(name, root), root)}")
     return f"{{{', '.join(members)}}}", at
 
 
@@ -163,7 +153,7 @@ def _param_calls(text: str, schemas: dict[str, Schema]) -> Iterator[Parsed]:
         tool, members = source.until('">'), []
         while source.take(PARAM + NAME):
             name = source.until('">')
-            value = _param_value(text, source, _branches_of(name, schemas[tool]))
+            value = _param_value(text, source, _branches_of(name, schemas[tool]), schemas[tool])
             members.append(f"{_dumps(name)}: {value}")
         if source.take(MINICPM.closers[0]):
             yield Parsed(tool, f"{{{', '.join(members)}}}")
@@ -172,36 +162,40 @@ def _param_calls(text: str, schemas: dict[str, Schema]) -> Iterator[Parsed]:
             source.expect(MINICPM.closers[0])
 
 
-def _param_value(text: str, source: Literals, branches: Sequence[Schema]) -> str:
+def _param_value(text: str, source: Literals, branches: Sequence[Schema], root: Schema) -> str:
     """Read a value up to and including its closing tag, and return it as JSON."""
     wrapped = text.startswith(CDATA, source.at) and source.take(CDATA)
-    if branches != [{}] and not is_unquoted(branches):
+    if not _has_text(branches):
         value = source.value()
         if wrapped:
             source.expect(END_CDATA)
         source.expect(END_PARAM)
         return value
     if not wrapped:
-        return _xml_value(source.until(END_PARAM), branches)
+        return _xml_value(source.until(END_PARAM), branches, root)
     if not (inside := _WRAPPED_TEXT.match(text, source.at)):
         raise ValueError(f"expected {END_CDATA} after {source.at}")
     source.at = inside.end()
-    return _xml_value(inside[1], branches)
+    return _xml_value(inside[1], branches, root)
 
 
-def _xml_value(text: str, branches: Sequence[Schema]) -> str:
+def _has_text(branches: Sequence[Schema]) -> bool:
+    return {} in branches or any(map(text_of, branches))
+
+
+def _xml_value(text: str, branches: Sequence[Schema], root: Schema) -> str:
     """Return the JSON for a parameter's text. Its schema decides whether 42 is a number or a
     string."""
-    literal = PYTHON_LITERALS.get(text, text)
-    if is_unquoted(branches):
-        listed = any(text in one.get("enum", ()) for one in branches)
-        null = literal == "null" and {"type": "null"} in branches and not listed
-        return literal if null else _dumps(text)
-    try:
-        json.loads(literal, parse_int=str, parse_constant=int)  # int() rejects NaN and Infinity
-    except ValueError:
-        return _dumps(text)
-    return literal
+    if not _has_text(branches):
+        return PYTHON_LITERALS.get(text, text)
+    others = [one for one in branches if not text_of(one)]
+    if others and not any(text in one.get("enum", ()) for one in branches):
+        source, rules = Literals(text), ArgumentRules(Lark(one_line=False), root)
+        with suppress(ValueError, RecursionError):
+            value = source.value()
+            if not text[source.at :].strip() and any(rules.accepts(one, value) for one in others):
+                return value
+    return _dumps(text)
 
 
 def _dumps(value: Any) -> str:

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from coeld.engine.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark, either, literal
+from coeld.engine.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark
 from coeld.engine.text.calls import ARGUMENTS_FIRST, FENCE, SPACE, name_first, pattern_of
 from coeld.engine.text.dialects import (
     FUNCTION,
@@ -25,6 +25,7 @@ from coeld.engine.text.dialects import (
 from coeld.engine.text.literal_rules import GemmaRules, PythonRules
 from coeld.engine.text.param_rules import ParamRules
 from coeld.engine.text.schemas import Schema
+from coeld.engine.text.strings import either, literal
 from coeld.store.capabilities import CHANNEL
 from coeld.wire.requests import OutputFormat
 
@@ -204,7 +205,8 @@ class _Rules:
         return f'{more} WS? "]"'
 
     def _after_call(self) -> str:
-        closers = [*map(self._mark, self._dialect.closers), '"```"']
+        spelled = map(literal, (*self._dialect.closers, "```"))
+        closers = sorted({*map(self._mark, self._dialect.closers), *spelled})
         close = f"(GAP? {either(closers)})?"
         if not self._expected.parallel:
             return close if self._dialect.closers else ""

@@ -1,7 +1,7 @@
 """Builds lark rules for a tool's arguments as Python literals (LFM2) or in Gemma's notation. Pure.
 
 llguidance enforces schemas on JSON only, so objects, arrays and strings are spelled out here. What
-cannot be, such as a string with a `pattern`, must be written as JSON, which
+cannot be, such as `patternProperties`, must be written as JSON, which
 coeld.engine.text.literals reads in any place. So a schema is enforced as fully as for JSON calls.
 """
 
@@ -11,20 +11,13 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import Any, Final
 
-from coeld.engine.text.argument_rules import (
-    PYTHON_SPELLINGS,
-    ArgumentRules,
-    Lark,
-    either,
-    is_simple_object,
-    literal,
-)
+from coeld.engine.text.argument_rules import ArgumentRules, Lark, is_simple_object
 from coeld.engine.text.dialects import GEMMA_QUOTE
 from coeld.engine.text.literals import BARE_KEY
-from coeld.engine.text.schemas import COMBINATORS, Schema, resolved
+from coeld.engine.text.schemas import Schema, resolved
+from coeld.engine.text.strings import ANY, FORMATS, either, length_of, literal, text_of
 
 TYPES: Final = ("string", "number", "boolean", "null", "array", "object")
-STRING: Final = {"type", "minLength", "maxLength"}
 ARRAY: Final = {"type", "items", "minItems", "maxItems"}
 REPEATS_MAX: Final = 1 << 30
 """Lark counts in 32 bits; no answer reaches a higher bound."""
@@ -36,6 +29,10 @@ class LiteralRules(ArgumentRules, ABC):
     @abstractmethod
     def _string(self, length: str) -> str:
         """Match any string; `length` is a regex quantifier for its characters."""
+
+    @abstractmethod
+    def _matching(self, lexeme: str) -> str:
+        """Match the texts of a lexeme that can be quoted without escapes."""
 
     @abstractmethod
     def _constants(self, texts: list[str]) -> str | None:
@@ -57,12 +54,17 @@ class LiteralRules(ArgumentRules, ABC):
             return f'"{{" {members} WS? "}}"'
         if kind == "array" and schema.keys() <= ARRAY:
             return self._array(schema)
-        if kind == "string" and schema.keys() <= STRING:
-            bounds = f"{{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}"
-            return self._string("*" if bounds == "{0,}" else bounds)
-        if kind in ("boolean", "null") and not schema.keys() & {"enum", "const", *COMBINATORS}:
-            return either([super()._branch(schema), PYTHON_SPELLINGS[kind]])
-        return self._enum(schema) if kind in (None, "string") else None
+        if text := text_of(schema):
+            return self._text(schema, text)
+        python = self._python_constants(schema)
+        return either([super()._branch(schema), *python]) if python else None
+
+    def _text(self, schema: Schema, lexeme: str) -> str | None:
+        if schema.keys() == {"type", "enum"}:
+            return self._constants([one for one in schema["enum"] if isinstance(one, str)])
+        if schema.keys() & {"enum", "const", "pattern"} or schema.get("format") in FORMATS:
+            return either([self._matching(lexeme), super()._branch(schema)])
+        return self._string(length_of(schema))
 
     def _array(self, schema: Schema) -> str | None:
         items, least = schema.get("items", True), int(schema.get("minItems", 0))
@@ -73,17 +75,6 @@ class LiteralRules(ArgumentRules, ABC):
         bounds = f"{{{max(0, least - 1)},{most - 1 if most < REPEATS_MAX else ''}}}"
         more = "" if most == 1 else f'("," {item}){bounds}'
         return f'"[" ({item} {more}){"" if least else "?"} WS? "]"'
-
-    def _enum(self, schema: Schema) -> str | None:
-        if schema.keys() - {"type"} not in ({"enum"}, {"const"}):
-            return None
-        values = schema["enum"] if "enum" in schema else [schema["const"]]
-        texts = [value for value in values if isinstance(value, str)]
-        strings = self._constants(texts) if texts else None
-        others = [value for value in values if not isinstance(value, str)]
-        if strings and others and "type" not in schema:
-            return either([strings, super()._branch({"enum": others})])
-        return strings
 
     def _member(self, separator: str, key: str, schema: Any) -> str:
         return self._lark.rule(f"WS? {either(self._keys(key))} {separator} {self._value(schema)}")
@@ -106,13 +97,22 @@ class PythonRules(LiteralRules):
         schema = resolved(self._root, self._root)
         if not is_simple_object(schema):
             return f'"(**" {self._value(self._root)} ")"'
-        members = self._members(schema, partial(self._member, '"="'), '","')
+        members = self._members(schema, self._keyword, '","')
         return f'"(" {members} WS? ")"'
+
+    def _keyword(self, key: str, schema: Any) -> str:
+        """A name is quoted only if it must be, so that `','` within a string begins none."""
+        if key in self._keys(key):
+            return self._lark.rule(f'WS? {key} "=" {self._value(schema)}')
+        return self._member('"="', key, schema)
 
     def _string(self, length: str) -> str:
         """Line breaks may be raw. Where characters are counted, each escape stands for one."""
         escape = r"\\(?s:.)" if length == "*" else r"""\\['"\\nrt]"""
         return either(self._lark.terminal(rf"/{q}([^{q}\\]|{escape}){length}{q}/") for q in "'\"")
+
+    def _matching(self, lexeme: str) -> str:
+        return self._quoted(rf"""({lexeme} & /([^'\\]|\\[^'"\\bfnrtux])*/)""")
 
     def _constants(self, texts: list[str]) -> str:
         double = [literal(text) for text in texts]
@@ -136,8 +136,11 @@ class GemmaRules(LiteralRules):
         return self._value(self._root)
 
     def _string(self, length: str) -> str:
+        return self._matching(f"/(?s:.{length})/")
+
+    def _matching(self, lexeme: str) -> str:
         """There are no escapes, so a string cannot contain the quote."""
-        return self._quoted(f"(/(?s:.{length})/ & ~(/(?s:.*)/ {literal(GEMMA_QUOTE)} /(?s:.*)/))")
+        return self._quoted(f"({lexeme} & ~({ANY} {literal(GEMMA_QUOTE)} {ANY}))")
 
     def _constants(self, texts: list[str]) -> str | None:
         if any(GEMMA_QUOTE in text for text in texts):

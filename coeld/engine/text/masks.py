@@ -62,6 +62,7 @@ class Masking:
                 f"({cause_of(str(exc))}). Ask without them."
             ) from exc
         give_memory_back()  # making the table takes more than twice what it leaves
+        self.ends = ends
         self.marks = {
             token.content: index
             for index, token in tokenizer.get_added_tokens_decoder().items()
@@ -81,7 +82,7 @@ class Mask:
         self._check()
         self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
 
-    def forbid(self, logits: NDArray[np.float32]) -> None:
+    def forbid(self, logits: NDArray[np.float32], raw: NDArray[np.float32]) -> None:
         """Raises BadRequest when the grammar is too complex to go on."""
         self._matcher.unsafe_compute_mask_ptr(self._bits.ctypes.data, self._bits.nbytes)
         self._check()

@@ -61,12 +61,29 @@ class OutputParser:
     def __init__(self, expected: Expected) -> None:
         self._expected, self._source = expected, _Source()
         self._steps = (_harmony if expected.dialect is HARMONY else _plain)(self._source, expected)
+        self._in_calls = self._skips = False
+        self.abandoned = False
+        """The calls are withheld, as if they were cut off."""
+
+    @property
+    def calls_text(self) -> str:
+        """The text from the first call on; empty until one begins."""
+        return self._source.text if self._in_calls else ""
+
+    @calls_text.setter
+    def calls_text(self, text: str) -> None:
+        self._source.text = text
+
+    def skip_token(self) -> None:
+        """Ignore the text of the next token."""
+        self._skips = True
 
     def push(self, text: str) -> list[OutputPiece]:
         """Add the text of a token, and return the pieces that are certain now."""
+        text, self._skips = "" if self._skips else text, False
         self._source.text += text
         self._source.latest = text
-        next(self._steps, None)
+        self._in_calls = bool(next(self._steps, True))
         found = self._source.pieces
         self._source.pieces = []
         return found
@@ -76,8 +93,8 @@ class OutputParser:
         source = self._source
         source.over, source.cut = True, cut
         pieces = self.push("")
-        if not source.text or cut:
-            return Ending(pieces, incomplete_call=bool(source.text))
+        if not source.text or cut or self.abandoned:
+            return Ending(pieces, incomplete_call=bool(source.text) or self.abandoned)
         calls = parse_calls(source.text, self._expected)
         return Ending(pieces if calls else [*pieces, OutputPiece("text", source.text)], calls)
 

@@ -7,13 +7,13 @@ literals, since the chat template prints them with str(). Any value may be wrapp
 from collections.abc import Mapping
 from typing import Any, Final
 
-from coeld.engine.text.argument_rules import Lark, either, is_simple_object, literal, unquoted
-from coeld.engine.text.calls import CDATA, END_CDATA, SPACE, is_unquoted
+from coeld.engine.text.argument_rules import Lark, is_simple_object
+from coeld.engine.text.calls import CDATA, END_CDATA, SPACE
 from coeld.engine.text.dialects import END_PARAM, MINICPM, NAME, PARAM
 from coeld.engine.text.literal_rules import PythonRules
-from coeld.engine.text.schemas import Schema, alternatives, resolved
+from coeld.engine.text.schemas import Schema, resolved
+from coeld.engine.text.strings import ANY, either, literal
 
-ANY: Final = "/(?s:.*)/"
 OPENING, CLOSING = literal(CDATA), f"{literal(END_CDATA)} GAP?"
 PLAIN: Final = f"{ANY} & ~({ANY} {literal(END_PARAM)} {ANY}) & ~({literal(CDATA)} {ANY})"
 WRAPPED: Final = f"{ANY} & ~({ANY} {literal(END_CDATA)} /{SPACE}/ {literal(END_PARAM)} {ANY})"
@@ -42,16 +42,17 @@ class ParamRules(PythonRules):
 
     def _content(self, schema: Any) -> str:
         """Match a value and its closing tag."""
-        branches = alternatives(schema, self._root)
-        if branches != [{}] and not is_unquoted(branches):
-            value = self._value(schema)
+        text, others = self._text_and_others(schema)
+        options = []
+        if others:
+            value = either(map(self._value, others))
             wrapped = f"{OPENING} {value} {CLOSING}"
-            return f"{either([value, wrapped])} {self._tag(END_PARAM)}"
-        text = either(unquoted(one, ANY) for one in branches if self._is_possible(one))
-        wrapped = f"{OPENING} ({text} & {WRAPPED}) {CLOSING}"
-        options = [self._closed(either([f"{text} & {PLAIN}", wrapped]))]
+            options.append(f"{either([value, wrapped])} {self._tag(END_PARAM)}")
+        if text:
+            wrapped = f"{OPENING} ({text} & {WRAPPED}) {CLOSING}"
+            options.append(self._closed(either([f"{text} & {PLAIN}", wrapped])))
         tokens = [f"<[{self._marks[tag]}]>" for tag in MINICPM.tags if tag in self._marks]
-        if tokens and ({} in branches or {"type": "string"} in branches):
+        if tokens and text == ANY:
             options.append(self._wrapped_around(either(tokens)))
         return either(options)
 

@@ -111,13 +111,21 @@ def resolved(schema: Any, root: Schema) -> Schema:
     return found if target is None else constraints(target)
 
 
-def alternatives(schema: Any, root: Schema) -> list[Schema]:
-    """Return the branches of a union, or the schema itself."""
+def alternatives(schema: Any, root: Schema, depth: int = 2) -> list[Schema]:
+    """Return the branches of a union, or the schema itself. Unions may be recursive, so only
+    `depth` levels are flattened. The strings of an enum get a branch of their own."""
     found = resolved(schema, root)
-    if found.keys() == {"anyOf"}:
-        return [resolved(one, root) for one in found["anyOf"]]
+    if depth and len(found) == 1:
+        ((keyword, parts),) = found.items()
+        if keyword in ("anyOf", "oneOf") or (keyword == "allOf" and len(parts) == 1):
+            return [one for part in parts for one in alternatives(part, root, depth - 1)]
     if isinstance(found.get("type"), list):
         return [found | {"type": kind} for kind in found["type"]]
+    if found.keys() == {"const"} or (found.keys() == {"enum"} and found["enum"]):
+        values = found.get("enum") or [found["const"]]
+        strings = {"type": "string", "enum": [one for one in values if isinstance(one, str)]}
+        others = {"enum": [one for one in values if not isinstance(one, str)]}
+        return [one for one in (strings, others) if one["enum"]]
     return [found]
 
 

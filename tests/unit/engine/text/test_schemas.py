@@ -60,7 +60,7 @@ def passes(
 
 POINT = object_of("x", x=INTEGER, y=INTEGER)
 VALUES = None, True, 3, -1, 1.5, "", 'ä"}', [], [1, 2], {}, {"y": 1, "x": 2}, [{"y": 1, "x": 2}]
-ONLY_JSON = {"oneOf": [STRING, INTEGER]}, STRING | {"pattern": "^ä"}, object_of("x", y=INTEGER)
+ONLY_JSON = (object_of("x", y=INTEGER),)
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,8 @@ ONLY_JSON = {"oneOf": [STRING, INTEGER]}, STRING | {"pattern": "^ä"}, object_of
         {"type": "array", "maxItems": 2**53},
         {"type": "array", "minItems": 2, "maxItems": 3},
         {"anyOf": [{"$ref": "#/$defs/point"}, {"type": "null"}, False]},
+        {"oneOf": [STRING, INTEGER]},
+        STRING | {"pattern": "^ä"},
         *ONLY_JSON,
         {"type": ["string", "null"], "minLength": 1},
         {"type": ["string", "integer"], "enum": [3]},
@@ -152,7 +154,7 @@ def test_one_broken_property_leaves_the_others_enforced(family, broken: Any) -> 
         (STRING, ' <a href="x">\n</a></function>\n', ' <a href="x">\n</a></function>\n'),
         (STRING | {"maxLength": 2}, "ab", "ab"),
         (STRING | {"maxLength": 2}, "abc", Forbidden),
-        (STRING | {"format": "date"}, '"2030-01-02"', "2030-01-02"),
+        (STRING | {"format": "date"}, "2030-01-02", "2030-01-02"),
         ({"type": ["string", "null"]}, "None", None),
         ({"enum": ["on", "null"]}, "null", "null"),
         ({"enum": ["on", "off"]}, "dim", Forbidden),
@@ -189,7 +191,7 @@ def test_xml_parameters_get_the_type_of_their_schema(family, schema, written: st
         (STRING | {"maxLength": 2}, "<![CDATA[a<]]>", "a<"),
         (STRING | {"maxLength": 2}, "<![CDATA[abc]]>", Forbidden),
         (STRING | {"maxLength": 2}, "abc", Forbidden),
-        (STRING | {"format": "date"}, '"2030-01-02"', "2030-01-02"),
+        (STRING | {"format": "date"}, "2030-01-02", "2030-01-02"),
         ({"type": ["string", "null"]}, "None", None),
         ({"enum": ["a&b", "off"]}, "<![CDATA[a&b]]>", "a&b"),
         ({"enum": ["on", "off"]}, "dim", Forbidden),
