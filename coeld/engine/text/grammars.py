@@ -19,6 +19,7 @@ from coeld.engine.text.dialects import (
     HARMONY,
     LLAMA,
     MESSAGE,
+    MISTRAL,
     NAME,
     Expected,
 )
@@ -30,6 +31,7 @@ from coeld.store.capabilities import CHANNEL
 from coeld.wire.requests import OutputFormat
 
 TEXT: Final = "/(?s:.*)/"
+CALL_ID: Final = "[a-zA-Z0-9]{9}"
 SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
 """Most models were trained to write JSON like this; gpt-oss omits the spaces."""
 
@@ -217,7 +219,7 @@ class _Rules:
         if self._dialect.syntax == "json":
             return f"GAP? {self._json_call()}"
         if self._dialect.syntax == "named":
-            call_id = f"({self._mark('[CALL_ID]')} /[a-zA-Z0-9]{{9}}/)?"
+            call_id = f"({self._mark('[CALL_ID]')} /{CALL_ID}/)?"
             return self._name_then_arguments(f"{call_id} {self._mark('[ARGS]')}")
         tag = "" if opener == FUNCTION else f"GAP? {literal(FUNCTION)}"
         function = self._name_then_arguments(r'">\n"')
@@ -238,7 +240,8 @@ class _Rules:
         """Match a JSON call from the tool's name on."""
         keys = self._lark.rule(f'"," WS? {either(map(_key, ("arguments", "parameters")))}')
         calls = (f"{_string(name)} {keys} {rule}" for name, rule in self._arguments.items())
-        return self._lark.rule(f'{either(calls)} WS? "}}"')
+        call_id = f'("," WS? {_key("id")} /"{CALL_ID}"/)?' if self._dialect is MISTRAL else ""
+        return self._lark.rule(f'{either(calls)} {call_id} WS? "}}"')
 
     def _arguments_then_name(self) -> str:
         """Only tools that accept the arguments can be named, and the name cannot be left out."""

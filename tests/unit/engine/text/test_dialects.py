@@ -71,6 +71,7 @@ DOCUMENTED = [
         f"[THINK]Hm.[/THINK][TOOL_CALLS]light[ARGS]{ARGS}"
         f"[TOOL_CALLS]light[CALL_ID]a1b2c3d4e[ARGS]{ARGS}",
     ),
+    ("mistral", f'[TOOL_CALLS][{CALL[:-1]}, "id": "a1b2c3d4e"}}]'),
     ("llama", LLAMA),
     ("llama", f"<|python_tag|>{LLAMA}"),
     ("llama", '{"type": "function", ' + LLAMA[1:]),

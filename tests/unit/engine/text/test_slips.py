@@ -70,7 +70,7 @@ def random_value(random: Random, texts, depth: int = 0) -> tuple[dict, Any]:
         return schema, random.choice(values)
     schema, value = random_value(random, texts, depth + 1)
     if kind == 4:
-        return {"type": "array", "items": schema}, [value] * random.randrange(3)
+        return {"type": "array", "items": schema}, [value] * random.randint(depth, 2)
     return object_of("x", x=schema), {"x": value}
 
 
@@ -137,7 +137,8 @@ def written(text, ask, output: str, meant: str | None = None) -> CollectedAnswer
     def step(sampler) -> int:
         assert len(done) < 2 * len(output), f"endless: {text.decode(done)!r}"
         plans, so_far = [plan], text.decode(done)
-        if meant and not sampler.rules.allowed(plan[:1]):
+        forced = sampler.rules.forced()[:1]
+        if meant and (forced not in ([], plan[:1]) or not sampler.rules.allowed(plan[:1])):
             plans += corrections(text, so_far, meant)
         logits = np.zeros(text.manifest.shape.vocab, np.float32)
         for rank, one in reversed([*enumerate(plans)]):
