@@ -7,6 +7,7 @@ The caller checks that deadline, so it holds wherever the fetch's thread is stuc
 """
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Sequence
@@ -26,10 +27,13 @@ from coeld.ids import NodeId
 
 START_DEADLINES_MIN: Final = 0.2
 """However cheap its pages are, a fetch has this share of the call deadline to get going."""
-STALL_SHARE: Final = 0.1
-"""A fetch may stall for the call deadline, or this share of the time to compute what is left."""
-LEFT_OUT_S: Final = 30.0
+STALL_SHARE: Final = 0.5
+STALL_DEADLINES_MAX: Final = 10
+"""A fetch may stall for that share of the time to compute its pages: at least one call deadline,
+and at most this many."""
+LEFT_OUT_S: Final = 10.0
 """A device is not asked for this long after it has missed a deadline."""
+log = logging.getLogger(__name__)
 
 
 class PageSource(Protocol):
@@ -156,8 +160,13 @@ class PageFetch:
     def close(self) -> None:
         """Stop and unpin, without waiting for the thread."""
         with self._lock:
-            if isinstance(self._reading, RemoteCopies) and time.monotonic() >= self._due_s:
-                self._fetcher.leave_out(self._reading.node)
+            if self._reading and time.monotonic() >= self._due_s:
+                node = self._reading.node if isinstance(self._reading, RemoteCopies) else None
+                log.info(
+                    "cached tokens come too slowly from %s; computing them", node or "the disk"
+                )
+                if node:
+                    self._fetcher.leave_out(node)
             self._ended = True
             self._restorer.close()
             for peer in self._connections:
@@ -168,8 +177,11 @@ class PageFetch:
         """Return how long to wait for the first of the pages after these. Listings get half."""
         deadline_s = self._fetcher.peers.deadline_s
         compute_s = (len(self._path) - found_pages) * self._page_s
-        stall_s = max(deadline_s, STALL_SHARE * compute_s)
-        return max(START_DEADLINES_MIN * deadline_s, min(compute_s, stall_s))
+        return max(START_DEADLINES_MIN * deadline_s, min(compute_s, self._stall_s(compute_s)))
+
+    def _stall_s(self, compute_s: float) -> float:
+        deadline_s = self._fetcher.peers.deadline_s
+        return min(max(deadline_s, STALL_SHARE * compute_s), STALL_DEADLINES_MAX * deadline_s)
 
     def _run(self, nodes: Sequence[NodeId]) -> None:
         try:
@@ -196,7 +208,7 @@ class PageFetch:
         for node in nodes:
             threading.Thread(target=self._ask, args=(node,), name="fetch.list", daemon=True).start()
         remotes: list[RemoteCopies] = []
-        with contextlib.suppress(Empty):
+        try:
             for _node in nodes:
                 found = self._reach(self._sources(remotes), whole_model=True)
                 if found == len(self._path):
@@ -204,6 +216,9 @@ class PageFetch:
                 due_s = self._started_s + self._patience_s(max(found, self._cached_pages)) / 2
                 if remote := self._listed.get(timeout=max(0.0, due_s - time.monotonic())):
                     remotes.append(remote)
+        except Empty:
+            silent = ", ".join(sorted({*nodes} - {remote.node for remote in remotes}))
+            log.info("no list of cached tokens came in time from %s; going on without it", silent)
         return self._sources(remotes)
 
     def _sources(self, remotes: Sequence[RemoteCopies]) -> list[PageSource]:
@@ -240,8 +255,9 @@ class PageFetch:
                 fmt.packed_bytes(restorer.lacking(p, pages) & ~p.copied) for p in path
             )
         # The deadline moves with the bytes, up to the time at which they would have been computed.
-        end_s = max(self._due_s, self._started_s + (pages - self._cached_pages) * self._page_s)
-        left_s = end_s - self._due_s
+        compute_s = (pages - self._cached_pages) * self._page_s
+        end_s = max(self._due_s, self._started_s + compute_s)
+        left_s, stall_s = end_s - self._due_s, self._stall_s(compute_s)
         byte_s = left_s / max(1, total_bytes)
         for prefix in path:
             with self._lock:
@@ -250,7 +266,6 @@ class PageFetch:
                 lacking = restorer.lacking(prefix, pages)
             for source in sources:
                 for some in fmt.split(lacking & source.held[prefix.index], PIECE_BYTES):
-                    stall_s = max(self._fetcher.peers.deadline_s, STALL_SHARE * left_s)
                     left_s -= fmt.packed_bytes(some) * byte_s
                     self._due_s = min(end_s - max(0.0, left_s), time.monotonic() + stall_s)
                     if not self._take(source, prefix, some):
