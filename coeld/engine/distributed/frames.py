@@ -102,7 +102,7 @@ class RankInfo(NamedTuple):
     work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
     address: tuple[Host, Port]
     held: bytes
-    """It has these lots in memory beside its blocks, encoded as in coeld.sizing.lot_sets."""
+    """It has these lots of the stage in memory, encoded as in coeld.sizing.lot_sets."""
 
 
 class GroupKey(NamedTuple):

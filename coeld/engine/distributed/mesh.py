@@ -17,14 +17,17 @@ A pass ends with one more exchange, in which each rank sends the leader its logi
 its hidden states.
 
 A replicated expert or stripe goes to the rank that would finish first. The busiest rank then hands
-stripes to other holders while that shortens the layer.
+stripes to other holders while that shortens the layer. No rank reads an expert from disk that
+another has in memory.
 """
 
 import ctypes
 import time
 import weakref
 from collections.abc import Sequence
+from functools import reduce
 from itertools import pairwise
+from operator import or_
 
 import numpy as np
 
@@ -52,10 +55,13 @@ class Mesh:
         shape, count = runner.shape, len(plan.ranks)
         blocks = shares(plan.blocks, shape.experts)
         owned = [blocks[each.node] for each in plan.ranks]
-        self.held = [lots | from_bytes(r.held) for lots, r in zip(owned, plan.ranks, strict=True)]
+        resident = [from_bytes(each.held) for each in plan.ranks]
+        self.held = [*map(or_, owned, resident)]
         """Lists the lots that each rank may be given: its blocks, and replicas of other ranks'
         lots."""
-        self._holders = self._tables = _holders(owned, self.held, runner.manifest)
+        only_on_disk = ~reduce(or_, resident)
+        dealt = [own & only_on_disk | lots for own, lots in zip(owned, resident, strict=True)]
+        self._holders = self._tables = _holders(owned, dealt, runner.manifest)
         self.shards = self._holders[1] & 1 << plan.rank != 0
         works = [each.work for each in plan.ranks]
         self._borders = (ctypes.c_int64 * (count + 1))(*borders(shape.vocab, works))

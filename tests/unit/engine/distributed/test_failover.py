@@ -65,6 +65,17 @@ def test_two_devices_fail(device, expected, route, between: int) -> None:
     assert released(asked)
 
 
+def test_no_rank_reads_from_disk_what_another_has_in_memory(device, expected) -> None:
+    devices = cold, _whole = device(A, lots=[]), device(B)
+    halves = Block(A, 0, LAYERS, 0, 12), Block(B, 0, LAYERS, 12, 24)
+    routes = table(devices)
+    layout = replace(routes.layout, primary=halves, standby=((), ()))
+    cold.model.load(lots_of(halves[0], EXPERTS), LotForm.COLD)
+    following(devices, replace(routes, layout=layout))
+    assert cold.answer() == expected
+    assert not cold.model.offloader.meter.total.misses
+
+
 def test_the_block_of_a_rank_is_divided_among_cold_standbys(device) -> None:
     devices = [device(node, lots=[]) for node in (A, B, C)]
     thirds = [Block(each.node, 0, LAYERS, 8 * at, 8 * at + 8) for at, each in enumerate(devices)]

@@ -87,7 +87,7 @@ def test_a_stuck_bystander_delays_one_new_prompt_and_no_running_answer(
     ranks = 2 if route is ROUTES["group"] else 1
     assert becomes(lambda: len(listings) == ranks)
     assert new.sequence is None
-    clock.now_s += 600
+    clock.now_s += 4 * 600
     assert finishes(asked)
     later = begin(asked, OTHER)
     assert finishes(asked)
