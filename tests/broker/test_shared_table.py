@@ -123,3 +123,13 @@ def test_both_sides_name_a_lockout_until_the_member_has_joined_again(
             assert "(only on attic)" in coeld(kitchen, "key ls")
             coeld(kitchen, "key rm app")
             assert not accepts(attic, key)
+
+
+@pytest.mark.slow
+def test_a_swarm_without_a_key_shares_its_aliases(tmp_path: Path) -> None:
+    _, kitchen = devices = upgraded(tmp_path)
+    for device in devices:
+        shutil.rmtree(device.folder / "state")
+    with running(*devices):
+        status = kitchen.wait(lambda s: [m["aliases"] for m in s["models"]] == [["gpt-4o"]])
+        assert not status["network"]["encrypted"]

@@ -192,7 +192,7 @@ class SwarmState:
                 log.info("%s reports that this device is no longer in the swarm", member)
             else:
                 log.info("the swarm has a new key: a device was removed")
-            self.present()
+            self.roster.follow(table.members, session.me, time.time())
             self._reconnect(session, key)
         self.present()
         former = self.roster.former_addresses()

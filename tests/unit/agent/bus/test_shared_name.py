@@ -1,0 +1,47 @@
+"""A device announces the swarm's name only while it is a member."""
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+from msgspec import structs
+
+from coeld.agent.bus import shared_name
+from coeld.agent.tasks import run_until
+from coeld.settings.api import ApiSettings
+from coeld.swarm.node import NodeConfig
+from coeld.swarm.perception.gossiping import Perception
+from coeld.wire.status_network import NetworkStatus
+from tests.fakes.bus import eventually
+
+
+class Responder:
+    """Notes what zeroconf would announce."""
+
+    name = ""
+
+    async def async_update_service(self, info):
+        self.name = info.server
+        return asyncio.sleep(0)
+
+    async def async_unregister_service(self, _info):
+        self.name = ""
+        return asyncio.sleep(0)
+
+
+def test_a_locked_out_device_gives_up_the_name(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(shared_name, "DECIDE_S", 0.01)
+    perception, responder = Perception("1" * 16, 1, NodeConfig(), Random(0)), Responder()
+
+    def deliver(event) -> None:
+        perception.me = structs.replace(perception.me, name_claim=event.claim)
+
+    name = shared_name.SharedName(ApiSettings(tcp_port=8000), tmp_path, perception, deliver)
+
+    async def scenario() -> None:
+        name.observe("ready", NetworkStatus())
+        await eventually(lambda: responder.name == "coeld.local.")
+        name.observe("degraded", NetworkStatus(excluded_by="attic"))
+        await eventually(lambda: not responder.name)
+
+    asyncio.run(run_until(scenario(), name._follow(responder, "192.0.2.7")))
