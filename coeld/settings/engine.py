@@ -27,8 +27,8 @@ class EngineSettings(Struct, frozen=True):
     faster than its requests one by one. Fewer run while memory is short."""
     kv_cache_bits: KvBits = "auto"
     """Precision of the KV cache of requests to this device, on all devices that compute them. 8
-    nearly halves its memory and computes attention in integers, which is much faster for long
-    prompts. "auto" = 8 for Llama, Granite, SmolVLM and Qwen3 to 3.6, which lose little, else 16."""
+    nearly halves its memory and computes attention in integers, which is faster for long
+    prompts. "auto" = 8 for Llama, Granite MoE, SmolVLM and Qwen3 to 3.6, else 16."""
     kv_cache_mb: Megabytes = 0
     """Megabytes (10^6 bytes) that the KV cache may take, cached prefixes included. 0 = the memory
     that the weights leave free; prefixes that no request uses get a quarter of all memory at

@@ -4,8 +4,9 @@ from typing import Final, Literal
 
 KvBits = Literal["auto", 8, 16]
 
-MEASURED: Final = "llama", "idefics3", "granite", "granitemoe", "granitemoehybrid"
-"""In these families the loss of 8 bits was measured on a trained model (docs/quantization.md)."""
+MEASURED: Final = "llama", "idefics3", "granitemoe"
+"""Trained models of these families lose little with 8 bits; SmolVLM's language model is a Llama.
+Dense Granite loses more (docs/quantization.md)."""
 REPORTED: Final = "qwen3", "qwen3_moe", "qwen3_next", "qwen3_5", "qwen3_5_moe"
 """Others report a small loss for Qwen3 to 3.6, but a large one for Gemma 4 and gpt-oss."""
 

@@ -21,7 +21,7 @@ def test_only_listed_families_get_8_bits() -> None:
     assert {*MEASURED, *REPORTED} <= {family.name for family in FAMILIES}
     assert family_kv_bits("unknown") == 16
     names = "Qwen3.6-35B-A3B", "Granite-4.0-350M", "Gemma-4-26B-A4B", "gpt-oss-20b"
-    assert [shape(name).demand(8).kv_bits for name in names] == [8, 8, 16, 16]
+    assert [shape(name).demand(8).kv_bits for name in names] == [8, 16, 16, 16]
     assert shape(names[0]).demand(32, 32).kv_bits == 16
 
 
