@@ -292,7 +292,13 @@ class Runner:
         file, store = self._folder / f"{name}.gguf", Store(board.store)
         if not file.exists():
             write_tiny_llama(file, layers=1, seed=(BASE, *MODELS).index(name))
-        eventually(lambda: board.coeld("model", "add", str(file)))  # the daemon may hold the lock
+
+        def add() -> None:
+            if name in store.names():  # a copy that the model does not count on
+                board.coeld("model", "rm", name)
+            board.coeld("model", "add", str(file))
+
+        eventually(add)  # the daemon may hold the store's lock
         paths = map(store.blob_path, store.manifest(name).blobs())
         self._blobs[name] = {path.name: path.read_bytes() for path in paths}
 
