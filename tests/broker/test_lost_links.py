@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from coeld.agent.bus import garbage
-from coeld.agent.bus.patches import close, write_while_open
+from coeld.agent.bus.patches import close, limit_client, write_while_open
 from coeld.swarm.events import NeighbourLost
 from tests.fakes.bus import WAIT_S, Station, eventually, linked
 
@@ -38,6 +38,25 @@ def test_a_reset_behind_unread_messages_is_a_lost_connection() -> None:
         with pytest.raises(aiomqtt.MqttError):
             async with asyncio.timeout(WAIT_S):
                 _ = [message async for message in client.messages]
+        await close(client, 1)
+        return failures
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert uvloop.run(scenario(server)) == []
+
+
+def test_a_broker_may_hang_up_just_after_the_attempt_was_cancelled() -> None:
+    async def scenario(server: socket.socket) -> list[object]:
+        failures: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, what: failures.append(what))
+        client = aiomqtt.Client(*server.getsockname())
+        limit_client(client, WAIT_S, 1000)
+        connecting = asyncio.create_task(client.__aenter__())
+        with (await asyncio.to_thread(server.accept))[0]:
+            await eventually(lambda: client._connected._callbacks)  # it waits for the CONNACK
+            connecting.cancel()
+            await asyncio.wait([connecting])
+        await eventually(lambda: failures or client._disconnected.done())
         await close(client, 1)
         return failures
 

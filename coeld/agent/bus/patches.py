@@ -89,6 +89,8 @@ def limit_client(client: aiomqtt.Client, connect_s: float, packet_bytes_max: int
     read = paho.loop_read
 
     def bounded(max_packets: int = 1) -> MQTTErrorCode:
+        if client._connected.cancelled():  # aiomqtt would raise CancelledError in its callback
+            raise aiomqtt.MqttError("the attempt to connect was cancelled")
         status = read(max_packets)
         announced = paho._in_packet["remaining_length"]
         if announced > packet_bytes_max:
