@@ -45,7 +45,7 @@ class RosterEntry(Struct, frozen=True):
     """Each is written as "host:port"."""
 
 
-class RosterFile(Struct):
+class _File(Struct):
     members: tuple[RosterEntry, ...]
     version: int = VERSION
     running: tuple[Node, ...] = ()
@@ -136,7 +136,7 @@ class Roster:
 
     def _write(self) -> None:
         self._changed = False
-        content = RosterFile(tuple(self.members), running=(*self._present, *self._outdated))
+        content = _File(tuple(self.members), running=(*self._present, *self._outdated))
         try:
             state_files.write(self._path, msgspec.json.encode(content))
         except OSError as exc:
@@ -148,11 +148,11 @@ def _addresses(record: DeviceRecord) -> tuple[str, ...]:
     return tuple(joined_address(*address) for address in announced)
 
 
-def _read(path: Path) -> RosterFile:
+def _read(path: Path) -> _File:
     try:
-        return read_versioned(path, RosterFile, VERSION)
+        return read_versioned(path, _File, VERSION)
     except FileNotFoundError:
-        return RosterFile(())
+        return _File(())
     except (OSError, UnicodeDecodeError, msgspec.DecodeError, StartError) as exc:
         log.warning("%s cannot be read, so the list of members starts empty: %s", path, exc)
-        return RosterFile(())
+        return _File(())

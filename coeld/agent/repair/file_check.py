@@ -13,7 +13,6 @@ import msgspec
 
 from coeld import state_files
 from coeld.agent import alias_file
-from coeld.agent.joining.roster import RosterFile
 from coeld.agent.replica import AccessFile, DeletionsFile, parse_keys
 from coeld.errors import BadModelFile, ModelError
 from coeld.host.state_dir import Identity
@@ -53,7 +52,6 @@ PARSERS: Final[dict[str, state_files.Parser]] = {
     "keys.json": parse_keys,
     "access.json": msgspec.json.Decoder(AccessFile).decode,
     "deletions.json": msgspec.json.Decoder(DeletionsFile).decode,
-    "members.json": msgspec.json.Decoder(RosterFile).decode,
     "identity.json": msgspec.json.Decoder(Identity).decode,
     "paused-until": int,
     "aliases.json": alias_file.parse,
