@@ -1,4 +1,4 @@
-/* The recurrent mixers with every kernel of this processor. Prints a checksum of the state and outputs of each. */
+/* The recurrent mixers, routers and SwiGLU with every kernel of this processor. Prints a checksum of the results of each. */
 #include <stdio.h>
 
 #include "recurrent.h"
@@ -33,6 +33,23 @@ int coeld_recurrent(const Team *team, const Recurrent *mixer, const Part *shards
     return 1;
 }
 
+/* Matrices in float32 and bfloat16, whose sizes leave a rest in every loop, and activations beyond all limits. */
+static void add_float_kernels(const Processor *with)
+{
+    enum { OUTPUTS = 10, TOKENS = 6, K_MAX = 83 };
+    float *w = drawn(OUTPUTS * K_MAX, 0), out[TOKENS * OUTPUTS], activated[TOKENS * OUTPUTS / 2];
+    uint16_t halves[OUTPUTS * K_MAX];
+    for (int i = 0; i < OUTPUTS * K_MAX; i++)
+        memcpy(&halves[i], (char *)&w[i] + 2, 2);
+    for (int form = 0; form < 4; form++) {
+        const Matrix m = {32, form % 2 * 16, form % 2 ? (uint8_t *)halves : (uint8_t *)w};
+        const Rows rows = {.k = form < 2 ? 80 : K_MAX, .x = drawn(TOKENS * K_MAX, (float)(10 * form))};
+        with->multiply(&m, 0, OUTPUTS, &rows, TOKENS, (int32_t[]){5, 0, 3, 1, 4, 2}, out, OUTPUTS, NULL);
+        with->swiglu(out, TOKENS * OUTPUTS / 2, form % 2 ? (Activation){1} : (Activation){1.7f, 1, 7, 0.04f}, activated);
+        add(out, TOKENS * OUTPUTS), add(activated, TOKENS * OUTPUTS / 2);
+    }
+}
+
 int main(void)
 {
     for (const Processor *const *with = coeld_processors; *with != NULL; with++) {
@@ -48,6 +65,7 @@ int main(void)
         coeld_delta_net(&(Team){*with}, mixer, NULL, NULL);
         mixer.width = 3 * INNER, mixer.gate_width = 0;
         coeld_short_conv(&(Team){*with}, mixer, NULL, NULL);
+        add_float_kernels(*with);
         printf("%s %08x\n", (*with)->name, checksum);
     }
 }

@@ -9,9 +9,9 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.native import library
+from coeld.engine.native import library, set_threads
 
-BLOCK, ROOM = 128, 4 * mmap.PAGESIZE
+BLOCK, ROOM = 128, 1 << 19
 KERNELS = ctypes.CDLL(library())
 KERNELS.coeld_pack.argtypes, KERNELS.coeld_pack.restype = [c_void_p, c_int64] * 2, c_int64
 KERNELS.coeld_unpack.argtypes = [c_void_p, c_int64, c_void_p, c_int64]
@@ -77,6 +77,17 @@ MIXED = np.concatenate([*map(numbers, (3, 0, 40, 16, 20, 11)), numbers(5, 7)])
 def test_each_block_has_a_width_of_its_own() -> None:
     assert len(packed(MIXED)) == 7 * 2 + 16 * (3 + 0 + 64 + 16 + 20 + 11) + 7 * 4
     assert np.array_equal(added(packed(MIXED), MIXED), 2 * MIXED)
+
+
+@pytest.mark.parametrize("tightly", [False, True])
+def test_several_threads_pack_the_same_bytes_within_the_same_room(tightly: bool) -> None:
+    both = np.tile(MIXED, 41), numbers(50, 200 * BLOCK + 1)
+    try:
+        set_threads(3)
+        together = [packed(sums, tightly) for sums in both]
+    finally:
+        set_threads(1)
+    assert together == [packed(sums, tightly) for sums in both]
 
 
 def test_more_or_less_than_is_due_is_refused() -> None:

@@ -6,9 +6,11 @@
  * float64. A tight block is in Rice's code: of each number so many zeros as its high bits say, a one, and its k
  * low bits. */
 #include "step.h"
+#include "../operators/pool.h"
 #include "../operators/tiles.h"
 
 enum { BLOCK = 128, LANE_BITS = 16, RICE = 0x8000 /* in place of a width, with k, and from bit 4 on the bytes */ };
+enum { TASK_BLOCKS_MIN = 64, TASKS_MAX = 16, BLOCK_BYTES_MAX = 2 + 8 * BLOCK };
 
 typedef uint16_t Lanes __attribute__((vector_size(16), aligned(2), may_alias));
 typedef int32_t Wide __attribute__((aligned(2), may_alias));
@@ -139,7 +141,7 @@ static int add_rice(const char *from, int64_t bytes, int k, double *sums)
 /* Of a block of `n` numbers, after what stands before them. */
 static int64_t bytes_of(uint16_t width, int64_t n) { return width & RICE ? (width ^ RICE) >> 4 : n * width / 8; }
 
-int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly)
+static int64_t pack_blocks(const double *sums, int64_t count, char *to, int tightly)
 {
     char *at = to;
     for (; count > 0; sums += BLOCK, count -= BLOCK) {
@@ -156,6 +158,36 @@ int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly)
         at += bytes_of(width, n);
     }
     return at - to;
+}
+
+typedef struct {
+    const double *sums;
+    int64_t count, blocks; /* `blocks`: of a task */
+    char *to;
+    int tightly;
+    int64_t bytes[TASKS_MAX];
+} Packing;
+
+static void pack_task(void *data, size_t task)
+{
+    Packing *job = data;
+    const int64_t first = (int64_t)task * job->blocks, count = fewer(job->count - first * BLOCK, job->blocks * BLOCK);
+    job->bytes[task] = pack_blocks(job->sums + first * BLOCK, count, job->to + first * BLOCK_BYTES_MAX, job->tightly);
+}
+
+/* All threads pack a prompt's sums, each where the widest blocks would lie. Then the gaps are closed. */
+int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly)
+{
+    const Team team = coeld_team(NULL);
+    const int64_t blocks = tasks_of(count, BLOCK), tasks = fewer(fewer(team.threads, TASKS_MAX), blocks / TASK_BLOCKS_MIN);
+    if (tasks < 2)
+        return pack_blocks(sums, count, to, tightly);
+    Packing job = {sums, count, tasks_of(blocks, tasks), to, tightly};
+    team.share(&team, pack_task, (size_t)tasks, &job);
+    int64_t bytes = job.bytes[0];
+    for (int64_t task = 1; task < tasks; bytes += job.bytes[task++])
+        memmove(to + bytes, to + task * job.blocks * BLOCK_BYTES_MAX, (size_t)job.bytes[task]);
+    return bytes;
 }
 
 int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count)

@@ -1,7 +1,7 @@
 /* What is computed in float32, written so that a compiler makes vectors of it.
  *
  * Sums over the values of a row are 16 partial ones, so a row's result depends neither on the rows beside it nor
- * on the processor. */
+ * on the processor. They use fused multiply-adds. */
 #include <math.h>
 #include <string.h>
 #if defined(__x86_64__)
@@ -9,6 +9,8 @@
 #elif defined(__aarch64__)
 #include <arm_neon.h>
 #endif
+
+#include "fused.h"
 
 enum {
     SWIGLU_MAX = 128, /* pairs at a time */
@@ -18,43 +20,56 @@ enum {
 static inline float least(float a, float b) { return a < b ? a : b; }
 static inline float most(float a, float b) { return a > b ? a : b; }
 
+/* A NaN becomes `high`. On Arm, GCC makes a dozen instructions of the comparisons. */
+static inline float clamp_to(float x, float low, float high)
+{
+#ifdef __aarch64__
+    return fmaxf(fminf(x, high), low);
+#else
+    return most(least(x, high), low);
+#endif
+}
+
 /* e^x within 2 units in the last place, for |x| <= 87: 2^n * e^r with |r| <= ln(2) / 2, and the Taylor
  * series to the seventh power. */
 static inline float exponential(float x)
 {
     const float round = 12582912; /* 1.5 * 2^23: what is added to it loses its fraction */
-    const float n = (x * 1.44269504f + round) - round;
+    const float shifted = x * 1.44269504f + round, n = shifted - round;
     const float r = (x - n * 0.693359375f) + n * 2.12194440e-4f;
     const float r2 = r * r;
     float p = 1.0f / 24 + r * (1.0f / 120) + r2 * (1.0f / 720 + r * (1.0f / 5040));
     p = (1 + r) + r2 * (0.5f + r * (1.0f / 6) + r2 * p);
-    const int32_t bits = ((int32_t)n + 127) << 23;
-    float power;
-    memcpy(&power, &bits, sizeof power);
-    return p * power;
+    union { float value; uint32_t bits; } power = {shifted}; /* n is in its low bits */
+    power.bits = (power.bits + 127) << 23;
+    return p * power.value;
 }
 
-static void swiglu(const float *pairs, int64_t n, Activation activation, float *out)
+/* Sixteen at a time, so that the long chains of several vectors overlap. */
+static void exponentials(float *x, int64_t n)
+{
+    for (; n >= 16; n -= 16, x += 16)
+#pragma GCC unroll 16
+        for (int i = 0; i < 16; i++)
+            x[i] = exponential(clamp_to(x[i], -87, 87));
+    for (int64_t i = 0; i < n; i++)
+        x[i] = exponential(clamp_to(x[i], -87, 87));
+}
+
+static void swiglu(const float *pairs, int64_t n, Activation activation, float *restrict out)
 {
     float gates[SWIGLU_MAX], ups[SWIGLU_MAX];
     const float limit = activation.limit > 0 ? activation.limit : INFINITY, beta = activation.beta;
     for (int64_t i = 0; i < n; i++) {
-        gates[i] = pairs[2 * i];
-        ups[i] = pairs[2 * i + 1];
-    }
-    for (int64_t i = 0; i < n; i++) {
-        gates[i] = least(gates[i], limit);
-        ups[i] = most(least(ups[i], limit), -limit) + beta;
-    }
-    for (int64_t i = 0; i < n; i++)
+        gates[i] = least(pairs[2 * i], limit), ups[i] = pairs[2 * i + 1];
         out[i] = -activation.alpha * gates[i];
+    }
     if (activation.cubic != 0)
         for (int64_t i = 0; i < n; i++)
             out[i] *= 1 + activation.cubic * gates[i] * gates[i];
+    exponentials(out, n);
     for (int64_t i = 0; i < n; i++)
-        out[i] = exponential(most(least(out[i], 87), -87));
-    for (int64_t i = 0; i < n; i++)
-        out[i] = gates[i] / (1 + out[i]) * ups[i];
+        out[i] = gates[i] / (1 + out[i]) * (clamp_to(ups[i], -limit, limit) + beta);
 }
 
 /* Eight floats, in one register or two, from any address. */
@@ -84,8 +99,40 @@ ALWAYS float one_of(const void *values, int halved, int64_t at)
     return (union { uint32_t bits; float value; }){(uint32_t)((const uint16_t *)values)[at] << 16}.value;
 }
 
-/* As `dots`, for a multiple of 16 values. */
 #ifdef __aarch64__ /* where GCC would keep vectors of eight floats in memory */
+ALWAYS float32x4_t four_of(const void *values, int halved, int64_t at)
+{
+    return halved ? (float32x4_t)vshll_n_u16(vld1_u16((const uint16_t *)values + at), 16) : vld1q_f32((const float *)values + at);
+}
+
+/* In the order of `total`. */
+ALWAYS float total_of_fours(const float32x4_t *sums)
+{
+    const float32x4_t four = (sums[0] + sums[2]) + (sums[1] + sums[3]);
+    return (four[0] + four[2]) + (four[1] + four[3]);
+}
+
+/* Four rows of `a` times four tokens, which share the loading and widening. The registers hold a quarter of the partial
+ * sums, so there are four passes. */
+ALWAYS void dots_of_four(const void *a, int halved, const float *const *b, int64_t n, float *out, int64_t stride)
+{
+    float32x4_t quarters[16][4];
+#pragma GCC unroll 1
+    for (int quarter = 0; quarter < 4; quarter++) {
+        float32x4_t sums[16] = {0};
+        for (int64_t i = 4 * quarter; i < n; i += 16)
+#pragma GCC unroll 16
+            for (int j = 0; j < 16; j++)
+                sums[j] = vfmaq_f32(sums[j], four_of(a, halved, j % 4 * n + i), vld1q_f32(b[j / 4] + i));
+#pragma GCC unroll 16
+        for (int j = 0; j < 16; j++)
+            quarters[j][quarter] = sums[j];
+    }
+    for (int j = 0; j < 16; j++)
+        out[j / 4 * stride + j % 4] = total_of_fours(quarters[j]);
+}
+
+/* As `dots`, for a multiple of 16 values. */
 ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
 {
     float32x4_t sums[4][4] = {0};
@@ -93,17 +140,23 @@ ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, cons
 #pragma GCC unroll 16
         for (int j = 0; j < 4 * rows; j++) {
             const int64_t column = i + j % 4 * 4, at = j / 4 * stride + column;
-            const float32x4_t values = halved ? (float32x4_t)vshll_n_u16(vld1_u16((const uint16_t *)a + at), 16)
-                                              : vld1q_f32((const float *)a + at);
-            sums[j / 4][j % 4] += values * vld1q_f32(b + column);
+            sums[j / 4][j % 4] = vfmaq_f32(sums[j / 4][j % 4], four_of(a, halved, at), vld1q_f32(b + column));
         }
 #pragma GCC unroll 4
-    for (int r = 0; r < rows; r++) { /* in the order of `total` */
-        const float32x4_t four = (sums[r][0] + sums[r][2]) + (sums[r][1] + sums[r][3]);
-        out[r] = (four[0] + four[2]) + (four[1] + four[3]);
-    }
+    for (int r = 0; r < rows; r++)
+        out[r] = total_of_fours(sums[r]);
 }
 #else
+ALWAYS void add_fused(Eight *sums, Eight a, Eight b)
+{
+#ifdef __FMA__
+    *sums = _mm256_fmadd_ps(a, b, *sums);
+#else
+    for (int i = 0; i < 8; i++)
+        (*sums)[i] = fused(a[i], b[i], (*sums)[i]);
+#endif
+}
+
 ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
 {
     Eight even[4], odd[4];
@@ -116,8 +169,8 @@ ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, cons
         for (int r = 0; r < rows; r++) {
             if (rows > 1) /* the next rows: hardware prefetchers stop at the end of each page */
                 __builtin_prefetch((const char *)a + ((rows + r) * stride + i) * (halved ? 2 : 4), 0, 2);
-            even[r] += EIGHT_OF(a, halved, r * stride + i) * first;
-            odd[r] += EIGHT_OF(a, halved, r * stride + i + 8) * second;
+            add_fused(&even[r], EIGHT_OF(a, halved, r * stride + i), first);
+            add_fused(&odd[r], EIGHT_OF(a, halved, r * stride + i + 8), second);
         }
     }
 #pragma GCC unroll 4
@@ -149,7 +202,16 @@ ALWAYS void float_products(const uint8_t *weights, int halved, int64_t count, co
     for (int64_t j = 0, some; j < count; j += some) {
         const uint8_t *w = weights + j * k * (halved ? 2 : 4);
         some = j + 4 <= count ? 4 : 1;
-        for (int64_t i = 0; i < n; i++) {
+        int64_t i = 0;
+#ifdef __aarch64__
+        for (; some == 4 && k % 16 == 0 && i + 4 <= n; i += 4) {
+            const float *x[4];
+            for (int t = 0; t < 4; t++)
+                x[t] = rows->x + (which ? which[i + t] : i + t) * k;
+            dots_of_four(w, halved, x, k, out + i * stride + j, stride);
+        }
+#endif
+        for (; i < n; i++) {
             const float *x = rows->x + (which ? which[i] : i) * k;
             if (some == 4)
                 dots(4, w, halved, k, x, k, out + i * stride + j);
@@ -178,12 +240,6 @@ static void norm_floats(float *x, int64_t n, const float *weight, float epsilon)
         x[i] *= weight ? scale * weight[i] : scale;
 }
 
-static void exponentials(float *x, int64_t n)
-{
-    for (int64_t i = 0; i < n; i++)
-        x[i] = exponential(most(least(x[i], 87), -87));
-}
-
 /* Rotary position embedding (Su et al., 2021), halves of the head paired. */
 static void rotate(float *x, const float *cosine, const float *sine, int64_t half)
 {
@@ -205,7 +261,7 @@ static void add_whole(double *sums, const float *x, float factor, int64_t n)
 static void add_gated(float *restrict sums, const float *x, float scale, const float *weight, const float *logits, int64_t n)
 {
     for (int64_t i = 0; i < n; i++)
-        sums[i] += x[i] * (scale * weight[i]) / (1 + exponential(most(least(-logits[i], 87), -87)));
+        sums[i] += x[i] * (scale * weight[i]) / (1 + exponential(clamp_to(-logits[i], -87, 87)));
 }
 
 #define FLOATS add_whole, dot_floats, swiglu, norm_floats, exponentials, rotate, add_gated

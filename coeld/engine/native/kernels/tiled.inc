@@ -245,18 +245,22 @@ static void gather_token(const TileFormat *format, const Rows *rows, int64_t row
         gather_runs(format, 2, format->geometry.minimums, rows, row, to, tokens);
 }
 
-/* Write the outputs at..at+15 of one token, as far as they lie in 0..count-1. */
-ALWAYS void store_tile(Floats *totals, float multiplier, int64_t at, int64_t count, float *out)
+/* Write the outputs at..at+15 of each token, as far as they lie in 0..count-1, and clear the totals. */
+ALWAYS void store_tile(Floats *totals, int64_t tokens, float multiplier, int64_t at, int64_t count, float *out,
+                       int64_t stride)
 {
-    for (int v = 0; v < VECTORS; v++)
-        totals[v] *= multiplier;
-    if (at >= 0 && at + TILE_ROWS <= count)
-        memcpy(out + at, totals, LINE);
-    else
+    for (int64_t t = 0; multiplier != 1 && t < tokens; t++)
+        for (int v = 0; v < VECTORS; v++)
+            totals[t * TOTALS + v] *= multiplier;
+    const int whole = at >= 0 && at + TILE_ROWS <= count;
+    for (int64_t t = 0; whole && t < tokens; t++)
+        memcpy(out + t * stride + at, totals + t * TOTALS, LINE);
+    for (int64_t t = 0; !whole && t < tokens; t++)
         for (int64_t i = at < 0 ? -at : 0; i < TILE_ROWS && at + i < count; i++)
-            out[at + i] = ((const float *)totals)[i];
-    for (int v = 0; v < VECTORS; v++)
-        totals[v] = (Floats){0};
+            out[t * stride + at + i] = ((const float *)(totals + t * TOTALS))[i];
+    for (int64_t t = 0; t < tokens; t++)
+        for (int v = 0; v < VECTORS; v++)
+            totals[t * TOTALS + v] = (Floats){0};
 }
 
 static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const Rows *rows, int64_t n,
@@ -279,8 +283,7 @@ static void multiply_tiled(const Matrix *m, int64_t first, int64_t count, const 
             const int paired = PAIRED && tokens > 1 && row + TILE_ROWS < first + count;
             kernel(m->w + row / TILE_ROWS * tile_bytes, paired, runs, format, x, tokens, totals, stream);
             for (int tile = 0; tile <= paired; tile++, row += TILE_ROWS)
-                for (int64_t t = 0; t < tokens; t++)
-                    store_tile(totals[t] + tile, format->multiplier, row - first, count, out + (done + t) * stride);
+                store_tile((Floats *)totals + tile, tokens, format->multiplier, row - first, count, out + done * stride, stride);
         }
     }
 }

@@ -1,4 +1,5 @@
 /* Matrix multiplication over tiled weights (tiled.h) in scalar C: the reference for all other kernels. */
+#include "fused.h"
 
 static int plane_bits(const uint8_t *lines, int i, int width)
 {
@@ -49,16 +50,6 @@ static float group_minimum(Geometry g, const uint8_t *record, int group, int row
                        : g.scales == SCALE_UINT4 ? own[record_of(g).scales] >> 4
                                                  : (int8_t)own[record_of(g).minimums];
     return half_at(record + 2 * (TILE_ROWS + row)) * (float)factor;
-}
-
-/* fmaf, which is slow on processors without the instruction. The product is exact in float64, and rounding the sum
- * twice is harmless unless it lands halfway between two floats or is subnormal. */
-static float fused(float a, float b, float c)
-{
-    const double sum = (double)a * b + c;
-    uint64_t bits;
-    memcpy(&bits, &sum, sizeof bits);
-    return (bits & 0x1fffffff) == 0x10000000 || fabs(sum) < 0x1p-126 ? fmaf(a, b, c) : (float)sum;
 }
 
 static float add_run(const TileFormat *format, const uint8_t *record, int run, int row, const int8_t *q, float scale,

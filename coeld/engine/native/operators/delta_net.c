@@ -9,6 +9,13 @@
  * each key head, the second of each, and so on; z is in the order of the values. So is y, unless it is
  * `grouped` by key head. */
 #include "recurrent.h"
+#include "../kernels/fused.h"
+
+#if defined(__x86_64__)
+#include <immintrin.h>
+#elif defined(__aarch64__)
+#include <arm_neon.h>
+#endif
 
 /* S is stored in strips of so many columns, which do not depend on each other. A strip stays in the first-level
  * cache for all tokens, and a vector lane is a column. */
@@ -67,34 +74,48 @@ typedef struct {
     float kept, beta;
 } Token;
 
+typedef float Four __attribute__((vector_size(16)));
+
+INLINE Four fused_128(Four a, Four b, Four c)
+{
+#ifdef __aarch64__
+    return vfmaq_f32(c, a, b);
+#else
+    return (Four){fused(a[0], b[0], c[0]), fused(a[1], b[1], c[1]), fused(a[2], b[2], c[2]), fused(a[3], b[3], c[3])};
+#endif
+}
+
 /* One token on one strip (dim, STRIP), with vectors of so many bytes. Even and odd rows are summed apart, to hide
  * the latency of additions. What lies `ahead` is fetched meanwhile. */
 #define EACH_VECTOR _Pragma("GCC unroll 8") for (int j = 0; j < N; j++)
-#define UPDATE_STRIP(name, bytes)                                                                                   \
-    INLINE void name(float *state, int64_t dim, const Token x, int64_t ahead, float *y)                             \
-    {                                                                                                               \
-        typedef float Lanes __attribute__((vector_size(bytes), aligned(4)));                                        \
-        enum { N = STRIP * sizeof(float) / bytes };                                                                 \
-        Lanes *s = (Lanes *)state, even[N], odd[N], delta[N], out[N];                                               \
-        EACH_VECTOR even[j] = odd[j] = out[j] = (Lanes){0};                                                         \
-        for (int64_t i = 0; i < dim; i += 2)                                                                        \
-            EACH_VECTOR even[j] += x.k[i] * s[i * N + j], odd[j] += x.k[i + 1] * s[(i + 1) * N + j];                \
-        EACH_VECTOR delta[j] = x.beta * (((const Lanes *)x.v)[j] - x.kept * (even[j] + odd[j]));                    \
-        for (int64_t i = 0; i < dim; i++, s += N) {                                                                 \
-            const float k = x.k[i], q = x.q[i];                                                                     \
-            __builtin_prefetch((float *)s + ahead, 1, 2), __builtin_prefetch((float *)s + ahead + STRIP / 2, 1, 2); \
-            EACH_VECTOR out[j] += q * (s[j] = x.kept * s[j] + k * delta[j]);                                        \
-        }                                                                                                           \
-        EACH_VECTOR((Lanes *)y)[j] = out[j];                                                                        \
+#define SPLAT(value) ((value) - (Lanes){0})
+#define UPDATE_STRIP(name, bytes, multiply_add, ...)                                                                 \
+    __attribute__((__VA_ARGS__)) static void name(float *state, int64_t dim, const Token x, int64_t ahead, float *y) \
+    {                                                                                                                \
+        typedef float Lanes __attribute__((vector_size(bytes), aligned(4)));                                         \
+        enum { N = STRIP * sizeof(float) / bytes };                                                                  \
+        Lanes *s = (Lanes *)state, even[N], odd[N], delta[N], out[N];                                                \
+        EACH_VECTOR even[j] = odd[j] = out[j] = (Lanes){0};                                                          \
+        for (int64_t i = 0; i < dim; i += 2) {                                                                       \
+            EACH_VECTOR even[j] = multiply_add(SPLAT(x.k[i]), s[i * N + j], even[j]);                                \
+            EACH_VECTOR odd[j] = multiply_add(SPLAT(x.k[i + 1]), s[(i + 1) * N + j], odd[j]);                        \
+        }                                                                                                            \
+        EACH_VECTOR delta[j] = x.beta * (((const Lanes *)x.v)[j] - x.kept * (even[j] + odd[j]));                     \
+        for (int64_t i = 0; i < dim; i++, s += N) {                                                                  \
+            const Lanes k = SPLAT(x.k[i]), q = SPLAT(x.q[i]);                                                        \
+            __builtin_prefetch((float *)s + ahead, 1, 2), __builtin_prefetch((float *)s + ahead + STRIP / 2, 1, 2);  \
+            EACH_VECTOR out[j] = multiply_add(q, s[j] = multiply_add(k, delta[j], x.kept * s[j]), out[j]);           \
+        }                                                                                                            \
+        EACH_VECTOR((Lanes *)y)[j] = out[j];                                                                         \
     }
-UPDATE_STRIP(update_128, 16) UPDATE_STRIP(update_256, 32) UPDATE_STRIP(update_512, 64)
-
-INLINE void update_strip(int bits, float *state, int64_t dim, Token x, int64_t ahead, float *y)
-{
-    bits == 512   ? update_512(state, dim, x, ahead, y)
-    : bits == 256 ? update_256(state, dim, x, ahead, y)
-                  : update_128(state, dim, x, ahead, y);
-}
+UPDATE_STRIP(update_128, 16, fused_128, noinline)
+#ifdef __x86_64__
+UPDATE_STRIP(update_256, 32, _mm256_fmadd_ps, target("avx2,fma"))
+UPDATE_STRIP(update_512, 64, _mm512_fmadd_ps, target("avx512f"))
+#define UPDATE_FOR(bits) (bits == 512 ? update_512 : bits == 256 ? update_256 : update_128)
+#else
+#define UPDATE_FOR(bits) update_128
+#endif
 
 INLINE void advance(int bits, const Processor *with, const Recurrent *mixer, const Tokens *tokens)
 {
@@ -116,8 +137,8 @@ INLINE void advance(int bits, const Processor *with, const Recurrent *mixer, con
         find_rates(with, mixer, tokens, own * shards * mixer->units + key_head, kept, beta);
         for (int64_t column = 0; column < dim; column += STRIP, state += dim * STRIP)
             for (int64_t t = 0, at = 0; t < count; t++, at += stride)
-                update_strip(bits, state, dim, (Token){q + at, q + apart + at, v + at + column, kept[t], beta[t]},
-                             t == count - 1 ? dim * STRIP : 0, y ? y + t * mixer->inner + column : unwanted);
+                UPDATE_FOR(bits)(state, dim, (Token){q + at, q + apart + at, v + at + column, kept[t], beta[t]},
+                                 t == count - 1 ? dim * STRIP : 0, y ? y + t * mixer->inner + column : unwanted);
         for (int64_t t = 0; y != NULL && t < count; t++, y += mixer->inner) {
             float *z = q + t * stride + mixer->width + own * apart;
             with->norm(y, dim, mixer->norm, mixer->epsilon);

@@ -60,7 +60,7 @@ INLINE void convolve(const Recurrent *mixer, int64_t channels, int64_t channel, 
 }
 
 /* Compiles an INLINE `advance` for each vector width, and defines `best_advance`. Its loops may be vectorized but
- * not reordered, and nothing is fused, so all give the same bits. */
+ * not reordered, and the compiler fuses nothing, so all give the same bits. */
 #define ADVANCE_FOR(bits, ...)                                                                    \
     __attribute__((__VA_ARGS__)) static void advance_##bits(const Processor *with,                \
                                                             const Recurrent *mixer,               \
