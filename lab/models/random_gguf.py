@@ -3,6 +3,10 @@
 Types are those of a Q4_0 release: Q4_0 matrices, a Q6_K head, float32 norms and routers. The
 routers hold bfloat16 values, as after conversion of the released checkpoint. Blocks are written
 directly, with scales that give weights a standard deviation of about 0.02.
+
+Trained models have outlier channels, which set the width of the sums that ranks exchange: about 13
+bits. `with_outliers` adds some, and keeps them out of the norms' outputs, so that tokens still
+choose different experts.
 """
 
 import itertools
@@ -23,6 +27,14 @@ EXPERTS, TOP_K, EXPERT_WIDTH, VOCAB, CONTEXT = 128, 8, 768, 151_936, 40_960
 DEVIATION = 0.02
 EMBEDDING_GAIN = 1024
 """Otherwise all tokens end up with the same hidden state, and choose the same few experts."""
+OUTLIER_GAINS = {"attn_output": 256, "ssm_out": 128, "ffn_down_exps": 2048}
+OUTLIER_SPACING = 128
+"""One output in each block of the wire format is an outlier."""
+MASSIVE_CHANNELS, MASSIVE_GAIN, NORM_GAIN = 32, 64, 8
+"""The embedding's first channels dominate every norm, so that growing outliers do not shrink a
+layer's inputs. The norms' weights make up for them."""
+QUERY_GAIN = 3
+"""Attention concentrates on a few tokens. An average over all would vanish in a long context."""
 EOS = VOCAB - 1
 SCALES = {Type.Q4_0: (0, 4.6), Type.Q4_K: (0, 265), Type.Q6_K: (-1, 18.5 * 74)}
 SCALES |= {Type.Q8_0: (0, 74), Type.IQ4_NL: (0, 67)}
@@ -80,6 +92,28 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape, gain: int 
     return raw.view(np.uint8)
 
 
+def with_outliers(name: str, kind: Type, shape: Shape, values: np.ndarray) -> np.ndarray:
+    """Changes a tensor of a model with Qwen's hidden size and Q4_0 matrices, in place."""
+    role = name.removesuffix(".weight").rpartition(".")[2]
+    if role == "attn_q_norm":
+        values *= QUERY_GAIN
+    elif role.endswith("_norm") and shape[0] % HIDDEN == 0:
+        weights = values.reshape(-1, HIDDEN)
+        weights *= NORM_GAIN
+        weights[:, :MASSIVE_CHANNELS] = weights[:, ::OUTLIER_SPACING] = 0
+    elif role == "token_embd":
+        _scales(kind, shape, values)[:, 0] *= MASSIVE_GAIN
+    elif role in OUTLIER_GAINS:
+        _scales(kind, shape, values)[::OUTLIER_SPACING] *= OUTLIER_GAINS[role]
+    return values
+
+
+def _scales(kind: Type, shape: Shape, values: np.ndarray) -> np.ndarray:
+    """Returns a view of the scales, by row and block."""
+    block, block_bytes = gguf.GGML_QUANT_SIZES[kind]
+    return values.view(np.float16).reshape(-1, shape[-1] // block, block_bytes // 2)[..., 0]
+
+
 def byte_pairs(size: int) -> tuple[list[str], list[str]]:
     """Returns the tokens and merges of a byte-level BPE: all bytes, then lowercase strings of
     growing length."""
@@ -131,5 +165,6 @@ def write(path: Path, layers: int = LAYERS, vocab: int = VOCAB) -> None:
     writer.write_ti_data_to_file()
     for name, kind, shape in tensors(layers, vocab):
         gain = EMBEDDING_GAIN if name == "token_embd" else 1
-        writer.write_tensor_data(random_tensor(rng, kind, shape, gain))
+        values = random_tensor(rng, kind, shape, gain)
+        writer.write_tensor_data(with_outliers(name, kind, shape, values))
     writer.close()

@@ -23,6 +23,7 @@ from lab.models.random_gguf import (
     add_vocabulary,
     random_tensor,
     tensor_bytes,
+    with_outliers,
 )
 from lab.models.tiny_files import add_key
 
@@ -204,6 +205,8 @@ def write(
     for name, kind, shape in listing:
         untied = name == "token_embd.weight" and kind == matrices
         values = random_tensor(rng, kind, shape, EMBEDDING_GAIN if untied else 1)
+        if architecture.startswith("qwen") and matrices == Type.Q4_0:
+            values = with_outliers(name, kind, shape, values)
         writer.write_tensor_data(values * np.float32(-0.1) if name.endswith("ssm_a") else values)
     writer.close()
 
