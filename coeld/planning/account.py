@@ -14,10 +14,10 @@ from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.cost import (
     CANDIDATES_BYTES,
     PERMILLE,
-    SUM_VALUE_BITS,
     CostModel,
     layer_work_ns,
     miss_permille,
+    sum_bytes,
 )
 from coeld.wire.layout import StageBlocks, leader, ranks
 
@@ -183,7 +183,7 @@ class Account:
         return self._network_part(CALLS, self.cost.calls, arithmetic)
 
     def _all_reduces(self) -> TimeRow:
-        row_bytes = self._demand.hidden * SUM_VALUE_BITS // 8
+        row_bytes = sum_bytes(self._demand)
         terms = []
         for stage in self._groups:
             nodes = ranks(stage)

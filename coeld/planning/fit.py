@@ -32,12 +32,14 @@ def fit(demand: ModelDemand, machines: Sequence[Machine], requantize: bool) -> d
         demand if requantize else replace(demand, requantized_lot_bytes=0), assumed, Workload()
     )
     timed = plan.runs and all(m.measured and (m.disk_mb_per_s or plan.fits) for m in machines)
+    wait_us = plan.long_prompt_us
     return {
         "fits": plan.fits,
         "missing_bytes": plan.missing_bytes,
         "offloading": bool(plan.resident),
         "requantized": bool(plan.requantized),
         "tokens_per_s": round(plan.tokens_per_s, 2) if timed else None,
+        "long_prompt_s": round(wait_us / 1e6, 1) if timed and wait_us else None,
     }
 
 

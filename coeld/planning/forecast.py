@@ -27,6 +27,8 @@ from coeld.wire.layout import Layout, StageBlocks, Standing, alone, ranks, share
 
 SSD_MB_PER_S: Final = 800
 """An NVMe SSD reads this fast on one lane of PCIe 3, as on a Raspberry Pi 5."""
+LONG_PROMPT_TOKENS: Final = 8000
+"""Coding agents and voice assistants begin with prompts of about this length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,8 @@ class Forecast:
     best_tokens_per_s: float = 0.0
     """This assumes the lowest miss rate reported of any model, unless this one's was measured."""
     prefill_us: int = 0
+    long_prompt_us: int | None = None
+    """The first token takes this long after LONG_PROMPT_TOKENS, unless the context is shorter."""
     parts: tuple[TimeRow, ...] = ()
     slowest: str = ""
     """This names the device that a token waits for longest, and how long."""
@@ -316,8 +320,11 @@ def _timed(plan: Forecast, model: CostModel) -> Forecast:
     account = Account(model, plan.route, asker, machines, tokens)
     best = replace(model.fleet, miss_exponent=plan.usage.miss_exponent or MISS_EXPONENTS[-1])
     best_cost = CostModel(best, bool(plan.resident), tokens).token(plan.route, asker)
+    long_ns = model.prompt_ns(plan.route, asker, LONG_PROMPT_TOKENS) + sum(account.cost)
+    context_tokens = plan.request_tokens or plan.demand.context_max
     return replace(
         plan,
+        long_prompt_us=long_ns // 1000 if context_tokens > LONG_PROMPT_TOKENS else None,
         token_us=sum(account.cost) // 1000,
         best_tokens_per_s=1e6 / max(1, sum(best_cost) // 1000),
         prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,

@@ -62,7 +62,7 @@ HUB: Final = "hf:"
 SIZES: Final = (
     *("layers", "hidden", "heads", "kv_heads", "head_dim", "vocab"),
     *("experts", "top_k", "expert_width", "shared_width", "dense_layers", "dense_width"),
-    *("streams", "ngrams"),
+    *("streams", "ngrams", "post_norms"),
 )
 """A shape here has these fields in common with that of a stored model."""
 TABLE_TYPES: Final = {
@@ -127,6 +127,8 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     heads_normed_together: bool = False
     """There is one norm over all queries, and one over all keys. Ranks cannot share such
     attention."""
+    post_norms: bool = False
+    """Sums are normed before they join the residual stream, as in Gemma 4."""
     mixers: tuple[Layers, ...] = ()
     """These cover all layers, if their mixers differ. Each kind is taken to be spread evenly."""
     dense_layers: Annotated[int, Meta(ge=0, le=1024)] = 0
@@ -232,6 +234,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             context_max=self.context_max,
             slices=slices if self.experts > 1 else 1,
             stripes=stripes,
+            post_norms=self.post_norms,
             state_bytes=sum(map(state_bytes, mixers)),
             expert_sizes=by_layer if self.dense_layers else (),
         )

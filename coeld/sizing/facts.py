@@ -22,8 +22,9 @@ EXPERT_ROWS: Final = 16
 """A single stage's chunk gives each expert at least so many tokens: with fewer, reading its weights
 takes longer than multiplying them."""
 BATCH_TOKENS_MAX: Final = 512
-SCORE_COST: Final = 2
-"""A multiply-add in attention is in float32, and costs as much as this many with weights."""
+SCORE_PERCENT: Final = {16: 270, 8: 92}
+"""By the KV cache's bits, 100 multiply-adds in attention cost as much as this many with weights.
+These are estimates for a Cortex-A76 (benchmarks/README.md)."""
 STATES_PER_REQUEST: Final = 2
 """Recurrent layers keep the live state and its latest checkpoint."""
 ENGINE_BYTES: Final = 100_000_000
@@ -221,6 +222,8 @@ class ModelDemand:
     """These cover one layer's gates of the streams, which are part of `trunk_bytes`. In prefill the
     ranks of a group compute them for different tokens."""
     table: TableDemand | None = None
+    post_norms: bool = False
+    """Sums are normed before they join the residual stream, as in Gemma 4."""
     draft_head_bytes: int = field(default=0, compare=False)
     """This is the size of this device's copy. Others may have none, so only local decisions may use
     it."""
@@ -313,7 +316,8 @@ class ModelDemand:
         attention = (self.attention_weights or self.attention_bytes) + self.gate_weights
         experts = self.used * (self.expert_weights or self.expert_bytes)
         _, scores = self.attended((first + stop) // 2)
-        return (stop - first) * (self.layers * (attention + experts) + SCORE_COST * scores)
+        scores = scores * SCORE_PERCENT[self.kv_bits] // 100
+        return (stop - first) * (self.layers * (attention + experts) + scores)
 
     @property
     def chunk_tokens(self) -> int:

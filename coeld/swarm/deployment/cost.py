@@ -10,8 +10,8 @@ some *rows* through a stage: one token in decode, a batch of the prompt in prefi
 
 **Weights.** A pass reads each weight that it uses once; with several rows the arithmetic may take
 longer (the roofline model: Williams, Waterman, Patterson, CACM 2009). Offloaded experts are read at
-the disk's speed when they miss the pool, which keeps the most popular ones. The KV cache is read
-and multiplied like weights.
+the disk's speed when they miss the pool, which keeps the most popular ones. For the KV cache, the
+times of reading and of arithmetic add up.
 
 **A stage on another device** costs one call: a round trip, work at both ends, and the activations
 there and back. Such work is counted in `Device.cut_us`, the processor time to serve one call.
@@ -27,10 +27,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import permutations
+from operator import add
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
-from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS, SCORE_COST
+from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS, SCORE_PERCENT, ModelDemand
 from coeld.swarm.deployment.balance import ExpertChoice, balanced_ns, busiest_ns
 from coeld.swarm.deployment.fleet import Fleet
 from coeld.wire.layout import StageBlocks, leader, ranks
@@ -50,6 +51,8 @@ PIPELINE_PERCENT: Final = 117
 the context."""
 SUM_VALUE_BITS: Final = 13
 """One value of an all-reduce takes this many bits on the wire."""
+NORMED_VALUE_BITS: Final = 20
+"""Sums that are normed afterwards have finer steps, and take this many."""
 ROW_VALUE_BYTES: Final = 4
 """Activations between stages travel as float32."""
 CANDIDATES_BYTES: Final = 40 * 8
@@ -99,6 +102,16 @@ def layer_work_ns(cut_us: int) -> int:
     return cut_us * 1000 * LAYER_PERCENT // 100
 
 
+def sum_values(demand: ModelDemand) -> int:
+    """Return a token's values in the mean all-reduce. With post-norms, the routed and the shared
+    experts send a row each, so that a layer has three."""
+    return demand.hidden * (3 if demand.post_norms else 2) // 2
+
+
+def sum_bytes(demand: ModelDemand) -> int:
+    return sum_values(demand) * (NORMED_VALUE_BITS if demand.post_norms else SUM_VALUE_BITS) // 8
+
+
 def miss_permille(fleet: Fleet, resident_permille: int, rows: int = 1) -> int:
     """Return the share of a pass's experts that is not in a pool of the most popular ones.
 
@@ -126,6 +139,8 @@ class CostModel:
         self._offloading = offloading
         self._context_tokens = context_tokens
         self._attended = cache(self.demand.attended)
+        full = (each for each in self.demand.caches if each.token_bytes and not each.window)
+        self._full_attention = next(full, None)
         self._stage_costs: dict[object, Cost] = {}
 
     # ---- a whole route ---------------------------------------------------------------------
@@ -252,12 +267,19 @@ class CostModel:
         weights = demand.attention_weights or demand.attention_bytes
         projections_ns = self._compute_ns(nodes, demand.attention_bytes, rows * weights)
         cache_bytes, scores = (total // demand.layers for total in self._attended(context_tokens))
-        caches_ns = self._compute_ns(nodes, cache_bytes, rows * scores * SCORE_COST)
-        shard_ns = [
-            (projection_ns + cache_ns) // demand.shards
-            for projection_ns, cache_ns in zip(projections_ns, caches_ns, strict=True)
-        ]
-        return busiest_ns(ExpertChoice(demand.shards), fractions, shard_ns)
+        work = rows * scores * SCORE_PERCENT[demand.kv_bits] // 100
+        reading_ns = self._compute_ns(nodes, cache_bytes, 0)
+        caches_ns = map(add, reading_ns, self._compute_ns(nodes, 0, work))
+
+        def divided_ns(count: int, whole_ns: Iterable[int]) -> int:
+            return busiest_ns(ExpertChoice(count), fractions, [ns // count for ns in whole_ns])
+
+        # A hybrid's full attention has fewer shards than its other layers. Carriers divide rows.
+        full = self._full_attention
+        pieces = full.shards * min(rows, full.carriers) if full else demand.shards
+        if pieces == demand.shards:
+            return divided_ns(pieces, map(add, projections_ns, caches_ns))
+        return divided_ns(demand.shards, projections_ns) + divided_ns(pieces, caches_ns)
 
     def _experts_ns(self, lots: Mapping[NodeId, int], fractions: Sequence[float], rows: int) -> int:
         """The ranks divide the chosen experts into pieces, each one stripe of one slice."""
@@ -329,7 +351,7 @@ class CostModel:
         """The worst link and the slowest processor of two or more devices set the time."""
         links = {self.fleet.link(*pair) for pair in permutations(nodes, 2)}
         peers = len(nodes) - 1
-        sent_bytes = peers * self.demand.hidden * SUM_VALUE_BITS // 8
+        sent_bytes = peers * sum_bytes(self.demand)
         work_percent = ALL_REDUCE_PERCENT + peers * PEER_PERCENT
         return AllReduce(
             latency=max(link.rtt_us for link in links) * 1000 // 2,
@@ -351,7 +373,7 @@ class CostModel:
         wire_ns = further_sums * one.wire * 2 // len(nodes)
         all_gather_ns = wire_ns // 2 if len(nodes) > 2 else 0
         exposed_ns = max(all_gather_ns, wire_ns - computing_ns * HIDING_PERCENT // 100)
-        multiply_adds = further_sums * self.demand.hidden * SUM_VALUE_COST
+        multiply_adds = further_sums * sum_values(self.demand) * SUM_VALUE_COST
         return count * sum(one) + exposed_ns + max(self._compute_ns(nodes, 0, multiply_adds))
 
     def _rank_requests_ns(self, nodes: Sequence[NodeId]) -> int:

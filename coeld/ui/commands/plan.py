@@ -6,12 +6,13 @@ the memory, speeds and links that they published. An unmeasured link counts as g
 
 import argparse
 import json
+import sys
 from dataclasses import replace
 from pathlib import Path
 
-from coeld.errors import ConfigError
+from coeld.errors import ConfigError, UnsupportedModel
 from coeld.host.daemon_client import get_status
-from coeld.importing.sources.catalogue import lookup
+from coeld.importing.sources.catalogue import catalogue, lookup
 from coeld.importing.sources.hub_reference import is_hub_reference
 from coeld.planning import quants
 from coeld.planning.fit import catalogue_demand, devices_needed
@@ -82,6 +83,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_kv_bits_option(parser)
     parser.add_argument("--list", action="store_true", help="show known shapes and profiles")
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
+    parser.add_argument(
+        "--verbose", action="store_true", help="also show the tables, as piped output does"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
 
 
@@ -114,7 +118,7 @@ def run(arguments: argparse.Namespace) -> int:
     shape = bits = None
     if isinstance(found, ShapeFile) and arguments.quant:
         shape, bits = found, quants.bits(arguments.quant)
-        found = quants.demand(found, arguments.quant, arguments.slices)
+        found = _quantized(found, arguments.quant, arguments.slices)
     elif isinstance(found, ShapeFile):
         shape, bits = found, arguments.bits or choose_width(found, machines, context, trunk_bits)
         found = found.demand(bits, trunk_bits, arguments.slices)
@@ -132,8 +136,24 @@ def run(arguments: argparse.Namespace) -> int:
         report = as_json(plan, shape, bits, arguments.quant) | {"devices_needed": needed}
         print(json.dumps(report, indent=1))
     else:
-        show(plan, shape, bits, arguments.quant, needed)
+        tables = arguments.verbose or not sys.stdout.isatty()
+        show(plan, shape, bits, arguments.quant, needed, tables)
     return 0 if plan.fits else 3
+
+
+def _quantized(shape: ShapeFile, quant: str, slices: int | None) -> ModelDemand:
+    """If the shape cannot have that type, the error names the one that the catalogue installs."""
+    try:
+        return quants.demand(shape, quant, slices)
+    except UnsupportedModel as error:
+        entry = next((each for each in catalogue() if each.shape == shape.name), None)
+        if entry is None or slices:
+            raise
+        installed = entry.source.removeprefix("hf:").partition(":")[2] or f"{entry.bits} bits"
+        raise UnsupportedModel(
+            f"{error} The catalogue installs it in {installed}: plan that with "
+            f"--model {entry.name} and without --quant."
+        ) from None
 
 
 def _find(model: str, arguments: argparse.Namespace) -> ModelDemand | ShapeFile:

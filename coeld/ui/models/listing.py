@@ -13,7 +13,7 @@ from coeld.host.daemon_client import get_status
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.planning.fit import catalogue_demand, devices_needed, fit
 from coeld.planning.fleet import DEVICES_MAX, Machine, swarm_machines
-from coeld.planning.forecast import Workload
+from coeld.planning.forecast import LONG_PROMPT_TOKENS, Workload
 from coeld.settings.config import Config, load
 from coeld.sizing.facts import UNSHARED, ModelDemand
 from coeld.store.damage import missing_files
@@ -25,6 +25,7 @@ from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.device_speed import this_machine
 from coeld.ui.models.conflicts import describe, kept_models
+from coeld.ui.render.plan_summary import rough_duration
 from coeld.wire.status import DaemonStatus
 
 Row = dict[str, Any]
@@ -109,6 +110,7 @@ def _fit(demand: ModelDemand | int, machines: Sequence[Machine], requantize: boo
         "offloading": False,
         "requantized": False,
         "tokens_per_s": None,
+        "long_prompt_s": None,
     }
 
 
@@ -208,6 +210,7 @@ def _print_available(models: list[Row]) -> None:
     for row in rows:
         print("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
     print("devices: how many like this one hold it in memory; fewer read experts from disk.")
+    print(f"wait: until the first token after a new prompt of {LONG_PROMPT_TOKENS:,} tokens.")
     print("* untested with its trained weights; only generated weights have been run.")
 
 
@@ -217,9 +220,10 @@ def _fits(model: Row) -> dict[str, str]:
 
 def _fit_text(found: Row) -> str:
     speed = found["tokens_per_s"]
+    wait = f", wait {rough_duration(found['long_prompt_s'])}" if found["long_prompt_s"] else ""
     if found["offloading"]:
-        return f"from disk, {speed:.1f} tok/s" if speed else "from disk"
+        return f"from disk, {speed:.1f} tok/s{wait}" if speed else "from disk"
     if not found["fits"]:
         return f"{size_text(found['missing_bytes'])} short"
-    text = f"fits, {speed:.{1 if speed < 10 else 0}f} tok/s" if speed else "fits"
+    text = f"fits, {speed:.{1 if speed < 10 else 0}f} tok/s{wait}" if speed else "fits"
     return f"{text} (partly 4-bit)" if found["requantized"] else text

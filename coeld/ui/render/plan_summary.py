@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from coeld.host.durations import duration_text
-from coeld.planning.forecast import Forecast, enough_each
+from coeld.planning.forecast import LONG_PROMPT_TOKENS, Forecast, enough_each
 
 GAIN_MIN: Final = 1.05
 """A change that is predicted to bring less is not recommended."""
@@ -58,10 +58,17 @@ def _speed(plan: Forecast) -> str:
         return "Speed: none, because it cannot run."
     speeds = dict.fromkeys(map(_rounded, (plan.tokens_per_s, plan.best_tokens_per_s)))
     wait = duration_text(plan.first_token_us / 1e6)
-    return (
-        f"Speed: {' to '.join(speeds)} tok/s; first token in {wait} "
-        f"for {plan.usage.prompt_tokens:,} prompt tokens."
-    )
+    waits = f"{wait} for {plan.usage.prompt_tokens:,} prompt tokens"
+    if plan.long_prompt_us and plan.usage.prompt_tokens != LONG_PROMPT_TOKENS:
+        waits += f", {rough_duration(plan.long_prompt_us / 1e6)} for {LONG_PROMPT_TOKENS:,}"
+    return f"Speed: {' to '.join(speeds)} tok/s; first token in {waits}."
+
+
+def rough_duration(seconds: float) -> str:
+    """Return an estimate in one unit, such as "45 s", "3 min" or "2.5 h"."""
+    if seconds < 120:
+        return f"{max(1, seconds):.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def _rounded(tokens_per_s: float) -> str:

@@ -9,7 +9,7 @@ from rich.table import Table
 
 from coeld.host.durations import duration_text
 from coeld.planning.fleet import profiles
-from coeld.planning.forecast import Forecast, changes, limit
+from coeld.planning.forecast import LONG_PROMPT_TOKENS, Forecast, changes, limit
 from coeld.planning.memory import DeviceMemory, cached_tokens, copied_tokens
 from coeld.planning.shape import ShapeFile
 from coeld.planning.toml_file import shipped
@@ -71,6 +71,8 @@ def as_json(
         "in_step": [*dict.fromkeys(n for s in plan.route if s[1:] for n in plan.names(s))],
         "legs": [[plan.names(stage)[0], stage[0].first, stage[0].stop] for stage in plan.route],
         "time_to_first_token_us": plan.first_token_us,
+        "long_prompt_tokens": LONG_PROMPT_TOKENS,
+        "long_prompt_us": plan.long_prompt_us,
         "parts": [asdict(part) for part in plan.parts],
         "limit": limit(plan),
         "changes": [
@@ -97,8 +99,9 @@ def show(
     bits: int | None,
     quant: str | None,
     devices_needed: int | None,
+    tables: bool,
 ) -> None:
-    """Prints the answer in a few lines, and then the tables that explain it."""
+    """Prints the answer in a few lines, and then the `tables` that explain it."""
     console, tried = Console(highlight=False), changes(plan)
     width = f", experts in {bits} bits" if bits else ""
     width = f", {quant}" if shape and quant else width
@@ -106,8 +109,14 @@ def show(
     devices = f"{count} devices" if count > 1 else "1 device"
     console.print(f"{plan.demand.name}{width}: {_weights_bytes(plan) / 1e9:.2f} GB on {devices}")
     for line in summary_lines(plan, tried, devices_needed):
-        console.print(line)
+        console.print(line, soft_wrap=True)
     console.print()
+    if not tables:
+        console.print(
+            "These are estimates. --verbose explains them, and shows memory and failures."
+        )
+        return
+    console.print("These are estimates, not measurements.")
     console.print(_structure(plan.demand))
     console.print(_devices(plan))
     if plan.layout:

@@ -349,6 +349,25 @@ def test_the_first_five_lines_answer_the_question(devices, more, fit, advice, ca
     assert "cut_us" not in output
 
 
+def test_a_terminal_gets_the_summary_and_with_verbose_what_a_pipe_gets(capsys, monkeypatch) -> None:
+    def output(*more: str) -> str:
+        assert main(["plan", "--model", "SmolLM2-135M", "--devices", PI5, *more]) == 0
+        return capsys.readouterr().out
+
+    assert "time per token" in output()
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert "time per token" in output("--verbose")
+    lines = output().splitlines()
+    assert len(lines) == 6
+    assert lines[2].endswith("for 8,000.")
+    assert "--verbose" in lines[-1]
+
+
+def test_a_type_that_a_shape_cannot_have_is_refused_with_the_catalogues(capsys) -> None:
+    assert main(["plan", "--model", "gpt-oss-20b", "--quant", "Q4_K_M", "--devices", PI5]) != 0
+    assert "installs it in MXFP4" in " ".join(capsys.readouterr().err.split())
+
+
 def test_what_fits_only_with_requantized_layers_says_how_many(tmp_path, capsys) -> None:
     path = tmp_path / "larger.toml"
     path.write_text(

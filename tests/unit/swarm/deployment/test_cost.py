@@ -108,7 +108,18 @@ def test_a_prompt_takes_as_long_in_fewer_bits_and_longer_for_its_attention() -> 
     assert prompt_ns(512, expert_weights=2 * 10**6) - fixed_ns == 2 * (prompt_ns(512) - fixed_ns)
     caches = (LayerCache(1, 0, 0, 0, 125, 16),) * LAYERS
     short, long = (prompt_ns(n, caches=caches) - prompt_ns(n) for n in (512, 1024))
-    assert (short, long) == (LAYERS * 512 * 64_000, 4 * short)
+    assert (short, long) == (LAYERS * 512 * 86_400, 4 * short)
+    assert 0 < prompt_ns(512, caches=caches, kv_bits=8) - prompt_ns(512) < short / 2
+
+
+def test_two_carriers_of_a_shard_halve_its_attention_only_in_prefill() -> None:
+    def attention_ns(carriers: int, rows: int) -> int:
+        caches = (LayerCache(2, 2048, 0, 0, 256, 16, carriers=carriers),) * LAYERS
+        found = model([4000] * 4, 8, 8, caches=caches, shards=8)
+        return found.stage(group(0, 2, 4, 6, 8), rows, 8000).attention
+
+    assert attention_ns(2, 256) == pytest.approx(attention_ns(1, 256) / 2, rel=0.01)
+    assert attention_ns(2, 1) == attention_ns(1, 1)
 
 
 def test_a_prompt_reads_a_lot_once_per_chunk_and_then_computes() -> None:
