@@ -147,7 +147,7 @@ class Bench:
 
     def page_s(self) -> float:
         """Measure the time to answer an uncached prompt of about one page with one token. A
-        failover does the same work at most: it connects, and replays the page that was not full."""
+        failover here connects too, and replays half a page on at least half of the devices."""
         with self.lab.dilated(self.lab.dilation):
             fresh = transcribe(self.asker, PROMPT, 1, cached=False)
         return fresh.ended_s - fresh.began_s

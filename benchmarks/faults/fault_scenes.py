@@ -227,7 +227,9 @@ def partition(folder: Path, model: str) -> Iterator[Row]:
         asking = threading.Thread(
             target=lambda: there.append(transcribe(other, PROMPT, bench.tokens)), name="asking"
         )
-        fault, host_aim_s = "partition 2, 1 (the asked one), 10 s", NOTICING_S + bench.page_s()
+        # One device replays what all three computed.
+        host_aim_s = NOTICING_S + bench.page_s() * len(devices) / 2
+        fault = "partition 2, 1 (the asked one), 10 s"
         row = bench.row(fault, "replica", begin, end, host_aim_s=host_aim_s)
         if there[0].text != bench.text or not there[0].reason:
             raise driver.Failed(f"the side of two answers {there[0].text!r} {there[0].error}")
