@@ -11,7 +11,9 @@ const LONG_PROMPT_TOKENS = 200; // decides until the speed is known
 /** Show a chat in `log`. `actions.again()` asks the last question anew, and `actions.edit(message, text)`
  * changes a question. `actions.refresh()` has it drawn again. */
 export function draw(log, chat, busy, actions) {
-  const follows = log.scrollHeight - log.scrollTop - log.clientHeight < NEAR_PX;
+  const heightPx = Math.max(log.clientHeight, log.drawnHeightPx ?? 0); // a banner may have taken some since
+  const follows = log.scrollHeight - log.scrollTop - heightPx < NEAR_PX;
+  log.drawnHeightPx = log.clientHeight;
   const stale = [...log.children].findIndex((node, at) => node.message !== chat.messages[at]);
   while (stale >= 0 && log.children.length > stale) log.lastChild.remove();
   log.classList.toggle("answering", busy);
