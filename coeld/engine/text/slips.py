@@ -213,12 +213,22 @@ def _literal_readings(text: str, literals: str, wanted: str, complete: str) -> I
         holds_markup = re.search(r"(, ?|[{\[]|[,{]\w+:)\Z", string["body"][-RECENT_CHARS:])
         if goes_on or holds_markup:
             raise UnclearCall  # the last quote was not meant to end a string
-    if re.search(r"[\]}], ?\Z", recent) and wanted.lstrip().startswith(("[", "{")):
-        raise UnclearCall  # a list lacks its opening bracket
+    if re.search(r"[\]}], ?\[?\Z", recent) and wanted.lstrip().startswith(("[", "{")):
+        raise UnclearCall  # a list lacks a bracket
+    if re.search(r", ?\Z", recent) and re.match(r"""\s*["'\w]""", wanted) and _in_list(literals):
+        raise UnclearCall  # the model is at the next key, and would have to invent an item
     if re.search(r"[{,] ?\w+\Z", recent) and wanted.startswith(("=", "'", '"')):
         raise UnclearCall  # an object lacks its closing brace, or a key its opening quote
     if wanted.strip() and text[-1].isspace():
         yield f"{text.rstrip()}, {wanted.lstrip()}"  # else only a closing bracket could follow
+
+
+def _in_list(literals: str) -> bool:
+    """Return whether the innermost open bracket is that of a list."""
+    opened = ""
+    for bracket in re.findall(r"[\[\]{}()]", _QUOTED.sub("", literals)):
+        opened = opened + bracket if bracket in "[{(" else opened[:-1]
+    return opened.endswith("[")
 
 
 def _lacks_closing_quote(string: re.Match[str], wanted: str, complete: str) -> bool:

@@ -130,7 +130,7 @@ def printed_call(syntax: str, name: str, arguments: dict) -> str:
 
 def written(text, ask, output: str, meant: str | None = None) -> CollectedAnswer:
     """The answer of a model that is sure of `output`. If the mask stops it before it has written
-    anything wrong, it goes on with `meant`. Otherwise it is stuck, which raises Forbidden."""
+    anything wrong, it goes on with `meant`. Otherwise it ends, or raises Forbidden."""
     end, done = text.eos_tokens[-1], []
     plan = [*text.tokens(output), end]
 
@@ -139,7 +139,7 @@ def written(text, ask, output: str, meant: str | None = None) -> CollectedAnswer
         plans, so_far = [plan], text.decode(done)
         forced = sampler.rules.forced()[:1]
         if meant and (forced not in ([], plan[:1]) or not sampler.rules.allowed(plan[:1])):
-            plans += corrections(text, so_far, meant)
+            plans += [*corrections(text, so_far, meant), [end]]
         logits = np.zeros(text.manifest.shape.vocab, np.float32)
         for rank, one in reversed([*enumerate(plans)]):
             logits[one[0]] = 20 - rank
@@ -165,6 +165,8 @@ def slipped(random: Random, text, calls: list) -> str:
     """Omit or misspell one piece of the markup, which is what remains without the strings."""
     right = printed(text, calls)
     markup = right.replace("</think>\n\n", "_" * 10)
+    # Where a string may replace a list, "a" without the bracket is another valid call.
+    markup = re.sub(r"""\[(?=(<\|"\|>|["'])a\1)""", "_", markup)
     for value in filter(None, {*TEXTS, *(fits for _, fits, _ in CONSTRAINED)}):
         for spelling in value, dumps(value)[1:-1]:
             markup = markup.replace(spelling, "_" * len(spelling))
