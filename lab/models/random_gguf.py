@@ -27,7 +27,7 @@ EXPERTS, TOP_K, EXPERT_WIDTH, VOCAB, CONTEXT = 128, 8, 768, 151_936, 40_960
 DEVIATION = 0.02
 EMBEDDING_GAIN = 1024
 """Otherwise all tokens end up with the same hidden state, and choose the same few experts."""
-OUTLIER_GAINS = {"attn_output": 256, "ssm_out": 128, "ffn_down_exps": 2048}
+OUTLIER_GAINS = {"attn_output": 256, "ssm_out": 2048, "ffn_down_exps": 2048}
 OUTLIER_SPACING = 128
 """One output in each block of the wire format is an outlier."""
 MASSIVE_CHANNELS, MASSIVE_GAIN, NORM_GAIN = 32, 64, 8

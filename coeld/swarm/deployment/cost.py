@@ -51,7 +51,7 @@ PIPELINE_PERCENT: Final = 117
 the context."""
 SUM_VALUE_BITS: Final = 13
 """One value of an all-reduce takes this many bits on the wire."""
-NORMED_VALUE_BITS: Final = 20
+NORMED_VALUE_BITS: Final = 19
 """Sums that are normed afterwards have finer steps, and take this many."""
 ROW_VALUE_BYTES: Final = 4
 """Activations between stages travel as float32."""
