@@ -1,0 +1,20 @@
+/* What the programs that arm_model.py traces have in common. */
+#include <stdio.h>
+
+#include "tiles.h"
+
+__attribute__((noipa)) static void trace_mark(void) {}
+
+/* Setup is traced too, so a short pattern is repeated: random bytes from -32 to 31, and `odd` between them. */
+static void *pattern(int64_t bytes, uint8_t odd)
+{
+    uint8_t *data = aligned_alloc(ALIGNED, aligned((size_t)bytes));
+    int64_t done = 0;
+    for (; done < fewer(bytes, 1004); done++)
+        data[done] = (uint8_t)(done % 2 ? odd : rand() % 64 - 32);
+    for (; done < bytes; done *= 2)
+        memcpy(data + done, data, (size_t)fewer(done, bytes - done));
+    return data;
+}
+
+static float *floats(int64_t count) { return pattern(4 * count, 0x3e); }
