@@ -5,9 +5,11 @@ import sys
 
 BENCHMARKS = {
     "single.device": "this machine's speed; with --gguf, beside llama.cpp",
+    "single.context": "prefill and decode by context length, beside ik_llama.cpp",
     "single.backends": "ONNX Runtime's CPU provider beside the native kernels",
     "single.threads": "what threads gain in decode, beside what they gain in reading memory",
     "single.arm_cycles": "estimated speed of the kernels on a Cortex-A76 or A72",
+    "single.arm_layer": "estimated time of each part of a layer's prefill on four Raspberry Pis",
     "single.image_quality": "SmolVLM's answers against those of transformers",
     "single.image_speed": "time to the first token for an image, beside llama.cpp",
     "single.frame_fusion": "what fusing a still camera's frames gains and loses",

@@ -3,6 +3,7 @@
 Each device is about as fast as a Raspberry Pi 5, and each swarm chooses its own layout. Swarm and
 single device answer by turns; gains are medians of these pairs. Predicted gains are those of
 `coeld plan --swarm`, from what the devices have measured of themselves and their links.
+The engines have default settings, so ranks also copy their KV caches to their standbys.
 """
 
 import argparse
@@ -10,6 +11,7 @@ import json
 import signal
 import sys
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from statistics import median
@@ -37,7 +39,7 @@ from lab.network import Machine, missing
 QWEN = "qwen3-48-layers"
 HALF_QWEN = "qwen3-24-layers"
 """Where every device is to have room for the whole model: budgets cannot exceed the host's."""
-PHASES = {"decode": (8, 25), "prefill of 512": (512, 1), "prefill of 2,048": (2048, 1)}
+DECODE_SIZES = 8, 25
 """Tokens of the prompt and of the answer."""
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
@@ -95,13 +97,19 @@ def predicted(device: LabDevice, demand: ModelDemand, prompt: int, tokens: int) 
     return [plan.tokens_per_s if tokens > 1 else 1e6 * prompt / plan.prefill_us for plan in plans]
 
 
-def report(name: str, demand: ModelDemand, asked: LabDevice, pairs: Pairs) -> None:
+def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
+    return {"decode": DECODE_SIZES} | {f"prefill of {n:,}": (n, 1) for n in prompts}
+
+
+def report(
+    name: str, demand: ModelDemand, asked: LabDevice, pairs: Pairs, prompts: list[int]
+) -> None:
     stages = asked.status()["node"]["routes"]["stages"]
     cells = [name, " + ".join(str(len(stage["devices"])) for stage in stages)]
     for phase, both in pairs.items():
         speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
         speed, gain = median(many for _, many in speeds), median(many / one for one, many in speeds)
-        one, many = predicted(asked, demand, *PHASES[phase])
+        one, many = predicted(asked, demand, *phases(prompts)[phase])
         cells.append(f"{speed:.1f}, × {gain:.2f} ({many:.1f}, × {many / one:.2f})")
     print(f"| {' | '.join(cells)} |", flush=True)
 
@@ -137,19 +145,20 @@ def plot(pairs: Pairs, ranks: int, path: Path) -> None:
     figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def run(store: Store, model: str, names: list[str], speed: float, repeats: int) -> dict[str, Pairs]:
+def run(store: Store, model: str, names: list[str], args: argparse.Namespace) -> dict[str, Pairs]:
     manifest, found = store.manifest(resolve(store, model)), {}
     requests = {
         phase: request_for(store, manifest, TEXT.read_text(), *sizes)
-        for phase, sizes in PHASES.items()
+        for phase, sizes in phases(args.prompts).items()
     }
-    with swarm(manifest, requests["decode"], [Machine(speed)]) as alone:
+    start = partial(swarm, manifest, requests["decode"], engine="")
+    with start([Machine(args.speed)]) as alone:
         for name in names:
             row = ROWS[name]
-            machines = [Machine(speed * share) for share in row.speeds]
-            with swarm(manifest, requests["decode"], machines, row.profile, room=row.room) as one:
-                found[name] = measure(alone, one, requests, repeats)
-                report(name, manifest.demand(), one, found[name])
+            machines = [Machine(args.speed * share) for share in row.speeds]
+            with start(machines, row.profile, room=row.room) as one:
+                found[name] = measure(alone, one, requests, args.repeats)
+                report(name, manifest.demand(), one, found[name], args.prompts)
     return found
 
 
@@ -158,6 +167,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=ROWS, default=[*ROWS])
     parser.add_argument("--speed", type=float, default=PI_SPEED, help=SPEED_HELP)
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--prompts", nargs="+", type=int, default=[512, 2048], metavar="TOKENS")
     parser.add_argument("--json", type=Path, help="write all accounts")
     parser.add_argument("--svg", type=Path, help="plot the account of lan-4; needs matplotlib")
     arguments, found = parser.parse_args(), {}
@@ -165,10 +175,11 @@ def main() -> int:
         print(f"{reason}.", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
-    print(f"| tok/s, gain (predicted) | ranks by stage | {' | '.join(PHASES)} |")
-    print("|---" * (2 + len(PHASES)) + "|", flush=True)
+    columns = phases(arguments.prompts)
+    print(f"| tok/s, gain (predicted) | ranks by stage | {' | '.join(columns)} |")
+    print("|---" * (2 + len(columns)) + "|", flush=True)
     for model, names in groupby(arguments.only, lambda name: ROWS[name].model):
-        found |= run(Store(default_store()), model, [*names], arguments.speed, arguments.repeats)
+        found |= run(Store(default_store()), model, [*names], arguments)
     if arguments.json:
         arguments.json.write_text(json.dumps(found))
     if arguments.svg and "lan-4" in found:

@@ -191,9 +191,10 @@ def swarm(
     mode: str = "auto",
     room: float = 1.15,
     dilation: float = 0,
+    engine: str = f"context_tokens = {CONTEXT_TOKENS}\nrequests_max = 16",
 ) -> Iterator[LabDevice]:
     """The first device of a swarm that has settled and answered once. Without `machines`, one
-    device in real time."""
+    device in real time. `engine` has the lines of that section of their settings."""
     count = max(1, len(machines))
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -205,7 +206,7 @@ def swarm(
             machines=machines,
             dilation=dilation,
             key=driver.new_key(),
-            engine=f"context_tokens = {CONTEXT_TOKENS}\nrequests_max = 16",
+            engine=engine,
             swarm=f"spans = {json.dumps(mode != 'tensor')}",
         ) as devices,
     ):

@@ -3,6 +3,9 @@
 LLAMA_BENCH and IK_LLAMA_BENCH name their llama-bench programs, built for this CPU. If they are
 built for an older one, COELD_KERNELS names coeld's kernels for it, such as avx2. Every round runs
 each engine once, so a machine that slows down slows down all of them. Figures are medians.
+
+Engines skip different parts of the last layer, which distorts a model with few layers. Given a
+second file with even fewer, the speeds are those of the layers by which the two differ.
 """
 
 import json
@@ -116,6 +119,10 @@ def plot(title: str, runs: dict[str, list[Speeds]], path: Path) -> None:
     figure.savefig(path, metadata={"Date": None})
 
 
+def further_layers(deeper: Speeds, shallower: Speeds) -> Speeds:
+    return {what: 1 / (1 / speed - 1 / shallower[what]) for what, speed in deeper.items()}
+
+
 def compare(
     gguf: Path,
     model: str | None,
@@ -123,14 +130,22 @@ def compare(
     rounds: int,
     svg: Path | None,
     only: int | None = None,
+    minus: Path | None = None,
 ) -> None:
     """`model`: an installed one to run in place of the file itself. `only`: one prompt length, and
-    one request at a time."""
-    with tempfile.TemporaryDirectory(prefix="coeld-bench-store-") as store:
-        words = [model] if model else ["bench", "--store", store]
-        if not model:
-            output(COELD, "model", "add", gguf, "--name", *words)
-        runs = measure(gguf, words, threads, rounds, only)
-    print_table(gguf.stem, runs)
+    one request at a time. `minus`: a file whose times are subtracted."""
+
+    def measure_file(file: Path) -> dict[str, list[Speeds]]:
+        with tempfile.TemporaryDirectory(prefix="coeld-bench-store-") as store:
+            words = [model] if model else ["bench", "--store", store]
+            if not model:
+                output(COELD, "model", "add", file, "--name", *words)
+            return measure(file, words, threads, rounds, only)
+
+    title, runs = gguf.stem, measure_file(gguf)
+    if minus:
+        title, fewer = f"{title} minus {minus.stem}", measure_file(minus)
+        runs = {engine: [*map(further_layers, runs[engine], fewer[engine])] for engine in runs}
+    print_table(title, runs)
     if svg and not only:
-        plot(f"{gguf.stem}, {threads} threads", runs, svg)
+        plot(f"{title}, {threads} threads", runs, svg)

@@ -128,7 +128,9 @@ def main() -> int:
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--threads", type=int, default=2, help="of the single device")
     parser.add_argument("--gguf", type=Path, help="only compare engines on this file")
-    parser.add_argument("--model", help="for --gguf: an installed model that coeld runs instead")
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--model", help="for --gguf: an installed model that coeld runs instead")
+    other.add_argument("--minus", type=Path, help="for --gguf: the same shape with fewer layers")
     parser.add_argument("--plot", type=Path, metavar="SVG", help="for --gguf; needs matplotlib")
     parser.add_argument("--prompt-tokens", type=int, help="for --gguf: only this length")
     arguments = parser.parse_args()
@@ -136,7 +138,7 @@ def main() -> int:
         sys.exit(warning)
     if arguments.gguf:
         options = arguments.model, arguments.threads, arguments.repeats, arguments.plot
-        bench_engines.compare(arguments.gguf, *options, arguments.prompt_tokens)
+        bench_engines.compare(arguments.gguf, *options, arguments.prompt_tokens, arguments.minus)
         return 0
     driver.install(GRANITE)
     load = os.getloadavg()[0]
