@@ -6,7 +6,7 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine import scheduler
+from coeld.engine import batching, scheduler
 from coeld.engine.batching import MIXED_CHUNK_TOKENS
 from coeld.engine.bench.measure import TokenCollector, finish, logits_of
 from coeld.engine.distributed.pipeline import Pipeline
@@ -114,6 +114,26 @@ def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, seed: in
         rows = range(len(request.prompt) - 1, len(request.tokens) - 1)
         expected = logits_of(alone, request.tokens[:-1], rows)
         assert np.array_equal(request.sampler.logits, expected), f"{seed=}"
+
+
+@pytest.mark.parametrize("stages", [1, 3])
+def test_an_answer_keeps_its_drafts_while_a_long_prompt_waits(
+    device, expected, monkeypatch, stages: int
+) -> None:
+    monkeypatch.setattr(batching, "SHORT_PROMPT_TOKENS", 100)
+    monkeypatch.setattr(Request, "draft", lambda r, _cost: expected[r.generated : 11][:2])
+    asked = routed([device(node) for node in (A, B, C)[:stages]], CHAIN * (stages > 1))[0]
+    asked.scheduler.speculate = True
+    answer = asked.submit(12)
+    asked.scheduler.turn()
+    long = asked.submit(1, [7] * 500)
+    asked.scheduler._sharing.finished([long], asked.scheduler.active, took_s=1e6)
+    while answer in asked.scheduler.active:
+        asked.scheduler.turn()
+    assert (answer.tokens[len(PROMPT) :], long.computed) == (expected[:12], 0)
+    assert answer.stats.accepted_tokens > 0
+    asked.finish()
+    assert long.generated == 1
 
 
 def test_a_lossy_prompt_has_batches_of_its_own_and_serves_no_exact_one(

@@ -140,3 +140,15 @@ def test_whatever_is_evicted_the_logits_are_those_of_one_device(device, exact, m
     monkeypatch.setattr("coeld.engine.memory.checkpoints.BATCH_TOKENS_MAX", 0)
     monkeypatch.setattr(recurrent, "SYSTEM", LONG)
     recurrent.test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed)
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_the_window_before_a_known_prefix_end_outlasts_the_others(device, is_known: bool) -> None:
+    asked, shared = device(A), LONG[: 5 * PAGE_TOKENS + 9]
+    kv = asked.model.kv
+    kv._interval = 1000  # no checkpoints at regular intervals
+    begin(asked, LONG, 1).shared_prefixes = (len(shared) + 30,) * is_known
+    asked.finish()
+    while kv._oldest_s() < 0:
+        kv._evict()
+    assert turn(asked, [*shared, 201, 202], 1).stats.reused == (len(shared) if is_known else 0)
