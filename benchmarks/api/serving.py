@@ -2,6 +2,7 @@
 
     streams      decode speed of 8 requests with different prompts, against one
     latency      first token of a short question, alone and beside a 4,000-token prefill
+    sharing      first token and time per token beside a long prefill, over the same request alone
     prefixes     10 interleaved conversations with one 3,000-token system prompt
     speculation  an answer that edits its prompt and one that does not, with and without drafts
     failover     one of three devices is killed after a 2,000-token prompt
@@ -16,13 +17,16 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import cycle, islice, pairwise
 from pathlib import Path
+from random import Random
 from statistics import median
+from uuid import uuid4
 
 from tokenizers import Tokenizer
 
@@ -57,6 +61,7 @@ NO_END = {"0": -100}
 SETTINGS = "requests_max = 16"
 TIGHT_BYTES = 1_750_000_000
 ROUNDS = 3
+SHORT_TOKENS = 500
 
 
 @dataclass
@@ -106,6 +111,7 @@ def essay(device: Device, topic: str, tokens: int, **options) -> Answer:
     return chat(device, f"Write an essay about {topic}.", tokens, logit_bias=NO_END, **options)
 
 
+@cache
 def prose(tokens: int) -> str:
     store = Store(Path(os.environ["COELD_STORE"]))
     tokenizer = Tokenizer.from_file(str(store.blob_path(store.manifest(GRANITE).tokenizer)))
@@ -186,6 +192,43 @@ def latency() -> None:
             beside.append(found)
     figure = f"{median(beside):.2f} s, at most {max(beside):.2f}; alone {median(alone):.2f} s"
     row("first token beside a 4,000-token prefill", figure)
+
+
+def sharing(long_tokens: int, counts: Sequence[int]) -> None:
+    for count in counts:
+        profile, sections = ("lan", {"swarm": "spans = false"}) if count > 1 else ("", {})
+        with swarm(count, profile, **sections) as (device, *_), ThreadPoolExecutor(1) as pool:
+            alone = [short_request(device) for _ in range(ROUNDS)]
+            long = pool.submit(chat, device, prose(long_tokens), 1)
+            # Requests arrive at random moments of a chunk, and at all depths of the long prompt.
+            rng, beside = Random(0), []
+            gap_s = median(first_s for first_s, _ in alone) * long_tokens / SHORT_TOKENS / 4
+            while not long.done():
+                device.sleep(rng.uniform(0.5, 1.5) * gap_s)
+                beside.append(short_request(device))
+            long.result()
+            del beside[-1]  # it ran partly or wholly alone
+            if not beside:
+                raise driver.Failed("the long prompt ended too soon: raise --long-tokens")
+            place = f"a group of {group_size(device)} on `{profile}`" if profile else "one device"
+        for at, what in enumerate((f"first token of {SHORT_TOKENS}", "time per token")):
+            base_s = median(each[at] for each in alone)
+            ratios = [each[at] / base_s for each in beside]
+            row(
+                f"{what} beside a {long_tokens:,}-token prefill, {place}",
+                f"× {median(ratios):.2f}, at most × {max(ratios):.2f} in {len(ratios)} requests; "
+                f"alone {base_s:.3f} s",
+            )
+
+
+def short_request(device: Device) -> tuple[float, float]:
+    """Return the time to the first token of a new prompt, and the mean time per further token."""
+    messages = [
+        {"role": "system", "content": f"{uuid4().hex[:6]} {prose(SHORT_TOKENS - 25)}"},
+        {"role": "user", "content": "Write an essay about bees."},
+    ]
+    answer = chat(device, messages, 128, logit_bias=NO_END)
+    return answer.first_token_s, 1 / answer.tokens_per_s
 
 
 def prefixes() -> None:
@@ -282,16 +325,19 @@ def memory() -> None:
 
 def main() -> None:
     scenes = {f.__name__: f for f in (streams, latency, prefixes, speculation, failover, memory)}
+    scenes["sharing"] = lambda: sharing(options.long_tokens, options.devices)
     parser = argparse.ArgumentParser(
         prog="benchmarks/run serving",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--only", nargs="+", choices=scenes, default=[*scenes])
-    names = parser.parse_args().only
+    parser.add_argument("--long-tokens", type=int, default=16_000, help="for sharing")
+    parser.add_argument("--devices", type=int, nargs="+", default=[1, 2], help="for sharing")
+    options = parser.parse_args()
     driver.install(GRANITE)
     print("| what | figure |\n|---|---|", flush=True)
-    for name in names:
+    for name in options.only:
         scenes[name]()
 
 
