@@ -52,6 +52,7 @@ class ForkServer:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            process_group=0,  # it must outlive a signal to the test, to kill the daemons
         )
 
     def fork(self, **request: object) -> int:
