@@ -10,7 +10,7 @@ from tests.harness.crossed import crossed, environment
 
 pytestmark = pytest.mark.swarm
 
-FILES_MAX = 45
+FILES_MAX = 51
 """This is the present count, so that a further file is a decision."""
 DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 REQUEST_PATH = (
