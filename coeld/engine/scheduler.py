@@ -353,6 +353,7 @@ class Scheduler:
 
     def _current_pipeline(self) -> Pipeline:
         if self.pipeline is not None and self._should_switch(self.pipeline.route):
+            self.router.leave(self.pipeline.route)
             self._close(abort=True)
         if self.pipeline is None:
             route = self._route()

@@ -25,6 +25,8 @@ EXCLUDED_S: Final = 60.0
 """A rank is avoided this long if it holds up its group, or computes other results."""
 SECOND_CHANCE_S: Final = 0.5
 """An avoided device is tried again after this time if its standby cannot serve."""
+HANDOVER_S: Final = 1.0
+"""After a planned switch, the previous route's devices are asked for KV pages for this long."""
 
 
 class Route(NamedTuple):
@@ -51,6 +53,8 @@ class Router:
     def __init__(self, me: NodeId, board: RouteBoard, experts: ExpertSet) -> None:
         self._me, self._board, self._experts = me, board, experts
         self._avoided: dict[NodeId, Avoided] = {}
+        self._previous: set[NodeId] = set()
+        self._handover_until_s = 0.0
 
     @property
     def avoided(self) -> dict[NodeId, str]:
@@ -93,8 +97,14 @@ class Router:
         table = self._board.table
         if table is None or (layout := table.layout) is None:
             return ()
-        present = table.addresses.keys() - table.absent - self.avoided.keys()
+        handing_over = self._previous if time.monotonic() < self._handover_until_s else set()
+        present = table.addresses.keys() - (table.absent - handing_over) - self.avoided.keys()
         return tuple(sorted(present, key=lambda n: (n not in layout.devices, n))[:SOURCES_MAX])
+
+    def leave(self, route: Route) -> None:
+        """Note a planned switch. A device that is stopping may not have copied its last page."""
+        self._previous = {node for stage in route.stages for node in ranks(stage)}
+        self._handover_until_s = time.monotonic() + HANDOVER_S
 
     def follow(self, table: RouteTable) -> None:
         """From now on the agent decides when an absent device is used again."""
