@@ -129,6 +129,11 @@ def write(path: Path, content: bytes, mode: int = 0o600) -> None:
     _write_both(path, content, mode)
 
 
+def write_cache(path: Path, content: bytes) -> None:
+    """Replaces a file that can be computed again, and keeps nothing of it. Raises OSError."""
+    _write_both(path, content, 0o600)
+
+
 def read_words(path: Path) -> list[str]:
     """Returns the words of a file, or none if it is missing or cannot be read."""
     try:

@@ -67,4 +67,6 @@ def write_cached(path: Path, depends_on: dict[str, Any], value: Any) -> None:
     """Caches a value with the conditions it depends on. A failed write only costs another
     measurement at the next start."""
     with contextlib.suppress(OSError):
-        state_files.write(path, json.dumps({"depends_on": depends_on, "value": value}).encode())
+        state_files.write_cache(
+            path, json.dumps({"depends_on": depends_on, "value": value}).encode()
+        )
