@@ -40,7 +40,7 @@ class RosterEntry(Struct, frozen=True):
     id: Node
     name: str
     last_seen: Annotated[int, Meta(ge=0, lt=1 << 37)]
-    """This is unix time in seconds, by this device's clock."""
+    """This is unix time in seconds, by this device's clock; 0 stands for a locked-out member."""
     addresses: tuple[str, ...] = ()
     """Each is written as "host:port"."""
 

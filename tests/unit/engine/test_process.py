@@ -246,8 +246,8 @@ def test_the_context_follows_the_layout(tiny_store, tiny) -> None:
         open_all(engine, tiny)
         layout = layout_of(tiny.shape, {NODE: tiny.demand().lots()}, context_tokens=(300, 500))
         engine.follow(RouteTable(tiny.hash, layout))
-        assert engine.hear("context")["tokens"] == 300
-        engine.say("generate", id="long", ask={"prompt": [5] * 301})
-        assert engine.hear("done", "error")["tokens"] == [301, 300]
+        assert engine.hear("context")["tokens"] == 500  # this family has an 8-bit cache
+        engine.say("generate", id="long", ask={"prompt": [5] * 501})
+        assert engine.hear("done", "error")["tokens"] == [501, 500]
     finally:
         engine.close()

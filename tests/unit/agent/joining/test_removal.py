@@ -8,7 +8,7 @@ from coeld.errors import BadRequest
 
 GARAGE = RosterEntry("519bb0cbb0ed0491", "garage", 0)
 OLD_GARAGE = RosterEntry("77c2e1d03f6a8845", "garage", 0)
-ATTIC = RosterEntry("a3f09d27c6514e8b", "attic", 0)
+ATTIC = RosterEntry("a3f09d27c6514e8b", "attic", 86_400)
 OWN = "desk", "0123456789abcdef"
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from coeld.engine.memory import disk_cache, kv_cache, page_format
+from coeld.engine.memory import kv_cache, page_format
 from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.page import Page
 from coeld.engine.memory.page_format import PageFormat, Share, page_mask
@@ -23,7 +23,7 @@ KEYS = list(range(PAGE_TOKENS))
 
 
 def use_os_page(monkeypatch, size: int) -> None:
-    for module in (page_format, kv_cache, disk_cache):
+    for module in (page_format, kv_cache):
         monkeypatch.setattr(module, "OS_PAGE", size)
     monkeypatch.setattr("coeld.engine.memory.page.OS_PAGE", size)
 

@@ -121,6 +121,10 @@ def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(devi
         each.model.kv._interval = 5
     first = turn(devices[0], LONG, 2)
     assert released(*devices)
+    assert copied(*devices)
+    copies = devices[0].model.kv.copies  # it could answer alone, so it has those of the others
+    while copies.bytes:
+        copies.evict_oldest()
     evict_windows(devices[1].model.kv)
     evict_windows(devices[0].model.kv)
     while len(devices[2].model.kv._unpinned) > 8:
