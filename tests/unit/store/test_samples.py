@@ -115,7 +115,7 @@ def test_a_striped_model_keeps_its_hash_and_logits(tmp_path: Path) -> None:
     store = Store(shutil.copytree(SAMPLE.with_name("format-4"), tmp_path / "store"))
     manifest = store.manifest("moe")
     assert (manifest.hash[:16], manifest.shape.stripes) == ("00331eb6df65940d", 3)
-    model = OpenModel(manifest, store)
+    model = OpenModel(manifest, store, kv_bits=16)  # as when these logits were recorded
     model.hold_everything()
     logits = [-0.0665, -0.1783, -0.1859, -0.0101]
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
@@ -133,9 +133,19 @@ def test_models_whose_layers_differ_keep_their_hash_and_logits(tmp_path, name, h
     store = Store(shutil.copytree(SAMPLE.with_name("format-5"), tmp_path / "store"))
     manifest = store.manifest(name)
     assert (manifest.hash[:16], manifest.format) == (hash_start, 5)
-    model = OpenModel(manifest, store)
+    model = OpenModel(manifest, store, kv_bits=16)  # as when these logits were recorded
     model.hold_everything()
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+
+
+@pytest.mark.parametrize(("sample", "name"), [("format-4", "moe"), ("format-5", "qwen3_5_moe")])
+def test_stored_models_get_the_8_bit_cache_without_a_new_import(tmp_path, sample, name) -> None:
+    store = Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
+    default, wide = (OpenModel(store.manifest(name), store, kv_bits=n) for n in ("auto", 16))
+    default.hold_everything()
+    wide.hold_everything()
+    found, wanted = (logits_of(model, PROMPT, [2])[0] for model in (default, wide))
+    assert 0 < (found - wanted).std() < 0.05 * wanted.std()
 
 
 def test_a_model_with_streams_keeps_its_hash_and_logits(tmp_path: Path) -> None:
