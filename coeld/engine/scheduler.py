@@ -50,6 +50,8 @@ PAUSE_S_MAX: Final = 0.5
 SWITCH_WAIT_S: Final = 2.5
 """A change of route waits at most this long for a page to fill. A device that stops serves for up
 to 3 s more."""
+RETURN_WAIT_S: Final = 15.0
+"""It may wait this long if no device is leaving the route."""
 COPY_LAG_TOKENS: Final = 3
 """A full page has usually been copied this many tokens later."""
 RETRY_S: Final = 0.05
@@ -373,15 +375,16 @@ class Scheduler:
         cheap = sum(request.replay_s for request in self.active) <= PAUSE_S_MAX
         if cheap or best.generation != current.generation:
             return cheap
-        return not (self.router.is_reachable(current) and self._page_fills_soon())
+        return not (self.router.is_reachable(current) and self._page_fills_soon(current))
 
-    def _page_fills_soon(self) -> bool:
+    def _page_fills_soon(self, current: Route) -> bool:
         """Return whether the oldest answer is about to complete a page. Only full pages are copied,
         so a switch right after that replays a few tokens instead of up to a page."""
         request, now_s = self.active[0], time.monotonic()
         period = PAGE_TOKENS * (COPY_PAGES if self._local.kv.has_state else 1)
         past = (request.computed - COPY_LAG_TOKENS) % period
-        self._switch_by_s = min(self._switch_by_s, now_s + SWITCH_WAIT_S)
+        wait_s = SWITCH_WAIT_S if self.router.is_losing_device(current) else RETURN_WAIT_S
+        self._switch_by_s = min(self._switch_by_s, now_s + wait_s)
         in_time = now_s + (period - past) * self.token_s < self._switch_by_s
         return request.generated > 0 and past > DRAFT_TOKENS_MAX and in_time
 

@@ -92,6 +92,11 @@ class Router:
         present = {self._me, *(table.addresses if (table := self._board.table) else ())}
         return all(present.issuperset(ranks(stage)) for stage in route.stages)
 
+    def is_losing_device(self, route: Route) -> bool:
+        """Return whether the route table has replaced a device of this route by its standby."""
+        absent = table.absent if (table := self._board.table) else frozenset()
+        return any(absent.intersection(ranks(stage)) for stage in route.stages)
+
     def sources(self) -> tuple[NodeId, ...]:
         """Return the devices that ranks may ask for KV pages, those of the layout first."""
         table = self._board.table

@@ -173,6 +173,22 @@ def test_a_planned_switch_waits_for_the_page_to_fill(device, exact, monkeypatch,
     assert exact(request)
 
 
+def test_a_device_that_returns_is_given_longer_than_one_that_leaves(device, exact, monkeypatch):
+    for name, value in ("PAUSE_S_MAX", 0), ("SWITCH_WAIT_S", 0), ("RETURN_WAIT_S", 3600):
+        monkeypatch.setattr(f"coeld.engine.scheduler.{name}", value)
+    devices = asked, _returning = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
+    table = asked.model.board.table
+    following(devices, replace(table, absent=frozenset({B})))
+    request = asked.until(begin(asked, PROMPT[:119], 20), 2)
+    following(devices, table)
+    asked.until(request, 12)
+    assert asked.scheduler.pipeline.local
+    asked.until(request, 16)
+    assert not asked.scheduler.pipeline.local
+    asked.finish()
+    assert exact(request)
+
+
 def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) -> None:
     monkeypatch.setattr(Copier, "_copy", lambda *_: True)
     history = turn(three[0], PROMPT).tokens
