@@ -93,5 +93,6 @@ def test_the_page_shows_a_saved_chat(device: Device, tmp_path: Path) -> None:
         browser.until("document.querySelector('#chat-list button')")
         browser.run("document.querySelector('#chat-list button').click()")
         browser.until("document.querySelectorAll('#log article').length === 2")
+        browser.until("document.querySelector('.reply strong')")  # the daemon renders it
         assert "you said: Grüße, world" in browser.run("document.querySelector('.reply').innerText")
         assert browser.complaints == []
