@@ -80,6 +80,7 @@ class DiskCache:
         self._header_bytes = kv.formats[16].shards.size // 8 + 1
         self._changed = threading.Condition()
         self._writing = self._closed = self._warned = False
+        self._next_notice_s = 0.0
         self._reads_s: dict[int, float] = {}
         """Maps the threads that are reading to the time at which they began."""
         self._room_bytes = 0
@@ -261,6 +262,12 @@ class DiskCache:
             empty_s = now_s - DAY_S
         empty_s += DAY_S * size / self._bytes_max
         if empty_s > now_s:
+            if now_s >= self._next_notice_s:
+                self._next_notice_s = now_s + DAY_S
+                log.warning(
+                    "the disk cache has reached its daily write limit, so some prompts are not "
+                    "saved; raise engine.prefix_cache_disk_mb to keep them"
+                )
             return False
         if not path.exists():
             path.touch(0o600)

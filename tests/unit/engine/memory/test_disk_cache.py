@@ -72,7 +72,9 @@ def test_a_damaged_file_is_never_used_and_is_written_anew(restart, tmp_path, dam
     assert turn(restart(), PROMPT).stats.reused == FULL
 
 
-def test_size_and_daily_writes_are_bounded_across_restarts(restart, tmp_path, clock, monkeypatch):
+def test_size_and_daily_writes_are_bounded_across_restarts(
+    restart, tmp_path, clock, monkeypatch, caplog
+):
     clock.time = lambda: 1e9 + day * disk_cache.DAY_S
     monkeypatch.setattr(disk_cache, "time", clock)
     day = 0
@@ -91,6 +93,7 @@ def test_size_and_daily_writes_are_bounded_across_restarts(restart, tmp_path, cl
     assert saved_pages() == [2, 4, 0], "the older prompt is evicted from its end"
     turn(restart(bytes_max=bytes_max), THIRD)
     assert saved_pages() == [0, 4, 2], "the day's allowance is spent"
+    assert caplog.text.count("daily write limit") == 1
     day = 2
     turn(restart(bytes_max=bytes_max), THIRD)
     assert saved_pages() == [0, 2, 4]
