@@ -265,8 +265,9 @@ def _there_and_back_us(near: socket.socket, far: socket.socket) -> float:
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def echo() -> None:
-        while rows := far.recv(len(row), socket.MSG_WAITALL):
-            far.sendall(rows)
+        with suppress(OSError):  # the other end then times out too, and reports it
+            while rows := far.recv(len(row), socket.MSG_WAITALL):
+                far.sendall(rows)
 
     thread = threading.Thread(target=echo, name="timing.echo")
     thread.start()
