@@ -40,8 +40,11 @@ DEPTHS = 250, 250 + 1024
 """Attention is traced at these positions, and is linear in the position."""
 FEW_WINDOWS = 10
 """Small parts are estimated from a smaller sample."""
-OPERATORS = "attention delta_net experts gpu indexer layers pruning recurrent tiles"
-SOURCES = *(f"operators/{name}.c" for name in OPERATORS.split()), "allreduce/*.c", "support/onnx*.c"
+OPERATORS = "delta_net experts gpu layers pruning recurrent tiles"
+SOURCES = (
+    *(f"operators/{name}.c" for name in OPERATORS.split()),
+    *("allreduce/*.c", "attention/*.c", "support/onnx*.c"),
+)
 
 SCORES, SMALL, SERIAL = "attention over the KV cache", "norms, RoPE, quantizing", "serial code"
 INPUTS, OUTPUT = "mixer: input projections", "mixer: output projection"

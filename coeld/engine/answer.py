@@ -387,6 +387,8 @@ def _pruning(request: Request) -> dict[str, Any]:
         "reason": request.unpruned_reason or None,
         "tokens": request.stats.pruned_tokens,
         "experts": [*pruning.experts] if pruning else [],
+        "pages": request.stats.rows[RowCount.PAGES],
+        "skipped_pages": request.stats.rows[RowCount.SKIPPED_PAGES],
     }
 
 

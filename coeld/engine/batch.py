@@ -35,7 +35,9 @@ SharedPrefixes = Annotated[tuple[Bounded, ...], Meta(max_length=SHARED_PREFIXES_
 UNPRUNED: Final = 255
 """A token with this limit uses all its experts, as in layers.h."""
 FUSION_TOKENS: Final = 128
-"""Pruned tokens are fused within windows of this length, as in pruning.c. No batch divides one."""
+"""Pruned tokens are fused within windows of this length, as in layers.h. No batch divides one."""
+FULL_ATTENTION_TOKENS: Final = 1024
+"""Attention is not pruned before this position, where it takes little time."""
 
 
 class ImageSpan(NamedTuple):
@@ -63,16 +65,24 @@ class ImageSpan(NamedTuple):
 
 
 class Pruning(NamedTuple):
-    """Limits the experts of a sequence's tokens from position `start` to before `stop`."""
+    """Limits the work for a sequence's tokens from position `start` to before `stop`."""
 
     start: Bounded
     stop: Bounded
     experts: bytes
     """Gives about how many routed experts compute a token that resembles no earlier one, in each
     layer (see pruning.c); 0 skips the shared expert, too. The model's last layer has no entry: only
-    tokens with outputs reach its experts."""
+    tokens with outputs reach its experts. It is empty if no experts are pruned."""
     exact: frozenset[Bounded] = frozenset()
     """The tokens at these positions keep all their experts."""
+    page_percent: Annotated[int, Meta(ge=0, le=255)] = 0
+    """Attention skips the KV pages whose weight is below this percentage of the mean over all
+    pages (see page_pruning.c)."""
+
+    @property
+    def attention(self) -> tuple[int, int, int]:
+        """Return the positions between which attention is pruned, and `page_percent`."""
+        return max(self.start, FULL_ATTENTION_TOKENS), self.stop, self.page_percent
 
     def within(self, position: int, count: int) -> list[int]:
         """Return which of `count` tokens from `position` on are pruned, counted from the first."""
@@ -100,7 +110,7 @@ def expert_limits(segments: Sequence[Segment], layers: int) -> NDArray[np.uint8]
     limits = []
     for segment in segments:
         limits.append(np.full((layers - 1, len(segment.keys)), UNPRUNED, np.uint8))
-        if pruning := segment.pruning:
+        if (pruning := segment.pruning) and pruning.experts:
             rows = pruning.within(segment.position, len(segment.keys))
             limits[-1][:, rows] = np.frombuffer(pruning.experts, np.uint8)[:, None]
     return np.hstack(limits)
@@ -173,6 +183,10 @@ class RowCount(IntEnum):
     """So often a token has borrowed another's output of an expert, whatever its slices."""
     DROPPED = 2
     """So often an expert has skipped a token, and had no output to lend."""
+    PAGES = 3
+    """Counts the KV pages that pruned attention could read, for each layer, head and window."""
+    SKIPPED_PAGES = 4
+    """It has skipped this many of them."""
 
 
 RowCounts = NDArray[np.uint32]

@@ -158,6 +158,8 @@ class JobRunner:
             raise NoModel("No model is open on this device yet: see coeld status.")
         if self.turns is not None:
             self.turns.interrupt_prefetch()
+        if self.pruner is not None and self.pruner.search is not None:
+            self.pruner.search.interrupt()
         if model.scheduler.full():
             raise Overloaded(f"{WAITING_MAX} requests wait already: ask again in a moment.")
         table = model.board.table

@@ -80,7 +80,7 @@ class Request:
     tag: int = 0
     salt: int = 0
     """It is mixed into the tag of a request that may lose something, so that its pages serve only
-    requests with the same budget and the same pruning schedule."""
+    requests with the same budget and the same experts."""
     sequence: int | None = None
     """This is its number in the pipeline, while it is open there."""
     route: object = None
@@ -153,7 +153,7 @@ class Request:
         """Compute its cache keys, when it is first admitted."""
         self.tag = shared_tag
         if self.kl_budget or self.pruning:
-            schedule = self.pruning.experts if self.pruning and not self.unpruned_reason else b""
+            schedule = self.pruning.experts if self.pruning and not self.unpruned_reason else None
             losses = repr((self.transfer_budget, schedule, self.fuses_frames)).encode()
             self.salt = (zlib.crc32(losses) >> 2 | 1) << TOKEN_BITS
         if self.images:

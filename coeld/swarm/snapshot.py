@@ -10,7 +10,7 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet, from_bytes
 from coeld.wire.layout import Layout, shares
-from coeld.wire.pruning import Schedules
+from coeld.wire.pruning import Schedules, preferred
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Release, RolloutProgress
 
 
@@ -66,9 +66,8 @@ class Swarm:
 
     @property
     def schedules(self) -> Schedules:
-        """Return the pruning schedules that all devices are to use: those that sort first."""
-        known = (offer.model.pruning.schedules for offer in self.records.values())
-        return min(filter(None, known), default=())
+        """Return the pruning schedules that all devices are to use."""
+        return preferred(offer.model.pruning.schedules for offer in self.records.values())
 
     @cached_property
     def opening(self) -> bool:

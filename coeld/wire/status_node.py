@@ -137,6 +137,7 @@ class RoutesStatus(Struct, kw_only=True):
 class ScheduleStatus(Struct):
     kl_budget: float
     experts: tuple[int, ...]
+    page_percent: int | None = None
 
 
 class PruningStatus(Struct, frozen=True):

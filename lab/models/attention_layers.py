@@ -38,6 +38,8 @@ class Chunk(NamedTuple):
     pages: Pages
     position: int
     x: Rows
+    pruned: tuple[int, int, int] = (0, 0, 0)
+    """See Pruning.attention."""
 
 
 class AttentionLayers:
@@ -74,10 +76,11 @@ class AttentionLayers:
 
     def run(self, *chunks: Chunk) -> Rows:
         """Run one batch, and return its rows after the last layer."""
-        segments = np.zeros((len(chunks), 8), np.int64)
-        for segment, (pages, position, x) in zip(segments, chunks, strict=True):
+        segments = np.zeros((len(chunks), len(structs.KernelSegment._fields)), np.int64)
+        for segment, (pages, position, x, pruned) in zip(segments, chunks, strict=True):
             segment[:3] = pages.addresses.ctypes.data, position, len(x)
             segment[3:5] = pages.images.ctypes.data, len(pages.images)
+            segment[-3:] = pruned
         args = structs.Pass(page=(self.kv_bits, COUNTS_BYTES), step=graphs.STEP_FLOAT32)
         args.shards = self._shards.ctypes.data
         args.segments, args.segment_count = segments.ctypes.data, len(segments)

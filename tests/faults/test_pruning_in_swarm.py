@@ -23,9 +23,8 @@ def usage(device, prompt: list[int] = PROMPT, **fields) -> dict:
 
 
 def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path, capsys) -> None:
-    manifest = import_file(
-        store := Store(tmp_path / "s"), write_folder(tmp_path / "m", "olmoe"), "m"
-    )
+    folder = write_folder(tmp_path / "m", "olmoe", max_position_embeddings=4096)
+    manifest = import_file(store := Store(tmp_path / "s"), folder, "m")
     with swarm_of(tmp_path, [store.root] * 2, memory={"budget_mb": 100}) as (first, second):
         first.wait(serving)
         assert "pruning" not in usage(first)
@@ -45,6 +44,8 @@ def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path
             "reason": None,
             "tokens": 164,
             "experts": experts,
+            "pages": 0,
+            "skipped_pages": 0,
         }
         assert 164 * 6 >= found["wire"]["pruned_pairs"] >= found["wire"]["fused_rows"] > 0
         assert usage(second, PROMPT + [7] * 10, kl_budget=0.2)["cached"] == len(PROMPT)
@@ -52,3 +53,8 @@ def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path
         asked = "ask", "--raw", "x" * 99, "--kl-budget", 0.2, "--max-tokens", 1, "--stats"
         coeld(*asked, "--socket", second.socket)
         assert re.search(r"prompt tokens pruned, \d+ rows saved", capsys.readouterr().err)
+
+        assert usage(second, PROMPT * 11, kl_budget=0.2)["pruning"]["pages"] == 0
+        second.wait(lambda status: status["node"]["pruning"]["schedules"][-1]["page_percent"], 120)
+        coeld(*asked[:2], "some more words " * 150, *asked[3:], "--socket", second.socket)
+        assert re.search(r"pruned, \d+% of their KV pages skipped", capsys.readouterr().err)

@@ -13,6 +13,7 @@ from coeld.wire.layout import shares
 from lab.engines.span_devices import A, B, C, D, Device, copied, gathered
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, tensors_of, write_hybrid
+from tests.golden.test_attention_pruning import scored
 
 TOKENS = golden_tokens().tolist()
 ATTENTION_LAYER = 1
@@ -52,6 +53,14 @@ def test_a_group_gives_the_bits_of_one_device(devices, name, ranks) -> None:
     asked.finish()
     assert all(each.listener.tokens == alone.answer(4, each.prompt) for each in requests)
     assert len(asked.calls()) == ranks - 1
+
+
+@pytest.mark.parametrize(("name", "ranks"), [("fused", 4), ("tiled", 3)])
+def test_holders_of_half_a_window_skip_the_pages_of_one_device(devices, name, ranks) -> None:
+    (alone,), (asked, *_) = devices([A], name), gathered(devices([A, B, C, D][:ranks], name))
+    expected = *_, skipped = scored(alone)
+    assert skipped > 0
+    assert scored(asked) == expected
 
 
 @pytest.mark.parametrize("ranks", [2, 4])

@@ -49,7 +49,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 27
+VERSION: Final = 28
 """Raise this whenever a message changes."""
 NUMERICS: Final = 5
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""

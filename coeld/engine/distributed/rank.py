@@ -246,7 +246,7 @@ class Rank:
         runner, segments = self._local.runner, inputs.segments
         described = array("q", chain.from_iterable(inputs.described))
         args.segments, args.segment_count = described.buffer_info()[0], len(segments)
-        if any(each.pruning for each in segments):
+        if any(each.pruning and each.pruning.experts for each in segments):
             limits = expert_limits(segments, runner.shape.layers)
             args.limits, args.pruned_layers = limits.ctypes.data, len(limits)
         longest = max(each.position + len(each.keys) for each in segments)
@@ -319,7 +319,8 @@ class Rank:
         self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
         tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)
         spans = (0, 0) if images is None else (images.ctypes.data, len(images))
-        return KernelSegment(*tokens, *spans, segment.draft, *table.recurrent)
+        pruned = segment.pruning.attention if segment.pruning else (0, 0, 0)
+        return KernelSegment(*tokens, *spans, segment.draft, *table.recurrent, *pruned)
 
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:

@@ -178,7 +178,7 @@ class Worker:
         for number, position, keys, outputs, draft, images, pruning in batch.segments:
             fits = position <= self._lengths.get(number, -1) and outputs <= len(keys) > draft
             fits &= all(one.stop <= other.start for one, other in pairwise(images))
-            fits &= pruning is None or len(pruning.experts) == runner.shape.layers - 1
+            fits &= pruning is None or len(pruning.experts) in (0, runner.shape.layers - 1)
             known = max(key & TOKEN_MASK for key in keys) < runner.shape.vocab
             if not fits or not known or position + len(keys) > runner.positions:
                 raise FrameError(f"an invalid segment at position {position}")

@@ -3,7 +3,8 @@
 They exist because no library has them: ONNX Runtime's own want each weight converted first, hold it
 in memory once for every graph that uses it, and read it more slowly than memory gives it.
 
-    operators/    attention, recurrent mixers, experts, the head, and the loop that runs them
+    attention/    the attention operator: dense, sparse and pruned
+    operators/    recurrent mixers, experts, the head, and the loop that runs them
     kernels/      matrix products and tiled attention, once for each instruction set
     allreduce/    sums among the ranks of a group, and the TLS connections that carry them
     support/      functions that Python calls directly: disk reads, memory speed, scale search

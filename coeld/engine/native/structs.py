@@ -59,6 +59,9 @@ class KernelSegment(NamedTuple):
     draft: int
     live: int
     keep: int
+    pruned_start: int = 0
+    pruned_stop: int = 0
+    page_percent: int = 0
 
 
 class PagerHooks(Structure):

@@ -1,9 +1,9 @@
 """Chooses the pruning of an open model's requests, and runs the search when it has no schedules.
 
-The first request with a KL budget starts the search, which then runs whenever this device has no
-other request. Its result is stored in the state directory under the model's hash, and reported to
-the agent, which gossips it. Of different results in a swarm, all devices adopt the same one, so
-that they share their prefix caches.
+The first request with a KL budget starts the search for experts, and the first long one that for
+attention. A search runs whenever this device has no other request. Its result is stored in the
+state directory under the model's hash, and reported to the agent, which gossips it. Of different
+results in a swarm, all devices adopt the same one, so that they share their prefix caches.
 """
 
 import logging
@@ -17,12 +17,19 @@ from typing import Final
 import msgspec
 
 from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning.search import CONTEXT_TOKENS_MIN, ScheduleSearch, pruning_of
-from coeld.engine.request import Request
+from coeld.engine.pruning.search import (
+    CONTEXT_TOKENS_MIN,
+    LONG_CONTEXT_TOKENS,
+    ScheduleSearch,
+    can_measure_attention,
+    has_routed_experts,
+    pruning_of,
+)
+from coeld.engine.request import LONG_PROMPT_TOKENS, Request
 from coeld.errors import CoeldError
 from coeld.host.small_files import read_cached, write_cached
 from coeld.ids import ModelHash
-from coeld.wire.pruning import PruningState, Schedules
+from coeld.wire.pruning import PruningState, Schedule, Schedules, preferred
 
 METHOD: Final = 3
 """Stored schedules are measured again when this changes."""
@@ -59,22 +66,27 @@ class Pruner:
         self.search: ScheduleSearch | None = None
         """This is the search that is under way."""
         self.schedules: Schedules = ()
+        self._wants_attention = False
         self._load()
 
     def apply(self, request: Request) -> None:
         """Give a request with a KL budget its pruning, or the reason why it has none."""
         if not request.kl_budget:
             return
-        request.unpruned_reason = self._obstacle()
+        is_long = len(request.prompt) > LONG_PROMPT_TOKENS and not request.images
+        request.unpruned_reason = self._obstacle(is_long)
         if request.unpruned_reason:
             return
         top_k = self._shape.top_k // self._shape.slices
-        budget = request.usable_budget
-        within = [each.experts for each in self.schedules if each.kl_budget <= budget]
-        if not within or min(experts := within[-1]) >= top_k:
+        within = [each for each in self.schedules if each.kl_budget <= request.usable_budget]
+        schedule = within[-1] if within else Schedule(0, ())
+        experts = schedule.experts if min(schedule.experts, default=top_k) < top_k else ()
+        percent = (schedule.page_percent or 0) if is_long else 0
+        if not (experts or percent):
             request.unpruned_reason = "no pruning of this model stays within so small a budget"
             return
-        request.pruning = pruning_of(self._model.text, request.prompt, experts, request.images)
+        text = self._model.text
+        request.pruning = pruning_of(text, request.prompt, experts, percent, request.images)
         request.chunk_scale = ceil(top_k / mean([count for count in experts if count] or [top_k]))
         if request.pruning.stop <= request.pruning.start:
             request.unpruned_reason = "the prompt is too short"
@@ -89,18 +101,19 @@ class Pruner:
         except CoeldError as exc:
             log.warning("the search for pruning schedules ended, and will be repeated: %s", exc)
             self.search = None
-            self._report(PruningState())
+            self._report(PruningState(self.schedules))
             return False
         if request is None:
             log.info("pruning schedules for %s are measured", self._model.manifest.name)
+            self.search = None
             self.adopt(search.schedules)
-            return False
-        self._report(PruningState((), search.percent))
+            return self.advance()
+        self._report(PruningState(self.schedules, search.percent))
         self._model.scheduler.submit(request)
         return True
 
     def adopt(self, schedules: Schedules) -> None:
-        """Use and store these schedules, unless it has some that sort before them."""
+        """Use and store these schedules, unless it has some that are preferred."""
         if self._take(schedules):
             store_schedules(self._folder, self._model.manifest.hash, schedules)
 
@@ -108,25 +121,42 @@ class Pruner:
         self._take(stored_schedules(self._folder, self._model.manifest.hash))
 
     def _take(self, schedules: Schedules) -> bool:
-        suit_model = {len(each.experts) for each in schedules} == {self._shape.layers - 1}
-        if not suit_model or (self.schedules and self.schedules <= schedules):
+        layers = self._shape.layers - 1 if has_routed_experts(self._shape) else 0
+        suit_model = {len(each.experts) for each in schedules} == {layers}
+        if not suit_model or preferred([self.schedules, schedules]) == self.schedules:
             return False
         self.schedules, self.search = schedules, None
         self._report(PruningState(schedules))
+        if self._is_incomplete:
+            self._start_search()
         return True
 
-    def _obstacle(self) -> str:
-        """Return why no schedule can be chosen, if so. Starts the search if that helps."""
+    @property
+    def _is_incomplete(self) -> bool:
+        known = self.schedules
+        return not known or (self._wants_attention and known[0].page_percent is None)
+
+    def _start_search(self) -> None:
         model = self._model
-        if not any(map(self._shape.routes, range(self._shape.layers - 1))):
-            return "the model has no routed experts"
-        if not self.schedules:
+        if model.manifest.tokenizer and model.context.tokens >= CONTEXT_TOKENS_MIN:
+            log.info("measuring pruning schedules for %s between requests", model.manifest.name)
+            self.search = ScheduleSearch(model, model.context.tokens, self.schedules)
+
+    def _obstacle(self, is_long: bool) -> str:
+        """Return why no schedule can be chosen, if so. Starts a search if that helps."""
+        attention = is_long and can_measure_attention(self._shape, self._model.context.tokens)
+        if not (attention or has_routed_experts(self._shape)):
+            return (
+                "the model has no routed experts, and attention is pruned only in text prompts of "
+                f"over {LONG_PROMPT_TOKENS} tokens, with a context of {LONG_CONTEXT_TOKENS} or more"
+            )
+        self._wants_attention |= attention
+        if self._is_incomplete:
             self._load()  # the file may have been copied from a faster machine meanwhile
+        if self._is_incomplete and self.search is None:
+            self._start_search()
         if self.schedules:
             return ""
-        if model.manifest.tokenizer is None or model.context.tokens < CONTEXT_TOKENS_MIN:
-            return f"measuring the model needs a tokenizer and a context of {CONTEXT_TOKENS_MIN}"
         if self.search is None:
-            log.info("measuring pruning schedules for %s between requests", model.manifest.name)
-            self.search = ScheduleSearch(model, model.context.tokens)
+            return f"measuring the model needs a tokenizer and a context of {CONTEXT_TOKENS_MIN}"
         return f"the model is being measured between requests, {self.search.percent} % done"

@@ -3,30 +3,30 @@
 So it works in every layout, also for a model that no single device can hold. The exact model first
 answers the prompts of samples.toml greedily. Each schedule that coeld.compression.depth wants to
 know about then takes one prefill for each prompt and its answer, and costs the mean KL divergence
-of the predictions over those answers.
+of the predictions over those answers. Attention is then measured in the same way on one long prompt
+(coeld.compression.attention).
 """
 
-import tomllib
 from collections.abc import Generator, Sequence
-from importlib.resources import files
 from statistics import mean
 from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.compression.attention import EXPERT_BUDGETS, PAGE_PERCENTS, expert_loss, page_percent
 from coeld.compression.depth import SchedulePlanner
 from coeld.compression.rows import Rows
 from coeld.engine.batch import Pruning
 from coeld.engine.open_model import OpenModel
 from coeld.engine.prompt_images import PromptImages
+from coeld.engine.pruning.samples import chat_tokens, long_chat, short_chats
 from coeld.engine.request import TRANSFER_SHARE, FinishReason, Request, Scoring
 from coeld.engine.sampler import Sampler, top_tokens
-from coeld.engine.text.prompts import prompt_of
 from coeld.engine.text.tokenizer import ModelText
-from coeld.errors import BadRequest, CoeldError
+from coeld.errors import CoeldError
+from coeld.store.shape import Attention, Shape
 from coeld.wire.pruning import Schedule, Schedules
-from coeld.wire.requests import GenerationRequest, Message
 
 FIRST_TOKENS: Final = 4
 LAST_TOKENS: Final = 32
@@ -38,23 +38,38 @@ BUDGETS: Final = 0.005, 0.01, 0.015, 0.02, 0.03, 0.04, 0.05, 0.07, 0.1, 0.15, 0.
 PROMPT_TOKENS_MAX: Final = 512
 ANSWER_TOKENS: Final = 64
 CONTEXT_TOKENS_MIN: Final = 256
+LONG_CONTEXT_TOKENS: Final = 4096
+LONG_ANSWER_TOKENS: Final = 192
+"""Attention is measured in a context of that length, of which the answer takes this much."""
 TOP_TOKENS: Final = 256
 """An exact prediction keeps so many tokens apart, and all others count as one."""
+
+
+def has_routed_experts(shape: Shape) -> bool:
+    return any(map(shape.routes, range(shape.layers - 1)))
+
+
+def can_measure_attention(shape: Shape, context_tokens: int) -> bool:
+    """Only layers that attend to the whole context are pruned."""
+    mixers = map(shape.mixer, range(shape.layers - 1))
+    is_full = (isinstance(m, Attention) and not (m.window or m.indexer) for m in mixers)
+    return context_tokens >= LONG_CONTEXT_TOKENS and any(is_full)
 
 
 def pruning_of(
     text: ModelText,
     prompt: Sequence[int],
     experts: Sequence[int],
+    percent: int = 0,
     images: PromptImages | None = None,
 ) -> Pruning:
-    """Return the pruning of a prompt by a schedule's counts of experts. Control tokens are never
-    pruned: they are attention sinks, so an error in one of them reaches all later tokens."""
+    """Return the pruning of a prompt by a schedule. Control tokens keep all their experts: they are
+    attention sinks, so an error in one of them reaches all later tokens."""
     last = max(LAST_TOKENS, int(LAST_SHARE * len(prompt)))
     control = {*text.control.values()}
     marks = (at for at, token in enumerate(prompt) if token in control)
     exact = frozenset(at for at in marks if not (images and images.within(at, 1)))
-    return Pruning(FIRST_TOKENS, max(0, len(prompt) - last), bytes(experts), exact)
+    return Pruning(FIRST_TOKENS, max(0, len(prompt) - last), bytes(experts), exact, percent)
 
 
 class TopTokens(NamedTuple):
@@ -98,42 +113,53 @@ class _Sample(NamedTuple):
 class ScheduleSearch:
     """Hands out one request after another, and listens to them."""
 
-    def __init__(self, model: OpenModel, context_tokens: int) -> None:
-        """The model needs routed experts, a tokenizer and a context of CONTEXT_TOKENS_MIN."""
+    def __init__(self, model: OpenModel, context_tokens: int, known: Schedules = ()) -> None:
+        """Measures the experts, or else the attention: if the model has no routed experts, or their
+        schedules are `known`. It needs a tokenizer and a context of CONTEXT_TOKENS_MIN."""
         self._text, shape = model.text, model.manifest.shape
-        self._prompt_tokens_max = min(PROMPT_TOKENS_MAX, context_tokens - ANSWER_TOKENS)
-        self._chats = _sample_chats()
-        layers = range(shape.dense_layers, shape.layers - 1)
-        self._planner = SchedulePlanner(layers, shape.top_k // shape.slices)
-        self._requests, self._ended = self._run(), 0
+        if known or not has_routed_experts(shape):
+            self._requests = self._measure_attention(known)
+        else:
+            self._requests = self._measure_experts(shape, context_tokens)
+        self._ended, self._planned = 0, 1
+        self._running: Request | None = None
         self._error: CoeldError | None = None
         self.schedules: Schedules = ()
         """This is the result."""
 
     @property
     def percent(self) -> int:
-        return min(99, 100 * self._ended // (len(self._chats) * (1 + self._planner.trials)))
+        return min(99, 100 * self._ended // self._planned)
 
     def next_request(self) -> Request | None:
         """Return the request to run after the last has ended, or None when `schedules` is set.
         Raises the CoeldError with which the last has failed."""
         if self._error is not None:
             raise self._error
-        return next(self._requests, None)
+        self._running = next(self._requests, None)
+        return self._running
+
+    def interrupt(self) -> None:
+        """Cancel the request that is running. It will be repeated."""
+        if self._running is not None:
+            self._running.cancelled.set()
 
     def token(self, token: int) -> bool:
         return False
 
     def done(self, request: Request, reason: FinishReason) -> None:
-        self._ended += 1
+        self._ended, self._running = self._ended + 1, None
 
     def failed(self, request: Request, error: CoeldError) -> None:
         self._error = error
 
-    def _run(self) -> Generator[Request, None, None]:
-        planner, samples = self._planner, []
-        for turns in self._chats:
-            sample = yield from self._answer(turns)
+    def _measure_experts(self, shape: Shape, context_tokens: int) -> Generator[Request, None, None]:
+        layers, chats = range(shape.dense_layers, shape.layers - 1), short_chats()
+        planner, samples = SchedulePlanner(layers, shape.top_k // shape.slices), []
+        self._planned = len(chats) * (1 + planner.trials)
+        tokens_max = min(PROMPT_TOKENS_MAX, context_tokens - ANSWER_TOKENS)
+        for turns in chats:
+            sample = yield from self._answer(turns, tokens_max, ANSWER_TOKENS)
             samples.append(sample)
         while (experts := planner.next_trial()) is not None:
             divergences = []
@@ -145,46 +171,47 @@ class ScheduleSearch:
             Schedule(budget, planner.within(budget * (1 - TRANSFER_SHARE))) for budget in BUDGETS
         )
 
-    def _answer(self, turns: Sequence[str]) -> Generator[Request, None, _Sample]:
-        prompt, recorder = _prompt(self._text, turns, self._prompt_tokens_max), _Recorder()
-        request = Request("pruning", prompt, ANSWER_TOKENS, self, sampler=recorder)
-        request.eos_tokens = frozenset(self._text.eos_tokens)
-        yield request
-        answer = request.tokens[len(prompt) :][: len(recorder.predictions) - 1]
-        return _Sample(prompt, answer, recorder.predictions)
+    def _measure_attention(self, known: Schedules) -> Generator[Request, None, None]:
+        tried = [each for each in known if each.kl_budget in EXPERT_BUDGETS]
+        self._planned = 1 + len(PAGE_PERCENTS) + len(tried)
+        tokens_max = LONG_CONTEXT_TOKENS - LONG_ANSWER_TOKENS
+        sample = yield from self._answer(long_chat(), tokens_max, LONG_ANSWER_TOKENS)
+        page_kls, expert_kls = {}, {}
+        for percent in PAGE_PERCENTS:
+            page_kls[percent] = yield from self._score(sample, (), percent)
+        for schedule in tried:
+            expert_kls[schedule.kl_budget] = yield from self._score(sample, schedule.experts)
+        for budget, experts, _percent in known or (Schedule(budget, ()) for budget in BUDGETS):
+            usable, spent = budget * (1 - TRANSFER_SHARE), expert_loss(budget, expert_kls)
+            self.schedules += (Schedule(budget, experts, page_percent(usable, spent, page_kls)),)
 
-    def _score(self, sample: _Sample, experts: Sequence[int]) -> Generator[Request, None, float]:
+    def _answer(
+        self, turns: Sequence[str], prompt_tokens_max: int, answer_tokens: int
+    ) -> Generator[Request, None, _Sample]:
+        prompt = chat_tokens(self._text, turns, prompt_tokens_max)
+        while True:
+            recorder = _Recorder()
+            request = Request("pruning", prompt, answer_tokens, self, sampler=recorder)
+            request.eos_tokens = frozenset(self._text.eos_tokens)
+            yield request
+            if not request.cancelled.is_set():
+                answer = request.tokens[len(prompt) :][: len(recorder.predictions) - 1]
+                return _Sample(prompt, answer, recorder.predictions)
+
+    def _score(
+        self, sample: _Sample, experts: Sequence[int], percent: int = 0
+    ) -> Generator[Request, None, float]:
         """Return the mean KL divergence over the answer."""
         found: list[float] = []
 
         def take(rows: Rows) -> None:
             found.extend(map(TopTokens.divergence, sample.predictions[len(found) :], rows))
 
-        request = Scoring("pruning", sample.prompt + sample.answer, 0, self, take=take)
-        request.first = len(sample.prompt) - 1
-        request.pruning = pruning_of(self._text, sample.prompt, experts)
-        yield request
-        return mean(found)
-
-
-def _sample_chats() -> list[list[str]]:
-    """Return the turns of each sample. The user has the first."""
-    file = files("coeld.engine.pruning") / "samples.toml"
-    samples = tomllib.loads(file.read_text("utf-8"))
-    return [[prompt] for prompt in samples["prompts"]] + [samples["chat"]]
-
-
-def _prompt(text: ModelText, turns: Sequence[str], tokens_max: int) -> list[int]:
-    """Return a chat's tokens, without their middle if there are too many."""
-    messages = tuple(
-        Message(role="assistant" if at % 2 else "user", content=turn)
-        for at, turn in enumerate(turns)
-    )
-    ask = GenerationRequest(messages=messages, effort="none")
-    try:
-        tokens = text.tokens(prompt_of(text, ask))
-    except BadRequest:  # there is no chat template, or none that takes a plain question
-        tokens = text.encode("\n".join(turns))
-    if (excess := len(tokens) - tokens_max) > 0:
-        del tokens[tokens_max // 2 : tokens_max // 2 + excess]
-    return tokens
+        while True:
+            found.clear()
+            request = Scoring("pruning", sample.prompt + sample.answer, 0, self, take=take)
+            request.first = len(sample.prompt) - 1
+            request.pruning = pruning_of(self._text, sample.prompt, experts, percent)
+            yield request
+            if not request.cancelled.is_set():
+                return mean(found)

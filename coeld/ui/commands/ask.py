@@ -232,6 +232,8 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
     if pruning := ours.get("pruning"):
         why = pruning["reason"]
         words.append(f"not pruned ({why})" if why else f"{pruning['tokens']} prompt tokens pruned")
+        if pages := pruning.get("pages"):
+            words.append(f"{pruning['skipped_pages'] / pages:.0%} of their KV pages skipped")
     if saved := wire.get("pruned_pairs", 0) + wire.get("fused_patches", 0):
         words.append(f"{saved:,} rows saved ({wire['fused_rows']:,} fused)")
     if ours.get("gpu"):

@@ -7,7 +7,7 @@
  * float32. Processors with and without fused multiply-add then agree too. With 8 bits, the products are in integers
  * (flash_int8.inc).
  *
- * Sparse attention (operators/indexer.c) sees selected micro-blocks of four tokens. They are gathered into the format
+ * Sparse attention (attention/indexer.c) sees selected micro-blocks of four tokens. They are gathered into the format
  * of a page, so the same kernels compute it as dense attention over a shorter context. */
 #ifndef COELD_FLASH_H
 #define COELD_FLASH_H
@@ -106,5 +106,10 @@ typedef struct {
 /* A query's partial result is `dim` weighted sums of values, then these. Scores are base-2 logarithms. With
  * 8 bits the sums are rotated, and `hadamard` turns them back. */
 enum { TOP_SCORE, WEIGHT, PARTIAL_EXTRA = 16 };
+
+/* A query's unnormalized probabilities in one partition, summed by page and divided by 2^top. */
+typedef struct {
+    float top, pages[PARTITION_PAGES];
+} PageWeights;
 
 #endif

@@ -330,6 +330,31 @@ static void attend_floats(const Partition *part, float *partial)
 /* partial (count, dim + PARTIAL_EXTRA) */
 static void attend(const Partition *part, float *partial) { (part->bits == 8 ? attend_int8 : attend_floats)(part, partial); }
 
+/* weights (count). It reads no values. The partition has `blocks`, and no sliding window. */
+static void weigh_pages(const Partition *part, PageWeights *weights)
+{
+    const int64_t count = part->count, dim = part->dim, pages = (part->stop[count - 1] - 1) / PAGE_TOKENS + 1;
+    _Alignas(64) float scores[count][SCORES_STRIDE];
+    for (int64_t i = 0; i < pages; i++) {
+        const PageData keys = {part->blocks[i], i + 1 < pages ? part->blocks[i + 1] : part->next};
+        float *to = *scores + i * PAGE_TOKENS;
+        if (part->bits == 8)
+            times_keys(part->q, count, dim, keys, block_scales(keys.at, 8, dim), PAGE_TOKENS, to, SCORES_STRIDE);
+        else
+            cached_product((Product){part->q, keys.at, to, count, PAGE_TOKENS, dim, dim, SCORES_STRIDE, 0}, part->bits, keys.next);
+    }
+    for (int64_t r = 0; r < count; r++) {
+        const float top = top_score(part, r, 0, pages * PAGE_TOKENS, scores[r]);
+        weights[r] = (PageWeights){top};
+        for (int64_t i = 0; i < pages; i++) {
+            Floats sums[PER_16] = {0};
+            UNROLLED for (int v = 0; v < PAGE_TOKENS / WIDTH; v++)
+                sums[v % PER_16] += power_of_two(LANES_AT(scores[r] + i * PAGE_TOKENS + v * WIDTH) - top, ROUGH);
+            weights[r].pages[i] = total_of_16(sums);
+        }
+    }
+}
+
 /* Add the partial results of the next partition to those so far. */
 static void merge(float *so_far, const float *next, int64_t count, int64_t dim)
 {
@@ -423,4 +448,4 @@ static void score_index(const IndexQueries *queries, const char *index, const ch
         }
 }
 
-#define FLASH attend, merge, scale_query, store_cached, add_cached, score_index, hadamard
+#define FLASH attend, weigh_pages, merge, scale_query, store_cached, add_cached, score_index, hadamard

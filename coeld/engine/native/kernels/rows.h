@@ -91,6 +91,7 @@ typedef struct {
     void (*add_gated)(float *sums, const float *x, float scale, const float *weight, const float *logits, int64_t n);
     /* See flash.inc. */
     void (*attend)(const Partition *part, float *partial);
+    void (*weigh_pages)(const Partition *part, PageWeights *weights);
     void (*merge)(float *so_far, const float *next, int64_t count, int64_t dim);
     void (*scale_query)(const float *q, int64_t dim, float scale, int64_t bits, float *to);
     void (*store_cached)(CacheEntry to, int64_t bits, int64_t dim, const float *x);

@@ -49,6 +49,8 @@ typedef struct {
     int64_t start, rows, columns, bidirectional, row_frequencies, column_frequencies;
 } ImageSpan;
 
+static inline int64_t image_stop(const ImageSpan *image) { return image->start + image->rows * image->columns; }
+
 /* Consecutive tokens of one sequence in a batch. */
 typedef struct {
     const Page *pages;
@@ -59,6 +61,8 @@ typedef struct {
     int64_t draft;       /* so many of the last tokens may be rejected */
     const Page *live;    /* the sequence's own state */
     const uint8_t *keep; /* for each page, KEEP_STATE and KEEP_INPUTS */
+    /* Attention is pruned between these positions, see Pruning in coeld/engine/batch.py: */
+    int64_t pruned_start, pruned_stop, page_percent;
 } Segment;
 
 /* Supplies offloaded experts, whose Part in a Pass has no weights, in waves as they arrive in memory. */
@@ -72,7 +76,7 @@ typedef struct {
 } Pager;
 
 /* What is counted for each segment of a pass: see RowCount in coeld/engine/batch.py. */
-typedef enum { COUNT_ONNXRUNTIME, COUNT_FUSED, COUNT_DROPPED, ROW_COUNTS } RowCount;
+typedef enum { COUNT_ONNXRUNTIME, COUNT_FUSED, COUNT_DROPPED, COUNT_PAGES, COUNT_SKIPPED_PAGES, ROW_COUNTS } RowCount;
 
 /* A batch on its way through layers. coeld/engine/native/structs.py has the same struct. */
 typedef struct {
@@ -219,7 +223,10 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
 
 /* ---- prompt tokens with fewer experts: pruning.c --------------------------------------------- */
 
-enum { UNPRUNED = 255 }; /* as a limit; as in coeld/engine/batch.py */
+enum {
+    UNPRUNED = 255,     /* as a limit; as in coeld/engine/batch.py */
+    WINDOW_TOKENS = 128 /* as FUSION_TOKENS there */
+};
 
 /* A row at one expert. The rows that borrow a computed row's output form a list that begins at that row. */
 typedef struct {

@@ -4,13 +4,10 @@
  * Tokens borrow only within a window of their own sequence. Windows are at fixed positions and no batch divides one,
  * so a result does not depend on other requests. All ranks of a group have the same inputs and limits, so they choose
  * the same rows without a message. */
-#include "attention.h"
+#include "tiles.h"
 #include "../allreduce/step.h"
 
-enum {
-    WINDOW_TOKENS = 128, /* as FUSION_TOKENS in coeld/engine/batch.py */
-    COMPARED_ROWS = 32   /* of a task */
-};
+enum { COMPARED_ROWS = 32 }; /* of a task */
 
 /* The pruned rows of one window. */
 typedef struct {

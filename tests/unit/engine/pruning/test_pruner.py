@@ -28,7 +28,9 @@ SCHEDULES = Schedule(0.01, (3, 3)), Schedule(0.02, (3, 1)), Schedule(0.05, (2, 0
 @pytest.fixture(scope="module")
 def store(tmp_path_factory) -> Store:
     made = Store(tmp_path_factory.mktemp("store"))
-    import_file(made, write_folder(tmp_path_factory.mktemp("folder"), "olmoe"), "m")
+    for name, family in ("m", "olmoe"), ("dense", "llama"):
+        folder = write_folder(tmp_path_factory.mktemp(name), family, max_position_embeddings=4096)
+        import_file(made, folder, name)
     return made
 
 
@@ -71,6 +73,64 @@ def test_devices_that_each_hold_half_find_the_schedules_of_one(store, model, tmp
         closing(Device(model.manifest, store, B, HIGH)) as second,
     ):
         assert searched(gathered([first, second])[0].model, tmp_path / "group")[-1] == result
+
+
+def complete_search(model: OpenModel, pruner: Pruner) -> None:
+    while pruner.advance():
+        finish(model)
+
+
+def test_a_long_prompt_adds_attention_to_stored_schedules(model, tmp_path) -> None:
+    pruner, reports = pruner_of(model, tmp_path, 4096)
+    pruner.adopt(stored := (Schedule(0.01, (3, 3)), Schedule(1, (3, 1))))
+    applied(pruner, 1)
+    assert not pruner.advance()
+    assert applied(pruner, 1, 3200).pruning == Pruning(4, 3100, bytes([3, 1]))
+    complete_search(model, pruner)
+    assert all(each.schedules for each in reports), "the swarm keeps them meanwhile"
+    pruner.adopt(stored)
+    assert stored_schedules(tmp_path, model.manifest.hash) == pruner.schedules
+    assert [each[:2] for each in pruner.schedules] == [each[:2] for each in stored]
+
+    short, long = (applied(pruner, 1, n, cache_prompt=True) for n in (100, 2100))
+    assert short.pruning.page_percent == 0 < long.pruning.page_percent
+    finish(model, short), finish(model, long)
+    assert long.stats.reused == 100
+    images = PromptImages([PlacedImage(ImageSpan(9, 2, 2), b"")], lambda *_: [])
+    assert applied(pruner, 1, 2100, images=images).pruning.page_percent == 0
+
+
+def test_the_search_for_attention_follows_that_for_experts(model, tmp_path) -> None:
+    pruner, _reports = pruner_of(model, tmp_path, 4096)
+    applied(pruner, 0.03, 3000)
+    pruner.adopt(SCHEDULES)
+    assert pruner.advance()
+    assert len(model.scheduler.active[0].prompt) > 3000
+
+
+def test_a_dense_model_prunes_the_attention_of_long_prompts(store, tmp_path) -> None:
+    (model := OpenModel(store.manifest("dense"), store)).hold_everything()
+    pruner, _reports = pruner_of(model, tmp_path, 4096)
+    assert "being measured" in applied(pruner, 0.2, 3000).unpruned_reason
+    complete_search(model, pruner)
+    restarted, _reports = pruner_of(model, tmp_path, 4096)
+    pruning = applied(restarted, 0.2, 3000).pruning
+    assert (pruning.experts, pruning.page_percent > 0) == (b"", True)
+    short = applied(restarted, 0.2, 1000)
+    assert (short.pruning, short.transfer_budget) == (None, 0.2)
+
+
+def test_interrupted_measurements_are_repeated(model, tmp_path) -> None:
+    pruner, reports = pruner_of(model, tmp_path / "interrupted")
+    applied(pruner, 0.03)
+    while pruner.advance():
+        model.scheduler.turn()
+        if len(reports) % 5 == 0:
+            pruner.search.interrupt()
+        finish(model)
+    undisturbed = searched(model, tmp_path / "undisturbed")
+    assert len(reports) > len(undisturbed)
+    assert reports[-1] == undisturbed[-1]
 
 
 def test_a_search_that_fails_begins_again_with_the_next_request(model, tmp_path) -> None:
@@ -157,7 +217,10 @@ def test_no_search_begins_where_it_cannot_end(model, tiny, tiny_store, tmp_path)
 
 def test_a_stored_file_opens_and_a_damaged_or_outdated_one_counts_as_missing(tmp_path) -> None:
     sample = Path(__file__).parents[3] / "samples/pruning-3"
-    assert stored_schedules(sample, "0123abcd") == ((0.01, (8, 7, 4)), (0.03, (8, 5, 0)))
+    assert stored_schedules(sample, "0123abcd") == (
+        (0.01, (8, 7, 4), None),
+        (0.03, (8, 5, 0), None),
+    )
     text = (sample / "0123abcd.json").read_text()
     outdated = (sample.with_name("pruning-2") / "0123abcd.json").read_text()
     for damaged in text[:50], text.replace("7", "-7"), outdated:

@@ -1,8 +1,20 @@
-/* What attention.c and indexer.c share: the attention of a layer in progress, and the positions of its tokens. */
+/* What the files of this folder share: the attention of a layer in progress, and the positions of its tokens. */
 #ifndef COELD_ATTENTION_H
 #define COELD_ATTENTION_H
 
-#include "pages.h"
+#include "../operators/pages.h"
+#include "../allreduce/step.h"
+
+#define LOG2_E 1.44269504f
+
+/* One query head of a shard in one window of a pruned prompt. */
+typedef struct {
+    const Segment *segment;
+    int64_t row, position; /* of its first token */
+    int64_t shard, head;
+    int32_t *pages; /* those that it reads, ascending */
+    int64_t skipped;
+} PrunedWindow;
 
 /* Some shards of one layer, for some segments. */
 typedef struct {
@@ -21,7 +33,53 @@ typedef struct {
     Term on_gpu;        /* the output projection, if the GPU has computed it */
     int32_t *selected;  /* (rows, budget / MICRO_TOKENS): the micro-blocks of the rows that select, ascending */
     int outputs_only;   /* see Stream */
+    PrunedWindow *windows;
+    int64_t window_count;
 } Attention;
+
+typedef struct {
+    int64_t first, stop;
+} RowRange;
+
+static inline int64_t more(int64_t a, int64_t b) { return a > b ? a : b; }
+
+static inline int has_row(RowRange rows, int64_t row) { return rows.first <= row && row < rows.stop; }
+
+static inline RowRange common_rows(RowRange a, RowRange b) { return (RowRange){more(a.first, b.first), fewer(a.stop, b.stop)}; }
+
+static inline RowRange window_rows(int64_t first) { return (RowRange){first, first + WINDOW_TOKENS}; }
+
+/* Ranks that hold the same shard all store its keys and values, and divide the rows of its queries and outputs. */
+static inline RowRange rows_of_rank(const Part *shard, int64_t rank, int64_t rows)
+{
+    const int64_t count = __builtin_popcountll(shard->holders), index = __builtin_popcountll(shard->holders % (1ull << rank));
+    return (RowRange){tasks_of(rows * index, count), tasks_of(rows * (index + 1), count)};
+}
+
+static inline RowRange own_rows(const Pass *pass, const Part *shard, int64_t rows)
+{
+    return pass->group ? rows_of_rank(shard, pass->group->me, rows) : (RowRange){0, rows};
+}
+
+static inline RowRange query_rows(const Attention *job, int64_t shard)
+{
+    return own_rows(job->pass, &job->shards[job->which[shard]], job->rows);
+}
+
+static inline int has_all_queries(const Attention *job)
+{
+    int64_t rows = 0;
+    for (int64_t shard = 0; shard < job->count; shard++)
+        rows += query_rows(job, shard).stop - query_rows(job, shard).first;
+    return rows == job->count * job->rows;
+}
+
+/* From one projected query to the next. */
+static inline int64_t query_stride(const AttentionShape *shape) { return shape->dim << shape->gated; }
+
+static inline int64_t group_size(const Attention *job) { return job->shape->heads / job->shape->kv_heads; }
+
+static inline int32_t within_partition(int64_t token) { return (int32_t)(token < 0 ? 0 : fewer(token, PARTITION)); }
 
 /* A shard's index keys follow its last head. */
 static inline char *block_of(const Attention *job, const Page *page, int64_t shard, int64_t head)
@@ -40,8 +98,6 @@ static inline const Segment *segment_of(const Attention *job, int64_t row, int64
     *at = segment->position + row;
     return segment;
 }
-
-static inline int64_t image_stop(const ImageSpan *image) { return image->start + image->rows * image->columns; }
 
 /* The cosines, then the sines, by which the sequence's token `at` is rotated. */
 static inline void rope_angles(const Attention *job, const Segment *segment, int64_t at, float *angles)
@@ -66,6 +122,20 @@ static inline void rope_angles(const Attention *job, const Segment *segment, int
         angles[shape->rope_half + i] = job->pass->sine[own * shape->rope_all + shape->rope_first + i];
     }
 }
+
+/* Fill in `y` from the prepared queries (tasks.c). 0: there is no memory. */
+int coeld_attend_queries(Attention *job);
+
+/* ---- pruned prompts: page_pruning.c -------------------------------------------------------- */
+
+/* The rows whose attention is pruned, of a segment that begins at `row`. They are whole windows. */
+RowRange coeld_pruned_rows(const Attention *job, const Segment *segment, int64_t row);
+
+/* Whether this rank needs a row's queries to choose pages. Another holder of the shard may compute that row. */
+int coeld_is_sampled(const Attention *job, int64_t shard, int64_t row);
+
+/* Fill in `windows` if any row is pruned; it is to be freed. 0: there is no memory. */
+int coeld_prune_pages(Attention *job);
 
 /* ---- sparse attention: indexer.c ----------------------------------------------------------- */
 

@@ -1,0 +1,37 @@
+"""Decides how much attention each KL budget prunes, from few measurements on a long prompt. Pure.
+
+A budget's experts are fixed by short prompts, so that a growing conversation keeps its cached
+pages. Attention gets what these experts leave of the budget on the long prompt.
+"""
+
+from collections.abc import Mapping
+from itertools import accumulate
+from typing import Final
+
+import numpy as np
+
+PAGE_PERCENTS: Final = 10, 30, 90
+"""These thresholds are measured with all experts; see Pruning.page_percent."""
+EXPERT_BUDGETS: Final = 0.01, 0.03, 0.1
+"""The experts of these budgets are measured with full attention."""
+LENGTH_MARGIN: Final = 3
+"""Skipped pages may cost a longer prompt this many times as much as the measured one."""
+
+
+def expert_loss(kl_budget: float, kls: Mapping[float, float]) -> float:
+    """Estimate the KL divergence of a budget's experts from that of some ascending budgets."""
+    shares = [kl / budget for budget, kl in kls.items()]
+    return kl_budget * float(np.interp(kl_budget, [*kls], shares)) if kls else 0.0
+
+
+def page_percent(kl_budget: float, experts_kl: float, kls: Mapping[int, float]) -> int:
+    """Return the largest threshold within a budget, given the KL divergence of some ascending ones.
+
+    Any change to a quantized model makes it round differently, which alone costs a little. Every
+    measurement includes that noise, but the sum with the experts' loss must count it only once.
+    """
+    percents, rising = [*kls], [*accumulate(kls.values(), max)]
+    slope = (rising[1] - rising[0]) / (percents[1] - percents[0])
+    noise = max(0.0, rising[0] - slope * percents[0])
+    allowed = noise + (kl_budget - max(noise, experts_kl)) / LENGTH_MARGIN
+    return int(np.interp(allowed, rising, percents, left=0))

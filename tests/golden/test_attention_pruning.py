@@ -1,0 +1,82 @@
+"""Pruned attention in whole models: in every layout, through a failure, and in the prefix cache."""
+
+from contextlib import ExitStack, closing
+
+import numpy as np
+import pytest
+
+from coeld.engine.batch import Pruning, RowCount
+from coeld.engine.bench.measure import TokenCollector, finish
+from coeld.engine.distributed import group
+from coeld.engine.request import Scoring
+from coeld.store.store import Store
+from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
+from lab.models.importing import import_file
+from lab.models.tiny_checkpoints import write_folder
+from lab.models.tiny_hybrids import golden_tokens
+
+PROMPT = golden_tokens().tolist()[:1450]
+PRUNING = Pruning(4, 1418, b"", page_percent=100)
+LAYOUTS = {"group": gathered, "pipeline": lambda devices: routed(devices, CHAIN)}
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory) -> Store:
+    made = Store(tmp_path_factory.mktemp("store"))
+    for name in "llama", "qwen3_moe":
+        folder = write_folder(tmp_path_factory.mktemp(name), name, max_position_embeddings=2048)
+        import_file(made, folder, name)
+    return made
+
+
+@pytest.fixture(params=["llama", "qwen3_moe"])
+def devices(store, request, monkeypatch):
+    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
+    manifest = store.manifest(request.param)
+    with ExitStack() as stack:
+        made = (Device(manifest, store, node, manifest.demand().lots()) for node in (D, A, B, C))
+        yield [stack.enter_context(closing(device)) for device in made]
+
+
+def scored(device: Device, pruning: Pruning | None = PRUNING) -> tuple[bytes, int, int]:
+    """Return the last logits, the pages that could be read, and those skipped."""
+    rows = []
+    request = Scoring("r", PROMPT, 0, TokenCollector(), take=rows.append, first=len(PROMPT) - 4)
+    request.pruning = pruning
+    finish(device.model, request)
+    counts = request.stats.rows
+    return np.vstack(rows).tobytes(), counts[RowCount.PAGES], counts[RowCount.SKIPPED_PAGES]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_logits_and_counts_are_those_of_one_device(devices, layout) -> None:
+    alone, asked = devices[0], LAYOUTS[layout](devices[1:])[0]
+    logits, pages, skipped = expected = scored(alone)
+    shape = alone.model.manifest.shape
+    assert 0 < skipped < pages == (18 + 20 + 22) * shape.heads * (shape.layers - 1)
+    assert logits != scored(alone, None)[0]
+    assert scored(asked) == expected
+    assert asked.calls()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_an_answer_outlasts_a_device(devices, layout) -> None:
+    alone, (asked, lost, _) = devices[0], LAYOUTS[layout](devices[1:])
+    request = asked.until(asked.submit(8, PROMPT, pruning=PRUNING), 3)
+    assert copied(*devices[1:])
+    lost.close()
+    asked.finish()
+    assert lost.node in asked.failed
+    assert request.tokens == alone.ask(8, PROMPT, pruning=PRUNING).tokens
+
+
+def test_the_next_turn_is_cached_and_an_exact_request_is_not(devices) -> None:
+    def ask(prompt: list[int], pruning: Pruning | None):
+        return devices[0].ask(4, prompt, pruning=pruning, cache_prompt=True)
+
+    first = ask(PROMPT, PRUNING)
+    turn = first.tokens + PROMPT[:300]
+    second = ask(turn, PRUNING._replace(stop=len(turn) - 32))
+    assert second.stats.reused == len(first.tokens) - 1
+    assert second.stats.rows[RowCount.SKIPPED_PAGES] > 0
+    assert ask(turn, None).stats.reused == 0
