@@ -119,9 +119,8 @@ def measure(options: argparse.Namespace, task: str, folder: Path) -> Iterator[Js
     model, count = MODELS[task], options.devices
     driver.install(model)
     digest = STORE.manifest(model).hash
-    is_pruned = model == driver.GRANITE and any(options.budgets)
-    if is_pruned and not stored_schedules(options.schedules, digest):
-        search(options.schedules)
+    if model == driver.GRANITE and any(options.budgets):
+        search(options.schedules, attention=True)
     with started(folder, model, count, options.threads) as device:
         schedules = stored_schedules(options.schedules, digest)
         store_schedules(device.folder / "state/pruning", digest, schedules)

@@ -24,7 +24,15 @@ from functools import cache, partial
 from pathlib import Path
 from statistics import mean, median
 
-from benchmarks.distributed.swarm import PI_SPEED, SPEED_HELP, TEXT, complete, request_for, swarm
+from benchmarks.distributed.swarm import (
+    CONTEXT_TOKENS,
+    PI_SPEED,
+    SPEED_HELP,
+    TEXT,
+    complete,
+    request_for,
+    swarm,
+)
 from coeld.engine.bench.measure import finish, open_local
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner, store_schedules, stored_schedules
@@ -49,14 +57,18 @@ def references(text: Path, count: int) -> list[held_out.Reference]:
     return held_out.references(alone(), text.read_text(), count)
 
 
-def search(folder: Path) -> None:
-    model, began_s = alone(), time.process_time()
-    running = ScheduleSearch(model, model.manifest.shape.context_max)
-    while request := running.next_request():
-        finish(model, request)
-        print(f"\rsearch: {running.percent} %", end="", file=sys.stderr, flush=True)
-    print(f", in {time.process_time() - began_s:.0f} s of one core", file=sys.stderr)
-    store_schedules(folder, model.manifest.hash, running.schedules)
+def search(folder: Path, attention: bool = False) -> None:
+    """Measure what the folder's schedules lack."""
+    model = alone()
+    known = stored_schedules(folder, model.manifest.hash)
+    while not known or (attention and known[0].page_percent is None):
+        began_s = time.process_time()
+        running = ScheduleSearch(model, model.manifest.shape.context_max, known)
+        while request := running.next_request():
+            finish(model, request)
+            print(f"\rsearch: {running.percent} %", end="", file=sys.stderr, flush=True)
+        print(f", in {time.process_time() - began_s:.0f} s of one core", file=sys.stderr)
+        store_schedules(folder, model.manifest.hash, known := running.schedules)
 
 
 def quality(arguments: argparse.Namespace, devices: int, budget: float) -> dict[str, list[float]]:
@@ -79,7 +91,7 @@ def lab_prefills(
     manifest, mode = STORE.manifest(driver.GRANITE), "tensor" if devices > 1 else "auto"
 
     def request(text: str) -> dict:
-        return request_for(STORE, manifest, text[:40_000], tokens, 1)
+        return request_for(STORE, manifest, text[: 10 * tokens], tokens, 1)
 
     def prefill_s(text: str, budget: float) -> float:
         usage = complete(device, request(text) | {"x_coeld": {"kl_budget": budget}})
@@ -87,7 +99,9 @@ def lab_prefills(
         return usage["prefill_s"]
 
     machines = [Machine(speed)] * devices
-    with swarm(manifest, request(TEXT.read_text()), machines, profile, mode) as device:
+    warm_up = request_for(STORE, manifest, TEXT.read_text(), min(tokens, 256), 1)
+    engine = f"context_tokens = {max(CONTEXT_TOKENS, tokens + 1)}"
+    with swarm(manifest, warm_up, machines, profile, mode, engine=engine) as device:
         if devices > 1 and group_size(device) != devices:
             raise driver.Failed(f"the devices formed a group of {group_size(device)}")
         schedules = stored_schedules(folder, manifest.hash)
@@ -132,8 +146,7 @@ def plot(rows: dict[tuple[int, float], tuple[float, dict[str, float]]], path: Pa
 
 def run(arguments: argparse.Namespace) -> int:
     folder, rows = arguments.folder, {}
-    if not stored_schedules(folder, STORE.manifest(driver.GRANITE).hash):
-        search(folder)
+    search(folder, attention=True)
     for devices in arguments.devices:
         times = kept(folder / f"speed-{devices}.json", partial(speed, arguments, devices))
         for budget in arguments.budgets:

@@ -90,8 +90,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     driver.install(driver.GRANITE)
     pruner = Pruner(alone(), options.folder, lambda _state: None)
-    if not pruner.schedules:
-        search(options.folder)
+    search(options.folder)
     if options.step == "facts":
         return int(not facts_survive(pruner, options.folder, options.budget))
     in_lab = partial(lab_prefills, options.folder, options.devices, PROMPT_TOKENS)

@@ -147,23 +147,27 @@ def prompts(text: ModelText, prose: str, count: int) -> Iterator[tuple[str, list
         yield "lookup", lookup(text, seed)
 
 
+def reference_for(
+    model: OpenModel, kind: str, prompt: list[int], cached: bool = False
+) -> Reference:
+    sampler = Following([])
+    request = Request("r", prompt, ANSWER_TOKENS, TokenCollector(), sampler=sampler)
+    request.eos_tokens, request.cache_prompt = frozenset(model.text.eos_tokens), cached
+    finish(model, request)
+    return Reference(kind, prompt, request.tokens[len(prompt) :], np.array(sampler.predictions))
+
+
 def references(model: OpenModel, prose: str, count: int) -> list[Reference]:
-    found = []
-    for kind, prompt in prompts(model.text, prose, count):
-        sampler, ends = Following([]), frozenset(model.text.eos_tokens)
-        request = Request("r", prompt, ANSWER_TOKENS, TokenCollector(), sampler=sampler)
-        request.eos_tokens = ends
-        finish(model, request)
-        answer = request.tokens[len(prompt) :]
-        found.append(Reference(kind, prompt, answer, np.array(sampler.predictions)))
-    return found
+    return [reference_for(model, *each) for each in prompts(model.text, prose, count)]
 
 
-def divergence(model: OpenModel, pruner: Pruner, reference: Reference, kl_budget: float) -> float:
+def divergence(
+    model: OpenModel, pruner: Pruner, reference: Reference, kl_budget: float, cached: bool = False
+) -> float:
     """Return the mean KL divergence over the answer, in nats."""
     sampler, exact = Following(reference.answer), reference.predictions
     request = Request("r", reference.prompt, len(exact), TokenCollector(), sampler=sampler)
-    request.kl_budget = kl_budget
+    request.kl_budget, request.cache_prompt = kl_budget, cached
     pruner.apply(request)
     finish(model, request)
     return float((np.exp(exact) * (exact - sampler.predictions)).sum(-1, dtype=np.float64).mean())
