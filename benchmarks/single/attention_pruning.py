@@ -22,7 +22,7 @@ from coeld.engine.bench.measure import TokenCollector, finish
 from coeld.engine.pruning.pruner import Pruner
 from coeld.engine.request import Request
 from lab.daemons import driver
-from lab.engines.facts import right_answers
+from lab.engines.facts import Fact, right_answers
 from lab.engines.held_out import chat, divergence, reference_for
 from lab.engines.long_documents import QUESTIONS, Document, document
 from lab.network import missing
@@ -41,12 +41,18 @@ def prefill_s(pruner: Pruner, prompt: list[int], budget: float, attention: bool 
     return time.process_time() - began_s
 
 
+def found(pruner: Pruner, lookups: list[tuple[Fact, ...]], budget: float) -> int:
+    """Count the lookups in which every step is right."""
+    steps = [right_answers(alone(), pruner, [*step], budget) for step in zip(*lookups, strict=True)]
+    return sum(map(all, zip(*steps, strict=True)))
+
+
 def on_one_device(documents: dict[str, Document], options: argparse.Namespace) -> bool:
     """Return whether the budget is kept."""
     model, budget = alone(), options.budget
     pruner = Pruner(model, options.folder, lambda _state: None)
     kls, totals = [], Counter[str]()
-    for kind, (text, facts) in documents.items():
+    for kind, (text, lookups) in documents.items():
         prompts = [chat(model.text, f"{text}\n\n{question}") for question in QUESTIONS[kind]]
         print(f"{kind}, {len(prompts[0])} tokens")
         exact_s, pruned_s = (prefill_s(pruner, prompts[0], each) for each in (0, budget))
@@ -57,8 +63,8 @@ def on_one_device(documents: dict[str, Document], options: argparse.Namespace) -
         answers = [reference_for(model, kind, prompt, cached=True) for prompt in prompts]
         kls.append(mean(divergence(model, pruner, each, budget, cached=True) for each in answers))
         print(f"  KL: {kls[-1]:.4f}")
-        for name, asked in facts.items():
-            exact, pruned = (sum(right_answers(model, pruner, asked, each)) for each in (0, budget))
+        for name, asked in lookups.items():
+            exact, pruned = (found(pruner, asked, each) for each in (0, budget))
             print(f"  {name}: {pruned} of {len(asked)} right (exact: {exact})", flush=True)
             totals.update(asked=len(asked), lost=exact - pruned)
         model.kv.flush()
@@ -67,7 +73,7 @@ def on_one_device(documents: dict[str, Document], options: argparse.Namespace) -
 
 def in_the_lab(documents: dict[str, Document], options: argparse.Namespace) -> None:
     with lab_prefills(options.folder, options.devices, options.tokens) as took_s:
-        for kind, (text, _facts) in documents.items():
+        for kind, (text, _lookups) in documents.items():
             print(f"{kind}: × {took_s(text, 0) / took_s(text, options.budget):.2f}", flush=True)
 
 
