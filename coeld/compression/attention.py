@@ -14,8 +14,9 @@ PAGE_PERCENTS: Final = 10, 30, 90
 """These thresholds are measured with all experts; see Pruning.page_percent."""
 EXPERT_BUDGETS: Final = 0.01, 0.03, 0.1
 """The experts of these budgets are measured with full attention."""
-LENGTH_MARGIN: Final = 3
-"""Skipped pages may cost a longer prompt this many times as much as the measured one."""
+LENGTH_MARGIN: Final = 5
+"""Skipped pages may cost a longer prompt this many times as much as the measured one. With 3,
+Granite 3.1 1B uses up its whole budget on 12,000 tokens of code."""
 
 
 def expert_loss(kl_budget: float, kls: Mapping[float, float]) -> float:

@@ -1,8 +1,7 @@
 """Makes long documents with planted facts, which the search for pruning schedules has not seen."""
 
-import configparser
 import inspect
-import tarfile
+import mailbox
 from random import Random
 from typing import NamedTuple
 
@@ -41,7 +40,7 @@ class Document(NamedTuple):
 
 def document(text: ModelText, kind: str, prose: str, tokens: int) -> Document:
     """Return about so many tokens. The two halves of a linked fact are half a document apart."""
-    rng = Random(kind)
+    rng = Random(f"facts in {kind}")
     names = (f" {name}" for name in rng.sample(NAMES.split(), len(NAMES.split())))
     numbers = (f" {number}" for number in rng.sample(range(100, 1000), 100))
     single = [(*row, next(names)) for row in _rows(NAMED)]
@@ -84,9 +83,9 @@ def _planted(text: ModelText, filler: str, placed: list[tuple[float, str]], toke
 
 def _filler(kind: str, prose: str, tokens: int) -> str:
     if kind == "prose":
-        return prose[len(prose) // 2 :][: 8 * tokens].replace(" . ", " .\n")
+        return prose[len(prose) * 3 // 4 :][: 8 * tokens].replace(" . ", " .\n")
     if kind == "code":
-        return inspect.getsource(configparser) + inspect.getsource(tarfile)
+        return inspect.getsource(mailbox)
     rng = Random(0)
     return "\n".join(
         f"- {rng.choice(ROOMS)} {rng.choice(THINGS)} {at}: {rng.randrange(200)} W, "
