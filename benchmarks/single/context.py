@@ -17,7 +17,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 
 import numpy as np
@@ -36,6 +36,7 @@ STEP_TOKENS, DECODED_TOKENS = 512, 16
 MORE_LAYERS, SHORT_STEPS = 4, 4
 TRIAL_STEPS = 12
 """The peer's cache types are compared over this many steps."""
+KV_BITS = 8, 16
 PEER_CACHES = "q8_0", "f16"
 LENGTHS = 512, 2000, 4000, 8000, 12_000, 16_000, 24_000, 32_000
 VOCAB = 4096
@@ -65,23 +66,29 @@ def open_model(folder: Path, threads: int) -> OpenModel:
     return open_local(store, repeated(store.manifest(name), MORE_LAYERS + 1), threads)
 
 
-def sweep_coeld(model: OpenModel, kv_bits: int, layers: int, steps: int) -> Times:
-    rank, chunk = Rank(model.local, range(layers), None, False), model.scheduler.chunk_tokens_min
-    rank.open(Opening([(0, [])], kv_bits))
+def sweep_coeld(model: OpenModel, layers: int, steps: int) -> Times:
+    """Each step has a row for each of KV_BITS. They run by turns, so that noise affects both."""
+    ranks = [Rank(model.local, range(layers), None, False) for _bits in KV_BITS]
+    for number, bits in enumerate(KV_BITS):
+        ranks[number].open(Opening([(number, [])], bits))
     tokens = np.random.default_rng(0).integers(0, VOCAB, steps * STEP_TOKENS).tolist()
 
-    def token_s(borders: list[int]) -> float:
-        started = time.perf_counter()
-        for first, stop in pairwise(borders):
-            rank.forward(Batch([Segment(0, first, tokens[first:stop], 0)]), None, Usage())
-        return (time.perf_counter() - started) / (borders[-1] - borders[0])
+    def token_s(borders: list[int]) -> np.ndarray:
+        took_s = np.zeros(len(ranks))
+        for (first, stop), (number, rank) in product(pairwise(borders), enumerate(ranks)):
+            own = [(token + number) % VOCAB for token in tokens[first:stop]]  # for other experts
+            started = time.perf_counter()
+            rank.forward(Batch([Segment(number, first, own, 0)]), None, Usage())
+            took_s[number] += time.perf_counter() - started
+        return took_s / (borders[-1] - borders[0])
 
-    found = []
+    found, chunk = [], model.scheduler.chunk_tokens_min
     for at in range(0, len(tokens), STEP_TOKENS):
         decode_s = token_s([*range(at, at + DECODED_TOKENS + 1)])
         prefill_s = token_s([at + DECODED_TOKENS, *range(at + chunk, at + STEP_TOKENS + 1, chunk)])
-        found.append((prefill_s, decode_s))
-    rank.close()
+        found.append(np.column_stack([prefill_s, decode_s]))
+    for rank in ranks:
+        rank.close()
     model.kv.flush()
     return np.array(found)
 
@@ -148,16 +155,17 @@ def plot(title: str, results: dict[str, Speeds], path: Path) -> None:
 def measure(folder: Path, args: argparse.Namespace) -> dict[str, Speeds]:
     lengths = [length for length in LENGTHS if length <= args.tokens]
     steps, model = round(args.tokens / STEP_TOKENS) + 2, open_model(folder, args.threads)
-    sweeps = {f"coeld, {n}-bit cache": partial(sweep_coeld, model, n) for n in (8, 16)}
+    both = layer_times(partial(sweep_coeld, model), steps)
+    times = {f"coeld, {bits}-bit cache": both[:, at] for at, bits in enumerate(KV_BITS)}
     if program := os.environ.get("IK_SWEEP_BENCH"):
         peer = partial(sweep_peer, program, folder, args.threads)
         cache = args.peer_cache or faster_cache(peer, min(steps, TRIAL_STEPS))
-        sweeps[f"ik_llama.cpp, {cache} cache"] = partial(peer, cache)
+        times[f"ik_llama.cpp, {cache} cache"] = layer_times(partial(peer, cache), steps)
     print(f"| prefill; decode, tok/s | {' | '.join(f'{length:,}' for length in lengths)} |")
     print("|---" * (1 + len(lengths)) + "|")
     results = {}
-    for engine, sweep in sweeps.items():
-        results[engine] = speeds(layer_times(sweep, steps), lengths)
+    for engine, layer in times.items():
+        results[engine] = speeds(layer, lengths)
         cells = (f"{prefill:.1f}; {decode:.2f}" for prefill, decode in results[engine].values())
         print(f"| {engine} | {' | '.join(cells)} |", flush=True)
     return results
