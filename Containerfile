@@ -34,6 +34,7 @@ ENV CC="ccache gcc"
 COPY pyproject.toml setup.py ./
 COPY scripts/version.py scripts/
 COPY coeld/engine/native/allreduce coeld/engine/native/allreduce
+COPY coeld/engine/native/attention coeld/engine/native/attention
 COPY coeld/engine/native/kernels coeld/engine/native/kernels
 COPY coeld/engine/native/operators coeld/engine/native/operators
 COPY coeld/engine/native/support coeld/engine/native/support

@@ -366,3 +366,9 @@ def test_every_link_in_the_documentation_leads_somewhere() -> None:
             if not target.exists() or (anchor and anchor not in anchors(target)):
                 found.append(f"{page}: {link}")
     complaints(found)
+
+
+def test_the_container_copies_all_c_sources_before_it_compiles_them() -> None:
+    copied = (ROOT / "Containerfile").read_text().partition("build_ext")[0]
+    folders = sorted({path.parent.relative_to(ROOT) for path in PACKAGE.rglob("*.c")})
+    complaints([f"Containerfile lacks {each}" for each in folders if f"COPY {each} " not in copied])
