@@ -108,11 +108,13 @@ static void attention(const Processor *with, int64_t count, int64_t bits, int64_
     float *scores = out + count * (dim + PARTIAL_EXTRA);
     with->score_index(&(IndexQueries){bits, dim, 3, (count + 2) / 3, q, PAGE_MICROS}, (char *)index, NULL, scores);
     with->add_cached(index_entry((char *)index, bits, dim, 5), bits, dim, out);
+    part.selected = NULL;
+    with->weigh_pages(&part, (PageWeights *)(scores + count * PAGE_MICROS));
 }
 
 static int attention_differs(const Processor *with, int64_t count, int64_t bits, int64_t dim)
 {
-    static float out[2][QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA + PAGE_MICROS)];
+    static float out[2][QUERIES_MAX * (DIM_MAX + PARTIAL_EXTRA + PAGE_MICROS + 1 + PARTITION_PAGES)];
     const unsigned seed = (unsigned)rand();
     attention(&coeld_plain, count, bits, dim, seed, out[0]);
     attention(with, count, bits, dim, seed, out[1]);
