@@ -192,7 +192,7 @@ def _attention() -> Callable[[int], Timing]:
 
     def run(rows: int) -> Timing:
         addresses = np.array([(page.ctypes.data, offsets.ctypes.data) for page in pages])
-        segment = np.array([addresses.ctypes.data, cached, rows, 0, 0, 0, 0], np.int64)
+        segment = np.array(structs.KernelSegment(addresses.ctypes.data, cached, rows), np.int64)
         arguments = structs.Pass(
             0, table.ctypes.data, page=(16, pages.strides[0] - blocks.nbytes), step=STEP
         )

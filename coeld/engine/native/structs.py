@@ -54,11 +54,11 @@ class KernelSegment(NamedTuple):
     pages: int
     position: int
     tokens: int
-    images: int
-    image_count: int
-    draft: int
-    live: int
-    keep: int
+    images: int = 0
+    image_count: int = 0
+    draft: int = 0
+    live: int = 0
+    keep: int = 0
     pruned_start: int = 0
     pruned_stop: int = 0
     page_percent: int = 0

@@ -164,7 +164,7 @@ def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
     addresses = np.array([(page.ctypes.data, offsets.ctypes.data) for page in pages])
     turns[1], outputs = 0, []
     for first, stop in pairwise((0, *chunks, len(x))):
-        segment = np.array([addresses.ctypes.data, first, stop - first, 0, 0, 0, 0])
+        segment = np.array(structs.KernelSegment(addresses.ctypes.data, first, stop - first))
         reported = structs.Pass(
             shards=table.ctypes.data, page=(bits, 64, 0, 0, 64), step=STEP_FLOAT32
         )
