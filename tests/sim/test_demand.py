@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from coeld.swarm.deployment.triggers import DEBOUNCE_S
 from coeld.swarm.events import BackendChosen, SharedTableChanged, UnloadRequested
 from coeld.swarm.update.residency import WARM_S
 from tests.harness.simulated_demand import DemandWorld, model
@@ -55,6 +56,40 @@ def test_a_device_that_is_cut_off_keeps_its_share_unless_it_is_asked(asked: bool
     world.split([])
     world.run(15)
     assert {each.node.slots[0].placement.switchover.layout for each in world.all} == {layout}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_device_that_finds_its_peers_one_by_one_keeps_the_layout(seed: int) -> None:
+    """Any two devices could hold the model."""
+    world = DemandWorld(seed, [500] * 4, A)
+    lone, first, *rest = world.all
+    slot = lone.node.slots[0]
+    layout = slot.placement.switchover.layout
+    assert len(layout.devices) == 4
+    world.split([[lone], [first, *rest]])
+    world.run(10)
+    world.split([[lone, first], rest])
+    while first.id not in slot.placement.table.addresses:
+        world.run(0.1)
+    world.run(0.5)
+    world.split([])
+    world.run(15)
+    assert {each.node.slots[0].placement.switchover.layout for each in world.all} == {layout}
+
+
+@pytest.mark.parametrize("asked", [False, True])
+def test_the_loss_of_two_devices_is_debounced_only_while_idle(asked: bool) -> None:
+    world = DemandWorld(0, [500] * 4, A)
+    state = world.all[0].node.slots[0].placement
+    world.split([world.all[:2], world.all[2:]])
+    while len(state.switchover.failover.absent) < 2:
+        world.run(0.1)
+    if asked:
+        world.ask("a")
+    world.run(1)
+    assert len(state.switchover.layout.devices) == (2 if asked else 4)
+    world.run(DEBOUNCE_S)
+    assert len(state.switchover.layout.devices) == 2
 
 
 def test_a_back_end_that_takes_more_memory_holds_fewer_experts() -> None:

@@ -5,6 +5,7 @@
 | there is no layout, a device joins or resumes, or its links are first measured | at once |
 | a device is gone, cannot load or has less memory, and the layout cannot run | at once |
 | that happens while standby blocks or offloading cover it, or a device is paused | after GRACE_S |
+| an idle device has lost several others, and the layout cannot run | after DEBOUNCE_S |
 | an idle device has lost most others, and is probably cut off itself | after GRACE_S |
 | measurements promise DRIFT_GAIN_PERCENT (`drift`) | after DRIFT_S |
 | they do, and the layout offloads, requantizes or has a group over slow links | after GRACE_S |
@@ -21,6 +22,9 @@ from coeld.wire.layout import Layout, Standing
 GRACE_S: Final = 30.0
 """Standby blocks replace a device for this long before the model is placed anew. Most restarts take
 less, and then no weights move."""
+DEBOUNCE_S: Final = 3.0
+"""A device that is cut off loses its peers one by one within this time, and later finds them again
+in the same way. A layout for the few that it sees meanwhile would move weights for nothing."""
 DRIFT_S: Final = 300.0
 DRIFT_GAIN_PERCENT: Final = 20
 """New measurements must promise this gain for DRIFT_S without a break."""
@@ -37,6 +41,7 @@ class Trigger(NamedTuple):
 
 START: Final = Trigger("start")
 DRIFT: Final = Trigger("speeds, links or memory changed")
+NO_STANDBY: Final = Trigger("the standbys do not suffice")
 
 
 def triggers(swarm: Swarm, layout: Layout | None, offers: Sequence[Offer]) -> dict[Trigger, float]:
@@ -67,10 +72,14 @@ def _losses(
 ) -> Iterator[tuple[Trigger, float]]:
     """A device that has lost most others is probably cut off itself, or was suspended. Unless it is
     asked it keeps its share, with which it is of use as soon as it is back."""
-    cut_off = swarm.idle and 2 * len(swarm.gone(layout)) > len(layout.devices)
+    gone = len(swarm.gone(layout))
+    cut_off = swarm.idle and 2 * gone > len(layout.devices)
+    waits = cut_off or (swarm.idle and gone > 1)
+    if waits and not cut_off and not swarm.can_run(layout):
+        yield NO_STANDBY, DEBOUNCE_S
 
     def delay_s(*without: NodeId) -> float:
-        return GRACE_S if cut_off or swarm.can_run(layout, without) else 0.0
+        return GRACE_S if waits or swarm.can_run(layout, without) else 0.0
 
     for node in sorted(layout.devices):
         record = swarm.records.get(node)
