@@ -65,6 +65,8 @@ class ExpertReader:
         """Counts the memory of the reads that the disk has not completed."""
         self.waited_s = 0.0
         self.failed_lot: Lot | None = None
+        self._blob_buffers: list[mmap.mmap] = []
+        """These are free for reuse. Allocating one takes longer than checking a blob."""
 
     @property
     def full(self) -> bool:
@@ -77,7 +79,7 @@ class ExpertReader:
         read = self.reads[tag] = Read(lot, buffers)
         targets = [(buffer, maps[stripe].extents) for stripe, buffer in buffers.items()]
         if lot not in self._checksums:
-            read.blob = new_buffer(whole_blocks(ref.bytes + 1))  # a longer file is damaged, too
+            read.blob = self._blob_buffer(whole_blocks(ref.bytes + 1))  # a longer file is damaged
             targets = [(read.blob, Extents([(0, len(read.blob))]))]
         self.failed_lot = lot
         with open_uncached(f"{self._folder}/{ref.sha256}") as file:
@@ -98,7 +100,18 @@ class ExpertReader:
             if not self._is_sound(self.reads[tag]):
                 raise BadChecksum(self._store.damage_message([self._ref(self.failed_lot)]))
         self.failed_lot = None
-        return [*map(self.reads.pop, tags)]
+        done = [*map(self.reads.pop, tags)]
+        self._blob_buffers += (read.blob for read in done if read.blob is not None)
+        return done
+
+    def free_buffers(self) -> None:
+        """Free the memory that is kept for further reads."""
+        self._blob_buffers.clear()
+
+    def _blob_buffer(self, size: int) -> mmap.mmap:
+        if self._blob_buffers and len(buffer := self._blob_buffers.pop()) == size:
+            return buffer
+        return new_buffer(size)
 
     def _arrivals(self) -> list[int]:
         started_s, tags = time.monotonic(), []

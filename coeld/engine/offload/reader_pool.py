@@ -42,6 +42,7 @@ class ReaderPool:
             yield reader
         except (BadChecksum, OSError) as exc:
             raise DiskFailed(self._give_up(reader.failed_lot, exc)) from None
+        reader.free_buffers()
         self._idle.append(reader)
 
     def forget_recovered(self) -> None:

@@ -1,5 +1,7 @@
 """Cold lots: attention in memory, experts read from disk only when a pass needs them."""
 
+import weakref
+
 import numpy as np
 import psutil
 import pytest
@@ -38,6 +40,18 @@ def test_they_give_the_same_logits_and_displace_no_resident_expert(standby, devi
     assert model.offloader.meter.total.misses
     assert (held.cold, {*held.resident}, held.offloaded) == ({*HIGH}, {*LOW}, {})
     assert (model.offloader.offloading, model.offloader.status().lots) == (False, 0)
+
+
+def test_first_reads_share_their_buffers_until_the_reader_is_returned(standby, tiny) -> None:
+    readers, pool = standby.model.offloader.readers, standby.model.offloader.pool
+    buffers = []
+    with readers.lend() as reader:
+        for lot in HIGH:
+            reader.start(lot, pool.reserve(lot, range(tiny.shape.stripes), force=True))
+            buffers += [weakref.ref(read.blob) for read in reader.finished()]
+        assert len(buffers) > 1
+        assert all(buffer() is buffers[0]() is not None for buffer in buffers)
+    assert buffers[0]() is None
 
 
 def test_a_group_does_not_page_them_while_their_holder_is_there(standby, device, expected) -> None:
