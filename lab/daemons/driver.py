@@ -382,7 +382,9 @@ def check_swarm(devices: list[Device]) -> None:
 
 
 def stop(devices: Sequence[Device]) -> None:
-    for device in devices:
-        device.terminate()
-    for device in devices:
-        device.stop()
+    """Stops all, even if one raises Failed."""
+    with contextlib.ExitStack() as stopping:
+        for device in devices:
+            device.terminate()
+        for device in reversed(devices):
+            stopping.callback(device.stop)
