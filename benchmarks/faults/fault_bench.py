@@ -39,6 +39,9 @@ SILENCE_S_MAX = {"replica": 1.5, "disk": 5.0, "decoder": 1.5}
 """By what is left when a device is gone."""
 NOTICING_S = EngineSettings().call_deadline_ms / 1000
 """A device that falls silent is noticed after this time, and one that is killed at once."""
+DISK_PASSES = 3
+"""A standby on disk goes over its weights this often: it reads them for the replay, computes with
+them, and loads them to keep."""
 STALL_S = 0.3
 """The machine itself stood still for longer than this: the row says so."""
 
@@ -59,7 +62,7 @@ class Row:
     verdict: str = ""
     """What the owner was told shortly before the fault ended."""
     host_aim_s: float = 0.0
-    """Replaces a shorter aim: the time to notice the fault, plus `Bench.page_s`."""
+    """Replaces a shorter aim: the time to notice the fault, plus a multiple of `Bench.page_s`."""
 
     @property
     def silence_s(self) -> float:
@@ -295,7 +298,8 @@ class Bench:
         what = self.lasting(kind, victim, other)
         begin, end = partial(self.havoc.begin, what), partial(self.havoc.end, what)
         noticing_s = 0.0 if kind in DEADLY else NOTICING_S
-        host_aim_s = 0.0 if left == "decoder" else noticing_s + self.page_s()
+        passes = DISK_PASSES if left == "disk" else 1
+        host_aim_s = 0.0 if left == "decoder" else noticing_s + passes * self.page_s()
         return self.row(fault, left, begin, end, aim_s, host_aim_s)
 
 
