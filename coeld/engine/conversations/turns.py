@@ -36,8 +36,8 @@ PREFETCH_DELAY_S: Final = 1.0
 """A prefetch begins after this much idle time, so that it does not delay a series of requests."""
 PREFETCH_TOKENS_MIN: Final = PAGE_TOKENS // 2
 """Fewer rewritten tokens are left to the next request."""
-PREFETCHES_MAX: Final = 4
-"""At most this many turns wait for their prefetch."""
+PREFETCHES_MAX: Final = 8
+"""At most this many prefetches wait, up to two for each turn."""
 
 
 @dataclass(eq=False)
@@ -53,6 +53,8 @@ class _Turn:
     prompt: list[int] = field(default_factory=list)
     tokens: list[int] = field(default_factory=list)
     """This is the request's own list. The request is not kept, since its grammar can be large."""
+    prefetched: list[list[int]] = field(default_factory=list)
+    """Both forms of an answer share this list of prompts, as they often render the same."""
     kl_budget: float = 0.0
     answer: Message = field(default_factory=lambda: Message(role="assistant", content=""))
     digest: str = ""
@@ -154,7 +156,8 @@ class TurnTracker:
                 prompt = next_prompt(self._text, turn.ask, turn.answer, context, turn.files)
             except (BadRequest, ContextTooLong):
                 continue
-            if len(prompt.tokens) - common_prefix(prompt.tokens, turn.tokens) > PREFETCH_TOKENS_MIN:
+            cached = max(common_prefix(prompt.tokens, t) for t in (turn.tokens, *turn.prefetched))
+            if len(prompt.tokens) - cached > PREFETCH_TOKENS_MIN:
                 request = Request(
                     f"{turn.id}-prefetch",
                     prompt.tokens,
@@ -180,6 +183,8 @@ class TurnTracker:
 
     def done(self, request: Request, reason: FinishReason) -> None:
         self._misses.add(request.prompt)
+        if self._prefetch is not None and self._prefetch[1] is request:
+            self._prefetch[0].prefetched.append(request.prompt)
         self._prefetch = None
 
     def failed(self, request: Request, error: CoeldError) -> None:
@@ -187,9 +192,11 @@ class TurnTracker:
 
 
 def _as_returned(answer: Message, history: Messages) -> list[Message]:
-    """Return the forms in which the client may send an answer back: some omit the reasoning. The
-    first call of a conversation needs both, since templates print a call's reasoning."""
+    """Return the forms in which the client may send an answer back: some omit the reasoning.
+
+    Both are possible until the client has returned any, since the earlier answers may have had
+    none. The last form is prefetched first.
+    """
     if not answer.reasoning or any(one.reasoning for one in history):
         return [answer]
-    is_first_call = answer.calls and not any(one.role == "assistant" for one in history)
-    return [replace(answer, reasoning=""), *([answer] if is_first_call else [])]
+    return [answer, replace(answer, reasoning="")]

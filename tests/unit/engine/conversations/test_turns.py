@@ -149,6 +149,11 @@ def test_only_what_is_appended_is_prefilled(text_of, clock, name: str, seeds: in
         converse(text, [*BODIES][seed % len(BODIES)], seed, clock)
 
 
+def test_reasoning_may_first_come_back_with_a_later_call_or_with_text(text_of, clock) -> None:
+    converse(text_of("gemma"), "chat", 520, clock)
+    converse(text_of("gemma"), "anthropic", 522, clock)
+
+
 @pytest.mark.parametrize("name", ["preserving", "granite"])
 def test_a_template_that_can_keep_the_past_needs_no_idle_time(text_of, clock, name: str) -> None:
     for seed, protocol in enumerate(BODIES):
