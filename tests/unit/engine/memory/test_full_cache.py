@@ -60,6 +60,7 @@ def test_shards_that_a_standby_has_computed_give_way_when_their_owner_is_back(tw
     assert gathered(two)[0].ask(10, PROMPT, cache_prompt=True).listener.tokens == expected
 
 
+@pytest.mark.skipif(OS_PAGE > 4096, reason="all shards of the tiny model fit the OS pages of one")
 def test_a_context_that_no_longer_fits_ends_with_its_cause_and_a_shorter_one_goes_on(two, device):
     long = Request("long", PROMPT[:300], 50, Outcome())
     two[0].scheduler.submit(long)
