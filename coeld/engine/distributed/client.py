@@ -9,6 +9,7 @@ Pings begin after PING_S of waiting. The peer has failed when it answers none fo
 """
 
 import contextlib
+import logging
 import math
 import random
 import select
@@ -46,6 +47,8 @@ RTT_SAMPLES: Final = 256
 Hops = tuple[NodeId, NodeId | None]
 """Names a peer, and the device that relays to it."""
 
+log = logging.getLogger(__name__)
+
 
 @dataclass(slots=True)
 class PeerStats:
@@ -55,6 +58,8 @@ class PeerStats:
     failures: int = 0
     late: int = 0
     """Counts the failures by silence."""
+    failing: bool = False
+    """No pass has succeeded since the last failure. Only the first failure in a row is logged."""
     rtt_us: deque[int] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLES))
     """These times include the peer's compute time."""
 
@@ -261,13 +266,18 @@ class Peers:
     def count_pass(self, peer: Peer, took_s: float, large: bool) -> None:
         """Record a pass with a peer. After a `large` one, keep its connection's delivery rate."""
         self.stats[peer.node].calls += 1
+        self.stats[peer.node].failing = False
         self.stats[peer.node].rtt_us.append(int(took_s * 1e6))
         if large and peer.via is None and (link := peer.link()):
             self.links[peer.node] = link
 
     def count_failure(self, node: NodeId, error: PeerError) -> None:
-        self.stats[node].failures += 1
-        self.stats[node].late += isinstance(error, PeerSlow)
+        stats = self.stats[node]
+        if not stats.failing:
+            log.info("a forward pass with device %s failed: %s", node, error)
+        stats.failing = True
+        stats.failures += 1
+        stats.late += isinstance(error, PeerSlow)
         self.on_failure(node, error)
 
     def silent(self, within_s: float = 0.0) -> list[NodeId]:

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from coeld.errors import NotCovered
+from coeld.errors import NotCovered, PeerSlow
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.layout import Block
 from lab.engines.layouts import Span, lots_of
@@ -50,6 +50,16 @@ def test_the_first_failed_call_switches_to_the_standby(device, expected, route, 
     assert [*asked.scheduler.router.avoided] == [node]
     assert [failed for each in devices for failed in each.failed] == [node]
     assert released(*devices)
+
+
+def test_the_cause_of_a_failed_pass_is_logged_once_until_one_succeeds(device, caplog) -> None:
+    caplog.set_level("INFO", "coeld.engine.distributed.client")
+    asked, _other = gathered([device(A), device(B)])
+    for _ in range(2):
+        asked.peers.count_failure(B, PeerSlow("no answer"))
+        asked.peers.count_failure(B, PeerSlow("still no answer"))
+        asked.answer()
+    assert caplog.messages == [f"a forward pass with device {B} failed: no answer"] * 2
 
 
 @pytest.mark.parametrize("between", [0, 3], ids=["at once", "in turn"])
