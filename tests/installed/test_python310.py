@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.installing.machine import ROOT, Machine, debian, impossible, until
+from lab.installing.machine import LOCK, ROOT, Machine, debian, impossible, until
 from tests.installed.test_service import SERVED_S, ask, shown
 
 MICROMAMBA = shutil.which("micromamba")
@@ -21,7 +21,8 @@ WHY_NOT = impossible() or ("" if MICROMAMBA else "micromamba is not installed")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "never")]
 STEPS = (
     "micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12",
-    "~/.coeld-python/bin/python -m venv ~/.coeld && ~/.coeld/bin/pip install .",
+    "~/.coeld-python/bin/python -m venv ~/.coeld"
+    " && ~/.coeld/bin/pip install -c coeld/constraints.txt .",
 )
 OFFLINE = "MAMBA_OFFLINE=true MAMBA_ROOT_PREFIX=/mamba PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels"
 INSTALL = "env", "SUDO_USER=anna", "/home/anna/.coeld/bin/coeld", "service", "install"
@@ -36,7 +37,7 @@ def download(root: Path) -> None:
     (root / "usr/bin/python3").symlink_to("/opt/system/bin/python3.10")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     needed = project["project"]["dependencies"] + project["build-system"]["requires"]
-    pip = root.parent / "py312/bin/python", "-m", "pip", "download", "-qq"
+    pip = root.parent / "py312/bin/python", "-m", "pip", "download", "-qq", "-c", LOCK
     subprocess.run([*pip, "--dest", root / "wheels", *needed], check=True)
 
 
