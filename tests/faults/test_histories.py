@@ -62,6 +62,15 @@ def test_a_long_history(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "absence",
+    ["remove a c; leave c", "stop c; remove a b; start c; leave c", "leave c; remove a b"],
+)
+def test_a_local_owner_key_ends_when_its_device_returns(tmp_path: Path, absence: str) -> None:
+    run(parse(f"{PAIR}; start c; key_add c k1 owner; join c a; {absence}; join c a"), tmp_path)
+
+
+@pytest.mark.slow
 def test_a_rollback_to_the_previous_release_and_an_upgrade(tmp_path: Path, previous: Path) -> None:
     run(parse(ACROSS_RELEASES), tmp_path, [previous, ROOT])
 

@@ -242,6 +242,7 @@ class Membership:
         session, key = self._encrypted()
         kept = [session.me, *(device.origin for device in staying)]
         keys = [row for row in valid_keys(self.replica.table) if row.device in ("", *kept)]
+        owners = [row for row in self.replica.table.api_keys if row.is_owner and not row.revoked]
         state.commit(with_removal(self.replica.table, key.key, swarm_key.new_key(), devices, kept))
         missed = await self.exchange.call(present)
         return {
@@ -250,7 +251,7 @@ class Membership:
             "missed": [d.name or d.origin for d in staying if d in missed],
             "locked_out": [member.name or member.id for member in locked_out],
             "revoked_tokens": [record.id for record in key.tokens if record.state == "valid"],
-            "revoked_keys": sorted({row.name for row in keys if row.is_owner}),
+            "revoked_keys": sorted({row.name for row in owners}),
             "kept_keys": sorted({row.name for row in keys if not row.is_owner}),
         }
 

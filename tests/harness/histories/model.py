@@ -238,8 +238,7 @@ class Model:
                 if other.swarm == device.swarm:
                     other.swarm, other.shut_out = 0, True
         for each in device.about("key", "token"):
-            home = self.devices[self.homes.get(each.subject, device.name)]
-            if each.values & {"owner", "valid"} and home in kept:
+            if each.values & {"owner", "valid"}:
                 self._say(device, each.subject, GONE)
 
     def broken_upgrade(self, device: Device) -> None:

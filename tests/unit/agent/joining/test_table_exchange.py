@@ -162,6 +162,16 @@ def test_a_removal_revokes_all_owner_keys_and_names_the_others(run) -> None:
     run(scenario)
 
 
+def test_a_removal_names_the_local_owner_key_of_the_removed_device(run) -> None:
+    async def scenario(house: Home) -> None:
+        a = house.device("a").start()
+        await a.api_keys.add("admin", KeyRight.OWNER)
+        await united(a, b := house.device("b").start(token=(await minted(a)).text))
+        assert (await b.post("/remove", device="a"))["revoked_keys"] == ["admin"]
+
+    run(scenario)
+
+
 def test_any_member_lists_and_revokes_a_local_key(run) -> None:
     async def scenario(house: Home) -> None:
         a = house.device("a").start()
