@@ -21,6 +21,7 @@ from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.distributed.frames import GroupPlan, Meet, PeerReply
+from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS, tune
 from coeld.engine.memory.page import sparse_array
 from coeld.engine.native import function, structs
 from coeld.engine.native.structs import Fault
@@ -126,6 +127,8 @@ class GroupChannel:
             met, connection = self._opened.enter_context(arrived)
             links[rank] = connection, met.via
         self._links = [connection for connection, _via in links.values()]
+        for link in self._links:
+            tune(link.sock, ALL_REDUCE_TIMERS)
         hops = [(plan.ranks[rank].node, via) for rank, (_connection, via) in links.items()]
         silence = Silence(peers, hops, opened_s, 2 if me else 1)  # the leader gives up first
         wires = {  # a relay ends TLS, and forwards only what is inside

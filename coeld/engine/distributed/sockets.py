@@ -10,11 +10,15 @@ is not made is begun anew after DIAL_S, then after twice as long each time.
 That is so only under a congestion control that slows down when packets get lost. `bbr` does not,
 and with it the kernel waits longer each time after all. So small frames are sent under `reno`;
 large ones, which need the whole of a lossy link, under what the system has (`Congestion`).
+
+With four or more unacknowledged packets, the kernel backs off exponentially in any case, and lost
+ACKs inflate its RTT estimate. RESEND_S_MAX bounds both, so that a stall ends when the loss does.
 """
 
 import contextlib
 import select
 import socket
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 from coeld.compression.rows import LinkSpeed
@@ -23,6 +27,9 @@ from coeld.host.tcp import begin_connect, tcp_info
 
 RESEND_S: Final = 0.02
 """A packet is sent again after this time beyond the round trip."""
+RESEND_S_MAX: Final = 1.0
+"""This is the lowest cap on the retransmission timeout that Linux accepts. With it, a connection
+fails when its data stays unacknowledged for about 15 s."""
 ACKNOWLEDGE_S: Final = 0.01
 """A receiver that is still computing acknowledges after this time, so that nothing is sent
 twice."""
@@ -38,14 +45,19 @@ OPTIONS: Final = (
 """Small frames are sent at once, and keepalive notices a vanished machine in 25 s: 10 s of silence,
 then 3 probes 5 s apart."""
 TCP_THIN_LINEAR_TIMEOUTS: Final = 16
+TCP_RTO_MAX_MS: Final = 44
 TCP_RTO_MIN_US: Final = 45
 TCP_DELACK_MAX_US: Final = 46
 LOSSES: Final = (
     (TCP_THIN_LINEAR_TIMEOUTS, 1),
+    (TCP_RTO_MAX_MS, int(RESEND_S_MAX * 1e3)),
     (TCP_RTO_MIN_US, int(RESEND_S * 1e6)),
     (TCP_DELACK_MAX_US, int(ACKNOWLEDGE_S * 1e6)),
 )
 """These are options of Linux for which the `socket` module has no names."""
+ALL_REDUCE_TIMERS: Final = (TCP_RTO_MIN_US, 8000), (TCP_DELACK_MAX_US, 5000)
+"""A token waits for every lost packet of its all-reduces, which normally run over cables. Both
+timers round to two ticks at 250 Hz, the kernel's minimum."""
 SMALL_BYTES: Final = 1 << 14
 """A frame of up to this size has so few packets that all are under way at once."""
 CONGESTION_NAME_BYTES: Final = 16
@@ -80,8 +92,13 @@ def prepare(sock: socket.socket) -> None:
     """Set up a socket that is to carry frames."""
     for level, option, value in OPTIONS:
         sock.setsockopt(level, option, value)
-    for option, value in LOSSES:
-        with contextlib.suppress(OSError):  # a kernel that does not know it
+    tune(sock, LOSSES)
+
+
+def tune(sock: socket.socket, options: Iterable[tuple[int, int]]) -> None:
+    """Set those TCP options that the kernel accepts."""
+    for option, value in options:
+        with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 

@@ -46,7 +46,8 @@ typedef struct timespec Time;
 #define EVENT_AGE_MAX_NS (2 * MILLISECOND) /* an older event is not what woke a thread */
 #define SLICE_REAL_NS (100 * MILLISECOND)  /* timed waits notice a new factor within this */
 #define TCP_TIMER_MAX_US 200000            /* the kernel's limit */
-enum { SHARERS_MAX = 4, DISK_BYTES_MIN = 1 << 16, AIO_MAX = 512, AIO_CONTEXTS_MAX = 1024, RTO_MIN_US = 45, DELACK_MAX_US = 46 };
+enum { SHARERS_MAX = 4, DISK_BYTES_MIN = 1 << 16, AIO_MAX = 512, AIO_CONTEXTS_MAX = 1024 };
+enum { RTO_MAX_MS = 44, RTO_MIN_US = 45, DELACK_MAX_US = 46 };
 
 static Clock *lab;
 static Device *device;
@@ -422,7 +423,7 @@ int getsockopt(int fd, int level, int name, void *value, socklen_t *size)
 int setsockopt(int fd, int level, int name, const void *value, socklen_t size)
 {
     const bool short_timer = name == RTO_MIN_US || name == DELACK_MAX_US;
-    const bool long_timer = name == TCP_KEEPIDLE || name == TCP_KEEPINTVL || name == TCP_USER_TIMEOUT;
+    const bool long_timer = name == TCP_KEEPIDLE || name == TCP_KEEPINTVL || name == TCP_USER_TIMEOUT || name == RTO_MAX_MS;
     if (level != IPPROTO_TCP || size != sizeof(int) || !(short_timer || long_timer))
         return REAL(setsockopt)(fd, level, name, value, size);
     const int scaled = min(*(const int *)value * lab->timer_factor, short_timer ? TCP_TIMER_MAX_US : INT32_MAX);

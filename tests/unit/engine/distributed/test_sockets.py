@@ -11,6 +11,7 @@ from coeld.engine.distributed import sockets
 from coeld.engine.distributed.client import Peer
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.distributed.frames import MAGIC
+from lab.engines.span_devices import LOTS, A, B, following, table
 from tests.harness.peer_ends import CALLER, SERVER, Crowd, introduction
 
 KERNEL_S = 1.0
@@ -61,6 +62,28 @@ def test_a_kernel_that_cannot_be_told_to_send_again_sooner_will_do() -> None:
 
     sockets.prepare(OldKernel())
     assert reported == {(level, option) for level, option, _value in sockets.OPTIONS}
+
+
+def test_a_group_retransmits_sooner_and_every_connection_caps_its_backoff(device) -> None:
+    def timers(connection: Connection) -> list[int]:
+        options = sockets.TCP_RTO_MIN_US, sockets.TCP_RTO_MAX_MS
+        return [connection.sock.getsockopt(socket.IPPROTO_TCP, option) for option in options]
+
+    with socket.socket() as probe:
+        try:
+            probe.setsockopt(socket.IPPROTO_TCP, sockets.TCP_RTO_MIN_US, 8000)
+        except OSError:
+            pytest.skip("this kernel cannot set such a retransmission timeout")
+    devices = [device(A, lots=LOTS[::2]), device(B, lots=LOTS[1::2])]
+    following(devices, table(devices))
+    asked = devices[0]
+    asked.until(asked.submit(), 1)
+    (stage,) = asked.scheduler.pipeline.stages
+    control_min_us, control_max_ms = timers(*stage._others)
+    sums_min_us, sums_max_ms = timers(*stage._mesh.channels[0]._links)
+    asked.finish()
+    assert sums_min_us < control_min_us
+    assert sums_max_ms == control_max_ms == 1000
 
 
 def test_small_frames_are_sent_under_reno_and_large_ones_as_the_system_has_it() -> None:
