@@ -115,7 +115,7 @@ class Replication:
         name, holders = served.name, self._transfers.holders(served)
         if not holders:
             return
-        self._require_room(served)
+        await self._require_room(served)
         parse: Callable[[bytes], AnyManifest]
         parse = parse_encoder_manifest if served.dimensions else parse_manifest
         manifest = await fetch_manifest(served.release.model, holders, name, parse)
@@ -134,12 +134,12 @@ class Replication:
                 slot.emit(VersionReplaced(served.release.model))
         await self._library.scan()
 
-    def _require_room(self, model: Installed) -> None:
+    async def _require_room(self, model: Installed) -> None:
         """Raises ModelError before a download that could not be saved."""
         if is_read_only(self._library.root):
             raise ModelError("the store is read-only.")
         is_new = not self._own(model.name) and model.name not in self.damaged_manifests
-        if is_new and model.disk_bytes > self._transfers.room_bytes():
+        if is_new and model.disk_bytes > await self._transfers.room_bytes():
             size = size_text(model.disk_bytes)
             raise DiskFull(f"{size} do not fit within device.disk_mb and device.disk_free_mb.")
 

@@ -3,6 +3,9 @@
 A device that loses a lot keeps its blobs and serves them to others. Copies are deleted only if the
 store has a budget: to make room for lots that were won, and when the store exceeds it.
 coeld.swarm.update.disk decides which may go.
+
+Scans of the store run in a thread. With thousands of blobs they can take a second, and the event
+loop must accept peers' connections within the call deadline.
 """
 
 import asyncio
@@ -48,12 +51,12 @@ class DiskBudget:
         self.deleting: frozenset[str] = frozenset()
         """These blobs, by sha256, are being deleted and must not be loaded."""
 
-    def room_bytes(self) -> int:
+    async def room_bytes(self) -> int:
         """Return the space that is available for optional copies."""
         free = free_bytes(self._store.root) - max(self._spare_bytes, RESERVE_BYTES)
         if not self.limit_bytes:
             return free
-        return min(free, self.limit_bytes - self._store.used_bytes())
+        return min(free, self.limit_bytes - await asyncio.to_thread(self._store.used_bytes))
 
     async def require(self, size_bytes: int) -> None:
         """Make sure that a download fits both the budget and the disk. Raises DiskFull."""
@@ -64,16 +67,17 @@ class DiskBudget:
         """Delete copies until that much fits the budget. Raises DiskFull if too few may go."""
         if not self.limit_bytes:
             return
-        excess = self._store.used_bytes() + more_bytes - self.limit_bytes
+        excess = await asyncio.to_thread(self._store.used_bytes) + more_bytes - self.limit_bytes
         if excess > 0:
-            excess -= await self._delete(self._choose(excess))
+            present = await asyncio.to_thread(self._store.blob_names)
+            excess -= await self._delete(self._choose(excess, present))
         if excess > 0:
             raise DiskFull(
                 f"{more_bytes} bytes of weights do not fit: {excess} too many for device.disk_mb, "
                 "and nothing more may be deleted. Raise it, or remove a model that is not served."
             )
 
-    def _choose(self, excess_bytes: int) -> list[StoredBlob]:
+    def _choose(self, excess_bytes: int, present: set[str]) -> list[StoredBlob]:
         """Return copies of that size, or all that may go. Raises ModelError."""
         manifest = self._index.manifest
         if manifest is None:
@@ -83,7 +87,7 @@ class DiskBudget:
         used = {ref.sha256 for other in others for ref in other.blobs()}
 
         def is_own(ref: BlobRef) -> bool:
-            return ref.sha256 not in used and self._store.has(ref)
+            return ref.sha256 not in used and ref.sha256 in present
 
         here = [*filter(is_own, {ref.sha256: ref for ref in manifest.expert_blobs()}.values())]
         self._rng.shuffle(here)  # so that small disks keep different parts

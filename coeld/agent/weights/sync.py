@@ -173,6 +173,7 @@ class ModelSync:
         """Work until cancelled. `model` returns what the engine has open, or None; `fetched` is
         called when it may have become possible to open it."""
         while True:
+            self._ordered.clear()
             opened = model()
             if opened is not None:
                 self._jobs.pop(_SyncJob.FIND_MODEL, None)
@@ -185,7 +186,6 @@ class ModelSync:
                 continue
             elif await self._background_step(opened):
                 continue
-            self._ordered.clear()
             await wait_at_most(self._ordered, aligned_delay_s(POLL_S))
 
     def _report_table(self, model: ModelDemand) -> None:
@@ -284,10 +284,10 @@ class ModelSync:
         manifest = self._index.use(model)
         lots_of = self._index.lots
         blobs = manifest.blobs()
-        rest = self._downloader.missing(blobs)
+        rest = await asyncio.to_thread(self._downloader.missing, blobs)
         if not rest:
             return False
-        self._table.measure_room(manifest)
+        await self._table.measure_room(manifest)
         wanted = self._wanted()
         standby = wanted.standby if wanted.settled else ()
         for lots in wanted.kept, standby:

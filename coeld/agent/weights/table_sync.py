@@ -32,10 +32,10 @@ class TableSync:
         held = (1 << len(table.parts)) - 1 - sum(1 << at for at in self.missing(manifest))
         return TableHolding(len(table.parts), table.parts[0].bytes, to_bytes(held), self._room < 1)
 
-    def measure_room(self, manifest: Manifest) -> None:
+    async def measure_room(self, manifest: Manifest) -> None:
         """Find out how many more parts fit. That may scan the whole store."""
         if (table := manifest.ngram_table) is not None:
-            self._room = self._budget.room_bytes() // table.parts[0].bytes
+            self._room = await self._budget.room_bytes() // table.parts[0].bytes
 
     async def fetch(self, manifest: Manifest, copies: TableCopies) -> bool:
         """Fetch a batch of parts into the measured room, or return False if none is wanted. Raises

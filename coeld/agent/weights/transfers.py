@@ -54,9 +54,9 @@ class Transfers:
         found = self._peers(model.name, sorted(self._node.holders(model.name)))
         return [peer for release, peer in found if release == model.release]
 
-    def room_bytes(self) -> int:
+    async def room_bytes(self) -> int:
         """Return the disk space that is available for optional copies. Raises OSError."""
-        return self.syncs[0].budget.room_bytes()
+        return await self.syncs[0].budget.room_bytes()
 
     def status(self, slot: int) -> WeightsStatus:
         status = self.syncs[slot].status()

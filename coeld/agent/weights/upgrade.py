@@ -5,6 +5,7 @@ switch needs, with the lots that this device serves now, and then the rest. Olde
 removed when no device has one open any more.
 """
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
@@ -72,8 +73,9 @@ class Upgrader:
             return True
         if manifest is not self._installed:
             adopt(self._store, manifest)
+        rest = await asyncio.to_thread(downloader.missing, manifest.blobs())
         with contextlib.suppress(FetchFailed):  # perhaps no device has all of it
-            if await downloader.fetch_optional(manifest, downloader.missing(manifest.blobs())):
+            if await downloader.fetch_optional(manifest, rest):
                 return True
         log.info("%s is on this device's disk", what)
         self._report(opened, manifest.release, RolloutProgress.READY)

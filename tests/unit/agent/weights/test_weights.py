@@ -290,6 +290,33 @@ def test_a_full_store_deletes_spare_copies_for_its_share_or_fails_the_load(
     assert "device.disk_mb" in event.why
 
 
+def test_the_loop_runs_during_a_scan_and_an_order_given_then_waits_for_no_timer(
+    tmp_path, tiny_store, tiny, monkeypatch
+) -> None:
+    monkeypatch.setattr(sync, "POLL_S", 1e9)
+    device = Device(tmp_path, disk_bytes=1 << 40)
+    with_trunk(device, tiny_store, tiny)
+    used_bytes, scanners = device.store.used_bytes, set()
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+
+        def scan() -> int:
+            if not scanners:
+                loop.call_soon_threadsafe(device.weights.load, tiny.demand(), LOTS)
+            scanners.add(threading.current_thread())
+            return used_bytes()
+
+        monkeypatch.setattr(device.store, "used_bytes", scan)
+        async with holding(tiny_store) as (holder, _server):
+            device.holders = [(tiny.release, holder)]
+            await device.until(lambda: device.loaded)
+
+    asyncio.run(main())
+    assert device.loaded == [LOTS]
+    assert threading.current_thread() not in scanners
+
+
 def test_the_loop_runs_during_a_deletion_and_does_not_load_what_is_being_deleted(
     tmp_path, tiny_store, tiny, monkeypatch
 ) -> None:
