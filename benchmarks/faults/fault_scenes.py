@@ -11,6 +11,7 @@ from pathlib import Path
 
 from benchmarks.api.serving import prose
 from benchmarks.faults.fault_bench import (
+    DISK_PASSES,
     LASTS_S,
     NOTICING_S,
     PROMPT,
@@ -323,7 +324,11 @@ def during_load(folder: Path, model: str) -> Iterator[Row]:
             for device in dead:
                 device.start()
 
-        yield bench.row("owner killed, and the one that loads for it", "disk", begin, end)
+        # Both deaths may fall into one pause. KV pages are lost with the standby, so three of five
+        # devices replay the whole context, which takes twice as long as the prompt took.
+        host_aim_s = 2 * NOTICING_S + (DISK_PASSES + 2) * bench.page_s()
+        fault = "owner killed, and the one that loads for it"
+        yield bench.row(fault, "disk", begin, end, host_aim_s=host_aim_s)
 
 
 def loads(device: LabDevice) -> bool:

@@ -8,7 +8,7 @@ ends 10 s later where it has an end. A row of the table says
     longest silence   between two pieces of that answer; where its own device dies, until it fails
     aim               what that silence should not exceed; on a slow host, the time to notice the
                       fault plus the time to the first token of a one-page prompt in the same swarm
-                      (three times that for a standby on disk)
+                      (three times that for a standby on disk, and five times if that dies too)
     whole again       from the end of the fault until every device sees every other one, every
                       expert has an owner and all agree on the routes
     text              whether the answer is that of the undisturbed swarm
