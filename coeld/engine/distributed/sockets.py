@@ -12,7 +12,7 @@ and with it the kernel waits longer each time after all. So small frames are sen
 large ones, which need the whole of a lossy link, under what the system has (`Congestion`).
 
 With four or more unacknowledged packets, the kernel backs off exponentially in any case, and lost
-ACKs inflate its RTT estimate. RESEND_S_MAX bounds both, so that a stall ends when the loss does.
+ACKs inflate its RTT estimate. RESEND_S_MAX bounds both, so a stall ends soon after the loss does.
 """
 
 import contextlib
