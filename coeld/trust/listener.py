@@ -44,6 +44,9 @@ LOG_INTERVAL_S: Final = 60.0
 KEY_CHANGE_S: Final = 15.0
 """Members get a new key one after the other, so their handshakes may fail for this long."""
 FAILING_HOSTS_MAX: Final = 256
+ENGINE_RETRY_S: Final = 0.01
+"""The engine's socket queues as few as 10 messages (net.unix.max_dgram_qlen). While it is full, a
+message is sent again at this interval."""
 
 StreamHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -173,7 +176,8 @@ class SwarmListener:
         """The swarm has another key: end what was opened with the old one."""
         self._key_changed = True
         self._failing_since.clear()
-        self._notify_engine(RENEW)
+        if not self._try_to_notify_engine(RENEW) and self._tasks:
+            self._tasks.create_task(self._notify_engine(RENEW), name="renew")
         self._abort_http()
 
     def _abort_http(self) -> None:
@@ -192,7 +196,8 @@ class SwarmListener:
                 if first != TLS:
                     sock.recv(1)
                 if first == DATA:
-                    self._notify_engine(DATA, sock)
+                    async with asyncio.timeout(HANDSHAKE_S):
+                        await self._notify_engine(DATA, sock)
                 elif first == BURST:
                     await _discard_burst(sock)
                 elif first == TABLE_EXCHANGE and self._table_exchange:
@@ -218,11 +223,19 @@ class SwarmListener:
         with contextlib.closing(writer):
             await self._join(reader, writer)
 
-    def _notify_engine(self, what: bytes, *sockets: socket.socket) -> None:
+    async def _notify_engine(self, what: bytes, *sockets: socket.socket) -> None:
+        while not self._try_to_notify_engine(what, *sockets):  # noqa: ASYNC110 (poll cannot tell)
+            await asyncio.sleep(ENGINE_RETRY_S)
+
+    def _try_to_notify_engine(self, what: bytes, *sockets: socket.socket) -> bool:
+        """Return False if the engine's queue is full."""
         numbers = array("i", [sock.fileno() for sock in sockets])
         rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, numbers)] if numbers else []
-        with contextlib.suppress(OSError):  # the engine is restarting; the peer will retry
+        try:
             self._to_engine.sendmsg([what], rights, 0, f"\0{self.engine}")
+        except OSError as exc:  # otherwise the engine is restarting, and the peer will retry
+            return not isinstance(exc, BlockingIOError)
+        return True
 
     def _log_bad_handshake(self, host: str, exc: Exception) -> None:
         """Log, once, a host whose handshakes fail for longer than a key change takes. After a key

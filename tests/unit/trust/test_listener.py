@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from starlette.applications import Starlette
 
-from coeld.trust import listener
+from coeld.engine.distributed import handover
+from coeld.trust import DATA, RENEW, listener
 from coeld.trust.credentials import HTTP, MQTT, Credentials, device_of
 from coeld.trust.listener import PENDING_PER_HOST_MAX, SwarmListener
 from lab.engines.trusted import member, running_listener, swarm
@@ -160,3 +161,31 @@ def test_a_new_key_ends_the_http_connections_that_were_made_with_the_old_one(tmp
 
     with contextlib.closing(SwarmListener("127.0.0.1", 0, server)) as opened:
         asyncio.run(main(opened))
+
+
+def test_connections_and_a_new_key_reach_an_engine_whose_queue_was_full(tmp_path) -> None:
+    async def main(opened: SwarmListener, engine: socket.socket) -> list[bytes]:
+        task = asyncio.create_task(opened.run(Starlette(), asyncio.Protocol, None))
+        filler = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        with filler, contextlib.suppress(BlockingIOError):
+            filler.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 22)
+            while True:
+                filler.sendto(b"-", engine.getsockname())
+        with connect(opened) as caller:
+            caller.sendall(DATA)
+            await asyncio.to_thread(fetch_certificate, opened, member(tmp_path, KEY)[1].http)
+            opened.renewed()
+            received = []
+            while len(received) < 2:
+                what, sock = await asyncio.to_thread(handover.receive, engine)
+                received += [what] * (what != b"-")
+                if sock:
+                    sock.close()
+        task.cancel()
+        await asyncio.wait([task])
+        return received
+
+    opened = SwarmListener("127.0.0.1", 0, member(tmp_path, KEY)[1])
+    with contextlib.closing(opened), handover.listen(opened.engine) as engine:
+        engine.settimeout(10)
+        assert sorted(asyncio.run(main(opened, engine))) == sorted([DATA, RENEW])
