@@ -1,7 +1,9 @@
 """Connects the ranks of a tensor-parallel group with each other.
 
 Each rank connects to the ranks after it and sends Meet. From then on the kernels own those
-connections and all-reduce over them (coeld/engine/native/allreduce/step.h).
+connections and all-reduce over them (coeld/engine/native/allreduce/step.h). Sums are not frames, so
+none may arrive before the reply to Meet has been read: the leader starts a pass only when all ranks
+have reported that they are connected.
 
 In an encrypted swarm a rank seals what it sends once, with the channel's key, and writes that to
 each socket without TLS (seal.h).

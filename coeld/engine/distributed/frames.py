@@ -49,7 +49,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 28
+VERSION: Final = 29
 """Raise this whenever a message changes."""
 NUMERICS: Final = 5
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
@@ -149,6 +149,10 @@ class GroupPlan(PeerMessage):
     """An encrypted swarm seals the group's all-reduces with this key."""
 
 
+class AddChannel(PeerMessage):
+    """Connect to the other ranks a second time, for passes with two micro-batches."""
+
+
 class Meet(PeerMessage):
     """From here on this connection carries the all-reduces of a group, from one of its ranks."""
 
@@ -173,7 +177,7 @@ class Forward(PeerMessage):
     batch: Batch
     hidden: Activations | None
     split: bool = False
-    """The ranks run it as two micro-batches."""
+    """The ranks run it as two micro-batches. All must have answered `AddChannel`."""
 
 
 class Free(PeerMessage):
@@ -284,7 +288,7 @@ class PeerReply(PeerMessage):
     """See Stage.native."""
 
 
-StageRequest = Lead | GroupPlan | Open | FetchPages | Forward
+StageRequest = Lead | GroupPlan | AddChannel | Open | FetchPages | Forward
 CopyRequest = ListCopies | StoreCopy | FetchCopy | DropCopies
 Request = (
     PeerPing
@@ -292,6 +296,7 @@ Request = (
     | Lead
     | Enquiry
     | GroupPlan
+    | AddChannel
     | Meet
     | Open
     | FetchPages

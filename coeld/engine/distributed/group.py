@@ -124,6 +124,10 @@ class GroupStage:
         request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden), split)
         started_s = time.monotonic()
         with self._blaming():
+            if split and not self._mesh.has_second_channel:
+                self._ask(frames.AddChannel())
+                self._mesh.connect_second_channel()
+                self._replies()
             self._local.peers.broadcast(self._others, request)
             try:
                 hidden, logits = self._rank.forward_in_group(batch, hidden, split)

@@ -81,11 +81,14 @@ class Mesh:
         self._peers, self._meetings = peers, meetings
         self.channels[0].connect(peers, meetings)
 
+    @property
+    def has_second_channel(self) -> bool:
+        return len(self.channels) > 1
+
     def connect_second_channel(self) -> None:
-        """All ranks call this before the same pass. Raises PeerError."""
-        if len(self.channels) == 1:
-            self.channels.append(GroupChannel(self._runner.shape, self._plan, 1))
-            self.channels[1].connect(self._peers, self._meetings)
+        """All ranks call this at the same time. Raises PeerError."""
+        self.channels.append(GroupChannel(self._runner.shape, self._plan, 1))
+        self.channels[1].connect(self._peers, self._meetings)
 
     def begin(self, held: Held, error: float) -> structs.Pass:
         """Describe a pass to the kernels. Its sums may have that relative `error`."""

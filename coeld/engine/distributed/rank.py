@@ -186,8 +186,6 @@ class Rank:
         states and, on the leader, the logits if the batch has any here. Raises PeerError."""
         assert self._mesh is not None
         self.seal()
-        if split:
-            self._mesh.connect_second_channel()
         hidden = self.hidden_states(batch, hidden, split)
         logits = self.outputs(batch, hidden) if batch.logits and self._last else None
         checksum = zlib.crc32(hidden.data)

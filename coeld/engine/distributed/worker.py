@@ -45,6 +45,7 @@ class Worker:
         self._stage: Stage | None = None
         self._rank: Rank | None = None
         """This is `_stage` again, if another device leads the stage."""
+        self._mesh: Mesh | None = None
         self._layers = range(0)
         self._lengths: dict[int, int] = {}
         self._kv_bits = 0
@@ -89,7 +90,7 @@ class Worker:
     def close(self) -> None:
         if self._stage is not None:
             self._stage.close()
-        self._stage = self._rank = None
+        self._stage = self._rank = self._mesh = None
 
     def _check_stage(self, blocks: StageBlocks) -> None:
         shape, layers = self._local.runner.shape, blocks[0].layers if blocks else range(0)
@@ -103,6 +104,8 @@ class Worker:
                 return self._begin(request)
             if self._stage is None:
                 raise Interrupted("this connection has no stage")
+            if isinstance(request, frames.AddChannel):
+                return self._add_channel()
             if isinstance(request, frames.Open):
                 return self._open(self._stage, request.opening)
             if isinstance(request, frames.FetchPages):
@@ -125,9 +128,15 @@ class Worker:
         complete = sorted(nodes) == sorted(ranks(request.blocks))
         if not complete or not 0 < request.rank == nodes.index(local.me):
             raise FrameError("a group whose ranks are not those of its stage")
-        mesh = Mesh(local.runner, request)
+        mesh = self._mesh = Mesh(local.runner, request)
         self._stage = self._rank = Rank(local, self._layers, mesh, guest=True)
         mesh.connect(local.peers, self._meetings)
+        return PeerReply()
+
+    def _add_channel(self) -> PeerReply:
+        if self._mesh is None or self._mesh.has_second_channel:
+            raise FrameError("a channel outside a group, or a third one")
+        self._mesh.connect_second_channel()
         return PeerReply()
 
     def _open(self, stage: Stage, opening: Opening) -> PeerReply:
@@ -147,8 +156,8 @@ class Worker:
     def _forward(self, stage: Stage, request: frames.Forward) -> PeerReply | None:
         batch = request.batch
         hidden = self._checked(batch, request.hidden)
-        if self._rank is not None:
-            if request.split and not can_split(batch):
+        if self._rank is not None and self._mesh is not None:
+            if request.split and not (can_split(batch) and self._mesh.has_second_channel):
                 raise FrameError("a batch that cannot be split")
             self._rank.forward_in_group(batch, hidden, request.split)
             return None

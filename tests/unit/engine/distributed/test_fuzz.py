@@ -67,6 +67,7 @@ def valid_frames(rng: Random) -> list[bytes]:
             frames.Open(Opening([(number, keys)])),
             frames.GroupPlan(number, 1, ranks, blocks),
             frames.Meet(number, 0),
+            frames.AddChannel(),
             frames.Lead(blocks, (1,)),
             frames.Enquiry(blocks, ()),
             frames.Free([number]),

@@ -1,18 +1,21 @@
 """A group runs a long chunk as two micro-batches: real engines on a tiny model."""
 
+import socket
 from random import Random
 
 import numpy as np
 import pytest
 
 from coeld.engine.batch import Batch, ImageSpan, Segment
-from coeld.engine.distributed import rank
+from coeld.engine.distributed import client, frames, rank
 from coeld.engine.distributed.micro_batches import can_split, halves
+from coeld.engine.distributed.sockets import arrives
 from coeld.engine.request import Scoring
 from coeld.errors import PeerRefused
 from coeld.sizing.lot_sets import LotForm
 from lab.engines.layouts import Span
 from lab.engines.span_devices import (
+    DEADLINE_S,
     HIGH,
     LAYERS,
     LOW,
@@ -54,6 +57,37 @@ def test_no_bit_changes_whichever_micro_batch_has_outputs(device, splits, count,
     devices[0].scheduler.chunk_tokens_min = 256
     np.testing.assert_array_equal(hidden_states(devices[0], first), hidden_states(device(D), first))
     assert len(splits) == count
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_no_sums_follow_a_reply_to_meet_that_is_read_late(device, splits, monkeypatch, count):
+    """Each rank that has sent Meet stays descheduled for as long as data keeps arriving."""
+    replies, met = client.Peers.replies, set()
+    ask = client.Peer.ask
+
+    def note_meet(peer, request, *more):
+        ask(peer, request, *more)
+        if isinstance(request, frames.Meet):
+            met.add(peer)
+
+    def read_late(peers, awaited, *more):
+        for peer in met.intersection(awaited):
+            peer.flush()
+            assert arrives(peer.sock, DEADLINE_S)
+            reply_bytes = sum(map(len, frames.pack_message(frames.PeerReply())))
+            peer.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, reply_bytes + 1)
+            arrives(peer.sock, 0.1)
+            peer.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        return replies(peers, awaited, *more)
+
+    monkeypatch.setattr(client.Peer, "ask", note_meet)
+    monkeypatch.setattr(client.Peers, "replies", read_late)
+    devices = gathered([device(node) for node in (A, B, C)[:count]])
+    devices[0].scheduler.chunk_tokens_min = 256
+    assert devices[0].answer(prompt=PROMPT) == device(D).answer(prompt=PROMPT)
+    assert len(splits) == count
+    assert [each.failed for each in devices] == [[]] * count
+    assert not devices[0].scheduler.router.avoided
 
 
 @pytest.mark.parametrize("own", [False, True])
